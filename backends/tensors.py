@@ -64,7 +64,7 @@ def is_dense(tensor: Any) -> bool:
     )
 
 
-def zero_copy_view(tensor: Any) -> memoryview | None:
+def get_zero_copy_view(tensor: Any) -> memoryview | None:
     """Return a zero-copy view of the tensor's bytes.
 
     Return None unless these bytes are the tensor's values, in C order and in host memory.
@@ -97,7 +97,7 @@ def unpack_tensor(flat: Any, tensor: Any) -> None:
     tensor.copy_(_view_like(flat, tensor), non_blocking=tensor.is_cuda)
 
 
-def split_by_parts(flat: Any, parts: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
+def split_bytes_by_tensor_sizes(flat: Any, parts: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
     """Divide the byte tensor `flat` into consecutive views with the sizes of the tensors `parts`.
 
     Yield `(view, tensor)` pairs, in order.
@@ -130,7 +130,7 @@ def download_blocks(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
             streams, [sum(part.nbytes for part in parts) for parts in blocks]
         )
         for flat, parts in zip(staged, blocks, strict=True):
-            for region, part in split_by_parts(flat, parts):
+            for region, part in split_bytes_by_tensor_sizes(flat, parts):
                 pack_tensor(region, part)
     return [memoryview(flat.numpy()) for flat in staged]
 
@@ -138,5 +138,5 @@ def download_blocks(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
 def scatter_blocks(sources: Iterable[Any], blocks: Iterable[Sequence[Any]]) -> None:
     """Start copying each byte tensor in `sources` into the tensors that make up its block."""
     for flat, parts in zip(sources, blocks, strict=True):
-        for region, part in split_by_parts(flat, parts):
+        for region, part in split_bytes_by_tensor_sizes(flat, parts):
             unpack_tensor(region, part)

@@ -321,7 +321,7 @@ def format_blocks(blocks: Sequence[int]) -> str:
     return f"block{'' if len(blocks) == 1 else 's'} {shown}"
 
 
-def split_into_runs(
+def split_into_adjacent_blocks(
     sizes: Sequence[int], blocks: Sequence[int], bytes_max: int
 ) -> Iterator[list[int]]:
     """Split `blocks` into lists of consecutive indexes, each covering at most `bytes_max` bytes.

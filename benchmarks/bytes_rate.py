@@ -21,12 +21,12 @@ import pinfold
 from benchmarks import peers
 from benchmarks.measure import (
     Comparison,
+    MeasuredSystem,
     RunSize,
     SectionResult,
-    Side,
-    Slice,
-    compare_sides,
-    make_slice_runner,
+    TimedInterval,
+    compare_systems,
+    make_timed_loop,
 )
 from pinfold.core.answers import MoveAccepted
 from pinfold.core.commands import Move
@@ -84,7 +84,7 @@ def serve_raw_tcp(pipe: Connection) -> None:
                     )
 
 
-def time_raw_tcp(address: Any, blocks: list[bytes], groups: int) -> Slice:
+def time_raw_tcp(address: Any, blocks: list[bytes], groups: int) -> TimedInterval:
     with socket.create_connection(address) as connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.sendall(len(blocks).to_bytes(8, "big") + len(blocks[0]).to_bytes(8, "big"))
@@ -98,14 +98,14 @@ def time_raw_tcp(address: Any, blocks: list[bytes], groups: int) -> Slice:
                 connection.sendall(block, socket.MSG_MORE)
             connection.sendall(checksums)
             assert connection.recv(1) == b"1"
-        return Slice(groups, perf_counter() - started)
+        return TimedInterval(groups, perf_counter() - started)
 
 
-def time_repeated_calls(call: Callable[[], object], groups: int) -> Slice:
+def time_repeated_calls(call: Callable[[], object], groups: int) -> TimedInterval:
     started = perf_counter()
     for _ in range(groups):
         call()
-    return Slice(groups, perf_counter() - started)
+    return TimedInterval(groups, perf_counter() - started)
 
 
 class GroupBenchmark:
@@ -132,7 +132,7 @@ class GroupBenchmark:
     def make_key(self) -> Key:
         return Key("bench", "m", self.name, Layout(), str(next(self.key_numbers)), len(self.blocks))
 
-    def time_puts(self, connection: Any, groups: int) -> Slice:
+    def time_puts(self, connection: Any, groups: int) -> TimedInterval:
         keys = [self.make_key() for _ in range(groups)]
         remaining = iter(keys)
         timing = time_repeated_calls(
@@ -146,7 +146,7 @@ class GroupBenchmark:
         with self.local_client.view(self.stored_key) as view:
             assert len(view.data) == len(self.blocks)
 
-    def time_moves(self, groups: int) -> Slice:
+    def time_moves(self, groups: int) -> TimedInterval:
         """Time moves of new groups, because repeated moves of one group are rate-limited."""
         keys = [self.make_key() for _ in range(groups)]
         for key in keys:
@@ -158,7 +158,7 @@ class GroupBenchmark:
         elapsed_s = perf_counter() - started
         for key in keys:
             self.local_client.evict_cache(key)
-        return Slice(groups, elapsed_s)
+        return TimedInterval(groups, elapsed_s)
 
     def compare_with_raw_tcp(
         self, raw_address: Any, size: RunSize, tcp_bar: float, local_bar: float
@@ -169,13 +169,15 @@ class GroupBenchmark:
             name: str,
             call: Callable[[], object],
             bar: float,
-            work: Callable[[], Slice] | None = None,
+            work: Callable[[], TimedInterval] | None = None,
         ) -> Comparison:
-            peer = Side(
+            peer = MeasuredSystem(
                 "raw TCP", VERIFIED, partial(time_raw_tcp, raw_address, self.blocks, groups)
             )
-            ours = Side("pinfold", VERIFIED, work or partial(time_repeated_calls, call, groups))
-            return compare_sides(f"{self.name}: {name}", ours, peer, size.rounds, bar)
+            ours = MeasuredSystem(
+                "pinfold", VERIFIED, work or partial(time_repeated_calls, call, groups)
+            )
+            return compare_systems(f"{self.name}: {name}", ours, peer, size.rounds, bar)
 
         return [
             compare_operation(
@@ -208,11 +210,11 @@ def compare_with_mooncake(
     def compare_operation(
         name: str,
         bar: float,
-        ours: Callable[[], Slice],
+        ours: Callable[[], TimedInterval],
         mooncake_call: Callable[[peers.MooncakeGroupClient], None],
     ) -> Comparison:
         peer = (
-            Side(
+            MeasuredSystem(
                 "Mooncake",
                 UNVERIFIED,
                 lambda: time_repeated_calls(lambda: mooncake_call(mooncake), groups),
@@ -220,8 +222,12 @@ def compare_with_mooncake(
             if mooncake
             else None
         )
-        return compare_sides(
-            f"{benchmark.name}: {name}", Side("pinfold", VERIFIED, ours), peer, size.rounds, bar
+        return compare_systems(
+            f"{benchmark.name}: {name}",
+            MeasuredSystem("pinfold", VERIFIED, ours),
+            peer,
+            size.rounds,
+            bar,
         )
 
     if mooncake:
@@ -264,11 +270,9 @@ def compare_reads_during_moves(
     benchmark = GroupBenchmark(cluster, stack, 8, MIB)
     small_key = Key("bench", "m", "small", Layout(), "", 1)
     benchmark.local_client.put_cache(small_key, [os.urandom(64 * KIB)], node="n1")
-    time_reads = make_slice_runner(
-        lambda: benchmark.remote_client.get_cache(small_key), size.slice_s
-    )
+    time_reads = make_timed_loop(lambda: benchmark.remote_client.get_cache(small_key), size.slice_s)
 
-    def read_during_moves() -> Slice:
+    def read_during_moves() -> TimedInterval:
         keys = [benchmark.make_key() for _ in range(int(200 * size.slice_s))]
         for key in keys:
             benchmark.local_client.put_cache(key, benchmark.blocks, node="n1")
@@ -281,10 +285,10 @@ def compare_reads_during_moves(
         return timing
 
     name = "64 KiB read during migrations, against an idle node"
-    return compare_sides(
+    return compare_systems(
         name,
-        Side("busy node", "", read_during_moves),
-        Side("idle node", "", time_reads),
+        MeasuredSystem("busy node", "", read_during_moves),
+        MeasuredSystem("idle node", "", time_reads),
         size.rounds,
         0.33,
     )

@@ -15,11 +15,11 @@ from benchmarks import peers
 from benchmarks.bytes_rate import RemoteClientWire
 from benchmarks.measure import (
     Comparison,
+    MeasuredSystem,
     RunSize,
     SectionResult,
-    Side,
-    compare_sides,
-    make_slice_runner,
+    compare_systems,
+    make_timed_loop,
 )
 from pinfold.core.client.calls import GotGroup, PutDone
 from pinfold.core.ids import Key, Layout
@@ -85,15 +85,15 @@ class RedisComparison:
     ) -> Comparison:
         seconds = self.size.slice_s
         peer = (
-            Side(
-                "Redis", redis_promise, make_slice_runner(redis_call, seconds, operations_per_call)
+            MeasuredSystem(
+                "Redis", redis_promise, make_timed_loop(redis_call, seconds, operations_per_call)
             )
             if self.redis
             else None
         )
-        comparison = compare_sides(
+        comparison = compare_systems(
             name,
-            Side("pinfold", promise, make_slice_runner(ours, seconds, operations_per_call)),
+            MeasuredSystem("pinfold", promise, make_timed_loop(ours, seconds, operations_per_call)),
             peer,
             self.size.rounds,
             bar,

@@ -51,7 +51,7 @@ class PinfoldClient:
         self.cache = pinfold.connect(address, make_wire=RemoteClientWire if system == TCP else None)
         self.background, self.request = ThreadPoolExecutor(1), 0
 
-    def find(self, names: list[str]) -> int:
+    def find_prefix(self, names: list[str]) -> int:
         """Look up a prompt's chunks, and return the length of the cached prefix."""
         self.keys = list(map(make_key, names))
         return self.cache.find_prefix(self.keys, request=str(self.request))
@@ -68,7 +68,7 @@ class PinfoldClient:
             for each in results
         ]
 
-    def end(self) -> None:
+    def end_request(self) -> None:
         """End the request, and release its pins in the background."""
         self.background.submit(self.cache.release_request, str(self.request))
         self.request += 1
@@ -96,7 +96,7 @@ class RedisClient:
         )
         return [pairs[offset : offset + batch_size] for offset in range(0, len(pairs), batch_size)]
 
-    def find(self, names: list[str]) -> int:
+    def find_prefix(self, names: list[str]) -> int:
         self.names = names
         return [*self._run_pipeline([("TOUCH", name) for name in names]), 0].index(0)
 
@@ -119,7 +119,7 @@ class RedisClient:
         ]
         return ["stored" if each is True else "lost" for each in results]
 
-    def end(self) -> None:
+    def end_request(self) -> None:
         pass
 
 
@@ -133,7 +133,7 @@ class MooncakeClient:
         self.client = peers.connect_mooncake(port, 0)
         assert not self.client.register_buffer(buffer_address(memory), len(memory))
 
-    def find(self, names: list[str]) -> int:
+    def find_prefix(self, names: list[str]) -> int:
         self.names, self.exists = names, self.client.batch_is_exist(names)
         return [*self.exists, 0].index(0)
 
@@ -166,7 +166,7 @@ class MooncakeClient:
             + ["existed"] * (len(buffers) - new_count)
         )
 
-    def end(self) -> None:
+    def end_request(self) -> None:
         pass
 
 
@@ -182,7 +182,7 @@ def _run_engine(
     cache = {REDIS: RedisClient, MOONCAKE: MooncakeClient}.get(system, PinfoldClient)(
         system, address, memory
     )
-    cache.find([f"connect {os.getpid()}"])
+    cache.find_prefix([f"connect {os.getpid()}"])
     cache.store(0, [memory[:64]])
     pipe.send("ready")
     for end, deadline in iter(pipe.recv, None):
@@ -193,7 +193,7 @@ def _run_engine(
                     break
                 cursor.value += 1
             chain = chains[number]
-            matched = cache.find([f"{block:064x}" for block in chain])
+            matched = cache.find_prefix([f"{block:064x}" for block in chain])
             hits = matched and cache.load(buffers[:matched])
             for index, block in enumerate(chain):
                 assert index >= hits or buffers[index][:8] == block.to_bytes(8), "wrong bytes"
@@ -202,7 +202,7 @@ def _run_engine(
                 started = time.perf_counter()
                 counts.update(cache.store(hits, buffers[hits : len(chain)]))
                 store_ms.append((time.perf_counter() - started) * 1e3)
-            cache.end()
+            cache.end_request()
             counts.update(asked=len(chain), loaded=hits)
         pipe.send((store_ms, counts))
 

@@ -127,14 +127,14 @@ def read_counters(cluster):
 
 
 def await_standby(cluster):
-    def is_standby_warm():
+    def has_standby_caught_up():
         time.sleep(0.2)
         return any(
             name.startswith("etcd.lag_ms.") and ms < 1_500
             for name, ms in read_counters(cluster).items()
         )
 
-    cluster.wait_until(is_standby_warm, TIMEOUT_MS)
+    cluster.wait_until(has_standby_caught_up, TIMEOUT_MS)
 
 
 def time_failover(cluster, load, fault):
@@ -173,15 +173,16 @@ class FilledCluster(ChaosCluster):
 
     groups = 0
 
-    def _base_command(self, member):
+    def _build_base_command(self, member):
         share = self.groups // len(self.nodes)
         if member.name not in self.nodes:
-            return super()._base_command(member)
+            return super()._build_base_command(member)
         first = share * list(self.nodes).index(member.name)
         return [
             sys.executable,
             "-c",
-            f"from benchmarks.failover import run_filled_node; run_filled_node({first}, {share})",
+            "from benchmarks.failover import run_node_with_synthetic_groups as run; "
+            f"run({first}, {share})",
         ]
 
     def wait_ready(self, names=(), timeout_ms=0):
@@ -199,7 +200,7 @@ class FilledCluster(ChaosCluster):
         super()._spawn(member)
 
 
-def run_filled_node(first, share):
+def run_node_with_synthetic_groups(first, share):
     """Run a node whose disk scan also reports `share` synthetic groups, numbered after `first`."""
     from pinfold.backends.tier import Found
     from pinfold.cli import main
@@ -207,7 +208,7 @@ def run_filled_node(first, share):
     from pinfold.core.ids import CopyId, Tier, group_id
     from pinfold.loops.node import NodeLoop
 
-    def recover(loop, ssd):
+    def recover_synthetic_groups(loop, ssd):
         ssd.scan(verify_bytes=False)
         for number in range(first + 1, first + share + 1):
             key = make_cache_key(number)
@@ -217,7 +218,7 @@ def run_filled_node(first, share):
                 ).event(Tier.SSD)
             )
 
-    NodeLoop._recover_disk = recover
+    NodeLoop._recover_disk = recover_synthetic_groups
     sys.exit(main())
 
 
@@ -227,7 +228,7 @@ def read_cpu_s(pid):
     ) / os.sysconf("SC_CLK_TCK")
 
 
-def measure_churn(seconds):
+def measure_full_cache_puts(seconds):
     """Yield table rows for puts into a full cache: directory CPU per put, and etcd's size.
 
     Batches of 32 puts alternate between an LMDB cluster and an etcd cluster.
@@ -318,7 +319,7 @@ def measure_etcd_faults(cluster, load, outage_s):
         cluster.kill(member)
     started = time.monotonic()
     # Use the etcd outage to run another measurement on separate clusters.
-    yield from measure_churn(0.6 * outage_s)
+    yield from measure_full_cache_puts(0.6 * outage_s)
     time.sleep(max(0, started + outage_s - time.monotonic()))
     restarted = time.monotonic()
     for member in members:

@@ -11,7 +11,13 @@ from typing import Any
 
 import pinfold
 from benchmarks.bytes_rate import RemoteClientWire
-from benchmarks.measure import RunSize, SectionResult, Side, compare_sides, make_slice_runner
+from benchmarks.measure import (
+    MeasuredSystem,
+    RunSize,
+    SectionResult,
+    compare_systems,
+    make_timed_loop,
+)
 from pinfold.core.ids import Key, Layout, Tier
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
@@ -46,7 +52,9 @@ def run(size: RunSize) -> SectionResult:
     def recompute_prefix() -> None:
         toy([*tokens, 1])
 
-    def make_cached_run(cache: Any, before: Callable[[], object] = int) -> Callable[[], None]:
+    def make_load_and_decode_call(
+        cache: Any, before: Callable[[], object] = int
+    ) -> Callable[[], None]:
         def load_and_decode() -> None:
             before()
             cache.get_into(key, past)
@@ -64,25 +72,32 @@ def run(size: RunSize) -> SectionResult:
         )
         local_client.put_cache(key, kv)
         sources = [
-            ("Shared memory", make_cached_run(local_client)),
-            ("DRAM over TCP", make_cached_run(remote_client)),
+            ("Shared memory", make_load_and_decode_call(local_client)),
+            ("DRAM over TCP", make_load_and_decode_call(remote_client)),
         ]
         ssd_cache = stack.enter_context(pinfold.LocalCache("1MiB", "1GiB", Path(folder, "disk")))
         ssd_cache.put_cache(key, kv, tier=Tier.SSD)
         sources.append(
-            ("SSD, cold", make_cached_run(ssd_cache, lambda: drop_page_cache(Path(folder, "disk"))))
+            (
+                "SSD, cold",
+                make_load_and_decode_call(ssd_cache, lambda: drop_page_cache(Path(folder, "disk"))),
+            )
         )
         if device != "cpu":
             hbm = stack.enter_context(pinfold.LocalCache("1MiB", hbm="1GiB", device=device))
             hbm.put_cache(key, kv, tier=Tier.HBM)
-            sources.append(("HBM tier", make_cached_run(hbm)))
+            sources.append(("HBM tier", make_load_and_decode_call(hbm)))
         for source, load_and_decode in sources:
-            ours = Side("pinfold", "verified", make_slice_runner(load_and_decode, size.slice_s))
+            ours = MeasuredSystem(
+                "pinfold", "verified", make_timed_loop(load_and_decode, size.slice_s)
+            )
             result.lines.append(
-                compare_sides(
+                compare_systems(
                     source,
                     ours,
-                    Side("recomputation", "", make_slice_runner(recompute_prefix, size.slice_s)),
+                    MeasuredSystem(
+                        "recomputation", "", make_timed_loop(recompute_prefix, size.slice_s)
+                    ),
                     size.rounds,
                 )
             )

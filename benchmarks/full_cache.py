@@ -85,7 +85,7 @@ WORKLOADS = SMALL, MEDIUM, LARGE
 Runs = dict[tuple[Workload, str], list[Phase]]
 
 
-def measure_long_call(chunks: int) -> float:
+def measure_store_chain_scaling(chunks: int) -> float:
     """Return the CPU time per chunk of a `store_chain` of `chunks` chunks, divided by that of one
     with a tenth as many.
 
@@ -107,7 +107,7 @@ def measure_long_call(chunks: int) -> float:
     return costs[2] / costs[1]
 
 
-def store_percentile_ms(phases: list[Phase], percentile: int) -> float:
+def store_latency_percentile_ms(phases: list[Phase], percentile: int) -> float:
     times = sorted(ms for phase in phases for ms in phase.store_ms)
     return times[len(times) * percentile // 100]
 
@@ -121,7 +121,7 @@ def format_ratio(metric: Callable[[Phase], float], ours: list[Phase], baseline: 
 
 
 def build_summary_tables(full: Runs, empty: Runs) -> list[Table]:
-    def build_redis_row(
+    def build_ratio_to_redis_row(
         name: str, metric: Callable[[Phase], float], system: str
     ) -> tuple[str, ...]:
         return name, *[
@@ -136,14 +136,18 @@ def build_summary_tables(full: Runs, empty: Runs) -> list[Table]:
         ]
 
     ours, redis = full[MEDIUM, HOST], full[MEDIUM, REDIS]
-    tail = f"{store_percentile_ms(ours, 99) / store_percentile_ms(redis, 99):.2f}" if redis else "-"
+    tail = (
+        f"{store_latency_percentile_ms(ours, 99) / store_latency_percentile_ms(redis, 99):.2f}"
+        if redis
+        else "-"
+    )
     compared = [
-        build_redis_row("Throughput, same host", THROUGHPUT, HOST),
-        build_redis_row("Throughput, TCP", THROUGHPUT, TCP),
-        build_redis_row("CPU per GB, same host", CPU, HOST),
-        build_redis_row("CPU per GB, `shared_buffer`", CPU, SHARED),
-        build_redis_row("CPU per GB, TCP", CPU, TCP),
-        build_redis_row("CPU per GB, DRAM + SSD", CPU, SSD),
+        build_ratio_to_redis_row("Throughput, same host", THROUGHPUT, HOST),
+        build_ratio_to_redis_row("Throughput, TCP", THROUGHPUT, TCP),
+        build_ratio_to_redis_row("CPU per GB, same host", CPU, HOST),
+        build_ratio_to_redis_row("CPU per GB, `shared_buffer`", CPU, SHARED),
+        build_ratio_to_redis_row("CPU per GB, TCP", CPU, TCP),
+        build_ratio_to_redis_row("CPU per GB, DRAM + SSD", CPU, SSD),
         (
             f"Store p99, same host, {sum(len(each.store_ms) for each in ours):,} requests",
             "-",
@@ -174,7 +178,10 @@ def build_details_table(full: Runs) -> Table:
             workload.name,
             f"{median(map(THROUGHPUT, phases)):.2f}",
             f"{median(map(CPU, phases)):.2f}",
-            f"{store_percentile_ms(phases, 50):.0f} / {store_percentile_ms(phases, 99):.0f}",
+            (
+                f"{store_latency_percentile_ms(phases, 50):.0f} / "
+                f"{store_latency_percentile_ms(phases, 99):.0f}"
+            ),
             f"{median(each.counts['loaded'] / each.counts['asked'] for each in phases):.0%}",
             sum(each.counts["lost"] for each in phases),
         )
@@ -201,7 +208,7 @@ def measure_overload(runs: int, chunks: int) -> Table:
     rows = [
         (
             f"CPU per 4 KiB chunk, {chunks:,} / {chunks // 10:,} in one call",
-            f"{median(map(measure_long_call, [chunks] * runs)):.2f}",
+            f"{median(map(measure_store_chain_scaling, [chunks] * runs)):.2f}",
         ),
         (
             "Throughput, 8 / 2 engines (256 KiB, 2 GiB, one run)",

@@ -65,11 +65,11 @@ class GrowthHarness(DirectoryHarness):
         super().__init__(0)
         self.now, self.longest_s, self.churn = 0, 0.0, churn
         self.directory.state.nodes[NODE].capacity = 2 * groups + SLICE
-        self.step = self.step_and_settle
+        self.step = self.step_and_run_follow_ups
         self.spec_count = 0
         self.put_new_groups(groups, 256)
 
-    def step_and_settle(self, event: Any, _now: int = 0) -> Any:
+    def step_and_run_follow_ups(self, event: Any, _now: int = 0) -> Any:
         ready = first_ready = self.time_step(event)
         while True:
             freed = [
@@ -131,7 +131,7 @@ class GrowthHarness(DirectoryHarness):
                 started = thread_time()
                 getattr(self, kind)(BATCH, specs)
                 samples_us[kind].append((thread_time() - started) / len(specs) * 1e6)
-            self.step = self.step_and_settle
+            self.step = self.step_and_run_follow_ups
             self.release_holds()
             for start in range(0, len(specs), 256):
                 self.send_command(
@@ -139,7 +139,7 @@ class GrowthHarness(DirectoryHarness):
                 )
         return {kind: round(min(samples), 1) for kind, samples in samples_us.items()}
 
-    def churn_full_cache(self, policy: str) -> None:
+    def put_into_full_cache(self, policy: str) -> None:
         """Shrink the node until it is nearly full, then put groups that force evictions."""
         state = self.directory.state
         # Set the high watermark low enough to leave space for two batches, because these puts are
@@ -154,7 +154,7 @@ class GrowthHarness(DirectoryHarness):
         self.put_new_groups(self.churn)
         assert state.counters["evictions"] > before
 
-    def close_pinning_session(self) -> None:
+    def pin_all_and_close_session(self) -> None:
         """Pin all groups in a new session, then close it. Only the close is timed."""
         self.step(commands.OpenSession(CLIENT, "all", lease_ms=600_000), 0)
         previous = self.session, self.sequence
@@ -260,13 +260,13 @@ def measure_directory(groups: int, churn: int, folder: str) -> dict[str, float]:
     bench.release_holds()
     results |= {
         f"full: {policy}, ms": bench.measure_longest_step_ms(
-            lambda policy=policy: bench.churn_full_cache(policy)
+            lambda policy=policy: bench.put_into_full_cache(policy)
         )
         for policy in POLICIES
     }
     events = {
         "inventory": bench.send_inventory,
-        "session end": bench.close_pinning_session,
+        "session end": bench.pin_all_and_close_session,
         "node lease expiry": bench.expire_node_lease,
         "node return": bench.rejoin_node,
     }

@@ -33,7 +33,7 @@ def read_like_engine(
     return loaded
 
 
-def measure_busiest_share(read: Reader) -> float:
+def measure_busiest_node_share(read: Reader) -> float:
     """Return the fraction of reads that the busiest node serves after the warm-up."""
     chains = [
         [
@@ -65,7 +65,7 @@ def run(_size: RunSize) -> SectionResult:
         "`get_cache` with cached routes": read_with_cached_routes,
         "`find_prefix` with pins, then `load_prefix`": read_like_engine,
     }
-    rows = [(name, f"{measure_busiest_share(read):.0%}") for name, read in readers.items()]
+    rows = [(name, f"{measure_busiest_node_share(read):.0%}") for name, read in readers.items()]
     result.tables.append(
         Table(
             f"Reads after {WARM_UP_S} s of warm-up", ("Reader", "Share of the busiest node"), rows

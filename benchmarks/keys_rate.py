@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from functools import partial
 from unittest.mock import patch
 
-from benchmarks.measure import RunSize, SectionResult, Side, compare_sides
+from benchmarks.measure import MeasuredSystem, RunSize, SectionResult, compare_systems
 from benchmarks.wire_rate import (
     BLOCKS,
     COPY,
@@ -46,7 +46,7 @@ class ClientServerPair:
         stack.callback(self.pipe.send, "end")
         self.blocks = tuple([os.urandom(MIB) for _ in range(BLOCKS)])
 
-    def send_stat(self, number: int) -> None:
+    def send_node_stat_request(self, number: int) -> None:
         self.wire.send(self.server, NodeStat(self.name, str(number)))
 
     def send_group(self, number: int) -> None:
@@ -76,38 +76,38 @@ def run(size: RunSize) -> SectionResult:
             ("groups", size.transfers, GROUPS_IN_FLIGHT),
         ):
 
-            def make_side(
+            def make_measured_system(
                 name: str,
                 pair: ClientServerPair,
                 label: str = label,
                 count: int = count,
                 in_flight: int = in_flight,
-            ) -> Side:
-                return Side(
+            ) -> MeasuredSystem:
+                return MeasuredSystem(
                     name,
                     "",
                     partial(
                         time_pipelined_requests,
                         pair.wire,
-                        pair.send_group if label == "groups" else pair.send_stat,
+                        pair.send_group if label == "groups" else pair.send_node_stat_request,
                         count,
                         in_flight,
                     ),
                 )
 
             result.lines.append(
-                compare_sides(
+                compare_systems(
                     label,
-                    make_side("with keys", encrypted),
-                    make_side("without", keyless),
+                    make_measured_system("with keys", encrypted),
+                    make_measured_system("without", keyless),
                     size.rounds,
                 )
             )
             result.lines.append(
-                compare_sides(
+                compare_systems(
                     f"{label}, keys.plain",
-                    make_side("", authenticated_only),
-                    make_side("without", keyless),
+                    make_measured_system("", authenticated_only),
+                    make_measured_system("without", keyless),
                     size.rounds,
                 )
             )

@@ -41,7 +41,7 @@ QUICK = RunSize(rounds=7, slice_s=0.2, cycles=2_000, transfers=8, groups=100_000
 
 
 @define
-class Slice:
+class TimedInterval:
     """One timed interval. `latencies_ns` is empty if the calls were not timed individually."""
 
     operations: int
@@ -50,7 +50,7 @@ class Slice:
 
 
 @define
-class Side:
+class MeasuredSystem:
     """One of the two systems in a comparison.
 
     `promise` describes what is guaranteed when a call returns. `work` runs one timed interval.
@@ -58,18 +58,18 @@ class Side:
 
     name: str
     promise: str
-    work: Callable[[], Slice]
+    work: Callable[[], TimedInterval]
     rates: list[float] = field(factory=list)
     latency: LatencyHistogram = field(factory=LatencyHistogram)
 
-    def record_slice(self) -> None:
+    def measure_interval(self) -> None:
         timing = self.work()
         self.rates.append(timing.operations / timing.elapsed_s)
         for latency_ns in timing.latencies_ns:
             self.latency.record(latency_ns)
 
     @property
-    def tail_ratio(self) -> float:
+    def p99_to_p50_ratio(self) -> float:
         """The ratio of p99 to p50 latency."""
         return self.latency.percentile_us(990) / self.latency.percentile_us(500)
 
@@ -80,7 +80,10 @@ class Side:
             "per_s": round(median(self.rates), 1),
         }
         if self.latency.count:
-            fields |= {"latency_us": self.latency.summary(), "tail": round(self.tail_ratio, 2)}
+            fields |= {
+                "latency_us": self.latency.summary(),
+                "tail": round(self.p99_to_p50_ratio, 2),
+            }
         return fields
 
 
@@ -94,8 +97,8 @@ class Comparison:
     """
 
     name: str
-    ours: Side
-    peer: Side | None
+    ours: MeasuredSystem
+    peer: MeasuredSystem | None
     bar: float = 0.0
     tail_bar: float = 0.0
 
@@ -109,7 +112,7 @@ class Comparison:
         )
 
     @property
-    def meets_bar(self) -> bool | None:
+    def meets_rate_target(self) -> bool | None:
         """Whether pinfold's median rate relative to the baseline reaches the target `bar`.
 
         None without a target or a baseline.
@@ -117,13 +120,13 @@ class Comparison:
         return median(self.ratios) >= self.bar if self.bar and self.peer else None
 
     @property
-    def meets_tail_bar(self) -> bool | None:
+    def meets_tail_latency_target(self) -> bool | None:
         """Whether pinfold's p99 / p50 latency is at most `tail_bar` times the baseline's.
 
         None without a target or a baseline.
         """
         return (
-            self.ours.tail_ratio <= self.tail_bar * self.peer.tail_ratio
+            self.ours.p99_to_p50_ratio <= self.tail_bar * self.peer.p99_to_p50_ratio
             if self.tail_bar and self.peer
             else None
         )
@@ -142,9 +145,9 @@ class Comparison:
             }
         return fields | {
             "bar": self.bar,
-            "met": self.meets_bar,
+            "met": self.meets_rate_target,
             "tail_bar": self.tail_bar,
-            "tail_met": self.meets_tail_bar,
+            "tail_met": self.meets_tail_latency_target,
         }
 
 
@@ -197,8 +200,8 @@ def log_progress(message: str) -> None:
     print(message, file=sys.stderr, flush=True)
 
 
-def compare_sides(
-    name: str, ours: Side, peer: Side | None, rounds: int, bar: float = 0.0
+def compare_systems(
+    name: str, ours: MeasuredSystem, peer: MeasuredSystem | None, rounds: int, bar: float = 0.0
 ) -> Comparison:
     """Time both systems in `rounds` interleaved intervals each, alternating which goes first.
 
@@ -211,21 +214,21 @@ def compare_sides(
         side.work()
     for number in range(rounds):
         for side in sides if number % 2 else reversed(sides):
-            side.record_slice()
+            side.measure_interval()
     return Comparison(name, ours, peer, bar)
 
 
-def make_slice_runner(
+def make_timed_loop(
     call: Callable[[], object], seconds: float, operations_per_call: int = 1
-) -> Callable[[], Slice]:
+) -> Callable[[], TimedInterval]:
     """Return a function that repeats `call` for `seconds`, and returns the count and latencies."""
 
-    def run_slice() -> Slice:
+    def run_timed_loop() -> TimedInterval:
         started, latencies_ns = perf_counter(), list[int]()
         while (elapsed_s := perf_counter() - started) < seconds or not latencies_ns:
             call_start_ns = perf_counter_ns()
             call()
             latencies_ns.append(perf_counter_ns() - call_start_ns)
-        return Slice(len(latencies_ns) * operations_per_call, elapsed_s, latencies_ns)
+        return TimedInterval(len(latencies_ns) * operations_per_call, elapsed_s, latencies_ns)
 
-    return run_slice
+    return run_timed_loop

@@ -17,7 +17,13 @@ from time import perf_counter, perf_counter_ns
 import pinfold
 from benchmarks import peers
 from benchmarks.cache_rate import BLOCK, PRELOADED_KEYS, SETTINGS, make_key
-from benchmarks.measure import RunSize, SectionResult, Side, Slice, compare_sides
+from benchmarks.measure import (
+    MeasuredSystem,
+    RunSize,
+    SectionResult,
+    TimedInterval,
+    compare_systems,
+)
 from pinfold.core.answers import BatchAnswer, Pinned, Released
 from pinfold.core.commands import Batch, Body, Command, OpenSession, Pin, Unpin
 from pinfold.core.ids import HoldId, Peer, SessionId, group_id
@@ -69,7 +75,7 @@ class PinSession:
         self.groups.rotate()
         return Pin(self.groups[0])
 
-    def time_commands(self, in_flight: int, batch: int, seconds: float) -> Slice:
+    def time_commands(self, in_flight: int, batch: int, seconds: float) -> TimedInterval:
         sent_ns: dict[int, int] = {}
         latencies_ns: list[int] = []
         started = perf_counter()
@@ -87,7 +93,9 @@ class PinSession:
                     self.directory, Command(CLIENT, self.session, self.sequence, low, body)
                 )
             if not sent_ns:
-                return Slice(len(latencies_ns) * batch, perf_counter() - started, latencies_ns)
+                return TimedInterval(
+                    len(latencies_ns) * batch, perf_counter() - started, latencies_ns
+                )
             for message in self.receive_responses():
                 latencies_ns.append(perf_counter_ns() - sent_ns.pop(message.sequence))
                 for response in (
@@ -100,7 +108,9 @@ class PinSession:
                         self.holds.append(response.hold)
 
 
-def time_etcd_puts(etcd: peers.EtcdClient, in_flight: int, batch: int, seconds: float) -> Slice:
+def time_etcd_puts(
+    etcd: peers.EtcdClient, in_flight: int, batch: int, seconds: float
+) -> TimedInterval:
     """Time `in_flight` concurrent tasks that each overwrite their own etcd keys repeatedly."""
     client, latencies_ns = etcd.client, list[int]()
 
@@ -121,7 +131,7 @@ def time_etcd_puts(etcd: peers.EtcdClient, in_flight: int, batch: int, seconds: 
 
     started = perf_counter()
     etcd.runner.run(run_writers())
-    return Slice(len(latencies_ns) * batch, perf_counter() - started, latencies_ns)
+    return TimedInterval(len(latencies_ns) * batch, perf_counter() - started, latencies_ns)
 
 
 def run(size: RunSize) -> SectionResult:
@@ -140,13 +150,13 @@ def run(size: RunSize) -> SectionResult:
         session = PinSession(stack.enter_context(ClientWire(CLIENT)), cluster.endpoint)
         for name, pinfold_load, etcd_load, bar in CASES:
             promise = "validated, applied exactly once, synced"
-            ours = Side(
+            ours = MeasuredSystem(
                 "pinfold", promise, partial(session.time_commands, *pinfold_load, size.slice_s)
             )
-            peer = etcd and Side(
+            peer = etcd and MeasuredSystem(
                 "etcd",
                 PROMISES[etcd_load[1]],
                 partial(time_etcd_puts, etcd, *etcd_load, size.slice_s),
             )
-            result.lines.append(compare_sides(name, ours, peer, size.rounds, bar))
+            result.lines.append(compare_systems(name, ours, peer, size.rounds, bar))
     return result

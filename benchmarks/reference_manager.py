@@ -15,7 +15,7 @@ from itertools import count
 from time import perf_counter
 from typing import Any
 
-from benchmarks.measure import Slice
+from benchmarks.measure import TimedInterval
 
 SLOT, REFS = 0, 1
 WRITING = -1
@@ -113,7 +113,7 @@ class VllmManager:
 ManagerFactory = Callable[[int], ReferenceManager | VllmManager]
 
 
-def choose_manager() -> tuple[ManagerFactory, str, list[str]]:
+def choose_baseline_manager() -> tuple[ManagerFactory, str, list[str]]:
     """Return the baseline block manager's class, its display name, and hints for installing vLLM if
     it is missing.
 
@@ -130,9 +130,9 @@ def choose_manager() -> tuple[ManagerFactory, str, list[str]]:
     return VllmManager, "vLLM", []
 
 
-def time_cycles(
+def time_baseline_operations(
     make_manager: ManagerFactory, kind: str, batch: int, slots: int, seconds: float
-) -> Slice:
+) -> TimedInterval:
     """Time puts of new keys into free slots, or gets that all hit, with `batch` keys per call.
 
     The measurement repeats for `seconds`, each time with `slots` keys and a new manager.
@@ -154,4 +154,4 @@ def time_cycles(
             end_cycle(part)
         elapsed_s += perf_counter() - started
         done += slots
-    return Slice(done, elapsed_s)
+    return TimedInterval(done, elapsed_s)

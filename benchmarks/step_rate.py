@@ -14,7 +14,13 @@ from functools import partial
 from time import perf_counter
 
 from benchmarks import reference_manager
-from benchmarks.measure import RunSize, SectionResult, Side, Slice, compare_sides
+from benchmarks.measure import (
+    MeasuredSystem,
+    RunSize,
+    SectionResult,
+    TimedInterval,
+    compare_systems,
+)
 from pinfold.core.answers import BatchAnswer, Created, Pinned
 from pinfold.core.commands import Batch, Command, Create, OpenSession, Pin, PinPrefix, Spec, Unpin
 from pinfold.core.directory import Directory
@@ -84,7 +90,7 @@ class DirectoryHarness:
             self.send_command([Unpin(pinned.hold, len(pinned.routes))])
 
 
-def time_cycles(kind: str, batch: int, groups: int) -> Slice:
+def time_directory_operations(kind: str, batch: int, groups: int) -> TimedInterval:
     """Time the operation `kind` (put, get or get_run) for `groups` groups on a new directory."""
     bench = DirectoryHarness(groups)
     if kind != "put":
@@ -94,7 +100,7 @@ def time_cycles(kind: str, batch: int, groups: int) -> Slice:
     try:
         started = perf_counter()
         getattr(bench, kind)(batch, bench.specs)
-        return Slice(groups, perf_counter() - started)
+        return TimedInterval(groups, perf_counter() - started)
     finally:
         gc.enable()
 
@@ -111,26 +117,26 @@ def warm_heap(megabytes: int) -> list[list[int]]:
 
 def run(size: RunSize) -> SectionResult:
     ballast = warm_heap(WARM_MEGABYTES)
-    make_manager, name, missing = reference_manager.choose_manager()
+    make_manager, name, missing = reference_manager.choose_baseline_manager()
     result = SectionResult("One process, no network or disk; one-block groups.", missing=missing)
     for kind, bar in TARGET_RATIOS.items():
         for batch in BATCHES:
-            ours = Side(
+            ours = MeasuredSystem(
                 "pinfold",
                 "validated and ready to commit",
-                partial(time_cycles, kind, batch, size.cycles),
+                partial(time_directory_operations, kind, batch, size.cycles),
             )
             run_baseline = partial(
-                reference_manager.time_cycles,
+                reference_manager.time_baseline_operations,
                 make_manager,
                 kind.removesuffix("_run"),
                 batch,
                 size.cycles,
                 size.slice_s,
             )
-            peer = Side(name, "reference counts", run_baseline)
+            peer = MeasuredSystem(name, "reference counts", run_baseline)
             result.lines.append(
-                compare_sides(
+                compare_systems(
                     f"{kind}, batch {batch}",
                     ours,
                     peer,

@@ -11,7 +11,7 @@ from benchmarks import peers, workloads
 from benchmarks.measure import RunSize, SectionResult, Table, log_progress
 from pinfold.core.client.calls import Do
 from pinfold.core.commands import Drain
-from pinfold.workloads.cache_model import make_group_ids, model_exact_lru, model_usable_hits
+from pinfold.workloads.cache_model import make_group_ids, simulate_ideal_lru, simulate_usable_hits
 from pinfold.workloads.hit_rate import ENGINE, EngineCluster
 
 CAPACITIES = (1_000, 2_000, 5_000, 10_000, 20_000, 50_000)
@@ -36,7 +36,7 @@ def measure_hit_rate(
     return rate
 
 
-def measure_fault_survival(chains: workloads.Chains) -> tuple[float, float]:
+def measure_blocks_surviving_faults(chains: workloads.Chains) -> tuple[float, float]:
     """Return the fractions of cached blocks that stay usable after a node loss and after a drain.
 
     The node loss result is the mean over losing each of four nodes. The drain result counts only
@@ -78,7 +78,7 @@ def compare_with_lru(name: str, chains: workloads.Chains) -> tuple[str, ...]:
     return (
         name,
         *(
-            f"{sum(model_usable_hits(ids, size)) / sum(model_exact_lru(ids, size)):.2f}"
+            f"{sum(simulate_usable_hits(ids, size)) / sum(simulate_ideal_lru(ids, size)):.2f}"
             for size in CAPACITIES
         ),
     )
@@ -96,8 +96,10 @@ def run(_size: RunSize) -> SectionResult:
     except peers.NotInstalledError as error:
         result.missing.append(str(error))
         return result
-    common, kept = measure_fault_survival(conversation[:FAULT_REQUESTS])
-    distinct, _ = measure_fault_survival([chain[1:] for chain in conversation[:FAULT_REQUESTS]])
+    common, kept = measure_blocks_surviving_faults(conversation[:FAULT_REQUESTS])
+    distinct, _ = measure_blocks_surviving_faults(
+        [chain[1:] for chain in conversation[:FAULT_REQUESTS]]
+    )
     unequal = {
         ":".join(map(str, shares)): measure_hit_rate(conversation, 5_000, shares)
         for shares in ((8, 4, 2, 1), (8, 1))

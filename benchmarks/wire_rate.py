@@ -18,7 +18,13 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from benchmarks.measure import RunSize, SectionResult, Side, Slice, compare_sides
+from benchmarks.measure import (
+    MeasuredSystem,
+    RunSize,
+    SectionResult,
+    TimedInterval,
+    compare_systems,
+)
 from pinfold.core.ids import CopyId, NodeName, Peer
 from pinfold.core.requests import LetGo, NodeStat, Write, Written
 from pinfold.transport.buffers import copy_blocks, keep_frames_on_heap
@@ -86,7 +92,7 @@ def run_server(
 
 def time_pipelined_requests(
     wire: ClientWire, send_request: Callable[[int], None], count: int, in_flight: int
-) -> Slice:
+) -> TimedInterval:
     """Time `count` requests, with up to `in_flight` of them awaiting a response."""
     started = perf_counter()
     sent = received = 0
@@ -98,10 +104,10 @@ def time_pipelined_requests(
         if not responses:
             raise TimeoutError(f"no response in {RESPONSE_TIMEOUT_MS} ms: {wire.take_problems()}")
         received += len(responses)
-    return Slice(count, perf_counter() - started)
+    return TimedInterval(count, perf_counter() - started)
 
 
-def time_raw_tcp(pipe: Connection, address: Any, blocks: list[bytes], count: int) -> Slice:
+def time_raw_tcp(pipe: Connection, address: Any, blocks: list[bytes], count: int) -> TimedInterval:
     pipe.send("raw")
     with socket.create_connection(address) as connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -112,7 +118,7 @@ def time_raw_tcp(pipe: Connection, address: Any, blocks: list[bytes], count: int
                     connection.sendall(block)
             if number >= GROUPS_IN_FLIGHT:
                 connection.recv(1)
-        return Slice(count, perf_counter() - started)
+        return TimedInterval(count, perf_counter() - started)
 
 
 def run(size: RunSize) -> SectionResult:
@@ -128,7 +134,7 @@ def run(size: RunSize) -> SectionResult:
     indices, checksums = tuple(range(BLOCKS)), (0,) * BLOCKS
     with ClientWire("client/bench") as wire:
 
-        def send_stat(number: int) -> None:
+        def send_node_stat_request(number: int) -> None:
             wire.send(server, NodeStat(Peer("client/bench"), str(number)))
 
         def send_group(number: int) -> None:
@@ -137,26 +143,26 @@ def run(size: RunSize) -> SectionResult:
                 Write(Peer("client/bench"), str(number), COPY, indices, checksums, tuple(blocks)),
             )
 
-        groups = Side(
+        groups = MeasuredSystem(
             "wire",
             "one message per block, copied into place",
             partial(time_pipelined_requests, wire, send_group, size.transfers, GROUPS_IN_FLIGHT),
         )
-        raw = Side(
+        raw = MeasuredSystem(
             "raw TCP",
             "received in place",
             partial(time_raw_tcp, parent_pipe, raw_address, blocks, size.transfers),
         )
-        result.lines.append(compare_sides("groups", groups, raw, size.rounds))
+        result.lines.append(compare_systems("groups", groups, raw, size.rounds))
         messages = size.transfers * MESSAGES_PER_TRANSFER
         for in_flight, count in ((MESSAGES_IN_FLIGHT, messages), (1, messages // 10)):
-            small = Side(
+            small = MeasuredSystem(
                 "wire",
                 "answered",
-                partial(time_pipelined_requests, wire, send_stat, count, in_flight),
+                partial(time_pipelined_requests, wire, send_node_stat_request, count, in_flight),
             )
             result.lines.append(
-                compare_sides(f"small messages, {in_flight} in flight", small, None, size.rounds)
+                compare_systems(f"small messages, {in_flight} in flight", small, None, size.rounds)
             )
     parent_pipe.send("end")
     return result

@@ -95,7 +95,7 @@ def audit_recorded_copies(
             )
 
 
-def find_unsettled(state: DirectoryState) -> Iterator[Finding]:
+def find_unfinished_work(state: DirectoryState) -> Iterator[Finding]:
     """Yield a finding for everything that should not remain once a cluster is quiescent.
 
     This covers unreleased holds, groups that are being written, moved or evicted, and copies that
@@ -138,7 +138,7 @@ def audit_cluster(
         ]
     ignored_kinds = {"passing", "leaked_hold"} if holds_expected else {"passing"}
     return findings + [
-        finding for finding in find_unsettled(state) if finding.kind not in ignored_kinds
+        finding for finding in find_unfinished_work(state) if finding.kind not in ignored_kinds
     ]
 
 

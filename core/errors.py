@@ -175,7 +175,7 @@ class Refusal:
         return "; ".join(parts)
 
 
-def _restore(kind: type[BaseException], args: tuple[object, ...]) -> BaseException:
+def _unpickle_exception(kind: type[BaseException], args: tuple[object, ...]) -> BaseException:
     """Unpickle an exception without calling its constructor, whose parameters may not be `args`."""
     error = kind.__new__(kind)
     error.args = args
@@ -188,7 +188,7 @@ class PinfoldError(Exception):
     exit_code = 1
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _restore, (type(self), self.args), vars(self)
+        return _unpickle_exception, (type(self), self.args), vars(self)
 
 
 class RefusalError(PinfoldError):
@@ -231,7 +231,7 @@ class InvariantViolation(AssertionError):
         self.story = story
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _restore, (type(self), self.args), vars(self)
+        return _unpickle_exception, (type(self), self.args), vars(self)
 
 
 def exit_code(refusal: Refusal, definite: bool) -> int:

@@ -22,7 +22,7 @@ else:
         kind = type(record)
         plan = _plans.get(kind)
         if plan is None:
-            plan = _plans[kind] = _make_field_plan(kind)
+            plan = _plans[kind] = _make_field_accessors(kind)
         read_fields, positions = plan
         values = list(read_fields(record))
         try:
@@ -33,7 +33,7 @@ else:
         return kind(*values)
 
 
-def _make_field_plan(kind: type) -> tuple[Any, dict[str, int]]:
+def _make_field_accessors(kind: type) -> tuple[Any, dict[str, int]]:
     """Return a getter for all fields of a class, and each field's position in its constructor."""
     names = [field.name for field in attrs.fields(kind)]
     if len(names) < 2:

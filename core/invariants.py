@@ -54,7 +54,7 @@ def _build_invariants() -> dict[str, Invariant]:
         ),
         "COPY-2": Invariant(
             "exactly one authoritative copy, verified at its node",
-            (directory.check_single_authority, *NODE_INVARIANTS.get("COPY-2", ())),
+            (directory.check_one_authoritative_copy, *NODE_INVARIANTS.get("COPY-2", ())),
             "every step; quiescence",
         ),
         "COPY-3": Invariant(

@@ -111,7 +111,7 @@ def trim_defaults(packed: tuple[Any, ...], defaults: tuple[Any, ...]) -> tuple[A
     return packed[:end]
 
 
-def packed_defaults(kind: type) -> tuple[Any, ...]:
+def pack_added_field_defaults(kind: type) -> tuple[Any, ...]:
     """Return the plain form of the defaults of the fields declared with `added_field`."""
     hints = dict(serialized_fields(kind))
     return tuple(
@@ -228,7 +228,7 @@ def _make_class_packer(kind: Any) -> Convert:
             ]
         )
 
-    defaults = packed_defaults(kind)
+    defaults = pack_added_field_defaults(kind)
     return (lambda value: trim_defaults(pack_fields(value), defaults)) if defaults else pack_fields
 
 

@@ -102,7 +102,7 @@ class Engine:
 
     def __init__(self) -> None:
         self.now = 0
-        self.mail: deque[tuple[str, Any]] = deque()
+        self.messages: deque[tuple[str, Any]] = deque()
         self.inbox: list[Any] = []
         self.sequence = 0
         self.store = DictStore()
@@ -126,15 +126,15 @@ class Engine:
 
     def send(self, target: str, message: Any) -> None:
         """Queue a message for `target`. This method is the transport port."""
-        self.mail.append((target, message))
+        self.messages.append((target, message))
 
     def run(self) -> None:
         """Deliver messages, I/O completions and timer ticks until none is pending."""
         while True:
             for driver in self.drivers.values():
                 driver.flush()
-            if self.mail:
-                target, message = self.mail.popleft()
+            if self.messages:
+                target, message = self.messages.popleft()
                 if target == ENGINE:
                     self.inbox.append(message)
                 else:
@@ -154,12 +154,12 @@ class Engine:
                 driver.handle(events.Tick(), self.now)
             if (
                 not finished
-                and not self.mail
+                and not self.messages
                 and not any(driver.holding for driver in self.drivers.values())
             ):
                 return
 
-    def ask(self, target: str, message: Any) -> Any:
+    def send_and_wait(self, target: str, message: Any) -> Any:
         """Send one message, run the cluster until it is idle, and return the response."""
         self.inbox.clear()
         self.send(target, message)
@@ -167,47 +167,51 @@ class Engine:
         response = self.inbox[-1]
         return getattr(response, "answer", response)
 
-    def command(self, session: SessionId, body: Any) -> Any:
+    def run_command(self, session: SessionId, body: Any) -> Any:
         """Send `body` to the directory as the session's next command, and return the response."""
         self.sequence += 1
-        return self.ask(
+        return self.send_and_wait(
             DIRECTORY, commands.Command(ENGINE, session, self.sequence, self.sequence, body)
         )
 
 
 def main() -> None:
     engine = Engine()
-    session = engine.ask(DIRECTORY, commands.OpenSession(ENGINE, "engine-token")).session
+    session = engine.send_and_wait(DIRECTORY, commands.OpenSession(ENGINE, "engine-token")).session
     key = Key("tenant", "model", "r1", Layout(), prefix="the quick brown fox", blocks=2)
     blocks = (b"k-and-v0", b"k-and-v1")
     checksums = tuple(zlib.crc32(block) for block in blocks)
 
-    created = engine.command(session, commands.Create(commands.Spec(group_id(key), key, (8, 8))))
+    created = engine.run_command(
+        session, commands.Create(commands.Spec(group_id(key), key, (8, 8)))
+    )
     print(f"created {created.copy} at {created.node}; pinned by {created.hold}")
-    engine.ask(
+    engine.send_and_wait(
         created.address, requests.Write(ENGINE, "w", created.copy, (0, 1), checksums, blocks)
     )
-    sealed = engine.ask(
+    sealed = engine.send_and_wait(
         created.address,
         requests.EndWrite(ENGINE, "e", created.copy, manifest_hash("crc32", (8, 8), checksums)),
     )
     print(f"sealed {sealed.copy}: {engine.directory.state.groups[created.group].state.name}")
 
-    refused = engine.command(session, commands.Evict(created.group))
+    refused = engine.run_command(session, commands.Evict(created.group))
     print(f"evict: {refused.refusal}")
-    engine.command(session, commands.Unpin(created.hold))
-    moved = engine.command(session, commands.Move(created.group, NodeName("n2")))
-    pinned = engine.command(session, commands.Pin(created.group))
-    read = engine.ask(pinned.route.address, requests.Read(ENGINE, "r", pinned.route.copy, (0, 1)))
+    engine.run_command(session, commands.Unpin(created.hold))
+    moved = engine.run_command(session, commands.Move(created.group, NodeName("n2")))
+    pinned = engine.run_command(session, commands.Pin(created.group))
+    read = engine.send_and_wait(
+        pinned.route.address, requests.Read(ENGINE, "r", pinned.route.copy, (0, 1))
+    )
     assert isinstance(read, requests.Blocks)
     assert read.data == blocks
     print(
         f"moved as {moved.move}; read {b''.join(read.data)!r} from {pinned.route.node} at epoch "
         f"{pinned.route.epoch}"
     )
-    engine.command(session, commands.Unpin(pinned.hold))
+    engine.run_command(session, commands.Unpin(pinned.hold))
 
-    closed = engine.ask(DIRECTORY, commands.CloseSession(ENGINE, "bye", session))
+    closed = engine.send_and_wait(DIRECTORY, commands.CloseSession(ENGINE, "bye", session))
     assert isinstance(closed, answers.SessionClosed)
     invariants.check_all(engine.directory.state, engine.directory.config)
     restored = Directory.load(engine.store.load())

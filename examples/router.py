@@ -27,13 +27,13 @@ from urllib.parse import urlsplit
 import pinfold
 from pinfold.core.ids import GroupId, Tier
 
-PIECE = 256
+PIECE_CHARS = 256
 """The number of prompt characters per piece. The router hashes each piece to match prefixes."""
-REMEMBERED = 20_000
+PIECES_PER_ENGINE_MAX = 20_000
 """The number of prompt pieces remembered per engine, which is about what fits in its cache."""
-AWAY_S = 5.0
+AVOID_FAILED_S = 5.0
 """How long an engine is ranked last after it has failed."""
-ANSWER_S = 600.0
+RESPONSE_TIMEOUT_S = 600.0
 """The timeout for an engine's response."""
 COSTS = pinfold.Costs()
 
@@ -45,23 +45,25 @@ class Engine:
         self.url = url
         self.seen: OrderedDict[GroupId, None] = OrderedDict()
         self.busy_ms = 0.0
-        self.away_until = 0.0
+        self.avoid_until = 0.0
 
-    def note(self, pieces: list[GroupId]) -> None:
+    def remember_prefixes(self, pieces: list[GroupId]) -> None:
         """Record that the engine has used these prompt pieces, and forget the oldest ones."""
         for piece in pieces:
             self.seen[piece] = None
             self.seen.move_to_end(piece)
-        while len(self.seen) > REMEMBERED:
+        while len(self.seen) > PIECES_PER_ENGINE_MAX:
             self.seen.popitem(last=False)
 
 
-def pieces_of(request: dict[str, Any]) -> list[GroupId]:
+def hash_prompt_prefixes(request: dict[str, Any]) -> list[GroupId]:
     """Split a request's prompt into pieces, and hash the prefix that ends at each piece."""
     text = json.dumps(request.get("messages") or request.get("prompt") or "", ensure_ascii=False)
     chain, digest = [], request.get("model", "").encode()
-    for start in range(0, len(text) - PIECE + 1, PIECE):
-        digest = blake2b(digest + text[start : start + PIECE].encode(), digest_size=16).digest()
+    for start in range(0, len(text) - PIECE_CHARS + 1, PIECE_CHARS):
+        digest = blake2b(
+            digest + text[start : start + PIECE_CHARS].encode(), digest_size=16
+        ).digest()
         chain.append(GroupId(digest))
     return chain
 
@@ -75,7 +77,7 @@ class Router:
         self._lock = Lock()
         self._number = 0
 
-    def ranked(self, pieces: list[GroupId]) -> list[tuple[Engine, float]]:
+    def rank_engines(self, pieces: list[GroupId]) -> list[tuple[Engine, float]]:
         """Return the engines, best first, each with the request's estimated time on it in ms.
 
         Engines that failed recently come last.
@@ -98,21 +100,23 @@ class Router:
                 (self.engines[each.worker], each.compute_ms + each.move_ms + COSTS.compute)
                 for each in advice
             ]
-            return sorted(ranked, key=lambda each: each[0].away_until > monotonic())
+            return sorted(ranked, key=lambda each: each[0].avoid_until > monotonic())
 
-    def begins(self, engine: Engine, pieces: list[GroupId], busy_ms: float) -> None:
+    def record_request_start(self, engine: Engine, pieces: list[GroupId], busy_ms: float) -> None:
         """Record that a request has started on `engine`, adding its load and its prefix."""
         with self._lock:
             engine.busy_ms += busy_ms
-            engine.note(pieces)
+            engine.remember_prefixes(pieces)
 
-    def ends(self, engine: Engine, busy_ms: float, *, failed: bool) -> None:
-        """Remove a finished request's load. After a failure, avoid the engine for `AWAY_S`."""
+    def record_request_end(self, engine: Engine, busy_ms: float, *, failed: bool) -> None:
+        """Remove a finished request's load. After a failure, avoid the engine for
+        `AVOID_FAILED_S`.
+        """
         with self._lock:
             engine.busy_ms -= busy_ms
             if failed:
                 engine.seen.clear()  # the engine will restart with an empty cache
-                engine.away_until = monotonic() + AWAY_S
+                engine.avoid_until = monotonic() + AVOID_FAILED_S
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -123,18 +127,18 @@ class Handler(BaseHTTPRequestHandler):
     prefill: Router
 
     def do_GET(self) -> None:
-        self._forward(b"", [])
+        self._forward_request(b"", [])
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         pieces = list[GroupId]()
         with suppress(ValueError, AttributeError):  # The engine reports malformed requests.
-            pieces = pieces_of(json.loads(body))
+            pieces = hash_prompt_prefixes(json.loads(body))
         if pieces and self.prefill.engines and self.path.endswith("/completions"):
-            body = self._prefilled(json.loads(body), pieces) or body
-        self._forward(body, pieces)
+            body = self._run_prefill(json.loads(body), pieces) or body
+        self._forward_request(body, pieces)
 
-    def _prefilled(self, request: dict[str, Any], pieces: list[GroupId]) -> bytes | None:
+    def _run_prefill(self, request: dict[str, Any], pieces: list[GroupId]) -> bytes | None:
         """Run the prefill, and return the request body for the decode engine.
 
         The body's `kv_transfer_params` make the decode engine wait until the prompt's KV is in
@@ -143,38 +147,41 @@ class Handler(BaseHTTPRequestHandler):
         dropped = "stream", "stream_options", "max_completion_tokens", "min_tokens", "n"
         prefill_request = {name: value for name, value in request.items() if name not in dropped}
         prefill_request |= {"max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
-        for engine, busy_ms in self.prefill.ranked(pieces):
-            self.prefill.begins(engine, pieces, busy_ms)
-            connection, reply = HTTPConnection(urlsplit(engine.url).netloc, timeout=ANSWER_S), None
+        for engine, busy_ms in self.prefill.rank_engines(pieces):
+            self.prefill.record_request_start(engine, pieces, busy_ms)
+            connection, reply = (
+                HTTPConnection(urlsplit(engine.url).netloc, timeout=RESPONSE_TIMEOUT_S),
+                None,
+            )
             with closing(connection), suppress(OSError, HTTPException, ValueError):
-                response = self._ask(connection, json.dumps(prefill_request).encode())
+                response = self._send_to_engine(connection, json.dumps(prefill_request).encode())
                 reply = response and json.load(response)
-            self.prefill.ends(engine, busy_ms, failed=reply is None)
+            self.prefill.record_request_end(engine, busy_ms, failed=reply is None)
             if reply is not None:
                 return json.dumps(
                     request | {"kv_transfer_params": reply.get("kv_transfer_params")}
                 ).encode()
         return None  # the decode engine computes the prompt itself
 
-    def _forward(self, body: bytes, pieces: list[GroupId]) -> None:
+    def _forward_request(self, body: bytes, pieces: list[GroupId]) -> None:
         """Try the engines in rank order, and relay the first response."""
-        for engine, busy_ms in self.router.ranked(pieces):
-            self.router.begins(engine, pieces, busy_ms)
+        for engine, busy_ms in self.router.rank_engines(pieces):
+            self.router.record_request_start(engine, pieces, busy_ms)
             connection, response = (
-                HTTPConnection(urlsplit(engine.url).netloc, timeout=ANSWER_S),
+                HTTPConnection(urlsplit(engine.url).netloc, timeout=RESPONSE_TIMEOUT_S),
                 None,
             )
             try:
-                response = self._ask(connection, body)
+                response = self._send_to_engine(connection, body)
                 if response is not None:
-                    self._pass_on(response, engine)
+                    self._relay_response(response, engine)
                     return
             finally:
                 connection.close()
-                self.router.ends(engine, busy_ms, failed=response is None)
+                self.router.record_request_end(engine, busy_ms, failed=response is None)
         self.send_error(503, "no engine answers")
 
-    def _ask(self, connection: HTTPConnection, body: bytes) -> HTTPResponse | None:
+    def _send_to_engine(self, connection: HTTPConnection, body: bytes) -> HTTPResponse | None:
         """Send the request to an engine. Return None if it failed and another may be tried."""
         skipped = "host", "connection", "content-length"
         headers = {
@@ -187,7 +194,7 @@ class Handler(BaseHTTPRequestHandler):
             return None
         return None if response.status >= 500 else response
 
-    def _pass_on(self, response: HTTPResponse, engine: Engine) -> None:
+    def _relay_response(self, response: HTTPResponse, engine: Engine) -> None:
         """Stream the engine's response to the client, so that tokens arrive without delay."""
         self.send_response(response.status)
         for name in ("Content-Type", "Content-Length"):

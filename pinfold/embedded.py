@@ -139,7 +139,7 @@ class EmbeddedCluster(VirtualTime):
         self.members[f"node/{name}"] = member = Member(
             Driver(node, wire=port, bytework=bytework), port, node, bytework
         )
-        self._step_member(member, Tick())
+        self._step_state_machine(member, Tick())
 
     def node_config(self, name: str) -> NodeConfig:
         """Return the configuration with which a node starts. Override this for nodes that
@@ -204,15 +204,15 @@ class EmbeddedCluster(VirtualTime):
             busy = True
             member = self.members.get(delivery.target)
             if member is not None:
-                self._step_member(member, delivery.message)
+                self._step_state_machine(member, delivery.message)
         for member in list(self.members.values()):
             if member.bytework is not None:
                 for completion in member.bytework.poll():
                     busy = True
-                    self._step_member(member, completion)
+                    self._step_state_machine(member, completion)
             for unreachable in member.port.unreachable():
                 if member.port.name != DIRECTORY:
-                    self._step_member(member, unreachable)
+                    self._step_state_machine(member, unreachable)
             alarm = member.driver.alarm
             if alarm is not None and alarm <= self.now:
                 busy |= self._fire_alarm(member)
@@ -222,7 +222,7 @@ class EmbeddedCluster(VirtualTime):
         """Deliver a `Tick` to a state machine whose timer is due. Return whether it made
         progress.
         """
-        self._step_member(member, Tick())
+        self._step_state_machine(member, Tick())
         alarm = member.driver.alarm
         return (
             alarm is None
@@ -231,7 +231,7 @@ class EmbeddedCluster(VirtualTime):
             or self.wire.in_flight > 0
         )
 
-    def _step_member(self, member: Member, event: Any) -> None:
+    def _step_state_machine(self, member: Member, event: Any) -> None:
         self.count_step()
         ready = member.driver.handle(event, self.now)
         member.driver.flush()
@@ -239,7 +239,7 @@ class EmbeddedCluster(VirtualTime):
             check_node(member.machine.state, member.machine.config)
         del ready
 
-    def _scheduled_times(self) -> Iterator[int]:
+    def _iter_scheduled_times(self) -> Iterator[int]:
         if self.wire.next_arrival_ms is not None:
             yield self.wire.next_arrival_ms
         for member in self.members.values():
@@ -248,13 +248,13 @@ class EmbeddedCluster(VirtualTime):
 
     def tell(self, client: str, event: Any) -> None:
         """Deliver an event (`Call`, `CancelCall`) to a client."""
-        self._step_member(self.members[client], event)
+        self._step_state_machine(self.members[client], event)
 
     def call(self, client: str, op: Any, timeout_ms: int = 10_000) -> calls.Done | calls.Failed:
         """Run one call to completion, advancing virtual time only as needed."""
         member = self.members[client]
         call_id = self.steps
-        self._step_member(member, calls.Call(call_id, op, timeout_ms))
+        self._step_state_machine(member, calls.Call(call_id, op, timeout_ms))
         while True:
             self.settle()
             for index, (target, message) in enumerate(member.replies):

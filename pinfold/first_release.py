@@ -257,7 +257,7 @@ def _convert_store(
             groups[spec.group] = GroupRecord(group, (evolve(copy, slots=spec.slots),))
     directory = Directory(DirectoryConfig(), Directory.load(tables))
     writes = directory.restore(
-        0, restoration.beyond(int(time.time())), cluster=identity.store_id
+        0, restoration.revision_bound_at(int(time.time())), cluster=identity.store_id
     ).persist
     folder = _staging_path(path).parent
     with LmdbStore(

@@ -87,17 +87,17 @@ EFFECT_DESCRIPTIONS: Final[dict[str, str]] = {
 }
 
 OTHER_COPY_DESCRIPTIONS: Final[dict[str, str]] = {
-    "supersede_others": (
+    "supersede_other_copy": (
         "incoming copies become FREEING; readable ones become RETIRING and are never promoted"
     ),
-    "promote_after_abort": "unchanged; if the source was lost, the same as `supersede_others`",
-    "retire_authority": "the authoritative copy becomes RETIRING for its grace period",
-    "evict_others": (
+    "promote_after_abort": "unchanged; if the source was lost, the same as `supersede_other_copy`",
+    "retire_authoritative_copy": "the authoritative copy becomes RETIRING for its grace period",
+    "evict_other_copy": (
         "held copies become RETIRING, absent ones are dropped, and the rest become FREEING"
     ),
     "promote_after_loss": (
         "a promoted replica becomes AUTHORITATIVE and a move's target FREEING; otherwise the "
-        "same as `supersede_others`"
+        "same as `supersede_other_copy`"
     ),
 }
 
@@ -160,7 +160,7 @@ def _format_events() -> str:
     )
 
 
-def state_edges() -> dict[tuple[State, State], tuple[On, ...]]:
+def collect_state_edges() -> dict[tuple[State, State], tuple[On, ...]]:
     """Map each `(from, to)` pair of states to the events that cause it, in the order of `On`.
 
     Transitions that stay in their state are omitted.
@@ -178,7 +178,7 @@ def state_edges() -> dict[tuple[State, State], tuple[On, ...]]:
 def format_mermaid() -> str:
     """Return the Mermaid diagram of all state changes, without self-transitions."""
     lines = ["stateDiagram-v2", "    [*] --> WRITING: CREATE"]
-    for (source, target), events in state_edges().items():
+    for (source, target), events in collect_state_edges().items():
         lines.append(f"    {source.name} --> {target.name}: {', '.join(on.name for on in events)}")
     lines.append("    EVICTED --> [*]: DELETE")
     return "\n".join(lines) + "\n"

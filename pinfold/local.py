@@ -31,7 +31,7 @@ from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import open_node_disk
 from pinfold.client import Connection, start_client_loop
 from pinfold.client.device import LocalDevice
-from pinfold.core.directory.recovery.restoration import floor_at
+from pinfold.core.directory.recovery.restoration import revision_floor_at
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
 from pinfold.core.errors import PeerError, WorldError
@@ -201,7 +201,7 @@ class _LocalWire(_Port):
         self.device = (
             None
             if hbm is None
-            else LocalDevice(hbm, NodeName(settings.node.name), NODE, self._checksum_of)
+            else LocalDevice(hbm, NodeName(settings.node.name), NODE, self._get_checksum_algorithm)
         )
         self._open_disk = open_disk
         self._lock = Lock()  # guards the wakeup descriptor
@@ -216,10 +216,10 @@ class _LocalWire(_Port):
             stack.callback(self._close_wakeup_fd)
             self._directory = self._make_directory(settings, path, ports, log)
             self._directory.stats.tracer = make_tracer()
-            stack.callback(self._close_store)
+            stack.callback(self._close_metadata_store)
             self._node = self._make_node(settings, path, ports, log, stack)
             self._node.stats.tracer = make_tracer()
-            self._await_node()
+            self._wait_for_node_ready()
             self._stack = stack.pop_all()
 
     def _make_directory(
@@ -246,7 +246,7 @@ class _LocalWire(_Port):
         store = open_store()
         # Start from a revision derived from the current time. The data folder may be a duplicate
         # whose disk tier is newer than its metadata.
-        floor = floor_at(time.time_ns()) if store.term else 0
+        floor = revision_floor_at(time.time_ns()) if store.term else 0
         identity = ShardIdentity(cluster=store.identity.store_id, floor=lambda: floor)
         loop = DirectoryLoop(
             settings.directory_config(), self._host, port, open_store, log, identity=identity
@@ -304,7 +304,7 @@ class _LocalWire(_Port):
         loop.start()
         return loop
 
-    def _checksum_of(self, group: GroupId) -> str:
+    def _get_checksum_algorithm(self, group: GroupId) -> str:
         """Return a stored group's checksum algorithm, or "". May be called from any thread."""
         record = self._directory.machine.state.groups.get(group)
         return "" if record is None else record.spec.checksum
@@ -321,7 +321,7 @@ class _LocalWire(_Port):
         self.shared = SharedMappings({NODE: mmap(tier.shared_fd, 0, access=ACCESS_READ)})
         return tier
 
-    def _await_node(self) -> None:
+    def _wait_for_node_ready(self) -> None:
         """Run the loops until the directory is ready to place groups on the node."""
         until, links = time.monotonic() + READY_S, self._directory.machine.state.links
         while not any(link.ready for link in links.values()):
@@ -405,7 +405,7 @@ class _LocalWire(_Port):
     def _poll_ready_fds(self, wait_ms: int) -> list[int]:
         return [fd for fd, _ in self._poller.poll(wait_ms)]
 
-    def _close_store(self) -> None:
+    def _close_metadata_store(self) -> None:
         # Close the loop's current metadata store, because the loop may have reopened the original
         # one.
         self._directory.store.close()

@@ -100,14 +100,14 @@ def aborted_in_silence(group: Group, copy: Copy, facts: Facts) -> tuple[Group, C
 
 def lost_with_its_source(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Continue a move with a record that still names the lost source."""
-    after, new_copy = transitions.remove_authority(group, copy, facts)
+    after, new_copy = transitions.remove_authoritative_copy(group, copy, facts)
     after.source = group.source
     return after, new_copy
 
 
 def lost_and_still_leaving(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Keep a deferred eviction pending after the group was lost."""
-    after, new_copy = transitions.remove_authority(group, copy, facts)
+    after, new_copy = transitions.remove_authoritative_copy(group, copy, facts)
     after.leaving = group.leaving
     return after, new_copy
 
@@ -192,11 +192,13 @@ def _omit_precondition(name: str, check: str, breaks: str, view: str = "Any") ->
     return Canary(f"without_{check}", evolve(transition, checks=kept), breaks, view)
 
 
-def _replace_body(name: str, body: TransitionBody, breaks: str, view: str = "Any") -> Canary:
+def _replace_transition_body(
+    name: str, body: TransitionBody, breaks: str, view: str = "Any"
+) -> Canary:
     return Canary(body.__name__, evolve(BY_NAME[name], body=body), breaks, view)
 
 
-def _replace_others_rule(
+def _replace_other_copy_update(
     name: str, others_rule: OtherCopyUpdate | None, breaks: str, view: str = "Any"
 ) -> Canary:
     canary_name = "nobody_else_changes" if others_rule is None else others_rule.__name__
@@ -204,41 +206,43 @@ def _replace_others_rule(
 
 
 CANARIES: Final[tuple[Canary, ...]] = (
-    _replace_body("WRITING/SEALED/INCOMING", sealed_without_hash, "COPY-1"),
-    _replace_body("WRITING/ENDED/INCOMING", ended_in_local, "TABLE"),
+    _replace_transition_body("WRITING/SEALED/INCOMING", sealed_without_hash, "COPY-1"),
+    _replace_transition_body("WRITING/ENDED/INCOMING", ended_in_local, "TABLE"),
     _omit_precondition("WRITING/DUE/RETIRING", "no_pins_on_it", "USE-1"),
-    _replace_body("LOCAL/MOVE/INCOMING", moved_without_target, "MOVE-1"),
+    _replace_transition_body("LOCAL/MOVE/INCOMING", moved_without_target, "MOVE-1"),
     _omit_precondition("LOCAL/PIN", "copy_is_readable", "USE-1"),
     _omit_precondition("LOCAL/EVICT", "unreferenced", "HOLD-1", "Named"),
-    _replace_others_rule("LOCAL/EVICT", frees_what_is_held, "USE-1"),
+    _replace_other_copy_update("LOCAL/EVICT", frees_what_is_held, "USE-1"),
     _omit_precondition("LOCAL/ADOPT", "can_take_over", "COPY-3"),
     _omit_precondition("LOCAL/DROP_REPLICA", "is_replica", "COPY-2", "Named"),
     _omit_precondition("LOCAL/DROP_REPLICA", "not_last_readable", "HOLD-1", "Named"),
-    _replace_others_rule("LOCAL/GONE/AUTHORITATIVE", None, "COPY-2", "Named"),
+    _replace_other_copy_update("LOCAL/GONE/AUTHORITATIVE", None, "COPY-2", "Named"),
     _omit_precondition("LOCAL/DUE/RETIRING", "not_the_last", "MOVE-2"),
-    _replace_body("LOCAL/GONE/AUTHORITATIVE", lost_and_still_leaving, "HOLD-1"),
-    _replace_body("LOCAL/COPY_DONE/REPLICA", two_authorities, "COPY-2", "Named"),
-    _replace_body("REMOTE/ENDED/REPLICA", transitions.mark_absent, "MOVE-2"),
-    _replace_body("LOCAL/RETURN/AUTHORITATIVE", back_in_old_epoch, "OWN-1"),
-    _replace_body("LOCAL/RETURN/REPLICA", back_and_smaller, "CAP-1"),
+    _replace_transition_body("LOCAL/GONE/AUTHORITATIVE", lost_and_still_leaving, "HOLD-1"),
+    _replace_transition_body("LOCAL/COPY_DONE/REPLICA", two_authorities, "COPY-2", "Named"),
+    _replace_transition_body("REMOTE/ENDED/REPLICA", transitions.mark_absent, "MOVE-2"),
+    _replace_transition_body("LOCAL/RETURN/AUTHORITATIVE", back_in_old_epoch, "OWN-1"),
+    _replace_transition_body("LOCAL/RETURN/REPLICA", back_and_smaller, "CAP-1"),
     _omit_precondition("LOCAL/CREATE", "nothing_readable", "HOLD-1", "Named"),
     _omit_precondition("LOCAL/FOUND/AUTHORITATIVE", "is_newest", "BYTES-1"),
-    _replace_others_rule("REMOTE/ADOPT", None, "COPY-2", "Named"),
-    _replace_body("REMOTE/DUE/RETIRING", freed_while_absent, "MOVE-2"),
-    _replace_body("MIGRATING_OUT/DROP_REPLICA", dropped_at_once, "USE-1"),
-    _replace_others_rule("MIGRATING_OUT/EVICT", drops_what_is_there, "CAP-1"),
-    _replace_body("MIGRATING_OUT/COPY_DONE/INCOMING", committed_in_old_epoch, "OWN-1"),
-    _replace_others_rule("MIGRATING_OUT/COPY_DONE/INCOMING", None, "COPY-2", "Named"),
-    _replace_body("MIGRATING_OUT/ENDED/INCOMING", aborted_in_silence, "COPY-2", "Named"),
-    _replace_body("MIGRATING_OUT/GONE/AUTHORITATIVE", lost_with_its_source, "MOVE-1", "Named"),
-    _replace_body("MIGRATING_OUT/CREATE", created_in_place, "BYTES-1"),
-    _replace_others_rule("MIGRATING_OUT/CREATE", None, "BYTES-1"),
-    _replace_body("MIGRATING_IN/DROP_REPLICA", dropped_at_once, "USE-1"),
-    _replace_body("MIGRATING_IN/ENDED/INCOMING", aborted_away_from_home, "COPY-2"),
-    _replace_others_rule("MIGRATING_IN/GONE/AUTHORITATIVE", promotes_all, "COPY-2"),
-    _replace_body("EVICTING/GONE/FREEING", never_over, "LIVE-1"),
-    _replace_body("EVICTING/GONE/RETIRING", over_too_early, "MOVE-1"),
-    _replace_body("EVICTING/RETURN/RETIRING", goes_back, "COPY-3"),
-    _replace_body("EVICTED/CREATE", created_without_version, "EPOCH-1"),
-    _replace_body("EVICTED/DELETE", deleted_with_a_trace, "LIVE-1"),
+    _replace_other_copy_update("REMOTE/ADOPT", None, "COPY-2", "Named"),
+    _replace_transition_body("REMOTE/DUE/RETIRING", freed_while_absent, "MOVE-2"),
+    _replace_transition_body("MIGRATING_OUT/DROP_REPLICA", dropped_at_once, "USE-1"),
+    _replace_other_copy_update("MIGRATING_OUT/EVICT", drops_what_is_there, "CAP-1"),
+    _replace_transition_body("MIGRATING_OUT/COPY_DONE/INCOMING", committed_in_old_epoch, "OWN-1"),
+    _replace_other_copy_update("MIGRATING_OUT/COPY_DONE/INCOMING", None, "COPY-2", "Named"),
+    _replace_transition_body("MIGRATING_OUT/ENDED/INCOMING", aborted_in_silence, "COPY-2", "Named"),
+    _replace_transition_body(
+        "MIGRATING_OUT/GONE/AUTHORITATIVE", lost_with_its_source, "MOVE-1", "Named"
+    ),
+    _replace_transition_body("MIGRATING_OUT/CREATE", created_in_place, "BYTES-1"),
+    _replace_other_copy_update("MIGRATING_OUT/CREATE", None, "BYTES-1"),
+    _replace_transition_body("MIGRATING_IN/DROP_REPLICA", dropped_at_once, "USE-1"),
+    _replace_transition_body("MIGRATING_IN/ENDED/INCOMING", aborted_away_from_home, "COPY-2"),
+    _replace_other_copy_update("MIGRATING_IN/GONE/AUTHORITATIVE", promotes_all, "COPY-2"),
+    _replace_transition_body("EVICTING/GONE/FREEING", never_over, "LIVE-1"),
+    _replace_transition_body("EVICTING/GONE/RETIRING", over_too_early, "MOVE-1"),
+    _replace_transition_body("EVICTING/RETURN/RETIRING", goes_back, "COPY-3"),
+    _replace_transition_body("EVICTED/CREATE", created_without_version, "EPOCH-1"),
+    _replace_transition_body("EVICTED/DELETE", deleted_with_a_trace, "LIVE-1"),
 )

@@ -25,7 +25,7 @@ from proofs.view import is_allowed as is_allowed
 NAME: Final = f"<{__name__}>"
 
 
-def contract_source(contract: Contract) -> str:
+def generate_contract_source(contract: Contract) -> str:
     """Return the source of a contract's function: preconditions, postcondition and transition."""
     transition, post = f'BY_NAME["{contract.transition}"]', "postcondition("
     if contract.breaks:
@@ -44,7 +44,7 @@ def {contract.function}(v: {contract.view}) -> RecordAfter:
 '''
 
 
-SOURCE: Final = "\n".join(map(contract_source, all_contracts()))
+SOURCE: Final = "\n".join(map(generate_contract_source, all_contracts()))
 
 linecache.cache[NAME] = (len(SOURCE), None, SOURCE.splitlines(keepends=True), NAME)
 exec(compile(SOURCE, NAME, "exec"))  # noqa: S102  # source generated from pinfold's own table

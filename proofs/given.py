@@ -24,14 +24,14 @@ from proofs.view import (
     Named,
     View,
     has_target,
-    is_copy_listed,
+    is_copy_in_record,
     is_moving,
     named_copies_exist,
     role_before_transition,
 )
 
 
-def is_authority_in_store(state: State) -> bool:
+def is_stored_remotely(state: State) -> bool:
     """Return whether, in this state, the authoritative copy is in a shared store."""
     return state in (State.REMOTE, State.MIGRATING_IN)
 
@@ -40,7 +40,7 @@ def is_readable_copy(role: int, absent: bool) -> bool:
     return all_of(any_of(role == AUTHORITATIVE, role == REPLICA), negate(absent))
 
 
-def is_promotable_retiring(state: State, view: BaseView, copy: CopyBefore, role: int) -> bool:
+def is_promotable_retiring_copy(state: State, view: BaseView, copy: CopyBefore, role: int) -> bool:
     """Return whether a copy is RETIRING and could still be promoted to authoritative."""
     return all_of(role == RETIRING, negate(copy.absent), copy.id >= view.created, state in READABLE)
 
@@ -57,10 +57,10 @@ def precondition(transition: Transition, view: View) -> bool:
     """
     common = all_of(
         is_group_valid(transition.state, view),
-        caller_guarantees(transition, view),
+        meets_caller_guarantees(transition, view),
         are_facts_consistent(transition, view),
     )
-    if is_copy_listed(transition):
+    if is_copy_in_record(transition):
         common = all_of(
             common,
             is_copy_valid(
@@ -115,7 +115,7 @@ def is_copy_valid(state: State, view: BaseView, copy: CopyBefore, role: int) -> 
             implies(
                 authority,
                 all_of(
-                    copy.absent == view.authority_absent, copy.store == is_authority_in_store(state)
+                    copy.absent == view.authority_absent, copy.store == is_stored_remotely(state)
                 ),
             ),
             implies(incoming, copy.pins == 0),
@@ -138,7 +138,7 @@ def are_facts_consistent(transition: Transition, view: BaseView) -> bool:
 
     These conditions are true for any list of copies.
     """
-    listed = is_copy_listed(transition)
+    listed = is_copy_in_record(transition)
     copy_readable = (
         is_readable_copy(role_before_transition(transition, view.copy), view.copy.absent)
         if listed
@@ -194,7 +194,7 @@ def is_other_copy_valid(transition: Transition, view: Any) -> bool:
     That copy stands for any copy of the group other than the one that the event applies to.
     """
     other = view.other
-    listed = is_copy_listed(transition)
+    listed = is_copy_in_record(transition)
     authority, promote, target = named_copies_exist(transition, view)
     copy_readable = (
         is_readable_copy(role_before_transition(transition, view.copy), view.copy.absent)
@@ -203,7 +203,7 @@ def is_other_copy_valid(transition: Transition, view: Any) -> bool:
     )
     other_readable = is_readable_copy(other.role, other.absent)
     replica = all_of(other.role == REPLICA, negate(other.absent))
-    spare = is_promotable_retiring(transition.state, view, other, other.role)
+    spare = is_promotable_retiring_copy(transition.state, view, other, other.role)
     distinct_authority = all_of(authority, other.id != view.authority)
     distinct_promote = all_of(promote, other.id != view.promote)
     distinct_target = all_of(target, other.id != view.target)
@@ -261,7 +261,9 @@ def are_named_copies_valid(transition: Transition, view: Named) -> bool:
                 implies(negate(view.spare), view.promote_copy.role == REPLICA),
                 implies(
                     view.spare,
-                    is_promotable_retiring(state, view, view.promote_copy, view.promote_copy.role),
+                    is_promotable_retiring_copy(
+                        state, view, view.promote_copy, view.promote_copy.role
+                    ),
                 ),
                 is_copy_valid(state, view, view.promote_copy, view.promote_copy.role),
             ),
@@ -276,7 +278,7 @@ def are_named_copies_valid(transition: Transition, view: Named) -> bool:
     )
 
 
-def caller_guarantees(transition: Transition, view: BaseView) -> bool:
+def meets_caller_guarantees(transition: Transition, view: BaseView) -> bool:
     """Return the conditions that callers of `ledger.try_transition` ensure before each event."""
     event, copy = transition.event, view.copy
     role = role_before_transition(transition, copy)

@@ -81,11 +81,11 @@ def all_contracts() -> tuple[Contract, ...]:
     ]
     return (
         *proofs,
-        *(_make_canary_contract(index, canary) for index, canary in enumerate(CANARIES)),
+        *(_make_mutant_contract(index, canary) for index, canary in enumerate(CANARIES)),
     )
 
 
-def _make_canary_contract(index: int, canary: Canary) -> Contract:
+def _make_mutant_contract(index: int, canary: Canary) -> Contract:
     name = f"canary_{contract_function_name(canary.transition.name, canary.name)}"
     return Contract(name, canary.transition.name, canary.view, canary.breaks, index)
 

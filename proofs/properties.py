@@ -15,9 +15,9 @@ from typing import Final, cast
 from pinfold.core.directory.records.table import MOVING, READABLE, On, Transition
 from pinfold.core.ids import Role, State
 from proofs.given import (
-    is_authority_in_store,
-    is_promotable_retiring,
+    is_promotable_retiring_copy,
     is_readable_copy,
+    is_stored_remotely,
     survives_eviction,
 )
 from proofs.logic import all_of, any_of, at_most_one, implies, negate
@@ -36,7 +36,7 @@ from proofs.view import (
     RecordAfter,
     View,
     has_target,
-    is_copy_listed,
+    is_copy_in_record,
     named_copies_exist,
     role_before_transition,
 )
@@ -80,7 +80,7 @@ def _copies_in_view(
     return (
         view.copy,
         role_before_transition(transition, view.copy),
-        is_copy_listed(transition),
+        is_copy_in_record(transition),
         after.copy,
     ), other
 
@@ -133,7 +133,7 @@ def roles_match_group_state(transition: Transition, view: View, after: RecordAft
         *[
             implies(
                 _has_role(copy_after, AUTHORITATIVE),
-                all_of(state in READABLE, copy_after.store == is_authority_in_store(state)),
+                all_of(state in READABLE, copy_after.store == is_stored_remotely(state)),
             )
             for copy_after in copies_after
         ],
@@ -216,7 +216,7 @@ def move_fields_match_state(transition: Transition, view: View, after: RecordAft
     assert isinstance(view, Any)
     intact = any_of(
         all_of(view.other.role == REPLICA, negate(view.other.absent)),
-        is_promotable_retiring(transition.state, view, view.other, view.other.role),
+        is_promotable_retiring_copy(transition.state, view, view.other, view.other.role),
     )
     if transition.state in READABLE and transition.event is not On.EVICT:
         parts.append(
@@ -274,7 +274,9 @@ def move_source_is_retained(transition: Transition, view: View, after: RecordAft
             )
         )
         last = all_of(
-            listed, view.readable == 0, is_promotable_retiring(transition.state, view, before, role)
+            listed,
+            view.readable == 0,
+            is_promotable_retiring_copy(transition.state, view, before, role),
         )
         parts.append(
             implies(all_of(last, _has_role(copy_after, FREEING)), transition.event is On.EVICT)
@@ -366,7 +368,7 @@ def capacity_is_conserved(transition: Transition, view: View, after: RecordAfter
             removed, all_of(transition.event is On.EVICT, view.other.absent, view.other.pins == 0)
         )
     )
-    if is_copy_listed(transition):
+    if is_copy_in_record(transition):
         may_be_removed = transition.event is On.GONE or (
             view.gone
             if transition.event is On.ENDED
@@ -393,7 +395,7 @@ def evicting_group_has_copy(transition: Transition, view: View, after: RecordAft
     )
 
 
-def has_exactly_one_authority(transition: Transition, view: View, after: RecordAfter) -> bool:
+def has_one_authoritative_copy(transition: Transition, view: View, after: RecordAfter) -> bool:
     """COPY-2: a readable group has exactly one authoritative copy, and any other group has none.
 
     The exception is a move that continues after losing its source, which has none.
@@ -466,7 +468,7 @@ def last_readable_copy_is_kept(transition: Transition, view: View, after: Record
         all_of(exists[0], negate(view.authority_copy.absent)),
         all_of(exists[1], negate(view.spare)),
     ]
-    if is_copy_listed(transition):
+    if is_copy_in_record(transition):
         was_readable.append(
             is_readable_copy(role_before_transition(transition, view.copy), view.copy.absent)
         )
@@ -494,7 +496,7 @@ UNIVERSAL: Final[dict[str, Property]] = {
 """By invariant ID, the properties that must hold for every copy."""
 
 EXISTENTIAL: Final[dict[str, Property]] = {
-    "COPY-2": has_exactly_one_authority,
+    "COPY-2": has_one_authoritative_copy,
     "MOVE-1": move_copies_exist,
     "HOLD-1": last_readable_copy_is_kept,
 }

@@ -207,7 +207,7 @@ class RecordAfter:
     others: tuple[CopyAfter, ...]
 
 
-def is_copy_listed(transition: Transition) -> bool:
+def is_copy_in_record(transition: Transition) -> bool:
     """Return whether the record contains the affected copy before the transition."""
     return (
         transition.event not in CREATING_EVENTS
@@ -346,7 +346,7 @@ def apply_transition(transition: Transition, view: View) -> RecordAfter:
             after,
             affected,
             (
-                _apply_others_rule(
+                _update_other_copy(
                     transition, group, copy, view.other, None, view.others >= 1, facts
                 ),
             ),
@@ -354,7 +354,7 @@ def apply_transition(transition: Transition, view: View) -> RecordAfter:
     exists = named_copies_exist(transition, view)
     roles = (Role.AUTHORITATIVE, None, Role.INCOMING)
     others_after = [
-        _apply_others_rule(transition, group, copy, before, role, present, facts)
+        _update_other_copy(transition, group, copy, before, role, present, facts)
         for before, role, present in zip(
             (view.authority_copy, view.promote_copy, view.target_copy), roles, exists, strict=True
         )
@@ -367,7 +367,7 @@ def named_copies_exist(transition: Transition, view: BaseView) -> tuple[bool, bo
 
     The copy that the event applies to does not count.
     """
-    if is_copy_listed(transition):
+    if is_copy_in_record(transition):
         return (
             (view.authority >= 0) & (view.authority != view.copy.id),
             view.promote >= 0,
@@ -376,7 +376,7 @@ def named_copies_exist(transition: Transition, view: BaseView) -> tuple[bool, bo
     return view.authority >= 0, view.promote >= 0, view.target >= 0
 
 
-def _apply_others_rule(
+def _update_other_copy(
     transition: Transition,
     group: Group,
     copy: Copy,

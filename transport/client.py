@@ -68,7 +68,7 @@ class ClientWire(Dialer):
             or not self.limits.parcel_bytes < sum(map(len, blocks)) <= self.limits.frame_bytes_max
         ):
             self.send(target, write)
-        elif target not in self._senders or not self._senders[target].is_sending(write.token):
+        elif target not in self._senders or not self._senders[target].is_sending_write(write.token):
             self._borrowed_writes.setdefault(target, {})[write.token] = write, blocks
 
     def reclaim(self, target: str, token: str) -> None:
@@ -92,8 +92,8 @@ class ClientWire(Dialer):
                 for write, _ in writes.values():
                     self.send(target, write)
                 writes.clear()
-            while writes and link is not None and (pipe := self._find_idle_pipe(link)):
-                self._send_write_run(
+            while writes and link is not None and (pipe := self._find_idle_direct_socket(link)):
+                self._send_write_batch(
                     link,
                     pipe,
                     [writes.pop(token) for token in list(islice(writes, RUN_WRITES_MAX))],
@@ -102,7 +102,7 @@ class ClientWire(Dialer):
                 del self._borrowed_writes[target]
         return False
 
-    def _find_idle_pipe(self, link: Link) -> Pipe | None:
+    def _find_idle_direct_socket(self, link: Link) -> Pipe | None:
         """Return the link's direct socket if it is free to send a batch of writes, else None."""
         pipe = link.direct
         return (
@@ -113,7 +113,7 @@ class ClientWire(Dialer):
             else None
         )
 
-    def _send_write_run(
+    def _send_write_batch(
         self, link: Link, pipe: Pipe, writes: list[tuple[Write, list[Block]]]
     ) -> None:
         def encode_header(run: WriteRun) -> bytes:
@@ -134,10 +134,12 @@ class ClientWire(Dialer):
     def _run_timers(self, now_ms: int) -> None:
         super()._run_timers(now_ms)
         for target, sender in self._senders.items():
-            if sender.has_freed_regions() and self._find_idle_pipe(link := self._links[target][0]):
+            if sender.has_freed_regions() and self._find_idle_direct_socket(
+                link := self._links[target][0]
+            ):
                 # Send an empty batch of writes, whose header makes the node unmap the shared memory
                 # regions that this client has freed.
-                self._send_write_run(link, sender.pipe, [])
+                self._send_write_batch(link, sender.pipe, [])
 
     def _close_direct_socket(self, link: Link) -> None:
         self._senders.pop(link.endpoint, None)

@@ -50,7 +50,7 @@ _LENGTH: Final = struct.Struct(">I")
 
 
 @cache
-def _packer_for_version(version: int) -> Packer:
+def _get_packer_for_version(version: int) -> Packer:
     return _envelope_packer if version == VERSION else Packer(Envelope, Dialect.PROTOCOL_8)
 
 
@@ -106,7 +106,7 @@ def encode_envelope(
             envelope.groups = tuple([tuple(map(len, frame)) for frame in payload])
             envelope.number = number
     try:
-        packer = _packer_for_version(version)
+        packer = _get_packer_for_version(version)
         data = (packer.encode_checked if kind in USER_INPUT_TYPES else packer.encode)(envelope)
     except PlainError as error:
         raise MisuseError(f"{kind.__name__} can't be encoded: {error}") from error
@@ -197,7 +197,7 @@ def split_batch(frame: Buffer, *, limits: Limits = LIMITS) -> list[memoryview]:
     view = memoryview(frame)
     prefix = bytes(view[: len(PREFIX)])
     if prefix not in PREFIXES.values():
-        raise _make_prefix_error(prefix)
+        raise _make_batch_prefix_error(prefix)
     envelopes: list[memoryview] = []
     offset = len(PREFIX)
     while offset < len(view):
@@ -225,7 +225,7 @@ def make_version_error(peer_version: int) -> WrongVersion:
     )
 
 
-def _make_prefix_error(prefix: bytes) -> BadBytes | WrongVersion:
+def _make_batch_prefix_error(prefix: bytes) -> BadBytes | WrongVersion:
     if prefix[: len(MAGIC)] != MAGIC or len(prefix) < len(PREFIX):
         return BadBytes("invalid message batch: wrong magic number")
     if prefix[len(MAGIC)] not in PREFIXES:

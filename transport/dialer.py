@@ -23,7 +23,7 @@ from pinfold.transport.base import (
 from pinfold.transport.codec import encode_message
 from pinfold.transport.direct import Pipe, connect_tcp, connect_unix
 from pinfold.transport.envelope import CONTROL_TYPES, VERSION, Envelope, Reject, Welcome
-from pinfold.transport.keys import KeyPair, public_key_of, strip_key
+from pinfold.transport.keys import KeyPair, public_key_of, strip_public_key
 from pinfold.transport.links import Link, LinkState
 from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import Outbox, OutgoingFrame, QueuedTotal
@@ -72,14 +72,14 @@ class Dialer(Reactor):
             self._closing = True
             self.wake()
             return 0
-        self._send_posts()
+        self._send_posted_messages()
         until_ms = monotonic_ms() + self.limits.linger_ms
         while self._has_unsent() and monotonic_ms() < until_ms:
             self._inbox.clear()
             # Clear these flags, or `_run_once` would return at once and this loop would spin.
             self._has_events = self._woken = False
             self._run_once(until_ms)
-        unsent = self._close_posts()
+        unsent = self._close_post_queue()
         for link, _ in list(self._links.values()):
             unsent += link.outbox.clear()
             self._drop_link(link)
@@ -100,7 +100,7 @@ class Dialer(Reactor):
         return False
 
     def _run_timers(self, now_ms: int) -> None:
-        self._assembler.drop_expired(now_ms)
+        self._assembler.drop_expired_messages(now_ms)
         for link, dealer in list(self._links.values()):
             state = link.detect_timeout(now_ms)
             if state is not None:
@@ -123,7 +123,7 @@ class Dialer(Reactor):
             if now_ms - link.last_used_ms >= self.limits.link_idle_ms and not link.outbox.messages:
                 self._drop_link(link)
 
-    def _on_resolved(self) -> None:
+    def _on_dns_resolved(self) -> None:
         """Make the connection timers run at once. The DNS thread calls this after a lookup."""
         self._next_timers_ms = 0
         self.wake()
@@ -157,7 +157,7 @@ class Dialer(Reactor):
         elif not link.outbox.put(envelope, frames, size):
             self._refuse_queue_full(endpoint)
         else:
-            self._count_accepted(size)
+            self._count_accepted_message(size)
             if link.outbox.has_frames and link.state is LinkState.UP:
                 self._flush_link(link, dealer)
             else:
@@ -174,11 +174,11 @@ class Dialer(Reactor):
             if not idle:
                 return None, None
             self._drop_link(min(idle, key=lambda link: link.last_used_ms))
-        problem = self._find_key_problem(endpoint)
+        problem = self._find_access_key_problem(endpoint)
         if problem:
             self._record_problem(endpoint, UnknownKey.__name__, problem)
             return None, None
-        resolve = Resolver.current.make_lookup(strip_key(endpoint))
+        resolve = Resolver.current.make_lookup(strip_public_key(endpoint))
         try:
             dealer = Dealer(
                 endpoint,
@@ -193,14 +193,16 @@ class Dialer(Reactor):
         link = Link(endpoint, self.limits, self._queued_total, monotonic_ms())
         self._links[endpoint] = link, dealer
         if resolve is not None:
-            link.lookup = DnsLookup(resolve, self._on_resolved)
+            link.lookup = DnsLookup(resolve, self._on_dns_resolved)
             link.lookup.refresh(link.last_used_ms)
         dealer.on_send = self._selector.mark_for_recheck
-        self._selector.register(dealer.socket, lambda: self._read_link(link, dealer))
-        self._selector.register(dealer.monitor, lambda: self._read_link_events(link, dealer))
+        self._selector.register(dealer.socket, lambda: self._read_zmq_socket(link, dealer))
+        self._selector.register(
+            dealer.monitor, lambda: self._process_connection_events(link, dealer)
+        )
         return link, dealer
 
-    def _find_key_problem(self, endpoint: Peer) -> str:
+    def _find_access_key_problem(self, endpoint: Peer) -> str:
         """Return why the access keys forbid connecting to a server, or "" if they allow it."""
         if self._key is None and public_key_of(endpoint):
             return "the endpoint requires authentication: set keys.file to an access key file"
@@ -230,7 +232,7 @@ class Dialer(Reactor):
         _, dealer = self._links.pop(link.endpoint)
         self._close_direct_socket(link)
         self._links_to_flush.pop(link.endpoint, None)
-        self._assembler.drop_partial(link.endpoint)
+        self._assembler.drop_partial_message(link.endpoint)
         self._selector.unregister(dealer.socket)
         self._selector.unregister(dealer.monitor)
         dealer.close()
@@ -239,7 +241,7 @@ class Dialer(Reactor):
         dropped, should_report = link.mark_failed(state)
         self._close_direct_socket(link)
         self.counters.abandoned += dropped
-        self._assembler.drop_partial(link.endpoint)
+        self._assembler.drop_partial_message(link.endpoint)
         self._selector.set_write_interest(dealer.socket, False)
         if should_report:
             self._mark_unreachable(link.endpoint)
@@ -261,7 +263,9 @@ class Dialer(Reactor):
         Only handshakes have been sent over ZeroMQ so far, so message order is preserved.
         """
         name, _, port = name.partition(" ")
-        name, port = Resolver.current.choose_direct_sockets(strip_key(link.endpoint), name, port)
+        name, port = Resolver.current.choose_direct_sockets(
+            strip_public_key(link.endpoint), name, port
+        )
         routing_id, frame_bytes_max = (
             self._derive_routing_id(link.endpoint),
             self.limits.frame_bytes_max,
@@ -309,7 +313,7 @@ class Dialer(Reactor):
         elif link.state is LinkState.UP and (pipe.is_full or link.outbox.has_frames):
             self._flush_link(link, dealer)
 
-    def _read_link_events(self, link: Link, dealer: Dealer) -> None:
+    def _process_connection_events(self, link: Link, dealer: Dealer) -> None:
         for is_connected in dealer.take_state_changes():
             if is_connected:
                 # Try the direct TCP port again, because the network or the server may have changed.
@@ -331,7 +335,7 @@ class Dialer(Reactor):
         if hello is not None:
             dealer.send(bytes(encode_message(hello, self.name, store=self.store_id)[0]))
 
-    def _read_link(self, link: Link, dealer: Dealer) -> None:
+    def _read_zmq_socket(self, link: Link, dealer: Dealer) -> None:
         self._read_socket(dealer, lambda frames: self._on_frames(link.endpoint, frames))
         if link.state is LinkState.UP and link.outbox.has_frames:
             self._flush_link(link, dealer)

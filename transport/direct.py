@@ -128,7 +128,7 @@ def connect_tcp(host: str, port: str, routing_id: bytes, frame_bytes_max: int) -
     return pipe
 
 
-def _consume_bytes(parts: list[Any], count: int) -> None:
+def _drop_leading_bytes(parts: list[Any], count: int) -> None:
     """Remove the first `count` bytes from a list of flat buffers."""
     index = 0
     while index < len(parts) and count >= len(parts[index]):
@@ -210,27 +210,27 @@ class Pipe:
     def send_with_payload(self, frame: bytes, raw: list[Block], descriptors: list[int]) -> None:
         """Send a frame with file descriptors, followed by `raw` bytes. The pipe must be idle.
 
-        The buffers in `raw` stay in use until they are sent or `copy_unsent` is called.
+        The buffers in `raw` stay in use until they are sent or `copy_unsent_bytes` is called.
         """
         self._unsent_parts, self._attached = (
             [len(frame).to_bytes(_LENGTH_BYTES, "big"), frame, *raw],
             descriptors,
         )
         self.unsent = sum(map(len, self._unsent_parts))
-        self._send_remainder()
+        self._finish_sending_frame()
 
-    def copy_unsent(self) -> None:
+    def copy_unsent_bytes(self) -> None:
         """Copy the unsent bytes, so that the caller can reuse its buffers."""
         self._unsent_parts = [b"".join(self._unsent_parts)]
 
     def flush_outbox(self, outbox: Outbox) -> None:
         """Send as much as the socket accepts: the rest of the last frame, then the outbox."""
-        if self._send_remainder() and not self.is_connecting:
+        if self._finish_sending_frame() and not self.is_connecting:
             outbox.flush(self.send)
 
     def send(self, frame: OutgoingFrame) -> bool:
         """Send one frame. Return False if the socket is full. A broken pipe discards the frame."""
-        if not self._send_remainder():
+        if not self._finish_sending_frame():
             return False
         parts = [
             len(frame).to_bytes(_LENGTH_BYTES, "big"),
@@ -244,10 +244,10 @@ class Pipe:
             self.is_closed = True
             return True
         if sent < _LENGTH_BYTES + len(frame):
-            _consume_bytes(parts, sent)
+            _drop_leading_bytes(parts, sent)
             self._unsent_parts, self.unsent = parts, _LENGTH_BYTES + len(frame) - sent
             if isinstance(frame, BorrowedFrame):
-                self.copy_unsent()
+                self.copy_unsent_bytes()
         return True
 
     def share_memory(self, descriptor: int) -> None:
@@ -266,7 +266,7 @@ class Pipe:
                 socket.send_fds(sock, [_EMPTY_FRAME], [descriptor])
                 self._shares_memory = True
 
-    def _send_remainder(self) -> bool:
+    def _finish_sending_frame(self) -> bool:
         """Continue sending the last frame, and return whether it has been sent completely."""
         while self._unsent_parts:
             try:
@@ -281,7 +281,7 @@ class Pipe:
             except OSError:
                 self.is_closed, self._unsent_parts, self.unsent = True, [], 0
             else:
-                _consume_bytes(self._unsent_parts, sent)
+                _drop_leading_bytes(self._unsent_parts, sent)
                 self.is_connecting, self._attached, self.unsent = False, [], self.unsent - sent
         return True
 
@@ -304,7 +304,7 @@ class Pipe:
         The filled part is removed from the list.
         """
         total = 0
-        _consume_bytes(views, 0)
+        _drop_leading_bytes(views, 0)
         while views and not self.is_closed:
             if self._read_buffer:
                 count = min(len(views[0]), len(self._read_buffer))
@@ -320,7 +320,7 @@ class Pipe:
                 except OSError:
                     count = 0
                 self.is_closed = not count
-            _consume_bytes(views, count)
+            _drop_leading_bytes(views, count)
             total += count
         return total
 

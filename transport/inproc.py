@@ -158,7 +158,7 @@ class InprocWire:
         self._heap: list[tuple[int, int, Delivery]] = []
         self._sequence = 0
         self._transcode: Callable[[str, Any], Any] = (
-            _make_round_trip(limits) if through_codec else _pass_through
+            _make_codec_round_trip(limits) if through_codec else _return_unchanged
         )
 
     def port(self, name: str, handler: Handler | None = None) -> Port:
@@ -192,7 +192,7 @@ class InprocWire:
         for link in self._links.values():
             link.faults = faults
 
-    def cut(self, one: str, other: str, *, one_way: bool = False) -> None:
+    def partition_peers(self, one: str, other: str, *, one_way: bool = False) -> None:
         """Partition two peers from each other, and drop the messages in flight between them.
 
         With `one_way`, block only the direction from `one` to `other`.
@@ -201,17 +201,17 @@ class InprocWire:
         if not one_way:
             self._partitions[other, one] = None
 
-    def hold(self, one: str, other: str, until_ms: int) -> None:
+    def delay_messages(self, one: str, other: str, until_ms: int) -> None:
         """Delay new messages between two peers until `until_ms`, then deliver them all in order."""
         for link in (self._get_link(one, other), self._get_link(other, one)):
             link.last_arrival_ms = max(link.last_arrival_ms, until_ms)
 
-    def heal(self, one: str, other: str) -> None:
+    def heal_partition(self, one: str, other: str) -> None:
         """End the partition between two peers, in both directions."""
         self._partitions.pop((one, other), None)
         self._partitions.pop((other, one), None)
 
-    def heal_all(self) -> None:
+    def heal_all_partitions(self) -> None:
         self._partitions.clear()
 
     def _get_link(self, source: str, target: str) -> _Link:
@@ -242,7 +242,7 @@ class InprocWire:
                 link.rng.random() < link.faults.loss,
                 link.rng.random() < link.faults.duplicate,
             )
-            first, second = self._draw_arrival(link), self._draw_arrival(link)
+            first, second = self._draw_arrival_time(link), self._draw_arrival_time(link)
             if is_lost:
                 self.counters.lost += 1
             else:
@@ -251,7 +251,7 @@ class InprocWire:
                     self.counters.duplicated += 1
                     self._schedule_delivery(second, source, target, message)
 
-    def _draw_arrival(self, link: _Link) -> tuple[int, bool]:
+    def _draw_arrival_time(self, link: _Link) -> tuple[int, bool]:
         """Return a message's arrival time and whether it stays in order, using three random draws.
 
         Only `random()` is used, because no other method is stable across Python versions.
@@ -343,14 +343,14 @@ class InprocWire:
         return count
 
 
-def _pass_through(source: str, message: Any) -> Any:
+def _return_unchanged(source: str, message: Any) -> Any:
     return message
 
 
-def _make_round_trip(limits: Limits) -> Callable[[str, Any], Any]:
+def _make_codec_round_trip(limits: Limits) -> Callable[[str, Any], Any]:
     from pinfold.transport.codec import decode_message, encode_message
 
-    def round_trip(source: str, message: Any) -> Any:
+    def encode_and_decode(source: str, message: Any) -> Any:
         return decode_message(encode_message(message, source, limits=limits), limits=limits)[1]
 
-    return round_trip
+    return encode_and_decode

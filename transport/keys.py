@@ -53,7 +53,7 @@ def public_key_of(peer: str) -> str:
     return key if separator and len(key) == KEY_CHARS else ""
 
 
-def strip_key(peer: str) -> str:
+def strip_public_key(peer: str) -> str:
     return peer[: -KEY_CHARS - 1] if public_key_of(peer) else peer
 
 
@@ -66,7 +66,7 @@ class KeyPair:
 
     def make_peer_name(self, peer: str) -> str:
         """Return the peer name with this public key as its suffix."""
-        return f"{strip_key(peer)}#{self.public}"
+        return f"{strip_public_key(peer)}#{self.public}"
 
 
 def make_client_identity(token: str, key: KeyPair | None) -> str:

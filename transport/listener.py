@@ -35,7 +35,7 @@ from pinfold.transport.envelope import (
     Welcome,
     WriteRun,
 )
-from pinfold.transport.keys import Allowlist, KeyPair, public_key_of, strip_key
+from pinfold.transport.keys import Allowlist, KeyPair, public_key_of, strip_public_key
 from pinfold.transport.links import LinkState
 from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import (
@@ -82,9 +82,9 @@ class Listener(Dialer):
         self._can_read = can_read
         self._allowlist = allowlist or Allowlist()
         self._next_refresh_ms = 0
-        self._router = Router(bind, limits, key, self._authorize)
+        self._router = Router(bind, limits, key, self._authorize_access_key)
         if not advertise and (
-            strip_key(self._router.address).startswith(_WILDCARD_PREFIXES)
+            strip_public_key(self._router.address).startswith(_WILDCARD_PREFIXES)
             or not is_endpoint(self._router.address)
         ):
             self._router.close()
@@ -96,7 +96,7 @@ class Listener(Dialer):
         self._inbound = InboundTable(limits, self._queued_total)
         self._backlog: dict[str, InboundLink] = {}
         self._router.on_send = self._selector.mark_for_recheck
-        self._selector.register(self._router.socket, self._read_router)
+        self._selector.register(self._router.socket, self._read_router_socket)
         self._selector.register(
             self._router.monitor, lambda: self._router.track_connections(monotonic_ms())
         )
@@ -109,7 +109,7 @@ class Listener(Dialer):
             raise CannotBind(f"cannot create the socket for same-host peers: {error}") from error
         self._direct_offer = unix_socket_name(self._unix_listener)
         self._tcp_listener = (
-            listen_tcp(strip_key(self._router.address)) if plain or key is None else None
+            listen_tcp(strip_public_key(self._router.address)) if plain or key is None else None
         )
         if self._tcp_listener is not None:
             self._direct_offer += f" {self._tcp_listener.getsockname()[1]}"
@@ -131,16 +131,16 @@ class Listener(Dialer):
         elif not inbound.outbox.put(envelope, frames, size):
             self._refuse_queue_full(identity)
         else:
-            self._count_accepted(size)
+            self._count_accepted_message(size)
             self._backlog[identity] = inbound
             if inbound.outbox.has_frames:
-                self._flush_inbound(inbound)
+                self._flush_inbound_link(inbound)
 
     def protocol_version_of(self, target: str) -> int:
         inbound = self._inbound.find_by_identity(target)
         return VERSION if inbound is None else inbound.outbox.version
 
-    def _flush_inbound(self, inbound: InboundLink) -> None:
+    def _flush_inbound_link(self, inbound: InboundLink) -> None:
         try:
             if inbound.direct is None:
                 inbound.outbox.flush(
@@ -153,7 +153,7 @@ class Listener(Dialer):
                 )
         except NoRoute:
             self.counters.abandoned += self._inbound.remove_link(inbound)
-            self._assembler.drop_partial(inbound.routing_id)
+            self._assembler.drop_partial_message(inbound.routing_id)
             self._mark_unreachable(inbound.identity)
         if inbound.outbox.messages and inbound.direct is None:
             self._backlog[inbound.identity] = inbound
@@ -163,7 +163,7 @@ class Listener(Dialer):
     def _flush_outboxes(self) -> bool:
         super()._flush_outboxes()
         for inbound in list(self._backlog.values()):
-            self._flush_inbound(inbound)
+            self._flush_inbound_link(inbound)
         return bool(self._backlog)
 
     def _has_unsent(self) -> bool:
@@ -188,7 +188,7 @@ class Listener(Dialer):
         self._router.close()
         return unsent
 
-    def _authorize(self, key: str, address: str, since_ms: int) -> bool | None:
+    def _authorize_access_key(self, key: str, address: str, since_ms: int) -> bool | None:
         """Return whether an access key is on the allowlist.
 
         Return None to postpone the decision until the allowlist has been refreshed.
@@ -233,7 +233,7 @@ class Listener(Dialer):
             self._record_problem(self.name, type(error).__name__, str(error))
         else:
             if changed:
-                self._disconnect_revoked()
+                self._disconnect_revoked_peers()
         upstream = self._allowlist.upstream
         if upstream in self._links:
             dealer = self._links[upstream][1]
@@ -245,7 +245,7 @@ class Listener(Dialer):
                 )
             )
 
-    def _disconnect_revoked(self) -> None:
+    def _disconnect_revoked_peers(self) -> None:
         """Close the incoming and outgoing connections of revoked keys."""
         for inbound in self._inbound.list_links():
             if not self._allowlist.role_of(inbound.identity):
@@ -254,7 +254,7 @@ class Listener(Dialer):
                 )
                 self.counters.abandoned += self._inbound.remove_link(inbound)
                 self._router.expire_connections(inbound.routing_id)
-                self._assembler.drop_partial(inbound.routing_id)
+                self._assembler.drop_partial_message(inbound.routing_id)
                 self._backlog.pop(inbound.identity, None)
                 if inbound.direct is not None:
                     self._close_pipe(inbound.direct)
@@ -263,8 +263,8 @@ class Listener(Dialer):
                 self._fail_link(link, dealer, LinkState.DOWN)
                 self._drop_link(link)
 
-    def _find_key_problem(self, endpoint: Peer) -> str:
-        problem = super()._find_key_problem(endpoint)
+    def _find_access_key_problem(self, endpoint: Peer) -> str:
+        problem = super()._find_access_key_problem(endpoint)
         if not problem and self._key is not None and not self._allowlist.role_of(endpoint):
             return "its key is not on the allowlist"
         return problem
@@ -281,7 +281,9 @@ class Listener(Dialer):
                 CannotConnect.__name__,
                 f"this server cannot accept more connections: {reason}",
             )
-        self.counters.hung_up += self._router.close_unidentified(now_ms - self.limits.stranger_ms)
+        self.counters.hung_up += self._router.close_unidentified_connections(
+            now_ms - self.limits.stranger_ms
+        )
         for pipe, since_ms in list(self._unidentified.values()):
             if now_ms - since_ms >= self.limits.stranger_ms:
                 self._close_pipe(pipe)
@@ -341,7 +343,7 @@ class Listener(Dialer):
         if pipe.is_closed:
             self._detach_direct_socket(inbound, pipe)
         elif pipe.is_full or inbound.outbox.messages:
-            self._flush_inbound(inbound)
+            self._flush_inbound_link(inbound)
 
     def _detach_direct_socket(self, inbound: InboundLink, pipe: Pipe) -> None:
         """Close a peer's direct socket, drop its queued messages and report it unreachable.
@@ -351,10 +353,10 @@ class Listener(Dialer):
         inbound.direct = None
         self._close_pipe(pipe)
         self.counters.abandoned += inbound.outbox.clear()
-        self._assembler.drop_partial(inbound.routing_id)
+        self._assembler.drop_partial_message(inbound.routing_id)
         self._mark_unreachable(inbound.identity)
 
-    def _read_router(self) -> None:
+    def _read_router_socket(self) -> None:
         self._read_socket(self._router, self._on_router_frames)
 
     def _on_router_frames(self, received: tuple[bytes, list[memoryview]]) -> None:
@@ -377,7 +379,7 @@ class Listener(Dialer):
         if isinstance(connection, str):
             if isinstance(envelope.message, KeysTold) and connection == self._allowlist.upstream:
                 if self._allowlist.replace_roles(dict(envelope.message.roles)):
-                    self._disconnect_revoked()
+                    self._disconnect_revoked_peers()
                     self._answer_auth_requests()
                 return None
             return super()._admit_envelope(connection, envelope)
@@ -425,7 +427,7 @@ class Listener(Dialer):
             self._record_problem(source, reason, detail)
             self._send_reject(routing_id, Reject(nonce, reason, detail))
             return False
-        self._router.mark_identified(routing_id, self._now_ms)
+        self._router.mark_handshake_done(routing_id, self._now_ms)
         inbound = self._inbound.find_by_routing_id(routing_id)
         if inbound is not None:
             inbound.outbox.version = self._batch_version

@@ -133,7 +133,7 @@ class PolledBase(ABC):
                 "a transport cannot be used after a fork: create a new one in the child"
             )
 
-    def _take_posts(self) -> list[tuple[str, Any]]:
+    def _take_posted_messages(self) -> list[tuple[str, Any]]:
         """Remove and return the messages that other threads have queued with `post`.
 
         This also copies a pending wakeup request into `_woken`. No other code sets `_woken`, so a
@@ -147,15 +147,15 @@ class PolledBase(ABC):
                 os.eventfd_read(self._wake_fd)
         return posts
 
-    def _send_posts(self) -> None:
-        for target, message in self._take_posts():
+    def _send_posted_messages(self) -> None:
+        for target, message in self._take_posted_messages():
             try:
                 self.send(target, message)
             except MisuseError as error:
                 # An invalid message from another thread must not stop the event loop.
                 self._record_problem(target, "MisuseError", str(error))
 
-    def _close_posts(self) -> int:
+    def _close_post_queue(self) -> int:
         """Stop accepting posts from other threads, and return the number of posts discarded."""
         with self._lock:
             self._closed = True
@@ -199,7 +199,7 @@ class PolledBase(ABC):
         frames = build_payload_frames(payload, number, version)
         return envelope, frames, sum(map(len, frames), len(envelope))
 
-    def _count_accepted(self, size: int) -> None:
+    def _count_accepted_message(self, size: int) -> None:
         self.counters.accepted += 1
         self.counters.bytes_sent += size
 

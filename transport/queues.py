@@ -59,7 +59,7 @@ _PART_HEADER: Final = struct.Struct(">2sBxIQ")
 PART_HEADER_BYTES: Final = _PART_HEADER.size
 
 
-def pack_part_header(index: int, number: int, version: int = VERSION) -> bytes:
+def pack_payload_frame_header(index: int, number: int, version: int = VERSION) -> bytes:
     return _PART_HEADER.pack(PART_MAGIC, version, index, number)
 
 
@@ -81,7 +81,7 @@ def build_payload_frames(
 ) -> list[OutgoingFrame]:
     """Return the frames of a large payload, each with its header."""
     return [
-        _prepend_header(pack_part_header(index, number, version), frame)
+        _prepend_header(pack_payload_frame_header(index, number, version), frame)
         for index, frame in enumerate(payload, 1)
     ]
 
@@ -341,7 +341,7 @@ class Assembler:
         self, connection: Hashable, source: str, envelope: Envelope, now_ms: int
     ) -> None:
         """Start collecting an envelope's payload. Raise `Oversize` above `assembly_bytes_max`."""
-        self.drop_partial(connection)
+        self.drop_partial_message(connection)
         payload_bytes = sum(map(sum, envelope.groups))
         if self._bytes + payload_bytes > self._limits.assembly_bytes_max:
             raise Oversize(
@@ -363,33 +363,33 @@ class Assembler:
         partial = self._partials.get(connection)
         if partial is None or (index, number) != (len(partial.frames) + 1, partial.envelope.number):
             self._counters.stray_parts += 1
-            self.drop_partial(connection)
+            self.drop_partial_message(connection)
             return None
         announced = sum(partial.envelope.groups[len(partial.frames)])
         # Check the size before keeping the frame, because `assembly_bytes_max` counts declared
         # sizes.
         if frame.nbytes != announced:
-            self.drop_partial(connection)
+            self.drop_partial_message(connection)
             raise BadBytes(f"expected a payload frame of {announced} bytes, got {frame.nbytes}")
         partial.frames.append(frame)
         if len(partial.frames) < len(partial.envelope.groups):
             return None
-        self._remove_partial(connection)
+        self._remove_partial_message(connection)
         attach_payload(partial.envelope, partial.frames)
         return partial.source, partial.envelope.message
 
-    def drop_partial(self, connection: Hashable) -> None:
+    def drop_partial_message(self, connection: Hashable) -> None:
         """Discard a connection's partial message, if any, and count it as incomplete."""
         if connection in self._partials:
             self._counters.incomplete += 1
-            self._remove_partial(connection)
+            self._remove_partial_message(connection)
 
-    def drop_expired(self, now_ms: int) -> None:
+    def drop_expired_messages(self, now_ms: int) -> None:
         """Drop the partial messages that have timed out."""
         for connection in [
             each for each, partial in self._partials.items() if partial.until_ms <= now_ms
         ]:
-            self.drop_partial(connection)
+            self.drop_partial_message(connection)
 
-    def _remove_partial(self, connection: Hashable) -> None:
+    def _remove_partial_message(self, connection: Hashable) -> None:
         self._bytes -= self._partials.pop(connection).payload_bytes

@@ -47,7 +47,7 @@ class Reactor(PolledBase):
         self._selector = Selector()
         self._now_ms = self._next_timers_ms = 0
         self._fatal_error: IdentityTaken | None = None
-        self._selector.register(self._wake_fd, self._send_posts)
+        self._selector.register(self._wake_fd, self._send_posted_messages)
 
     @abstractmethod
     def _flush_outboxes(self) -> bool:

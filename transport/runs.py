@@ -28,7 +28,7 @@ from pinfold.transport.regions import (
 )
 
 RUN_WRITES_MAX: Final = 128
-HOLD_MS: Final = 50
+DELIVERY_DELAY_MS: Final = 50
 """How long a fully received write may be delayed while the rest of its batch arrives.
 
 Writes that are delivered together need only one report to the directory and one commit.
@@ -84,13 +84,13 @@ class RunSender:
             self._attached = []
         return any(number not in LIVE_REGIONS for number in self._regions)
 
-    def is_sending(self, token: str) -> bool:
+    def is_sending_write(self, token: str) -> bool:
         return token in self._bytes_after and self.pipe.unsent > self._bytes_after[token]
 
     def reclaim(self, token: str) -> None:
         """Stop using the caller's buffers for the write with this token."""
-        if self.is_sending(token):
-            self.pipe.copy_unsent()
+        if self.is_sending_write(token):
+            self.pipe.copy_unsent_bytes()
             self._bytes_after = {}
 
     def send(
@@ -163,7 +163,7 @@ class RunReceiver:
         self._complete: list[Write] = []
         self._delivered_ms = self._started_ms = 0
 
-    def begin_run(self, run: WriteRun, now_ms: int) -> None:
+    def begin_write_batch(self, run: WriteRun, now_ms: int) -> None:
         """Validate a `WriteRun` header and start receiving its writes.
 
         Raise `BadBytes` or `Oversize` for an invalid header, after which the socket is unusable.
@@ -210,7 +210,7 @@ class RunReceiver:
         """Read the bytes that have arrived, and return the writes that are due for delivery."""
         while self.items and self._receive_payload(self.items[0], sink, now_ms):
             self._complete.append(self.items.popleft().write)
-        if self.items and not self.is_paused and now_ms - self._delivered_ms < HOLD_MS:
+        if self.items and not self.is_paused and now_ms - self._delivered_ms < DELIVERY_DELAY_MS:
             return []
         complete, self._complete, self._delivered_ms = self._complete, [], now_ms
         return complete

@@ -68,9 +68,9 @@ class ServerWire(Listener):
         if inbound.direct is not None:
             self._detach_direct_socket(inbound, inbound.direct)
 
-    def _flush_inbound(self, inbound: InboundLink) -> None:
+    def _flush_inbound_link(self, inbound: InboundLink) -> None:
         bytes_before = inbound.outbox.bytes
-        super()._flush_inbound(inbound)
+        super()._flush_inbound_link(inbound)
         if self.sink is not None and (
             inbound.outbox.bytes or (inbound.direct and inbound.direct.unsent)
         ):
@@ -91,17 +91,17 @@ class ServerWire(Listener):
         if pipe not in self._receivers:
             self._receivers[pipe] = RunReceiver(pipe, source, self.limits, self._memory)
         try:
-            self._receivers[pipe].begin_run(envelope.message, self._now_ms)
+            self._receivers[pipe].begin_write_batch(envelope.message, self._now_ms)
         except PeerError:
             self._detach_direct_socket(inbound, pipe)
             raise
         self.counters.bytes_received += sum(
             [sum(item.sizes) for item in envelope.message.items if not item.shared]
         )
-        self._receive_write_run(inbound, pipe)
+        self._receive_write_batch(inbound, pipe)
         return None
 
-    def _receive_write_run(self, inbound: InboundLink, pipe: Pipe) -> None:
+    def _receive_write_batch(self, inbound: InboundLink, pipe: Pipe) -> None:
         receiver = self._receivers[pipe]
         self._inbox += [
             (receiver.source, write)
@@ -116,7 +116,7 @@ class ServerWire(Listener):
 
     def _read_inbound_pipe(self, inbound: InboundLink, pipe: Pipe) -> None:
         if pipe.is_raw:
-            self._receive_write_run(inbound, pipe)
+            self._receive_write_batch(inbound, pipe)
         super()._read_inbound_pipe(inbound, pipe)
 
     def _flush_outboxes(self) -> bool:

@@ -38,7 +38,7 @@ from zmq.utils.z85 import decode as decode_z85
 
 from pinfold.core.errors import WorldError
 from pinfold.transport.base import CannotBind, CannotConnect, Limits
-from pinfold.transport.keys import KeyPair, decode_key, encode_key, public_key_of, strip_key
+from pinfold.transport.keys import KeyPair, decode_key, encode_key, public_key_of, strip_public_key
 from pinfold.transport.queues import (
     PART_HEADER_BYTES,
     InFlightFrames,
@@ -342,7 +342,7 @@ class Dealer(_ZmqSocket):
         if `key` is given.
         """
         super().__init__(zmq.DEALER, limits, CannotConnect)
-        self.address = "" if defer_connect else strip_key(endpoint)
+        self.address = "" if defer_connect else strip_public_key(endpoint)
         self.host = ""
         """The server's IP address, or "" until a message has arrived."""
         self.refusal_reason = ""
@@ -484,7 +484,7 @@ class Router(_ZmqSocket):
         self._last_frame = frames[0]
         return routing_id, [frame.buffer for frame in frames]
 
-    def mark_identified(self, routing_id: bytes, now_ms: int) -> None:
+    def mark_handshake_done(self, routing_id: bytes, now_ms: int) -> None:
         """Mark the connection of the last received message as having completed its handshake."""
         # Process pending events first, or an unread accept event would mark the connection as
         # unidentified again.
@@ -505,7 +505,7 @@ class Router(_ZmqSocket):
             fd: 0 for fd, other_id in self._identified.items() if other_id == routing_id
         }
 
-    def close_unidentified(self, before_ms: int) -> int:
+    def close_unidentified_connections(self, before_ms: int) -> int:
         """Close the connections accepted by `before_ms` that have sent no handshake.
 
         Return their number.
@@ -624,14 +624,14 @@ class Selector:
 
     def run_once(self, wait_ms: int) -> list[int]:
         """Wait for events, call the handlers, and return the readable watched descriptors."""
-        ready = [socket for socket in list(self._to_recheck) if self._is_ready(socket)]
+        ready = [socket for socket in list(self._to_recheck) if self._is_socket_ready(socket)]
         readable: list[int] = []
         for fd, _ in self._epoll.poll(0 if ready else wait_ms / 1_000):
             socket = self._sockets.get(fd)
             if socket is None:
                 if fd not in ready:
                     (readable if fd in self._watched else ready).append(fd)
-            elif socket not in ready and self._is_ready(socket):
+            elif socket not in ready and self._is_socket_ready(socket):
                 ready.append(socket)
         for key in ready:
             handler = self._handlers.get(key)
@@ -642,7 +642,7 @@ class Selector:
                     self._to_recheck[key] = None
         return readable
 
-    def _is_ready(self, socket: Any) -> bool:
+    def _is_socket_ready(self, socket: Any) -> bool:
         if isinstance(socket, int):
             del self._to_recheck[socket]
             return True

@@ -26,7 +26,7 @@ class VirtualTime(ABC):
         """Run the events that are due now, and return whether there were any."""
 
     @abstractmethod
-    def _scheduled_times(self) -> Iterable[int]:
+    def _iter_scheduled_times(self) -> Iterable[int]:
         """Return the times at which events are scheduled."""
 
     def settle(self) -> None:
@@ -45,7 +45,7 @@ class VirtualTime(ABC):
 
     def next_ms(self) -> int | None:
         """Return the time of the next future event, or None if none is scheduled."""
-        return min((at for at in self._scheduled_times() if at > self.now), default=None)
+        return min((at for at in self._iter_scheduled_times() if at > self.now), default=None)
 
     def advance(self, ms: int) -> None:
         """Advance the clock by `ms`, running each event at its scheduled time."""

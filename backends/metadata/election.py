@@ -39,7 +39,7 @@ class Election:
         """The replication lag that each live standby reports, by name."""
         self._etcd, self._lease_s = etcd, lease_s
         self._value = f"{round(1_000 * lease_s)} {os.urandom(12).hex()} {name}".encode()
-        self.condition = etcd.if_equal(LEADER, self._value)
+        self.condition = etcd.make_value_condition(LEADER, self._value)
         self._first_seen: dict[bytes, tuple[int, float]] = {}
         self._last_write_s = float("-inf")
         self._valid_lease = (0, 0.0)
@@ -58,7 +58,7 @@ class Election:
         # Clear the times at which each lease was first seen. If the etcd read fails, they stay
         # cleared, so that an etcd outage does not count toward lease expiry.
         previously_seen, self._first_seen = self._first_seen, {}
-        view = etcd.read_view(CONTROL, timeout_s)
+        view = etcd.read_prefix_snapshot(CONTROL, timeout_s)
         now, leader = boot_time_s(), view[LEADER]
         seen = {key: (each.mod_revision, now) for key, each in view.items()}
         seen |= {
@@ -80,7 +80,7 @@ class Election:
         is_vacant = LEADER not in view or now - seen[LEADER][1] >= view.get_int(LEADER) / 1_000
         is_due, unchanged = (
             now - self._last_write_s >= self._lease_s / RENEWALS_PER_LEASE,
-            etcd.if_unchanged(LEADER, leader.mod_revision),
+            etcd.make_revision_condition(LEADER, leader.mod_revision),
         )
         if candidate and (is_vacant or (self.leading and is_due)):
             writes = [
@@ -109,17 +109,19 @@ class Election:
 def is_store_in_use(etcd: EtcdClient, lease_s: float) -> bool:
     """Return whether any directory is running on the store. May watch etcd for up to one lease."""
 
-    def heartbeat_revisions(view: EtcdView) -> dict[bytes, int]:
+    def get_heartbeat_revisions(view: EtcdView) -> dict[bytes, int]:
         return {
             key: each.mod_revision
             for key, each in view.items()
             if key.startswith((LEADER, STANDBYS))
         }
 
-    first_view = etcd.read_view(CONTROL)
+    first_view = etcd.read_prefix_snapshot(CONTROL)
     deadline = boot_time_s() + max(lease_s, first_view.get_int(LEADER) / 1_000)
-    while heartbeat_revisions(first_view) and boot_time_s() < deadline:
+    while get_heartbeat_revisions(first_view) and boot_time_s() < deadline:
         time.sleep(lease_s / RENEWALS_PER_LEASE)
-        if heartbeat_revisions(etcd.read_view(CONTROL)) != heartbeat_revisions(first_view):
+        if get_heartbeat_revisions(etcd.read_prefix_snapshot(CONTROL)) != get_heartbeat_revisions(
+            first_view
+        ):
             return True
     return False

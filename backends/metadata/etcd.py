@@ -98,17 +98,17 @@ class EtcdStore(MetadataStore):
         self._compact_thread = Thread(
             target=self._compact_history, name="pinfold-compact", daemon=True
         )
-        view = etcd.read_view(CONTROL)
+        view = etcd.read_prefix_snapshot(CONTROL)
         if create and ID not in view and TERM not in view:
             new_identity = _encode_identity(
                 StoreIdentity(store_id or os.urandom(16).hex(), shard or 0, owner or ""),
                 etcd.cluster_id,
             )
             etcd.run_transaction(
-                [etcd.if_unchanged(TERM, 0)],
+                [etcd.make_revision_condition(TERM, 0)],
                 [etcd.make_put(ID, new_identity), etcd.make_put(TERM, b"0")],
             )
-            view = etcd.read_view(CONTROL)
+            view = etcd.read_prefix_snapshot(CONTROL)
         identity = self._identity = self._read_identity(view, copied)
         if owner not in (None, identity.owner) or shard not in (None, identity.shard):
             raise StoreForeign(
@@ -173,8 +173,8 @@ class EtcdStore(MetadataStore):
         parts = journal.encode_commit(self._head + 1, changes)
         for count, (key, value) in enumerate(parts, 1):
             guard = [
-                etcd.if_unchanged(TERM, self._term_revision),
-                etcd.if_unchanged(HEAD, self._head_revision),
+                etcd.make_revision_condition(TERM, self._term_revision),
+                etcd.make_revision_condition(HEAD, self._head_revision),
             ]
             try:
                 self._head_revision = self._compare_and_swap(
@@ -187,7 +187,7 @@ class EtcdStore(MetadataStore):
                 return Outcome.UNKNOWN if self._uncertain else Outcome.NOT_DONE
             self._unfolded_bytes += len(value)
         self._head, self.failure = self._head + 1, None
-        self._fold_journal_if_due()
+        self._merge_journal_if_due()
         return Outcome.DONE
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
@@ -205,7 +205,7 @@ class EtcdStore(MetadataStore):
             )
         elected = [] if self._election is None else [self._election.condition]
         revision = self._compare_and_swap(
-            [etcd.if_unchanged(TERM, view[TERM].mod_revision), *elected], TERM, term
+            [etcd.make_revision_condition(TERM, view[TERM].mod_revision), *elected], TERM, term
         )
         # Reread the number of the last commit, because the previous leader may have committed until
         # now.
@@ -218,12 +218,12 @@ class EtcdStore(MetadataStore):
     def load(self) -> dict[str, dict[Any, Any]]:
         """Return all records.
 
-        A standby that has called `update_replica` reads only the latest commits, and returns its
-        in-memory records.
+        A standby that has called `update_standby_records` reads only the latest commits, and
+        returns its in-memory records.
         """
         if self._replica is not None:
             with suppress(ScanInterrupted):
-                self.update_replica()
+                self.update_standby_records()
         replica, self._replica = self._replica, None
         return replica or super().load()
 
@@ -231,7 +231,7 @@ class EtcdStore(MetadataStore):
         self._closed.set()
         self._replica = None
 
-    def update_replica(self) -> None:
+    def update_standby_records(self) -> None:
         """Apply new commits to a standby's in-memory copy of the records.
 
         After ScanInterrupted, the next call reads all records again.
@@ -270,13 +270,13 @@ class EtcdStore(MetadataStore):
 
     def _read_control_keys(self) -> EtcdView:
         self._check_usable()
-        view = self.etcd.read_view(CONTROL)
+        view = self.etcd.read_prefix_snapshot(CONTROL)
         if view[ID].mod_revision != self._id_revision:
             raise StoreFenced(f"the store {self.etcd.name} was replaced while it was open")
         return view
 
     def _compare_and_swap(
-        self, guard: list[Operation], key: bytes, number: int, *extra_operations: Operation
+        self, conditions: list[Operation], key: bytes, number: int, *extra_operations: Operation
     ) -> int:
         """Set `key` if the conditions in `guard` hold, and return the new etcd revision.
 
@@ -291,7 +291,9 @@ class EtcdStore(MetadataStore):
         )
         self._uncertain, quota_error = True, ""
         try:
-            revision = etcd.run_transaction(guard, [*extra_operations, etcd.make_put(key, value)])
+            revision = etcd.run_transaction(
+                conditions, [*extra_operations, etcd.make_put(key, value)]
+            )
         except StoreFull as error:
             revision, quota_error = 0, str(error)
         except StoreUnreachable as error:
@@ -300,10 +302,10 @@ class EtcdStore(MetadataStore):
             self._uncertain = False
             raise
         if not revision:
-            stored = etcd.read_view(CONTROL)[key]
+            stored = etcd.read_prefix_snapshot(CONTROL)[key]
             if stored.value == value:
                 revision = stored.mod_revision
-            elif etcd.if_unchanged(key, stored.mod_revision) not in guard and (
+            elif etcd.make_revision_condition(key, stored.mod_revision) not in conditions and (
                 etcd.unanswered_requests > unanswered or quota_error
             ):
                 raise StoreUncertain(
@@ -318,7 +320,7 @@ class EtcdStore(MetadataStore):
             f"another directory has claimed the store {etcd.name}, superseding term {self._term}"
         )
 
-    def _fold_journal_if_due(self) -> None:
+    def _merge_journal_if_due(self) -> None:
         if self._fold_thread is not None and self._unfolded_bytes > 2 * FOLD_BYTES:
             self._fold_thread.join(BACKPRESSURE_S)
         if self._unfolded_bytes > FOLD_BYTES and (
@@ -326,13 +328,13 @@ class EtcdStore(MetadataStore):
         ):
             self._unfolded_bytes, self._fold_thread = (
                 0,
-                Thread(target=self._fold_journal, name="pinfold-fold", daemon=True),
+                Thread(target=self._merge_journal, name="pinfold-fold", daemon=True),
             )
             self._fold_thread.start()
 
-    def _fold_journal(self) -> None:
+    def _merge_journal(self) -> None:
         try:
-            while not self._closed.is_set() and journal.fold_journal(
+            while not self._closed.is_set() and journal.merge_journal_into_records(
                 self.etcd, self._term_revision
             ):
                 pass
@@ -343,7 +345,7 @@ class EtcdStore(MetadataStore):
         revisions: deque[tuple[float, int]] = deque()
         while not self._closed.wait(self._history_s / 4):
             try:
-                revisions.append((time.monotonic(), self.etcd.read_view(HEAD).revision))
+                revisions.append((time.monotonic(), self.etcd.read_prefix_snapshot(HEAD).revision))
                 if time.monotonic() - revisions[0][0] >= self._history_s:
                     with suppress(ScanInterrupted):  # etcd has already compacted this revision
                         self.etcd.call_with_retry("Compact", 5.0, revision=revisions.popleft()[1])
@@ -356,15 +358,16 @@ def replace_store(etcd: EtcdClient, source: MetadataStore, codec: RecordCodec) -
 
     The store cannot be opened until the copy is complete.
     """
-    view, term = etcd.read_view(CONTROL), _encode_with_nonce(source.term)
+    view, term = etcd.read_prefix_snapshot(CONTROL), _encode_with_nonce(source.term)
     wipe = [
         etcd.make_delete(prefix, prefix_range_end(prefix))
         for prefix in (ID, HEAD, FOLDED, b"j/", b"r/", b"x/")
     ]
     etcd.run_transaction(
-        [etcd.if_unchanged(TERM, view[TERM].mod_revision)], [*wipe, etcd.make_put(TERM, term)]
+        [etcd.make_revision_condition(TERM, view[TERM].mod_revision)],
+        [*wipe, etcd.make_put(TERM, term)],
     )
-    guard = [etcd.if_equal(TERM, term), etcd.if_unchanged(ID, 0)]
+    guard = [etcd.make_value_condition(TERM, term), etcd.make_revision_condition(ID, 0)]
     keyed = ((codec.encode_key(table, key), table, record) for table, key, record in source.scan())
     journal.write_records(
         etcd, guard, ((key, codec.encode_value(key, table, record)) for key, table, record in keyed)

@@ -29,7 +29,9 @@ class SharedAllowlist:
 
     def read(self) -> Roles:
         with self._lock:
-            for entry in self._etcd.read_view(ALLOWED, min_mod_revision=self.revision + 1).values():
+            for entry in self._etcd.read_prefix_snapshot(
+                ALLOWED, min_mod_revision=self.revision + 1
+            ).values():
                 self.roles, self.revision = json.loads(entry.value), entry.mod_revision
             return self.roles
 
@@ -39,14 +41,14 @@ class SharedAllowlist:
         with self._lock:
             while (wanted := change(self.read())) != self.roles:
                 etcd.run_transaction(
-                    [etcd.if_unchanged(ALLOWED, self.revision)],
+                    [etcd.make_revision_condition(ALLOWED, self.revision)],
                     [etcd.make_put(ALLOWED, json.dumps(wanted).encode())],
                 )
 
     def merge_file(self, directory: str, file: Roles) -> None:
         """Apply the edits made to one directory server's allowlist file since its last merge."""
         etcd, key = self._etcd, f"k/file/{directory}/".encode()
-        stored = etcd.read_view(key)[key]
+        stored = etcd.read_prefix_snapshot(key)[key]
 
         def apply_file_edits(roles: Roles) -> Roles:
             if not self.revision:
@@ -65,6 +67,6 @@ class SharedAllowlist:
 
         self.update(apply_file_edits)
         etcd.run_transaction(
-            [etcd.if_unchanged(key, stored.mod_revision)],
+            [etcd.make_revision_condition(key, stored.mod_revision)],
             [etcd.make_put(key, json.dumps(file).encode())],
         )

@@ -253,11 +253,11 @@ class EtcdClient:
         )
         return int(reply.header.revision) if reply.succeeded else 0
 
-    def if_unchanged(self, key: bytes, revision: int) -> Operation:
+    def make_revision_condition(self, key: bytes, revision: int) -> Operation:
         """Build the condition that `key` was last modified at `revision` (0: is absent)."""
         return {"target": 2, "key": self._prefix + key, "mod_revision": revision}
 
-    def if_equal(self, key: bytes, value: bytes) -> Operation:
+    def make_value_condition(self, key: bytes, value: bytes) -> Operation:
         return {"target": 3, "key": self._prefix + key, "value": value}
 
     def make_put(self, key: bytes, value: bytes) -> Operation:
@@ -266,7 +266,7 @@ class EtcdClient:
     def make_delete(self, key: bytes, end: bytes = b"") -> Operation:
         return {"delete": {"key": self._prefix + key, "range_end": end and self._prefix + end}}
 
-    def read_view(self, prefix: bytes, once_s: float = 0, **options: int) -> EtcdView:
+    def read_prefix_snapshot(self, prefix: bytes, once_s: float = 0, **options: int) -> EtcdView:
         """Read the few keys under `prefix` in one linearizable request."""
         start, last_revision = self._prefix + prefix, self._revision
         send = self.call_once if once_s else self.call_with_retry

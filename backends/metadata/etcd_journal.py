@@ -68,7 +68,9 @@ def read_commits(etcd: EtcdClient, view: EtcdView, after: int) -> Iterator[tuple
     """
     views = [view]
     while views[-1].get_int(FOLDED) > after:
-        views.append(etcd.read_view(CONTROL, revision=views[-1][FOLDED].mod_revision - 1))
+        views.append(
+            etcd.read_prefix_snapshot(CONTROL, revision=views[-1][FOLDED].mod_revision - 1)
+        )
     for snapshot in reversed(views):
         head, pieces = snapshot.get_int(HEAD), []
         for key, value in (
@@ -113,17 +115,19 @@ def read_records(etcd: EtcdClient, view: EtcdView) -> Iterator[tuple[bytes, byte
     )
 
 
-def write_records(etcd: EtcdClient, guard: Sequence[Operation], changes: Iterable[Change]) -> None:
+def write_records(
+    etcd: EtcdClient, conditions: Sequence[Operation], changes: Iterable[Change]
+) -> None:
     """Write records to their own etcd keys (prefix r/), in as many transactions as needed.
 
     Raises StoreFenced if one of the transaction conditions fails.
     """
-    large = {key[:-1] for key in etcd.read_view(b"x/", keys_only=True)}
+    large = {key[:-1] for key in etcd.read_prefix_snapshot(b"x/", keys_only=True)}
     batch: list[Operation] = []
     size = 0
 
     def commit_batch(operations: list[Operation]) -> None:
-        if not etcd.run_transaction(guard, operations):
+        if not etcd.run_transaction(conditions, operations):
             raise StoreFenced(f"another writer has claimed the store {etcd.name}")
 
     for key, value in changes:
@@ -149,15 +153,18 @@ def write_records(etcd: EtcdClient, guard: Sequence[Operation], changes: Iterabl
     commit_batch(batch)
 
 
-def fold_journal(etcd: EtcdClient, term_revision: int) -> bool:
+def merge_journal_into_records(etcd: EtcdClient, term_revision: int) -> bool:
     """Merge the oldest journal commits into the per-record keys, and return whether more remain.
 
     Each attempt first rewrites the key c/folded, and makes its requests conditional on that write.
     So a delayed request of an earlier attempt cannot overwrite a newer record.
     """
-    view, in_term = etcd.read_view(CONTROL), etcd.if_unchanged(TERM, term_revision)
+    view, in_term = (
+        etcd.read_prefix_snapshot(CONTROL),
+        etcd.make_revision_condition(TERM, term_revision),
+    )
     start_revision = etcd.run_transaction(
-        [in_term, etcd.if_unchanged(FOLDED, view[FOLDED].mod_revision)],
+        [in_term, etcd.make_revision_condition(FOLDED, view[FOLDED].mod_revision)],
         [etcd.make_put(FOLDED, view[FOLDED].value)],
     )
     if not start_revision:
@@ -165,7 +172,7 @@ def fold_journal(etcd: EtcdClient, term_revision: int) -> bool:
     number, size, guard = (
         view.get_int(FOLDED),
         0,
-        [in_term, etcd.if_unchanged(FOLDED, start_revision)],
+        [in_term, etcd.make_revision_condition(FOLDED, start_revision)],
     )
     latest: dict[bytes, bytes | None] = {}
     for changes in read_commits(etcd, view, number):

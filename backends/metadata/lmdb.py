@@ -150,7 +150,7 @@ class LmdbStore(MetadataStore):
             raise
         try:
             if not readonly:
-                self._commit_opening(new=stored_identity is None, copied=copied)
+                self._commit_on_open(new=stored_identity is None, copied=copied)
             # Reject a store with an unreadable term now, instead of at its first commit.
             _ = self.term
         except BaseException:
@@ -184,7 +184,7 @@ class LmdbStore(MetadataStore):
             f"{self._path} holds an LMDB database that is not a pinfold store; use another folder"
         )
 
-    def _commit_opening(self, *, new: bool, copied: bool) -> None:
+    def _commit_on_open(self, *, new: bool, copied: bool) -> None:
         """Make the durable commit that is required whenever the store is opened for writing.
 
         The previous process may have left a commit that is visible but not durable. This commit
@@ -207,7 +207,7 @@ class LmdbStore(MetadataStore):
         # Migrate in one transaction, so that a crash leaves all records old or all new.
         if self._database.get(VERSIONS_KEY) != stamp:
             batch[VERSIONS_KEY] = stamp
-            batch = dict(Journal(self._database).make_fold_transaction(batch))
+            batch = dict(Journal(self._database).make_merge_transaction(batch))
             batch.update(self._codec.migrated(self._scan_entries()))
         outcome, failure = self._database.write(batch)
         self._needs_opening_commit, self.failure = outcome is not Outcome.DONE, failure
@@ -244,9 +244,9 @@ class LmdbStore(MetadataStore):
             return Outcome.DONE
         outcome = Outcome.NOT_DONE
         for transaction in (
-            self._journal.candidate_transactions(batch)
+            self._journal.iter_candidate_transactions(batch)
             if self._uses_journal
-            else [self._journal.make_fold_transaction(batch)]
+            else [self._journal.make_merge_transaction(batch)]
         ):
             try:
                 outcome, self.failure = self._database.write(
@@ -268,7 +268,7 @@ class LmdbStore(MetadataStore):
     def fence(self, term: int) -> None:
         self._database.check(writing=True)
         if self._needs_opening_commit:
-            self._commit_opening(new=False, copied=True)
+            self._commit_on_open(new=False, copied=True)
             if self.failure is not None:
                 raise self.failure
         stored = self.term

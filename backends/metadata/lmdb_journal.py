@@ -50,7 +50,7 @@ class Journal:
         while (value := database.get(_entry_key(self._count))) is not None:
             self._add_entry(_decode_entry(self._count, value), value)
 
-    def candidate_transactions(self, batch: Batch) -> Iterator[Batch]:
+    def iter_candidate_transactions(self, batch: Batch) -> Iterator[Batch]:
         """Yield alternative transactions that each commit `batch`, the cheapest first.
 
         One appends to the journal, and the other merges the journal into the tables. On a nearly
@@ -62,16 +62,16 @@ class Journal:
             yield batch
             return
         if is_full:
-            yield self.make_fold_transaction(batch)
+            yield self.make_merge_transaction(batch)
         yield {
             _entry_key(self._count): add_checksum(
                 _entry_key(self._count), _ENTRY_PACKER.encode(tuple(batch.items()))
             )
         }
         if not is_full:
-            yield self.make_fold_transaction(batch)
+            yield self.make_merge_transaction(batch)
 
-    def make_fold_transaction(self, batch: Batch) -> Batch:
+    def make_merge_transaction(self, batch: Batch) -> Batch:
         """Return the transaction that applies the journal and then `batch` to the tables."""
         return {**self._changes, **batch} if self._count else batch
 

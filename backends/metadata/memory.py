@@ -157,7 +157,7 @@ class MemoryStore(MetadataStore):
                 f"term {self._medium.term} has claimed this store; this handle has term "
                 f"{self._term}"
             )
-        batch = self._freeze_writes(writes)
+        batch = self._encode_writes(writes)
         if not batch:
             return Outcome.DONE
         if self.full:
@@ -182,7 +182,7 @@ class MemoryStore(MetadataStore):
         self._check_usable()
         snapshot = [(table, sorted(self._medium.tables[table].items())) for table in self.tables]
         return (
-            (table, decode_key(key), self._validator.thaw_record(table, frozen))
+            (table, decode_key(key), self._validator.decode_record(table, frozen))
             for table, items in snapshot
             for key, frozen in items
         )
@@ -272,13 +272,13 @@ class MemoryStore(MetadataStore):
         if self._uncertain:
             raise StoreUncertain("the outcome of an earlier commit is unknown: reopen the store")
 
-    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
+    def _encode_writes(self, writes: Sequence[Write]) -> Batch:
         validator = self._validator
         batch = []
         for table, key, record in writes:
             data = validator.encode_full_key(table, key)[len(validator.table_prefix(table)) :]
             batch.append(
-                (table, data, None if record is None else validator.freeze_record(table, record))
+                (table, data, None if record is None else validator.encode_record(table, record))
             )
         return tuple(batch)
 

@@ -117,7 +117,7 @@ class RecordCodec:
 
     def encode_value(self, key: bytes, table: str, record: Any) -> bytes:
         """Return the value to store for `record` under the encoded `key`. Raises StoreUnfit."""
-        body = self._readers[table][0] + self.validator.freeze_record(table, record)
+        body = self._readers[table][0] + self.validator.encode_record(table, record)
         if len(body) > RECORD_BYTES_MAX:
             raise StoreUnfit(
                 f"a record of {table} takes {len(body)} bytes; the limit is {RECORD_BYTES_MAX}"
@@ -151,7 +151,7 @@ class RecordCodec:
                 record = (
                     read(body[len(header) :])
                     if body.startswith(header)
-                    else self._read_other_version(table, body)
+                    else self._decode_other_version(table, body)
                 )
             except PlainError as error:
                 raise StoreDamaged(
@@ -169,7 +169,7 @@ class RecordCodec:
                 if (current := self.encode_value(key, table, record)) != value:
                     yield key, current
 
-    def _read_other_version(self, table: str, body: bytes) -> Any:
+    def _decode_other_version(self, table: str, body: bytes) -> Any:
         envelope = decode_untyped(body)
         if type(envelope) is not list or len(envelope) != 2 or type(envelope[0]) is not int:
             raise PlainError("it has no version")

@@ -152,7 +152,7 @@ class SchemaValidator:
         shown = data[: end - 1].decode("ascii", "backslashreplace")
         raise StoreVersion(f"the store has an unknown table {shown!r}, created by a newer pinfold")
 
-    def freeze_record(self, table: str, record: Any) -> Plain:
+    def encode_record(self, table: str, record: Any) -> Plain:
         """Encode `record` in an immutable form: nested tuples, or bytes.
 
         Raises StoreUnfit.
@@ -175,6 +175,6 @@ class SchemaValidator:
             ) from error
         return frozen
 
-    def thaw_record(self, table: str, frozen: Plain) -> Any:
+    def decode_record(self, table: str, frozen: Plain) -> Any:
         """Decode the result of `encode_record` into a new record. Raises PlainError."""
         return self._forms[table][1](frozen)

@@ -21,7 +21,7 @@ from weakref import WeakSet
 import numpy
 
 from pinfold.backends.tier import TierIo, TierRefused
-from pinfold.backends.tiers.slab import Pieces, create_slab, locate_blocks, merge_adjacent_pieces
+from pinfold.backends.tiers.slab import Pieces, create_slab, locate_blocks, merge_adjacent_ranges
 from pinfold.backends.tiers.volatile import StoredInstance, VolatileTier
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
@@ -111,7 +111,7 @@ class DramTier(VolatileTier):
             or locate_blocks(instance, spec),
             self._shared_slab.data,
         )
-        pieces = merge_adjacent_pieces([piece for block in blocks for piece in block_pieces[block]])
+        pieces = merge_adjacent_ranges([piece for block in blocks for piece in block_pieces[block]])
         return [slab_data[start:end] for start, end in pieces], InPlacePayload([None] * len(blocks))
 
     def write(
@@ -132,7 +132,7 @@ class DramTier(VolatileTier):
     def peek(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
     ) -> tuple[tuple[int, ...], Payload]:
-        stored = self._find_sealed(instance, spec, blocks)
+        stored = self._find_verified_instance(instance, spec, blocks)
         data = tuple([self._view_block(instance, block, spec.sizes[block]) for block in blocks])
         return self._verify_blocks(stored, blocks, data), data
 
@@ -177,7 +177,7 @@ class DramTier(VolatileTier):
         block_pieces = self._block_pieces[instance.copy, instance.slots]
         buffer = numpy.empty(HEADROOM + sum(sizes), dtype=numpy.uint8).view(Roomy)
         offset = HEADROOM
-        for start, end in merge_adjacent_pieces(
+        for start, end in merge_adjacent_ranges(
             [piece for block in blocks for piece in block_pieces[block]]
         ):
             buffer[offset : offset + end - start] = self._slab[start:end]
@@ -185,7 +185,7 @@ class DramTier(VolatileTier):
         view = buffer.data[HEADROOM:].toreadonly()
         return tuple([view[start:end] for start, end in pairwise(accumulate(sizes, initial=0))])
 
-    def _on_sealed(self, stored: StoredInstance) -> None:
+    def _on_instance_verified(self, stored: StoredInstance) -> None:
         checksums = [checksum for checksum in stored.checksums if checksum is not None]
         instance = stored.instance
         self._shared_slab.publish_instance(

@@ -118,7 +118,7 @@ class InlineExecutor:
 
 
 @define(eq=False)
-class _Lane:
+class _WorkerQueue:
     """A task queue with its own worker threads, which start with its first task."""
 
     wakeup: Condition
@@ -136,7 +136,7 @@ class _Task:
     (USE-1).
     """
     copies: set[CopyId]
-    lane: _Lane
+    lane: _WorkerQueue
     inline: bool
     batch_bytes: int
     """The task's size toward the limit of an SSD batch, or 0 if it cannot be batched."""
@@ -193,8 +193,8 @@ class ThreadedExecutor:
         self._wake = wake
         self._lock = RLock()
         self._copy_queues: dict[CopyId, deque[_Task]] = {}
-        self._lanes: defaultdict[tuple[str, bool], _Lane] = defaultdict(
-            lambda: _Lane(Condition(self._lock))
+        self._lanes: defaultdict[tuple[str, bool], _WorkerQueue] = defaultdict(
+            lambda: _WorkerQueue(Condition(self._lock))
         )
         self._can_batch = hasattr(tiers.get(Tier.SSD), "together")
         self._completions: deque[Completion] = deque()
@@ -246,7 +246,7 @@ class ThreadedExecutor:
                 )
                 return
             self._task_counts[task.store] += 1
-            if isinstance(work, LoadBlocks) and self._is_being_spilled(work):
+            if isinstance(work, LoadBlocks) and self._is_being_copied_to_store(work):
                 task.copies.clear()
             for copy in task.copies:
                 queue = self._copy_queues.setdefault(copy, deque())
@@ -361,7 +361,7 @@ class ThreadedExecutor:
             store,
         )
 
-    def _is_being_spilled(self, load: LoadBlocks) -> bool:
+    def _is_being_copied_to_store(self, load: LoadBlocks) -> bool:
         """Return whether the first task on this copy clones the same instance to a shared store.
 
         Such a clone only reads the instance, so the load need not wait for it.
@@ -389,7 +389,7 @@ class ThreadedExecutor:
                 )
                 self._workers[-1].start()
 
-    def _run_worker(self, lane: _Lane) -> None:
+    def _run_worker(self, lane: _WorkerQueue) -> None:
         while True:
             with self._lock:
                 while not lane.ready and not self._closing:

@@ -30,7 +30,7 @@ from pinfold.backends.tier import (
     describes_same_bytes,
     find_mismatched_blocks,
     format_blocks,
-    split_into_runs,
+    split_into_adjacent_blocks,
 )
 from pinfold.backends.tiers.blockfile import (
     ALIGN_BYTES,
@@ -130,7 +130,7 @@ class FileTier:
     def _compute_layout(self, copy: CopyId, spec: Spec) -> FileLayout:
         return compute_file_layout(copy, spec)
 
-    def _write_block_run(
+    def _write_adjacent_blocks(
         self, name: str, pending: PendingFile, run: list[int], views: list[memoryview]
     ) -> None:
         self._files.write(name, pending.layout.offsets[run[0]], views)
@@ -157,8 +157,8 @@ class FileTier:
         pending = self._get_or_create_pending(instance.copy, spec)
         name = partial_file_name(instance.copy)
         position = 0
-        for run in split_into_runs(spec.sizes, blocks, RUN_BYTES_MAX):
-            self._write_block_run(name, pending, run, views[position : position + len(run)])
+        for run in split_into_adjacent_blocks(spec.sizes, blocks, RUN_BYTES_MAX):
+            self._write_adjacent_blocks(name, pending, run, views[position : position + len(run)])
             position += len(run)
         for block, announced in zip(blocks, checksums, strict=True):
             pending.checksums[block] = announced
@@ -372,7 +372,7 @@ class FileTier:
         Adjacent blocks share one read and one buffer, which belongs to the caller.
         """
         with self._files.opened(name) as read:
-            for run in split_into_runs(sizes, blocks, self.run_bytes):
+            for run in split_into_adjacent_blocks(sizes, blocks, self.run_bytes):
                 view = memoryview(
                     read(layout.offsets[run[0]], sum([sizes[block] for block in run]))
                 )

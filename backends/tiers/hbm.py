@@ -29,7 +29,7 @@ from pinfold.backends.tier import (
     TierRefused,
     check_blocks,
 )
-from pinfold.backends.tiers.slab import Piece, Pieces, locate_blocks, merge_adjacent_pieces
+from pinfold.backends.tiers.slab import Piece, Pieces, locate_blocks, merge_adjacent_ranges
 from pinfold.backends.tiers.volatile import StoredInstance, VolatileTier
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
@@ -39,7 +39,12 @@ from pinfold.core.requests import Payload
 try:
     import torch
 
-    from pinfold.backends.tensors import Streams, pack_tensor, scatter_blocks, split_by_parts
+    from pinfold.backends.tensors import (
+        Streams,
+        pack_tensor,
+        scatter_blocks,
+        split_bytes_by_tensor_sizes,
+    )
 except ImportError:
     raise TierRefused(
         "an HBM tier needs torch, which is not installed: pip install 'pinfold[torch]'"
@@ -195,9 +200,9 @@ class HbmTier(VolatileTier):
                 scratch = torch.empty(
                     sum(map(_round_up_to_slot, sizes)), dtype=torch.uint8, device=self.device
                 )
-                flats = _block_views(scratch, sizes)
+                flats = _get_block_views(scratch, sizes)
                 for flat, parts in zip(flats, blocks, strict=True):
-                    for region, part in split_by_parts(flat, parts):
+                    for region, part in split_bytes_by_tensor_sizes(flat, parts):
                         pack_tensor(region, part)
                 return tuple(map(DeviceBuffer, flats)), _hash_block_sums(
                     self._compute_slot_sums(scratch).cpu(), sizes
@@ -205,7 +210,7 @@ class HbmTier(VolatileTier):
         except torch.OutOfMemoryError:
             return None
 
-    def newest_instance(self, group: GroupId) -> StoredInstance | None:
+    def find_newest_instance(self, group: GroupId) -> StoredInstance | None:
         """Return a group's newest sealed instance, or None if it has none or the device is lost."""
         return None if self._loss_reason else self._newest.get(group)
 
@@ -224,8 +229,8 @@ class HbmTier(VolatileTier):
             return False
         try:
             with streams.use_and_synchronize():
-                scratch = torch.cat(_slot_run_views(slab, stored.instance))
-                flats = _block_views(scratch, sizes)
+                scratch = torch.cat(_get_slot_range_views(slab, stored.instance))
+                flats = _get_block_views(scratch, sizes)
                 if _hash_block_sums(self._compute_slot_sums(scratch).cpu(), sizes) != expected:
                     return False
                 if len(targets) != len(flats):
@@ -267,7 +272,7 @@ class HbmTier(VolatileTier):
         block_pieces = self._block_pieces[instance.copy, instance.slots]
         with self._upload.lock, self._run_on_stream(self._upload):
             for block, buffer in zip(blocks, data, strict=True):
-                for source, piece in split_by_parts(
+                for source, piece in split_bytes_by_tensor_sizes(
                     buffer.tensor, [self._slab[start:end] for start, end in block_pieces[block]]
                 ):
                     self._upload.engine.copy(piece, source)
@@ -305,7 +310,7 @@ class HbmTier(VolatileTier):
             return super()._compute_checksums(stored)
         # Use the upload stream, the only one that writes to the slab.
         with self._upload.lock, self._run_on_stream(self._upload):
-            runs = _slot_run_views(self._slab, instance)
+            runs = _get_slot_range_views(self._slab, instance)
             for pieces in filter(None, self._block_pieces[instance.copy, instance.slots]):
                 if (end := pieces[-1][1]) % SLOT_BYTES:
                     self._slab[end : _round_up_to_slot(end)].zero_()
@@ -322,7 +327,7 @@ class HbmTier(VolatileTier):
             else super()._compute_checksums(stored)
         )
 
-    def _on_sealed(self, stored: StoredInstance) -> None:
+    def _on_instance_verified(self, stored: StoredInstance) -> None:
         newest = self._newest.get(stored.spec.group)
         if newest is None or newest.instance.copy <= stored.instance.copy:
             self._newest[stored.spec.group] = stored
@@ -335,7 +340,7 @@ class HbmTier(VolatileTier):
             ):
                 size = sum([end - start for start, end in part])
                 self._upload.staging_array[:size] = view[offset : offset + size]
-                self._copy_pieces(self._upload, part, to_device=True)
+                self._copy_byte_ranges(self._upload, part, to_device=True)
                 offset += size
 
     def _view_block(self, instance: Instance, block: int, size: int) -> Any:
@@ -348,9 +353,9 @@ class HbmTier(VolatileTier):
         buffer = bytearray()
         with self._download.lock:
             for part in _split_for_staging(
-                merge_adjacent_pieces([piece for block in blocks for piece in block_pieces[block]])
+                merge_adjacent_ranges([piece for block in blocks for piece in block_pieces[block]])
             ):
-                self._copy_pieces(self._download, part, to_device=False)
+                self._copy_byte_ranges(self._download, part, to_device=False)
                 buffer += self._download.staging_array[
                     : sum([end - start for start, end in part])
                 ].data
@@ -362,7 +367,7 @@ class HbmTier(VolatileTier):
         if not self._loss_reason:  # a lost device may still be accessing the slab
             self._slab = torch.empty(0, dtype=torch.uint8, device="cpu")
 
-    def _copy_pieces(
+    def _copy_byte_ranges(
         self, direction: _Direction, pieces: Sequence[Piece], *, to_device: bool
     ) -> None:
         """Copy byte ranges between the slab and the staging buffer, and wait for the device."""
@@ -431,13 +436,13 @@ def _round_up_to_slot(size: int) -> int:
     return -(-size // SLOT_BYTES) * SLOT_BYTES
 
 
-def _slot_run_views(slab: Any, instance: Instance) -> list[Any]:
+def _get_slot_range_views(slab: Any, instance: Instance) -> list[Any]:
     return [
         slab[first * SLOT_BYTES : (first + count) * SLOT_BYTES] for first, count in instance.slots
     ]
 
 
-def _block_views(slots: Any, sizes: Sequence[int]) -> list[Any]:
+def _get_block_views(slots: Any, sizes: Sequence[int]) -> list[Any]:
     """Return views of the blocks in consecutive slots, and zero the padding after each block."""
     regions = list(zip(slots.split(list(map(_round_up_to_slot, sizes))), sizes, strict=True))
     for region, size in regions:

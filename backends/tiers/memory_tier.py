@@ -182,7 +182,7 @@ class PhantomTier(VolatileTier):
     def load(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
     ) -> tuple[tuple[int, ...], Payload]:
-        stored = self._find_sealed(instance, spec, blocks)
+        stored = self._find_verified_instance(instance, spec, blocks)
         checksums = self._compute_checksums(stored)
         return tuple([checksums[block] for block in blocks]), ()
 

@@ -57,7 +57,7 @@ def map_in_parallel(
     Unlike the threads of a `ThreadPoolExecutor`, these let the process exit while the bucket hangs.
     """
 
-    def run_item(item: A, future: Future[R]) -> None:
+    def call_and_set_future(item: A, future: Future[R]) -> None:
         try:
             future.set_result(function(item))
         except BaseException as error:  # noqa: BLE001  # `future.result` re-raises the error
@@ -68,7 +68,7 @@ def map_in_parallel(
         for item in items[start : start + PARALLEL_REQUESTS]:
             futures.append(Future())
             Thread(
-                target=run_item, args=(item, futures[-1]), name="pinfold-s3", daemon=True
+                target=call_and_set_future, args=(item, futures[-1]), name="pinfold-s3", daemon=True
             ).start()
         wait(futures, timeout_s)
         yield from (future.result(0) for future in futures)

@@ -92,7 +92,7 @@ class RunFiles(Files):
         try:
             yield
             batch.renames = None
-            for name in {self._backing_file(old): old for old in renames}.values():
+            for name in {self._get_backing_file(old): old for old in renames}.values():
                 self.sync(name)
             for old, new in renames.items():
                 self.rename(old, new)
@@ -101,7 +101,7 @@ class RunFiles(Files):
         finally:
             file, batch.file, batch.renames = batch.file, "", None
             if file:
-                self._release_run(file)
+                self._release_batch_file(file)
 
     def lock(self, name: str) -> None:
         super().lock(name)
@@ -133,7 +133,7 @@ class RunFiles(Files):
         )
 
     def exists(self, name: str) -> bool:
-        return super().exists(self._backing_file(name))
+        return super().exists(self._get_backing_file(name))
 
     @contextmanager
     def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
@@ -144,7 +144,7 @@ class RunFiles(Files):
     def create(self, name: str, size: int) -> None:
         batch = self._batch
         if batch.renames is not None and not batch.file and self._is_supported is not False:
-            batch.file = self._create_run_file()
+            batch.file = self._create_batch_file()
         if not (batch.file and self._is_supported):
             super().create(name, size)
             return
@@ -166,12 +166,12 @@ class RunFiles(Files):
     def sync(self, name: str) -> None:
         if self._batch.renames is not None:
             return
-        run = self._runs.get(self._backing_file(name)) or _OpenRun()
+        run = self._runs.get(self._get_backing_file(name)) or _OpenRun()
         with run.lock:
             if run.has_failed:
                 raise TierIo(f"syncing {name}: an earlier sync of its run file failed")
             run.has_failed = True
-            super().sync(self._backing_file(name))
+            super().sync(self._get_backing_file(name))
             run.has_failed = False
 
     def rename(self, old: str, new: str) -> None:
@@ -187,7 +187,7 @@ class RunFiles(Files):
                 os.link(self._path_of(extent.file), self._path_of(link))
             self._extents[new] = Extent(link, extent.offset, extent.length)
             del self._extents[old]
-            self._release_run(extent.file)
+            self._release_batch_file(extent.file)
 
     def sync_directory(self) -> None:
         if self._batch.renames is None:
@@ -199,7 +199,7 @@ class RunFiles(Files):
             return super().remove(name)
         if extent.file in self._runs:
             _punch_hole(self._open_files[extent.file], extent)
-            self._release_run(extent.file)
+            self._release_batch_file(extent.file)
         else:
             with translate_os_errors(f"deleting {name}"):
                 try:
@@ -213,17 +213,17 @@ class RunFiles(Files):
         del self._extents[name]
         return True
 
-    def _backing_file(self, name: str) -> str:
+    def _get_backing_file(self, name: str) -> str:
         extent = self._extents.get(name)
         return name if extent is None else extent.file
 
-    def _create_run_file(self) -> str:
-        file = _make_run_name()
+    def _create_batch_file(self) -> str:
+        file = _make_batch_file_name()
         super().create(file, 0)
         self._runs[file] = _OpenRun()
         if self._is_supported is None:
             try:
-                os.link(self._path_of(file), probe := self._path_of(_make_run_name()))
+                os.link(self._path_of(file), probe := self._path_of(_make_batch_file_name()))
                 os.unlink(probe)
                 self._is_supported = _punch_hole(
                     self._open_files[file], Extent(file, 0, ALIGN_BYTES)
@@ -232,7 +232,7 @@ class RunFiles(Files):
                 self._is_supported = False
         return file
 
-    def _release_run(self, file: str) -> None:
+    def _release_batch_file(self, file: str) -> None:
         run = self._runs[file]
         with run.lock:
             run.users -= 1
@@ -243,7 +243,7 @@ class RunFiles(Files):
                     super().remove(file)
 
 
-def _make_run_name() -> str:
+def _make_batch_file_name() -> str:
     return f"run-{os.urandom(8).hex()}.part"
 
 

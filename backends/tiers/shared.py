@@ -145,12 +145,12 @@ class SharedStore(FileTier):
     def _compute_layout(self, copy: CopyId, spec: Spec) -> FileLayout:
         return compute_file_layout(copy, spec, compressed=self._compress)
 
-    def _write_block_run(
+    def _write_adjacent_blocks(
         self, name: str, pending: PendingFile, run: list[int], views: list[memoryview]
     ) -> None:
         layout = pending.layout
         if not layout.lengths:
-            super()._write_block_run(name, pending, run, views)
+            super()._write_adjacent_blocks(name, pending, run, views)
             return
         from pinfold.backends.tiers.compression import compress_blocks
 

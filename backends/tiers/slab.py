@@ -94,7 +94,7 @@ class Slab:
                 "the shared memory layout is incompatible with this version of pinfold"
             )
         self.node = NodeName(name.decode())
-        rows, index, data_offset = _section_offsets(self.slots, size)
+        rows, index, data_offset = _compute_section_offsets(self.slots, size)
         self._rows = view[rows:index]
         self._stamps = self._rows.cast("Q")  # 64-bit view, so that stamps are accessed atomically
         self._index = view[index : index + (size + _PROBES) * 4].cast("I")
@@ -228,7 +228,7 @@ class Slab:
         return range(start, start + _PROBES)
 
 
-def _section_offsets(slots: int, size: int) -> tuple[int, int, int]:
+def _compute_section_offsets(slots: int, size: int) -> tuple[int, int, int]:
     """Return the offsets of the row table, the index and the data area."""
     rows = _PAGE
     index = rows + slots * _ROW_BYTES
@@ -241,7 +241,7 @@ def create_slab(slots: int, node: NodeName) -> tuple[Slab, int]:
     Raises OSError.
     """
     size = 1 << (2 * slots).bit_length()
-    _, _, data_offset = _section_offsets(slots, size)
+    _, _, data_offset = _compute_section_offsets(slots, size)
     descriptor = _create_memfd()
     try:
         os.fchmod(descriptor, 0o600)
@@ -290,7 +290,7 @@ def locate_blocks(instance: Instance, spec: Spec) -> tuple[Pieces, ...]:
     return tuple(blocks)
 
 
-def merge_adjacent_pieces(pieces: Iterable[Piece]) -> list[Piece]:
+def merge_adjacent_ranges(pieces: Iterable[Piece]) -> list[Piece]:
     """Merge adjacent byte ranges."""
     merged: list[Piece] = []
     for start, end in pieces:

@@ -15,7 +15,7 @@ from pinfold.backends.tier import (
     TierError,
     TierLost,
     TierRefused,
-    split_into_runs,
+    split_into_adjacent_blocks,
 )
 from pinfold.backends.tiers.fence import FencedStore
 from pinfold.backends.tiers.shared import SharedStore, try_read_metadata
@@ -97,7 +97,7 @@ class TierSet:
                 WorkFailed(
                     transfer.job,
                     reported_copy_of(transfer),
-                    _as_target_error(error).reason,
+                    _convert_target_error(error).reason,
                     str(error),
                 )
                 for transfer in transfers
@@ -174,7 +174,7 @@ class TierSet:
         checksums: list[int] = []
         try:
             for run in (
-                split_into_runs(spec.sizes, range(len(spec.sizes)), piece_bytes)
+                split_into_adjacent_blocks(spec.sizes, range(len(spec.sizes)), piece_bytes)
                 if spec.sizes
                 else [[]]
             ):
@@ -186,7 +186,7 @@ class TierSet:
                     # If the target refuses the first write, it may already hold a complete
                     # instance, which must not be released.
                     has_started = has_started or not isinstance(error, TierRefused)
-                    raise _as_target_error(error) from error
+                    raise _convert_target_error(error) from error
                 has_started = True
             if manifest_hash(spec.checksum, spec.sizes, tuple(checksums)) != transfer.manifest:
                 raise TierCorrupt(
@@ -197,7 +197,7 @@ class TierSet:
                 if manifest != transfer.manifest:
                     raise TierCorrupt(f"{transfer.target.copy} does not match its manifest")
             except TierError as error:
-                raise _as_target_error(error) from error
+                raise _convert_target_error(error) from error
         except TierError as error:
             if has_started:
                 self._release_failed_target(target, transfer.target, error)
@@ -244,7 +244,7 @@ def _read_inventory_entries(
     )
 
 
-def _as_target_error(error: TierError) -> TierError:
+def _convert_target_error(error: TierError) -> TierError:
     """Convert a target's corruption or loss into a generic failure, so the source is not blamed."""
     if isinstance(error, TierCorrupt | TierLost):
         return TierError(f"at the target: {error}", definite=error.definite)

@@ -89,7 +89,7 @@ class VolatileTier:
             ]
         )
 
-    def _on_sealed(self, stored: StoredInstance) -> None:
+    def _on_instance_verified(self, stored: StoredInstance) -> None:
         """Handle an instance that has become readable.
 
         Called with the lock held, once per instance.
@@ -133,13 +133,13 @@ class VolatileTier:
             if not stored.sealed_manifest:
                 stored.checksums[:] = actual
                 stored.sealed_manifest = actual_manifest
-                self._on_sealed(stored)
+                self._on_instance_verified(stored)
         return actual_manifest
 
     def load(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
     ) -> tuple[tuple[int, ...], Payload]:
-        stored = self._find_sealed(instance, spec, blocks)
+        stored = self._find_verified_instance(instance, spec, blocks)
         data = self._copy_blocks(instance, blocks, [spec.sizes[block] for block in blocks])
         return self._verify_blocks(stored, blocks, data), data
 
@@ -223,7 +223,9 @@ class VolatileTier:
             raise TierRefused(f"{instance.copy} is stored with a different spec")
         return stored
 
-    def _find_sealed(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> StoredInstance:
+    def _find_verified_instance(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> StoredInstance:
         stored = self._find_instance(instance, spec)
         check_blocks(instance, spec, blocks)
         if not stored.sealed_manifest:

@@ -9,7 +9,7 @@ from pinfold.core import answers, commands, requests
 from pinfold.core.client import rpc
 from pinfold.core.client.calls import CallId, Done, Failed, GetGroup, ReadRoute
 from pinfold.core.client.holds import abort_write, release_hold
-from pinfold.core.client.routes import apply_degradation
+from pinfold.core.client.routes import apply_degradation_mode
 from pinfold.core.client.rpc import DIRECTORY, StepContext
 from pinfold.core.client.sequencing import detach_call, may_take_effect, unqueue_commands
 from pinfold.core.client.state import CallRecord
@@ -30,11 +30,11 @@ def release_call_resources(ctx: StepContext, record: CallRecord) -> CallRecord:
     This covers its pending requests, queue position, sequence number, unfinished write and hold.
     """
     for token in record.tokens:
-        rpc.drop_exchange(ctx, ctx.state.exchanges[token])
+        rpc.drop_pending_request(ctx, ctx.state.exchanges[token])
     if record.queued:
         unqueue_commands(ctx, record.call)
     if record.stalled:
-        record = unstall_call(ctx, record)
+        record = remove_from_window_queue(ctx, record)
     if record.sequence:
         detach_call(ctx, record.sequence, record.call)
     if record.writing is not None and record.copy is not None:
@@ -74,7 +74,7 @@ def fail_call(
 
 
 def make_failure(ctx: StepContext, op: Any, refusal: Refusal, definite: bool) -> Failed:
-    return apply_degradation(
+    return apply_degradation_mode(
         ctx.config.degradation, refusal, definite, isinstance(op, GetGroup | ReadRoute)
     )
 
@@ -131,7 +131,7 @@ def pause_call(
     ctx.wake_at(until)
 
 
-def send_await(
+def send_long_poll(
     ctx: StepContext,
     record: CallRecord,
     want: str,
@@ -156,13 +156,13 @@ def send_await(
     )
 
 
-def stall_call(ctx: StepContext, record: CallRecord, node: Peer) -> None:
+def wait_for_send_window(ctx: StepContext, record: CallRecord, node: Peer) -> None:
     """Queue a call until fewer bytes are in flight to and from `node`."""
     ctx.update_call(record, stalled=node)
     ctx.state.stalled.setdefault(node, {})[record.call] = None
 
 
-def unstall_call(ctx: StepContext, record: CallRecord) -> CallRecord:
+def remove_from_window_queue(ctx: StepContext, record: CallRecord) -> CallRecord:
     """Remove a call from its node's flow control queue."""
     waiting = ctx.state.stalled[record.stalled]
     del waiting[record.call]

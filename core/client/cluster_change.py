@@ -29,7 +29,7 @@ def on_cluster_replaced(ctx: StepContext) -> None:
         call_lifecycle.fail_call(ctx, record, CLUSTER_REPLACED, definite=False)
     session.end_session(ctx, CLUSTER_REPLACED)
     for exchange in list(state.exchanges.values()):
-        rpc.drop_exchange(ctx, exchange)
+        rpc.drop_pending_request(ctx, exchange)
     for table in (
         state.queue,
         state.routes,

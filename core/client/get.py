@@ -16,7 +16,7 @@ unreachable. A read with `keep_pin`, or with a policy other than SOURCE, pins fi
 Waiting uses no attempt, and is bounded by the deadline.
 
 A route to a shared store has no address, so a replica is first loaded onto a node
-(`load_from_store`). A corrupt copy is dropped. If it was the last copy, the call reports the
+(`load_from_shared_store`). A corrupt copy is dropped. If it was the last copy, the call reports the
 corruption instead of a missing group.
 """
 
@@ -33,11 +33,11 @@ from pinfold.core.client.call_lifecycle import (
     finish_call,
     pause_call,
     release_call_resources,
-    send_await,
-    stall_call,
+    send_long_poll,
+    wait_for_send_window,
 )
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, ReadRoute
-from pinfold.core.client.holds import hold_if_active
+from pinfold.core.client.holds import get_hold_if_active
 from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
 from pinfold.core.client.sequencing import queue_command
 from pinfold.core.client.session import can_restart_call
@@ -75,7 +75,7 @@ def start_get(ctx: StepContext, record: CallRecord) -> None:
         return
     assert isinstance(op, GetGroup)
     if rpc.is_breaker_open(ctx, DIRECTORY) and ctx.config.degradation is Degradation.LOCAL_ONLY:
-        read_from_near_node(ctx, record)
+        read_from_preferred_node(ctx, record)
     else:
         start_read_attempt(ctx, record)
 
@@ -85,7 +85,7 @@ def start_read_attempt(ctx: StepContext, record: CallRecord) -> None:
     op = record.op
     assert isinstance(op, GetGroup)
     # After a stale route, bypass the route cache and ask the directory.
-    cached_route = None if record.attempt else usable_cached_route(ctx, op)
+    cached_route = None if record.attempt else find_usable_cached_route(ctx, op)
     if cached_route is not None:
         routes.get_cached_route(ctx, op.group)
         replica_choice.count_route_read(ctx, ctx.state.routes[op.group])
@@ -96,17 +96,17 @@ def start_read_attempt(ctx: StepContext, record: CallRecord) -> None:
             ctx,
             record.call,
             "pin",
-            commands.Pin(op.group, NO_COPY, op.policy, op.request, _near_node(ctx, op)),
+            commands.Pin(op.group, NO_COPY, op.policy, op.request, _get_preferred_node(ctx, op)),
         )
     else:
-        routes.queue_lookup(ctx, record, op.group, _near_node(ctx, op))
+        routes.queue_lookup(ctx, record, op.group, _get_preferred_node(ctx, op))
 
 
 def needs_pin(op: GetGroup) -> bool:
     return op.keep_pin or op.policy is not MovePolicy.SOURCE
 
 
-def usable_cached_route(ctx: StepContext, op: GetGroup) -> answers.Route | None:
+def find_usable_cached_route(ctx: StepContext, op: GetGroup) -> answers.Route | None:
     """Return the cached route that lets this read skip the directory, or None.
 
     Such reads keep working during a directory outage.
@@ -114,15 +114,15 @@ def usable_cached_route(ctx: StepContext, op: GetGroup) -> answers.Route | None:
     cached = ctx.state.routes.get(op.group)
     if cached is None or needs_pin(op) or not cached.route.address:
         return None
-    near = _near_node(ctx, op)
+    near = _get_preferred_node(ctx, op)
     return cached.route if near in (cached.near, cached.route.node) else None
 
 
-def _near_node(ctx: StepContext, op: GetGroup) -> NodeName:
+def _get_preferred_node(ctx: StepContext, op: GetGroup) -> NodeName:
     return op.near or ctx.config.near
 
 
-def read_from_near_node(ctx: StepContext, record: CallRecord) -> None:
+def read_from_preferred_node(ctx: StepContext, record: CallRecord) -> None:
     """Read from the client's preferred node by a cached route, while the directory is unreachable.
 
     The read may fail, but never returns wrong data.
@@ -134,7 +134,7 @@ def read_from_near_node(ctx: StepContext, record: CallRecord) -> None:
         op.keep_pin
         or cached is None
         or not cached.route.address
-        or cached.route.node != _near_node(ctx, op)
+        or cached.route.node != _get_preferred_node(ctx, op)
     ):
         fail_call(
             ctx,
@@ -172,10 +172,10 @@ def start_read(ctx: StepContext, record: CallRecord, route: answers.Route) -> No
     ):
         route = replica_choice.choose_copy(ctx, route)
     record = ctx.update_call(record, step="read", route=route, cursor=0, parts=(), sleep_until=0)
-    fill_read_window(ctx, record)
+    send_read_requests(ctx, record)
 
 
-def fill_read_window(ctx: StepContext, record: CallRecord) -> None:
+def send_read_requests(ctx: StepContext, record: CallRecord) -> None:
     """Keep `read_window` requests in flight, and complete the read once all blocks have arrived."""
     route, blocks, config = record.route, requested_blocks(record), ctx.config
     assert route is not None
@@ -189,8 +189,8 @@ def fill_read_window(ctx: StepContext, record: CallRecord) -> None:
         1, min(config.chunk_blocks_max, config.read_chunk_bytes // block_bytes)
     )
     while record.cursor < len(blocks) and len(record.tokens) < config.read_window:
-        if not rpc.has_window_space(ctx, route.address):
-            stall_call(ctx, record, route.address)
+        if not rpc.has_send_window_space(ctx, route.address):
+            wait_for_send_window(ctx, record, route.address)
             return
         chunk = blocks[record.cursor : record.cursor + blocks_per_request]
         ctx.update_call(record, cursor=record.cursor + len(chunk))
@@ -206,7 +206,7 @@ def fill_read_window(ctx: StepContext, record: CallRecord) -> None:
             return
 
 
-def _on_blocks(
+def _on_blocks_received(
     ctx: StepContext, record: CallRecord, completion: Completion, answer: requests.Blocks
 ) -> None:
     request: requests.Read = completion.message
@@ -227,7 +227,7 @@ def _on_blocks(
     part = ReadPart(
         position, answer.sizes, answer.checksum, answer.checksums, answer.tier, answer.data
     )
-    fill_read_window(ctx, ctx.update_call(record, parts=(*record.parts, part)))
+    send_read_requests(ctx, ctx.update_call(record, parts=(*record.parts, part)))
 
 
 _position = attrgetter("at")
@@ -301,13 +301,13 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
     """Advance a get after a response or a local failure."""
     answer = completion.answer
     if isinstance(answer, requests.Blocks):
-        _on_blocks(ctx, record, completion, answer)
+        _on_blocks_received(ctx, record, completion, answer)
     elif isinstance(answer, answers.Route):
-        _on_route(ctx, record, answer)
+        _on_route_received(ctx, record, answer)
     elif isinstance(answer, answers.Pinned):
         _on_pinned(ctx, record, answer)
     elif isinstance(answer, answers.ReplicaAccepted):
-        _await_group(
+        _wait_for_group_state(
             ctx, ctx.update_call(record, attempt=record.attempt + 1), "readable", answer.copy
         )
     elif (
@@ -326,17 +326,19 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
 
 
 def _on_pinned(ctx: StepContext, record: CallRecord, answer: answers.Pinned) -> None:
-    _on_route(ctx, ctx.update_call(record, hold=hold_if_active(ctx, answer.hold)), answer.route)
+    _on_route_received(
+        ctx, ctx.update_call(record, hold=get_hold_if_active(ctx, answer.hold)), answer.route
+    )
 
 
-def _on_route(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
+def _on_route_received(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
     if route.address:
         start_read(ctx, ctx.update_call(record, waits=0), route)
     else:
-        load_from_store(ctx, release_call_resources(ctx, record), route)
+        load_from_shared_store(ctx, release_call_resources(ctx, record), route)
 
 
-def load_from_store(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
+def load_from_shared_store(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
     """Ask for a replica on a node, because the group exists only in a shared store.
 
     Clients cannot read a shared store directly. The replica goes to the client's preferred node, or
@@ -357,7 +359,9 @@ def load_from_store(ctx: StepContext, record: CallRecord, route: answers.Route) 
         )
     else:
         record = ctx.update_call(record, step="bring")
-        queue_command(ctx, record.call, "bring", commands.Replicate(op.group, _near_node(ctx, op)))
+        queue_command(
+            ctx, record.call, "bring", commands.Replicate(op.group, _get_preferred_node(ctx, op))
+        )
 
 
 def _on_refusal(
@@ -379,9 +383,9 @@ def _on_refusal(
     assert isinstance(op, GetGroup)
     reason = refusal.reason
     if reason == "MoveInProgress" and (op.policy in WAITING_POLICIES or record.step == "bring"):
-        _await_group(ctx, record, "settled", NO_COPY)
+        _wait_for_group_state(ctx, record, "settled", NO_COPY)
     elif reason == "NotSealed" and op.policy in WAITING_POLICIES:
-        _await_group(ctx, record, "readable", NO_COPY)
+        _wait_for_group_state(ctx, record, "readable", NO_COPY)
     elif reason in RETRY_LOAD_REASONS and record.step == "bring":
         still_loading = Refusal(
             "DeadlineReached",
@@ -399,11 +403,11 @@ def _on_refusal(
         fail_call(ctx, record, refusal, completion.definite)
 
 
-def _await_group(ctx: StepContext, record: CallRecord, want: str, copy: CopyId) -> None:
+def _wait_for_group_state(ctx: StepContext, record: CallRecord, want: str, copy: CopyId) -> None:
     op = record.op
     assert isinstance(op, GetGroup)
     record = ctx.update_call(record, step="await")
-    send_await(ctx, record, want, op.group, copy)
+    send_long_poll(ctx, record, want, op.group, copy)
 
 
 def resume_get(ctx: StepContext, record: CallRecord) -> None:

@@ -32,7 +32,7 @@ _ANSWER_TYPES: Final[dict[type, tuple[type, ...]]] = {
 }
 
 
-def is_valid_answer(
+def is_valid_response(
     pending: PendingCommand, answer: answers.ItemAnswer | answers.BatchAnswer
 ) -> bool:
     """Whether `answer` is a possible response to the pending command.
@@ -46,13 +46,13 @@ def is_valid_answer(
             pending.body.items
         ):
             return False
-        return all(map(_is_valid_item_answer, pending.body.items, answer.items))
-    return not isinstance(answer, answers.BatchAnswer) and _is_valid_item_answer(
+        return all(map(_is_valid_item_response, pending.body.items, answer.items))
+    return not isinstance(answer, answers.BatchAnswer) and _is_valid_item_response(
         pending.body, answer
     )
 
 
-def _is_valid_item_answer(body: commands.Body, answer: answers.ItemAnswer) -> bool:
+def _is_valid_item_response(body: commands.Body, answer: answers.ItemAnswer) -> bool:
     if isinstance(answer, answers.Refused):
         return True
     if not isinstance(answer, _ANSWER_TYPES.get(type(body), ())):
@@ -83,7 +83,7 @@ def _is_valid_item_answer(body: commands.Body, answer: answers.ItemAnswer) -> bo
     return True
 
 
-def pair_with_answers(
+def pair_commands_with_responses(
     body: commands.Body | commands.Batch, answer: answers.ItemAnswer | answers.BatchAnswer
 ) -> list[tuple[commands.Body, answers.ItemAnswer]]:
     """Pair each command with its response.
@@ -97,10 +97,10 @@ def pair_with_answers(
     return [] if isinstance(answer, answers.BatchAnswer) else [(body, answer)]
 
 
-def granted_holds(answer: answers.ItemAnswer | answers.BatchAnswer) -> list[HoldId]:
+def list_granted_holds(answer: answers.ItemAnswer | answers.BatchAnswer) -> list[HoldId]:
     """Return the holds that a response grants."""
     if isinstance(answer, answers.BatchAnswer):
-        return [hold for item in answer.items for hold in granted_holds(item)]
+        return [hold for item in answer.items for hold in list_granted_holds(item)]
     if isinstance(answer, answers.PrefixPinned):
         return list(answer.holds)
     if isinstance(answer, answers.Created | answers.Exists | answers.Pinned | answers.Referred):
@@ -111,14 +111,16 @@ def granted_holds(answer: answers.ItemAnswer | answers.BatchAnswer) -> list[Hold
 _HOLD_ENDED_REASONS: Final = frozenset({"AlreadyDone", "UnknownHold", "HoldLost"})
 
 
-def apply_answer(ctx: StepContext, pending: PendingCommand, event: answers.Answered) -> None:
+def apply_command_response(
+    ctx: StepContext, pending: PendingCommand, event: answers.Answered
+) -> None:
     """Update the client's holds and cached routes from a command's response."""
     holds = ctx.state.holds
-    for body, answer in pair_with_answers(pending.body, event.answer):
+    for body, answer in pair_commands_with_responses(pending.body, event.answer):
         kind = HoldKind.REF if isinstance(body, commands.Ref) else HoldKind.PIN
         request = getattr(body, "request", "")
         if request not in pending.released:
-            for hold in granted_holds(answer):
+            for hold in list_granted_holds(answer):
                 holds[hold] = HoldInfo(kind, request)
         if isinstance(body, commands.Unpin | commands.Unref):
             refused = answer.refusal.reason if isinstance(answer, answers.Refused) else ""
@@ -145,7 +147,7 @@ def apply_answer(ctx: StepContext, pending: PendingCommand, event: answers.Answe
         update_route_cache(ctx, body, answer, event.term)
 
 
-def hold_if_active(ctx: StepContext, hold: HoldId | None) -> HoldId | None:
+def get_hold_if_active(ctx: StepContext, hold: HoldId | None) -> HoldId | None:
     """Return `hold` if the client still has it, or None if it was already released or lost."""
     return hold if hold in ctx.state.holds else None
 
@@ -170,9 +172,11 @@ def release_hold(ctx: StepContext, hold: HoldId) -> None:
         )
 
 
-def undo_answer(ctx: StepContext, answer: answers.ItemAnswer | answers.BatchAnswer) -> None:
+def undo_orphaned_response(
+    ctx: StepContext, answer: answers.ItemAnswer | answers.BatchAnswer
+) -> None:
     """Release the holds and abort the writes that a response grants, because its call has ended."""
-    for hold in granted_holds(answer):
+    for hold in list_granted_holds(answer):
         release_hold(ctx, hold)
     for item in answer.items if isinstance(answer, answers.BatchAnswer) else (answer,):
         if isinstance(item, answers.Created):

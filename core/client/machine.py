@@ -80,8 +80,8 @@ class Client:
         """Apply one event and return its effects. `now` is the caller's monotonic clock, in ms."""
         ctx = StepContext(self.state, self.config, now)
         if isinstance(event, answers.Answered):
-            rpc.record_answer(ctx, DIRECTORY)
-            sequencing.on_command_answer(ctx, event)
+            rpc.record_peer_response(ctx, DIRECTORY)
+            sequencing.on_command_response(ctx, event)
         elif isinstance(event, answers.Told):
             on_query_answer(ctx, event)
         elif isinstance(event, Call):
@@ -90,7 +90,7 @@ class Client:
             for call in event.calls:
                 on_call(ctx, call)
         elif isinstance(event, SendApart):
-            sequencing.on_send_apart(ctx, event)
+            sequencing.on_unsendable_batch(ctx, event)
         elif isinstance(event, CancelCall):
             _on_cancel_call(ctx, event)
         elif isinstance(event, PeerUnreachable):
@@ -114,7 +114,7 @@ class Client:
         if self.config.degradation is Degradation.LOCAL_ONLY and rpc.is_breaker_open(
             ctx, DIRECTORY
         ):
-            fall_back_to_near_node(ctx)
+            fall_back_to_preferred_node(ctx)
         if ctx.pending_lookups:
             routes.send_lookups(ctx)
         if fired:
@@ -137,11 +137,11 @@ def on_call(ctx: StepContext, event: Call) -> None:
     state, config = ctx.state, ctx.config
     if event.call in state.calls or event.call == BACKGROUND:
         raise ValueError(f"call id {event.call!r} is in use")
-    refusal = _admission_refusal(ctx, event)
+    refusal = _find_admission_refusal(ctx, event)
     if refusal is not None:
         if isinstance(event.op, PutGroup) and event.op.begun is not None:
             # Abort the write that `BeginGroup` started, because no other call will end it.
-            holds.undo_answer(ctx, event.op.begun)
+            holds.undo_orphaned_response(ctx, event.op.begun)
         ctx.reply(event.call, make_failure(ctx, event.op, refusal, refusal.info.definite))
         ctx.count_event(f"failed.{refusal.reason}")
         return
@@ -153,7 +153,7 @@ def on_call(ctx: StepContext, event: Call) -> None:
     if isinstance(event.op, GetGroup | ReadRoute):
         get.start_get(ctx, record)
     elif isinstance(event.op, BeginGroup):
-        put.submit_create(ctx, record)
+        put.queue_create_command(ctx, record)
     elif isinstance(event.op, PutGroup):
         put.start_put(ctx, record)
     elif isinstance(event.op, WriteBlocks):
@@ -162,7 +162,7 @@ def on_call(ctx: StepContext, event: Call) -> None:
         simple_calls.start_simple_call(ctx, record)
 
 
-def _admission_refusal(ctx: StepContext, event: Call) -> Refusal | None:
+def _find_admission_refusal(ctx: StepContext, event: Call) -> Refusal | None:
     """Return the refusal of a new call, or None to admit it.
 
     Limits are checked first, then the circuit breaker, then the rate limit, so that a refused call
@@ -180,7 +180,9 @@ def _admission_refusal(ctx: StepContext, event: Call) -> Refusal | None:
     calls_limit = config.calls_max + (config.holds_max if is_release else 0)
     if len(state.calls) >= calls_limit:
         return Refusal("Overloaded", check="calls_max")
-    has_cached_route = isinstance(op, GetGroup) and get.usable_cached_route(ctx, op) is not None
+    has_cached_route = (
+        isinstance(op, GetGroup) and get.find_usable_cached_route(ctx, op) is not None
+    )
     needs_sequence = isinstance(op, (Do, PutGroup, BeginGroup, GetGroup)) and not has_cached_route
     if needs_sequence and not is_release:
         if len(state.queue) >= config.queue_max:
@@ -189,7 +191,7 @@ def _admission_refusal(ctx: StepContext, event: Call) -> Refusal | None:
             return Refusal("Overloaded", check="holds_max")
     if is_release:
         return None
-    refusal = None if has_cached_route else _breaker_refusal(ctx, op)
+    refusal = None if has_cached_route else _find_breaker_refusal(ctx, op)
     if refusal is not None or config.calls_per_s <= 0:
         return refusal
     state.calls_bucket, wait = pacing.take_token(
@@ -198,7 +200,7 @@ def _admission_refusal(ctx: StepContext, event: Call) -> Refusal | None:
     return Refusal("RateLimited", retry_after_ms=wait) if wait else None
 
 
-def _breaker_refusal(ctx: StepContext, op: Any) -> Refusal | None:
+def _find_breaker_refusal(ctx: StepContext, op: Any) -> Refusal | None:
     """Return a refusal if a circuit breaker blocks the call's first request, else None."""
     if isinstance(op, GetGroup) and ctx.config.degradation is Degradation.LOCAL_ONLY:
         return None
@@ -211,7 +213,7 @@ def _breaker_refusal(ctx: StepContext, op: Any) -> Refusal | None:
             )
     elif isinstance(op, AskNode):
         target = op.target
-    until = rpc.blocked_until(ctx, target)
+    until = rpc.get_breaker_block_end(ctx, target)
     if not until:
         return None
     return Refusal(
@@ -237,7 +239,7 @@ def deliver_completions(ctx: StepContext) -> None:
             _dispatch_completion(ctx, record, completion)
         elif isinstance(completion.answer, answers.ItemAnswer | answers.BatchAnswer):
             # The call ended earlier in this step, so release what this response grants.
-            holds.undo_answer(ctx, completion.answer)
+            holds.undo_orphaned_response(ctx, completion.answer)
 
 
 def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
@@ -251,7 +253,7 @@ def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Compl
         simple_calls.on_completion(ctx, record, completion)
 
 
-def fall_back_to_near_node(ctx: StepContext) -> None:
+def fall_back_to_preferred_node(ctx: StepContext) -> None:
     """Make the gets that wait for an unreachable directory read from the preferred node instead.
 
     Used only in the `LOCAL_ONLY` degradation mode.
@@ -259,40 +261,40 @@ def fall_back_to_near_node(ctx: StepContext) -> None:
     for call in list(ctx.state.calls):
         record = ctx.state.calls[call]
         if isinstance(record.op, GetGroup) and record.step in ("seek", "pin", "await", "bring"):
-            get.read_from_near_node(ctx, release_call_resources(ctx, record))
+            get.read_from_preferred_node(ctx, release_call_resources(ctx, record))
     deliver_completions(ctx)
 
 
 def on_query_answer(ctx: StepContext, event: answers.Told) -> None:
     """Handle the directory's response to a query or a session message."""
-    rpc.record_answer(ctx, DIRECTORY)
+    rpc.record_peer_response(ctx, DIRECTORY)
     state = ctx.state
     exchange = state.exchanges.get(event.token)
     if exchange is None or exchange.target != DIRECTORY:
         return
     answer = event.answer
     if isinstance(answer, answers.Refused) and answer.refusal.reason in DOOR:
-        rpc.defer_exchange(ctx, exchange, answer.refusal)
+        rpc.schedule_request_resend(ctx, exchange, answer.refusal)
         return
     is_session_answer = (exchange.owner == BACKGROUND and exchange.slot != "refresh") or isinstance(
         answer, answers.SessionClosed
     )
     if event.term < state.term or (event.revision < state.revision and not is_session_answer):
         ctx.count_event("old_answers")
-        rpc.defer_exchange(ctx, exchange)
+        rpc.schedule_request_resend(ctx, exchange)
         return
     state.term, state.revision = max(state.term, event.term), max(state.revision, event.revision)
-    rpc.drop_exchange(ctx, exchange)
+    rpc.drop_pending_request(ctx, exchange)
     if isinstance(answer, answers.Located):
         for route in answer.routes:
             routes.cache_route(ctx, route, exchange.message.near, event.term, event.revision)
     if exchange.owner == BACKGROUND:
         if exchange.slot == "seek":
-            routes.on_located(ctx, exchange, answer, event.term, event.revision)
+            routes.on_lookup_response(ctx, exchange, answer, event.term, event.revision)
         elif exchange.slot == "open":
-            session.on_open_answer(ctx, exchange, answer)
+            session.on_open_session_response(ctx, exchange, answer)
         elif exchange.slot == "keep":
-            session.on_keepalive_answer(ctx, exchange, answer)
+            session.on_keepalive_response(ctx, exchange, answer)
         return
     completion = Completion(
         exchange.owner,
@@ -310,15 +312,16 @@ def on_node_answer(ctx: StepContext, event: requests.NodeAnswer) -> None:
     exchange = ctx.state.exchanges.get(event.token)
     if exchange is None or exchange.target == DIRECTORY:
         return
-    rpc.record_answer(ctx, exchange.target)
+    rpc.record_peer_response(ctx, exchange.target)
     if isinstance(event, requests.NodeRefused) and event.refusal.check == requests.QUEUED:
         return
     if isinstance(event, requests.NodeRefused) and (
-        event.refusal.reason == "Overloaded" or _is_early_abort(ctx, exchange, event.refusal)
+        event.refusal.reason == "Overloaded"
+        or _is_abort_before_reservation(ctx, exchange, event.refusal)
     ):
-        rpc.defer_exchange(ctx, exchange, event.refusal)
+        rpc.schedule_request_resend(ctx, exchange, event.refusal)
         return
-    rpc.drop_exchange(ctx, exchange)
+    rpc.drop_pending_request(ctx, exchange)
     if exchange.owner != BACKGROUND:
         was_resent = exchange.timer.attempts > 1
         ctx.completions.append(
@@ -333,7 +336,7 @@ def on_node_answer(ctx: StepContext, event: requests.NodeAnswer) -> None:
         )
 
 
-def _is_early_abort(ctx: StepContext, exchange: Exchange, refusal: Refusal) -> bool:
+def _is_abort_before_reservation(ctx: StepContext, exchange: Exchange, refusal: Refusal) -> bool:
     """Whether a refused `AbortWrite` may have reached the node before the copy's reservation.
 
     Such an abort is retried, because nothing else would end the write.
@@ -349,16 +352,18 @@ def resume_stalled_calls(ctx: StepContext) -> None:
     """
     node = next(iter(ctx.unblocked_nodes))
     del ctx.unblocked_nodes[node]
-    while node in ctx.state.stalled and rpc.has_window_space(ctx, node):
-        record = call_lifecycle.unstall_call(
+    while node in ctx.state.stalled and rpc.has_send_window_space(ctx, node):
+        record = call_lifecycle.remove_from_window_queue(
             ctx, ctx.state.calls[next(iter(ctx.state.stalled[node]))]
         )
         if isinstance(record.op, WriteBlocks):
             put.write_blocks(ctx, record)
         else:
-            (put.fill_write_window if isinstance(record.op, PutGroup) else get.fill_read_window)(
-                ctx, record
-            )
+            (
+                put.send_write_requests
+                if isinstance(record.op, PutGroup)
+                else get.send_read_requests
+            )(ctx, record)
         deliver_completions(ctx)
 
 
@@ -393,7 +398,7 @@ def fire_due_timers(ctx: StepContext) -> None:
     ]:
         exchange = state.exchanges.get(token)
         if exchange is not None:
-            _on_exchange_timer(ctx, exchange)
+            _on_request_timer(ctx, exchange)
             deliver_completions(ctx)
     if (
         state.session.phase is SessionPhase.OPEN
@@ -407,16 +412,16 @@ def is_pause_over(record: CallRecord, now: int) -> bool:
     return record.step == "pause" and record.sleep_until <= now
 
 
-def _on_exchange_timer(ctx: StepContext, exchange: Exchange) -> None:
+def _on_request_timer(ctx: StepContext, exchange: Exchange) -> None:
     if exchange.slot == "open" and not session.needs_session(ctx) and not ctx.state.queue:
         # Stop resending `OpenSession`, because no call needs a session any more. A later attempt
         # reuses the same request token.
-        rpc.drop_exchange(ctx, exchange)
+        rpc.drop_pending_request(ctx, exchange)
         session.cancel_session_open(ctx)
     elif exchange.slot in ("seek", "refresh") and not routes.has_waiting_calls(ctx, exchange):
-        rpc.drop_exchange(ctx, exchange)
+        rpc.drop_pending_request(ctx, exchange)
     else:
-        rpc.on_exchange_timer(ctx, exchange)
+        rpc.on_request_timer(ctx, exchange)
 
 
 def next_alarm(ctx: StepContext) -> int | None:
@@ -432,7 +437,7 @@ def next_alarm(ctx: StepContext) -> int | None:
         if session.needs_session(ctx):
             instants.append(state.session.renew_at)
         if state.queue or state.releases:
-            blocked_until = rpc.blocked_until(ctx, DIRECTORY)
+            blocked_until = rpc.get_breaker_block_end(ctx, DIRECTORY)
             if blocked_until:
                 instants.append(blocked_until)
     return min(instants, default=None)

@@ -22,7 +22,7 @@ def make_full_bucket(burst: int) -> TokenBucket:
     return TokenBucket(burst * 1000)
 
 
-def bucket_level(bucket: TokenBucket, now: int, per_s: int, burst: int) -> int:
+def compute_bucket_level(bucket: TokenBucket, now: int, per_s: int, burst: int) -> int:
     """Return the bucket's level at `now`, in thousandths of a token.
 
     A clock that goes backward adds no tokens.
@@ -35,7 +35,7 @@ def take_token(bucket: TokenBucket, now: int, per_s: int, burst: int) -> tuple[T
 
     If the bucket is empty, return it unchanged with the milliseconds until the next token.
     """
-    level = bucket_level(bucket, now, per_s, burst)
+    level = compute_bucket_level(bucket, now, per_s, burst)
     if level >= 1000:
         return TokenBucket(level - 1000, max(now, bucket.at_ms)), 0
     missing = 1000 - level
@@ -95,7 +95,7 @@ class Breaker:
 CLOSED = Breaker()
 
 
-def breaker_phase(breaker: Breaker, now: int) -> str:
+def get_breaker_phase(breaker: Breaker, now: int) -> str:
     """Return the breaker's phase: `closed`, `open` or `half-open`."""
     if breaker.open_until_ms == 0:
         return "closed"

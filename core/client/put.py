@@ -29,11 +29,11 @@ from pinfold.core.client.call_lifecycle import (
     finish_call,
     pause_call,
     release_call_resources,
-    send_await,
-    stall_call,
+    send_long_poll,
+    wait_for_send_window,
 )
 from pinfold.core.client.calls import BeginGroup, Done, PutDone, PutGroup, WriteBlocks
-from pinfold.core.client.holds import hold_if_active
+from pinfold.core.client.holds import get_hold_if_active
 from pinfold.core.client.rpc import Completion, StepContext
 from pinfold.core.client.sequencing import queue_command
 from pinfold.core.client.session import can_restart_call
@@ -54,13 +54,13 @@ COPY_FAILED_REASONS: Final = frozenset(
 
 
 def start_put(ctx: StepContext, record: CallRecord) -> None:
-    op = _put_op(record)
+    op = _get_put_operation(record)
     if len(op.checksums) != len(op.spec.sizes) or len(op.data) not in (0, len(op.spec.sizes)):
         fail_call(
             ctx, record, Refusal("BadRequest", "sizes, checksums and data must have equal lengths")
         )
     elif op.begun is None:
-        submit_create(ctx, record)
+        queue_create_command(ctx, record)
     else:
         on_completion(
             ctx,
@@ -69,16 +69,16 @@ def start_put(ctx: StepContext, record: CallRecord) -> None:
         )
 
 
-def _put_op(record: CallRecord) -> PutGroup:
+def _get_put_operation(record: CallRecord) -> PutGroup:
     assert isinstance(record.op, PutGroup)
     return record.op
 
 
-def _expected_manifest(op: PutGroup) -> bytes:
+def _compute_manifest_hash(op: PutGroup) -> bytes:
     return manifest_hash(op.spec.checksum, op.spec.sizes, op.checksums)
 
 
-def submit_create(ctx: StepContext, record: CallRecord) -> None:
+def queue_create_command(ctx: StepContext, record: CallRecord) -> None:
     op = record.op
     assert isinstance(op, PutGroup | BeginGroup)
     record = ctx.update_call(
@@ -101,12 +101,12 @@ def submit_create(ctx: StepContext, record: CallRecord) -> None:
         wait=True,
         host=ctx.config.host,
         beside=op.beside if isinstance(op, PutGroup) else None,
-        unreachable=slow + (_unreachable_nodes(ctx) if ctx.state.breakers else ()),
+        unreachable=slow + (_list_unreachable_nodes(ctx) if ctx.state.breakers else ()),
     )
     queue_command(ctx, record.call, "create", body)
 
 
-def _unreachable_nodes(ctx: StepContext) -> tuple[NodeName, ...]:
+def _list_unreachable_nodes(ctx: StepContext) -> tuple[NodeName, ...]:
     """Return the nodes that have failed repeatedly since their last response.
 
     A node leaves this list when it responds again. The client finds out because a failed put keeps
@@ -131,29 +131,31 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
     ):
         finish_call(ctx, record, Done(answer, completion.term, completion.revision))
     elif isinstance(answer, requests.Written):
-        fill_write_window(ctx, ctx.update_call(record, unknown_until=0))
+        send_write_requests(ctx, ctx.update_call(record, unknown_until=0))
     elif isinstance(answer, answers.Created):
         _on_created(ctx, record, answer)
     elif isinstance(answer, requests.WriteEnded):
         _on_write_ended(ctx, record, answer)
     elif isinstance(answer, answers.Awaited):
-        _on_awaited(ctx, record, answer, completion)
+        _on_long_poll_result(ctx, record, answer, completion)
     elif isinstance(answer, answers.Exists | answers.Pinned):
         _on_existing_copy(
             ctx,
-            ctx.update_call(record, hold=hold_if_active(ctx, answer.hold)),
+            ctx.update_call(record, hold=get_hold_if_active(ctx, answer.hold)),
             answer.route,
             completion,
         )
     elif isinstance(answer, answers.Route):
         _on_existing_copy(ctx, record, answer, completion)
     elif isinstance(answer, answers.Joined):
-        _on_joined(ctx, record, answer)
+        _on_concurrent_writer(ctx, record, answer)
     else:
         _on_refusal(ctx, record, completion, extract_refusal(answer))
 
 
-def write_request_end(sizes: tuple[int, ...], start: int, bytes_max: int, blocks_max: int) -> int:
+def find_write_request_end(
+    sizes: tuple[int, ...], start: int, bytes_max: int, blocks_max: int
+) -> int:
     """Return the end index of the write request that begins at block `start`.
 
     A request has at least one block, and otherwise stays within both limits.
@@ -166,7 +168,7 @@ def write_request_end(sizes: tuple[int, ...], start: int, bytes_max: int, blocks
 
 
 def _on_created(ctx: StepContext, record: CallRecord, answer: answers.Created) -> None:
-    op, spec = _put_op(record), _put_op(record).spec
+    op, spec = _get_put_operation(record), _get_put_operation(record).spec
     route = answers.Route(
         spec.group,
         answer.copy,
@@ -174,14 +176,14 @@ def _on_created(ctx: StepContext, record: CallRecord, answer: answers.Created) -
         answer.address,
         op.tier,
         answer.epoch,
-        _expected_manifest(op),
+        _compute_manifest_hash(op),
         len(spec.sizes),
         spec.size_bytes,
     )
     record = ctx.update_call(
         record,
         step="write",
-        hold=hold_if_active(ctx, answer.hold),
+        hold=get_hold_if_active(ctx, answer.hold),
         writing=answer.address,
         copy=answer.copy,
         route=route,
@@ -197,7 +199,7 @@ def _on_created(ctx: StepContext, record: CallRecord, answer: answers.Created) -
         del names[next(iter(names))]
     _await_readable(ctx, record, answer.copy)
     record = ctx.state.calls[record.call]
-    fill_write_window(
+    send_write_requests(
         ctx,
         record
         if op.begun is None
@@ -208,24 +210,24 @@ def _on_created(ctx: StepContext, record: CallRecord, answer: answers.Created) -
 def _await_readable(ctx: StepContext, record: CallRecord, copy: CopyId) -> None:
     """Wait for the directory's notification that the copy is readable or its write was aborted."""
     after_ms = ctx.config.await_slice_ms
-    send_await(
+    send_long_poll(
         ctx,
         record,
         "readable",
-        _put_op(record).spec.group,
+        _get_put_operation(record).spec.group,
         copy,
         promise=record.promise,
         after_ms=after_ms,
     )
 
 
-def fill_write_window(ctx: StepContext, record: CallRecord) -> None:
+def send_write_requests(ctx: StepContext, record: CallRecord) -> None:
     """Keep `write_window` write requests in flight.
 
     The last request also ends the write. If the node was still missing blocks at that point,
     `EndWrite` is sent once all requests are acknowledged.
     """
-    op, config = _put_op(record), ctx.config
+    op, config = _get_put_operation(record), ctx.config
     sizes, node, copy, route = op.spec.sizes, record.writing, record.copy, record.route
     assert node is not None
     assert copy is not None
@@ -244,12 +246,12 @@ def fill_write_window(ctx: StepContext, record: CallRecord) -> None:
         )
         return
     while record.cursor < len(sizes) and in_flight < config.write_window:
-        if not rpc.has_window_space(ctx, node):
-            stall_call(ctx, record, node)
+        if not rpc.has_send_window_space(ctx, node):
+            wait_for_send_window(ctx, record, node)
             return
         start, end = (
             record.cursor,
-            write_request_end(
+            find_write_request_end(
                 sizes, record.cursor, config.write_chunk_bytes, config.chunk_blocks_max
             ),
         )
@@ -284,7 +286,7 @@ def _on_write_ended(ctx: StepContext, record: CallRecord, answer: requests.Write
     for token in record.tokens:
         # Stop resending write requests whose acknowledgments were lost.
         if token != record.promise:
-            rpc.drop_exchange(ctx, ctx.state.exchanges[token])
+            rpc.drop_pending_request(ctx, ctx.state.exchanges[token])
     ctx.update_call(record, step="await")
     rpc.reschedule_request(ctx, record.promise, ctx.config.attempt_ms)
 
@@ -299,7 +301,7 @@ def _record_write_time(ctx: StepContext, record: CallRecord, route: answers.Rout
         record.write_began = None
 
 
-def _on_joined(ctx: StepContext, record: CallRecord, answer: answers.Joined) -> None:
+def _on_concurrent_writer(ctx: StepContext, record: CallRecord, answer: answers.Joined) -> None:
     if not ctx.config.wait_joined:
         fail_call(
             ctx,
@@ -310,12 +312,12 @@ def _on_joined(ctx: StepContext, record: CallRecord, answer: answers.Joined) -> 
     _await_readable(ctx, ctx.update_call(record, step="join", copy=answer.copy), answer.copy)
 
 
-def _on_awaited(
+def _on_long_poll_result(
     ctx: StepContext, record: CallRecord, answer: answers.Awaited, completion: Completion
 ) -> None:
-    op = _put_op(record)
+    op = _get_put_operation(record)
     if answer.outcome == "timeout":
-        send_await(ctx, record, "readable", op.spec.group, record.copy or NO_COPY)
+        send_long_poll(ctx, record, "readable", op.spec.group, record.copy or NO_COPY)
     elif answer.outcome != "readable" and record.step == "join" and record.avoid:
         # The write that this put waited for was most likely its own previous, aborted attempt. So
         # retry without counting another attempt.
@@ -345,7 +347,7 @@ def _on_existing_copy(
 
     The put succeeds only if the stored data equals its own.
     """
-    if route.manifest == _expected_manifest(_put_op(record)):
+    if route.manifest == _compute_manifest_hash(_get_put_operation(record)):
         _complete_put(ctx, record, route.copy, False, completion)
     else:
         detail = (
@@ -358,7 +360,7 @@ def _on_existing_copy(
 def _complete_put(
     ctx: StepContext, record: CallRecord, copy: CopyId, created: bool, completion: Completion
 ) -> None:
-    op = _put_op(record)
+    op = _get_put_operation(record)
     hold: HoldId | None = None
     record = ctx.update_call(record, writing=None)
     if op.keep_pin:
@@ -375,7 +377,7 @@ def _on_refusal(
 ) -> None:
     reason = refusal.reason
     if can_restart_call(refusal) and (
-        isinstance(record.op, BeginGroup) or _put_op(record).begun is None
+        isinstance(record.op, BeginGroup) or _get_put_operation(record).begun is None
     ):
         pause_call(ctx, release_call_resources(ctx, record), refusal=refusal)
     elif record.step in ("write", "end"):
@@ -443,7 +445,7 @@ def _restart_put(
         else record.avoid
     )
     record = ctx.update_call(release_call_resources(ctx, record), unsure=unsure, avoid=avoid)
-    if _put_op(record).begun is not None:
+    if _get_put_operation(record).begun is not None:
         fail_call(ctx, record, refusal)
     elif record.attempt + 1 >= ctx.config.put_attempts:
         fail_call(
@@ -472,7 +474,7 @@ def _proves_write_failed(refusal: Refusal, completion: Completion | None) -> boo
 
 def resume_put(ctx: StepContext, record: CallRecord) -> None:
     """Resume a put after a pause: create the group again, or request the next replica."""
-    (submit_create if record.stored is None else redundancy.request_replica)(ctx, record)
+    (queue_create_command if record.stored is None else redundancy.request_replica)(ctx, record)
 
 
 def write_blocks(ctx: StepContext, record: CallRecord) -> None:
@@ -480,8 +482,8 @@ def write_blocks(ctx: StepContext, record: CallRecord) -> None:
     op = record.op
     assert isinstance(op, WriteBlocks)
     node, copy = op.begun.address, op.begun.copy
-    if not rpc.has_window_space(ctx, node):
-        stall_call(ctx, record, node)
+    if not rpc.has_send_window_space(ctx, node):
+        wait_for_send_window(ctx, record, node)
         return
     record = ctx.update_call(
         record, step="write", unknown_until=ctx.now + ctx.config.reserve_wait_ms

@@ -153,7 +153,7 @@ def has_waiting_calls(ctx: StepContext, exchange: Exchange) -> bool:
     )
 
 
-def on_located(
+def on_lookup_response(
     ctx: StepContext, exchange: Exchange, answer: answers.QueryAnswer, term: int, revision: int
 ) -> None:
     """Deliver the response to a shared `Locate` to each call that is still waiting for it."""
@@ -195,7 +195,9 @@ UNREADABLE_REASONS: Final = frozenset(
 """Failures in which the peer responded, but the group is not readable now."""
 
 
-def apply_degradation(mode: Degradation, refusal: Refusal, definite: bool, reading: bool) -> Failed:
+def apply_degradation_mode(
+    mode: Degradation, refusal: Refusal, definite: bool, reading: bool
+) -> Failed:
     """Build the failure that the caller receives, with the degradation mode's advice.
 
     `Degraded` implies that the call had no effect, so it never replaces a failure whose outcome is

@@ -127,7 +127,7 @@ class StepContext:
         self.sends.append(Send(self.resolve_peer(target), message))
 
 
-def blocked_until(ctx: StepContext, target: Peer) -> int:
+def get_breaker_block_end(ctx: StepContext, target: Peer) -> int:
     """Return the time until which the circuit breaker blocks `target`, or 0 if it does not."""
     breaker = ctx.state.breakers.get(ctx.resolve_peer(target))
     return 0 if breaker is None else pacing.breaker_blocked_until(breaker, ctx.now)
@@ -136,7 +136,7 @@ def blocked_until(ctx: StepContext, target: Peer) -> int:
 def is_breaker_open(ctx: StepContext, target: Peer) -> bool:
     """Whether the circuit breaker of `target` is open. False while it is half-open."""
     breaker = ctx.state.breakers.get(ctx.resolve_peer(target))
-    return breaker is not None and pacing.breaker_phase(breaker, ctx.now) == "open"
+    return breaker is not None and pacing.get_breaker_phase(breaker, ctx.now) == "open"
 
 
 def record_send(ctx: StepContext, target: Peer) -> None:
@@ -146,7 +146,7 @@ def record_send(ctx: StepContext, target: Peer) -> None:
         ctx.state.breakers[peer] = pacing.breaker_after_send(breaker, ctx.now, ctx.config.breaker)
 
 
-def record_answer(ctx: StepContext, target: Peer) -> None:
+def record_peer_response(ctx: StepContext, target: Peer) -> None:
     """Close the peer's circuit breaker: any response proves that the peer is alive."""
     ctx.state.breakers.pop(ctx.resolve_peer(target), None)
     last_seen = ctx.state.heard
@@ -185,7 +185,7 @@ def fire_retry_timer(
     if timer.waiting:
         record_failure(ctx, target)
         return make_retry_timer(ctx, timer), False
-    until = blocked_until(ctx, target)
+    until = get_breaker_block_end(ctx, target)
     if until:
         return Timer(until, timer.attempts), False
     if timer.attempts:
@@ -205,7 +205,7 @@ def make_retry_timer(ctx: StepContext, timer: Timer, after_ms: int = 0) -> Timer
     return Timer(ctx.now + max(after_ms, ctx.draw_backoff_ms(timer.attempts)), timer.attempts)
 
 
-def make_refusal_timer(ctx: StepContext, timer: Timer, refusal: Refusal) -> Timer:
+def make_retry_timer_for_refusal(ctx: StepContext, timer: Timer, refusal: Refusal) -> Timer:
     """Return a timer that resends after a temporary refusal.
 
     Throttling is not a failure, so it uses no attempt and no retry budget.
@@ -258,10 +258,10 @@ def send_request(
         record = ctx.state.calls[owner]
         record.tokens += (exchange.token,)
     if _should_fail_fast(ctx, exchange):
-        _fail_exchange(ctx, exchange, Refusal("BreakerOpen", f"{target} is not responding"))
+        _fail_pending_request(ctx, exchange, Refusal("BreakerOpen", f"{target} is not responding"))
         return False
     if not after_ms:
-        _fire_exchange_timer(ctx, exchange)
+        _fire_request_timer(ctx, exchange)
     return True
 
 
@@ -295,7 +295,7 @@ def _is_queued_at_node(ctx: StepContext, exchange: Exchange) -> bool:
     )
 
 
-def has_window_space(ctx: StepContext, target: Peer) -> bool:
+def has_send_window_space(ctx: StepContext, target: Peer) -> bool:
     """Whether the node's flow control window allows another read or write request."""
     return ctx.state.flights.get(target, 0) < ctx.config.flight_bytes_max
 
@@ -305,16 +305,16 @@ def _response_timeout_ms(ctx: StepContext, exchange: Exchange) -> int:
     return base + exchange.extra_ms
 
 
-def _fire_exchange_timer(ctx: StepContext, exchange: Exchange) -> None:
+def _fire_request_timer(ctx: StepContext, exchange: Exchange) -> None:
     timer, send = fire_retry_timer(
         ctx, exchange.timer, exchange.target, _response_timeout_ms(ctx, exchange)
     )
-    _set_exchange_timer(ctx, exchange, timer)
+    _set_request_timer(ctx, exchange, timer)
     if send:
         ctx.send(exchange.target, exchange.message)
 
 
-def _set_exchange_timer(ctx: StepContext, exchange: Exchange, timer: Timer) -> None:
+def _set_request_timer(ctx: StepContext, exchange: Exchange, timer: Timer) -> None:
     exchange.timer = timer
     ctx.wake_at(timer.due)
 
@@ -323,43 +323,45 @@ def reschedule_request(ctx: StepContext, token: str, after_ms: int) -> None:
     """Reschedule a delayed request so that it is sent in `after_ms`."""
     exchange = ctx.state.exchanges.get(token)
     if exchange is not None and not exchange.timer.waiting:
-        _set_exchange_timer(ctx, exchange, Timer(ctx.now + after_ms, exchange.timer.attempts))
+        _set_request_timer(ctx, exchange, Timer(ctx.now + after_ms, exchange.timer.attempts))
 
 
-def on_exchange_timer(ctx: StepContext, exchange: Exchange) -> None:
+def on_request_timer(ctx: StepContext, exchange: Exchange) -> None:
     """Handle a pending request's due timer: resend the request, keep waiting or fail it.
 
     A call's request to a node fails after `node_attempts` sends. A background request continues
     until `give_up_at`. A call's request to the directory continues until the call ends.
     """
     if exchange.give_up_at and ctx.now >= exchange.give_up_at:
-        drop_exchange(ctx, exchange)
+        drop_pending_request(ctx, exchange)
         return
     if exchange.timer.waiting and _is_queued_at_node(ctx, exchange):
-        _set_exchange_timer(
+        _set_request_timer(
             ctx, exchange, evolve(exchange.timer, due=ctx.now + ctx.config.node_attempt_ms)
         )
         return
     if exchange.target and exchange.owner != BACKGROUND and not exchange.timer.waiting:
         if exchange.timer.attempts >= ctx.config.node_attempts:
-            _fail_exchange(ctx, exchange, Refusal("Unreachable", f"{exchange.target}: no response"))
+            _fail_pending_request(
+                ctx, exchange, Refusal("Unreachable", f"{exchange.target}: no response")
+            )
             return
         if _should_fail_fast(ctx, exchange):
-            _fail_exchange(
+            _fail_pending_request(
                 ctx, exchange, Refusal("BreakerOpen", f"{exchange.target} is not responding")
             )
             return
-    _fire_exchange_timer(ctx, exchange)
+    _fire_request_timer(ctx, exchange)
 
 
-def _fail_exchange(ctx: StepContext, exchange: Exchange, refusal: Refusal) -> None:
-    drop_exchange(ctx, exchange)
+def _fail_pending_request(ctx: StepContext, exchange: Exchange, refusal: Refusal) -> None:
+    drop_pending_request(ctx, exchange)
     ctx.completions.append(
         Completion(exchange.owner, exchange.slot, refusal, message=exchange.message)
     )
 
 
-def drop_exchange(ctx: StepContext, exchange: Exchange) -> None:
+def drop_pending_request(ctx: StepContext, exchange: Exchange) -> None:
     """Forget a pending request, so that it is not resent and a late response is ignored."""
     del ctx.state.exchanges[exchange.token]
     if exchange.size:
@@ -374,17 +376,19 @@ def drop_exchange(ctx: StepContext, exchange: Exchange) -> None:
         record.tokens = tuple([token for token in record.tokens if token != exchange.token])
 
 
-def defer_exchange(ctx: StepContext, exchange: Exchange, refusal: Refusal | None = None) -> None:
+def schedule_request_resend(
+    ctx: StepContext, exchange: Exchange, refusal: Refusal | None = None
+) -> None:
     """Schedule a request to be resent after a temporary refusal.
 
     A `refusal` of None means that the response was outdated instead.
     """
-    _set_exchange_timer(
+    _set_request_timer(
         ctx,
         exchange,
         make_retry_timer(ctx, exchange.timer)
         if refusal is None
-        else make_refusal_timer(ctx, exchange.timer, refusal),
+        else make_retry_timer_for_refusal(ctx, exchange.timer, refusal),
     )
     if refusal is not None and refusal.check == THROTTLED:
         for call in (exchange.owner, *[sharer for sharer, _ in exchange.sharers]):
@@ -402,7 +406,7 @@ def on_peer_unreachable(ctx: StepContext, peer: Peer) -> None:
     for exchange in list(ctx.state.exchanges.values()):
         is_affected = to_directory if exchange.target == DIRECTORY else exchange.target == peer
         if is_affected and exchange.timer.waiting:
-            _set_exchange_timer(ctx, exchange, make_retry_timer(ctx, exchange.timer))
+            _set_request_timer(ctx, exchange, make_retry_timer(ctx, exchange.timer))
     if to_directory:
         for sequence, pending in ctx.state.numbers.items():
             if pending.timer.waiting:
@@ -424,7 +428,7 @@ def on_peer_returned(ctx: StepContext, peer: Peer) -> None:
             and exchange.timer.attempts
             and not exchange.timer.waiting
         ):
-            _set_exchange_timer(ctx, exchange, Timer(ctx.now, exchange.timer.attempts))
+            _set_request_timer(ctx, exchange, Timer(ctx.now, exchange.timer.attempts))
     for sequence, pending in state.numbers.items() if peer in directories else ():
         if not pending.timer.waiting:
             state.numbers[sequence] = evolve(pending, timer=Timer(ctx.now, pending.timer.attempts))

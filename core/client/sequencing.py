@@ -17,7 +17,11 @@ from typing import Final
 from pinfold.core import answers, commands
 from pinfold.core.client import rpc
 from pinfold.core.client.calls import CallId, Do, SendApart
-from pinfold.core.client.holds import apply_answer, is_valid_answer, undo_answer
+from pinfold.core.client.holds import (
+    apply_command_response,
+    is_valid_response,
+    undo_orphaned_response,
+)
 from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
 from pinfold.core.client.session import (
     abandon_session,
@@ -75,7 +79,7 @@ def send_queued_commands(ctx: StepContext) -> None:
         open_session(ctx)
         return
     while state.releases or state.queue:
-        blocked_until = rpc.blocked_until(ctx, DIRECTORY)
+        blocked_until = rpc.get_breaker_block_end(ctx, DIRECTORY)
         if blocked_until:
             ctx.wake_at(blocked_until)
         if blocked_until or state.next_sequence >= state.low + ctx.config.window:
@@ -168,7 +172,7 @@ def _continue_in_background(ctx: StepContext, pending: PendingCommand, *, cancel
         pending, items=items, cancelled=cancelled, give_up_at=ctx.now + ctx.config.background_ms
     )
     ctx.state.numbers[pending.sequence] = pending
-    if cancelled and not rpc.blocked_until(ctx, DIRECTORY):
+    if cancelled and not rpc.get_breaker_block_end(ctx, DIRECTORY):
         # The first `Cancel` is not a retry: it is sent immediately and does not use the retry
         # budget.
         _set_command_timer(
@@ -180,7 +184,7 @@ def _continue_in_background(ctx: StepContext, pending: PendingCommand, *, cancel
         _send_command(ctx, pending)
 
 
-def on_send_apart(ctx: StepContext, event: SendApart) -> None:
+def on_unsendable_batch(ctx: StepContext, event: SendApart) -> None:
     """Requeue each command of an unsendable batch, to get a sequence number of its own.
 
     A command that was already alone is not retried.
@@ -216,7 +220,7 @@ def may_take_effect(ctx: StepContext, record: CallRecord) -> bool:
     return bool(is_queued_release or record.sequence or record.writing or record.unsure)
 
 
-def on_command_answer(ctx: StepContext, event: answers.Answered) -> None:
+def on_command_response(ctx: StepContext, event: answers.Answered) -> None:
     """Handle the directory's response to a command."""
     state = ctx.state
     pending = state.numbers.get(event.sequence)
@@ -237,7 +241,7 @@ def on_command_answer(ctx: StepContext, event: answers.Answered) -> None:
         # The directory refuses a message with the check `low` if a newer message, with a higher
         # `low` (lowest unanswered sequence number), arrived first. Resend it.
         if reason in DOOR or must_resend or answer.refusal.check == "low":
-            timer = rpc.make_refusal_timer(ctx, pending.timer, answer.refusal)
+            timer = rpc.make_retry_timer_for_refusal(ctx, pending.timer, answer.refusal)
             _set_command_timer(ctx, evolve(pending, early=reason == "Early"), timer)
             for other in list(state.numbers.values()) if answer.refusal.check == THROTTLED else ():
                 # Extend the deadlines of background commands. They wait behind the throttled
@@ -254,10 +258,10 @@ def on_command_answer(ctx: StepContext, event: answers.Answered) -> None:
                 end_session(ctx, answer.refusal)
             return
         if reason in MAYBE_UNCONSUMED_REASONS and not pending.cancelled:
-            _deliver_answer(ctx, pending, event)
+            _deliver_response(ctx, pending, event)
             _continue_in_background(ctx, pending, cancelled=True)
             return
-    elif not is_valid_answer(pending, answer):
+    elif not is_valid_response(pending, answer):
         refusal = Refusal(
             "SequenceConflict", f"sequence number {event.sequence} was used for another command"
         )
@@ -266,12 +270,12 @@ def on_command_answer(ctx: StepContext, event: answers.Answered) -> None:
     del state.numbers[event.sequence]
     state.term = max(state.term, event.term)
     state.revision = max(state.revision, answer.revision)
-    apply_answer(ctx, pending, event)
-    _deliver_answer(ctx, pending, event)
-    _resend_early_command(ctx)
+    apply_command_response(ctx, pending, event)
+    _deliver_response(ctx, pending, event)
+    _resend_out_of_order_command(ctx)
 
 
-def _deliver_answer(ctx: StepContext, pending: PendingCommand, event: answers.Answered) -> None:
+def _deliver_response(ctx: StepContext, pending: PendingCommand, event: answers.Answered) -> None:
     """Give each call the response to its command in a batch.
 
     If the call has already ended, release the holds and abort the writes that its response grants.
@@ -282,7 +286,7 @@ def _deliver_answer(ctx: StepContext, pending: PendingCommand, event: answers.An
         parts = answer.items
     for item, part in zip(pending.items, parts, strict=True):
         if item.owner == BACKGROUND:
-            undo_answer(ctx, part)
+            undo_orphaned_response(ctx, part)
         else:
             ctx.update_call(ctx.state.calls[item.owner], sequence=0)
             ctx.completions.append(
@@ -290,13 +294,13 @@ def _deliver_answer(ctx: StepContext, pending: PendingCommand, event: answers.An
             )
 
 
-def _resend_early_command(ctx: StepContext) -> None:
+def _resend_out_of_order_command(ctx: StepContext) -> None:
     """Resend the lowest pending command without backoff if it was refused as `Early`.
 
     Its predecessors have all been answered, so the directory can now apply it.
     """
     pending = ctx.state.numbers.get(ctx.state.low)
-    if pending is not None and pending.early and not rpc.blocked_until(ctx, DIRECTORY):
+    if pending is not None and pending.early and not rpc.get_breaker_block_end(ctx, DIRECTORY):
         _set_command_timer(
             ctx,
             evolve(pending, early=False),

@@ -76,7 +76,9 @@ def cancel_session_open(ctx: StepContext) -> None:
     ctx.state.session = evolve(ctx.state.session, phase=SessionPhase.NONE)
 
 
-def on_open_answer(ctx: StepContext, exchange: Exchange, answer: answers.QueryAnswer) -> None:
+def on_open_session_response(
+    ctx: StepContext, exchange: Exchange, answer: answers.QueryAnswer
+) -> None:
     """Handle the response to `OpenSession`."""
     state = ctx.state
     if isinstance(answer, answers.SessionOpened) and answer.session in state.old_sessions:
@@ -139,7 +141,9 @@ def renew_session(ctx: StepContext) -> None:
         )
 
 
-def on_keepalive_answer(ctx: StepContext, exchange: Exchange, answer: answers.QueryAnswer) -> None:
+def on_keepalive_response(
+    ctx: StepContext, exchange: Exchange, answer: answers.QueryAnswer
+) -> None:
     """Handle the response to `KeepAlive`, which also lists the lost holds."""
     state = ctx.state
     if isinstance(answer, answers.KeptAlive) and answer.session == state.session.id:
@@ -198,7 +202,7 @@ def end_session(ctx: StepContext, refusal: Refusal) -> None:
     for exchange in [
         each for each in state.exchanges.values() if each.slot in ("open", "keep", "close")
     ]:
-        rpc.drop_exchange(ctx, exchange)
+        rpc.drop_pending_request(ctx, exchange)
         if exchange.owner != BACKGROUND:
             ctx.completions.append(Completion(exchange.owner, exchange.slot, refusal))
     state.session = Session(opening=state.session.opening + 1)

@@ -27,7 +27,7 @@ def start_simple_call(ctx: StepContext, record: CallRecord) -> None:
                     "a batch must not be empty, and Cancel is reserved for internal use",
                 ),
             )
-        elif _releases_lost_hold(ctx, op.body):
+        elif _is_release_of_lost_hold(ctx, op.body):
             fail_call(ctx, record, Refusal("HoldLost", "reported by a session keepalive"))
         else:
             sequencing.queue_command(ctx, ctx.update_call(record, step="do").call, "do", op.body)
@@ -42,7 +42,7 @@ def start_simple_call(ctx: StepContext, record: CallRecord) -> None:
         _close_session(ctx, record)
 
 
-def _releases_lost_hold(ctx: StepContext, body: commands.Body | commands.Batch) -> bool:
+def _is_release_of_lost_hold(ctx: StepContext, body: commands.Body | commands.Batch) -> bool:
     """Whether `body` releases a hold of this session that was reported lost.
 
     The client releases such holds itself, so a second release must not be sent.
@@ -55,7 +55,9 @@ def _releases_lost_hold(ctx: StepContext, body: commands.Body | commands.Batch) 
 def _send_query(ctx: StepContext, record: CallRecord, query: commands.Query) -> None:
     config = ctx.config
     if isinstance(query, commands.Await):
-        slice_ms = min(config.await_slice_ms, _await_deadline(ctx, record, query) - ctx.now)
+        slice_ms = min(
+            config.await_slice_ms, _compute_long_poll_deadline(ctx, record, query) - ctx.now
+        )
         query = evolve(
             query, client=config.client, token=ctx.new_token(), timeout_ms=max(1, slice_ms)
         )
@@ -67,7 +69,7 @@ def _send_query(ctx: StepContext, record: CallRecord, query: commands.Query) -> 
     rpc.send_request(ctx, record.call, "ask", DIRECTORY, query)
 
 
-def _await_deadline(ctx: StepContext, record: CallRecord, query: commands.Await) -> int:
+def _compute_long_poll_deadline(ctx: StepContext, record: CallRecord, query: commands.Await) -> int:
     """Return the time at which an `Await` call ends with the outcome `timeout`.
 
     If the query has no timeout, this is early enough for the response to beat the call's deadline.
@@ -98,7 +100,7 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
     """Finish a single-request call with its response, or poll again for an `Await`."""
     op, answer = record.op, completion.answer
     if isinstance(op, CloseSessionOp):
-        _on_close_answer(ctx, record, completion)
+        _on_close_session_response(ctx, record, completion)
     elif isinstance(answer, Refusal | answers.Refused | requests.NodeRefused):
         fail_call(ctx, record, extract_refusal(answer), completion.definite)
     elif (
@@ -106,7 +108,9 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
         and isinstance(op.query, commands.Await)
         and isinstance(answer, answers.Awaited)
     ):
-        if answer.outcome == "timeout" and ctx.now < _await_deadline(ctx, record, op.query):
+        if answer.outcome == "timeout" and ctx.now < _compute_long_poll_deadline(
+            ctx, record, op.query
+        ):
             _send_query(ctx, record, op.query)
         else:
             finish_call(ctx, record, Done(answer, completion.term, completion.revision))
@@ -114,7 +118,9 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
         finish_call(ctx, record, Done(answer, completion.term, completion.revision))
 
 
-def _on_close_answer(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
+def _on_close_session_response(
+    ctx: StepContext, record: CallRecord, completion: Completion
+) -> None:
     answer = completion.answer
     session = ctx.state.session.id
     if isinstance(answer, answers.SessionClosed):

@@ -16,9 +16,9 @@ from typing import Any, Final
 
 from pinfold.core.answers import Refused
 from pinfold.core.directory.policy.ranking import compute_ranks
-from pinfold.core.directory.records.holds import expand_run
+from pinfold.core.directory.records.holds import expand_hold_record
 from pinfold.core.directory.records.indexes import compute_pending_work, is_offloaded, make_route
-from pinfold.core.directory.records.ledger import NO_COPIES, authority_of, find_copy
+from pinfold.core.directory.records.ledger import NO_COPIES, find_authoritative_copy, find_copy
 from pinfold.core.directory.records.quotas import count_charged_copies, is_live_group, quota_of
 from pinfold.core.directory.records.table import MOVING, READABLE, On, find_transition
 from pinfold.core.directory.records.transitions import Facts, can_be_promoted, is_readable
@@ -57,7 +57,9 @@ def _raise_violation(
     raise InvariantViolation(invariant, message, tuple(trace))
 
 
-def check_single_authority(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
+def check_one_authoritative_copy(
+    state: DirectoryState, group: Group, copies: tuple[Copy, ...]
+) -> None:
     """COPY-2: a readable group has exactly one authoritative copy, and other groups have none.
 
     The group's state determines whether that copy is on a node or in a shared store. As an
@@ -170,7 +172,7 @@ def check_deferred_eviction(state: DirectoryState, group: Group, copies: tuple[C
 
 
 RECORD_CHECKS: Final = (
-    check_single_authority,
+    check_one_authoritative_copy,
     check_single_owner,
     check_move_roles,
     check_readable_is_sealed,
@@ -229,7 +231,7 @@ def check_hold_counts(state: DirectoryState, config: DirectoryConfig) -> None:
         for copy in record.run:
             if copy != NO_COPY and copy not in state.group_of:
                 _raise_violation("HOLD-1", f"{record.id} names unknown copy {copy}", state)
-        for hold in expand_run(state, record):
+        for hold in expand_hold_record(state, record):
             holds_per_owner[hold.owner] += 1
             if hold.lost:
                 continue
@@ -565,7 +567,8 @@ def check_progress(before: DirectoryState, after: DirectoryState) -> None:
             _raise_violation("HOLD-1", "a deferred eviction was dropped", after, group_id)
         if later.epoch == group.epoch and (
             later.state is not group.state
-            or _authority_id_of(before, group_id) != _authority_id_of(after, group_id)
+            or _authoritative_copy_id_of(before, group_id)
+            != _authoritative_copy_id_of(after, group_id)
         ):
             _raise_violation(
                 "OWN-1", f"owner or state changed within epoch {group.epoch}", after, group_id
@@ -636,6 +639,6 @@ def _check_intact_copies_kept(
             _raise_violation("MOVE-2", "the last intact copy is freed", after, group.id)
 
 
-def _authority_id_of(state: DirectoryState, group_id: GroupId) -> Any:
-    authority = authority_of(state.copies.get(group_id, NO_COPIES))
+def _authoritative_copy_id_of(state: DirectoryState, group_id: GroupId) -> Any:
+    authority = find_authoritative_copy(state.copies.get(group_id, NO_COPIES))
     return authority.id if authority is not None else None

@@ -108,7 +108,7 @@ class Directory:
                 group_of[copy_id] = group_id
                 copy_ids_at.setdefault(node, []).append(copy_id)
                 used[node] = used.get(node, 0) + copy.slots
-            if not indexes.is_settled(group, group_copies):
+            if not indexes.has_no_pending_work(group, group_copies):
                 unsettled.append(group_id)
         for session in tables.get(effects.SESSIONS, {}).values():
             sessions.index_session(state, session, 0, 1)
@@ -169,12 +169,12 @@ class Directory:
             for name, capacity in capacities.items()
             if state.used.get(name, 0) > capacity
         }
-        quotas.recount_all_tenants(state, self.config)
+        quotas.recount_all_quota_usage(state, self.config)
         usage.rebuild_access_stats(state)
         balancing.rebuild_hot_groups(state)
         ranking.rebuild_ranks(state, self.config)
         state.expiring_nodes = membership.find_expiring_nodes(state)
-        state.orphaned_owners = holds.find_orphaned_owners(state)
+        state.orphaned_owners = holds.find_orphaned_holders(state)
         state.purge_passes = purging.restart_purge_passes(state)
         state.alarm_at = meta.clock_ms
         if cluster and SELF_KEY not in state.marks:
@@ -235,7 +235,7 @@ class Directory:
         ctx = StepContext(state, self.config, clock, revision=meta.revision)
         handler(ctx, event)
         if state.deferred and type(event) in _RESUMING_EVENTS:
-            _resume_deferred(ctx)
+            _resume_deferred_commands(ctx)
         if len(state.unranked) > ranking.UNRANKED_BATCHES * self.config.housekeeping_items:
             ranking.refresh_ranks(ctx)
         if state.waiters_on:
@@ -270,7 +270,7 @@ class Directory:
 _RESUMING_EVENTS: Final = (Tick, reports.Report, reports.Heartbeat)
 
 
-def _resume_deferred(ctx: StepContext) -> None:
+def _resume_deferred_commands(ctx: StepContext) -> None:
     """Apply the commands that have finished waiting for space, and those queued behind them."""
     for deferral in admission.pop_resumable_commands(ctx):
         ctx.tenant = deferral.tenant

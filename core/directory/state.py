@@ -501,7 +501,7 @@ DURABLE: Final = (
 """The fields of `DirectoryState`, other than `meta`, that are persisted and survive a restart."""
 
 
-def _dict_field() -> Any:
+def _make_dict_field() -> Any:
     return field(factory=dict)
 
 
@@ -512,97 +512,97 @@ class DirectoryState:
     meta: Meta
 
     # Durable state, persisted in the metadata store.
-    groups: dict[GroupId, Group] = _dict_field()
-    copies: dict[GroupId, tuple[Copy, ...]] = _dict_field()
-    holds: dict[HoldId, Hold] = _dict_field()
-    sessions: dict[SessionId, Session] = _dict_field()
-    answers: dict[tuple[int, int], Answered] = _dict_field()
-    nodes: dict[NodeName, Node] = _dict_field()
-    session_leases: dict[SessionId, Lease] = _dict_field()
-    node_leases: dict[NodeName, Lease] = _dict_field()
-    marks: dict[NodeName, Mark] = _dict_field()
-    restored: dict[NodeName, Restored] = _dict_field()
-    purges: dict[str, Purged] = _dict_field()
-    tenants: dict[str, TenantLimits] = _dict_field()
+    groups: dict[GroupId, Group] = _make_dict_field()
+    copies: dict[GroupId, tuple[Copy, ...]] = _make_dict_field()
+    holds: dict[HoldId, Hold] = _make_dict_field()
+    sessions: dict[SessionId, Session] = _make_dict_field()
+    answers: dict[tuple[int, int], Answered] = _make_dict_field()
+    nodes: dict[NodeName, Node] = _make_dict_field()
+    session_leases: dict[SessionId, Lease] = _make_dict_field()
+    node_leases: dict[NodeName, Lease] = _make_dict_field()
+    marks: dict[NodeName, Mark] = _make_dict_field()
+    restored: dict[NodeName, Restored] = _make_dict_field()
+    purges: dict[str, Purged] = _make_dict_field()
+    tenants: dict[str, TenantLimits] = _make_dict_field()
 
     # Indexes, derived from the durable state and rebuilt at load.
-    group_of: dict[CopyId, GroupId] = _dict_field()
-    copies_at: dict[NodeName, dict[CopyId, GroupId]] = _dict_field()
-    routes: dict[GroupId, Route] = _dict_field()
+    group_of: dict[CopyId, GroupId] = _make_dict_field()
+    copies_at: dict[NodeName, dict[CopyId, GroupId]] = _make_dict_field()
+    routes: dict[GroupId, Route] = _make_dict_field()
     """Cached routes of the groups that can always be pinned without checking the transition table.
 
     Such a group is LOCAL or REMOTE, with one readable copy and no deferred eviction. Its route is
     cached when the group reaches that state or, after a restart, on the first lookup.
     """
-    used: dict[NodeName, int] = _dict_field()
+    used: dict[NodeName, int] = _make_dict_field()
     """Slots in use at each location (node or shared store), by copies of any role."""
-    tenant_slots: dict[str, int] = _dict_field()
+    tenant_slots: dict[str, int] = _make_dict_field()
     """Slots in use by each tenant that has a quota (see `quotas.py`)."""
-    tenant_records: dict[str, int] = _dict_field()
+    tenant_records: dict[str, int] = _make_dict_field()
     """The number of copies charged to each tenant that has a quota."""
-    charged: dict[GroupId, tuple[int, int]] = _dict_field()
+    charged: dict[GroupId, tuple[int, int]] = _make_dict_field()
     """The slots and the number of copies that each group counts against its tenant's quota."""
-    children: dict[GroupId, int] = _dict_field()
+    children: dict[GroupId, int] = _make_dict_field()
     """Per group, the number of its children (groups that have it as parent) that are not
     evicted.
     """
-    offloaded: dict[GroupId, int] = _dict_field()
+    offloaded: dict[GroupId, int] = _make_dict_field()
     """Per group, the number of its children in a shared store or on an unreachable node."""
-    last_used: dict[GroupId, int] = _dict_field()
+    last_used: dict[GroupId, int] = _make_dict_field()
     """Per group, the revision of its last access as saved in `GroupRecord.used`, if that is
     nonzero.
     """
-    freeing: dict[NodeName, int] = _dict_field()
+    freeing: dict[NodeName, int] = _make_dict_field()
     """Slots of FREEING copies, per location."""
-    by_request: dict[str, dict[GroupId, None]] = _dict_field()
-    by_block: dict[str, tuple[GroupId, ...]] = _dict_field()
-    pinned: dict[CopyId, int] = _dict_field()
+    by_request: dict[str, dict[GroupId, None]] = _make_dict_field()
+    by_block: dict[str, tuple[GroupId, ...]] = _make_dict_field()
+    pinned: dict[CopyId, int] = _make_dict_field()
     """The number of live pins on each copy. An unpinned copy has no entry."""
-    referred: dict[GroupId, int] = _dict_field()
+    referred: dict[GroupId, int] = _make_dict_field()
     """The number of live refs on each group. An unreferenced group has no entry."""
-    holders: dict[CopyId | GroupId, dict[HoldId, None]] = _dict_field()
+    holders: dict[CopyId | GroupId, dict[HoldId, None]] = _make_dict_field()
     """The records of the live pins on each copy, and of the live refs on each group."""
-    held: dict[Owner, dict[HoldId, None]] = _dict_field()
+    held: dict[Owner, dict[HoldId, None]] = _make_dict_field()
     """The IDs of the hold records, by session name (or session ID, for an unnamed session)."""
-    holding: dict[Owner, int] = _dict_field()
+    holding: dict[Owner, int] = _make_dict_field()
     """The number of holds, by session name or ID. Lost holds count, and so does each pin of a
     `PinPrefix`.
     """
-    requested: dict[tuple[Owner, str], dict[HoldId, None]] = _dict_field()
+    requested: dict[tuple[Owner, str], dict[HoldId, None]] = _make_dict_field()
     """The IDs of the hold records, by session name or ID and by request ID."""
-    lost: dict[Owner, dict[HoldId, None]] = _dict_field()
+    lost: dict[Owner, dict[HoldId, None]] = _make_dict_field()
     """The IDs of the holds whose data was lost, by session name or ID."""
-    tokens: dict[Peer, dict[str, SessionId]] = _dict_field()
+    tokens: dict[Peer, dict[str, SessionId]] = _make_dict_field()
     """The sessions of each client, by the token that opened them."""
-    named: dict[str, dict[SessionId, None]] = _dict_field()
+    named: dict[str, dict[SessionId, None]] = _make_dict_field()
     """The IDs of the sessions that share each session name, oldest first."""
-    progress: dict[SessionId, tuple[int, int]] = _dict_field()
+    progress: dict[SessionId, tuple[int, int]] = _make_dict_field()
     """Per session, the last applied sequence number and the lowest one with a stored response."""
-    sorted_copies: dict[NodeName, list[list[CopyId]]] = _dict_field()
+    sorted_copies: dict[NodeName, list[list[CopyId]]] = _make_dict_field()
     """The copy IDs at each location, sorted and split into short sublists."""
     sorted_groups: list[list[GroupId]] = field(factory=list)
     """All group IDs, sorted and split into short sublists (see `indexes.py`)."""
-    unsettled: dict[GroupId, PendingWork] = _dict_field()
+    unsettled: dict[GroupId, PendingWork] = _make_dict_field()
     """The pending deadlines and background work of each group that has any.
 
     Such a group is WRITING, moving, EVICTING or EVICTED, has a deferred eviction, or has a copy
     with a deadline. The next seven fields are indexes over this table.
     """
-    timed: dict[int, dict[CopyId, GroupId]] = _dict_field()
+    timed: dict[int, dict[CopyId, GroupId]] = _make_dict_field()
     """Copies that will be aborted, dropped or freed at a deadline, by that deadline."""
-    coming: dict[NodeName, int] = _dict_field()
+    coming: dict[NodeName, int] = _make_dict_field()
     """The number of INCOMING copies at each location."""
-    leaving: dict[NodeName, int] = _dict_field()
+    leaving: dict[NodeName, int] = _make_dict_field()
     """Per node or store, the slots that are about to become free: those of FREEING copies, of
     unpinned RETIRING copies and of the source copies of moves.
     """
-    moves: dict[NodeName, dict[GroupId, None]] = _dict_field()
+    moves: dict[NodeName, dict[GroupId, None]] = _make_dict_field()
     """The groups with a move in progress, by the location of the source."""
-    writes: dict[SessionId, dict[GroupId, None]] = _dict_field()
+    writes: dict[SessionId, dict[GroupId, None]] = _make_dict_field()
     """The groups that each session is writing."""
-    ending: dict[GroupId, None] = _dict_field()
+    ending: dict[GroupId, None] = _make_dict_field()
     """Groups whose deferred eviction can proceed, or whose record can be deleted."""
-    unfreed: dict[NodeName, dict[CopyId, None]] = _dict_field()
+    unfreed: dict[NodeName, dict[CopyId, None]] = _make_dict_field()
     """FREEING copies in each shared store. Their deletion orders are resent to the steward."""
 
     # Soft state, which a restart loses.
@@ -611,32 +611,32 @@ class DirectoryState:
     """Why this directory stopped permanently (`StoreRegressed`), or "" while it runs."""
     saved_ms: int = 0
     """The directory time that the last commit persisted."""
-    session_due: dict[SessionId, int] = _dict_field()
-    node_due: dict[NodeName, int] = _dict_field()
-    links: dict[NodeName, NodeLink] = _dict_field()
-    numbers: dict[NodeName, int] = _dict_field()
+    session_due: dict[SessionId, int] = _make_dict_field()
+    node_due: dict[NodeName, int] = _make_dict_field()
+    links: dict[NodeName, NodeLink] = _make_dict_field()
+    numbers: dict[NodeName, int] = _make_dict_field()
     """The number of the last order sent to each node in this term."""
-    ordered: dict[CopyId, int] = _dict_field()
+    ordered: dict[CopyId, int] = _make_dict_field()
     """The number of the last order about each copy, in this term and node incarnation (INV-1)."""
-    hints: dict[CopyId, Tier] = _dict_field()
+    hints: dict[CopyId, Tier] = _make_dict_field()
     """The tier that a copy's node last reported, if it differs from the tier in the record."""
-    partial_inventories: dict[NodeName, PartialInventory] = _dict_field()
-    comparing: dict[NodeName, InventoryComparison] = _dict_field()
-    scans: dict[NodeName, OrderedScan] = _dict_field()
-    clean_scans: dict[NodeName, int] = _dict_field()
+    partial_inventories: dict[NodeName, PartialInventory] = _make_dict_field()
+    comparing: dict[NodeName, InventoryComparison] = _make_dict_field()
+    scans: dict[NodeName, OrderedScan] = _make_dict_field()
+    clean_scans: dict[NodeName, int] = _make_dict_field()
     """Per shared store, the revision at the start of the last scan that found no unrecorded
     objects.
     """
-    unreadable_stores: dict[NodeName, int] = _dict_field()
+    unreadable_stores: dict[NodeName, int] = _make_dict_field()
     """Shared stores from which every fetch has failed, and the time of the first failure."""
-    unreachable_stores: dict[NodeName, int] = _dict_field()
+    unreachable_stores: dict[NodeName, int] = _make_dict_field()
     """Shared stores with copies that none of the live nodes can reach, and since when.
 
     Empty while no node is alive.
     """
-    sought: dict[GroupId, None] = _dict_field()
+    sought: dict[GroupId, None] = _make_dict_field()
     """Groups that a client tried to replicate while their shared store was unreachable."""
-    access: dict[GroupId, AccessStats] = _dict_field()
+    access: dict[GroupId, AccessStats] = _make_dict_field()
     touches: int = 0
     """The serial number of the last use of any group."""
     announced: OrderedDict[GroupId, AccessStats] = field(factory=OrderedDict)
@@ -646,61 +646,61 @@ class DirectoryState:
     In these statistics, the field for the number of uses contains the chunk's position in its
     chain.
     """
-    unsaved: dict[GroupId, int] = _dict_field()
+    unsaved: dict[GroupId, int] = _make_dict_field()
     """Groups whose last use is not yet persisted, with the revision of that use."""
     reuse: ReuseModel = field(factory=ReuseModel)
-    eviction_order: dict[Scope, list[list[Rank]]] = _dict_field()
+    eviction_order: dict[Scope, list[list[Rank]]] = _make_dict_field()
     """The evictable copies in eviction order, for each node, store or tenant and for TTL expiry.
     Each list is split into short sublists (see `ranking.py`).
     """
-    ranks: dict[GroupId, tuple[tuple[Scope, Rank], ...]] = _dict_field()
+    ranks: dict[GroupId, tuple[tuple[Scope, Rank], ...]] = _make_dict_field()
     """Each group's entries in the eviction order."""
-    evictable: dict[Scope, int] = _dict_field()
+    evictable: dict[Scope, int] = _make_dict_field()
     """The total slots of the copies in each list of `eviction_order`."""
-    unranked: dict[GroupId, None] = _dict_field()
+    unranked: dict[GroupId, None] = _make_dict_field()
     """Groups whose entries in the eviction order are out of date."""
-    prioritized: dict[str, int] = _dict_field()
+    prioritized: dict[str, int] = _make_dict_field()
     """The number of groups that have a priority, per tenant."""
-    shared_prefixes: dict[GroupId, None] = _dict_field()
+    shared_prefixes: dict[GroupId, None] = _make_dict_field()
     """Prompt prefixes that many chains share and that may need a second copy, each identified by
     its last group (see `shared_prefixes.py`).
     """
-    read_rates: dict[NodeName, NodeReadRates] = _dict_field()
-    hot: dict[GroupId, HotGroup] = _dict_field()
-    balancing: dict[tuple[GroupId, NodeName], int] = _dict_field()
+    read_rates: dict[NodeName, NodeReadRates] = _make_dict_field()
+    hot: dict[GroupId, HotGroup] = _make_dict_field()
+    balancing: dict[tuple[GroupId, NodeName], int] = _make_dict_field()
     """Planned load-balancing tasks, in order (see `balancing.py`)."""
     balance_at: int = 0
     """The time of the next load-balancing round."""
-    balanced_at: dict[NodeName, int] = _dict_field()
+    balanced_at: dict[NodeName, int] = _make_dict_field()
     """The time of each node's last load-balancing round."""
-    prefetches: dict[GroupId, NodeName | None] = _dict_field()
+    prefetches: dict[GroupId, NodeName | None] = _make_dict_field()
     """Groups to load from a shared store, oldest first (see `prefetch.py`).
 
     The value is the preferred node, or None once the load has started.
     """
-    deferred: dict[SessionId, DeferredCommands] = _dict_field()
-    claimed: dict[NodeName, int] = _dict_field()
+    deferred: dict[SessionId, DeferredCommands] = _make_dict_field()
+    claimed: dict[NodeName, int] = _make_dict_field()
     """Slots that deferred commands wait for, per node."""
-    extending: dict[GroupId, int] = _dict_field()
+    extending: dict[GroupId, int] = _make_dict_field()
     """Groups that are the parent of a put that is waiting for space, with the number of such puts.
     Eviction does not treat these groups as the end of a chain.
     """
-    slow_to_free: dict[NodeName, None] = _dict_field()
+    slow_to_free: dict[NodeName, None] = _make_dict_field()
     """Nodes that did not free space in time for a put that was waiting for it.
 
     No further put waits for such a node until the node frees a copy or the next repair pass runs.
     """
     last_placed: NodeName = NodeName("")
-    waiters: dict[tuple[str, str], Waiter] = _dict_field()
-    waiters_on: dict[GroupId | NodeName, dict[tuple[str, str], None]] = _dict_field()
+    waiters: dict[tuple[str, str], Waiter] = _make_dict_field()
+    waiters_on: dict[GroupId | NodeName, dict[tuple[str, str], None]] = _make_dict_field()
     """The keys of `waiters`, indexed by the group, draining node or purge that they wait for."""
-    pressure: dict[tuple[NodeName, ...], int] = _dict_field()
+    pressure: dict[tuple[NodeName, ...], int] = _make_dict_field()
     """The slots that a refused `Create` or move needed, by the nodes or stores that it could use.
 
     The next `Tick` evicts at one of those locations. The special key `()` requests eviction because
     the number of groups is near `groups_max`.
     """
-    quota_pressure: dict[str, int] = _dict_field()
+    quota_pressure: dict[str, int] = _make_dict_field()
     """Tenants near their quota, with the slots that a refused `Create` needed.
 
     The next `Tick` evicts for them.
@@ -709,21 +709,21 @@ class DirectoryState:
     """Progress of recomputing tenant usage after a quota change: the ID of the last group
     processed, or None if no recomputation is running.
     """
-    paced: dict[str, int] = _dict_field()
+    paced: dict[str, int] = _make_dict_field()
     """Per tenant, the time (ns) until which earlier puts have used up its write bandwidth (see
     `tenants.py`).
     """
-    tickets: dict[tuple[str, GroupId], int] = _dict_field()
+    tickets: dict[tuple[str, GroupId], int] = _make_dict_field()
     """The time (ms) at which each rate-limited put may start, by tenant and group."""
-    throttled: dict[str, int] = _dict_field()
-    evicting_to_low: dict[NodeName, bool] = _dict_field()
+    throttled: dict[str, int] = _make_dict_field()
+    evicting_to_low: dict[NodeName, bool] = _make_dict_field()
     """Locations that are being evicted down to the low watermark, one batch per `Tick`.
 
     The value is True if the next batch can start now, and False if moves must finish first.
     """
-    shrunk: dict[NodeName, None] = _dict_field()
+    shrunk: dict[NodeName, None] = _make_dict_field()
     """Nodes and stores that came back with less capacity than their recorded copies need."""
-    futile_visits: dict[NodeName, int] = _dict_field()
+    futile_visits: dict[NodeName, int] = _make_dict_field()
     """Per draining node, how many of its copies the drain has examined since any record, hold or
     node last changed. The drain pauses once it has examined them all.
     """
@@ -735,22 +735,22 @@ class DirectoryState:
     """The directory time at which the next `Tick` is needed."""
     placed: int = 0
     """The number of groups stored so far: the logical clock of eviction and placement."""
-    expiring_nodes: dict[NodeName, int] = _dict_field()
+    expiring_nodes: dict[NodeName, int] = _make_dict_field()
     """Nodes whose lease has expired, with the number of their copies that still have to be made
     absent or removed. Each `Tick` processes one batch.
     """
-    orphaned_owners: dict[Owner, None] = _dict_field()
+    orphaned_owners: dict[Owner, None] = _make_dict_field()
     """Session names and IDs that have no session left but still have holds. Each `Tick` releases
     one batch of these holds.
     """
-    purge_passes: dict[str, tuple[GroupId, bool]] = _dict_field()
+    purge_passes: dict[str, tuple[GroupId, bool]] = _make_dict_field()
     """Per running purge, the progress of its current pass over all groups: the last group examined,
     and whether the pass has found a copy that is still to be deleted.
     """
     repair_at: int = 0
-    idle: dict[NodeName, int] = _dict_field()
+    idle: dict[NodeName, int] = _make_dict_field()
     """Unreachable nodes without copies, and the time at which each was first seen in that state."""
-    counters: dict[str, int] = _dict_field()
+    counters: dict[str, int] = _make_dict_field()
 
     @property
     def cluster(self) -> str:
@@ -779,7 +779,7 @@ class DirectoryState:
         return copied
 
 
-def is_awaited(state: DirectoryState, location: NodeName) -> bool:
+def is_location_awaited(state: DirectoryState, location: NodeName) -> bool:
     """Return whether a node or store has yet to report all its contents since a restore."""
     restore = state.restored.get(SELF_KEY)
     return restore is not None and state.restored.get(location) != restore

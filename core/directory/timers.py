@@ -46,7 +46,7 @@ def on_tick(ctx: StepContext) -> None:
     for owner in tuple(state.orphaned_owners):
         holds.release_orphaned_holds(ctx, owner, ctx.config.housekeeping_items)
     for name in tuple(state.expiring_nodes):
-        membership.mark_expired_copies(ctx, name)
+        membership.update_expired_node_copies(ctx, name)
     for name in [name for name, due in state.node_due.items() if due <= now]:
         membership.expire_node_lease(ctx, state.nodes[name])
     for name in tuple(state.comparing):
@@ -55,7 +55,7 @@ def on_tick(ctx: StepContext) -> None:
     purging.advance_purges(ctx, is_repair_due)
     _finish_evictions(ctx)
     if state.recounting is not None:
-        quotas.recount_next_batch(ctx, state.recounting)
+        quotas.recount_quota_usage_batch(ctx, state.recounting)
     eviction.run_eviction(ctx)
     for node in [node for node in state.nodes.values() if node.draining]:
         draining.advance_drain(ctx, node)
@@ -67,7 +67,7 @@ def on_tick(ctx: StepContext) -> None:
         _maintain_stores(ctx)
         _track_unreachable_stores(ctx)
         _remove_idle_nodes(ctx)
-        tenants.expire_tickets(ctx)
+        tenants.expire_write_reservations(ctx)
     queries.expire_waiters(ctx)
 
 
@@ -163,7 +163,7 @@ def _track_unreachable_stores(ctx: StepContext) -> None:
         location: state.unreachable_stores.get(location, now) for location in unreachable
     }
     for group_id in state.sought:
-        owner = ledger.authority_of(state.copies.get(group_id, ledger.NO_COPIES))
+        owner = ledger.find_authoritative_copy(state.copies.get(group_id, ledger.NO_COPIES))
         if owner is not None and owner.node in state.unreachable_stores:
             reconcile.expire_unreadable_copy(
                 ctx, state.groups[group_id], owner, state.unreachable_stores[owner.node]
@@ -197,7 +197,7 @@ def next_tick_time(ctx: StepContext) -> int:
     due = [*state.session_due.values(), *state.node_due.values(), *state.timed]
     due += [waiter.due for waiter in state.waiters.values()]
     due += [deferral.due for deferral in state.deferred.values()]
-    if (expiring := ranking.lowest_rank(ctx, ranking.EXPIRY)) is not None:
+    if (expiring := ranking.peek_next_victim(ctx, ranking.EXPIRY)) is not None:
         due.append(expiring[0])
     if state.shared_prefixes or state.unsaved or state.balancing:
         due.append(now + ctx.config.retry_after_ms)

@@ -30,7 +30,7 @@ def on_reserve_or_fetch(ctx: StepContext, _order: Order, body: Reserve | Fetch) 
         copy_jobs.start_copy(ctx, body, body.tier)
     else:
         copy = Copy(body.copy, body.spec, Condition.RESERVED, ())
-        ctx.put_copy(evolve(copy, writer=body.writer) if isinstance(body, Reserve) else copy)
+        ctx.set_copy_record(evolve(copy, writer=body.writer) if isinstance(body, Reserve) else copy)
         state.admission_queue[body.copy] = QueuedOrder(
             body, demand=body.spec.slots if tiering.can_make_space(ctx, body.spec, body.tier) else 0
         )

@@ -92,7 +92,7 @@ def allocate_slots(pool: SlotPool, count: int) -> tuple[SlotPool, Runs] | None:
         if not remaining:
             break
         while page and remaining:
-            first, length = _lowest_free_run(page)
+            first, length = _find_lowest_free_range(page)
             length = min(length, remaining)
             # Clear the bits of the slots just allocated.
             page ^= (1 << length) - 1 << first  # noqa: PLW2901
@@ -108,7 +108,7 @@ def allocate_slots(pool: SlotPool, count: int) -> tuple[SlotPool, Runs] | None:
     ), tuple(allocated)
 
 
-def _lowest_free_run(page: int) -> tuple[int, int]:
+def _find_lowest_free_range(page: int) -> tuple[int, int]:
     """Return `(first, length)` of the lowest range of consecutive free slots in a bitmap page."""
     first = (page & -page).bit_length() - 1
     shifted = page >> first

@@ -24,8 +24,8 @@ from pinfold.core.node.state import (
     Place,
     Stage,
     StorageOp,
-    find_place_in_tier,
-    tier_usage,
+    find_instance_in_tier,
+    get_tier_usage,
 )
 from pinfold.core.reports import Fact, Lasting, Report, TierFill
 from pinfold.core.requests import (
@@ -149,10 +149,10 @@ class StepContext:
         while len(unacked) > self.config.unheard_max:
             del unacked[next(iter(unacked))]
 
-    def build_ready(self, alarm: int | None) -> Ready:
+    def build_outputs(self, alarm: int | None) -> Ready:
         return Ready((), tuple(self._sends), tuple(self._transfers), tuple(self._replies), alarm)
 
-    def advertised_usage(self) -> tuple[TierFill, ...]:
+    def get_advertised_tier_usage(self) -> tuple[TierFill, ...]:
         """Return the usage of each tier as reported to the directory.
 
         The directory subtracts each tier's missing slots (`short`) and header slots (`overhead`)
@@ -168,7 +168,7 @@ class StepContext:
                 short=-(-fill.short * config.capacity // total),
                 overhead=tier_config.header_slots * len(lru[tier_config.tier]),
             )
-            for fill, tier_config in zip(tier_usage(self.state), config.tiers, strict=True)
+            for fill, tier_config in zip(get_tier_usage(self.state), config.tiers, strict=True)
         )
 
     def allocate_id(self) -> int:
@@ -177,11 +177,11 @@ class StepContext:
         self.state.next_id = number + 1
         return number
 
-    def put_copy(self, copy: Copy) -> Copy:
+    def set_copy_record(self, copy: Copy) -> Copy:
         self.state.copies[copy.id] = copy
         return copy
 
-    def update_place(self, copy: Copy, place: Place) -> Copy:
+    def update_instance(self, copy: Copy, place: Place) -> Copy:
         """Replace the copy's instance in `place`'s tier, and update the LRU and spare lists."""
         tier = place.instance.tier
         lru = self.state.lru.get(tier)
@@ -200,7 +200,7 @@ class StepContext:
                 del spares[copy.id]
                 self.state.slots[tier] = evolve(slots, spare=slots.spare - count)
         places = tuple([place if old.instance.tier == tier else old for old in copy.places])
-        return self.put_copy(evolve(copy, places=places))
+        return self.set_copy_record(evolve(copy, places=places))
 
     def can_use_tier(self, spec: Spec, tier: Tier) -> bool:
         """Return whether this node has `tier` available and the group's tenant may use it."""
@@ -212,7 +212,7 @@ class StepContext:
         """Return whether `tier` is usable for this group and has enough free slots for it."""
         return self.can_use_tier(spec, tier) and spec.slots <= self.state.slots[tier].free_slots
 
-    def allocate_place(self, copy: CopyId, spec: Spec, tier: Tier) -> Place | None:
+    def allocate_instance(self, copy: CopyId, spec: Spec, tier: Tier) -> Place | None:
         """Allocate slots in `tier` and return a FILLING instance.
 
         Return None if the tier is unavailable, reserved for another tenant or too full.
@@ -230,7 +230,7 @@ class StepContext:
         )
         return Place(Instance(copy, tier, runs if slab else ()), runs, Stage.FILLING)
 
-    def park_write(self, request: Write) -> None:
+    def queue_write_until_allocated(self, request: Write) -> None:
         """Queue a write until its copy has been allocated (`admission.admit_queued_orders`)."""
         queue = self.state.admission_queue
         queued = queue[request.copy]
@@ -247,7 +247,7 @@ class StepContext:
         for request in queued.writes if queued is not None else ():
             self.send_refusal(request.client, request.token, copy, reason, check=check)
 
-    def begin_op(
+    def begin_storage_op(
         self,
         kind: OpKind,
         copy: CopyId,
@@ -290,7 +290,7 @@ class StepContext:
             self.adjust_guard_count(guarded_copy, guarded_tier, 1)
         return job
 
-    def end_op(self, op: StorageOp) -> None:
+    def end_storage_op(self, op: StorageOp) -> None:
         """Remove a completed storage operation, and release its guards."""
         del self.state.ops[op.job]
         for guarded_copy, guarded_tier in op.guarded:
@@ -298,7 +298,7 @@ class StepContext:
 
     def adjust_guard_count(self, copy_id: CopyId, tier: Tier, change: int) -> None:
         """Add `change` to the guard count of an instance, which must exist (USE-1)."""
-        if find_place_in_tier(self.state.copies[copy_id], tier) is None:
+        if find_instance_in_tier(self.state.copies[copy_id], tier) is None:
             raise InvariantViolation("USE-1", f"{copy_id} has no instance in {tier.name} to guard")
         counts, key = self.state.guard_counts, (copy_id, tier)
         count = counts.get(key, 0) + change

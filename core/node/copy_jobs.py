@@ -13,7 +13,11 @@ from pinfold.core.events import InstanceCloned, InstanceVerified, PeerUnreachabl
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Peer, Reason, Tier
 from pinfold.core.node.context import StepContext
-from pinfold.core.node.freeing import discard_bad_instance, reclaim_unguarded, start_freeing
+from pinfold.core.node.freeing import (
+    discard_bad_instance,
+    release_unguarded_instances,
+    start_freeing,
+)
 from pinfold.core.node.io import (
     has_invalid_blocks,
     mark_blocks_stored,
@@ -27,7 +31,7 @@ from pinfold.core.node.state import (
     Place,
     Stage,
     StorageOp,
-    find_readable_place,
+    find_readable_instance,
     make_block_mask,
 )
 from pinfold.core.orders import Fetch, Order, Reserve, Spill
@@ -48,21 +52,23 @@ def start_copy(ctx: StepContext, body: Reserve | Fetch, tier: Tier | None) -> No
         if len(ctx.state.jobs) >= ctx.config.jobs_max or not reachable:
             _reject_order(ctx, body, Reason.FAILED)
             return
-    place = None if tier is None else ctx.allocate_place(body.copy, body.spec, tier)
+    place = None if tier is None else ctx.allocate_instance(body.copy, body.spec, tier)
     if tier is not None and tier is not body.tier and len(ctx.config.tiers) > 1:
         # Report the actual tier, because the directory uses it to decide what to prefetch.
         ctx.report_fact(TierChanged(body.copy, tier), body.copy.shard)
     if place is None:
         _reject_order(ctx, body, Reason.NO_SPACE)
     elif isinstance(body, Reserve):
-        ctx.put_copy(Copy(body.copy, body.spec, Condition.RESERVED, (place,), writer=body.writer))
+        ctx.set_copy_record(
+            Copy(body.copy, body.spec, Condition.RESERVED, (place,), writer=body.writer)
+        )
     else:
         _start_fetch(ctx, body, place)
 
 
 def _start_fetch(ctx: StepContext, body: Fetch, place: Place) -> None:
     """Start fetching a copy from another node (by `Read`) or a store (by `CloneInstance`)."""
-    ctx.put_copy(Copy(body.copy, body.spec, Condition.RESERVED, (place,)))
+    ctx.set_copy_record(Copy(body.copy, body.spec, Condition.RESERVED, (place,)))
     job = _make_copy_job(ctx, body)
     if body.source_address:
         job = evolve(
@@ -75,7 +81,7 @@ def _start_fetch(ctx: StepContext, body: Fetch, place: Place) -> None:
     ctx.state.jobs[body.copy] = job
     source = Instance(body.source_copy, Tier.REMOTE_SSD, (), body.source)
     tier = place.instance.tier
-    op_id = ctx.begin_op(OpKind.CLONE, body.copy, tier, ((body.copy, tier),))
+    op_id = ctx.begin_storage_op(OpKind.CLONE, body.copy, tier, ((body.copy, tier),))
     ctx.submit_io(CloneInstance(op_id, source, place.instance, body.spec, body.manifest))
 
 
@@ -87,7 +93,7 @@ def on_spill(ctx: StepContext, order: Order, body: Spill) -> None:
     if report_if_duplicate(ctx, body.copy):
         return
     source = ctx.state.copies.get(body.source_copy)
-    place = None if source is None else find_readable_place(source, ctx.config)
+    place = None if source is None else find_readable_instance(source, ctx.config)
     reason = Reason.NONE
     if len(ctx.state.jobs) >= ctx.config.jobs_max or body.store not in ctx.config.stores:
         reason = Reason.FAILED
@@ -100,10 +106,10 @@ def on_spill(ctx: StepContext, order: Order, body: Spill) -> None:
         ctx.report_fact(CopyFailed(body.copy, reason), order.shard)
         return
     target = Place(Instance(body.copy, Tier.REMOTE_SSD, (), body.store), (), Stage.FILLING)
-    ctx.put_copy(Copy(body.copy, body.spec, Condition.RESERVED, (target,), store=body.store))
+    ctx.set_copy_record(Copy(body.copy, body.spec, Condition.RESERVED, (target,), store=body.store))
     ctx.state.jobs[body.copy] = _make_copy_job(ctx, body)
     guarded = ((body.source_copy, place.instance.tier), (body.copy, Tier.REMOTE_SSD))
-    op_id = ctx.begin_op(OpKind.CLONE, body.copy, Tier.REMOTE_SSD, guarded)
+    op_id = ctx.begin_storage_op(OpKind.CLONE, body.copy, Tier.REMOTE_SSD, guarded)
     ctx.submit_io(CloneInstance(op_id, place.instance, target.instance, body.spec, body.manifest))
 
 
@@ -146,7 +152,7 @@ def _reject_order(ctx: StepContext, body: Reserve | Fetch, reason: Reason) -> No
     """
     ctx.report_fact(CopyFailed(body.copy, reason), body.copy.shard)
     if body.copy in ctx.state.copies or len(ctx.state.copies) < ctx.config.copies_max:
-        ctx.put_copy(Copy(body.copy, body.spec, Condition.RESERVED, (), failed=reason))
+        ctx.set_copy_record(Copy(body.copy, body.spec, Condition.RESERVED, (), failed=reason))
 
 
 def fail_copy_job(ctx: StepContext, copy_id: CopyId, reason: Reason) -> None:
@@ -160,7 +166,7 @@ def fail_copy_job(ctx: StepContext, copy_id: CopyId, reason: Reason) -> None:
     if job is None:
         return
     ctx.state.fetch_tokens.pop(job.token, None)
-    copy = ctx.put_copy(evolve(ctx.state.copies[copy_id], failed=reason))
+    copy = ctx.set_copy_record(evolve(ctx.state.copies[copy_id], failed=reason))
     ctx.report_fact(CopyFailed(copy_id, reason), copy_id.shard)
     if copy.store:
         _record_failed_spill(ctx, copy_id, reason)
@@ -182,7 +188,7 @@ def _complete_copy_job(ctx: StepContext, job: CopyJob) -> None:
     ctx.report_fact(CopyDone(job.copy, job.manifest), job.copy.shard)
 
 
-def on_store_clone_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -> None:
+def on_shared_store_copy_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -> None:
     """Finish a copy job after its data was copied from or to a shared store.
 
     A copy fetched from the store becomes readable on this node. An object written to the store
@@ -198,10 +204,10 @@ def on_store_clone_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) 
     elif job is not None:
         mark_verified(ctx, evolve(copy, checksums=event.checksums), event.manifest)
         _complete_copy_job(ctx, job)
-    _reclaim_guarded_copies(ctx, op)
+    _reclaim_copies_after_op(ctx, op)
 
 
-def on_store_clone_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
+def on_shared_store_copy_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
     """Fail a copy job after copying from or to a shared store has failed.
 
     If the local source instance turned out to be LOST or CORRUPT, discard it too.
@@ -211,12 +217,12 @@ def on_store_clone_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) ->
         for guarded_copy, tier in op.guarded:
             if guarded_copy != op.copy:
                 discard_bad_instance(ctx, guarded_copy, tier, event.reason)
-    _reclaim_guarded_copies(ctx, op)
+    _reclaim_copies_after_op(ctx, op)
 
 
-def _reclaim_guarded_copies(ctx: StepContext, op: StorageOp) -> None:
+def _reclaim_copies_after_op(ctx: StepContext, op: StorageOp) -> None:
     for guarded_copy, _ in op.guarded:
-        reclaim_unguarded(ctx, guarded_copy)
+        release_unguarded_instances(ctx, guarded_copy)
 
 
 def request_missing_blocks(ctx: StepContext, job: CopyJob) -> None:
@@ -299,7 +305,7 @@ def _resume_fetches(ctx: StepContext, source: Peer) -> None:
             request_missing_blocks(ctx, job)
 
 
-def on_blocks(ctx: StepContext, event: Blocks) -> None:
+def on_fetched_blocks(ctx: StepContext, event: Blocks) -> None:
     """Store the blocks that a fetch has received, and request more.
 
     Late blocks, duplicates and malformed messages are ignored.
@@ -326,7 +332,7 @@ def on_blocks(ctx: StepContext, event: Blocks) -> None:
     checksums = tuple([event.checksums[index] for index in fresh])
     data = tuple([event.data[index] for index in fresh]) if event.data else ()
     instance = copy.places[0].instance
-    op_id = ctx.begin_op(
+    op_id = ctx.begin_storage_op(
         OpKind.STORE,
         copy.id,
         instance.tier,
@@ -356,12 +362,14 @@ def on_fetch_stored(ctx: StepContext, op: StorageOp) -> None:
     job = ctx.state.jobs.get(op.copy)
     if job is not None:
         mask = make_block_mask(op.blocks)
-        copy = ctx.put_copy(mark_blocks_stored(ctx.state.copies[op.copy], op.blocks, op.checksums))
+        copy = ctx.set_copy_record(
+            mark_blocks_stored(ctx.state.copies[op.copy], op.blocks, op.checksums)
+        )
         job = evolve(job, storing_mask=job.storing_mask & ~mask)
         ctx.state.jobs[job.copy] = job
         if not job.storing_mask and copy.stored_mask.bit_count() == len(copy.spec.sizes):
             request_missing_blocks(ctx, job)
-    reclaim_unguarded(ctx, op.copy)
+    release_unguarded_instances(ctx, op.copy)
 
 
 def on_fetch_verified(ctx: StepContext, op: StorageOp, event: InstanceVerified) -> None:
@@ -375,13 +383,13 @@ def on_fetch_verified(ctx: StepContext, op: StorageOp, event: InstanceVerified) 
     elif job is not None:
         mark_verified(ctx, ctx.state.copies[op.copy], event.manifest)
         _complete_copy_job(ctx, job)
-    reclaim_unguarded(ctx, op.copy)
+    release_unguarded_instances(ctx, op.copy)
 
 
 def on_fetch_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
     """Fail a fetch whose blocks could not be stored or verified."""
     fail_copy_job(ctx, op.copy, event.reason)
-    reclaim_unguarded(ctx, op.copy)
+    release_unguarded_instances(ctx, op.copy)
 
 
 def on_node_refused(ctx: StepContext, event: NodeRefused) -> None:

@@ -39,8 +39,8 @@ from pinfold.core.node.state import (
     ReleaseRetry,
     Stage,
     StorageOp,
-    find_place_in_tier,
-    find_readable_place,
+    find_instance_in_tier,
+    find_readable_instance,
     find_spare,
 )
 from pinfold.core.orders import Free, FreeObject, Order, Scan
@@ -60,7 +60,7 @@ message size limit.
 """
 
 
-def on_free(ctx: StepContext, order: Order, body: Free) -> None:
+def on_free_order(ctx: StepContext, order: Order, body: Free) -> None:
     """Handle a `Free` order. It is idempotent: an unknown copy is reported `Freed` at once."""
     copy = ctx.state.copies.get(body.copy)
     ctx.state.failed_spills.pop(body.copy, None)
@@ -80,12 +80,14 @@ def on_free_object(ctx: StepContext, order: Order, body: FreeObject) -> None:
     state.failed_spills.pop(body.copy, None)
     if copy is None and body.store in ctx.config.stores:
         place = Place(Instance(body.copy, Tier.REMOTE_SSD, (), body.store), (), Stage.RETIRING)
-        copy = ctx.put_copy(Copy(body.copy, NO_SPEC, Condition.FREEING, (place,), store=body.store))
+        copy = ctx.set_copy_record(
+            Copy(body.copy, NO_SPEC, Condition.FREEING, (place,), store=body.store)
+        )
     if copy is not None and copy.store == body.store:
         start_freeing(ctx, evolve(copy, free_term=order.term), free_ordered=True)
 
 
-def on_scan(ctx: StepContext, order: Order, body: Scan) -> None:
+def on_scan_order(ctx: StepContext, order: Order, body: Scan) -> None:
     """Handle a `Scan` order, unless a listing of that store and shard is already running.
 
     The directory repeats an order that was skipped or has failed.
@@ -93,7 +95,7 @@ def on_scan(ctx: StepContext, order: Order, body: Scan) -> None:
     running = [(op.store, op.order[0]) for op in ctx.state.ops.values() if op.kind is OpKind.LIST]
     if body.store in ctx.config.stores and (body.store, order.shard) not in running:
         stamp = (order.shard, order.term, order.incarnation, order.number)
-        job = ctx.begin_op(
+        job = ctx.begin_storage_op(
             OpKind.LIST, CopyId(order.shard, 0, 0), Tier.REMOTE_SSD, store=body.store, order=stamp
         )
         ctx.submit_io(
@@ -165,11 +167,11 @@ def start_freeing(ctx: StepContext, copy: Copy, *, free_ordered: bool) -> None:
         pending_seal=None,
         free_ordered=copy.free_ordered or free_ordered,
     )
-    ctx.put_copy(copy)
+    ctx.set_copy_record(copy)
     for place in copy.places:
         if place.stage < Stage.RETIRING:
-            copy = ctx.update_place(copy, evolve(place, stage=Stage.RETIRING))
-    reclaim_unguarded(ctx, copy.id)
+            copy = ctx.update_instance(copy, evolve(place, stage=Stage.RETIRING))
+    release_unguarded_instances(ctx, copy.id)
 
 
 def cancel_copy_job(ctx: StepContext, copy: CopyId) -> None:
@@ -179,7 +181,7 @@ def cancel_copy_job(ctx: StepContext, copy: CopyId) -> None:
         ctx.state.fetch_tokens.pop(job.token, None)
 
 
-def reclaim_unguarded(ctx: StepContext, copy_id: CopyId) -> None:
+def release_unguarded_instances(ctx: StepContext, copy_id: CopyId) -> None:
     """Release a copy's unguarded RETIRING instances, and delete a FREEING copy that has none left.
 
     Call this whenever a guard or storage operation on the copy has ended.
@@ -192,7 +194,7 @@ def reclaim_unguarded(ctx: StepContext, copy_id: CopyId) -> None:
             place.stage is Stage.RETIRING
             and (copy_id, place.instance.tier) not in ctx.state.guard_counts
         ):
-            copy = ctx.update_place(copy, evolve(place, stage=Stage.RELEASING))
+            copy = ctx.update_instance(copy, evolve(place, stage=Stage.RELEASING))
             submit_release(ctx, copy_id, place.instance)
     if not copy.places and copy.condition is Condition.FREEING:
         del ctx.state.copies[copy_id]
@@ -202,7 +204,7 @@ def reclaim_unguarded(ctx: StepContext, copy_id: CopyId) -> None:
 
 
 def submit_release(ctx: StepContext, copy_id: CopyId, instance: Instance) -> None:
-    job = ctx.begin_op(OpKind.RELEASE, copy_id, instance.tier)
+    job = ctx.begin_storage_op(OpKind.RELEASE, copy_id, instance.tier)
     ctx.submit_io(
         ReleaseInstance(job, instance, ctx.state.copies[copy_id].free_term if instance.place else 0)
     )
@@ -212,7 +214,7 @@ def on_instance_released(ctx: StepContext, op: StorageOp, event: InstanceRelease
     """Free or quarantine the slots of a released instance. They must not be reused earlier."""
     state = ctx.state
     copy = state.copies[op.copy]
-    place = find_place_in_tier(copy, op.tier)
+    place = find_instance_in_tier(copy, op.tier)
     if place is None:
         return
     state.release_retries.pop((op.copy, op.tier), None)
@@ -222,9 +224,11 @@ def on_instance_released(ctx: StepContext, op: StorageOp, event: InstanceRelease
         ctx.heartbeat_due = True
     elif place.slots:
         state.slots[op.tier] = release_slots(state.slots[op.tier], place.slots)
-    ctx.put_copy(evolve(copy, places=tuple([old for old in copy.places if old is not place])))
+    ctx.set_copy_record(
+        evolve(copy, places=tuple([old for old in copy.places if old is not place]))
+    )
     state.moves.pop(op.copy, None)
-    reclaim_unguarded(ctx, op.copy)
+    release_unguarded_instances(ctx, op.copy)
 
 
 def on_release_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
@@ -252,19 +256,19 @@ def retry_releases(ctx: StepContext) -> None:
     for key, retry in list(ctx.state.release_retries.items()):
         if 0 < retry.at <= ctx.now:
             copy = ctx.state.copies[key[0]]
-            place = find_place_in_tier(copy, key[1])
+            place = find_instance_in_tier(copy, key[1])
             if place is not None:
                 ctx.state.release_retries[key] = evolve(retry, at=0)
                 submit_release(ctx, key[0], place.instance)
 
 
-def on_writer_uncertain(ctx: StepContext, event: WriterUncertain) -> None:
+def on_delayed_write_possible(ctx: StepContext, event: WriterUncertain) -> None:
     """Mark a copy's slots for quarantine on release, because a delayed write may reach them."""
     copy = ctx.state.copies.get(event.copy)
     if copy is None or copy.needs_quarantine:
         ctx.ignore_event()
     else:
-        ctx.put_copy(evolve(copy, needs_quarantine=True))
+        ctx.set_copy_record(evolve(copy, needs_quarantine=True))
 
 
 def on_quarantine_lifted(ctx: StepContext, event: QuarantineLifted) -> None:
@@ -282,7 +286,7 @@ def on_quarantine_lifted(ctx: StepContext, event: QuarantineLifted) -> None:
         state.slots[tier] = lift_quarantine(state.slots[tier], runs)
         ctx.heartbeat_due = True
     if copy is not None:
-        ctx.put_copy(evolve(copy, needs_quarantine=False))
+        ctx.set_copy_record(evolve(copy, needs_quarantine=False))
 
 
 def discard_bad_instance(ctx: StepContext, copy_id: CopyId, tier: Tier, reason: Reason) -> None:
@@ -293,7 +297,7 @@ def discard_bad_instance(ctx: StepContext, copy_id: CopyId, tier: Tier, reason: 
     slots are released as usual.
     """
     copy = ctx.state.copies.get(copy_id)
-    place = None if copy is None else find_place_in_tier(copy, tier)
+    place = None if copy is None else find_instance_in_tier(copy, tier)
     if copy is None or place is None or copy.condition is not Condition.VERIFIED:
         return
     spare = find_spare(copy)
@@ -301,12 +305,12 @@ def discard_bad_instance(ctx: StepContext, copy_id: CopyId, tier: Tier, reason: 
         revert_to_spare(ctx, copy, place, spare, bad=True)
         return
     if place.stage in (Stage.VERIFIED, Stage.SPARE):
-        copy = ctx.update_place(copy, evolve(place, stage=Stage.RETIRING))
-    if find_readable_place(copy, ctx.config) is None:
+        copy = ctx.update_instance(copy, evolve(place, stage=Stage.RETIRING))
+    if find_readable_instance(copy, ctx.config) is None:
         ctx.report_fact(CopyLost(copy_id, reason), copy_id.shard)
         start_freeing(ctx, copy, free_ordered=False)
     else:
-        reclaim_unguarded(ctx, copy_id)
+        release_unguarded_instances(ctx, copy_id)
 
 
 def revert_to_spare(
@@ -318,11 +322,11 @@ def revert_to_spare(
     means that `place` is lost or corrupt; this switch then does not count toward `local_moves_max`.
     """
     source, target = place.instance.tier, spare.instance.tier
-    allocation = ctx.allocate_place(copy.id, copy.spec, target)
+    allocation = ctx.allocate_instance(copy.id, copy.spec, target)
     if allocation is None:
         raise InvariantViolation("CAP-1", f"the spare of {copy.id} overlaps another copy's slots")
     ctx.state.moves[copy.id] = LocalMove(copy.id, source, target, exempt=bad, slots=copy.spec.slots)
-    copy = ctx.update_place(copy, evolve(spare, slots=allocation.slots, stage=Stage.VERIFIED))
-    ctx.update_place(copy, evolve(place, stage=Stage.RETIRING))
+    copy = ctx.update_instance(copy, evolve(spare, slots=allocation.slots, stage=Stage.VERIFIED))
+    ctx.update_instance(copy, evolve(place, stage=Stage.RETIRING))
     ctx.report_fact(TierChanged(copy.id, target), copy.id.shard)
-    reclaim_unguarded(ctx, copy.id)
+    release_unguarded_instances(ctx, copy.id)

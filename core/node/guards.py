@@ -13,13 +13,13 @@ from pinfold.core.events import ProcessExited, RegistrationWithdrawn
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, NodeName, Tier
 from pinfold.core.node.context import StepContext
-from pinfold.core.node.freeing import reclaim_unguarded
+from pinfold.core.node.freeing import release_unguarded_instances
 from pinfold.core.node.state import (
     Copy,
     Guard,
     NodeState,
     OpKind,
-    find_readable_place,
+    find_readable_instance,
     make_block_mask,
 )
 from pinfold.core.orders import PeerGone
@@ -36,7 +36,7 @@ OP_DESCRIPTIONS = {
 }
 
 
-def read_refusal(copy: Copy | None) -> tuple[str, str]:
+def find_read_refusal(copy: Copy | None) -> tuple[str, str]:
     """Return the `(reason, check)` that forbids reading a copy, or `("", "")` if it is allowed."""
     if copy is None or copy.store:
         return "StaleCopy", "copy_known"
@@ -47,7 +47,7 @@ def read_refusal(copy: Copy | None) -> tuple[str, str]:
     return "", ""
 
 
-def write_refusal(copy: Copy | None, client: str) -> tuple[str, str]:
+def find_write_refusal(copy: Copy | None, client: str) -> tuple[str, str]:
     """Return the `(reason, check)` that forbids `client` to write, or `("", "")` if it may."""
     if copy is None or copy.store:
         return "StaleCopy", "copy_known"
@@ -66,7 +66,7 @@ def write_refusal(copy: Copy | None, client: str) -> tuple[str, str]:
     return "", ""
 
 
-def on_acquire(ctx: StepContext, request: Acquire) -> None:
+def on_acquire_guard(ctx: StepContext, request: Acquire) -> None:
     """Grant a guard, or refuse the request.
 
     A retry with the same `(client, token)` gets the existing guard, so a lost response cannot leak
@@ -77,7 +77,7 @@ def on_acquire(ctx: StepContext, request: Acquire) -> None:
     if existing is not None:
         guard = state.guards[existing]
         if (guard.copy, guard.owner, guard.write) == (request.copy, request.owner, request.write):
-            _reply_guarded(ctx, guard)
+            _reply_guard_granted(ctx, guard)
         else:
             ctx.reject_request(
                 request,
@@ -88,9 +88,9 @@ def on_acquire(ctx: StepContext, request: Acquire) -> None:
         return
     copy = state.copies.get(request.copy)
     if request.write:
-        reason, check = write_refusal(copy, request.client)
+        reason, check = find_write_refusal(copy, request.client)
     else:
-        reason, check = read_refusal(copy)
+        reason, check = find_read_refusal(copy)
     if reason or copy is None:
         ctx.reject_request(request, reason, check=check)
     elif not request.owner.startswith(ctx.config.owners):
@@ -103,7 +103,7 @@ def on_acquire(ctx: StepContext, request: Acquire) -> None:
     elif len(state.guards) >= ctx.config.guards_max:
         ctx.reject_request(request, "Overloaded", check="guards_max")
     else:
-        place = copy.places[0] if request.write else find_readable_place(copy, ctx.config)
+        place = copy.places[0] if request.write else find_readable_instance(copy, ctx.config)
         if place is None:
             ctx.reject_request(request, "NotVerified", check="verified")
             return
@@ -123,11 +123,11 @@ def on_acquire(ctx: StepContext, request: Acquire) -> None:
         state.guard_by_token[(request.client, request.token)] = guard_id
         ctx.adjust_guard_count(copy.id, tier, 1)
         if request.write:
-            ctx.put_copy(evolve(state.copies[copy.id], mapped=True))
-        _reply_guarded(ctx, guard)
+            ctx.set_copy_record(evolve(state.copies[copy.id], mapped=True))
+        _reply_guard_granted(ctx, guard)
 
 
-def _reply_guarded(ctx: StepContext, guard: Guard) -> None:
+def _reply_guard_granted(ctx: StepContext, guard: Guard) -> None:
     copy = ctx.state.copies[guard.copy]
     instance = next(place.instance for place in copy.places if place.instance.tier == guard.tier)
     response = Guarded(
@@ -136,7 +136,7 @@ def _reply_guarded(ctx: StepContext, guard: Guard) -> None:
     ctx.reply(guard.client, response, guard.copy)
 
 
-def on_let(ctx: StepContext, request: Let) -> None:
+def on_release_guard(ctx: StepContext, request: Let) -> None:
     """Release a guard at its holder's request. Other clients get `UnknownGuard`."""
     guard = ctx.state.guards.get(request.guard)
     if guard is None or guard.client != request.client:
@@ -150,10 +150,10 @@ def release_guard(ctx: StepContext, guard: Guard) -> None:
     del ctx.state.guards[guard.guard]
     del ctx.state.guard_by_token[(guard.client, guard.token)]
     ctx.adjust_guard_count(guard.copy, guard.tier, -1)
-    reclaim_unguarded(ctx, guard.copy)
+    release_unguarded_instances(ctx, guard.copy)
 
 
-def on_owner_gone(ctx: StepContext, event: ProcessExited | RegistrationWithdrawn) -> None:
+def on_guard_holder_gone(ctx: StepContext, event: ProcessExited | RegistrationWithdrawn) -> None:
     """Release the guards of an exited process or a withdrawn peer registration.
 
     The kernel or the transport has confirmed that the process or peer can no longer access data.

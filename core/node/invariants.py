@@ -1,8 +1,8 @@
 """Invariant checks on a node's state, which tests and checkers run after each step.
 
 Each raises `InvariantViolation` with its invariant ID. `NODE_INVARIANTS` maps IDs to checks, and
-`core/invariants.py` lists all invariants. `check_links_monotonic` compares two states (FENCE-1), so
-it is only for callers that keep the previous state.
+`core/invariants.py` lists all invariants. `check_fencing_tokens_monotonic` compares two states
+(FENCE-1), so it is only for callers that keep the previous state.
 """
 
 from __future__ import annotations
@@ -306,7 +306,7 @@ def check_admission_queue(state: NodeState, config: NodeConfig) -> None:
     _require(parked <= config.writes_max, "ANSWER-1", "parked writes above their limit")
 
 
-def check_links_monotonic(before: NodeState, after: NodeState) -> None:
+def check_fencing_tokens_monotonic(before: NodeState, after: NodeState) -> None:
     """FENCE-1, EPOCH-1: check that a step decreases no term, incarnation or order number.
 
     The order number restarts only with a new term or incarnation. A fenced node must stay fenced.

@@ -13,12 +13,12 @@ from pinfold.core.events import BlocksLoaded, InstanceVerified, WorkFailed
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Peer, Reason, manifest_hash
 from pinfold.core.node.context import StepContext
-from pinfold.core.node.freeing import discard_bad_instance, reclaim_unguarded
+from pinfold.core.node.freeing import discard_bad_instance, release_unguarded_instances
 from pinfold.core.node.guards import (
+    find_read_refusal,
     find_write_guard,
+    find_write_refusal,
     list_running_writes,
-    read_refusal,
-    write_refusal,
 )
 from pinfold.core.node.state import (
     Copy,
@@ -26,8 +26,8 @@ from pinfold.core.node.state import (
     PendingSeal,
     Stage,
     StorageOp,
-    find_place_in_tier,
-    find_readable_place,
+    find_instance_in_tier,
+    find_readable_instance,
     make_block_mask,
 )
 from pinfold.core.node.tiering import queue_promotion
@@ -70,7 +70,10 @@ def on_write(ctx: StepContext, request: Write) -> None:
     if (
         request.manifest
         and copy is not None
-        and (copy.condition is Condition.VERIFIED or _is_duplicate_seal(copy.pending_seal, request))
+        and (
+            copy.condition is Condition.VERIFIED
+            or _is_duplicate_end_write(copy.pending_seal, request)
+        )
     ):
         on_end_write(ctx, request)  # a retry: these blocks are already stored
         return
@@ -85,9 +88,9 @@ def on_write(ctx: StepContext, request: Write) -> None:
             copy.id,
         )
         return
-    reason, check = write_refusal(copy, request.client)
+    reason, check = find_write_refusal(copy, request.client)
     if check == "has_space":
-        ctx.park_write(request)
+        ctx.queue_write_until_allocated(request)
         return
     if reason or copy is None:
         ctx.reject_request(request, reason, check=check)
@@ -127,7 +130,7 @@ def on_write(ctx: StepContext, request: Write) -> None:
                 )
                 return
         instance = copy.places[0].instance
-        job = ctx.begin_op(
+        job = ctx.begin_storage_op(
             OpKind.STORE,
             copy.id,
             instance.tier,
@@ -175,19 +178,19 @@ def on_write_stored(ctx: StepContext, op: StorageOp) -> None:
     elif copy.failed:
         ctx.send_refusal(op.client, op.token, copy.id, "Cancelled", check="not_failed")
     else:
-        copy = ctx.put_copy(mark_blocks_stored(copy, op.blocks, op.checksums))
+        copy = ctx.set_copy_record(mark_blocks_stored(copy, op.blocks, op.checksums))
         if (
             op.manifest
             and copy.pending_seal is None
             and find_write_guard(ctx.state, copy.id) is None
         ):
-            copy = ctx.put_copy(
+            copy = ctx.set_copy_record(
                 evolve(copy, pending_seal=PendingSeal(op.client, op.token, op.manifest, op.blocks))
             )
         else:
             ctx.reply(op.client, Written(ctx.config.name, op.token, copy.id, op.blocks), copy.id)
-        continue_seal(ctx, copy)
-    reclaim_unguarded(ctx, op.copy)
+        continue_ending_write(ctx, copy)
+    release_unguarded_instances(ctx, op.copy)
 
 
 def on_write_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
@@ -199,14 +202,14 @@ def on_write_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
     ctx.send_refusal(op.client, op.token, op.copy, reason, event.detail)
     copy = ctx.state.copies[op.copy]
     if copy.condition is Condition.RESERVED:
-        copy = ctx.put_copy(
+        copy = ctx.set_copy_record(
             evolve(copy, stored_mask=copy.stored_mask & ~make_block_mask(op.blocks))
         )
-        continue_seal(ctx, copy)
-    reclaim_unguarded(ctx, op.copy)
+        continue_ending_write(ctx, copy)
+    release_unguarded_instances(ctx, op.copy)
 
 
-def _is_duplicate_seal(pending_seal: PendingSeal | None, request: EndWrite | Write) -> bool:
+def _is_duplicate_end_write(pending_seal: PendingSeal | None, request: EndWrite | Write) -> bool:
     """Return whether `request` is a duplicate of the pending request to finish the write."""
     return pending_seal is not None and (pending_seal.client, pending_seal.token) == (
         request.client,
@@ -229,10 +232,10 @@ def on_end_write(ctx: StepContext, request: EndWrite | Write) -> None:
         else:
             ctx.reject_request(request, "ManifestMismatch", check="manifest_equal")
         return
-    if copy is not None and _is_duplicate_seal(copy.pending_seal, request):
+    if copy is not None and _is_duplicate_end_write(copy.pending_seal, request):
         ctx.ignore_event()
         return
-    reason, check = write_refusal(copy, request.client)
+    reason, check = find_write_refusal(copy, request.client)
     holder = None if copy is None else find_write_guard(ctx.state, copy.id)
     if reason or copy is None:
         ctx.reject_request(request, reason, check=check)
@@ -246,16 +249,18 @@ def on_end_write(ctx: StepContext, request: EndWrite | Write) -> None:
             check="no_write_guard",
             holder=holder.owner,
         )
-    elif not list_running_writes(ctx.state, copy.id) and _seal_refusal(copy, request.manifest):
+    elif not list_running_writes(ctx.state, copy.id) and _find_end_write_refusal(
+        copy, request.manifest
+    ):
         ctx.reject_request(
-            request, _seal_refusal(copy, request.manifest), check="blocks_all_stored"
+            request, _find_end_write_refusal(copy, request.manifest), check="blocks_all_stored"
         )
     else:
         pending_seal = PendingSeal(request.client, request.token, request.manifest)
-        continue_seal(ctx, ctx.put_copy(evolve(copy, pending_seal=pending_seal)))
+        continue_ending_write(ctx, ctx.set_copy_record(evolve(copy, pending_seal=pending_seal)))
 
 
-def _seal_refusal(copy: Copy, manifest: bytes) -> str:
+def _find_end_write_refusal(copy: Copy, manifest: bytes) -> str:
     """Return the reason why the write cannot be finished, or "" if there is none.
 
     This checks only the recorded blocks and checksums. A copy that was written directly to memory,
@@ -271,14 +276,14 @@ def _seal_refusal(copy: Copy, manifest: bytes) -> str:
     return ""
 
 
-def continue_seal(ctx: StepContext, copy: Copy) -> None:
+def continue_ending_write(ctx: StepContext, copy: Copy) -> None:
     """Verify a copy whose writer has asked to finish, once no blocks are still being stored."""
     pending_seal = copy.pending_seal
     if pending_seal is None or list_running_writes(ctx.state, copy.id):
         return
-    reason = _seal_refusal(copy, pending_seal.manifest)
+    reason = _find_end_write_refusal(copy, pending_seal.manifest)
     if reason:
-        ctx.put_copy(evolve(copy, pending_seal=None))
+        ctx.set_copy_record(evolve(copy, pending_seal=None))
         # The last `Write` was stored, but earlier blocks are still missing, so acknowledge only
         # that request.
         if pending_seal.blocks and reason == "Incomplete":
@@ -298,7 +303,7 @@ def continue_seal(ctx: StepContext, copy: Copy) -> None:
 def start_verification(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
     """Start rereading a copy's FILLING instance to verify it against `manifest`."""
     instance = copy.places[0].instance
-    job = ctx.begin_op(OpKind.VERIFY, copy.id, instance.tier, ((copy.id, instance.tier),))
+    job = ctx.begin_storage_op(OpKind.VERIFY, copy.id, instance.tier, ((copy.id, instance.tier),))
     ctx.submit_io(VerifyInstance(job, instance, copy.spec, manifest))
 
 
@@ -318,7 +323,7 @@ def mark_verified(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
         checksums=known_checksums,
         pending_seal=None,
     )
-    ctx.update_place(copy, evolve(copy.places[0], stage=Stage.VERIFIED))
+    ctx.update_instance(copy, evolve(copy.places[0], stage=Stage.VERIFIED))
     if ctx.state.flush_queue is not None:
         ctx.state.flush_queue.append(copy.id)
 
@@ -333,7 +338,7 @@ def on_write_verified(ctx: StepContext, op: StorageOp, event: InstanceVerified) 
         response = WriteEnded(ctx.config.name, pending_seal.token, copy.id, event.manifest)
         ctx.reply(pending_seal.client, response, copy.id)
     elif pending_seal is not None:
-        ctx.put_copy(evolve(copy, pending_seal=None))
+        ctx.set_copy_record(evolve(copy, pending_seal=None))
         ctx.send_refusal(
             pending_seal.client,
             pending_seal.token,
@@ -341,7 +346,7 @@ def on_write_verified(ctx: StepContext, op: StorageOp, event: InstanceVerified) 
             "ManifestMismatch",
             check="manifest_equal",
         )
-    reclaim_unguarded(ctx, op.copy)
+    release_unguarded_instances(ctx, op.copy)
 
 
 def on_write_verify_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
@@ -353,9 +358,9 @@ def on_write_verify_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -
     pending_seal = copy.pending_seal
     if pending_seal is not None:
         reason = "ManifestMismatch" if event.reason is Reason.CORRUPT else "TierFailed"
-        ctx.put_copy(evolve(copy, pending_seal=None))
+        ctx.set_copy_record(evolve(copy, pending_seal=None))
         ctx.send_refusal(pending_seal.client, pending_seal.token, copy.id, reason, event.detail)
-    reclaim_unguarded(ctx, op.copy)
+    release_unguarded_instances(ctx, op.copy)
 
 
 def on_abort_write(ctx: StepContext, request: AbortWrite) -> None:
@@ -364,7 +369,7 @@ def on_abort_write(ctx: StepContext, request: AbortWrite) -> None:
     The copy keeps its slots until the directory frees it.
     """
     copy = ctx.state.copies.get(request.copy)
-    reason, check = write_refusal(copy, request.client)
+    reason, check = find_write_refusal(copy, request.client)
     if copy is not None and not copy.store and reason in ("Overloaded", "StaleCopy"):
         # A write can be aborted even if it is being verified, waits for space or has already
         # failed.
@@ -381,7 +386,9 @@ def on_abort_write(ctx: StepContext, request: AbortWrite) -> None:
             check="write_not_aborted",
         )
     ctx.cancel_queued_order(copy.id, "Cancelled", "write_not_aborted")
-    copy = ctx.put_copy(evolve(copy, pending_seal=None, failed=copy.failed or Reason.CANCELLED))
+    copy = ctx.set_copy_record(
+        evolve(copy, pending_seal=None, failed=copy.failed or Reason.CANCELLED)
+    )
     ctx.report_fact(CopyFailed(copy.id, copy.failed), copy.id.shard)
     ctx.reply(request.client, WriteAborted(ctx.config.name, request.token, copy.id), copy.id)
 
@@ -389,7 +396,7 @@ def on_abort_write(ctx: StepContext, request: AbortWrite) -> None:
 def on_read(ctx: StepContext, request: Read) -> None:
     """Load blocks from the copy's fastest instance, which is guarded until the load completes."""
     copy = ctx.state.copies.get(request.copy)
-    reason, check = read_refusal(copy)
+    reason, check = find_read_refusal(copy)
     if reason or copy is None:
         ctx.reject_request(request, reason, check=check)
     elif len(request.blocks) > ctx.config.request_blocks_max:
@@ -420,12 +427,12 @@ def start_load(
     Until the copy's block checksums are known, all blocks are read, because the manifest hash
     covers them only together. Afterwards, blocks can be read and verified individually.
     """
-    place = find_readable_place(copy, ctx.config)
+    place = find_readable_instance(copy, ctx.config)
     if place is None:
         raise InvariantViolation("COPY-2", f"{copy.id} is verified but has no verified instance")
     loaded = blocks if copy.checksums else tuple(range(len(copy.spec.sizes)))
     tier = place.instance.tier
-    job = ctx.begin_op(
+    job = ctx.begin_storage_op(
         OpKind.LOAD,
         copy.id,
         tier,
@@ -458,7 +465,7 @@ def on_blocks_loaded(ctx: StepContext, op: StorageOp, event: BlocksLoaded) -> No
             manifest_hash(copy.spec.checksum, copy.spec.sizes, event.checksums) == copy.manifest
         )
         if intact:
-            copy = ctx.put_copy(evolve(copy, checksums=event.checksums))
+            copy = ctx.set_copy_record(evolve(copy, checksums=event.checksums))
     if not intact:
         _read_other_instance(ctx, op, Reason.CORRUPT, "the bytes do not match their checksums")
         return
@@ -479,17 +486,17 @@ def on_blocks_loaded(ctx: StepContext, op: StorageOp, event: BlocksLoaded) -> No
         data,
     )
     ctx.reply(op.client, response, copy.id)
-    place = find_place_in_tier(copy, op.tier)
+    place = find_instance_in_tier(copy, op.tier)
     if op.client and place is not None and place.stage is Stage.VERIFIED:
         ctx.state.lru[op.tier].move_to_end(copy.id)
         if not op.low_priority:
             queue_promotion(ctx, copy)
     if op.client and not op.low_priority:
         _count_reads(ctx, copy.id, 0 in op.blocks)
-    reclaim_unguarded(ctx, op.copy)
+    release_unguarded_instances(ctx, op.copy)
 
 
-def on_have_read(ctx: StepContext, request: HaveRead) -> None:
+def on_shared_memory_reads(ctx: StepContext, request: HaveRead) -> None:
     """Count a local client's shared-memory reads as if they had been `Read` requests."""
     ctx.no_op = True
     for copy, count in request.reads:
@@ -530,7 +537,7 @@ def on_load_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
         ctx.send_refusal(
             op.client, op.token, op.copy, "TierFailed", event.detail, retry_after_ms=retry
         )
-        reclaim_unguarded(ctx, op.copy)
+        release_unguarded_instances(ctx, op.copy)
 
 
 def _is_outage_too_long(ctx: StepContext, op: StorageOp) -> bool:
@@ -584,4 +591,4 @@ def _read_other_instance(ctx: StepContext, op: StorageOp, reason: Reason, detail
     else:
         refusal = "Corrupt" if reason is Reason.CORRUPT else "StaleCopy"
         ctx.send_refusal(op.client, op.token, op.copy, refusal, detail)
-    reclaim_unguarded(ctx, op.copy)
+    release_unguarded_instances(ctx, op.copy)

@@ -36,7 +36,7 @@ from pinfold.core.node.state import (
     Place,
     Stage,
     StorageOp,
-    find_place_in_tier,
+    find_instance_in_tier,
     make_node_state,
 )
 from pinfold.core.reports import Condition, InventoryEntry
@@ -77,7 +77,7 @@ class Node:
             admission.admit_queued_orders(ctx)
             tiering.rebalance_tiers(ctx)
             registration.flush_reports(ctx)
-        return ctx.build_ready(next_alarm(self.state))
+        return ctx.build_outputs(next_alarm(self.state))
 
     def end(self, now: int) -> Ready:
         """Return the final messages of a graceful shutdown.
@@ -87,7 +87,7 @@ class Node:
         """
         ctx = StepContext(self.state, self.config, self.boot, now)
         registration.send_final_heartbeats(ctx)
-        return ctx.build_ready(None)
+        return ctx.build_outputs(None)
 
 
 def next_alarm(state: NodeState) -> int | None:
@@ -121,7 +121,7 @@ def on_tick(ctx: StepContext, _event: events.Tick) -> None:
     copy_jobs.run_copy_job_timers(ctx)
     if not ctx.state.fenced:
         io.scrub_next_copy(ctx)
-        registration.run_link_timers(ctx)
+        registration.run_directory_link_timers(ctx)
 
 
 def on_instance_found(ctx: StepContext, event: events.InstanceFound) -> None:
@@ -143,20 +143,20 @@ def on_instance_found(ctx: StepContext, event: events.InstanceFound) -> None:
     elif state.started or event.tier not in state.slots:
         ctx.ignore_event()
         return
-    if existing is not None and find_place_in_tier(existing, event.tier) is not None:
+    if existing is not None and find_instance_in_tier(existing, event.tier) is not None:
         ctx.ignore_event()
         return
-    place = ctx.allocate_place(event.copy, event.spec, event.tier)
+    place = ctx.allocate_instance(event.copy, event.spec, event.tier)
     if existing is not None or place is None:
         surplus = Place(
             Instance(event.copy, event.tier), () if place is None else place.slots, Stage.RETIRING
         )
         places = (surplus,) if existing is None else (*existing.places, surplus)
         copy = existing or Copy(event.copy, event.spec, Condition.FREEING, ())
-        ctx.put_copy(evolve(copy, places=places))
-        freeing.reclaim_unguarded(ctx, event.copy)
+        ctx.set_copy_record(evolve(copy, places=places))
+        freeing.release_unguarded_instances(ctx, event.copy)
         return
-    copy = ctx.put_copy(
+    copy = ctx.set_copy_record(
         Copy(
             event.copy,
             event.spec,
@@ -166,12 +166,12 @@ def on_instance_found(ctx: StepContext, event: events.InstanceFound) -> None:
             checksums=event.checksums,
         )
     )
-    ctx.update_place(copy, evolve(place, stage=Stage.VERIFIED))
+    ctx.update_instance(copy, evolve(place, stage=Stage.VERIFIED))
     if not event.compared:
         state.scrub_queue[copy.id] = bool(event.checksums)
 
 
-def on_instance_unread(ctx: StepContext, event: events.InstanceUnread) -> None:
+def on_instance_unreadable(ctx: StepContext, event: events.InstanceUnread) -> None:
     """Record a copy that the startup scan could not read.
 
     The node reports it as RESERVED, because the data may or may not be intact. The directory then
@@ -181,17 +181,17 @@ def on_instance_unread(ctx: StepContext, event: events.InstanceUnread) -> None:
         ctx.ignore_event()
     else:
         place = Place(Instance(event.copy, event.tier), (), Stage.FILLING)
-        ctx.put_copy(Copy(event.copy, NO_SPEC, Condition.RESERVED, (place,)))
+        ctx.set_copy_record(Copy(event.copy, NO_SPEC, Condition.RESERVED, (place,)))
 
 
 ORDER_HANDLERS: Final[dict[type, Callable[[StepContext, orders.Order, Any], None]]] = {
     orders.Reserve: admission.on_reserve_or_fetch,
     orders.Fetch: admission.on_reserve_or_fetch,
     orders.Spill: copy_jobs.on_spill,
-    orders.Free: freeing.on_free,
+    orders.Free: freeing.on_free_order,
     orders.FreeObject: freeing.on_free_object,
-    orders.Scan: freeing.on_scan,
-    orders.Identify: registration.on_identify,
+    orders.Scan: freeing.on_scan_order,
+    orders.Identify: registration.on_copy_specs_requested,
 }
 
 
@@ -233,7 +233,7 @@ def _on_instance_cloned(ctx: StepContext, op: StorageOp, event: events.InstanceC
     if tiering.is_local_move(op, op.copy):
         tiering.on_local_move_done(ctx, op, event)
     else:
-        copy_jobs.on_store_clone_done(ctx, op, event)
+        copy_jobs.on_shared_store_copy_done(ctx, op, event)
 
 
 def _on_store_blocks_failed(ctx: StepContext, op: StorageOp, event: events.WorkFailed) -> None:
@@ -254,7 +254,7 @@ def _on_clone_failed(ctx: StepContext, op: StorageOp, event: events.WorkFailed) 
     if tiering.is_local_move(op, op.copy):
         tiering.on_local_move_failed(ctx, op, event)
     else:
-        copy_jobs.on_store_clone_failed(ctx, op, event)
+        copy_jobs.on_shared_store_copy_failed(ctx, op, event)
 
 
 def _on_list_failed(_ctx: StepContext, _op: StorageOp, _event: events.WorkFailed) -> None:
@@ -301,9 +301,9 @@ def on_op_completed(ctx: StepContext, event: Any) -> None:
     if op is None or op.kind is not kind or (kind is not OpKind.LIST and op.copy != event.copy):
         ctx.ignore_event()
         return
-    ctx.end_op(op)
+    ctx.end_storage_op(op)
     if kind is OpKind.STORE or kind is OpKind.CLONE:
-        tiering.confirm_capacity(ctx, op)
+        tiering.raise_capacity_after_write(ctx, op)
     if ctx.state.unreadable_since and kind in READING_OPS:
         ctx.state.unreadable_since.pop(op.tier, None)
     handler(ctx, op, event)
@@ -320,7 +320,7 @@ def on_op_failed(ctx: StepContext, event: events.WorkFailed) -> None:
         return
     if event.reason not in (Reason.FAILED, Reason.CORRUPT, Reason.LOST, Reason.NO_SPACE):
         event = evolve(event, reason=Reason.FAILED)
-    ctx.end_op(op)
+    ctx.end_storage_op(op)
     if event.reason is Reason.NO_SPACE:
         tiering.reduce_capacity(ctx, op)
     FAILURE_HANDLERS[op.kind](ctx, op, event)
@@ -331,8 +331,8 @@ HANDLERS: Final[dict[type, Handler]] = {
     orders.Order: on_order,
     orders.Registered: registration.on_registered,
     orders.NameTaken: registration.on_name_taken,
-    orders.OtherCluster: registration.on_other_cluster,
-    orders.HeartbeatSeen: registration.on_heartbeat_seen,
+    orders.OtherCluster: registration.on_cluster_id_mismatch,
+    orders.HeartbeatSeen: registration.on_heartbeat_ack,
     orders.RegisterAgain: registration.on_register_again,
     orders.FencedOff: registration.on_fenced_off,
     orders.Prefetch: tiering.on_prefetch,
@@ -343,20 +343,20 @@ HANDLERS: Final[dict[type, Handler]] = {
     requests.Read: refuse_if_fenced(io.on_read),
     requests.NodeStat: refuse_if_fenced(registration.on_node_stat),
     requests.ListCopies: refuse_if_fenced(registration.on_list_copies),
-    requests.Acquire: refuse_if_fenced(guards.on_acquire),
-    requests.Let: refuse_if_fenced(guards.on_let),
-    requests.HaveRead: io.on_have_read,
-    requests.Blocks: copy_jobs.on_blocks,
+    requests.Acquire: refuse_if_fenced(guards.on_acquire_guard),
+    requests.Let: refuse_if_fenced(guards.on_release_guard),
+    requests.HaveRead: io.on_shared_memory_reads,
+    requests.Blocks: copy_jobs.on_fetched_blocks,
     requests.NodeRefused: copy_jobs.on_node_refused,
     **dict.fromkeys(COMPLETION_HANDLERS, on_op_completed),
     events.WorkFailed: on_op_failed,
-    events.ProcessExited: guards.on_owner_gone,
-    events.RegistrationWithdrawn: guards.on_owner_gone,
-    events.WriterUncertain: freeing.on_writer_uncertain,
+    events.ProcessExited: guards.on_guard_holder_gone,
+    events.RegistrationWithdrawn: guards.on_guard_holder_gone,
+    events.WriterUncertain: freeing.on_delayed_write_possible,
     events.QuarantineLifted: freeing.on_quarantine_lifted,
     events.InstanceFound: on_instance_found,
-    events.TierWithdrawn: tiering.on_tier_withdrawn,
-    events.EndAsked: tiering.on_end_asked,
-    events.InstanceUnread: on_instance_unread,
+    events.TierWithdrawn: tiering.on_tier_lost,
+    events.EndAsked: tiering.on_shutdown_requested,
+    events.InstanceUnread: on_instance_unreadable,
     events.PeerUnreachable: copy_jobs.on_peer_unreachable,
 }

@@ -20,7 +20,7 @@ from pinfold.core.node.state import (
     DirectoryLink,
     NodeConfig,
     NodeState,
-    find_readable_place,
+    find_readable_instance,
 )
 from pinfold.core.node.tiering import restore_capacity
 from pinfold.core.orders import (
@@ -99,7 +99,7 @@ def on_name_taken(ctx: StepContext, event: NameTaken) -> None:
         _send_register(ctx, ctx.state.links[event.shard])
 
 
-def on_other_cluster(ctx: StepContext, event: OtherCluster) -> None:
+def on_cluster_id_mismatch(ctx: StepContext, event: OtherCluster) -> None:
     """Register again with the directory's cluster ID, which the I/O layer has checked on disk.
 
     A process that has already joined another cluster is fenced instead, because it still has that
@@ -129,7 +129,7 @@ def adopt_registration(ctx: StepContext, link: DirectoryLink, term: int, incarna
         ctx.inventories_due[link.shard] = None
 
 
-def on_heartbeat_seen(ctx: StepContext, event: HeartbeatSeen) -> None:
+def on_heartbeat_ack(ctx: StepContext, event: HeartbeatSeen) -> None:
     link = ctx.state.links.get(event.shard)
     if link is None or event.incarnation != link.incarnation or event.term < link.term:
         ctx.ignore_event()
@@ -203,7 +203,7 @@ def try_accept_order(ctx: StepContext, order: Order) -> bool:
     return True
 
 
-def run_link_timers(ctx: StepContext) -> None:
+def run_directory_link_timers(ctx: StepContext) -> None:
     """On each `Tick`, send the registrations, heartbeats and inventories that are due."""
     ctx.state.started = True
     for link in list(ctx.state.links.values()):
@@ -231,7 +231,7 @@ def _send_register(ctx: StepContext, link: DirectoryLink) -> None:
             ctx.boot,
             config.address,
             config.capacity,
-            ctx.advertised_usage(),
+            ctx.get_advertised_tier_usage(),
             config.stores,
             config.group_slots,
             link.over,
@@ -273,7 +273,7 @@ def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False
             link.incarnation,
             link.term,
             link.number,
-            ctx.advertised_usage(),
+            ctx.get_advertised_tier_usage(),
             stuck,
             config.address,
             list_guarding_peers(ctx.state, link.shard),
@@ -331,7 +331,7 @@ def _send_inventory(ctx: StepContext, link: DirectoryLink) -> None:
         )
 
 
-def on_identify(ctx: StepContext, order: Order, body: Identify) -> None:
+def on_copy_specs_requested(ctx: StepContext, order: Order, body: Identify) -> None:
     """Respond to `Identify` with a fresh inventory that includes the requested specs."""
     ctx.specs_requested = frozenset(body.copies)
     if body.page:
@@ -428,7 +428,7 @@ def on_node_stat(ctx: StepContext, request: NodeStat) -> None:
         link.incarnation,
         link.term,
         link.number,
-        ctx.advertised_usage(),
+        ctx.get_advertised_tier_usage(),
         len(state.copies),
         format_guards(state),
         jobs,
@@ -437,7 +437,7 @@ def on_node_stat(ctx: StepContext, request: NodeStat) -> None:
 
 
 def _make_inventory_entry(config: NodeConfig, copy: Copy) -> InventoryEntry:
-    place = find_readable_place(copy, config) or (copy.places[0] if copy.places else None)
+    place = find_readable_instance(copy, config) or (copy.places[0] if copy.places else None)
     # List a copy that has no instance yet as HBM, so that the directory does not mistake it for an
     # unreadable file on disk.
     tier = Tier.HBM if place is None else place.instance.tier

@@ -546,7 +546,7 @@ def make_node_state(config: NodeConfig) -> NodeState:
     )
 
 
-def tier_usage(state: NodeState) -> tuple[TierFill, ...]:
+def get_tier_usage(state: NodeState) -> tuple[TierFill, ...]:
     """Return the usage of each local tier, fastest first."""
     short = state.shortfall | {tier: state.slots[tier].capacity for tier in state.lost_tiers}
     return tuple(
@@ -555,7 +555,7 @@ def tier_usage(state: NodeState) -> tuple[TierFill, ...]:
     )
 
 
-def find_place_in_tier(copy: Copy, tier: Tier) -> Place | None:
+def find_instance_in_tier(copy: Copy, tier: Tier) -> Place | None:
     """Return the copy's instance in `tier`, or None."""
     for place in copy.places:
         if place.instance.tier == tier:
@@ -563,10 +563,10 @@ def find_place_in_tier(copy: Copy, tier: Tier) -> Place | None:
     return None
 
 
-def find_readable_place(copy: Copy, config: NodeConfig) -> Place | None:
+def find_readable_instance(copy: Copy, config: NodeConfig) -> Place | None:
     """Return the copy's VERIFIED instance in the fastest tier, or None."""
     for tier_config in config.tiers:
-        place = find_place_in_tier(copy, tier_config.tier)
+        place = find_instance_in_tier(copy, tier_config.tier)
         if place is not None and place.stage is Stage.VERIFIED:
             return place
     return None

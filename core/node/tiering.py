@@ -27,7 +27,11 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import SLOT_BYTES, CopyId, Reason, Tier
 from pinfold.core.node.allocator import count_slots, release_slots
 from pinfold.core.node.context import StepContext
-from pinfold.core.node.freeing import discard_bad_instance, reclaim_unguarded, revert_to_spare
+from pinfold.core.node.freeing import (
+    discard_bad_instance,
+    release_unguarded_instances,
+    revert_to_spare,
+)
 from pinfold.core.node.guards import is_tier_locked
 from pinfold.core.node.state import (
     Copy,
@@ -38,8 +42,8 @@ from pinfold.core.node.state import (
     Stage,
     StorageOp,
     TierRoom,
-    find_place_in_tier,
-    find_readable_place,
+    find_instance_in_tier,
+    find_readable_instance,
     find_spare,
 )
 from pinfold.core.orders import Prefetch
@@ -122,7 +126,7 @@ def has_outgoing_move(state: NodeState, tier: Tier) -> bool:
     return any(op.copy in moves and moves[op.copy].source is tier for op in state.ops.values())
 
 
-def on_end_asked(ctx: StepContext, _event: EndAsked) -> None:
+def on_shutdown_requested(ctx: StepContext, _event: EndAsked) -> None:
     """Start flushing memory-only copies to disk, hottest first. Duplicate events are ignored.
 
     From now on, copies move only to files. Devices that were found full are tried again, because
@@ -135,7 +139,7 @@ def on_end_asked(ctx: StepContext, _event: EndAsked) -> None:
         ctx.ignore_event()
 
 
-def on_tier_withdrawn(ctx: StepContext, event: TierWithdrawn) -> None:
+def on_tier_lost(ctx: StepContext, event: TierWithdrawn) -> None:
     """Report a lost tier's copies as lost, and stop advertising and using its space."""
     state = ctx.state
     if event.tier in state.lost_tiers or event.tier not in state.slots:
@@ -182,7 +186,9 @@ def _flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
         for tier in state.spares:
             slots = state.slots[tier]
             available = slots.free_slots - slots.spare - state.shortfall.get(tier, 0)
-            available -= _header_slots(ctx, tier, len(state.spares[tier]) + len(state.moves) + 1)
+            available -= _count_header_slots(
+                ctx, tier, len(state.spares[tier]) + len(state.moves) + 1
+            )
             if available >= copy.spec.slots and _start_local_move(
                 ctx, copy, place, tier, exempt=True
             ):
@@ -203,7 +209,9 @@ def _is_under_pressure(ctx: StepContext, tier_config: TierRoom) -> bool:
     state = ctx.state
     leaving = sum([move.slots for move in state.moves.values() if move.source is tier_config.tier])
     staying = (
-        state.slots[tier_config.tier].used - leaving + _queued_demand(ctx, tier_config.tier)
+        state.slots[tier_config.tier].used
+        - leaving
+        + _count_queued_slot_demand(ctx, tier_config.tier)
     ) * 100
     under_pressure = state.under_pressure[tier_config.tier]
     if staying > tier_config.high_percent * tier_config.slots:
@@ -215,7 +223,7 @@ def _is_under_pressure(ctx: StepContext, tier_config: TierRoom) -> bool:
     return under_pressure
 
 
-def _queued_demand(ctx: StepContext, tier: Tier) -> int:
+def _count_queued_slot_demand(ctx: StepContext, tier: Tier) -> int:
     """Return the slots in `tier` needed by the next batch of queued orders or promotions.
 
     Promotions count only if no order is queued.
@@ -234,7 +242,7 @@ def _queued_demand(ctx: StepContext, tier: Tier) -> int:
     )
 
 
-def _header_slots(ctx: StepContext, tier: Tier, additional: int) -> int:
+def _count_header_slots(ctx: StepContext, tier: Tier, additional: int) -> int:
     """Return the header slots for the readable copies in `tier` plus `additional` copies."""
     per_copy = next(
         tier_config.header_slots for tier_config in ctx.config.tiers if tier_config.tier is tier
@@ -248,14 +256,14 @@ def _demote_coldest_copy(
     state = ctx.state
     free = {
         each.tier: state.slots[each.tier].free_slots
-        - _header_slots(ctx, each.tier, len(state.moves) + 1)
+        - _count_header_slots(ctx, each.tier, len(state.moves) + 1)
         for each in slower
     }
     for copy_id in islice(state.lru[tier_config.tier], MOVE_CANDIDATES_MAX + len(state.moves)):
         if (copy_id, tier_config.tier) in state.guard_counts:
             continue
         copy = state.copies[copy_id]
-        place, spare = find_place_in_tier(copy, tier_config.tier), find_spare(copy)
+        place, spare = find_instance_in_tier(copy, tier_config.tier), find_spare(copy)
         if place is None or len(copy.places) > (1 if spare is None else 2):
             continue
         if spare is not None:
@@ -273,7 +281,7 @@ def _release_displaced_spares(ctx: StepContext, tier: Tier) -> None:
     spares, short = state.spares.get(tier), state.shortfall.get(tier, 0)
     while (
         spares
-        and state.slots[tier].spare + short + _header_slots(ctx, tier, len(spares))
+        and state.slots[tier].spare + short + _count_header_slots(ctx, tier, len(spares))
         > state.slots[tier].free_slots
     ):
         copy = state.copies[next(iter(spares))]
@@ -282,13 +290,13 @@ def _release_displaced_spares(ctx: StepContext, tier: Tier) -> None:
             raise InvariantViolation(
                 "CAP-1", f"{copy.id} is wrongly listed as a spare of {tier.name}"
             )
-        ctx.update_place(copy, evolve(spare, stage=Stage.RETIRING))
-        reclaim_unguarded(ctx, copy.id)
+        ctx.update_instance(copy, evolve(spare, stage=Stage.RETIRING))
+        release_unguarded_instances(ctx, copy.id)
 
 
 def queue_promotion(ctx: StepContext, copy: Copy) -> None:
     """Queue a copy for promotion to the fastest tier that can hold it."""
-    place = find_readable_place(copy, ctx.config)
+    place = find_readable_instance(copy, ctx.config)
     if place is None or not ctx.config.promote or len(ctx.state.promotions) >= PROMOTIONS_MAX:
         return
     for tier_config in ctx.config.tiers:
@@ -338,14 +346,16 @@ def _start_promotions(ctx: StepContext) -> None:
 def _start_local_move(
     ctx: StepContext, copy: Copy, source: Place, tier: Tier, *, exempt: bool = False
 ) -> bool:
-    target = ctx.allocate_place(copy.id, copy.spec, tier)
+    target = ctx.allocate_instance(copy.id, copy.spec, tier)
     if target is None:
         return False
     _release_displaced_spares(ctx, tier)
     copy_id, source_tier = copy.id, source.instance.tier
-    ctx.put_copy(evolve(copy, places=(*copy.places, target)))
+    ctx.set_copy_record(evolve(copy, places=(*copy.places, target)))
     ctx.state.moves[copy_id] = LocalMove(copy_id, source_tier, tier, exempt, copy.spec.slots)
-    job = ctx.begin_op(OpKind.CLONE, copy_id, tier, ((copy_id, source_tier), (copy_id, tier)))
+    job = ctx.begin_storage_op(
+        OpKind.CLONE, copy_id, tier, ((copy_id, source_tier), (copy_id, tier))
+    )
     ctx.submit_io(CloneInstance(job, source.instance, target.instance, copy.spec, copy.manifest))
     return True
 
@@ -358,7 +368,10 @@ def on_local_move_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -
     """
     move = ctx.state.moves[op.copy]
     copy = ctx.state.copies[op.copy]
-    source, target = find_place_in_tier(copy, move.source), find_place_in_tier(copy, move.target)
+    source, target = (
+        find_instance_in_tier(copy, move.source),
+        find_instance_in_tier(copy, move.target),
+    )
     if source is None or target is None:
         raise InvariantViolation("USE-1", f"an instance of {copy.id} was released during its clone")
     if copy.condition is Condition.VERIFIED and target.stage is Stage.FILLING:
@@ -369,7 +382,7 @@ def on_local_move_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -
         elif source.stage is Stage.VERIFIED and is_tier_locked(ctx.state, copy.id):
             _abort_local_move(ctx, copy, target)
         else:
-            copy = ctx.update_place(copy, evolve(target, stage=Stage.VERIFIED))
+            copy = ctx.update_instance(copy, evolve(target, stage=Stage.VERIFIED))
             if (
                 source.stage is Stage.VERIFIED
                 and move.target < move.source
@@ -377,16 +390,16 @@ def on_local_move_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -
             ):
                 _convert_to_spare(ctx, copy, source)
             elif source.stage is Stage.VERIFIED:
-                ctx.update_place(copy, evolve(source, stage=Stage.RETIRING))
+                ctx.update_instance(copy, evolve(source, stage=Stage.RETIRING))
             ctx.report_fact(TierChanged(copy.id, move.target), copy.id.shard)
-    reclaim_unguarded(ctx, op.copy)
+    release_unguarded_instances(ctx, op.copy)
 
 
 def _convert_to_spare(ctx: StepContext, copy: Copy, place: Place) -> None:
     """Turn an instance into a spare, which frees its slots and ends the move between tiers."""
     tier = place.instance.tier
     ctx.state.slots[tier] = release_slots(ctx.state.slots[tier], place.slots)
-    ctx.update_place(copy, evolve(place, slots=(), stage=Stage.SPARE))
+    ctx.update_instance(copy, evolve(place, slots=(), stage=Stage.SPARE))
     del ctx.state.moves[copy.id]
 
 
@@ -398,16 +411,16 @@ def on_local_move_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> 
     """
     copy = ctx.state.copies[op.copy]
     move = ctx.state.moves[op.copy]
-    target = find_place_in_tier(copy, move.target)
+    target = find_instance_in_tier(copy, move.target)
     if target is not None and target.stage is Stage.FILLING:
         _abort_local_move(ctx, copy, target)
     if event.reason in (Reason.LOST, Reason.CORRUPT):
         discard_bad_instance(ctx, op.copy, move.source, event.reason)
-    reclaim_unguarded(ctx, op.copy)
+    release_unguarded_instances(ctx, op.copy)
 
 
 def _abort_local_move(ctx: StepContext, copy: Copy, target: Place) -> None:
-    ctx.update_place(copy, evolve(target, stage=Stage.RETIRING))
+    ctx.update_instance(copy, evolve(target, stage=Stage.RETIRING))
     ctx.state.move_retry_at = ctx.now + ctx.config.move_retry_ms
 
 
@@ -429,17 +442,17 @@ def reduce_capacity(ctx: StepContext, op: StorageOp) -> None:
         }
         unwritten = sum(
             [
-                _instance_slots(ctx, other)
+                _count_instance_slots(ctx, other)
                 for other in writing.values()
                 if other is op or other.kind is OpKind.CLONE
             ]
         )
-        occupied = slots.used + slots.spare + _header_slots(ctx, op.tier, 0) - unwritten
-        _set_shortfall(
+        occupied = slots.used + slots.spare + _count_header_slots(ctx, op.tier, 0) - unwritten
+        _set_capacity_shortfall(
             ctx,
             op.tier,
             max(state.shortfall.get(op.tier, 0), slots.capacity - occupied),
-            keep_slots=_instance_slots(ctx, op),
+            keep_slots=_count_instance_slots(ctx, op),
         )
 
 
@@ -449,10 +462,10 @@ def restore_capacity(ctx: StepContext) -> None:
     This lets new writes arrive, which are the only way to learn whether the device has space again.
     """
     for tier in tuple(ctx.state.shortfall):
-        _set_shortfall(ctx, tier, 0)
+        _set_capacity_shortfall(ctx, tier, 0)
 
 
-def confirm_capacity(ctx: StepContext, op: StorageOp) -> None:
+def raise_capacity_after_write(ctx: StepContext, op: StorageOp) -> None:
     """Reduce a tier's capacity shortfall after a successful write.
 
     The write shows that the device holds at least the slots that are in use.
@@ -460,17 +473,17 @@ def confirm_capacity(ctx: StepContext, op: StorageOp) -> None:
     short = ctx.state.shortfall.get(op.tier, 0)
     if short:
         slots = ctx.state.slots[op.tier]
-        _set_shortfall(ctx, op.tier, min(short, slots.free_slots - slots.spare))
+        _set_capacity_shortfall(ctx, op.tier, min(short, slots.free_slots - slots.spare))
 
 
-def _instance_slots(ctx: StepContext, op: StorageOp) -> int:
+def _count_instance_slots(ctx: StepContext, op: StorageOp) -> int:
     """Return the slots of the whole instance that an operation writes, or 0 if it is gone."""
     copy = ctx.state.copies.get(op.copy)
-    place = find_place_in_tier(copy, op.tier) if copy is not None else None
+    place = find_instance_in_tier(copy, op.tier) if copy is not None else None
     return count_slots(place.slots) if place is not None else 0
 
 
-def _set_shortfall(ctx: StepContext, tier: Tier, short: int, keep_slots: int = 0) -> None:
+def _set_capacity_shortfall(ctx: StepContext, tier: Tier, short: int, keep_slots: int = 0) -> None:
     """Record that the device of `tier` lacks `short` of its configured slots.
 
     The node still advertises at least `keep_slots` of capacity, so that later writes can test

@@ -29,19 +29,19 @@ import pinfold
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 START_S = 600.0
-STORED_S = 60.0
+STORE_TIMEOUT_S = 60.0
 """The longest wait for the engines to finish storing their chunks."""
-ROOM_ON_A_CPU = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+CPU_ENVIRONMENT = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
 """On a CPU, each engine gets 1 GiB of KV cache and is not bound to cores."""
 LOCAL_ONLY = {"VLLM_NO_USAGE_STATS": "1", "VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
-ON_A_CPU = ["--enforce-eager", "--dtype", "float32"]
+CPU_FLAGS = ["--enforce-eager", "--dtype", "float32"]
 """vLLM flags for a CPU: skip compilation, which would take longer than the whole demo, and use
 float32, because many CPUs lack bfloat16.
 """
-SMALL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
-def transfer_config(endpoint: str) -> dict[str, Any]:
+def make_kv_transfer_config(endpoint: str) -> dict[str, Any]:
     """Return the value for `--kv-transfer-config`."""
     return {
         "kv_connector": "PinfoldConnector",
@@ -58,7 +58,7 @@ class Engine:
         self.name = name
         self.port = port
 
-    def ask(self, prompt: str, tokens: int = 1) -> tuple[float, int, str]:
+    def complete_prompt(self, prompt: str, tokens: int = 1) -> tuple[float, int, str]:
         """Return the seconds to the first token, the cached prompt tokens and the completion."""
         request = {
             "prompt": prompt,
@@ -87,7 +87,7 @@ class Engine:
                 ) or cached
         return first_token_s, cached, text
 
-    def answers(self) -> bool:
+    def is_healthy(self) -> bool:
         """Return whether the engine's health endpoint responds with 200."""
         with closing(HTTPConnection("127.0.0.1", self.port, timeout=5)) as connection:
             try:
@@ -98,7 +98,7 @@ class Engine:
 
 
 @contextmanager
-def serving(
+def run_vllm_server(
     name: str, model: str, config: dict[str, Any], device: str, gpu: int, folder: Path
 ) -> Iterator[Engine]:
     """Start `vllm serve`, yield it once it is healthy, and stop it afterward."""
@@ -118,10 +118,10 @@ def serving(
         "--enable-prompt-tokens-details",
         "--kv-transfer-config",
         json.dumps(config),
-        *(ON_A_CPU if device == "cpu" else []),
+        *(CPU_FLAGS if device == "cpu" else []),
     ]
     environment = os.environ | LOCAL_ONLY
-    environment |= ROOM_ON_A_CPU if device == "cpu" else {"CUDA_VISIBLE_DEVICES": str(gpu)}
+    environment |= CPU_ENVIRONMENT if device == "cpu" else {"CUDA_VISIBLE_DEVICES": str(gpu)}
     log = folder / f"{name}.log"
     with (
         log.open("wb") as output,
@@ -129,7 +129,7 @@ def serving(
     ):
         try:
             engine, deadline = Engine(name, port), time.monotonic() + START_S
-            while not engine.answers():
+            while not engine.is_healthy():
                 if process.poll() is not None or time.monotonic() > deadline:
                     raise SystemExit(
                         f"{name} did not start:\n" + "\n".join(log.read_text().splitlines()[-20:])
@@ -144,7 +144,7 @@ def serving(
                 pool.unlink(missing_ok=True)
 
 
-def text_of(number: int, words: int) -> str:
+def make_prompt(number: int, words: int) -> str:
     """Return a prompt that differs for each `number`, so that it is not cached yet."""
     return " ".join(
         f"Item {number}.{item} costs {(item * 7919 + number * 104729) % 997} coins."
@@ -152,9 +152,9 @@ def text_of(number: int, words: int) -> str:
     )
 
 
-def stored(cache: pinfold.Connection) -> int:
+def wait_until_chunks_stored(cache: pinfold.Connection) -> int:
     """Wait until the number of chunks in pinfold stops changing, and return it."""
-    previous, deadline = -1, time.monotonic() + STORED_S
+    previous, deadline = -1, time.monotonic() + STORE_TIMEOUT_S
     while time.monotonic() < deadline:
         count = cache.status().groups
         if count == previous:
@@ -168,7 +168,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--model", default=SMALL)
+    parser.add_argument("--model", default=DEFAULT_MODEL)
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--json", action="store_true")
@@ -190,20 +190,22 @@ def main() -> None:
         )
         cache = stack.enter_context(pinfold.connect(cluster.endpoint))
         log_progress(f"pinfold is at {cluster.endpoint}; starting two engines")
-        config = transfer_config(cluster.endpoint)
+        config = make_kv_transfer_config(cluster.endpoint)
         first_engine, second_engine = [
-            stack.enter_context(serving(name, args.model, config, args.device, gpu, folder))
+            stack.enter_context(run_vllm_server(name, args.model, config, args.device, gpu, folder))
             for gpu, name in enumerate(("one", "other"))
         ]
         for engine in (first_engine, second_engine):
-            engine.ask("Hello")
+            engine.complete_prompt("Hello")
         for number in range(args.rounds):
-            text = text_of(number, 400)
-            samples["computed"].append(first_engine.ask(text)[:2])
-            samples["its own cache"].append(first_engine.ask(text)[:2])
-            log_progress(f"round {number + 1}: {stored(cache)} chunks in pinfold")
-            samples["pinfold"].append(second_engine.ask(text)[:2])
-        is_same_output = first_engine.ask(text, 16)[2] == second_engine.ask(text, 16)[2]
+            text = make_prompt(number, 400)
+            samples["computed"].append(first_engine.complete_prompt(text)[:2])
+            samples["its own cache"].append(first_engine.complete_prompt(text)[:2])
+            log_progress(f"round {number + 1}: {wait_until_chunks_stored(cache)} chunks in pinfold")
+            samples["pinfold"].append(second_engine.complete_prompt(text)[:2])
+        is_same_output = (
+            first_engine.complete_prompt(text, 16)[2] == second_engine.complete_prompt(text, 16)[2]
+        )
     table = {
         name: {
             "first_token_s": median(s for s, _ in times),

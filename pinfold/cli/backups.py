@@ -140,9 +140,9 @@ def restore(
     if data.is_dir() and is_locked(data):
         raise StoreBusy(f"a directory has the store in {data} open; stop it first")
     cluster = (
-        (settings.directory.cluster or _find_marked_cluster_id(settings)) if from_nodes else ""
+        (settings.directory.cluster or _read_cluster_id_from_marks(settings)) if from_nodes else ""
     )
-    remote = _connect_idle_etcd(settings) if settings.etcd.endpoints else None
+    remote = _connect_etcd_if_unused(settings) if settings.etcd.endpoints else None
     previous = remote and _back_up_etcd(settings, remote, required=not (source or from_nodes))
     backup_source = None if from_nodes else source or previous or data
     with (
@@ -156,7 +156,8 @@ def restore(
             else Directory.load(store.load())
         )
         revision_floor = max(
-            restoration.floor_at(time.time_ns()), after and after + restoration.beyond(MARGIN_S)
+            restoration.revision_floor_at(time.time_ns()),
+            after and after + restoration.revision_bound_at(MARGIN_S),
         )
         if revision_floor <= (last_revision := max(state.meta.revision, store.term)):
             raise StoreError(
@@ -219,7 +220,7 @@ def move_metadata(cli: CliContext, to: str) -> None:
     from pinfold.backends.base import StoreCopied, StoreDamaged, StoreForeign, StoreMissing
 
     settings = cli.config.settings
-    data, remote = settings.directory.data, _connect_idle_etcd(settings)
+    data, remote = settings.directory.data, _connect_etcd_if_unused(settings)
     occupied_message = (
         "the destination already holds a metadata store; use another "
         f"{'etcd.prefix' if to == 'etcd' else 'folder'}"
@@ -260,7 +261,7 @@ def move_metadata(cli: CliContext, to: str) -> None:
     cli.print_result({"data": location}, lambda: [f"moved the metadata to {location}"])
 
 
-def _connect_idle_etcd(settings: Settings) -> EtcdClient:
+def _connect_etcd_if_unused(settings: Settings) -> EtcdClient:
     """Connect to etcd. Raises StoreBusy if a leader or standby is using the store."""
     from pinfold.backends.base import StoreBusy
     from pinfold.backends.metadata.election import is_store_in_use
@@ -328,7 +329,7 @@ def _check_records_on_disk(settings: Settings, consequence: str) -> None:
         )
 
 
-def _find_other_version_cluster(settings: Settings) -> list[str]:
+def _read_cluster_id_of_other_format(settings: Settings) -> list[str]:
     """Return the cluster ID of a metadata store that another pinfold version wrote, in a list.
 
     Return an empty list if there is no such store. A store in another format cannot have been
@@ -344,7 +345,7 @@ def _find_other_version_cluster(settings: Settings) -> list[str]:
     return []
 
 
-def _find_marked_cluster_id(settings: Settings) -> str:
+def _read_cluster_id_from_marks(settings: Settings) -> str:
     """Return the cluster ID from the mark files of the configured disk and shared stores.
 
     Raises ConfigError if there is no ID, or more than one.
@@ -357,7 +358,7 @@ def _find_marked_cluster_id(settings: Settings) -> str:
     texts = [mark.read_text("utf-8", "replace") for mark in marks if mark.is_file()]
     texts += [open_shared_store(url).check(30) for url in folders if isinstance(url, str)]
     cluster_ids = sorted({text.split()[0] for text in texts if text.strip()})
-    cluster_ids = cluster_ids or _find_other_version_cluster(settings)
+    cluster_ids = cluster_ids or _read_cluster_id_of_other_format(settings)
     if len(cluster_ids) == 1:
         return cluster_ids[0]
     problem = (

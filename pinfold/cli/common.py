@@ -310,7 +310,7 @@ def _parse_group_id(text: str) -> GroupId:
     return GroupId(raw)
 
 
-def _parse_id_parts(letter: str, text: str) -> tuple[int, int, int]:
+def _parse_copy_or_hold_id(letter: str, text: str) -> tuple[int, int, int]:
     cell, _, text = text.lower().rpartition("/")
     match = re.fullmatch(letter + r"(\d{1,18})\.(\d{1,18})\.(\d{1,18})", text)
     if match is None:
@@ -319,8 +319,12 @@ def _parse_id_parts(letter: str, text: str) -> tuple[int, int, int]:
 
 
 GROUP = _ParsedParamType("group id", _parse_group_id, "5f2d0c9be2f34a6d8f1f0a4d2b7c9e11")
-COPY = _ParsedParamType("copy id", lambda text: CopyId(*_parse_id_parts("c", text)), "c0.17.0")
-HOLD = _ParsedParamType("hold id", lambda text: HoldId(*_parse_id_parts("h", text)), "h12.3.0")
+COPY = _ParsedParamType(
+    "copy id", lambda text: CopyId(*_parse_copy_or_hold_id("c", text)), "c0.17.0"
+)
+HOLD = _ParsedParamType(
+    "hold id", lambda text: HoldId(*_parse_copy_or_hold_id("h", text)), "h12.3.0"
+)
 
 
 def _parse_duration(text: str) -> int:

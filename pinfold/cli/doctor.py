@@ -37,7 +37,7 @@ from pinfold.settings.sources import Config, ConfigError
 from pinfold.settings.stores import open_shared_store
 from pinfold.settings.units import format_rounded_size, format_size
 from pinfold.transport.envelope import VERSION as PROTOCOL_VERSION
-from pinfold.transport.keys import strip_key
+from pinfold.transport.keys import strip_public_key
 
 OK: Final = "ok"
 WARN: Final = "warn"
@@ -446,7 +446,7 @@ def _diagnose_port(settings: Settings, reachable: bool) -> Finding:
     host, _, port = bind.removeprefix("tcp://").rpartition(":")
     host = "0.0.0.0" if host == "*" else host.strip("[]")
     if reachable and (settings.directory.advertise or bind) in map(
-        strip_key, settings.client.endpoints
+        strip_public_key, settings.client.endpoints
     ):
         return Finding("port", OK, f"{bind} is in use by the running directory")
     if can_bind(host, int(port)):

@@ -166,11 +166,11 @@ def remove(cli: CliContext, who: str) -> None:
     """
     revoked: dict[str, str] = {}
 
-    def revoke(roles: dict[str, str]) -> dict[str, str]:
+    def drop_matching_keys(roles: dict[str, str]) -> dict[str, str]:
         revoked.update({key: role for key, role in roles.items() if who.strip() in (key, role)})
         return {key: role for key, role in roles.items() if key not in revoked}
 
-    location = _update_allowlist(cli, revoke)
+    location = _update_allowlist(cli, drop_matching_keys)
     if not revoked:
         raise RefusalError(Refusal("UnknownKey", f"{who} is not on the allowlist {location}"))
     _print_roles(cli, revoked)

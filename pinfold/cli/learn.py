@@ -47,9 +47,9 @@ def learn(cli: CliContext, number: int | None, broken: bool, check: bool) -> int
         cli.print_result([_describe_lesson(lesson) for lesson in LESSONS], _format_lesson_list)
         return 0
     lesson = LESSONS[number]
-    code_status, line = lessons.edit_status(lesson)
+    code_status, line = lessons.detect_edit_status(lesson)
     results = (
-        lessons.check_broken_copy(lesson)
+        lessons.check_lesson_in_temp_package(lesson)
         if broken
         else [lessons.check_lesson_world(world) for world in lesson.worlds]
     )
@@ -171,7 +171,7 @@ def _verify_lessons(cli: CliContext, chosen: tuple[Lesson, ...]) -> int:
     for lesson in chosen:
         original, (broken, *others) = (
             lessons.check_lesson_world(lesson.worlds[0]),
-            lessons.check_broken_copy(lesson),
+            lessons.check_lesson_in_temp_package(lesson),
         )
         is_short = len(broken.story) <= STEPS_MAX and broken.seconds <= SECONDS_MAX
         passed = (

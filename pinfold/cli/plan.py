@@ -13,7 +13,7 @@ from pinfold.cli.workloads import MODELS, check_report_folder
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
 from pinfold.settings.units import format_rounded_size
 from pinfold.workloads.plan import make_capacity_plan, make_chunk_chain
-from pinfold.workloads.trace import TraceError, in_time_order, read_trace
+from pinfold.workloads.trace import TraceError, read_trace, sort_by_timestamp
 
 CHUNK_TOKENS: Final = 256
 POSITIVE: Final = click.IntRange(1, 2**40)
@@ -85,7 +85,7 @@ def plan(
     if token_bytes == 0:
         raise click.BadParameter("must be positive", param_hint="--token-bytes")
     token_bytes = token_bytes or MODELS[model] // 16
-    trace_requests = in_time_order(read_trace(trace, requests, block_tokens or 0))
+    trace_requests = sort_by_timestamp(read_trace(trace, requests, block_tokens or 0))
     block = trace_requests[0].block_tokens
     if not block:
         raise TraceError(

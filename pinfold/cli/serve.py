@@ -214,7 +214,7 @@ def up(
             document = _describe_cluster(cluster, clusters) | {"metrics": url}
             cli.print_result(document, lambda: _format_cluster(document))
             log.info("serving", peer=cluster.endpoint, data=str(cluster.data))
-            code = _supervise(
+            code = _supervise_processes(
                 [
                     Supervisor(local_cluster, (log.bind(cell=name) if name else log).error)
                     for name, local_cluster in clusters.items()
@@ -229,7 +229,7 @@ def up(
 def _describe_cluster(
     cluster: LocalCluster | LocalCells, clusters: dict[str, LocalCluster]
 ) -> dict[str, Any]:
-    def describe_members(kind: str) -> dict[str, Any]:
+    def describe_processes(kind: str) -> dict[str, Any]:
         by_name = {
             f"{cell}/{name}".lstrip("/"): process
             for cell, local_cluster in clusters.items()
@@ -246,9 +246,9 @@ def _describe_cluster(
         "config": str(cluster.config_file),
         "data": str(cluster.data),
         "keys": str(cluster.keys_folder) if cluster.options.keys else "",
-        "directory": next(iter(describe_members("directories").values())),
-        "directories": describe_members("directories"),
-        "nodes": describe_members("nodes"),
+        "directory": next(iter(describe_processes("directories").values())),
+        "directories": describe_processes("directories"),
+        "nodes": describe_processes("nodes"),
     }
 
 
@@ -294,7 +294,7 @@ class Supervisor:
     log_error: Callable[..., None]
     _restart_states: dict[str, _RestartState] = field(factory=dict)
 
-    def restart_exited(self, now_s: float) -> bool:
+    def restart_exited_processes(self, now_s: float) -> bool:
         """Restart the exited processes whose delay has passed. Call this periodically.
 
         Return False if a process has exited too often.
@@ -322,12 +322,14 @@ class Supervisor:
         return True
 
 
-def _supervise(supervisors: list[Supervisor], host: ProcessHost) -> int:
+def _supervise_processes(supervisors: list[Supervisor], host: ProcessHost) -> int:
     """Supervise the processes until asked to stop (return 0) or one keeps exiting (return 1)."""
     while not host.stop_reason:
         readable, _, _ = select.select(host.fds, (), (), 0.5)
         host.on_readable(tuple(readable))
-        if not all(supervisor.restart_exited(time.monotonic()) for supervisor in supervisors):
+        if not all(
+            supervisor.restart_exited_processes(time.monotonic()) for supervisor in supervisors
+        ):
             return 1
     return 0
 

@@ -119,13 +119,15 @@ def status(cli: CliContext, node: str, during: int) -> None:
                 "steps": latencies,
             }
             summary["reserve_bytes"] = {
-                line.node: _reserve_slots(line) * SLOT_BYTES
+                line.node: _count_reserve_slots(line) * SLOT_BYTES
                 for line in report.nodes
                 if not line.store
             }
             summary["prefix_hit_rate"] = usable = compute_prefix_hit_rate(counters)
             lines = [] if usable is None else [f"usable-prefix hit rate {usable:.1%}"]
-            summary["unhealthy"] = unhealthy = _find_unhealthy(report, list(unresponsive))
+            summary["unhealthy"] = unhealthy = _find_unhealthy_components(
+                report, list(unresponsive)
+            )
             lines += [f"unhealthy: {', '.join(unhealthy)}"] if unhealthy else []
             cli.print_result(
                 to_json_value(report) | summary,
@@ -174,7 +176,7 @@ def _format_performance(
     return lines
 
 
-def _find_unhealthy(report: answers.StatusReport, unresponsive: list[str]) -> list[str]:
+def _find_unhealthy_components(report: answers.StatusReport, unresponsive: list[str]) -> list[str]:
     """Return the names of the nodes, stores and directory that have a problem."""
     names = {*unresponsive, DIRECTORY} if report.trouble else set(unresponsive)
     for line in report.nodes:
@@ -197,7 +199,8 @@ def _format_status(report: answers.StatusReport, performance_lines: list[str]) -
             + (f"{cell.groups} groups, {cell.holds} holds" if cell else "not responding")
         )
         lines += [
-            f"{'':12} {line}" for line in _format_failover(dict(cell.counters) if cell else {})
+            f"{'':12} {line}"
+            for line in _format_failover_status(dict(cell.counters) if cell else {})
         ]
     lines += (
         ["in-memory metadata: a restart rebuilds it and ends all sessions"]
@@ -206,7 +209,7 @@ def _format_status(report: answers.StatusReport, performance_lines: list[str]) -
     )
     lines += [f"no new groups: {report.trouble}"] if report.trouble else []
     counters = dict(report.counters)
-    lines += [] if hasattr(report, "cells") else _format_failover(counters)
+    lines += [] if hasattr(report, "cells") else _format_failover_status(counters)
     lines += [NO_AUTH_WARNING] if counters.get("process.without_keys") else []
     for line in report.nodes:
         node_state = (
@@ -219,7 +222,7 @@ def _format_status(report: answers.StatusReport, performance_lines: list[str]) -
             for fill in line.tiers
         )
         fill = f"{_format_usage(line.used, line.capacity)} in {line.copies} copies"
-        reserve = _reserve_slots(line)
+        reserve = _count_reserve_slots(line)
         tiers += f" ({format_rounded_size(reserve * SLOT_BYTES)} reserve)" if reserve > 0 else ""
         lines.append(f"{line.node:12} {node_state:9} {fill}  {tiers}  {line.address}".rstrip())
         shortfalls = [
@@ -251,7 +254,7 @@ def _format_status(report: answers.StatusReport, performance_lines: list[str]) -
     )
 
 
-def _format_failover(counters: ProcessCounters) -> list[str]:
+def _format_failover_status(counters: ProcessCounters) -> list[str]:
     leaders, lags, size = (
         {
             name.removeprefix(prefix): value
@@ -275,7 +278,7 @@ def _format_failover(counters: ProcessCounters) -> list[str]:
     return lines
 
 
-def _reserve_slots(line: answers.NodeLine) -> int:
+def _count_reserve_slots(line: answers.NodeLine) -> int:
     return max(0, sum(fill.capacity for fill in line.tiers) - line.capacity)
 
 
@@ -507,56 +510,56 @@ _EPOCH_OPTION = click.option(
 )
 
 
-def _make_move(
+def _make_move_command(
     group: GroupId, target: str, allow_pinned: bool, expected_epoch: int
 ) -> commands.Body:
     return commands.Move(group, NodeName(target), allow_pinned, expected_epoch)
 
 
-def _make_pin(group: GroupId, copy_id: CopyId | None) -> commands.Body:
+def _make_pin_command(group: GroupId, copy_id: CopyId | None) -> commands.Body:
     return commands.Pin(group, copy_id or NO_COPY)
 
 
-def _make_replicate(group: GroupId, target: str) -> commands.Body:
+def _make_replicate_command(group: GroupId, target: str) -> commands.Body:
     return commands.Replicate(group, NodeName(target))
 
 
-def _make_evict(group: GroupId, expected_epoch: int, defer: bool) -> commands.Body:
+def _make_evict_command(group: GroupId, expected_epoch: int, defer: bool) -> commands.Body:
     return commands.Evict(group, expected_epoch, defer)
 
 
-def _make_unpin(hold: HoldId) -> commands.Body:
+def _make_unpin_command(hold: HoldId) -> commands.Body:
     return commands.Unpin(hold)
 
 
-def _make_unref(hold: HoldId) -> commands.Body:
+def _make_unref_command(hold: HoldId) -> commands.Body:
     return commands.Unref(hold)
 
 
 _add_explain_command(
     "move",
-    _make_move,
+    _make_move_command,
     _GROUP_ARGUMENT,
     _TARGET_ARGUMENT,
     click.option("--allow-pinned", is_flag=True, help="As for `pinfold move`."),
     _EPOCH_OPTION,
 )
-_add_explain_command("replicate", _make_replicate, _GROUP_ARGUMENT, _TARGET_ARGUMENT)
+_add_explain_command("replicate", _make_replicate_command, _GROUP_ARGUMENT, _TARGET_ARGUMENT)
 _add_explain_command(
     "evict",
-    _make_evict,
+    _make_evict_command,
     _GROUP_ARGUMENT,
     _EPOCH_OPTION,
     click.option("--defer", is_flag=True, help="As for `pinfold evict`."),
 )
 _add_explain_command(
     "pin",
-    _make_pin,
+    _make_pin_command,
     _GROUP_ARGUMENT,
     click.option("--copy", "copy_id", default=None, type=COPY, help="As for `pinfold pin`."),
 )
 _add_explain_command("ref", commands.Ref, _GROUP_ARGUMENT)
-_add_explain_command("unpin", _make_unpin, click.argument("hold", type=HOLD))
-_add_explain_command("unref", _make_unref, click.argument("hold", type=HOLD))
+_add_explain_command("unpin", _make_unpin_command, click.argument("hold", type=HOLD))
+_add_explain_command("unref", _make_unref_command, click.argument("hold", type=HOLD))
 
 COMMANDS = (status, top, watch, explain)

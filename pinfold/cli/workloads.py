@@ -472,7 +472,7 @@ def soak(
             [*command, "--clients", str(clients)],
             report,
         )
-    from pinfold.workloads.fault_soak import FaultSoak, parse_kinds
+    from pinfold.workloads.fault_soak import FaultSoak, parse_fault_kinds
 
     if (
         click.get_current_context().get_parameter_source("clients")
@@ -482,7 +482,7 @@ def soak(
             "--clients cannot be combined with --faults, whose load uses one connection"
         )
     try:
-        kinds = parse_kinds(faults)
+        kinds = parse_fault_kinds(faults)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--faults") from None
     return _run_workload(

@@ -110,7 +110,7 @@ rotation.
 """
 
 
-def group_locations(located: Located) -> Stored:
+def collect_group_locations(located: Located) -> Stored:
     places: dict[GroupId, set[Place]] = {}
     for route in located.routes:
         places.setdefault(route.group, set()).add((route.node, route.tier))
@@ -149,21 +149,24 @@ def advise(
     if not workers:
         return []
 
-    def sort_key(advice: Advice) -> tuple[float, bool]:
+    def advice_sort_key(advice: Advice) -> tuple[float, bool]:
         return POLICIES[policy](advice), advice.worker != current
 
     if policy == "power_of_two":
         number = splitmix64(number)
     offset = number % len(workers)
     ranked = [
-        _estimate_cost(worker, groups, stored, costs, decode_tokens, current)
+        _estimate_request_cost(worker, groups, stored, costs, decode_tokens, current)
         for worker in (*workers[offset:], *workers[:offset])
     ]
     if policy == "power_of_two" and len(ranked) > 2:
         other = ranked.pop(1 + (number >> 32) % (len(ranked) - 1))
-        ranked = [*sorted([ranked[0], other], key=sort_key), *sorted(ranked[1:], key=sort_key)]
+        ranked = [
+            *sorted([ranked[0], other], key=advice_sort_key),
+            *sorted(ranked[1:], key=advice_sort_key),
+        ]
     else:
-        ranked.sort(key=sort_key)
+        ranked.sort(key=advice_sort_key)
     return sorted(ranked, key=lambda advice: (advice.action == "refuse", advice.short_bytes))
 
 
@@ -180,7 +183,7 @@ def _estimate_load_ms(worker: Worker, place: Place, costs: Costs) -> float:
     )
 
 
-def _estimate_cost(
+def _estimate_request_cost(
     worker: Worker,
     groups: Sequence[GroupId],
     stored: Stored,

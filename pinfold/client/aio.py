@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from pinfold.client import calls, chains
-from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, group_locations
+from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, collect_group_locations
 from pinfold.client.calls import Group, Request
 from pinfold.client.connection import CLOSE_MS, Connection, ConnectionBase, start_client_loop
 from pinfold.client.streams import bind_caller_streams
@@ -111,7 +111,7 @@ class AsyncWriter:
     async def write(self, index: int, block: Any) -> None:
         """Send one block. Do not modify it until `seal` returns."""
         await _run_in_thread(partial(self._writer._send_block, index, block))
-        await self._drain_writes(WRITE_WINDOW)
+        await self._await_writes_in_flight(WRITE_WINDOW)
 
     async def seal(self) -> PutDone:
         """Finish the write and wait until the group is readable.
@@ -119,7 +119,7 @@ class AsyncWriter:
         Raises ValueError if blocks are missing.
         """
         op = self._writer._make_seal_op()
-        await self._drain_writes(0)
+        await self._await_writes_in_flight(0)
         self._writer._is_finished = True
         done: PutDone = (await self._wait_for_answer(self._writer._submit(op))).value
         return done
@@ -128,7 +128,7 @@ class AsyncWriter:
         """Cancel the blocks in flight and abort the write. Does nothing after `seal`."""
         await _run_in_thread(self._writer.abort)
 
-    async def _drain_writes(self, limit: int) -> None:
+    async def _await_writes_in_flight(self, limit: int) -> None:
         while len(self._writer._in_flight) > limit:
             await self._wait_for_answer(self._writer._in_flight.pop(0))
 
@@ -365,7 +365,7 @@ class AsyncConnection(ConnectionBase):
     async def find_prefix(
         self, chain: Sequence[Group], *, request: str = "", timeout_ms: int = 0
     ) -> int:
-        return chains.prefix_length(
+        return chains.count_cached_prefix(
             await self.locate_chain(chain, request=request, timeout_ms=timeout_ms)
         )
 
@@ -398,7 +398,7 @@ class AsyncConnection(ConnectionBase):
         self, chain: Sequence[Group], buffers: Sequence[Any] | None = None, *, timeout_ms: int = 0
     ) -> list[GotGroup]:
         results = await self._run_requests(chains.make_load_requests(chain, buffers), timeout_ms)
-        return chains.loaded_prefix(results)
+        return chains.take_loaded_prefix(results)
 
     @bind_caller_streams
     async def store_chain(
@@ -410,7 +410,7 @@ class AsyncConnection(ConnectionBase):
         timeout_ms: int = 0,
         **options: Any,
     ) -> list[PutDone | CallFailed]:
-        groups, parents = chains.link_chunks(chain, chunks, start)
+        groups, parents = chains.assign_keys_and_parents(chain, chunks, start)
         return await self.put_many(groups, parents=parents, timeout_ms=timeout_ms, **options)
 
     async def get_many(
@@ -460,7 +460,7 @@ class AsyncConnection(ConnectionBase):
         keep_pin: bool = False,
         timeout_ms: int = 0,
     ) -> AsyncWriter:
-        op = self._make_begin_op(key, sizes, node, tier, request, keep_pin)
+        op = self._make_begin_write_op(key, sizes, node, tier, request, keep_pin)
         return AsyncWriter(
             self._make_writer(op, await self.run(op, timeout_ms=timeout_ms), timeout_ms), self
         )
@@ -550,7 +550,9 @@ class AsyncConnection(ConnectionBase):
         timeout_ms: int = 0,
     ) -> list[Advice]:
         ids = [calls.to_group_id(group) for group in groups]
-        stored = group_locations(await self._run_request(self._make_advice_lookup(ids), timeout_ms))
+        stored = collect_group_locations(
+            await self._run_request(self._make_lookup_for_advise(ids), timeout_ms)
+        )
         return advise(
             ids,
             workers,

@@ -59,7 +59,7 @@ class Block:
                     f"{self.name} is a sparse, nested, quantized or meta tensor: pass a dense one"
                 )
             self.size: int = sum([part.nbytes for part in self.parts])
-            self.view = None if is_tuple else tensors.zero_copy_view(first)
+            self.view = None if is_tuple else tensors.get_zero_copy_view(first)
         else:
             views = [memoryview(part) for part in self.parts]
             if views[0].format == "O":

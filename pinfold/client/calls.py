@@ -288,7 +288,7 @@ def make_locate_many_request(
 ) -> Request[list[answers.Route | answers.Missing]]:
     ids = tuple(map(to_group_id, groups))
 
-    def order_by_group(value: Any) -> list[answers.Route | answers.Missing]:
+    def arrange_in_request_order(value: Any) -> list[answers.Route | answers.Missing]:
         located = _expect_type(answers.Located)(value)
         by_group: dict[GroupId, answers.Route | answers.Missing] = {
             route.group: route for route in located.routes
@@ -298,7 +298,7 @@ def make_locate_many_request(
 
     return Request(
         Ask(commands.Locate(CLIENT_PLACEHOLDER, "", ids, prefix=False, near=NodeName(near))),
-        order_by_group,
+        arrange_in_request_order,
     )
 
 

@@ -35,16 +35,17 @@ def make_lookup_requests(
 def _make_lookup_request(
     ids: tuple[GroupId, ...], request: str, new_request: bool
 ) -> Request[Routes]:
-    def order_routes(answer: Any) -> Routes:
+    def arrange_routes_in_chain_order(answer: Any) -> Routes:
         return list(map({route.group: route for route in answer.routes}.get, ids))
 
     if request:
         return Request(
-            Do(commands.PinPrefix(ids, request, prefix=False, chain=new_request)), order_routes
+            Do(commands.PinPrefix(ids, request, prefix=False, chain=new_request)),
+            arrange_routes_in_chain_order,
         )
     return Request(
         Ask(commands.Locate(calls.CLIENT_PLACEHOLDER, "", ids, prefix=False, chain=new_request)),
-        order_routes,
+        arrange_routes_in_chain_order,
     )
 
 
@@ -60,7 +61,7 @@ def make_prefetch_requests(groups: Sequence[Group], near: str) -> list[Request[i
     return [Request(Ask(query), lambda answer: len(answer.routes)) for query in queries]
 
 
-def prefix_length(routes: Routes) -> int:
+def count_cached_prefix(routes: Routes) -> int:
     return next((position for position, route in enumerate(routes) if route is None), len(routes))
 
 
@@ -77,7 +78,7 @@ def make_load_requests(
     ]
 
 
-def loaded_prefix(results: list[GotGroup | CallFailed]) -> list[GotGroup]:
+def take_loaded_prefix(results: list[GotGroup | CallFailed]) -> list[GotGroup]:
     loaded = []
     for result in results:
         if isinstance(result, CallFailed):
@@ -86,7 +87,7 @@ def loaded_prefix(results: list[GotGroup | CallFailed]) -> list[GotGroup]:
     return loaded
 
 
-def link_chunks(
+def assign_keys_and_parents(
     chain: Sequence[Key], chunks: Sequence[Sequence[Any]], start: int
 ) -> tuple[list[tuple[Key, Sequence[Any]]], list[Key | None]]:
     """Return the `(key, chunk)` pairs from position `start`, and each chunk's parent key."""

@@ -26,7 +26,7 @@ from typing import Any, Final, Self, TypeVar
 import attrs
 
 from pinfold.client import calls, chains
-from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, group_locations
+from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, collect_group_locations
 from pinfold.client.calls import Group, Request
 from pinfold.client.cells.loop import CellLocalReader, CellLoop
 from pinfold.client.device import choose_checksum
@@ -284,13 +284,13 @@ class ConnectionBase:
             raise ValueError("this connection has no cell list: connect with NAME=tcp://HOST:PORT")
         self._loop.set_cells(split_endpoints(endpoints))
 
-    def _make_advice_lookup(self, groups: Sequence[Group]) -> Request[answers.Located]:
+    def _make_lookup_for_advise(self, groups: Sequence[Group]) -> Request[answers.Located]:
         request = calls.make_locate_request(groups, False, False, "")
         if isinstance(self._loop, CellLoop) and isinstance(request.op, Ask):
             request.op = calls.AskEveryCell(request.op.query)
         return request
 
-    def _make_begin_op(
+    def _make_begin_write_op(
         self,
         key: Key,
         sizes: int | Sequence[int],
@@ -600,7 +600,7 @@ class Connection(ConnectionBase):
         per request, and include the chunks that the engine has in its own cache. With `request`,
         the cached chunks stay pinned until `release_request`.
         """
-        return chains.prefix_length(
+        return chains.count_cached_prefix(
             self.locate_chain(chain, request=request, timeout_ms=timeout_ms)
         )
 
@@ -645,7 +645,7 @@ class Connection(ConnectionBase):
         The data is written to `buffers`, if given.
         """
         results = self._run_requests(chains.make_load_requests(chain, buffers), timeout_ms)
-        return chains.loaded_prefix(results)
+        return chains.take_loaded_prefix(results)
 
     def store_chain(
         self,
@@ -660,7 +660,7 @@ class Connection(ConnectionBase):
 
         A chunk is a list of blocks. Options and results are those of `put_many`.
         """
-        groups, parents = chains.link_chunks(chain, chunks, start)
+        groups, parents = chains.assign_keys_and_parents(chain, chunks, start)
         return self.put_many(groups, parents=parents, timeout_ms=timeout_ms, **options)
 
     def get_many(
@@ -755,7 +755,7 @@ class Connection(ConnectionBase):
         `sizes` is the size in bytes of each block, or one size for all. `timeout_ms` covers the
         whole write.
         """
-        op = self._make_begin_op(key, sizes, node, tier, request, keep_pin)
+        op = self._make_begin_write_op(key, sizes, node, tier, request, keep_pin)
         return self._make_writer(op, self.run(op, timeout_ms=timeout_ms), timeout_ms)
 
     def submit_put(
@@ -790,16 +790,16 @@ class Connection(ConnectionBase):
             BufferFuture(self._copy_workers),
         )
 
-        def read_or_submit() -> GotGroup | None:
+        def read_locally_or_submit_request() -> GotGroup | None:
             got = self._local_reader.read(request)
             if got is None:
-                future.chain_to(self._submit_requests([request], timeout_ms)[0])
+                future.complete_from(self._submit_requests([request], timeout_ms)[0])
             return got
 
         if self._loop.shared_memory or self._loop.device is not None:
-            future.submit_read(read_or_submit)
+            future.submit_read(read_locally_or_submit_request)
         else:
-            future.chain_to(self._submit_requests([request], timeout_ms)[0])
+            future.complete_from(self._submit_requests([request], timeout_ms)[0])
         return self._loop.track_completion(future)
 
     def fileno(self) -> int:
@@ -901,7 +901,9 @@ class Connection(ConnectionBase):
         See `pinfold.advise`.
         """
         ids = [calls.to_group_id(group) for group in groups]
-        stored = group_locations(self._run_request(self._make_advice_lookup(ids), timeout_ms))
+        stored = collect_group_locations(
+            self._run_request(self._make_lookup_for_advise(ids), timeout_ms)
+        )
         return advise(
             ids,
             workers,

@@ -22,17 +22,17 @@ class BufferFuture(CallFuture):
         # would keep the caller's buffer alive.
         pending = self._pending
 
-        def cancel_pending() -> None:
+        def cancel_pending_calls() -> None:
             for answer in pending:
                 # Skip a finished call, because its `cancel` would block until the data has been
                 # copied to the caller's buffer.
                 if not answer.done():
                     answer.cancel()
 
-        super().__init__(cancel_pending)
+        super().__init__(cancel_pending_calls)
         self._workers = workers
 
-    def chain_to(self, answer: CallFuture) -> None:
+    def complete_from(self, answer: CallFuture) -> None:
         """Complete this future with the result of the remote read `answer`.
 
         `answer.result` copies the data to the caller's buffer, so it runs in a background thread.
@@ -45,8 +45,8 @@ class BufferFuture(CallFuture):
     def submit_read(self, read: Callable[[], Any]) -> None:
         """Run `read` in a background thread, and complete this future with its result.
 
-        If `read` returns None, it has started a remote read with `chain_to`, which completes this
-        future later.
+        If `read` returns None, it has started a remote read with `complete_from`, which completes
+        this future later.
         """
         try:
             self._workers.submit(self._run_read, read)

@@ -68,7 +68,7 @@ class Loop(ClientLoop):
         self._completion_fd = -1
         self._completed_calls: deque[futures.Future[Any]] = deque()
 
-    def _is_own_thread(self) -> bool:
+    def _is_in_io_thread(self) -> bool:
         return threading.current_thread() is self._thread
 
     def collect_state(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
@@ -134,7 +134,7 @@ class Loop(ClientLoop):
         If the wait is interrupted, the call is abandoned and stops using its buffers before the
         exception propagates.
         """
-        if not answer.done() and self._is_own_thread():
+        if not answer.done() and self._is_in_io_thread():
             self.abandon_call(answer)
             raise MisuseError(
                 "a future's callback runs in the connection's thread and must not block: use "
@@ -206,7 +206,7 @@ class Loop(ClientLoop):
 _loops: Final[weakref.WeakSet[Loop]] = weakref.WeakSet()
 
 
-def _after_fork_in_child() -> None:
+def _drop_shared_memory_after_fork() -> None:
     """Drop inherited shared memory and devices in a forked child.
 
     The child has no I/O thread, so it would not notice a node's exit, and would keep that node's
@@ -218,4 +218,4 @@ def _after_fork_in_child() -> None:
         wire.device = None
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+os.register_at_fork(after_in_child=_drop_shared_memory_after_fork)

@@ -61,7 +61,7 @@ class LocalReader:
         device = self._loop.device
         if device is None or not target.is_on_device or self._loop.config.calls_per_s:
             return None
-        resident = device.tier.newest_instance(op.group)
+        resident = device.tier.find_newest_instance(op.group)
         if resident is None or not all(block.is_torch for block in target.blocks):
             return None
         copy, spec = resident.instance.copy, resident.spec
@@ -105,21 +105,21 @@ class LocalReader:
         if not shared or needs_pin(op) or self._loop.config.calls_per_s:
             return None
         if shared.reader_cache is None:
-            shared.reader_cache = _open_slabs(shared)
+            shared.reader_cache = _open_shared_memory_slabs(shared)
         for address, slab in shared.reader_cache:
             if op.near in ("", slab.node):
                 entry = slab.find_entry(op.group)
                 if entry is not None and routes.is_copy_current(
                     self._loop.machine.state, op.group, entry.copy
                 ):
-                    got = _read_entry(slab, address, entry, op, read_blocks)
+                    got = _read_slab_entry(slab, address, entry, op, read_blocks)
                     if got is not None:
                         self._loop.record_local_read(address, entry.copy)
                         return got, partial(slab.is_still_valid, entry)
         return None
 
 
-def _open_slabs(shared: Mapping[str, mmap]) -> tuple[tuple[Peer, Slab], ...]:
+def _open_shared_memory_slabs(shared: Mapping[str, mmap]) -> tuple[tuple[Peer, Slab], ...]:
     slabs = []
     for address, memory in shared.items():
         try:
@@ -153,7 +153,7 @@ def _view_blocks(blocks: BlockPieces) -> tuple[Buffer, ...]:
     return tuple([pieces[0] if len(pieces) == 1 else b"".join(pieces) for pieces in blocks])
 
 
-def _read_entry(
+def _read_slab_entry(
     slab: Slab, address: Peer, entry: SlabEntry, op: GetGroup, read_blocks: BlockReader
 ) -> GotGroup | None:
     """Read and verify the requested blocks of one copy in a node's shared memory.

@@ -12,7 +12,7 @@ from pinfold.client import calls
 from pinfold.client.device import LocalDevice, prepare_payload
 from pinfold.core import answers
 from pinfold.core.client.calls import AskNode, Do, Done, Op, PutDone, PutGroup, WriteBlocks
-from pinfold.core.client.holds import granted_holds
+from pinfold.core.client.holds import list_granted_holds
 from pinfold.core.commands import Spec, Unpin
 from pinfold.core.requests import AbortWrite
 from pinfold.loops.client import CallFailed, CallFuture, ConnectionEnded
@@ -115,7 +115,7 @@ class Writer:
         futures.wait(self._in_flight, CANCEL_S)
         # If the abort fails, the write expires at its deadline.
         with suppress(CallFailed, ConnectionEnded):
-            for hold in granted_holds(self._begun):
+            for hold in list_granted_holds(self._begun):
                 self._submit(Do(Unpin(hold)))
             if isinstance(self._begun, answers.Created):
                 self._wait(

@@ -41,7 +41,7 @@ from pinfold.core.client.calls import (
     PutDone,
     SendApart,
 )
-from pinfold.core.client.holds import granted_holds
+from pinfold.core.client.holds import list_granted_holds
 from pinfold.core.client.sequencing import is_release_command
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.commands import Command, Unpin, Unref
@@ -54,7 +54,7 @@ from pinfold.core.requests import HaveRead, Write
 from pinfold.loops.future import CallFailed as CallFailed
 from pinfold.loops.future import CallFuture as CallFuture
 from pinfold.loops.future import ConnectionEnded as ConnectionEnded
-from pinfold.loops.future import explain_step
+from pinfold.loops.future import explain_timeout_detail
 from pinfold.loops.host import POLL_MS_MAX
 from pinfold.loops.traces import Span, Tracer, attach_trace, strip_trace
 from pinfold.loops.windows import BatchWindows, LongBatch, is_long_batch
@@ -339,7 +339,7 @@ class ClientLoop:
                 calls.append(event)
             elif isinstance(event, LongBatch):
                 self._windows.batches.append(event)
-            elif isinstance(event, CancelCall) and self._windows.cancel_waiting(event.call):
+            elif isinstance(event, CancelCall) and self._windows.cancel_waiting_call(event.call):
                 self.reply(event.call, Failed(Refusal("Cancelled"), definite=True))
             else:
                 self._start_calls(calls)
@@ -525,7 +525,7 @@ class ClientLoop:
     def _explain_failure(self, failed: Failed) -> Failed:
         """Add detail to a failure: what a timed-out call waited for, or a version mismatch."""
         if failed.refusal.reason == "DeadlineReached":
-            detail = explain_step(failed.refusal.detail)
+            detail = explain_timeout_detail(failed.refusal.detail)
             failed = evolve(failed, refusal=evolve(failed.refusal, detail=detail))
         if not self._version_mismatches or failed.refusal.reason not in (
             "DeadlineReached",
@@ -552,6 +552,6 @@ def make_release_ops(value: Any) -> list[Do]:
     if isinstance(value, BatchAnswer):
         return [op for item in value.items for op in make_release_ops(item)]
     if isinstance(value, Created | Exists | Pinned | PrefixPinned | Referred):
-        held: list[HoldId] = granted_holds(value)
+        held: list[HoldId] = list_granted_holds(value)
         return [Do(Unref(hold) if isinstance(value, Referred) else Unpin(hold)) for hold in held]
     return []

@@ -31,7 +31,7 @@ from pinfold.core import answers, commands, events, reports
 from pinfold.core.client.sequencing import is_release_command
 from pinfold.core.directory import Directory
 from pinfold.core.directory.context import CROSS_TENANT_COUNTER
-from pinfold.core.directory.policy.tenants import count_throttled
+from pinfold.core.directory.policy.tenants import count_throttled_requests
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.driver import Driver, TermEnded
 from pinfold.core.effects import META, NODES, Ready, Reply
@@ -415,7 +415,9 @@ class DirectoryLoop:
             others.append((source, message, arrived_us))
             if not self.machine.state.tenants or self._apply_rate_limit(source, message, now):
                 self._on_message(source, message, now)
-        for source, message in self._throttle.release_ready(now) if self._throttle.buckets else ():
+        for source, message in (
+            self._throttle.take_admitted_requests(now) if self._throttle.buckets else ()
+        ):
             self._on_message(source, message, now)
         alarm = self.driver.alarm if self.has_term else None
         if alarm is not None and alarm <= now:
@@ -439,10 +441,10 @@ class DirectoryLoop:
         state, throttle = self.machine.state, self._throttle
         tenant = (self._roles and self._roles.tenant_of(source)) or infer_tenant(state, message)
         limits = limits_of(state.tenants, tenant)
-        passes = not (tenant and limits.requests_per_s) or throttle.try_admit(
+        passes = not (tenant and limits.requests_per_s) or throttle.try_admit_request(
             tenant, limits, source, message, now
         )
-        count_throttled(state, tenant, throttle.delayed.pop(tenant, 0))
+        count_throttled_requests(state, tenant, throttle.delayed.pop(tenant, 0))
         throttle.spent.clear()
         return passes
 
@@ -528,8 +530,8 @@ class DirectoryLoop:
             self._drop_message(source, message, "not permitted for the key's role")
             if not isinstance(message, NODE_MESSAGES):
                 self._refuse_request(source, message, FORBIDDEN)
-        elif self._store_failure and self._is_blocked_by_store(message, now):
-            self._refuse_unstored(source, message)
+        elif self._store_failure and self._is_blocked_by_store_failure(message, now):
+            self._refuse_for_store_failure(source, message)
         elif isinstance(message, commands.Status):
             self.driver.hold(self._add_status_counters(self.driver.machine.step(event, now)))
         else:
@@ -543,7 +545,7 @@ class DirectoryLoop:
                     peer=source,
                 )
 
-    def _is_blocked_by_store(self, message: Any, now: int) -> bool:
+    def _is_blocked_by_store_failure(self, message: Any, now: int) -> bool:
         """Return whether a failing metadata store prevents stepping this message."""
         if not self.has_term:
             return not isinstance(message, commands.Query)
@@ -552,7 +554,7 @@ class DirectoryLoop:
         self._is_probing_store = now >= self._store_retry_ms
         return not self._is_probing_store
 
-    def _refuse_unstored(self, source: Peer, message: Any) -> None:
+    def _refuse_for_store_failure(self, source: Peer, message: Any) -> None:
         """Refuse a client's request with `NotStored`, without consuming its sequence number.
 
         Node messages and renewals get no response, because their senders repeat them.
@@ -640,7 +642,7 @@ class DirectoryLoop:
 
     def collect_counters(self) -> dict[str, int]:
         """Return all counters and gauges of the state machine, the loop and the transport."""
-        counters = self.stats.collect_values(
+        counters = self.stats.collect_metrics(
             self.machine.state, self._config, self._host.clock_us()
         )
         counters |= {"waiting": len(self._inbox), "ready": int(not self.unready_reason())}

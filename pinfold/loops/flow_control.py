@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NO_COPY, CopyId, Peer, Tier
 from pinfold.core.node import Node
-from pinfold.core.node.guards import write_refusal
+from pinfold.core.node.guards import find_write_refusal
 from pinfold.core.node.io import has_invalid_blocks
 from pinfold.core.node.state import OpKind
 from pinfold.core.requests import QUEUED, NodeRefused, Read, Write
@@ -86,12 +86,12 @@ class FlowControl:
         self.has_paused_bulk = False
         self._bulk_bytes = 0
         self._waiting_since: dict[Peer, int] = {}
-        wire.sink = self._choose_destination
+        wire.sink = self._choose_write_buffers
 
     def begin_iteration(self) -> None:
         self._bulk_bytes, self.has_paused_bulk = 0, False
 
-    def _choose_destination(
+    def _choose_write_buffers(
         self, source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
     ) -> Destination | None:
         """Choose the buffers that receive a write's bytes, or return None to make the write wait.
@@ -103,23 +103,23 @@ class FlowControl:
             and self.isolation.tenant_limits
             and self.isolation.limits_for_request(write).priority == "low"
         ):
-            return self._allocate_destination(source, write, sizes, waited_ms)
+            return self._allocate_write_buffers(source, write, sizes, waited_ms)
         self.has_paused_bulk = self._bulk_bytes >= self._machine.config.fetch_bytes
         destination = (
             None
             if self.has_paused_bulk
-            else self._allocate_destination(source, write, sizes, waited_ms)
+            else self._allocate_write_buffers(source, write, sizes, waited_ms)
         )
         self._bulk_bytes += sum(sizes) if destination else 0
         return destination
 
-    def _allocate_destination(
+    def _allocate_write_buffers(
         self, source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
     ) -> Destination | None:
         """Return a write's reserved DRAM slots or a temporary buffer, or None to make it wait."""
         copies = self._machine.state.copies
         copy = copies.get(write.copy)
-        reason, check = write_refusal(copy, source)
+        reason, check = find_write_refusal(copy, source)
         if copy is not None and not reason and self._dram is not None:
             instance, spec = copy.places[0].instance, copy.spec
             fits = not has_invalid_blocks(write.blocks, len(spec.sizes)) and [
@@ -131,7 +131,7 @@ class FlowControl:
                     current = copies.get(write.copy)
                     return (
                         current is not None
-                        and not write_refusal(current, source)[0]
+                        and not find_write_refusal(current, source)[0]
                         and current.places[0].instance == instance
                     )
 
@@ -186,7 +186,7 @@ class FlowControl:
             if self._reads.keys() != {stalled}:
                 self._wire.drop_responses(stalled)
                 self._reads.pop(Peer(stalled), None)
-        for client in self._order_clients(now_ms):
+        for client in self._sort_waiting_clients(now_ms):
             if total >= READ_BUFFER_BYTES or free_reads <= 0:
                 break
             reads = self._reads.pop(client)
@@ -207,7 +207,7 @@ class FlowControl:
                 self._reads[client] = reads
         self._wire.wakes_on_send = bool(self._reads)
 
-    def _order_clients(self, now_ms: int) -> list[Peer]:
+    def _sort_waiting_clients(self, now_ms: int) -> list[Peer]:
         """Return the waiting clients, ordered by the deadline of their next read."""
         if not (self.isolation and self.isolation.tenant_limits):
             return list(self._reads)

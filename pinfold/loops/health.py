@@ -112,7 +112,7 @@ class FailureDetector:
         if any(now - renewed > self._lease_ms for renewed in self._renewed_ms.values()):
             return "the directory has not renewed the lease"
         since_ms = max(
-            self._find_oldest_starts().get(DISK, now), self._last_progress_ms.get(DISK, 0)
+            self._find_oldest_io_start_times().get(DISK, now), self._last_progress_ms.get(DISK, 0)
         )
         return "the disk is not responding" if now - since_ms >= HUNG_MS else ""
 
@@ -134,7 +134,7 @@ class FailureDetector:
                 f"round trips to the directory take {min(self._round_trips)} ms or more",
             )
 
-    def _find_oldest_starts(self) -> dict[NodeName, int]:
+    def _find_oldest_io_start_times(self) -> dict[NodeName, int]:
         """Return the start time of the oldest storage operation on each disk or shared store.
 
         A disk operation that waits for a shared-store operation on the same copy is excluded.
@@ -156,7 +156,7 @@ class FailureDetector:
         now = self._now()
         stalled = {
             medium: now - since_ms
-            for medium, since_ms in self._find_oldest_starts().items()
+            for medium, since_ms in self._find_oldest_io_start_times().items()
             if now - since_ms >= STALL_MS
         }
         # A stalled disk also stalls copies from it to a shared store, so blame only the disk.

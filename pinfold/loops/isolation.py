@@ -49,7 +49,7 @@ class TenantIsolation:
             dict(response.shares),
         )
 
-    def take_demands(self, now: int) -> tuple[tuple[str, int, int], ...]:
+    def take_tenant_demands(self, now: int) -> tuple[tuple[str, int, int], ...]:
         """Return `(tenant, demand, delayed requests)` for the next heartbeat, and reset the counts.
 
         The demand is the fraction of the tenant's read limit that it used at this node, in
@@ -87,7 +87,7 @@ class TenantIsolation:
             return True
         limits = self.limits_for_request(read)
         is_limited = limits.read_bytes_per_s or limits.requests_per_s
-        return not is_limited or self.throttle.try_admit(
+        return not is_limited or self.throttle.try_admit_request(
             copy.spec.key.tenant, limits, source, read, now
         )
 
@@ -100,7 +100,7 @@ class TenantIsolation:
         sizes = () if copy is None else copy.spec.sizes
         return sum([sizes[block] for block in set(request.blocks) if 0 <= block < len(sizes)])
 
-    def try_defer(self, source: Peer, request: Read | Write, now: int) -> bool:
+    def try_defer_request(self, source: Peer, request: Read | Write, now: int) -> bool:
         """Queue a request if it is background work, and return whether it was queued.
 
         Background work is a read for a migration, or any request of a low-priority tenant.
@@ -118,7 +118,7 @@ class TenantIsolation:
         )
         return True
 
-    def take_deferred(self, now: int) -> Iterator[tuple[Peer, Read | Write]]:
+    def take_deferred_requests(self, now: int) -> Iterator[tuple[Peer, Read | Write]]:
         """Yield the queued background requests to serve in one loop iteration.
 
         These are requests for about `fetch_bytes` bytes, plus all overdue requests. The byte limit

@@ -65,14 +65,14 @@ class LeaderWire:
         if self._broadcast_from_ms is None:
             self._broadcast_from_ms = now + LEADER_TIMEOUT_MS
         elif now >= self._broadcast_from_ms:
-            self._send_to_others(message)
+            self._send_to_standbys(message)
 
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
         if self._broadcast_from_ms is not None and self._renewal is not None:
             timeout_ms, (due_ms, renewal) = min(timeout_ms, LEADER_TIMEOUT_MS), self._renewal
             if self._now_ms() >= due_ms:
                 self._renewal = self._now_ms() + LEADER_TIMEOUT_MS, renewal
-                self._send_to_others(renewal)
+                self._send_to_standbys(renewal)
         received: list[tuple[Peer, Any]] = []
         for source, message in self._wire.poll(timeout_ms, fds):
             received += (
@@ -95,7 +95,7 @@ class LeaderWire:
             else [each for each in events if each.peer not in lost]
         )
 
-    def _send_to_others(self, message: Any) -> None:
+    def _send_to_standbys(self, message: Any) -> None:
         for address in self._addresses:
             if address != self._leader:
                 self._wire.send(address, message)

@@ -138,7 +138,10 @@ class NodeLoop:
         self._limits = limits
         self._damaged: tuple[Damage, ...] = ()
         self._isolation = isolation = TenantIsolation(machine, self._refuse_request)
-        self._detector.demands, storage_io.urgency = isolation.take_demands, isolation.prioritize_io
+        self._detector.demands, storage_io.urgency = (
+            isolation.take_tenant_demands,
+            isolation.prioritize_io,
+        )
         if flow_control is not None:
             flow_control.isolation = isolation
         self._incarnation = 0
@@ -222,7 +225,7 @@ class NodeLoop:
                 )
         self._damaged = ()
 
-    def _claim_folders(self, message: orders.OtherCluster) -> None:
+    def _claim_data_folders(self, message: orders.OtherCluster) -> None:
         """Check the marks of the node's folders against the cluster that it is about to join.
 
         Raise TierError if a folder belongs to another cluster, or if the node's disk is
@@ -317,23 +320,25 @@ class NodeLoop:
         for count, (source, message) in enumerate(messages, 1):
             if type(message) is requests.Read:
                 if not isolation.tenant_limits or isolation.try_admit_read(
-                    source, message, self._sender_tenant(source), now
+                    source, message, self._get_sender_tenant(source), now
                 ):
                     self._schedule_read(source, message, now)
             elif not (
                 isolation.tenant_limits
                 and type(message) is requests.Write
-                and isolation.try_defer(source, message, now)
+                and isolation.try_defer_request(source, message, now)
             ):
                 self._on_message(source, message)
             if count % MESSAGES_MAX == 0:
                 self._run_storage_io()
         for source, message in (
-            isolation.throttle.release_ready(now) if isolation.throttle.buckets else ()
+            isolation.throttle.take_admitted_requests(now) if isolation.throttle.buckets else ()
         ):
             self._schedule_read(source, message, now)
         self._start_admitted_reads()
-        for source, message in isolation.take_deferred(now) if isolation.background else ():
+        for source, message in (
+            isolation.take_deferred_requests(now) if isolation.background else ()
+        ):
             self._start_request(source, message)
         for unreachable in wire.unreachable():
             self.step(unreachable)
@@ -357,13 +362,13 @@ class NodeLoop:
         ):
             self._on_message(source, message)
 
-    def _sender_tenant(self, source: Peer) -> str:
+    def _get_sender_tenant(self, source: Peer) -> str:
         return "" if self._roles is None else self._roles.tenant_of(source)
 
     def _schedule_read(self, source: Peer, read: requests.Read, now: int) -> None:
         if not (
             (read.patient or self._isolation.tenant_limits)
-            and self._isolation.try_defer(source, read, now)
+            and self._isolation.try_defer_request(source, read, now)
         ):
             self._start_request(source, read)
 
@@ -431,11 +436,11 @@ class NodeLoop:
         ):
             reason = "implausible read count"
         elif self._roles is not None and isinstance(message, REQUESTS):
-            self._serve_with_role(source, message, self._roles)
+            self._serve_if_authorized(source, message, self._roles)
             return
         else:
             if isinstance(message, orders.OtherCluster) and message.boot == self.machine.boot:
-                self._claim_folders(message)
+                self._claim_data_folders(message)
             if source in self._last_seen_ms:
                 # If another process has registered this node's name, the node does not contact the
                 # directory again until that process's lease ends (`left_ms`). Expect no message
@@ -446,17 +451,19 @@ class NodeLoop:
             self._detector.on_message(source, message)
             self.step(message)
             return
-        self._record_dropped(source, message, "dropped a message", reason)
+        self._record_dropped_message(source, message, "dropped a message", reason)
 
-    def _record_dropped(self, source: Peer, message: Any, log_event: str, reason: str) -> None:
+    def _record_dropped_message(
+        self, source: Peer, message: Any, log_event: str, reason: str
+    ) -> None:
         self.stats.count_event("dropped")
         self.log.warn_rate_limited(type(message).__name__, log_event, why=reason, peer=source)
 
-    def _serve_with_role(self, source: Peer, message: Any, roles: Roles) -> None:
+    def _serve_if_authorized(self, source: Peer, message: Any, roles: Roles) -> None:
         """Serve a request to the extent that the role of the sender's access key permits."""
         permitted = roles.authorize_at_node(source, message, self._tenant_of_copy)
         if isinstance(permitted, Refusal):
-            self._record_dropped(
+            self._record_dropped_message(
                 source,
                 message,
                 "refused a request",
@@ -553,7 +560,7 @@ class NodeLoop:
     def collect_counters(self) -> dict[str, int]:
         """Return all counters and gauges of the loop and the transport."""
         counters, queued = (
-            self.stats.collect_values(self.machine.state),
+            self.stats.collect_metrics(self.machine.state),
             self._flow_control.queued_reads if self._flow_control else 0,
         )
         counters |= {

@@ -51,7 +51,7 @@ from pinfold.core.ids import (
     SessionId,
     Tier,
 )
-from pinfold.core.node.state import NodeState, tier_usage
+from pinfold.core.node.state import NodeState, get_tier_usage
 from pinfold.core.orders import Fetch, HeartbeatSeen, Order, Spill
 from pinfold.core.reports import CopyDone, CopyFailed, Heartbeat
 from pinfold.core.requests import Blocks, HaveRead, NodeRefused, Read
@@ -88,7 +88,7 @@ class Stats:
         histogram[bisect_left(BUCKET_BOUNDS_US, us)] += 1
         histogram[-1] += us
 
-    def flatten(self) -> dict[str, int]:
+    def flatten_metrics(self) -> dict[str, int]:
         """Return all counters and histograms in one dictionary, omitting empty buckets."""
         values = self.counts.copy()
         for name, histogram in self._histograms.copy().items():
@@ -119,7 +119,7 @@ def can_see_counter(name: str, session_prefix: str) -> bool:
 
 
 def extract_histograms(values: Mapping[str, int]) -> dict[str, dict[str, int]]:
-    """Return the histograms in the output of `Stats.flatten`, by name.
+    """Return the histograms in the output of `Stats.flatten_metrics`, by name.
 
     Each maps a bucket index to its count, and `us` to the sum in microseconds.
     """
@@ -243,14 +243,14 @@ class DirectoryStats(Stats):
                 )
             self.count_event("moved_bytes", record.group.spec.size_bytes)
 
-    def collect_values(
+    def collect_metrics(
         self, state: DirectoryState, config: DirectoryConfig, now_us: int
     ) -> dict[str, int]:
         """Return the counters and histograms, plus gauges computed from the directory's state."""
         alive = sum(node.alive for node in state.nodes.values())
         # A drained node is expected to be down, so it does not count as unreachable.
         unreachable = sum(not node.alive and not node.draining for node in state.nodes.values())
-        values = self.flatten() | {
+        values = self.flatten_metrics() | {
             "alive": alive,
             "away": unreachable,
             "unsettled": len(state.unsettled),
@@ -424,14 +424,14 @@ class NodeStats(Stats):
                 took_us,
             )
 
-    def collect_values(self, state: NodeState) -> dict[str, int]:
+    def collect_metrics(self, state: NodeState) -> dict[str, int]:
         """Return the counters and histograms, plus gauges computed from the node's state."""
-        values = self.flatten() | {
+        values = self.flatten_metrics() | {
             "copies": len(state.copies),
             "guards": len(state.guards),
             "jobs": len(state.jobs),
         }
-        for fill in tier_usage(state):
+        for fill in get_tier_usage(state):
             sizes = {
                 "room": fill.capacity,
                 "used": fill.used,

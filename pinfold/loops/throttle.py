@@ -68,12 +68,12 @@ class Throttle:
         self._refuse = refuse
         self._sweep_ms = 0
 
-    def try_admit(
+    def try_admit_request(
         self, tenant: str, limits: TenantLimits, source: Peer, message: Any, now: int
     ) -> bool:
         """Return True if the message may be served now.
 
-        Otherwise it has been queued for `release_ready`, or refused.
+        Otherwise it has been queued for `take_admitted_requests`, or refused.
         """
         bucket = self.buckets.setdefault(tenant, _TokenBucket(limits, now))
         if bucket.limits != limits:
@@ -95,7 +95,7 @@ class Throttle:
             self._refuse_throttled(tenant, source, message, RETRY_AFTER_MS_MAX)
         return False
 
-    def release_ready(self, now: int) -> Iterator[tuple[Peer, Any]]:
+    def take_admitted_requests(self, now: int) -> Iterator[tuple[Peer, Any]]:
         """Yield the queued messages that may be served now, and update `next_wakeup_ms`."""
         if is_sweep_due := now >= self._sweep_ms:
             self._sweep_ms = now + SWEEP_MS
@@ -112,7 +112,7 @@ class Throttle:
                     if bucket.credit <= 0:
                         break
             if is_sweep_due:
-                self._sweep_queue(tenant, bucket, share, now)
+                self._expire_queued_requests(tenant, bucket, share, now)
             if bucket.queue:
                 due = now + 1 + -bucket.credit // share if bucket.credit <= 0 else self._sweep_ms
                 self.next_wakeup_ms = min(due, self.next_wakeup_ms or self._sweep_ms)
@@ -133,7 +133,9 @@ class Throttle:
         bucket.credit -= cost
         self.spent[tenant] += cost
 
-    def _sweep_queue(self, tenant: str, bucket: _TokenBucket, share: int, now: int) -> None:
+    def _expire_queued_requests(
+        self, tenant: str, bucket: _TokenBucket, share: int, now: int
+    ) -> None:
         """Refuse the requests that have waited too long, and remove expired queue positions."""
         cost_ahead = max(0, -bucket.credit)
         for key, (message, arrived_ms, cost) in list(bucket.queue.items()):
@@ -157,7 +159,7 @@ class Throttle:
         )
 
 
-def _request_items(message: Any) -> tuple[Any, ...]:
+def _list_request_items(message: Any) -> tuple[Any, ...]:
     body = message.body if type(message) is commands.Command else message
     return body.items if type(body) is commands.Batch else (body,)
 
@@ -168,7 +170,7 @@ def infer_tenant(state: DirectoryState, message: Any) -> str:
     Return the first tenant with a request limit whose group the request stores, holds or looks up,
     or "" if there is none.
     """
-    for item in _request_items(message):
+    for item in _list_request_items(message):
         ids = (
             item.groups[:1]
             if type(item) in (commands.Locate, commands.PinPrefix)
@@ -201,4 +203,4 @@ def compute_request_cost(state: DirectoryState, limits: TenantLimits, message: A
         )
         if message.sequence <= last or (message.sequence > last + 1 and not deferred):
             return 0
-    return len(_request_items(message)) * SECOND // limits.requests_per_s
+    return len(_list_request_items(message)) * SECOND // limits.requests_per_s

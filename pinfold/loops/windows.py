@@ -18,7 +18,7 @@ WINDOW_CALLS: Final = 512
 WINDOW_BYTES: Final = 256 << 20
 
 
-def _call_weight(op: Op) -> int:
+def _compute_call_weight(op: Op) -> int:
     """Return how many bytes a call counts toward its batch's in-flight limit, `WINDOW_BYTES`.
 
     A minimum per call ensures that at most `WINDOW_CALLS` calls are in flight.
@@ -27,7 +27,7 @@ def _call_weight(op: Op) -> int:
 
 
 def is_long_batch(ops: Sequence[Op]) -> bool:
-    return len(ops) > 1 and sum(map(_call_weight, ops)) > WINDOW_BYTES
+    return len(ops) > 1 and sum(map(_compute_call_weight, ops)) > WINDOW_BYTES
 
 
 @define(eq=False)
@@ -71,8 +71,8 @@ class BatchWindows:
                 batch.waiting.clear()
             while batch.waiting and batch.running_weight < WINDOW_BYTES:
                 call, op = batch.waiting.popitem(last=False)
-                self._running[call] = batch, _call_weight(op)
-                batch.running_weight += _call_weight(op)
+                self._running[call] = batch, _compute_call_weight(op)
+                batch.running_weight += _compute_call_weight(op)
                 started.append(Call(call, op, batch.deadline - now))
             if not batch.waiting:
                 self.batches.remove(batch)
@@ -83,6 +83,6 @@ class BatchWindows:
             batch, weight = self._running.pop(call)
             batch.running_weight -= weight
 
-    def cancel_waiting(self, call: CallId) -> bool:
+    def cancel_waiting_call(self, call: CallId) -> bool:
         """Remove a call that has not started yet, and return whether there was one."""
         return any(batch.waiting.pop(call, None) is not None for batch in self.batches)

@@ -296,12 +296,14 @@ def _build_tuple_schema(parts: Sequence[_Schema], kind: type = tuple) -> _Schema
     """Return the schema of a tuple with a fixed number of items."""
 
     def make_items_emitter(emitters: Sequence[Emitter]) -> Emitter:
-        def emit(builder: _FunctionBuilder, value: str) -> str:
+        def emit_items(builder: _FunctionBuilder, value: str) -> str:
             names = builder.emit_unpacking(value, len(emitters))
-            items = [emit(builder, name) for emit, name in zip(emitters, names, strict=True)]
+            items = [
+                emit_items(builder, name) for emit_items, name in zip(emitters, names, strict=True)
+            ]
             return f"({_format_items(items)})"
 
-        return emit
+        return emit_items
 
     pack, builders = (
         make_items_emitter([part.pack for part in parts]),
@@ -332,7 +334,7 @@ def _build_class_schema(
         for field in attrs.fields(kind)
         if isinstance(field.default, tuple) and field.default
     }
-    defaults = plain.packed_defaults(kind)
+    defaults = plain.pack_added_field_defaults(kind)
     required = fields[: len(fields) - len(defaults)]
     encoded = required if dialect is Dialect.PROTOCOL_8 else fields
 
@@ -418,7 +420,7 @@ def _build_union_schema(members: Sequence[Any], dialect: Dialect) -> _Schema:
             gc=False,
         )
         packs[kind] = _make_tag_emitter(name, schema.pack)
-        builders[tagged] = _make_untag_emitter(schema.build)
+        builders[tagged] = _make_tag_removal_emitter(schema.build)
     raw_type: Any = reduce(or_, builders)
     if NoneType not in members:
         return _Schema(raw_type, _make_dispatch_emitter(packs), _make_dispatch_emitter(builders))
@@ -433,7 +435,7 @@ def _make_tag_emitter(name: str, pack: Emitter) -> Emitter:
     return lambda builder, value: f"({name!r}, {pack(builder, value)})"
 
 
-def _make_untag_emitter(build: Emitter) -> Emitter:
+def _make_tag_removal_emitter(build: Emitter) -> Emitter:
     return lambda builder, value: build(builder, f"{value}.value")
 
 

@@ -38,7 +38,7 @@ from pinfold.processes.probe import find_free_port
 from pinfold.settings.keys import key_file_path, make_cluster_keys
 from pinfold.settings.sources import CONFIG_NAME, Config, ConfigError, format_toml, load
 from pinfold.settings.units import parse_size_bytes
-from pinfold.transport.keys import KeyPair, strip_key
+from pinfold.transport.keys import KeyPair, strip_public_key
 
 ETCD: Final = "etcd"
 START_ATTEMPTS: Final = 3
@@ -175,12 +175,12 @@ class LocalCluster:
     @property
     def nodes(self) -> dict[str, ClusterProcess]:
         """The node processes by name, in the order of `ClusterOptions.nodes`."""
-        return self._members_of_kind(NODE)
+        return self._get_processes_of_kind(NODE)
 
     @property
     def directories(self) -> dict[str, ClusterProcess]:
         """The leader and its standbys, by name."""
-        return self._members_of_kind(DIRECTORY)
+        return self._get_processes_of_kind(DIRECTORY)
 
     def leader(self) -> str:
         """Return the name of the leading directory, waiting for an election. Raises NoAnswer."""
@@ -188,7 +188,7 @@ class LocalCluster:
             probe.fetch_status(self.endpoint, self.options.start_ms, self._key).counters
         )
         addresses = {
-            name: strip_key(member.endpoint).partition("://")[2]
+            name: strip_public_key(member.endpoint).partition("://")[2]
             for name, member in self.directories.items()
         }
         return next(
@@ -261,7 +261,7 @@ class LocalCluster:
         """
         try:
             self._prepare_cluster()
-            for member in (self._members_of_kind(ETCD) | self.directories).values():
+            for member in (self._get_processes_of_kind(ETCD) | self.directories).values():
                 self._start_with_port_retry(member)
             self._write_config(self.endpoint)
             for member in self.nodes.values():
@@ -279,7 +279,9 @@ class LocalCluster:
 
         A temporary data folder is removed, so its nodes are killed without flushing memory to SSD.
         """
-        for members in [self._members_of_kind(kind).values() for kind in (NODE, DIRECTORY, ETCD)]:
+        for members in [
+            self._get_processes_of_kind(kind).values() for kind in (NODE, DIRECTORY, ETCD)
+        ]:
             for member in members:
                 self._send_signal(member, signal.SIGCONT)
                 self._send_signal(member, signal.SIGKILL if self._is_temporary else signal.SIGTERM)
@@ -294,14 +296,14 @@ class LocalCluster:
 
     def kill(self, name: str) -> None:
         """Send SIGKILL to a process, and wait until it has exited."""
-        member = self._get_running_member(name)
+        member = self._get_running_process(name)
         self._send_signal(member, signal.SIGKILL)
         self._wait_for_exit(member, self.options.stop_ms)
         member.process = None
 
     def terminate(self, name: str) -> int:
         """Stop a process gracefully with SIGTERM, and return its exit code."""
-        member = self._get_running_member(name)
+        member = self._get_running_process(name)
         self._send_signal(member, signal.SIGCONT)
         self._send_signal(member, signal.SIGTERM)
         self._wait_for_exit(member, self.options.stop_ms)
@@ -311,13 +313,13 @@ class LocalCluster:
 
     def pause(self, name: str) -> None:
         """Suspend a process with SIGSTOP. Its connections stay open."""
-        member = self._get_running_member(name)
+        member = self._get_running_process(name)
         self._send_signal(member, signal.SIGSTOP)
         member.paused = True
 
     def resume(self, name: str) -> None:
         """Resume a paused process with SIGCONT."""
-        member = self._get_running_member(name)
+        member = self._get_running_process(name)
         self._send_signal(member, signal.SIGCONT)
         member.paused = False
 
@@ -365,19 +367,19 @@ class LocalCluster:
             time.sleep(POLL_S)
         raise ClusterError(f"these nodes are not ready: {', '.join(sorted(missing))}")
 
-    def _members_of_kind(self, kind: str) -> dict[str, ClusterProcess]:
+    def _get_processes_of_kind(self, kind: str) -> dict[str, ClusterProcess]:
         return {
             name: member for name, member in tuple(self._members.items()) if member.kind == kind
         }
 
-    def _etcd_urls(self, source: str = "") -> tuple[str, ...]:
+    def _list_etcd_urls(self, source: str = "") -> tuple[str, ...]:
         """Return the URLs at which the process `source` reaches the local etcd."""
         return tuple(
             member.endpoint.replace("tcp", "http")
-            for member in self._members_of_kind(ETCD).values()
+            for member in self._get_processes_of_kind(ETCD).values()
         )
 
-    def _base_command(self, member: ClusterProcess) -> list[str]:
+    def _build_base_command(self, member: ClusterProcess) -> list[str]:
         return [sys.executable, "-P", "-m", "pinfold"]
 
     def _is_current_incarnation(self, line: NodeLine) -> bool:
@@ -423,7 +425,7 @@ class LocalCluster:
             )
         self.directory.endpoint = self.options.endpoint
         for name in self.options.nodes:
-            if name in self.directories | self._members_of_kind(ETCD):
+            if name in self.directories | self._get_processes_of_kind(ETCD):
                 raise ConfigError(
                     f"a node cannot be named {name!r}: another process of the cluster has that name"
                 )
@@ -453,11 +455,11 @@ class LocalCluster:
             "keys.file": str(key_file_path(self.keys_folder, ADMIN)) if self.options.keys else "",
             "keys.list": "",
         }
-        values |= {"etcd.endpoints": self._etcd_urls()} if self.options.etcd_members else {}
+        values |= {"etcd.endpoints": self._list_etcd_urls()} if self.options.etcd_members else {}
         if endpoint:
             first, *others = endpoint.split(",")
             values |= {
-                "directory.bind": strip_key(first),
+                "directory.bind": strip_public_key(first),
                 "client.endpoints": (first, *others),
                 "node.directories": (first,),
             }
@@ -493,7 +495,7 @@ class LocalCluster:
         reader = self._parent_pipe[0]
         flags = [
             "--bind",
-            strip_key(member.endpoint),
+            strip_public_key(member.endpoint),
             "--ready-file",
             str(member.ready_file),
             "--parent-fd",
@@ -503,7 +505,7 @@ class LocalCluster:
             role = DIRECTORY if member.kind == DIRECTORY else f"{NODE}:{member.name}"
             flags += ["--key", str(key_file_path(self.keys_folder, role))]
         command = [
-            *self._base_command(member),
+            *self._build_base_command(member),
             "--config",
             str(self.config_file),
             *member.arguments,
@@ -512,7 +514,7 @@ class LocalCluster:
         if member.kind == ETCD:
             command = [*local_etcd.UNTIL_EOF, *member.arguments]
         elif member.kind == DIRECTORY and self.options.etcd_members:
-            command += ["--etcd", ",".join(self._etcd_urls(member.name))]
+            command += ["--etcd", ",".join(self._list_etcd_urls(member.name))]
         stdin = reader if member.kind == ETCD else subprocess.DEVNULL
         log: Any = None if not self.options.quiet else member.log_file.open("ab")
         try:
@@ -563,7 +565,7 @@ class LocalCluster:
                     f"{name} exited with code {member.exit_code}: {member.read_log_tail()}"
                 )
 
-    def _get_running_member(self, name: str) -> ClusterProcess:
+    def _get_running_process(self, name: str) -> ClusterProcess:
         member = self.member(name)
         if not member.alive:
             raise ClusterError(f"{name} is not running")

@@ -20,7 +20,7 @@ from typing import Any
 
 from pinfold.backends.base import MetadataStore, StoreError
 from pinfold.backends.metadata.ceiling import CeilingStore
-from pinfold.core.directory.recovery.restoration import floor_at
+from pinfold.core.directory.recovery.restoration import revision_floor_at
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
@@ -88,11 +88,15 @@ class DirectoryProcess:
             store.close()
             raise
 
-        def revision_floor() -> int:
+        def compute_revision_floor() -> int:
             """Return the lowest revision to use: 0 for a new cluster, else one based on the
             clock.
             """
-            return floor_at(time.time_ns()) if directory_settings.cluster or loop.store.term else 0
+            return (
+                revision_floor_at(time.time_ns())
+                if directory_settings.cluster or loop.store.term
+                else 0
+            )
 
         with ProcessHost(self._parent_fd) as host:
             loop = DirectoryLoop(
@@ -106,7 +110,7 @@ class DirectoryProcess:
                     directory_settings.shard,
                     directory_settings.shards,
                     directory_settings.cluster or store.identity.store_id,
-                    revision_floor,
+                    compute_revision_floor,
                 ),
                 roles=None if self._allowlist is None else Roles(self._allowlist),
             )

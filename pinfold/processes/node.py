@@ -120,7 +120,7 @@ class NodeProcess:
             tiers, stores = self._open_tiers(stack)
             dram = tiers.get(Tier.DRAM)
             memory_fd = dram.shared_fd if node_settings.share and isinstance(dram, DramTier) else -1
-            wire = self._listen(memory_fd)
+            wire = self._open_server_transport(memory_fd)
             stack.callback(wire.close)
             executor = ThreadedExecutor(
                 tiers, stores, workers=node_settings.workers, limit=node_settings.work_max
@@ -167,7 +167,7 @@ class NodeProcess:
         self._device_is_lost = True
         self._host.stop_reason = self._host.stop_reason or reason
 
-    def _listen(self, memory_fd: int) -> ServerWire:
+    def _open_server_transport(self, memory_fd: int) -> ServerWire:
         """Open the node's server transport. Raises KeyFileError or CannotBind.
 
         `memory_fd` is the shared memory of the DRAM tier, or -1 if it is not shared.

@@ -13,7 +13,7 @@ from pinfold.core import answers, commands, requests
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import Peer
 from pinfold.processes.serving import clock_ms
-from pinfold.transport.keys import KeyPair, make_client_identity, strip_key
+from pinfold.transport.keys import KeyPair, make_client_identity, strip_public_key
 from pinfold.transport.zmq import ClientWire
 
 RESEND_MS: Final = 200
@@ -117,7 +117,7 @@ def find_free_port() -> int:
 
 def describe_connect_failure(endpoint: str) -> str:
     """Return the reason why this host cannot connect to a server, or "" if it can."""
-    host, _, port = strip_key(endpoint).removeprefix("tcp://").rpartition(":")
+    host, _, port = strip_public_key(endpoint).removeprefix("tcp://").rpartition(":")
     if not host or not port.isdigit():
         return ""  # not a TCP address, so there is no port to test
     try:

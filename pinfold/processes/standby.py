@@ -30,7 +30,7 @@ from pinfold.backends.base import (
 from pinfold.backends.metadata.election import Election, boot_time_s
 from pinfold.backends.metadata.etcd import EtcdStore
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
-from pinfold.core.directory.recovery.restoration import floor_at
+from pinfold.core.directory.recovery.restoration import revision_floor_at
 from pinfold.core.driver import TermEnded
 from pinfold.core.errors import WorldError
 from pinfold.loops import POLL_MS_MAX
@@ -48,7 +48,7 @@ from pinfold.processes.serving import (
 from pinfold.settings import Settings, etcd, make_transport_limits
 from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
 from pinfold.settings.sources import ConfigError
-from pinfold.transport.keys import DIRECTORY, Allowlist, strip_key
+from pinfold.transport.keys import DIRECTORY, Allowlist, strip_public_key
 from pinfold.transport.zmq import ServerWire
 
 POLL_S: Final = 0.1
@@ -78,10 +78,10 @@ class ElectedDirectory:
         self._key = load_server_key(settings.keys, DIRECTORY)
         # Bind the address once as a test, so that an unusable address fails now and not during a
         # failover.
-        with self._listen("", None) as wire:
+        with self._open_server_transport("", None) as wire:
             self._address = wire.address
         self._etcd = etcd.connect_etcd(settings)
-        name = strip_key(self._address).partition("://")[2].replace("/", "_")
+        name = strip_public_key(self._address).partition("://")[2].replace("/", "_")
         self._election = Election(self._etcd, name, settings.etcd.lease_ms / 1_000)
         self._allowlist = SharedAllowlist(self._etcd)
         self._allowlist_file = (
@@ -109,11 +109,13 @@ class ElectedDirectory:
                 self.settings.directory.metrics, DIRECTORY, host, self._collect_counters
             ) as metrics_server,
         ):
-            campaign = self._start_periodic_thread(self._campaign, POLL_S, stop)
-            self._start_periodic_thread(self._measure, 5.0, stop)
-            self._start_periodic_thread(self._share_keys, 0.25, stop)
+            campaign = self._start_periodic_thread(self._run_election_step, POLL_S, stop)
+            self._start_periodic_thread(self._measure_etcd_usage, 5.0, stop)
+            self._start_periodic_thread(self._sync_allowlist, 0.25, stop)
             try:
-                while store := self._stand_by("" if metrics_server is None else metrics_server.url):
+                while store := self._wait_until_elected(
+                    "" if metrics_server is None else metrics_server.url
+                ):
                     if (code := self._serve_as_leader(store)) is not None:
                         return code
                     # Free the previous term's large state. Automatic garbage collection is
@@ -126,14 +128,14 @@ class ElectedDirectory:
                 with suppress(StoreError):
                     self._election.step(candidate=False)
 
-    def _stand_by(self, metrics_url: str) -> EtcdStore | None:
+    def _wait_until_elected(self, metrics_url: str) -> EtcdStore | None:
         """Wait as a standby until elected, then return the up-to-date metadata store.
 
         Return None if the process is asked to stop first.
         """
         host, stop = self._host, Event()
         self.log.info("standing by")
-        follower = self._start_periodic_thread(self._follow, 2 * POLL_S, stop)
+        follower = self._start_periodic_thread(self._replicate_from_etcd, 2 * POLL_S, stop)
         try:
             while not host.stop_reason:
                 self._record_iteration()
@@ -152,7 +154,7 @@ class ElectedDirectory:
                 if self._is_warm and self._announced and self._election.leading:
                     stop.set()
                 if not follower.is_alive():
-                    return self._store or self._stand_by(metrics_url)
+                    return self._store or self._wait_until_elected(metrics_url)
                 host.on_readable(tuple(select.select(host.fds, (), (), POLL_S / 4)[0]))
             return None
         finally:
@@ -166,7 +168,7 @@ class ElectedDirectory:
         settings, directory_settings = self.settings, self.settings.directory
         cluster = directory_settings.cluster or store.identity.store_id
         allowlist = None if self._key is None else Allowlist(lambda: self._allowlist.roles)
-        with store, self._listen(store.identity.store_id, allowlist) as wire:
+        with store, self._open_server_transport(store.identity.store_id, allowlist) as wire:
             loop = DirectoryLoop(
                 settings.directory_config(),
                 self._host,
@@ -179,7 +181,7 @@ class ElectedDirectory:
                     directory_settings.shard,
                     directory_settings.shards,
                     cluster,
-                    lambda: floor_at(time.time_ns()),
+                    lambda: revision_floor_at(time.time_ns()),
                 ),
             )
             loop.stats.tracer, loop.extra_counters = make_tracer(), self._collect_etcd_stats
@@ -224,7 +226,7 @@ class ElectedDirectory:
             raise StoreError(str(loop.store.failure or "etcd is not responding"))
         return code
 
-    def _listen(self, store_id: str, allowlist: Allowlist | None) -> ServerWire:
+    def _open_server_transport(self, store_id: str, allowlist: Allowlist | None) -> ServerWire:
         directory_settings, plain = self.settings.directory, self.settings.keys.plain
         return ServerWire(
             directory_settings.bind,
@@ -267,7 +269,7 @@ class ElectedDirectory:
     def _warn_sync_failure(self, reason: str) -> None:
         self.log.warn_rate_limited("etcd", "cannot synchronize with etcd; retrying", reason=reason)
 
-    def _campaign(self) -> None:
+    def _run_election_step(self) -> None:
         """Take one step of the leader election.
 
         This directory is a candidate only if its records are up to date and its main loop is not
@@ -279,7 +281,7 @@ class ElectedDirectory:
             lag_ms=round(1_000 * (boot_time_s() - self._synced_s)) if is_eligible else None,
         )
 
-    def _follow(self) -> None:
+    def _replicate_from_etcd(self) -> None:
         """Bring the standby's copy of the records up to date with etcd."""
         started_s, data = boot_time_s(), self.settings.directory.data
         try:
@@ -290,7 +292,7 @@ class ElectedDirectory:
                 election=self._election,
                 on_error=self._warn_sync_failure,
             )
-            self._store.update_replica()
+            self._store.update_standby_records()
         except StoreMissing as error:
             raise ConfigError(
                 f"{error}, but {data} has one: run `pinfold move-metadata --to etcd`"
@@ -303,7 +305,7 @@ class ElectedDirectory:
             raise
         self._is_warm, self._synced_s = self._has_keys and started_s >= self._eligible_s, started_s
 
-    def _share_keys(self) -> None:
+    def _sync_allowlist(self) -> None:
         """Refresh the allowlist from etcd, and merge in any changes to the local file."""
         if self._allowlist_file is not None:
             self._allowlist.read()
@@ -316,7 +318,7 @@ class ElectedDirectory:
                 self._allowlist.merge_file(self._election.name, self._unmerged_roles)
             self._unmerged_roles, self._has_keys = None, True
 
-    def _measure(self) -> None:
+    def _measure_etcd_usage(self) -> None:
         """Record etcd's database size and quota for the metrics."""
         with suppress(StoreDenied):
             status = self._etcd.call_with_retry("Status")

@@ -664,7 +664,7 @@ def _make_process_setting(section: str, attribute: Any) -> SettingSpec:
     )
 
 
-def _make_core_setting(section: str, attribute: Any) -> SettingSpec:
+def _make_state_machine_setting(section: str, attribute: Any) -> SettingSpec:
     name, default = attribute.name, attribute.default
     low = 0 if name in ZERO_ALLOWED or name.startswith("weight_") else 1
     high = UPPER_BOUNDS.get(name, COUNT_MAX)
@@ -691,7 +691,7 @@ def build_section_schema(section: str) -> dict[str, SettingSpec]:
     core_config = CORE_CONFIGS.get(section)
     if core_config is not None:
         specs += [
-            _make_core_setting(section, attribute)
+            _make_state_machine_setting(section, attribute)
             for attribute in attrs.fields(core_config)
             if attribute.name not in PROCESS_FIELDS
         ]

@@ -174,7 +174,7 @@ def _describe_expected_value(spec: SettingSpec) -> str:
     )
 
 
-def _text_to_toml_value(spec: SettingSpec, text: str) -> Any:
+def _parse_text_as_toml_value(spec: SettingSpec, text: str) -> Any:
     """Convert the text of a flag or variable to the equivalent TOML value. Raises ValueError."""
     text = text.removeprefix("\ufeff").strip()
     if spec.kind is SettingKind.COUNT:
@@ -188,7 +188,7 @@ def _text_to_toml_value(spec: SettingSpec, text: str) -> Any:
 
 def _convert_toml_value(spec: SettingSpec, raw: Any) -> Any:
     """Convert a TOML value to the setting's type. Raises ValueError, possibly without a message."""
-    kind, raw = spec.kind, _text_to_toml_value(spec, raw) if isinstance(raw, str) else raw
+    kind, raw = spec.kind, _parse_text_as_toml_value(spec, raw) if isinstance(raw, str) else raw
     if kind in (SettingKind.DURATION, SettingKind.SIZE) and type(raw) in (str, int, float):
         return (parse_duration_ms if kind is SettingKind.DURATION else parse_size_bytes)(str(raw))
     has_expected_type = type(raw) is {

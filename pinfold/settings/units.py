@@ -84,7 +84,9 @@ class ParseError(ValueError):
         super().__init__(f"{text[:80]!r} is not {expected}{self.cause}")
 
 
-def _split_terms(text: str, units: Collection[str], hint: str) -> list[tuple[Fraction, str]]:
+def _split_numbers_and_units(
+    text: str, units: Collection[str], hint: str
+) -> list[tuple[Fraction, str]]:
     normalized = text.strip().lower().removeprefix("+")
     if "," in normalized:
         raise ParseError(
@@ -103,7 +105,7 @@ def _split_terms(text: str, units: Collection[str], hint: str) -> list[tuple[Fra
 
 def parse_duration_ms(text: str) -> int:
     """Parse a duration into milliseconds. Raises ValueError with a user-facing message."""
-    terms = _split_terms(text, _MS_PER_UNIT, DURATION_HINT)
+    terms = _split_numbers_and_units(text, _MS_PER_UNIT, DURATION_HINT)
     if any(not unit and (number or len(terms) > 1) for number, unit in terms):
         raise ParseError(text, DURATION_HINT, "the unit is missing")
     if re.search(r"[\d.][eE]", text):
@@ -123,7 +125,7 @@ def parse_size_bytes(text: str) -> int:
 
     `G` and `GB` are 10^9, `Gi` and `GiB` 2^30. Raises ValueError with a user-facing message.
     """
-    (number, unit), *extra_terms = _split_terms(text, _BYTES_PER_UNIT, SIZE_HINT)
+    (number, unit), *extra_terms = _split_numbers_and_units(text, _BYTES_PER_UNIT, SIZE_HINT)
     size = number * _BYTES_PER_UNIT[unit]
     if extra_terms or size >= 2**63:
         raise ParseError(

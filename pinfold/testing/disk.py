@@ -111,7 +111,7 @@ class _SimulatedFile:
     current: bytearray
     durable: bytearray
 
-    def torn_content(self) -> bytes:
+    def half_written_content(self) -> bytes:
         """Return the content if only the first half of the unsynced bytes reached the disk."""
         durable = self.durable.ljust(len(self.current), b"\0")  # the file may have grown
         changed = [
@@ -156,7 +156,7 @@ class _SimulatedDisk:
                     content = {"synced bytes": file.durable, "all bytes": file.current}.get(
                         data_state
                     )
-                    files[name] = file.torn_content() if content is None else bytes(content)
+                    files[name] = file.half_written_content() if content is None else bytes(content)
                 yield CrashImage(files, self.marks, f"{description}; {name_state}, {data_state}")
 
 

@@ -127,10 +127,10 @@ class JoinsKeys(BadStore):
 
     seen_by = ("test_keys_that_look_alike_stay_apart",)
 
-    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
+    def _encode_writes(self, writes: Sequence[Write]) -> Batch:
         first: dict[Any, bytes] = {}
         batch = []
-        for table, key, frozen in super()._freeze_writes(writes):
+        for table, key, frozen in super()._encode_writes(writes):
             name = decode_key(key)
             joined = "".join(map(str, name)) if isinstance(name, tuple) and len(name) == 2 else key
             batch.append((table, first.setdefault((table, joined), key), frozen))
@@ -142,8 +142,8 @@ class ForgetsTheTable(BadStore):
 
     seen_by = ("test_tables_stay_apart",)
 
-    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
-        batch = super()._freeze_writes(writes)
+    def _encode_writes(self, writes: Sequence[Write]) -> Batch:
+        batch = super()._encode_writes(writes)
         return batch + tuple(
             (table, key, None) for key in self._deleted_keys(batch) for table in self.tables
         )
@@ -172,7 +172,7 @@ class ScansInOrderOfArrival(BadStore):
         self._check_usable()
         records = [(table, list(self._medium.tables[table].items())) for table in self.tables]
         return (
-            (table, decode_key(key), self._validator.thaw_record(table, frozen))
+            (table, decode_key(key), self._validator.decode_record(table, frozen))
             for table, items in records
             for key, frozen in items
         )
@@ -252,7 +252,7 @@ class ScansWhatIsThereNow(BadStore):
         for table, key in keys:
             frozen = self._medium.tables[table].get(key)
             if frozen is not None:
-                yield table, decode_key(key), self._validator.thaw_record(table, frozen)
+                yield table, decode_key(key), self._validator.decode_record(table, frozen)
 
 
 class LoadsEverythingToScan(BadStore):
@@ -325,9 +325,9 @@ class AppliesTheFirstWrite(BadStore):
         "test_deletes_and_puts_of_one_commit_keep_their_order",
     )
 
-    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
+    def _encode_writes(self, writes: Sequence[Write]) -> Batch:
         first_writes: dict[tuple[str, bytes], Any] = {}
-        for table, key, frozen in super()._freeze_writes(writes):
+        for table, key, frozen in super()._encode_writes(writes):
             first_writes.setdefault((table, key), frozen)
         return tuple((table, key, frozen) for (table, key), frozen in first_writes.items())
 
@@ -337,8 +337,8 @@ class DeletesLast(BadStore):
 
     seen_by = ("test_deletes_and_puts_of_one_commit_keep_their_order",)
 
-    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
-        return tuple(sorted(super()._freeze_writes(writes), key=lambda write: write[2] is None))
+    def _encode_writes(self, writes: Sequence[Write]) -> Batch:
+        return tuple(sorted(super()._encode_writes(writes), key=lambda write: write[2] is None))
 
 
 class ForgetsDeletes(BadStore):
@@ -350,8 +350,8 @@ class ForgetsDeletes(BadStore):
         "test_tables_stay_apart",
     )
 
-    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
-        return tuple(write for write in super()._freeze_writes(writes) if write[2] is not None)
+    def _encode_writes(self, writes: Sequence[Write]) -> Batch:
+        return tuple(write for write in super()._encode_writes(writes) if write[2] is not None)
 
 
 class DeletesUntilReopened(BadStore):
@@ -401,11 +401,11 @@ class AppliesUntilItFails(BadStore):
         "test_a_large_commit_is_one_commit",
     )
 
-    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
+    def _encode_writes(self, writes: Sequence[Write]) -> Batch:
         batch: list[Any] = []
         try:
             for write in writes:
-                batch.extend(super()._freeze_writes([write]))
+                batch.extend(super()._encode_writes([write]))
         except StoreError:
             self._apply_batch(tuple(batch))
             raise
@@ -483,7 +483,7 @@ class LeavesHalfOfWhatFailed(BadStore):
     def commit(self, writes: Sequence[Write]) -> Outcome:
         outcome = super().commit(writes)
         if outcome is Outcome.NOT_DONE:
-            self._apply_batch(self._freeze_writes(writes)[: len(writes) // 2])
+            self._apply_batch(self._encode_writes(writes)[: len(writes) // 2])
         return outcome
 
 
@@ -538,7 +538,7 @@ class TearsWhatIsUnknown(BadStore):
         torn = bool(self._faults) and self._faults[0] is Fault.UNKNOWN_LOST
         outcome = super().commit(writes)
         if torn and outcome is Outcome.UNKNOWN:
-            self._apply_batch(self._freeze_writes(writes)[: len(writes) // 2])
+            self._apply_batch(self._encode_writes(writes)[: len(writes) // 2])
         return outcome
 
 

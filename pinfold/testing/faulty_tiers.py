@@ -93,13 +93,15 @@ class ReadsUnsealed(MemoryTier):
     writes.
     """
 
-    def _find_sealed(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> StoredInstance:
+    def _find_verified_instance(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> StoredInstance:
         stored = self._find_instance(instance, spec)
         if not stored.sealed_manifest and all(
             stored.checksums[block] is not None for block in blocks
         ):
             return stored
-        return super()._find_sealed(instance, spec, blocks)
+        return super()._find_verified_instance(instance, spec, blocks)
 
 
 class OverwritesSealed(MemoryTier):

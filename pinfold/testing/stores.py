@@ -380,7 +380,7 @@ class StoreContents(StoreKit):
             for start in range(0, SCAN_RECORDS, 100):
                 self.put(
                     store,
-                    *(("small", n, self._make_wide_record(n)) for n in range(start, start + 100)),
+                    *(("small", n, self._make_large_record(n)) for n in range(start, start + 100)),
                 )
             tracemalloc.start()
             try:
@@ -392,7 +392,7 @@ class StoreContents(StoreKit):
             limit = SCAN_RECORDS * SCAN_RECORD_BYTES // SCAN_MEMORY_DIVISOR
             assert_true(peak < limit, f"a scan took {peak} bytes at its peak, more than {limit}")
 
-    def _make_wide_record(self, number: int) -> Small:
+    def _make_large_record(self, number: int) -> Small:
         return Small(number, "", number.to_bytes(4, "big") * (SCAN_RECORD_BYTES // 4))
 
     def test_what_could_not_come_back_is_refused(self) -> None:

@@ -47,7 +47,7 @@ def _flatten_union(union: Any) -> list[type]:
     )
 
 
-def all_events() -> list[str]:
+def list_event_names() -> list[str]:
     """Return every state machine input, as `machine: Event` or `machine: Event Payload`."""
     names = []
     for machine, (_, union) in MACHINES.items():
@@ -59,7 +59,7 @@ def all_events() -> list[str]:
     return names
 
 
-def all_preconditions() -> list[str]:
+def list_precondition_names() -> list[str]:
     """Return every precondition of every transition, as `transition: precondition`."""
     return [
         f"{transition.name}: {check.name}"
@@ -76,7 +76,7 @@ class Coverage:
       precondition passes, because their body changes nothing.
     - `refused`: failed preconditions, as `transition: precondition`.
     - `given`: refusals that a state machine created during a step, as `machine: Reason`.
-    - `events`: events received, in the format of `all_events`.
+    - `events`: events received, in the format of `list_event_names`.
     """
 
     taken: set[str] = field(factory=set)
@@ -84,20 +84,20 @@ class Coverage:
     given: set[str] = field(factory=set)
     events: set[str] = field(factory=set)
 
-    def untaken_transitions(self) -> list[str]:
+    def list_uncovered_transitions(self) -> list[str]:
         return [
             transition.name for transition in table.TRANSITIONS if transition.name not in self.taken
         ]
 
-    def unfailed_preconditions(self) -> list[str]:
-        return [name for name in all_preconditions() if name not in self.refused]
+    def list_uncovered_preconditions(self) -> list[str]:
+        return [name for name in list_precondition_names() if name not in self.refused]
 
-    def unused_refusal_reasons(self) -> list[str]:
+    def list_uncovered_refusals(self) -> list[str]:
         given = {name.partition(": ")[2] for name in self.given}
         return [reason for reason in REFUSALS if reason not in given]
 
-    def unreceived_events(self) -> list[str]:
-        return [name for name in all_events() if name not in self.events]
+    def list_uncovered_events(self) -> list[str]:
+        return [name for name in list_event_names() if name not in self.events]
 
     def merge(self, other: Coverage) -> None:
         self.taken |= other.taken
@@ -125,12 +125,12 @@ def record_coverage() -> Iterator[Coverage]:
     for machine, (owner, _) in MACHINES.items():
         owner.step = _instrument_step(coverage, machine, owner.step, active_machines)
 
-    def recording_init(refusal: Refusal, reason: str, *args: Any, **kwargs: Any) -> None:
+    def init_and_record_refusal(refusal: Refusal, reason: str, *args: Any, **kwargs: Any) -> None:
         original_init(refusal, reason, *args, **kwargs)
         if active_machines and active_machines[-1]:
             coverage.given.add(f"{active_machines[-1]}: {reason}")
 
-    Refusal.__init__ = recording_init  # type: ignore[method-assign,assignment]
+    Refusal.__init__ = init_and_record_refusal  # type: ignore[method-assign,assignment]
     try:
         yield coverage
     finally:
@@ -144,7 +144,7 @@ def record_coverage() -> Iterator[Coverage]:
 def _instrument_step(
     coverage: Coverage, machine: str, step: Callable[..., Any], active_machines: list[str]
 ) -> Callable[..., Any]:
-    def recording_step(self: Any, event: Any, now: int) -> Any:
+    def step_and_record_event(self: Any, event: Any, now: int) -> Any:
         _record_event(coverage, machine, event)
         # An `Explain` query only evaluates preconditions as a dry run, so it does not count as
         # coverage.
@@ -156,7 +156,7 @@ def _instrument_step(
             if getattr(self.state, "halted", ""):
                 coverage.given.add(f"{machine}: {self.state.halted.partition(':')[0]}")
 
-    return recording_step
+    return step_and_record_event
 
 
 def _record_event(coverage: Coverage, machine: str, event: Any) -> None:
@@ -177,13 +177,13 @@ def _instrument_transition(
     body = transition.body
     last = len(transition.checks) - 1
 
-    def recording_body(group: Group, copy: Copy, facts: Facts) -> Any:
+    def run_and_record_transition(group: Group, copy: Copy, facts: Facts) -> Any:
         if active_machines and active_machines[-1]:
             coverage.taken.add(transition.name)
         return body(group, copy, facts)
 
     def instrument_check(index: int, check: Precondition) -> Precondition:
-        def recording_predicate(group: Group, copy: Copy, facts: Facts) -> bool:
+        def evaluate_and_record(group: Group, copy: Copy, facts: Facts) -> bool:
             passed = check.predicate(group, copy, facts)
             if not active_machines or not active_machines[-1]:
                 return passed
@@ -197,11 +197,11 @@ def _instrument_transition(
                 coverage.taken.add(transition.name)
             return passed
 
-        return evolve(check, predicate=recording_predicate)
+        return evolve(check, predicate=evaluate_and_record)
 
     return evolve(
         transition,
-        body=recording_body,
+        body=run_and_record_transition,
         checks=tuple(
             instrument_check(index, check) for index, check in enumerate(transition.checks)
         ),

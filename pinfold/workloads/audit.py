@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from pinfold.backends.metadata.lmdb import LmdbStore
-from pinfold.core.audit import Finding, audit_cluster, find_unsettled
+from pinfold.core.audit import Finding, audit_cluster, find_unfinished_work
 from pinfold.core.directory import Directory
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryState
 from pinfold.core.errors import WorldError
@@ -30,7 +30,7 @@ from pinfold.settings import Settings
 from pinfold.settings.keys import load_client_key
 from pinfold.settings.sources import load
 from pinfold.settings.stores import open_shared_store
-from pinfold.transport.keys import KeyPair, strip_key
+from pinfold.transport.keys import KeyPair, strip_public_key
 from pinfold.transport.zmq import ClientWire
 
 PAGE_ENTRIES: Final = 500
@@ -50,17 +50,21 @@ def load_stored_state(folder: Path) -> DirectoryState:
 def fetch_inventory(endpoint: str, key: KeyPair | None = None) -> list[InventoryEntry]:
     """Fetch all pages of a node's inventory. Raises WorldError if the node does not respond."""
     entries: list[InventoryEntry] = []
-    with ClientWire(f"client/audit-{clock_ms()}-{strip_key(endpoint)[-5:]}", key=key) as wire:
+    with ClientWire(
+        f"client/audit-{clock_ms()}-{strip_public_key(endpoint)[-5:]}", key=key
+    ) as wire:
         more, after = True, NO_COPY
         while more:
-            page = _fetch_page(wire, endpoint, after, f"page-{len(entries)}")
+            page = _fetch_inventory_page(wire, endpoint, after, f"page-{len(entries)}")
             entries += page.entries
             more = page.more
             after = page.entries[-1].copy if page.entries else after
     return entries
 
 
-def _fetch_page(wire: ClientWire, endpoint: str, after: CopyId, token: str) -> CopiesListed:
+def _fetch_inventory_page(
+    wire: ClientWire, endpoint: str, after: CopyId, token: str
+) -> CopiesListed:
     deadline, retry_at = clock_ms() + TIMEOUT_MS, 0
     while clock_ms() < deadline:
         if clock_ms() >= retry_at:
@@ -97,7 +101,7 @@ def scan_shared_store(folder: Path | str) -> tuple[list[InventoryEntry], list[Fi
     return [*verified.values(), *unpublished], damaged
 
 
-def list_unsettled(state: DirectoryState, stores: Mapping[str, Path]) -> list[str]:
+def list_quiescence_blockers(state: DirectoryState, stores: Mapping[str, Path]) -> list[str]:
     """Describe everything that keeps the cluster from being idle.
 
     That is open sessions, holds, unfinished state transitions and orphaned objects.
@@ -105,7 +109,7 @@ def list_unsettled(state: DirectoryState, stores: Mapping[str, Path]) -> list[st
     unsettled = [
         f"session {session.name or session.id} is open" for session in state.sessions.values()
     ]
-    unsettled += [finding.what for finding in find_unsettled(state)]
+    unsettled += [finding.what for finding in find_unfinished_work(state)]
     for name, folder in stores.items():
         store = open_shared_store(folder)
         listed = state.copies_at.get(NodeName(name), {})

@@ -88,7 +88,7 @@ class ServiceScore:
         return found
 
 
-def score_service(
+def score_availability(
     calls: Sequence[ScoredCall], baseline: Sequence[ScoredCall], faulty: Sequence[str]
 ) -> ServiceScore:
     """Compare the calls that depended only on healthy components with the fault-free baseline."""
@@ -129,7 +129,7 @@ class OpenLoopLoad(ReplayingClient):
 
     def fill_cache(self, groups: int) -> None:
         for batch in split_batches(range(groups)):
-            self._call_all("put", [self._make_put() for _ in batch], CALL_MS)
+            self._call_all_and_record("put", [self._make_put() for _ in batch], CALL_MS)
 
     def run(self, seconds: float, *, unscored_s: float = 0) -> list[ScoredCall]:
         """Apply the load for a warm-up of `unscored_s`, then for `seconds`.
@@ -166,9 +166,9 @@ class OpenLoopLoad(ReplayingClient):
 
     def _make_op(self, step: str, node: str) -> Op:
         if step == "get":
-            return GetGroup(self.held[node][self._rng.below(len(self.held[node]))].group)
+            return GetGroup(self.held[node][self._rng.random_below(len(self.held[node]))].group)
         if step == "sample":  # a recent group, which may have been moved, spilled or evicted
-            return GetGroup(self._recent[self._rng.below(len(self._recent))])
+            return GetGroup(self._recent[self._rng.random_below(len(self._recent))])
         return self._make_put(node if step == "move" else "")
 
     def _record_result(self, op: Op, outcome: CallResult) -> None:
@@ -191,7 +191,7 @@ class OpenLoopLoad(ReplayingClient):
         self._recent.append(put.spec.group)
         return evolve(put, node=NodeName(node))
 
-    def renew_holds(self) -> None:
+    def replace_oldest_pinned_groups(self) -> None:
         """Release each node's oldest pinned groups, and pin new ones until the node has enough."""
         deadline = time.monotonic() + RECOVER_S
         for node, held in self.held.items():
@@ -200,21 +200,21 @@ class OpenLoopLoad(ReplayingClient):
             while len(held) < HELD_GROUPS:
                 if time.monotonic() > deadline:
                     raise WorldError(f"{node} accepts no groups although no fault is active")
-                outcomes = self._call_all(
+                outcomes = self._call_all_and_record(
                     "put", [self._make_put(node, pin=True) for _ in range(RENEWED_GROUPS)], CALL_MS
                 )
                 done = [outcome.value for outcome in outcomes if isinstance(outcome.value, PutDone)]
                 placed = [
                     put
                     for put, record in zip(done, self._describe_groups(done), strict=True)
-                    if _is_held(put, node, record)
+                    if _is_still_pinned_on_node(put, node, record)
                 ]
                 self._unpin_groups([put for put in done if put not in placed])
                 held.extend(placed)
                 self.held_ever += len(placed)
                 time.sleep(0 if placed else 0.5)
 
-    def audit_holds(self, node: str) -> list[PutDone]:
+    def find_lost_pinned_groups(self, node: str) -> list[PutDone]:
         """Read all of a node's pinned groups.
 
         Return the groups whose pin or copy is gone, and remove them from `held`.
@@ -227,10 +227,14 @@ class OpenLoopLoad(ReplayingClient):
                     f"LIVE-1: {len(unverified)} pinned groups of {node} stay unreadable after the "
                     "fault"
                 )
-            reads = self._call_all("get", [GetGroup(put.group) for put in unverified], CALL_MS)
+            reads = self._call_all_and_record(
+                "get", [GetGroup(put.group) for put in unverified], CALL_MS
+            )
             batch, unverified = unverified, []
             for put, read, record in zip(batch, reads, self._describe_groups(batch), strict=True):
-                if record.reason in ("", "UnknownGroup") and not _is_held(put, node, record):
+                if record.reason in ("", "UnknownGroup") and not _is_still_pinned_on_node(
+                    put, node, record
+                ):
                     lost.append(put)
                 elif (
                     not self._verify_read(put.group, self.options.group_blocks, read)
@@ -242,17 +246,17 @@ class OpenLoopLoad(ReplayingClient):
         return lost
 
     def _describe_groups(self, puts: Sequence[PutDone]) -> list[CallResult]:
-        return self._call_all(
+        return self._call_all_and_record(
             "describe", [Ask(Describe(Peer(""), "", put.group)) for put in puts], CALL_MS
         )
 
     def _unpin_groups(self, puts: Sequence[PutDone]) -> None:
-        self._call_all(
+        self._call_all_and_record(
             "unpin", [Do(Unpin(put.hold)) for put in puts if put.hold is not None], CALL_MS
         )
 
 
-def _is_held(put: PutDone, node: str, record: CallResult) -> bool:
+def _is_still_pinned_on_node(put: PutDone, node: str, record: CallResult) -> bool:
     found = record.value
     return (
         isinstance(found, Described)

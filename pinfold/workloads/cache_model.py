@@ -28,7 +28,7 @@ def make_group_ids(chain: Iterable[Hashable]) -> list[GroupId]:
     return [GroupId(blake2b(repr(block).encode(), digest_size=16).digest()) for block in chain]
 
 
-def model_exact_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> Iterator[int]:
+def simulate_ideal_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> Iterator[int]:
     """Yield each request's usable prefix length in an ideal LRU cache of `capacity` chunks.
 
     The cache evicts the tail of a chain before its head.
@@ -42,7 +42,7 @@ def model_exact_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> Iter
             order.popitem(last=False)
 
 
-def model_usable_hits(
+def simulate_usable_hits(
     chains: Iterable[Sequence[GroupId]], capacity: int, policy: str = ADAPTIVE
 ) -> Iterator[int]:
     """Yield each request's usable prefix length in a cache of `capacity` chunks.
@@ -59,7 +59,7 @@ def model_usable_hits(
     leaves: list[tuple[Score, int, GroupId]] = []  # a heap; outdated entries are skipped
     clock = touches = 0
 
-    def push_if_leaf(group: GroupId | None) -> None:
+    def queue_for_eviction_if_leaf(group: GroupId | None) -> None:
         if group is not None and group in cached and not children[group]:
             heappush(
                 leaves,
@@ -69,7 +69,7 @@ def model_usable_hits(
     for now, chain in enumerate(chains):
         counts = [cached[group].accesses if group in cached else 0 for group in chain]
         yield counts.index(0) if 0 in counts else len(chain)
-        model.advance_epoch(clock, capacity)
+        model.advance_period(clock, capacity)
         values = (
             model.observe_request(chain, counts)
             if policy == ADAPTIVE
@@ -89,7 +89,7 @@ def model_usable_hits(
                 clock + bonus,
             )
         clock += counts.count(0)
-        push_if_leaf(parent)
+        queue_for_eviction_if_leaf(parent)
         limit = low if len(cached) > high else high
         while len(cached) > limit:
             _, touch, group = heappop(leaves)
@@ -97,4 +97,4 @@ def model_usable_hits(
                 del children[group]
                 parent = cached.pop(group).parent
                 children[parent] -= 1
-                push_if_leaf(parent)
+                queue_for_eviction_if_leaf(parent)

@@ -1,7 +1,7 @@
 """The client wrapper for workload processes, with batched calls and refusals as return values.
 
     with Caller(endpoint, "c1", seed=7) as caller:
-        [located] = caller.call_all([Ask(Locate(...))], timeout_ms=5_000)  # results in order
+        [located] = caller.call_concurrently([Ask(Locate(...))], timeout_ms=5_000)  # in order
 
 Workers that replay, move or inspect groups use it to issue operations directly and count refusals.
 """
@@ -114,7 +114,7 @@ class Caller:
         """Return a counter of the client state machine, such as `retries` or `stale_routes`."""
         return self._loop.machine.state.counters.get(name, 0)
 
-    def call_all(self, ops: Sequence[Op], timeout_ms: int) -> list[CallResult]:
+    def call_concurrently(self, ops: Sequence[Op], timeout_ms: int) -> list[CallResult]:
         """Run `ops` concurrently and return their results in the same order.
 
         Raises WorldError if the client library fails to complete a call (ANSWER-1).
@@ -123,14 +123,14 @@ class Caller:
         ended_ns = [started_ns] * len(ops)
         futures = self._loop.submit_all([(op, None) for op in ops], timeout_ms)
         for index, future in enumerate(futures):
-            future.add_done_callback(_make_end_recorder(ended_ns, index))
+            future.add_done_callback(_make_end_time_callback(ended_ns, index))
         return [
             self._await_result(future, timeout_ms, ended_ns, index, started_ns)
             for index, future in enumerate(futures)
         ]
 
     def call(self, op: Op, timeout_ms: int) -> CallResult:
-        return self.call_all([op], timeout_ms)[0]
+        return self.call_concurrently([op], timeout_ms)[0]
 
     def submit(self, op: Op, timeout_ms: int) -> Future[CallResult]:
         """Start one call without waiting for it."""
@@ -159,7 +159,7 @@ def history_file(folder: Path, at_ns: int) -> Path:
     return folder / f"{at_ns // (HISTORY_FILE_MINUTES * MINUTE_NS):08}.jsonl"
 
 
-def _make_end_recorder(ended_ns: list[int], index: int) -> Callable[[Future[Done]], None]:
+def _make_end_time_callback(ended_ns: list[int], index: int) -> Callable[[Future[Done]], None]:
     def record_end_time(_future: Future[Done]) -> None:
         ended_ns[index] = time.perf_counter_ns()
 

@@ -136,7 +136,7 @@ class ReplayingClient:
         self._read_prefix(prefix)
         written = self._put_groups(chain[len(prefix) :], name)
         yield [group.hex() for group in (*(route.group for route in prefix), *written)]
-        self._call_one("unpin", Do(ReleaseRequest(name)), CALL_MS)
+        self._call_and_record("unpin", Do(ReleaseRequest(name)), CALL_MS)
         tally.degraded += self._degraded
         for counter, before in self._last_counters.items():
             current = self.caller.read_counter(counter)
@@ -145,7 +145,7 @@ class ReplayingClient:
 
     def _pin_prefix(self, chain: Sequence[generator.PromptGroup], name: str) -> list[Route]:
         prefix = generator.find_prefix(
-            chain, name, lambda op: self._call_one("pin", op, CALL_MS).value
+            chain, name, lambda op: self._call_and_record("pin", op, CALL_MS).value
         )
         for route in prefix:
             self.tally.hit_blocks += route.blocks
@@ -160,7 +160,9 @@ class ReplayingClient:
         loads = [
             load.op for load in chains.make_load_requests([route.group for route in prefix], None)
         ]
-        for route, outcome in zip(prefix, self._call_all("get", loads, READ_MS), strict=True):
+        for route, outcome in zip(
+            prefix, self._call_all_and_record("get", loads, READ_MS), strict=True
+        ):
             if not route.address:  # a route without a node address refers to the shared store
                 self.tally.record_latency("bring", outcome.ns)
             self._degraded |= not self._verify_read(route.group, route.blocks, outcome)
@@ -196,7 +198,7 @@ class ReplayingClient:
         """
         written: list[GroupId] = []
         for batch in split_batches(missing):
-            outcomes = self._call_all(
+            outcomes = self._call_all_and_record(
                 "put", generator.make_puts(batch, request=name, keep_pin=True), CALL_MS
             )
             written += [
@@ -206,7 +208,7 @@ class ReplayingClient:
                 break
         return written
 
-    def take_report(self) -> dict[str, Any]:
+    def take_statistics(self) -> dict[str, Any]:
         """Flush the call history, then return the statistics and problems for the parent process
         and reset them.
         """
@@ -215,11 +217,13 @@ class ReplayingClient:
         self.tally, self.problems = Tally(), []
         return report
 
-    def _call_one(self, operation: str, op: Any, timeout_ms: int) -> CallResult:
-        return self._call_all(operation, [op], timeout_ms)[0]
+    def _call_and_record(self, operation: str, op: Any, timeout_ms: int) -> CallResult:
+        return self._call_all_and_record(operation, [op], timeout_ms)[0]
 
-    def _call_all(self, operation: str, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
-        outcomes = self.caller.call_all(ops, timeout_ms)
+    def _call_all_and_record(
+        self, operation: str, ops: Sequence[Any], timeout_ms: int
+    ) -> list[CallResult]:
+        outcomes = self.caller.call_concurrently(ops, timeout_ms)
         for outcome in outcomes:
             self.tally.record(operation, outcome.ns)
             if outcome.refusal is not None:
@@ -250,7 +254,7 @@ def main() -> int:
                     send_to_parent({"holding": message["serve"], "groups": groups})
                     if next(messages, None) is None:
                         return 0
-            send_to_parent({"done": message["serve"]} | client.take_report())
+            send_to_parent({"done": message["serve"]} | client.take_statistics())
     return 0
 
 

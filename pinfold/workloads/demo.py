@@ -35,7 +35,7 @@ from pinfold.core.ids import SLOT_BYTES, GroupId, slots_of
 from pinfold.metrics import DIRECTORY
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.units import format_size
-from pinfold.workloads.audit import list_unsettled, load_stored_state
+from pinfold.workloads.audit import list_quiescence_blockers, load_stored_state
 from pinfold.workloads.client import WorkerOptions
 from pinfold.workloads.faults import FaultInjector, FaultSchedule, PinHolder, Progress
 from pinfold.workloads.report import Report, Sample, Tally
@@ -86,7 +86,7 @@ class TierCapacities:
     store: int
 
     @classmethod
-    def for_capacity(cls, capacity: int, group_blocks: int) -> TierCapacities:
+    def split_total_capacity(cls, capacity: int, group_blocks: int) -> TierCapacities:
         """Split a total capacity among the nodes' tiers and the shared store.
 
         A third of a node is DRAM and the remainder is SSD. DRAM also gets the space that a node
@@ -182,7 +182,7 @@ class WorkloadRun:
             capacity = 2 * sum(len(request.hash_ids) for request in self.requests)
         elif capacity == 0:
             capacity = blocks // 3
-        capacities = TierCapacities.for_capacity(capacity, options.group_blocks)
+        capacities = TierCapacities.split_total_capacity(capacity, options.group_blocks)
         self.report.settings = asdict(
             options,
             filter=lambda attribute, _: attribute.name not in ("job", "seed", "keep", "minutes"),
@@ -217,7 +217,7 @@ class WorkloadRun:
 
     def _run_workload(self, cluster: LocalCluster) -> None:
         options, pool, poller = self.options, WorkerPool(), StatusPoller(cluster.endpoint)
-        injector = self._make_injector(cluster, poller, pool)
+        injector = self._make_fault_injector(cluster, poller, pool)
         with ExitStack() as stack:
             stack.callback(injector.abort)
             stack.callback(pool.kill_all)
@@ -226,7 +226,7 @@ class WorkloadRun:
             poller.start()
             for index in range(options.clients):
                 self._start_client(pool, cluster, index)
-            self._start_helpers(pool, cluster)
+            self._start_helper_processes(pool, cluster)
             self._await_workers_ready(pool)
             self._started_at = self._last_progress_at = time.monotonic()
             if options.faults:
@@ -235,7 +235,7 @@ class WorkloadRun:
                 self._assign_requests(pool, injector)
                 self._handle_messages(pool, pool.poll(0.1), cluster, poller)
                 injector.raise_if_failed()
-                self._check_liveness(cluster, injector.down)
+                self._check_for_crash_or_stall(cluster, injector.down)
             self.report.seconds = time.monotonic() - self._started_at
             injector.raise_if_failed()
             for worker, message in pool.shut_down(self.quiesce_timeout_s):
@@ -243,12 +243,17 @@ class WorkloadRun:
             poller.poll_status()
             self._collect_counters(poller, injector)
 
-    def _make_injector(
+    def _make_fault_injector(
         self, cluster: LocalCluster, poller: StatusPoller, pool: WorkerPool
     ) -> FaultInjector:
         plan = FaultSchedule.from_seed(self.options.seed, len(self.requests), NODES)
         return FaultInjector(
-            plan, cluster, poller, self._progress, kill_holder=self._kill_pin_holder, log=self._log
+            plan,
+            cluster,
+            poller,
+            self._progress,
+            kill_holder=self._kill_client_with_pins,
+            log=self._log,
         )
 
     def _fraction_done(self) -> float:
@@ -278,7 +283,7 @@ class WorkloadRun:
             )
         )
 
-    def _start_helpers(self, pool: WorkerPool, cluster: LocalCluster) -> None:
+    def _start_helper_processes(self, pool: WorkerPool, cluster: LocalCluster) -> None:
         worker_options = {
             "job": asdict(self._make_worker_options(cluster, "mover", 0)),
             "nodes": NODES,
@@ -308,7 +313,11 @@ class WorkloadRun:
         Requests after the scheduled start of the next fault wait until the cluster has recovered
         from the current fault.
         """
-        limit = injector.schedule.request_limit(injector.completed) if self.options.faults else None
+        limit = (
+            injector.schedule.max_requests_after_faults(injector.completed)
+            if self.options.faults
+            else None
+        )
         for worker in pool.workers:
             if worker.task or not worker.ready or worker.serving is not None or not self._todo:
                 continue
@@ -333,13 +342,13 @@ class WorkloadRun:
             if message is None:
                 continue
             if "holding" in message:
-                self._on_client_holding(pool, worker, message["groups"], cluster)
+                self._on_client_paused_with_pins(pool, worker, message["groups"], cluster)
             elif "done" in message:
                 self._done += 1
                 self._last_progress_at = time.monotonic()
                 self._progress.advance_to(self._done)
                 for helper in (each for each in pool.workers if each.task):
-                    helper.add_work()
+                    helper.queue_helper_work()
                 self._sample_progress(cluster, pool, poller)
 
     def _sample_progress(
@@ -376,7 +385,7 @@ class WorkloadRun:
             self.report.problems += message["problems"]
             worker.serving = None
 
-    def _check_liveness(self, cluster: LocalCluster, expected_down: str = "") -> None:
+    def _check_for_crash_or_stall(self, cluster: LocalCluster, expected_down: str = "") -> None:
         """Raise WorldError if a server other than `expected_down` exited, or if the run stalled."""
         for member in [member for member in cluster.ended() if member.name != expected_down]:
             raise WorldError(
@@ -389,7 +398,7 @@ class WorkloadRun:
                 "requests completed"
             )
 
-    def _kill_pin_holder(self) -> PinHolder | None:
+    def _kill_client_with_pins(self) -> PinHolder | None:
         """Have the main thread kill a client that holds pins, and wait for the kill.
 
         Called from the fault thread. Return None if the run ends first.
@@ -400,7 +409,7 @@ class WorkloadRun:
                 return self._killed_holders.get(timeout=0.2)
         return None
 
-    def _on_client_holding(
+    def _on_client_paused_with_pins(
         self, pool: WorkerPool, worker: Worker, groups: list[str], cluster: LocalCluster
     ) -> None:
         """Kill and replace a client that has paused before releasing its pins.
@@ -437,8 +446,8 @@ class WorkloadRun:
         unsettled = ["no status was received"]
         while unsettled and time.monotonic() < deadline:
             time.sleep(0.5)
-            unsettled = list_unsettled(load_stored_state(cluster.store_folder), stores)
-        self._check_liveness(cluster)
+            unsettled = list_quiescence_blockers(load_stored_state(cluster.store_folder), stores)
+        self._check_for_crash_or_stall(cluster)
         if unsettled:
             self._record_violation(
                 f"LIVE-1: not quiescent after {self.quiesce_timeout_s:.0f} s: "

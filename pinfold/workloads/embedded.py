@@ -109,7 +109,7 @@ class EmbeddedRun:
         for number, request in enumerate(self.requests):
             self._serve_request(number, request)
             if number % interval == 0:
-                self._take_sample()
+                self._record_progress_sample()
                 if self._progress is not None:
                     self._progress(number)
         self.report.seconds = perf_counter() - started
@@ -121,7 +121,9 @@ class EmbeddedRun:
         chain = generator.make_groups(request, self.options.group_blocks, self.template)
         tally.requests += 1
         tally.blocks += len(request.hash_ids)
-        prefix = generator.find_prefix(chain, name, lambda op: self._timed_call("pin", op))
+        prefix = generator.find_prefix(
+            chain, name, lambda op: self._call_and_record_latency("pin", op)
+        )
         for route in prefix:
             tally.hit_blocks += route.blocks
             tier = route.tier.name.lower()
@@ -131,10 +133,12 @@ class EmbeddedRun:
             if not self._put_group(group, name):
                 self.skipped += len(chain) - len(prefix) - offset
                 break
-        self._timed_call("unpin", Do(ReleaseRequest(name)))
+        self._call_and_record_latency("unpin", Do(ReleaseRequest(name)))
 
     def _read_group(self, route: Route) -> None:
-        result = self._timed_call("get", chains.make_load_requests([route.group], None)[0].op)
+        result = self._call_and_record_latency(
+            "get", chains.make_load_requests([route.group], None)[0].op
+        )
         if not isinstance(result, GotGroup):
             self.report.problems.append(f"a pinned copy {route.copy} could not be read: {result}")
             return
@@ -148,9 +152,9 @@ class EmbeddedRun:
         [put] = generator.make_puts(
             [group], with_bytes=self.options.with_bytes, request=name, keep_pin=True
         )
-        return isinstance(self._timed_call("put", put, PUT_TIMEOUT_MS), PutDone)
+        return isinstance(self._call_and_record_latency("put", put, PUT_TIMEOUT_MS), PutDone)
 
-    def _timed_call(self, operation: str, op: Any, timeout_ms: int = 60_000) -> Any:
+    def _call_and_record_latency(self, operation: str, op: Any, timeout_ms: int = 60_000) -> Any:
         """Make one call, and return its value or its refusal. Refusals are counted."""
         started = perf_counter_ns()
         outcome = self.cluster.call(CLIENT, op, timeout_ms)
@@ -161,7 +165,7 @@ class EmbeddedRun:
         assert isinstance(outcome, Done)
         return outcome.value
 
-    def _take_sample(self) -> None:
+    def _record_progress_sample(self) -> None:
         tally = self.report.tally
         capacity = max(1, self.cluster.node("n1").config.capacity)
         used = sum(self.cluster.state.used.values())

@@ -22,7 +22,7 @@ from pinfold.metrics import DIRECTORY
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.keys import key_file_path
 from pinfold.testing.chaos.cluster import CLIENT, ChaosCluster
-from pinfold.workloads.availability import OpenLoopLoad, ScoredCall, score_service
+from pinfold.workloads.availability import OpenLoopLoad, ScoredCall, score_availability
 from pinfold.workloads.calls import Caller
 from pinfold.workloads.demo import NODES, STORE, WorkloadOptions
 from pinfold.workloads.faults import RECOVER_S
@@ -62,7 +62,9 @@ def _kill_with_slow_dns(cluster: ChaosCluster, node: str, _other: str) -> None:
     cluster.kill(node)  # the node's peers now resolve its address repeatedly
 
 
-def _make_scenario_pair(inject: Callable[[ChaosCluster, str], object]) -> list[FaultScenario]:
+def _make_node_and_directory_scenarios(
+    inject: Callable[[ChaosCluster, str], object],
+) -> list[FaultScenario]:
     """Return two scenarios that apply `inject`: one to a node and one to the directory."""
     return [
         FaultScenario("{a}", lambda cluster, a, _: inject(cluster, a)),
@@ -71,10 +73,10 @@ def _make_scenario_pair(inject: Callable[[ChaosCluster, str], object]) -> list[F
 
 
 SCENARIOS: Final[dict[str, list[FaultScenario]]] = {
-    "kill": _make_scenario_pair(ChaosCluster.kill),
-    "pause": _make_scenario_pair(ChaosCluster.pause),
+    "kill": _make_node_and_directory_scenarios(ChaosCluster.kill),
+    "pause": _make_node_and_directory_scenarios(ChaosCluster.pause),
     "partition": [
-        *_make_scenario_pair(ChaosCluster.partition),
+        *_make_node_and_directory_scenarios(ChaosCluster.partition),
         FaultScenario("{a} from {b}", lambda cluster, a, b: cluster.partition(a, b), excused=False),
         FaultScenario("{a} from the client", lambda cluster, a, _: cluster.partition(a, CLIENT)),
     ],
@@ -98,8 +100,8 @@ SCENARIOS: Final[dict[str, list[FaultScenario]]] = {
         )
     ],
     "slow-disk": [FaultScenario("{a}", lambda cluster, a, _: cluster.slow_disk(a, ms=500))],
-    "hung-disk": _make_scenario_pair(ChaosCluster.hang_disk),
-    "full-disk": _make_scenario_pair(ChaosCluster.fill_disk),
+    "hung-disk": _make_node_and_directory_scenarios(ChaosCluster.hang_disk),
+    "full-disk": _make_node_and_directory_scenarios(ChaosCluster.fill_disk),
     "slow-store": [
         FaultScenario(STORE, lambda cluster, *_: cluster.slow_disk(STORE, ms=1_000), STORE)
     ],
@@ -109,7 +111,7 @@ SCENARIOS: Final[dict[str, list[FaultScenario]]] = {
 }
 
 
-def parse_kinds(text: str) -> list[str]:
+def parse_fault_kinds(text: str) -> list[str]:
     """Parse a comma-separated list of fault kinds, or `all`. Raises ValueError."""
     kinds = [kind.strip().lower().replace("_", "-") for kind in text.split(",")]
     for kind in kinds:
@@ -171,7 +173,7 @@ class FaultSoak(SoakRun):
             load = OpenLoopLoad(worker_options, caller)
             load.tally = tally = report.tally
             load.problems = report.problems
-            load.renew_holds()
+            load.replace_oldest_pinned_groups()
             load.fill_cache(
                 (TOTAL_MIB << 20) // (worker_options.group_blocks * worker_options.block_bytes)
             )
@@ -190,10 +192,10 @@ class FaultSoak(SoakRun):
                     )
                 )
                 self._run_scenario(cluster, load, kind, scenario)
-                load.renew_holds()
+                load.replace_oldest_pinned_groups()
                 caller.flush_history()
                 self._last_progress_at = time.monotonic()
-                self._check_liveness(cluster)
+                self._check_for_crash_or_stall(cluster)
                 report.seconds, report.losses["acknowledged and held"] = (
                     self._last_progress_at - self._started_at,
                     load.held_ever,
@@ -201,7 +203,7 @@ class FaultSoak(SoakRun):
         poller.poll_status()
         for name in ("evictions", "demotions", "moves_committed", "moves_aborted"):
             setattr(report, name, poller.total_counters().get(name, 0))
-        for problem in score_service(self._baseline, self._baseline, ()).list_problems():
+        for problem in score_availability(self._baseline, self._baseline, ()).list_problems():
             self._record_violation(f"between faults: {problem}")
 
     def _run_scenario(
@@ -222,8 +224,8 @@ class FaultSoak(SoakRun):
             MEASURED_S,
             unscored_s=2 * cluster.config.settings.directory_config().node_lease_ms / 1_000,
         )
-        service = score_service(calls, self._baseline, [faulty] if scenario.excused else [])
-        service.named = _list_unhealthy(cluster)
+        service = score_availability(calls, self._baseline, [faulty] if scenario.excused else [])
+        service.named = _list_unhealthy_components(cluster)
         self.report.service.append({"fault": fault.name} | asdict(service))
         self._log(f"{fault.name}: {service}")
         for problem in service.list_problems(faulty if scenario.detectable else ""):
@@ -238,7 +240,7 @@ class FaultSoak(SoakRun):
                 break
             time.sleep(0.5)
         for node in NODES:
-            for put in load.audit_holds(node):
+            for put in load.find_lost_pinned_groups(node):
                 if node in killed and put.copy not in on_disk:
                     self.report.losses[LOSS_NODE_KILLED] += 1
                 elif (kind, faulty) == ("partition", DIRECTORY):
@@ -250,7 +252,7 @@ class FaultSoak(SoakRun):
         fault.recovery_s = time.monotonic() - healed
 
 
-def _list_unhealthy(cluster: ChaosCluster) -> list[str]:
+def _list_unhealthy_components(cluster: ChaosCluster) -> list[str]:
     """Return the components that `pinfold status` reports as unhealthy from the client's side."""
     command = [
         sys.executable,

@@ -1,7 +1,8 @@
 """The demo's four faults, their schedule and their recovery times. `soak` adds more faults.
 
 The seed selects the request count at which each fault starts, so a run can be repeated. During a
-fault, requests continue up to the start of the next one (see `FaultSchedule.request_limit`).
+fault, requests continue up to the start of the next one (see
+`FaultSchedule.max_requests_after_faults`).
 
     Fault       Injection                               Recovered when
     node        SIGKILL, restart some requests later    the node is registered and ready
@@ -69,14 +70,14 @@ class FaultSchedule:
         rng = RandomStream(seed ^ 0xFA017)
         spacing = requests / (len(FAULT_NAMES) + 1)
         start_counts = tuple(
-            int(spacing * (number + 0.6)) + rng.below(max(1, int(spacing / 4)))
+            int(spacing * (number + 0.6)) + rng.random_below(max(1, int(spacing / 4)))
             for number in range(len(FAULT_NAMES))
         )
-        first = rng.below(len(nodes))
-        second = (first + 1 + rng.below(len(nodes) - 1)) % len(nodes)
+        first = rng.random_below(len(nodes))
+        second = (first + 1 + rng.random_below(len(nodes) - 1)) % len(nodes)
         return cls(start_counts, (nodes[first], nodes[second]))
 
-    def request_limit(self, completed: int) -> int | None:
+    def max_requests_after_faults(self, completed: int) -> int | None:
         """Return how many requests may be started once `completed` faults are over.
 
         None means that there is no limit.

@@ -27,7 +27,7 @@ class RandomStream:
     def __init__(self, seed: int) -> None:
         self._state = splitmix64(seed)
 
-    def below(self, bound: int) -> int:
+    def random_below(self, bound: int) -> int:
         """Return a random integer in `range(bound)`, for a positive `bound`.
 
         The bias is below `bound / 2**64`, which is negligible.
@@ -35,13 +35,13 @@ class RandomStream:
         self._state += GAMMA
         return splitmix64(self._state) * bound >> 64
 
-    def between(self, low: int, high: int) -> int:
+    def random_between(self, low: int, high: int) -> int:
         """Return a random integer from `low` to `high`, inclusive."""
-        return low + self.below(high - low + 1)
+        return low + self.random_below(high - low + 1)
 
-    def skewed_between(self, low: int, high: int) -> int:
-        """Return the smaller of two draws from `between`, which favors low values."""
-        return min(self.between(low, high), self.between(low, high))
+    def random_skewed_low(self, low: int, high: int) -> int:
+        """Return the smaller of two draws from `random_between`, which favors low values."""
+        return min(self.random_between(low, high), self.random_between(low, high))
 
 
 def _check_at_least_one(instance: object, attribute: object, value: int) -> None:
@@ -71,7 +71,7 @@ class WorkloadShape:
 
 
 @define
-class _Session:
+class _Conversation:
     """An open conversation. `tokens` is its context length, and `ids` has one ID per full block of
     that context.
     """
@@ -94,28 +94,30 @@ def generate_requests(
     ids = _IdAllocator()
     # System prompts get their block IDs on first use, so that IDs increase through the trace.
     prompts: list[tuple[int, list[int]]] = [
-        (rng.between(1, shape.system_tokens_max), []) for _ in range(shape.system_prompts)
+        (rng.random_between(1, shape.system_tokens_max), []) for _ in range(shape.system_prompts)
     ]
-    open_sessions: list[_Session | None] = [None] * shape.sessions
+    open_sessions: list[_Conversation | None] = [None] * shape.sessions
     now_ms = 0
     for _ in range(requests):
-        index = rng.below(shape.sessions)
+        index = rng.random_below(shape.sessions)
         session = open_sessions[index]
         if session is None:
-            tokens, prompt_ids = prompts[rng.skewed_between(0, shape.system_prompts - 1)]
-            ids.assign_full_blocks(prompt_ids, tokens)
-            session = _Session(list(prompt_ids), tokens, rng.between(1, shape.turns_max))
-        user = rng.skewed_between(1, shape.user_tokens_max)
-        output = rng.skewed_between(1, shape.output_tokens_max)
+            tokens, prompt_ids = prompts[rng.random_skewed_low(0, shape.system_prompts - 1)]
+            ids.assign_ids_to_full_blocks(prompt_ids, tokens)
+            session = _Conversation(
+                list(prompt_ids), tokens, rng.random_between(1, shape.turns_max)
+            )
+        user = rng.random_skewed_low(1, shape.user_tokens_max)
+        output = rng.random_skewed_low(1, shape.output_tokens_max)
         session.tokens += user
-        ids.assign_full_blocks(session.ids, session.tokens)
+        ids.assign_ids_to_full_blocks(session.ids, session.tokens)
         tail = [ids.next_id()] if session.tokens % BLOCK_TOKENS else []
         yield TraceRequest(now_ms, session.tokens, output, (*session.ids, *tail))
         session.tokens += output
         session.turns_left -= 1
         is_finished = session.turns_left == 0 or session.tokens >= shape.context_max
         open_sessions[index] = None if is_finished else session
-        now_ms += rng.below(shape.gap_ms_max + 1)
+        now_ms += rng.random_below(shape.gap_ms_max + 1)
 
 
 class _IdAllocator:
@@ -128,7 +130,7 @@ class _IdAllocator:
         self._next += 1
         return self._next - 1
 
-    def assign_full_blocks(self, ids: list[int], tokens: int) -> None:
+    def assign_ids_to_full_blocks(self, ids: list[int], tokens: int) -> None:
         """Extend `ids` with a new ID for each full block of `tokens` that has none yet."""
         ids.extend(self.next_id() for _ in range(tokens // BLOCK_TOKENS - len(ids)))
 
@@ -276,7 +278,7 @@ def find_prefix(
         if not isinstance(response, PrefixPinned):
             break
         routes += lookup.finish(response)
-    return list(filter(None, routes[: chains.prefix_length(routes)]))
+    return list(filter(None, routes[: chains.count_cached_prefix(routes)]))
 
 
 _PIECE_BYTES = 1024
@@ -296,13 +298,13 @@ def make_payload(group: GroupId, block: int, block_bytes: int) -> bytes:
     seed = shake_128(b"pinfold-bytes-1" + block.to_bytes(8, "big") + group)
     if block_bytes <= _BODY_BYTES:
         return seed.digest(block_bytes)
-    return seed.digest(_BODY_BYTES).join(_make_separators(-(-block_bytes // _PIECE_BYTES)))[
+    return seed.digest(_BODY_BYTES).join(_make_payload_counters(-(-block_bytes // _PIECE_BYTES)))[
         :block_bytes
     ]
 
 
 @lru_cache(maxsize=16)
-def _make_separators(pieces: int) -> list[bytes]:
+def _make_payload_counters(pieces: int) -> list[bytes]:
     """Return the counters that end each 1 KiB of a payload, preceded by an empty item for
     `bytes.join`.
     """

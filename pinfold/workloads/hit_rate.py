@@ -25,7 +25,7 @@ LAYOUT: Final = Layout()
 Chain = Sequence[Hashable]
 
 
-def make_keys(chain: Chain, tenant: str = "tenant") -> list[Key]:
+def make_cache_keys(chain: Chain, tenant: str = "tenant") -> list[Key]:
     return [Key(tenant, "model", "1", LAYOUT, str(block), 1) for block in chain]
 
 
@@ -60,21 +60,23 @@ class EngineCluster(EmbeddedCluster):
         Return the length of the cached prefix, in chunks.
         """
         self.advance(1)
-        keys = make_keys(chain, tenant)
+        keys = make_cache_keys(chain, tenant)
         routes: chains.Routes = []
         for lookup in chains.make_lookup_requests(keys, "", True):
             found = self.call(ENGINE, lookup.op)
             assert isinstance(found, Done), found
             routes += lookup.finish(found.value)
-        hits = chains.prefix_length(routes)
+        hits = chains.count_cached_prefix(routes)
         for start in range(hits, len(keys), step):
-            groups, parents = chains.link_chunks(
+            groups, parents = chains.assign_keys_and_parents(
                 keys, [[b"x"]] * min(step, len(keys) - start), start
             )
-            self._call_all([put.op for put in chains.make_put_requests(groups, parents, **options)])
+            self._run_ops_to_completion(
+                [put.op for put in chains.make_put_requests(groups, parents, **options)]
+            )
         return hits
 
-    def _call_all(self, ops: list[Op]) -> None:
+    def _run_ops_to_completion(self, ops: list[Op]) -> None:
         replies = self.members[ENGINE].replies
         self.tell(ENGINE, Calls(tuple(Call(f"{self.steps}.{at}", op) for at, op in enumerate(ops))))
         self.settle()
@@ -83,14 +85,20 @@ class EngineCluster(EmbeddedCluster):
         self.failed_stores += sum(not isinstance(outcome, Done) for _, outcome in replies)
         replies.clear()
 
-    def nodes_of(self, chain: Chain, tenant: str = "tenant") -> list[set[str]]:
+    def nodes_storing_chunks(self, chain: Chain, tenant: str = "tenant") -> list[set[str]]:
         """Return the nodes with a readable copy of each chunk, without counting an access."""
-        copies = [self.state.copies.get(group_id(key), ()) for key in make_keys(chain, tenant)]
+        copies = [
+            self.state.copies.get(group_id(key), ()) for key in make_cache_keys(chain, tenant)
+        ]
         return [{copy.node for copy in each if is_readable(copy)} for each in copies]
 
     def usable_prefix_length(self, chain: Chain, without: str = "") -> int:
         """Return the length of the readable prefix, assuming that the node `without` is lost."""
         return next(
-            (at for at, nodes in enumerate(self.nodes_of(chain)) if not nodes - {without}),
+            (
+                at
+                for at, nodes in enumerate(self.nodes_storing_chunks(chain))
+                if not nodes - {without}
+            ),
             len(chain),
         )

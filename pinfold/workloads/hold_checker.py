@@ -74,13 +74,13 @@ class HoldChecker(ReplayingClient):
             )[0]
             for _ in range(count)
         ]
-        outcomes = self._call_all("put", puts, CALL_MS)
+        outcomes = self._call_all_and_record("put", puts, CALL_MS)
         acknowledged = [
             outcome.value.group for outcome in outcomes if isinstance(outcome.value, PutDone)
         ]
         self.refs |= dict.fromkeys(acknowledged)
         self.read_order |= dict.fromkeys(acknowledged)
-        self._ref_new_groups()
+        self._replace_pins_with_refs()
         self.verify_groups(
             dict.fromkeys(
                 [
@@ -103,9 +103,9 @@ class HoldChecker(ReplayingClient):
         unreadable = [
             group
             for batch in split_batches(requested, CALLS_IN_FLIGHT_MAX)
-            for group in self._find_unreadable(batch)
+            for group in self._find_unreadable_groups(batch)
         ]
-        lost = self._find_lost(unreadable)
+        lost = self._find_lost_groups(unreadable)
         self.lost += [group.hex() for group in lost]
         self._release_groups(lost)
         for group in [group for group in requested if group in self.refs]:
@@ -134,20 +134,20 @@ class HoldChecker(ReplayingClient):
         )
         return group
 
-    def _ref_new_groups(self) -> None:
+    def _replace_pins_with_refs(self) -> None:
         """Take a ref on each new group, then release the pins from its put, so that the group can
         be moved.
         """
         new = [group for group, hold in self.refs.items() if hold is None]
-        for outcome in self._call_all("ref", [Do(Ref(group)) for group in new], CALL_MS):
+        for outcome in self._call_all_and_record("ref", [Do(Ref(group)) for group in new], CALL_MS):
             if isinstance(outcome.value, Referred):
                 self.refs[outcome.value.group] = outcome.value.hold
         if new and None not in self.refs.values():
-            self._call_one("unpin", Do(ReleaseRequest(NEW_GROUPS_REQUEST)), CALL_MS)
+            self._call_and_record("unpin", Do(ReleaseRequest(NEW_GROUPS_REQUEST)), CALL_MS)
 
-    def _find_unreadable(self, groups: list[GroupId]) -> list[GroupId]:
+    def _find_unreadable_groups(self, groups: list[GroupId]) -> list[GroupId]:
         ops = [GetGroup(group, near=NodeName(self.options.near)) for group in groups]
-        outcomes = self._call_all("get", ops, READ_MS)
+        outcomes = self._call_all_and_record("get", ops, READ_MS)
         blocks = self.options.group_blocks
         return [
             group
@@ -155,8 +155,8 @@ class HoldChecker(ReplayingClient):
             if not self._verify_read(group, blocks, outcome)
         ]
 
-    def _find_lost(self, groups: list[GroupId]) -> list[GroupId]:
-        outcomes = self._call_all(
+    def _find_lost_groups(self, groups: list[GroupId]) -> list[GroupId]:
+        outcomes = self._call_all_and_record(
             "describe", [Ask(Describe(Peer(""), "", group)) for group in groups], CALL_MS
         )
         return [
@@ -170,10 +170,12 @@ class HoldChecker(ReplayingClient):
         for group in groups:
             del self.read_order[group]
             self.unreadable_since.pop(group, None)
-        self._call_all("unref", [Do(Unref(hold)) for hold in holds if hold is not None], CALL_MS)
+        self._call_all_and_record(
+            "unref", [Do(Unref(hold)) for hold in holds if hold is not None], CALL_MS
+        )
 
-    def take_report(self) -> dict[str, Any]:
-        report = {"lost": self.lost} | super().take_report()
+    def take_statistics(self) -> dict[str, Any]:
+        report = {"lost": self.lost} | super().take_statistics()
         self.lost = []
         return report
 
@@ -198,12 +200,12 @@ def main() -> int:
                         min(PUTS_PER_REQUEST * message["keep"], CALLS_IN_FLIGHT_MAX)
                     )
                 }
-                | checker.take_report()
+                | checker.take_statistics()
             )
         checker.verify_groups(checker.refs)
         while checker.unreadable_since:
             checker.verify_groups(checker.unreadable_since)
-        send_to_parent({"kept": 0} | checker.take_report())
+        send_to_parent({"kept": 0} | checker.take_statistics())
     return 0
 
 

@@ -62,22 +62,24 @@ class Mover:
         if line is None:
             return
         targets = [location for location in self.locations if location != line.node]
-        target = targets[self.rng.below(len(targets))]
-        kind = self.rng.below(10)
+        target = targets[self.rng.random_below(len(targets))]
+        kind = self.rng.random_below(10)
         if kind == 0 and target in self.nodes:
-            self._timed_call("replicate", Do(Replicate(line.group, target)))
+            self._call_and_record_latency("replicate", Do(Replicate(line.group, target)))
             return
-        deadline_ms = self.rng.between(1, 20) if kind in (1, 2) else 0
-        outcome = self._timed_call(
+        deadline_ms = self.rng.random_between(1, 20) if kind in (1, 2) else 0
+        outcome = self._call_and_record_latency(
             "move", Do(Move(line.group, target, deadline_ms=deadline_ms, cause=Cause.BALANCE))
         )
         if kind in (3, 4) and isinstance(outcome.value, MoveAccepted) and not outcome.value.done:
-            self._timed_call("cancel_move", Do(CancelMove(line.group, outcome.value.move)))
+            self._call_and_record_latency(
+                "cancel_move", Do(CancelMove(line.group, outcome.value.move))
+            )
 
     def _find_movable_group(self) -> GroupLine | None:
         """Return a random unpinned group that is not in transition, or None if none is found."""
-        after = GroupId(self.rng.below(1 << 62).to_bytes(8, "big") + bytes(8))
-        outcome = self._timed_call(
+        after = GroupId(self.rng.random_below(1 << 62).to_bytes(8, "big") + bytes(8))
+        outcome = self._call_and_record_latency(
             "list", Ask(ListGroups(Peer(""), "", after, CANDIDATES_PER_MOVE))
         )
         if not isinstance(outcome.value, Listed):
@@ -87,9 +89,9 @@ class Mover:
             for line in outcome.value.groups
             if line.state in (State.LOCAL, State.REMOTE) and not line.pins
         ]
-        return movable[self.rng.below(len(movable))] if movable else None
+        return movable[self.rng.random_below(len(movable))] if movable else None
 
-    def _timed_call(self, operation: str, op: Ask | Do) -> CallResult:
+    def _call_and_record_latency(self, operation: str, op: Ask | Do) -> CallResult:
         outcome = self.caller.call(op, CALL_MS)
         self.tally.record(operation, outcome.ns)
         if outcome.refusal is not None:

@@ -15,7 +15,7 @@ from attrs import frozen
 from pinfold.core.ids import SLOT_BYTES, GroupId, slots_of
 from pinfold.settings.units import format_rounded_size
 from pinfold.workloads import plot
-from pinfold.workloads.cache_model import make_group_ids, model_exact_lru, model_usable_hits
+from pinfold.workloads.cache_model import make_group_ids, simulate_ideal_lru, simulate_usable_hits
 from pinfold.workloads.trace import TraceRequest
 
 DEFAULT_ROWS: Final = 8
@@ -108,14 +108,14 @@ def make_chunk_chain(request: TraceRequest, chunk_tokens: int) -> list[GroupId]:
     return make_group_ids(request.hash_ids[step - 1 : whole : step])
 
 
-def _model_capacity(
+def _simulate_hit_rates_at_capacity(
     chains: Sequence[Sequence[GroupId]], chunk_bytes: int, policies: Sequence[str], size: int
 ) -> CapacityResult:
     count, chunks = size // chunk_bytes, sum(map(len, chains))
     return CapacityResult(
         size,
         count,
-        {name: sum(model_usable_hits(chains, count, name)) / chunks for name in policies},
+        {name: sum(simulate_usable_hits(chains, count, name)) / chunks for name in policies},
     )
 
 
@@ -140,7 +140,7 @@ def make_capacity_plan(
             largest >> shift for shift in range(DEFAULT_ROWS) if largest >> shift >= chunk_bytes
         ]
     sizes = sorted(set(capacities))
-    model_capacity = partial(_model_capacity, chains, chunk_bytes, policies)
+    model_capacity = partial(_simulate_hit_rates_at_capacity, chains, chunk_bytes, policies)
     if chunks < PARALLEL_CHUNKS:
         rows = list(map(model_capacity, sizes))
     else:
@@ -154,6 +154,6 @@ def make_capacity_plan(
         chunk_tokens,
         chunk_bytes,
         working_set,
-        sum(model_exact_lru(chains, chunks)) / chunks,
+        sum(simulate_ideal_lru(chains, chunks)) / chunks,
         rows,
     )

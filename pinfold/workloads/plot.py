@@ -30,7 +30,7 @@ class Series:
 
 
 @define
-class Mark:
+class EventLine:
     """A labeled vertical line that shows an event, such as a fault, at `x`."""
 
     x: float
@@ -60,7 +60,7 @@ class Axis:
 
 def make_linear_axis(high: float, start: float, end: float, ticks: int = 5) -> Axis:
     """Build a linear axis from 0 to a round number at or above `high`."""
-    step = _round_step(max(high, 1e-9) / ticks)
+    step = _round_up_tick_spacing(max(high, 1e-9) / ticks)
     count = max(1, ceil(high / step - 1e-9))
     return Axis(0.0, step * count, start, end, ticks=[step * number for number in range(count + 1)])
 
@@ -85,7 +85,7 @@ def make_tight_log_axis(low: float, high: float, start: float, end: float) -> Ax
     return Axis(low, high, start, end, True, [tick for tick in ticks if low <= tick <= high])
 
 
-def _round_step(step: float) -> float:
+def _round_up_tick_spacing(step: float) -> float:
     unit = 10.0 ** floor(log10(step))
     return next(unit * times for times in (1, 2, 2.5, 5, 10) if unit * times >= step * (1 - 1e-9))
 
@@ -150,7 +150,7 @@ def render_line_chart(
     y_max: float,
     *,
     percent: bool = False,
-    marks: Sequence[Mark] = (),
+    marks: Sequence[EventLine] = (),
     log_x: bool = False,
     caption: str = "",
 ) -> str:

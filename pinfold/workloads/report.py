@@ -15,7 +15,12 @@ from typing import Any, Final
 from attrs import asdict, define, field
 
 from pinfold.workloads import plot
-from pinfold.workloads.resource_usage import Growth, Usage, compute_growth, render_usage_charts
+from pinfold.workloads.resource_usage import (
+    Growth,
+    Usage,
+    compute_usage_growth,
+    render_usage_charts,
+)
 
 _SUB_BITS: Final = 7
 _SUB: Final = 1 << _SUB_BITS
@@ -272,7 +277,7 @@ class Report:
     @property
     def growth(self) -> dict[str, Growth]:
         """Each process's resource usage in the second and the last quarter of the run."""
-        return compute_growth([sample.usage for sample in self.samples])
+        return compute_usage_growth([sample.usage for sample in self.samples])
 
     def to_json(self) -> dict[str, Any]:
         """Return the report as JSON-compatible data.
@@ -332,8 +337,8 @@ class Report:
             plot.render_chart_grid(
                 [
                     self._render_hit_rate_chart(),
-                    self._render_fill_chart(),
-                    *self._render_usage_charts(),
+                    self._render_tier_usage_chart(),
+                    *self._render_resource_usage_charts(),
                 ]
             ),
             "<h2>By operation, refusal and fault</h2>",
@@ -396,8 +401,8 @@ class Report:
             ("time", f"{self.seconds:.1f} s"),
         ]
 
-    def _fault_marks(self) -> list[plot.Mark]:
-        return [plot.Mark(fault.requests, fault.name) for fault in self.faults]
+    def _make_fault_event_lines(self) -> list[plot.EventLine]:
+        return [plot.EventLine(fault.requests, fault.name) for fault in self.faults]
 
     def _render_hit_rate_chart(self) -> str:
         lines = []
@@ -416,7 +421,7 @@ class Report:
             "requests done",
             1.0,
             percent=True,
-            marks=self._fault_marks(),
+            marks=self._make_fault_event_lines(),
         )
 
     def _recent_hit_rates(self) -> list[plot.Point]:
@@ -432,7 +437,7 @@ class Report:
             for early, late in zip(self.samples, self.samples[span:], strict=False)
         ]
 
-    def _render_fill_chart(self) -> str:
+    def _render_tier_usage_chart(self) -> str:
         tiers = sorted({tier for sample in self.samples for tier in sample.fill})
         lines = [
             plot.Series(
@@ -451,13 +456,13 @@ class Report:
             "requests done",
             1.0,
             percent=True,
-            marks=self._fault_marks(),
+            marks=self._make_fault_event_lines(),
         )
 
-    def _render_usage_charts(self) -> list[str]:
+    def _render_resource_usage_charts(self) -> list[str]:
         return render_usage_charts(
             [(sample.requests, sample.usage) for sample in self.samples if sample.usage],
-            self._fault_marks(),
+            self._make_fault_event_lines(),
         )
 
     def _render_fault_table(self) -> str:

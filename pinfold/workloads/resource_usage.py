@@ -60,14 +60,14 @@ class Growth:
         return f"{before} in the second quarter, {after} in the last"
 
     @property
-    def is_flat(self) -> bool:
+    def is_within_limits(self) -> bool:
         memory = (
             self.after.memory_bytes <= GROWTH_FACTOR_MAX * self.before.memory_bytes + MEMORY_SLACK
         )
         return memory and self.after.files <= GROWTH_FACTOR_MAX * self.before.files + FILES_SLACK
 
 
-def compute_growth(samples: Sequence[Mapping[str, Usage]]) -> dict[str, Growth]:
+def compute_usage_growth(samples: Sequence[Mapping[str, Usage]]) -> dict[str, Growth]:
     """Return the usage growth of each process that ran in both the second and the last quarter.
 
     The first quarter is ignored because caches are still filling.
@@ -90,7 +90,7 @@ def _median_usage(name: str, samples: Sequence[Mapping[str, Usage]]) -> Usage:
 
 
 def render_usage_charts(
-    samples: Sequence[tuple[int, Mapping[str, Usage]]], marks: Sequence[plot.Mark]
+    samples: Sequence[tuple[int, Mapping[str, Usage]]], marks: Sequence[plot.EventLine]
 ) -> list[str]:
     """Render charts of memory and open files by requests done, or none if there are no samples."""
     names = sorted({name for _, by_name in samples for name in by_name})

@@ -181,12 +181,12 @@ class SoakFaultInjector(FaultInjector):
             remaining = self._list_faults()
             while remaining:
                 if not self.progress.wait_for(
-                    self.progress.done + self._rng.between(*FAULT_GAP_REQUESTS)
+                    self.progress.done + self._rng.random_between(*FAULT_GAP_REQUESTS)
                 ):
                     return
                 if self.injected and time.monotonic() >= self.until:
                     return
-                yield remaining.pop(self._rng.below(len(remaining)))
+                yield remaining.pop(self._rng.random_below(len(remaining)))
 
     def _list_faults(self) -> list[tuple[str, FaultStep]]:
         faults: list[tuple[str, FaultStep]] = [
@@ -200,7 +200,7 @@ class SoakFaultInjector(FaultInjector):
         ]
         for node in NODES:
             faults += [
-                (f"kill {node}", partial(self._crash_node, node, self._rng.between(1, 60))),
+                (f"kill {node}", partial(self._crash_node, node, self._rng.random_between(1, 60))),
                 (f"stop {node}", partial(self._stop_and_restart, node)),
                 (f"pause {node}", partial(self._pause_node, node)),
                 (f"full disk of {node}", partial(self._fill_disks, (node,))),
@@ -257,7 +257,7 @@ class SoakFaultInjector(FaultInjector):
         started = time.monotonic()
         self.pauses += 1
         self.cluster.pause(DIRECTORY)
-        self._sleep_randomly(PAUSE_S)
+        self._sleep_random_duration(PAUSE_S)
         self.cluster.resume(DIRECTORY)
         self._await_directory_commit()
         return time.monotonic() - started
@@ -265,7 +265,7 @@ class SoakFaultInjector(FaultInjector):
     def _pause_client(self) -> float:
         """Pause a client past its lease, so that it must continue without its pins."""
         clients = self._clients()
-        client = clients[self._rng.below(len(clients))]
+        client = clients[self._rng.random_below(len(clients))]
         self._log(f"pausing client {client.name} after {self.progress.done} requests")
         started = time.monotonic()
         self.pauses += 1
@@ -289,7 +289,7 @@ class SoakFaultInjector(FaultInjector):
                 if name != DIRECTORY
                 else largest_file_size(self.cluster.store_folder),
             )
-        self._sleep_randomly(FULL_DISK_S)
+        self._sleep_random_duration(FULL_DISK_S)
         for name in names:
             self._limit_file_size(name, resource.RLIM_INFINITY)
 
@@ -307,8 +307,8 @@ class SoakFaultInjector(FaultInjector):
     def _server_process(self, name: str) -> ClusterProcess:
         return self.cluster.directory if name == DIRECTORY else self.cluster.nodes[name]
 
-    def _sleep_randomly(self, seconds: tuple[int, int]) -> None:
-        time.sleep(self._rng.between(*(1_000 * bound for bound in seconds)) / 1_000)
+    def _sleep_random_duration(self, seconds: tuple[int, int]) -> None:
+        time.sleep(self._rng.random_between(*(1_000 * bound for bound in seconds)) / 1_000)
 
 
 def largest_file_size(folder: Path) -> int:
@@ -339,7 +339,7 @@ class SoakRun(WorkloadRun):
         self._lost: list[GroupId] = []
         return ClusterOptions(NODES, self.data, SETTINGS, stores=(STORE,))
 
-    def _make_injector(
+    def _make_fault_injector(
         self, cluster: LocalCluster, poller: StatusPoller, pool: WorkerPool
     ) -> FaultInjector:
         return SoakFaultInjector(
@@ -348,7 +348,7 @@ class SoakRun(WorkloadRun):
             cluster,
             poller,
             self._progress,
-            kill_holder=self._kill_pin_holder,
+            kill_holder=self._kill_client_with_pins,
             clients=lambda: [worker for worker in pool.workers if not worker.task],
             log=self._log,
         )
@@ -370,8 +370,8 @@ class SoakRun(WorkloadRun):
             history=str(self.history_folder),
         )
 
-    def _start_helpers(self, pool: WorkerPool, cluster: LocalCluster) -> None:
-        super()._start_helpers(pool, cluster)
+    def _start_helper_processes(self, pool: WorkerPool, cluster: LocalCluster) -> None:
+        super()._start_helper_processes(pool, cluster)
         worker_options = asdict(self._make_worker_options(cluster, "keeper", 0))
         pool.add(
             Worker.start(
@@ -414,7 +414,7 @@ class SoakRun(WorkloadRun):
     def _run_audit(self, cluster: LocalCluster) -> None:
         super()._run_audit(cluster)
         for name, growth in self.report.growth.items():
-            if not growth.is_flat and self.options.minutes >= LEAK_CHECK_MINUTES_MIN:
+            if not growth.is_within_limits and self.options.minutes >= LEAK_CHECK_MINUTES_MIN:
                 self._record_violation(
                     f"{name} grows: {growth.before} in the second quarter of the run, "
                     f"{growth.after} in the last"

@@ -117,10 +117,14 @@ def read_trace(
                 f"hash_ids has {blocks}"
             )
             raise TraceError(file, number, problem)
-        yield evolve(request, hash_ids=_chain_ids(request.hash_ids, parents), block_tokens=size)
+        yield evolve(
+            request,
+            hash_ids=_make_ids_unique_per_prefix(request.hash_ids, parents),
+            block_tokens=size,
+        )
 
 
-def in_time_order(requests: Iterable[TraceRequest]) -> list[TraceRequest]:
+def sort_by_timestamp(requests: Iterable[TraceRequest]) -> list[TraceRequest]:
     """Sort requests by timestamp. A request without one stays after its predecessor in the file."""
     timed = list[TraceRequest]()
     for request in requests:
@@ -163,7 +167,7 @@ def _infer_block_tokens(file: str, sample: Sequence[tuple[int, TraceRequest]]) -
     return powers[0] if len(powers) == 1 else 0
 
 
-def _chain_ids(ids: tuple[int, ...], parents: dict[int, int]) -> tuple[int, ...]:
+def _make_ids_unique_per_prefix(ids: tuple[int, ...], parents: dict[int, int]) -> tuple[int, ...]:
     """Return `ids`, rewritten so that equal IDs imply equal prefixes.
 
     `parents` has the predecessor with which each ID first appeared. An ID that appears after a
@@ -272,7 +276,9 @@ def parse_request(line: bytes, file: str, number: int) -> TraceRequest:
         _parse_timestamp(record.get("timestamp"), make_error),
         _parse_length(record, "input_length", make_error),
         _parse_length(record, "output_length", make_error),
-        tuple([hash_id if _is_count(hash_id) else _hash_to_id(hash_id) for hash_id in ids]),
+        tuple(
+            [hash_id if _is_nonnegative_int64(hash_id) else _hash_to_id(hash_id) for hash_id in ids]
+        ),
     )
 
 
@@ -292,7 +298,7 @@ def _parse_length(
     record: dict[str, Any], name: str, make_error: Callable[[str], TraceError]
 ) -> int:
     value: int = _normalize_number(record.get(name))
-    if not _is_count(value):
+    if not _is_nonnegative_int64(value):
         raise make_error(
             f"{name} must be a whole number from 0 to 2**63 - 1, got {_format_value(record[name])}"
         )
@@ -315,7 +321,7 @@ def _parse_timestamp(raw: object, make_error: Callable[[str], TraceError]) -> fl
     )
 
 
-def _is_count(value: object) -> bool:
+def _is_nonnegative_int64(value: object) -> bool:
     return type(value) is int and 0 <= value <= INT_MAX  # `isinstance` would accept a bool
 
 
@@ -324,7 +330,7 @@ def _format_value(value: object) -> str:
     return text if len(text) <= 40 else text[:37] + "..."
 
 
-def to_line(request: TraceRequest) -> str:
+def format_trace_line(request: TraceRequest) -> str:
     """Format a request as a newline-terminated trace line that `read_trace` parses back."""
     return (
         json.dumps(

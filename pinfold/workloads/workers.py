@@ -21,7 +21,7 @@ from attrs import define, field
 
 from pinfold.core.errors import WorldError
 from pinfold.workloads import generator
-from pinfold.workloads.trace import TraceRequest, in_time_order, read_trace
+from pinfold.workloads.trace import TraceRequest, read_trace, sort_by_timestamp
 
 KILL_TIMEOUT_S: Final = 20.0
 """How long a killed child process may take to exit."""
@@ -80,7 +80,7 @@ class Worker:
             self.process.stdin.write(json.dumps(message).encode() + b"\n")
             self.process.stdin.flush()
 
-    def add_work(self) -> None:
+    def queue_helper_work(self) -> None:
         """Queue one unit of work, such as one move, for a helper process, and send the queued work
         if the helper is idle.
 
@@ -197,7 +197,7 @@ def load_requests(trace: str, seed: int, requests: int | None) -> list[TraceRequ
     Raises TraceError.
     """
     if trace:
-        return in_time_order(read_trace(trace, requests))
+        return sort_by_timestamp(read_trace(trace, requests))
     if requests is None:
         raise ValueError("the generator is unbounded: specify the number of requests")
     return list(generator.generate_requests(seed, requests))

@@ -27,7 +27,7 @@ from typing import Any
 
 import attrs
 import tlc
-from equality import compare_slice
+from equality import compare_state_spaces
 from replay import replay_random_walks
 from slices import SLICES, WALKS
 from spoilt import MODEL_MUTANTS, check_model_mutant
@@ -58,14 +58,14 @@ class RunReport:
             print(text, flush=True)
 
 
-def safety(report: RunReport, folder: Path, small: bool) -> None:
+def check_safety(report: RunReport, folder: Path, small: bool) -> None:
     """Check the model's safety properties with TLC."""
     del small
     bounds = "2 nodes, 2 sessions, 2 copies, a move, a session's end; symmetry"
     _check_model(report, "safety", folder, "pinfold_mc", "pinfold_mc", bounds)
 
 
-def liveness(report: RunReport, folder: Path, small: bool) -> None:
+def check_liveness(report: RunReport, folder: Path, small: bool) -> None:
     """Check the model's liveness properties with TLC."""
     if not small:
         bounds = "2 nodes, a move: writes, moves, evictions and frees terminate"
@@ -100,7 +100,7 @@ def _check_model(
         report.add_failure(f"{config}: {verdict.violated}\n{verdict.text[-4000:]}")
 
 
-def spoilt(report: RunReport, folder: Path, small: bool) -> None:
+def check_model_mutants(report: RunReport, folder: Path, small: bool) -> None:
     """Check that TLC finds the expected violation in each mutant of the model."""
     for index, mutant in enumerate(MODEL_MUTANTS[:2] if small else MODEL_MUTANTS):
         found, seconds = check_model_mutant(mutant, folder / str(index))
@@ -117,13 +117,13 @@ def spoilt(report: RunReport, folder: Path, small: bool) -> None:
             )
 
 
-def equality(report: RunReport, folder: Path, small: bool) -> None:
+def check_state_equality(report: RunReport, folder: Path, small: bool) -> None:
     """Check that TLC and the code reach the same states in each model configuration."""
     total = 0
     for model_slice in SLICES.values():
         if small and not model_slice.ci:
             continue
-        result = compare_slice(model_slice, folder / model_slice.name)
+        result = compare_state_spaces(model_slice, folder / model_slice.name)
         total += result.states
         edges = (
             f", {result.edges:,} labeled edges = {result.tlc_edges:,}" if model_slice.edges else ""
@@ -141,7 +141,7 @@ def equality(report: RunReport, folder: Path, small: bool) -> None:
     report.add_result("equality", f"{total:,} states in all", states=total)
 
 
-def traces(report: RunReport, folder: Path, small: bool) -> None:
+def check_recorded_traces(report: RunReport, folder: Path, small: bool) -> None:
     """Validate recorded cluster runs against the model, and check that they cover all actions."""
     result = validate_random_traces(40 if small else 1_000, 60, folder)
     report.add_result(
@@ -163,7 +163,7 @@ def traces(report: RunReport, folder: Path, small: bool) -> None:
         report.add_failure(f"no accepted trace has {', '.join(unseen)}")
 
 
-def walks(report: RunReport, folder: Path, small: bool) -> None:
+def check_random_walks(report: RunReport, folder: Path, small: bool) -> None:
     """Check that the state machines can reproduce TLC's random walks."""
     for model_slice in WALKS[:1] if small else WALKS:
         result = replay_random_walks(
@@ -179,12 +179,12 @@ def walks(report: RunReport, folder: Path, small: bool) -> None:
 
 
 PARTS = {
-    "safety": safety,
-    "liveness": liveness,
-    "spoilt": spoilt,
-    "equality": equality,
-    "traces": traces,
-    "walks": walks,
+    "safety": check_safety,
+    "liveness": check_liveness,
+    "spoilt": check_model_mutants,
+    "equality": check_state_equality,
+    "traces": check_recorded_traces,
+    "walks": check_random_walks,
 }
 """The function that runs each check, by the name that `--only` accepts."""
 

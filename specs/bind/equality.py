@@ -113,7 +113,7 @@ class SliceComparison:
     differences: list[str]
 
 
-def compare_slice(model_slice: Slice, folder: Path) -> SliceComparison:
+def compare_state_spaces(model_slice: Slice, folder: Path) -> SliceComparison:
     """Compare the states that TLC and the code reach in one bounded model configuration.
 
     The two enumerations run in parallel.
@@ -139,14 +139,15 @@ def compare_slice(model_slice: Slice, folder: Path) -> SliceComparison:
     edges: dict[Edge, None] = {}
     if model_slice.edges:
         texts, tlc_edges = tlc.read_graph_dump(folder / "graph.dot")
-        views = {name: parse_view(states, text) for name, text in texts.items()}
+        views = {name: parse_model_state(states, text) for name, text in texts.items()}
         edges = {
             (views[a], label, views[b]): None for a, label, b in tlc_edges if views[a] != views[b]
         }
         reached = dict.fromkeys(views.values())
     else:
         reached = {
-            parse_view(states, text): None for text in tlc.read_state_dump(folder / "states.dump")
+            parse_model_state(states, text): None
+            for text in tlc.read_state_dump(folder / "states.dump")
         }
     differences += describe_differences(states, "state", graph.states, reached)
     if model_slice.edges:
@@ -169,7 +170,7 @@ def compare_slice(model_slice: Slice, folder: Path) -> SliceComparison:
 ACTION_PROPERTIES = "PROPERTIES EPOCH1 COPY3 INV1 NUMBER1 USE2 USE3"
 
 
-def parse_view(states: StatePool, text: dict[str, str]) -> View:
+def parse_model_state(states: StatePool, text: dict[str, str]) -> View:
     return states.parse_state(text["dir"], text["node"], text["msgs"], text["left"])
 
 

@@ -140,7 +140,7 @@ class RecordedCluster(EmbeddedCluster):
 
     def inject_message(self, message: Any, to: str = DIRECTORY) -> None:
         """Inject a message, as if it were delayed or duplicated."""
-        self._step_member(self.members[to], message)
+        self._step_state_machine(self.members[to], message)
 
     def _make_storage_executor(self, name: str) -> Any:
         return DelayedStorage(super()._make_storage_executor(name), self, self._rng)
@@ -164,13 +164,13 @@ class RecordedCluster(EmbeddedCluster):
             boots=(1,) * count,
         )
 
-    def _step_member(self, member: Member, event: Any) -> None:
+    def _step_state_machine(self, member: Member, event: Any) -> None:
         world = self._world
         if world is None or self.trace.end_reason or member.port.name.startswith("client/"):
-            super()._step_member(member, event)
+            super()._step_state_machine(member, event)
             return
         if member.port.name == DIRECTORY:
-            causes = self._expiring_timers() if isinstance(event, Tick) else None
+            causes = self._find_expiring_timers() if isinstance(event, Tick) else None
             before, world_before = self._project_directory(world), world
             ready = self._step_and_flush(member, event)
             self._record_directory_step(world_before, event, before, causes, ready)
@@ -203,7 +203,7 @@ class RecordedCluster(EmbeddedCluster):
         fresh = not sent.keys() <= world.msgs.keys()
         return (evolve(world, msgs={**sent, **world.msgs}) if fresh else world), fresh
 
-    def _expiring_timers(self) -> tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]:
+    def _find_expiring_timers(self) -> tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]:
         """Return the sessions, nodes and copies whose timers expire at the next `Tick`."""
         assert self._world is not None
         state, config = self.state, self.directory.config
@@ -243,14 +243,14 @@ class RecordedCluster(EmbeddedCluster):
         self._world, fresh = self._add_sent_messages(world, ready)
         if self.trace.end_reason or (before == after and not fresh):
             return
-        actions = self._directory_actions(event, before, after, causes, ready)
+        actions = self._infer_directory_actions(event, before, after, causes, ready)
         if self.trace.end_reason:
             return
         if not actions:
             raise UnmappedStep(f"the directory at {event}: {before} -> {after}")
         self._append_actions(actions, observe_directory(after))
 
-    def _directory_actions(
+    def _infer_directory_actions(
         self, event: Any, before: dict[str, Any], after: dict[str, Any], causes: Any, ready: Ready
     ) -> list[Action]:
         world = self._world
@@ -258,7 +258,7 @@ class RecordedCluster(EmbeddedCluster):
         if isinstance(event, Tick):
             return [("Tick", tuple([frozenset(expired) for expired in causes]))]
         if isinstance(event, Command):
-            return self._command_actions(
+            return self._infer_command_actions(
                 world.sessions.index(event.session) + 1, event.body, before, after
             )
         if isinstance(event, commands.CloseSession):
@@ -271,7 +271,9 @@ class RecordedCluster(EmbeddedCluster):
         current = before["alive"][n - 1] and before["inc"][n - 1] == inc
         if isinstance(event, reports.Heartbeat):
             fact_actions = (
-                self._heartbeat_fact_actions(n, inc, event, before, after, ready) if current else []
+                self._infer_heartbeat_actions(n, inc, event, before, after, ready)
+                if current
+                else []
             )
             wants_inventory = any(
                 isinstance(send.message, orders.HeartbeatSeen) and send.message.inventory
@@ -296,7 +298,7 @@ class RecordedCluster(EmbeddedCluster):
             ]
         return []
 
-    def _heartbeat_fact_actions(
+    def _infer_heartbeat_actions(
         self,
         n: int,
         inc: int,
@@ -330,7 +332,7 @@ class RecordedCluster(EmbeddedCluster):
             actions.append(("HearFact", (n, inc, FACT_NAMES[type(fact)], c)))
         return actions
 
-    def _command_actions(
+    def _infer_command_actions(
         self, s: int, body: Any, before: dict[str, Any], after: dict[str, Any]
     ) -> list[Action]:
         pins = [
@@ -374,12 +376,12 @@ class RecordedCluster(EmbeddedCluster):
         self._world, fresh = self._add_sent_messages(world, ready)
         if before == after and not fresh:
             return
-        actions = self._node_actions(n, event, before, after, ready)
+        actions = self._infer_node_actions(n, event, before, after, ready)
         if not actions:
             raise UnmappedStep(f"{node_name(n)} at {event}: {before} -> {after}")
         self._append_actions(actions, observe_node(after))
 
-    def _node_actions(
+    def _infer_node_actions(
         self, n: int, event: Any, before: dict[str, Any], after: dict[str, Any], ready: Ready
     ) -> list[Action]:
         world = self._world
@@ -396,14 +398,14 @@ class RecordedCluster(EmbeddedCluster):
         for c, (before_copy, after_copy) in enumerate(
             zip(before["has"], after["has"], strict=True), 1
         ):
-            actions += self._copy_actions(n, c, event, dict(before_copy), dict(after_copy))
+            actions += self._infer_copy_actions(n, c, event, dict(before_copy), dict(after_copy))
         if any(isinstance(send.message, reports.Inventory) for send in ready.send):
             actions.append(("TellInventory", (n,)))
         if not actions and isinstance(event, requests.EndWrite):
             actions.append(("EndWriteAgain", (n, world.copy_ids.index(event.copy) + 1)))
         return actions
 
-    def _copy_actions(
+    def _infer_copy_actions(
         self, n: int, c: int, event: Any, before_copy: dict[str, Any], after_copy: dict[str, Any]
     ) -> list[Action]:
         """Infer the model actions from the change in one copy's state on a node."""

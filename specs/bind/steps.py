@@ -55,14 +55,14 @@ class StepGenerator:
         self.slice = projection.slice
 
     def successors_of(self, world: World) -> Iterator[Step]:
-        yield from self._command_steps(world)
-        yield from self._timer_steps(world)
+        yield from self._iter_command_steps(world)
+        yield from self._iter_timer_steps(world)
         for number, (target, message) in sorted(world.msgs.items()):
-            yield from self._delivery_steps(world, number, target, message)
+            yield from self._iter_delivery_steps(world, number, target, message)
         for n in range(1, self.slice.nodes + 1):
             if not world.nodes[n - 1].state.fenced:
-                yield from self._node_steps(world, n)
-            yield from self._crash_steps(world, n)
+                yield from self._iter_node_steps(world, n)
+            yield from self._iter_crash_steps(world, n)
 
     def _step_directory(
         self,
@@ -119,14 +119,14 @@ class StepGenerator:
         command = Command(client_name(s), number, applied + 1, applied + 1, body)
         return self._step_directory(world, command, spend=spend)
 
-    def _open_sessions(self, world: World) -> list[int]:
+    def _list_open_sessions(self, world: World) -> list[int]:
         state = world.directory.state
         return [s for s, number in enumerate(world.sessions, 1) if number in state.sessions]
 
-    def _command_steps(self, world: World) -> Iterator[Step]:
-        sessions = self._open_sessions(world)
+    def _iter_command_steps(self, world: World) -> Iterator[Step]:
+        sessions = self._list_open_sessions(world)
         for s in sessions:
-            yield from self._hold_steps(world, s)
+            yield from self._iter_pin_and_ref_steps(world, s)
             for n in range(1, self.slice.nodes + 1):
                 for pin in (True, False) if has_budget(world, "create") else ():
                     after = self._apply_command(
@@ -141,9 +141,9 @@ class StepGenerator:
         waiting = self._apply_command(world, s, commands.Evict(SPEC.group, wait=True))
         group = waiting.directory.state.groups.get(SPEC.group)
         yield ("EvictWaiting" if group is not None and group.leaving else "Evict"), waiting
-        yield from self._move_steps(world, s)
+        yield from self._iter_move_steps(world, s)
 
-    def _hold_steps(self, world: World, s: int) -> Iterator[Step]:
+    def _iter_pin_and_ref_steps(self, world: World, s: int) -> Iterator[Step]:
         state, number = world.directory.state, world.sessions[s - 1]
         session_holds = [
             hold for hold in state.holds.values() if hold.id.session == number and not hold.lost
@@ -163,7 +163,7 @@ class StepGenerator:
             closing = commands.CloseSession(client_name(s), "close", number)
             yield "CloseSession", self._step_directory(world, closing, spend="close")
 
-    def _move_steps(self, world: World, s: int) -> Iterator[Step]:
+    def _iter_move_steps(self, world: World, s: int) -> Iterator[Step]:
         group = world.directory.state.groups.get(SPEC.group)
         for n in range(1, self.slice.nodes + 1):
             for allow in (False, True):
@@ -206,10 +206,10 @@ class StepGenerator:
             and self.projection.project_world(after)[0] != self.projection.project_world(world)[0]
         )
 
-    def _timer_steps(self, world: World) -> Iterator[Step]:
+    def _iter_timer_steps(self, world: World) -> Iterator[Step]:
         state = world.directory.state
         yield "Tick", self._step_directory(world, Tick())
-        for s in self._open_sessions(world):
+        for s in self._list_open_sessions(world):
             if has_budget(world, "close"):
                 number = world.sessions[s - 1]
                 yield (
@@ -251,11 +251,11 @@ class StepGenerator:
             parts=[-1, world.parts[1]],
         )
 
-    def _delivery_steps(
+    def _iter_delivery_steps(
         self, world: World, number: int, target: str, message: Any
     ) -> Iterator[Step]:
         if target == DIRECTORY:
-            yield from self._directory_delivery_steps(world, message)
+            yield from self._iter_directory_delivery_steps(world, message)
             return
         n = int(target[6:])
         state = world.nodes[n - 1].state
@@ -273,7 +273,7 @@ class StepGenerator:
             return
         yield NODE_MESSAGE_LABELS[type(message)], self._step_node(world, n, message)
 
-    def _directory_delivery_steps(self, world: World, message: Any) -> Iterator[Step]:
+    def _iter_directory_delivery_steps(self, world: World, message: Any) -> Iterator[Step]:
         state = world.directory.state
         node = state.nodes[message.node]
         if isinstance(message, reports.Register):
@@ -304,14 +304,14 @@ class StepGenerator:
                     self._step_directory(world, message, spend="hear" if is_unrecorded else ""),
                 )
 
-    def _node_steps(self, world: World, n: int) -> Iterator[Step]:
+    def _iter_node_steps(self, world: World, n: int) -> Iterator[Step]:
         state = world.nodes[n - 1].state
         for op in state.ops.values():
             yield self._complete_op(world, n, op)
         for copy in state.copies.values():
             copy_phase = phase_of_copy(state, copy)
             if copy_phase in WRITE_PHASES:
-                yield from self._writer_steps(world, n, copy.id, copy_phase, copy.writer)
+                yield from self._iter_writer_steps(world, n, copy.id, copy_phase, copy.writer)
             elif copy_phase == "verified" and has_budget(world, "twist"):
                 end = requests.EndWrite(client_name(1), "again", copy.id, MANIFEST)
                 yield "EndWriteAgain", self._step_node(world, n, end, spend="twist")
@@ -368,7 +368,7 @@ class StepGenerator:
             evolve(world, nodes=replace_node(world.nodes, n, node)), heartbeat
         )
 
-    def _writer_steps(
+    def _iter_writer_steps(
         self, world: World, n: int, copy: CopyId, copy_phase: str, writer: Any
     ) -> Iterator[Step]:
         write = requests.Write(writer, f"w{copy}", copy, (0,), CHECKSUMS)
@@ -404,7 +404,7 @@ class StepGenerator:
             return label, self._step_node(world, n, events.BlocksStored(op.job, op.copy))
         return label, self._step_node(world, n, events.InstanceVerified(op.job, op.copy, MANIFEST))
 
-    def _crash_steps(self, world: World, n: int) -> Iterator[Step]:
+    def _iter_crash_steps(self, world: World, n: int) -> Iterator[Step]:
         """Yield the step in which node `n` crashes, restarts empty and sends `Register`."""
         if not has_budget(world, "crash"):
             return

@@ -23,7 +23,7 @@ from pinfold.core.client.calls import Call, CloseSessionOp, Do, GetGroup, PutGro
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.ids import GroupId, HoldKind, NodeName, Peer, Tier
-from pinfold.core.node.state import tier_usage
+from pinfold.core.node.state import get_tier_usage
 from pinfold.core.reports import Register
 from pinfold.core.requests import EndWrite, Write
 from pinfold.embedded import DIRECTORY, EmbeddedConfig
@@ -156,9 +156,9 @@ class RandomWorkload:
 
     def _partition_node(self, name: str) -> None:
         """Partition a node from the directory for a random time."""
-        self.cluster.wire.cut(f"node/{name}", DIRECTORY)
+        self.cluster.wire.partition_peers(f"node/{name}", DIRECTORY)
         self.cluster.advance(self.rng.choice((300, 2_000, 5_500)))
-        self.cluster.wire.heal(f"node/{name}", DIRECTORY)
+        self.cluster.wire.heal_partition(f"node/{name}", DIRECTORY)
 
     def _inject_late_register(self, name: str) -> None:
         """Deliver a duplicate of an earlier `Register` after the node's lease has expired.
@@ -169,16 +169,21 @@ class RandomWorkload:
         wire, config = cluster.wire, cluster.node(name).config
         if not cluster.has_sent_register(name):
             return
-        wire.cut(config.address, DIRECTORY)
+        wire.partition_peers(config.address, DIRECTORY)
         cluster.advance(2_500)
         state = cluster.node(name).state
         boot = f"{name}-{cluster.boots[name]}"
         cluster.inject_message(
             Register(
-                config.name, boot, config.address, config.capacity, tier_usage(state), config.stores
+                config.name,
+                boot,
+                config.address,
+                config.capacity,
+                get_tier_usage(state),
+                config.stores,
             )
         )
-        wire.heal(config.address, DIRECTORY)
+        wire.heal_partition(config.address, DIRECTORY)
 
     def _inject_late_end_write(self, name: str) -> None:
         """Deliver an `EndWrite` for an already verified copy, so that the node reports `Sealed`.

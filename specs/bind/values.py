@@ -89,13 +89,13 @@ class StatePool:
     ) -> tuple[int, int, frozenset[int], int]:
         """Parse and intern a state, given the text of its four variables."""
         return (
-            self._parse_part(dir_),
-            self._parse_part(node),
+            self._parse_state_variable(dir_),
+            self._parse_state_variable(node),
             self._parse_messages(msgs),
-            self._parse_part(left),
+            self._parse_state_variable(left),
         )
 
-    def _parse_part(self, text: str) -> int:
+    def _parse_state_variable(self, text: str) -> int:
         number = self._texts.get(text)
         if number is None:
             number = self._texts[text] = self.parts.intern_value(parse_tla_value(text))

@@ -272,7 +272,7 @@ class Projection:
         if isinstance(message, orders.Order):
             return self._project_order(world, n, message)
         if isinstance(message, NOTICES):
-            return self._project_notice(world, n, message)
+            return self._project_registration_message(world, n, message)
         if isinstance(message, requests.Read):
             c = dict(world.tokens)[message.token]
             return make_record(k="read", n=n, src=self.copy_number(world, message.copy), c=c)
@@ -324,7 +324,7 @@ class Projection:
             at=at,
         )
 
-    def _project_notice(self, world: World, n: int, notice: Any) -> Any:
+    def _project_registration_message(self, world: World, n: int, notice: Any) -> Any:
         inc = self._incarnation_number(world, n, notice.incarnation)
         if isinstance(notice, orders.Registered):
             return make_record(

@@ -136,7 +136,7 @@ def test_group_round_trips_through_all_tiers(
     store.close()
 
 
-def test_executor_without_payloads_gives_same_manifests() -> None:
+def test_executor_that_stores_no_data_gives_same_manifests() -> None:
     executor = InlineExecutor.without_payloads([Tier.DRAM, Tier.SSD], [STORE])
     sample = make_dram_sample(1)
     remote_copy = CopyId(0, 2, 0)
@@ -355,7 +355,9 @@ def test_clone_reports_corrupt_or_lost_source(make_executor: Callable[..., AnyEx
     assert target.copies() == ()
 
 
-def test_clone_leaves_sealed_target_untouched(make_executor: Callable[..., AnyExecutor]) -> None:
+def test_clone_does_not_overwrite_an_already_published_target(
+    make_executor: Callable[..., AnyExecutor],
+) -> None:
     source, target, sample = MemoryTier(), MemoryTier(), make_dram_sample(1)
     executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
     put(source, sample)
@@ -442,7 +444,7 @@ def test_wrong_manifest_from_tier_is_rejected(make_executor: Callable[..., AnyEx
     assert isinstance(run_operation(executor, make_clone_to_ssd(2, sample)), WorkFailed)
 
 
-def test_delayed_tier_withholds_only_its_completions() -> None:
+def test_delaying_one_tier_does_not_delay_completions_of_others() -> None:
     slow, fast, sample = MemoryTier(), MemoryTier(), make_dram_sample(1)
     executor = InlineExecutor({Tier.DRAM: fast, Tier.SSD: slow})
     put(fast, sample)

@@ -69,7 +69,7 @@ def raise_eio(*_):
     raise OSError(errno.EIO, "injected")
 
 
-def test_run_file_is_synced_once_before_publication(tier_set, tmp_path, monkeypatch):
+def test_batch_of_copies_is_synced_once_before_publication(tier_set, tmp_path, monkeypatch):
     crashes = []
     monkeypatch.setattr(
         os,
@@ -80,7 +80,7 @@ def test_run_file_is_synced_once_before_publication(tier_set, tmp_path, monkeypa
     assert list(map(scan_after_restart, crashes)) == [[], list(range(8))]
 
 
-def test_released_copy_frees_space_and_keeps_neighbors(tier_set, ssd_tier, tmp_path):
+def test_releasing_one_copy_of_a_shared_file_frees_only_its_space(tier_set, ssd_tier, tmp_path):
     tier_set.run_batch(CLONES)
     for clone in CLONES[::2]:
         ssd_tier.release(clone.target)
@@ -90,7 +90,7 @@ def test_released_copy_frees_space_and_keeps_neighbors(tier_set, ssd_tier, tmp_p
     assert scan_after_restart(tmp_path / "ssd") == [1, 3, 5, 7]
 
 
-def test_corruption_in_run_file_affects_one_copy(tier_set, ssd_tier, tmp_path):
+def test_corruption_in_a_shared_file_affects_only_one_copy(tier_set, ssd_tier, tmp_path):
     tier_set.run_batch(CLONES)
     with next(tmp_path.glob("ssd/*.blocks")).open("r+b") as file:
         os.pwrite(file.fileno(), bytes(16), 5_000)
@@ -99,7 +99,9 @@ def test_corruption_in_run_file_affects_one_copy(tier_set, ssd_tier, tmp_path):
     assert ssd_tier.load(CLONES[1].target, PUTS[1].spec, (0, 1))[1] == PUTS[1].data
 
 
-def test_failed_sync_fails_whole_run_and_leaves_nothing(tier_set, ssd_tier, tmp_path, monkeypatch):
+def test_failed_sync_fails_whole_batch_and_leaves_no_files(
+    tier_set, ssd_tier, tmp_path, monkeypatch
+):
     monkeypatch.setattr(os, "fsync", raise_eio)
     assert {type(done) for done in tier_set.run_batch(CLONES)} == {WorkFailed}
     assert (ssd_tier.copies(), ssd_tier.used_bytes, os.listdir(tmp_path / "ssd")) == (
@@ -150,7 +152,7 @@ def test_queued_releases_complete_in_one_batch(tier_set, ssd_tier, monkeypatch):
         executor.close()
 
 
-def test_writes_batch_behind_slow_sync_and_reads_pass(tier_set, monkeypatch):
+def test_slow_sync_batches_later_writes_and_does_not_block_reads(tier_set, monkeypatch):
     tier_set.run(CLONES[0])
     unblocked, syncs, done, store = threading.Event(), [], [], MemoryTier()
     monkeypatch.setattr(os, "fsync", lambda fd: (syncs.append(fd), unblocked.wait()))

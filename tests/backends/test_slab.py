@@ -48,7 +48,7 @@ def read_from_slab(slab: Slab, wanted: Sample) -> GotGroup | None:
     return (
         None
         if entry is None
-        else shared_memory._read_entry(
+        else shared_memory._read_slab_entry(
             slab,
             NODE,
             entry,
@@ -58,7 +58,7 @@ def read_from_slab(slab: Slab, wanted: Sample) -> GotGroup | None:
     )
 
 
-def test_sealed_copy_is_in_slab_until_released(dram_tier: DramTier) -> None:
+def test_published_copy_is_readable_in_slab_until_released(dram_tier: DramTier) -> None:
     slab, first, second = map_slab(dram_tier), make_dram_sample(1, 2, 0), make_dram_sample(2, 1)
     TierConformance.write(dram_tier, first)
     assert read_from_slab(slab, first) is None
@@ -111,12 +111,12 @@ def test_slab_works_without_os_memfd_create(monkeypatch: pytest.MonkeyPatch) -> 
         assert read_from_slab(map_slab(tier), make_dram_sample(1, 0, 1))
 
 
-def test_foreign_memory_is_refused_as_slab() -> None:
+def test_memory_without_slab_layout_is_refused() -> None:
     with pytest.raises(ValueError, match="layout is incompatible"):
         Slab(mmap.mmap(-1, 4096))
 
 
-def test_slab_index_holds_one_group_per_slot() -> None:
+def test_slab_index_has_capacity_for_one_group_per_slot() -> None:
     tier = DramTier(512)
     samples = [make_dram_sample(number, number) for number in range(512)]
     for each in samples:

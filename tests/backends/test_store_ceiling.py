@@ -114,7 +114,9 @@ def test_failing_disk_blocks_commits_only_at_ceiling(harness: CeilingHarness) ->
     assert harness.commit(HEADROOM + 1) is Outcome.DONE
 
 
-def test_unknown_ceiling_write_ends_term_only_at_ceiling(harness: CeilingHarness) -> None:
+def test_uncertain_ceiling_write_affects_only_commits_above_the_ceiling(
+    harness: CeilingHarness,
+) -> None:
     harness.inner.inject(Fault.UNKNOWN_LOST)
     for revision in range(HEADROOM // 2, HEADROOM + 1):
         assert harness.commit(revision) is Outcome.DONE
@@ -167,7 +169,7 @@ def test_folder_marks_survive_failed_ceiling_write(harness: CeilingHarness) -> N
     assert harness.inner.load()[MARKS] == {NodeName("n1"): Mark("c")}
 
 
-def test_ceiling_store_loads_as_empty_restore(harness: CeilingHarness) -> None:
+def test_ceiling_store_loads_as_restored_metadata_without_groups(harness: CeilingHarness) -> None:
     """A directory can start from the loaded state, whether it keeps its metadata in memory or on
     disk.
     """

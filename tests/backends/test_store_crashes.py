@@ -227,7 +227,7 @@ class FailingEnvironment:
         return self.env.begin(write=write)
 
 
-def test_error_before_any_write_gives_not_done(tmp_path: Path) -> None:
+def test_error_before_any_write_reports_commit_as_not_done(tmp_path: Path) -> None:
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         real = store._database._env
         store._database._env = FailingEnvironment(real, lmdb.Error("mdb_txn_begin", 12))

@@ -263,7 +263,7 @@ def test_interrupted_store_creation_is_completed(tmp_path: Path, leftovers: list
     LmdbStore(tmp_path, KIT_SCHEMA).close()
 
 
-def test_store_creation_without_first_commit_is_completed(tmp_path: Path) -> None:
+def test_opening_finishes_store_creation_that_lacks_its_first_commit(tmp_path: Path) -> None:
     lmdb.open(str(tmp_path)).close()
     (tmp_path / "pinfold.lock").touch()
     LmdbStore(tmp_path, KIT_SCHEMA).close()
@@ -313,7 +313,7 @@ def test_second_writer_error_names_lock_holder_pid(store_folder: Path) -> None:
     LmdbStore(store_folder, KIT_SCHEMA).close()
 
 
-def test_failed_claim_by_superseded_writer_keeps_term(store_folder: Path) -> None:
+def test_superseded_writer_cannot_lower_the_stored_term(store_folder: Path) -> None:
     with LmdbStore(store_folder, KIT_SCHEMA) as store:
         store.fence(4)
         run_store_process("usurp", store_folder, 9)
@@ -339,7 +339,7 @@ def test_lmdb_map_grows_up_to_its_limit(tmp_path: Path) -> None:
         assert store.load()["small"] == {n: Small(n, "", bytes(1000)) for n in range(250)}
 
 
-def test_map_growth_interrupts_open_scan(tmp_path: Path) -> None:
+def test_growing_the_lmdb_map_interrupts_an_open_scan(tmp_path: Path) -> None:
     with LmdbStore(tmp_path / "s", KIT_SCHEMA, map_bytes=1 << 20) as store:
         store.commit(make_writes(0, 300))
         scan = store.scan()
@@ -389,7 +389,7 @@ def test_store_handle_is_unusable_in_forked_child(tmp_path: Path) -> None:
         assert sorted(store.load()["small"]) == [0, 2]
 
 
-def test_abandoned_scans_hold_no_reader_slots(tmp_path: Path) -> None:
+def test_abandoned_scans_do_not_exhaust_lmdb_reader_slots(tmp_path: Path) -> None:
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         store.commit(make_writes(0, 300))
         for _ in range(200):  # more scans than LMDB has reader slots

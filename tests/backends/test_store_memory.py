@@ -22,7 +22,7 @@ def load_keys(store: MemoryStore) -> list[int]:
 
 
 @pytest.mark.parametrize("lost", range(5))
-def test_crash_loses_latest_unsynced_commits_whole(lost: int) -> None:
+def test_crash_loses_latest_unsynced_commits_but_never_part_of_one(lost: int) -> None:
     store = MemoryStore(KIT_SCHEMA, sync=False)
     store.commit(make_writes(0))
     store.sync()
@@ -90,7 +90,7 @@ def test_injected_faults_apply_to_one_commit_each() -> None:
     ]
 
 
-def test_memory_store_copies_are_independent() -> None:
+def test_cloned_memory_store_is_independent_of_the_original() -> None:
     store = MemoryStore(KIT_SCHEMA)
     store.fence(3)
     store.commit(make_writes(1, 2))
@@ -106,7 +106,7 @@ def test_memory_store_copies_are_independent() -> None:
     assert twin.commit(make_writes(6)) is Outcome.DONE
 
 
-def test_store_copy_has_its_own_unsynced_commits() -> None:
+def test_cloned_store_has_its_own_unsynced_commits() -> None:
     store = MemoryStore(KIT_SCHEMA, sync=False)
     store.commit(make_writes(1))
     store.sync()
@@ -118,7 +118,7 @@ def test_store_copy_has_its_own_unsynced_commits() -> None:
     assert (load_keys(store), load_keys(twin)) == ([1], [1, 2])
 
 
-def test_store_copy_keeps_faults_and_closed_state() -> None:
+def test_cloned_store_keeps_injected_faults_and_closed_state() -> None:
     store = MemoryStore(KIT_SCHEMA)
     store.inject(Fault.REFUSED)
     twin = store.copy()

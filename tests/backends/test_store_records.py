@@ -87,7 +87,7 @@ def test_plain_tuple_records_round_trip(name: str) -> None:
     )
 
 
-def test_every_bit_flip_in_record_names_table_and_key() -> None:
+def test_every_bit_flip_in_record_raises_error_naming_table_and_key() -> None:
     key, value = encode_entry("small", "k1", Small(5, "text"))
     for bit in range(8 * len(value)):
         damaged = bytearray(value)
@@ -170,7 +170,7 @@ def test_other_record_format_is_refused_with_remedy(
         decode_entry(key, other.encode_value(key, table, OldRecord(5)), current)
 
 
-def test_every_directory_store_open_passes_format() -> None:
+def test_directory_always_opens_its_store_with_the_record_format() -> None:
     opened = [
         ast.unparse(call)
         for path in sorted((Path(__file__).parents[2] / "pinfold").rglob("*.py"))

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.backends import checksums as checksums
-from pinfold.backends.tier import ByteTier, TierLost, TierRefused, split_into_runs
+from pinfold.backends.tier import ByteTier, TierLost, TierRefused, split_into_adjacent_blocks
 from pinfold.backends.tiers.dram import DramTier
 from pinfold.backends.tiers.memory_tier import PhantomTier
 from pinfold.core.errors import InvariantViolation
@@ -126,7 +126,7 @@ def test_dram_write_requires_contiguous_buffer() -> None:
     TierConformance.assert_readable(tier, sample)
 
 
-def test_phantom_tier_gives_same_manifest_as_real_data() -> None:
+def test_tier_that_stores_no_data_gives_same_manifest_as_real_data() -> None:
     tier, sample = PhantomTier(), make_sample(1)
     tier.write(sample.instance, sample.spec, (0, 1, 2), sample.checksums[:3], ())
     expect_error(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
@@ -170,18 +170,18 @@ def test_missing_checksum_library_error_names_the_extra(monkeypatch: pytest.Monk
     st.lists(st.integers(0, 100), max_size=60),
     st.integers(1, 200),
 )
-def test_block_runs_keep_order_and_size_limit(
+def test_blocks_are_split_into_consecutive_ranges_within_size_limit(
     sizes: list[int], picks: list[int], bytes_max: int
 ) -> None:
     blocks = [pick % len(sizes) for pick in picks] if sizes else []
-    runs = list(split_into_runs(sizes, blocks, bytes_max))
+    runs = list(split_into_adjacent_blocks(sizes, blocks, bytes_max))
     assert [block for run in runs for block in run] == blocks
     for run in runs:
         assert run == list(range(run[0], run[0] + len(run)))
         assert len(run) == 1 or sum(sizes[block] for block in run) <= bytes_max
 
 
-def test_loaded_blocks_are_sent_without_another_copy() -> None:
+def test_loaded_blocks_are_sent_without_copying_their_bytes() -> None:
     """Sending avoids a memory copy only the first time, and only if all loaded blocks are sent
     together and in order.
     """

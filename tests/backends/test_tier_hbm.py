@@ -64,7 +64,9 @@ def make_hbm_sample(number: int) -> Sample:
     return make_sample(number, (100, 60), slots=(2 * number, 2 * number + 1), tier=Tier.HBM)
 
 
-def test_blocks_larger_than_staging_are_copied_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_larger_than_the_staging_buffer_are_copied_in_pieces(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(hbm, "STAGING_BYTES", 5_000)
     tier, sample = (
         HbmTier(16, DEVICE),
@@ -123,7 +125,9 @@ def test_hung_device_is_lost_with_all_its_copies() -> None:
     assert engine.query(), "the delayed copy's buffers must still be allocated"
 
 
-def test_skipping_device_wait_is_detected_as_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_not_waiting_for_the_gpu_transfer_is_detected_as_corruption(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(HbmTier, "_wait_for_event", lambda *_: None)
     with pytest.raises(TierCorrupt):
         test_hung_device_is_lost_with_all_its_copies()

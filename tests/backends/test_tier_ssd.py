@@ -264,16 +264,16 @@ def test_fsync_is_not_retried_after_failure(
     tier.close()
 
 
-def test_failed_directory_sync_unpublishes_the_file(
+def test_failed_folder_sync_unpublishes_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tier, sample = SsdTier(tmp_path / "t"), make_sample(1)
     write(tier, sample)
 
-    def fail_directory_sync(_: Files) -> None:
+    def fail_folder_sync(_: Files) -> None:
         raise TierIo("the directory can't be synced", definite=False)
 
-    monkeypatch.setattr(Files, "sync_directory", fail_directory_sync)
+    monkeypatch.setattr(Files, "sync_directory", fail_folder_sync)
     expect_error(TierIo, tier.verify, sample.instance, sample.spec, sample.manifest)
     expect_error(TierLost, tier.load, sample.instance, sample.spec, (0,))
     assert os.listdir(tmp_path / "t") == ["lock"]
@@ -309,7 +309,7 @@ def test_invalid_ssd_folder_raises_tier_error(tmp_path: Path) -> None:
     expect_error(TierLost, SsdTier, tmp_path / "no" / "parent")
 
 
-def test_ssd_lock_names_holder_and_is_freed_on_close(tmp_path: Path) -> None:
+def test_ssd_lock_error_names_the_holder_and_close_frees_the_lock(tmp_path: Path) -> None:
     tier = SsdTier(tmp_path / "t")
     assert str(os.getpid()) in str(expect_error(TierRefused, SsdTier, tmp_path / "t"))
     tier.close()

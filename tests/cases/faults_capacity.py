@@ -98,7 +98,7 @@ def tier_copy_waits_for_reserve(patch: pytest.MonkeyPatch) -> None:
     kind, original = node.COMPLETION_HANDLERS[events.InstanceCloned]
     reserve = node.ORDER_HANDLERS[orders.Reserve]
 
-    def complete_then_reserve(ctx: Any, order: Any, body: Any) -> None:
+    def process_completions_then_reserve(ctx: Any, order: Any, body: Any) -> None:
         while pending_completions:
             original(ctx, *pending_completions.pop())
         reserve(ctx, order, body)
@@ -108,7 +108,7 @@ def tier_copy_waits_for_reserve(patch: pytest.MonkeyPatch) -> None:
         events.InstanceCloned,
         (kind, lambda ctx, operation, event: pending_completions.append((operation, event))),
     )
-    patch.setitem(node.ORDER_HANDLERS, orders.Reserve, complete_then_reserve)
+    patch.setitem(node.ORDER_HANDLERS, orders.Reserve, process_completions_then_reserve)
 
 
 @declare_case_mutant(
@@ -181,13 +181,13 @@ def second_writer_is_accepted(patch: pytest.MonkeyPatch) -> None:
 )
 def any_write_blocks_waiters(patch: pytest.MonkeyPatch) -> None:
 
-    def wait_for_all_writes(original: Any, ctx: Any, waiter: Any) -> str:
+    def wait_while_any_group_is_writing(original: Any, ctx: Any, waiter: Any) -> str:
         if any(group.state is State.WRITING for group in ctx.state.groups.values()):
             return ""
         outcome: str = original(ctx, waiter)
         return outcome
 
-    wrap_function(patch, queries._wait_outcome, wait_for_all_writes)
+    wrap_function(patch, queries._evaluate_wait, wait_while_any_group_is_writing)
 
 
 @declare_case_mutant(

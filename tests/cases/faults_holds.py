@@ -32,7 +32,7 @@ USES_AFTER_READ = 3
 )
 def unread_groups_stay_pinned(patch: pytest.MonkeyPatch) -> None:
     def release_only_read_groups(ctx: Any, session: Any, request: str) -> RequestReleased:
-        state, owner = ctx.state, holds.owner_of(ctx.state, session)
+        state, owner = ctx.state, holds.session_name_or_id(ctx.state, session)
         found = [
             hold
             for hold in holds.iter_holds(state)
@@ -173,9 +173,9 @@ def create_takes_no_pin(patch: pytest.MonkeyPatch) -> None:
 )
 def only_reading_calls_release_holds(patch: pytest.MonkeyPatch) -> None:
 
-    def release_only_if_reading(original: Any, ctx: Any, record: Any) -> Any:
+    def release_hold_only_if_reading(original: Any, ctx: Any, record: Any) -> Any:
         if record.hold is not None and record.step != "read":
             record = ctx.update_call(record, hold=None)
         return original(ctx, record)
 
-    wrap_function(patch, call_lifecycle.release_call_resources, release_only_if_reading)
+    wrap_function(patch, call_lifecycle.release_call_resources, release_hold_only_if_reading)

@@ -66,10 +66,10 @@ def file_header_id_is_ignored(patch: pytest.MonkeyPatch) -> None:
 )
 def tier_error_crashes_node(patch: pytest.MonkeyPatch) -> None:
 
-    def run_without_catching(original: Any, tiers: Any, operation: Any) -> Any:
+    def run_without_catching_errors(original: Any, tiers: Any, operation: Any) -> Any:
         return tiers._dispatch_transfer(operation)
 
-    wrap_method(patch, executor.TierSet, "run", run_without_catching)
+    wrap_method(patch, executor.TierSet, "run", run_without_catching_errors)
 
 
 @declare_case_mutant(
@@ -109,14 +109,14 @@ def full_device_write_succeeds(patch: pytest.MonkeyPatch) -> None:
     "tier",
     "Capacity; CAP-1",
     "a node does not reduce its advertised capacity when a device is full",
-    tests=("test_full_disk_reports_shortfall_immediately",),
+    tests=("test_node_reports_reduced_capacity_as_soon_as_disk_is_full",),
 )
 def full_device_is_not_reported(patch: pytest.MonkeyPatch) -> None:
 
-    def keep_capacity(ctx: Any, operation: Any) -> None:
+    def skip_capacity_reduction(ctx: Any, operation: Any) -> None:
         return None
 
-    replace_everywhere(patch, tiers.reduce_capacity, keep_capacity)
+    replace_everywhere(patch, tiers.reduce_capacity, skip_capacity_reduction)
 
 
 @declare_case_mutant(
@@ -229,11 +229,11 @@ def sockets_linger_on_close(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant("C99", "transport", "Limits", "any thread can use a socket")
 def socket_owner_is_not_checked(patch: pytest.MonkeyPatch) -> None:
 
-    def check_only_closed(self: Any) -> None:
+    def skip_thread_check(self: Any) -> None:
         if self._closed:
             raise WireClosed("the wire is closed")
 
-    patch.setattr(PolledBase, "_check_owner", check_only_closed)
+    patch.setattr(PolledBase, "_check_owner", skip_thread_check)
 
 
 @declare_case_mutant(
@@ -245,7 +245,7 @@ def socket_owner_is_not_checked(patch: pytest.MonkeyPatch) -> None:
 )
 def polling_is_edge_triggered(patch: pytest.MonkeyPatch) -> None:
 
-    def select_on_edges(original: Any, selector: Any, wait_ms: int) -> list[int]:
+    def poll_edge_triggered(original: Any, selector: Any, wait_ms: int) -> list[int]:
         descriptors: dict[int, Any] = {}
         for key in selector._handlers:
             if isinstance(key, zmq.Socket) and key.getsockopt(zmq.TYPE) == zmq.PAIR:
@@ -261,7 +261,7 @@ def polling_is_edge_triggered(patch: pytest.MonkeyPatch) -> None:
                 handler()
         return []
 
-    wrap_method(patch, sockets.Selector, "run_once", select_on_edges)
+    wrap_method(patch, sockets.Selector, "run_once", poll_edge_triggered)
 
 
 @declare_case_mutant(

@@ -94,7 +94,7 @@ def loaded_blocks_skip_checksums(patch: pytest.MonkeyPatch) -> None:
 def unreadable_copies_are_served(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         guards,
-        "read_refusal",
+        "find_read_refusal",
         lambda copy: ("", "") if copy is not None else ("StaleCopy", "copy_known"),
     )
 
@@ -107,12 +107,12 @@ def unreadable_copies_are_served(patch: pytest.MonkeyPatch) -> None:
 )
 def refused_read_reports_success(patch: pytest.MonkeyPatch) -> None:
 
-    def finish_as_success(ctx: Any, record: Any, refusal: Any) -> None:
+    def finish_get_as_success(ctx: Any, record: Any, refusal: Any) -> None:
         route = record.route
         got = GotGroup(route.group, route, (), "", (), route.tier, None)
         client_get.finish_call(ctx, record, Done(got))
 
-    replace_everywhere(patch, client_get.on_stale_route, finish_as_success)
+    replace_everywhere(patch, client_get.on_stale_route, finish_get_as_success)
 
 
 @declare_case_mutant(

@@ -14,7 +14,7 @@ from pinfold.core.node import copy_jobs, freeing, guards, tiering
 from pinfold.core.node import io as node_io
 from pinfold.core.node.allocator import count_slots, release_slots
 from pinfold.core.node.context import StepContext
-from pinfold.core.node.state import Stage, find_place_in_tier
+from pinfold.core.node.state import Stage, find_instance_in_tier
 from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function, wrap_method
 
 
@@ -63,7 +63,7 @@ def double_free_returns_slots(patch: pytest.MonkeyPatch) -> None:
     freed: dict[Any, Any] = {}
 
     def remember_released_slots(original: Any, ctx: Any, operation: Any, event: Any) -> None:
-        place = find_place_in_tier(ctx.state.copies[operation.copy], operation.tier)
+        place = find_instance_in_tier(ctx.state.copies[operation.copy], operation.tier)
         freed[operation.copy] = (operation.tier, place.slots if place is not None else ())
         original(ctx, operation, event)
 
@@ -73,7 +73,7 @@ def double_free_returns_slots(patch: pytest.MonkeyPatch) -> None:
             ctx.state.slots[tier] = evolve(
                 ctx.state.slots[tier], used=ctx.state.slots[tier].used - count_slots(slots)
             )
-        freeing.on_free(ctx, order, body)
+        freeing.on_free_order(ctx, order, body)
 
     wrap_completion_handler(
         patch, node.COMPLETION_HANDLERS, events.InstanceReleased, remember_released_slots
@@ -118,11 +118,11 @@ def last_guard_is_ignored(patch: pytest.MonkeyPatch) -> None:
                 place.stage is Stage.RETIRING
                 and ctx.state.guard_counts.get((copy_id, place.instance.tier)) == 1
             ):
-                ctx.update_place(copy, evolve(place, stage=Stage.RELEASING))
+                ctx.update_instance(copy, evolve(place, stage=Stage.RELEASING))
                 freeing.submit_release(ctx, copy_id, place.instance)
         original(ctx, copy_id)
 
-    wrap_function(patch, freeing.reclaim_unguarded, reclaim_with_one_guard_left)
+    wrap_function(patch, freeing.release_unguarded_instances, reclaim_with_one_guard_left)
 
 
 @declare_case_mutant(
@@ -135,7 +135,7 @@ def free_waits_for_missing_completion(patch: pytest.MonkeyPatch) -> None:
 
     def free_without_reclaiming(original: Any, ctx: Any, copy: Any, *, free_ordered: bool) -> None:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(freeing, "reclaim_unguarded", lambda ctx, copy_id: None)
+            inner.setattr(freeing, "release_unguarded_instances", lambda ctx, copy_id: None)
             original(ctx, copy, free_ordered=free_ordered)
 
     wrap_function(patch, freeing.start_freeing, free_without_reclaiming)
@@ -165,12 +165,12 @@ def expired_job_is_not_reported(patch: pytest.MonkeyPatch) -> None:
 )
 def refused_fetch_reports_success(patch: pytest.MonkeyPatch) -> None:
 
-    def complete_on_refusal(ctx: Any, event: Any) -> None:
+    def complete_job_on_refusal(ctx: Any, event: Any) -> None:
         job = copy_jobs._find_fetch_job(ctx, event.token, event.copy)
         if job is not None:
             copy_jobs._complete_copy_job(ctx, job)
 
-    patch.setitem(node.HANDLERS, requests.NodeRefused, complete_on_refusal)
+    patch.setitem(node.HANDLERS, requests.NodeRefused, complete_job_on_refusal)
 
 
 @declare_case_mutant(
@@ -205,14 +205,14 @@ def aborted_write_frees_slots_early(patch: pytest.MonkeyPatch) -> None:
 )
 def peer_gone_ignores_incarnation(patch: pytest.MonkeyPatch) -> None:
 
-    def release_guards_by_name(ctx: Any, event: Any) -> None:
+    def release_guards_by_node_name(ctx: Any, event: Any) -> None:
         owner = f"peer:{event.node}/"
         for guard in [
             guard for guard in ctx.state.guards.values() if guard.owner.startswith(owner)
         ]:
             guards.release_guard(ctx, guard)
 
-    patch.setitem(node.HANDLERS, orders.PeerGone, release_guards_by_name)
+    patch.setitem(node.HANDLERS, orders.PeerGone, release_guards_by_node_name)
 
 
 @declare_case_mutant(
@@ -239,10 +239,12 @@ def staging_buffer_reused_early(patch: pytest.MonkeyPatch) -> None:
 )
 def guards_count_on_first_tier(patch: pytest.MonkeyPatch) -> None:
 
-    def count_on_first_tier(original: Any, ctx: Any, copy_id: Any, tier: Any, change: int) -> None:
+    def count_guard_on_first_tier(
+        original: Any, ctx: Any, copy_id: Any, tier: Any, change: int
+    ) -> None:
         original(ctx, copy_id, ctx.state.copies[copy_id].places[0].instance.tier, change)
 
-    wrap_method(patch, StepContext, "adjust_guard_count", count_on_first_tier)
+    wrap_method(patch, StepContext, "adjust_guard_count", count_guard_on_first_tier)
 
 
 @declare_case_mutant(
@@ -253,13 +255,13 @@ def guards_count_on_first_tier(patch: pytest.MonkeyPatch) -> None:
 )
 def disk_space_counted_late(patch: pytest.MonkeyPatch) -> None:
 
-    def count_on_publish(original: Any, tier: Any, header: Any) -> None:
+    def count_space_on_publish(original: Any, tier: Any, header: Any) -> None:
         original(tier, header)
         tier._sizes[header.copy] = header.layout.file_bytes
         tier.used_bytes += header.layout.file_bytes
 
     patch.setattr(SsdTier, "_reserve_space", lambda tier, copy, file_bytes: None)
-    wrap_method(patch, SsdTier, "_on_published", count_on_publish)
+    wrap_method(patch, SsdTier, "_on_published", count_space_on_publish)
 
 
 @declare_case_mutant(

@@ -64,12 +64,12 @@ def lost_copy_is_not_reported(patch: pytest.MonkeyPatch) -> None:
 )
 def inventory_number_from_entries(patch: pytest.MonkeyPatch) -> None:
 
-    def compare_with_derived_number(original: Any, ctx: Any, name: Any) -> None:
+    def compare_using_entry_count(original: Any, ctx: Any, name: Any) -> None:
         comparison = ctx.state.comparing[name]
         ctx.state.comparing[name] = evolve(comparison, number=sum(map(len, comparison.parts)))
         original(ctx, name)
 
-    wrap_function(patch, reconcile.compare_inventory_batch, compare_with_derived_number)
+    wrap_function(patch, reconcile.compare_inventory_batch, compare_using_entry_count)
 
 
 @declare_case_mutant(
@@ -79,7 +79,7 @@ def inventory_number_from_entries(patch: pytest.MonkeyPatch) -> None:
     "a batch stops at its first refused item",
 )
 def batch_stops_at_first_refusal(patch: pytest.MonkeyPatch) -> None:
-    def apply_until_refusal(ctx: Any, session: Any, first: Any, batch: Any) -> Any:
+    def apply_batch_until_refusal(ctx: Any, session: Any, first: Any, batch: Any) -> Any:
         responses: list[Any] = []
         for ordinal, body in enumerate(batch.items):
             if responses and isinstance(responses[-1], Refused):
@@ -92,7 +92,7 @@ def batch_stops_at_first_refusal(patch: pytest.MonkeyPatch) -> None:
                 )
         return BatchAnswer(tuple(responses), ctx.revision)
 
-    replace_everywhere(patch, directory.apply_batch, apply_until_refusal)
+    replace_everywhere(patch, directory.apply_batch, apply_batch_until_refusal)
 
 
 @declare_case_mutant(
@@ -103,14 +103,14 @@ def batch_stops_at_first_refusal(patch: pytest.MonkeyPatch) -> None:
 )
 def waiter_sessions_never_expire(patch: pytest.MonkeyPatch) -> None:
 
-    def end_unless_waiters(original: Any, ctx: Any, number: Any) -> int:
+    def end_session_unless_waiters_exist(original: Any, ctx: Any, number: Any) -> int:
         if ctx.state.waiters:
             ctx.state.session_due.pop(number, None)
             return 0
         released: int = original(ctx, number)
         return released
 
-    wrap_function(patch, sessions.end_session, end_unless_waiters)
+    wrap_function(patch, sessions.end_session, end_session_unless_waiters_exist)
 
 
 @declare_case_mutant(
@@ -118,7 +118,7 @@ def waiter_sessions_never_expire(patch: pytest.MonkeyPatch) -> None:
     "fencing",
     "Fencing; Superseded directory; FENCE-1",
     "a node accepts orders only from the first term that it saw",
-    tests=("test_new_term_resets_order_numbers_and_gets_inventory",),
+    tests=("test_node_resets_order_numbers_and_sends_inventory_in_new_term",),
 )
 def node_rejects_newer_terms(patch: pytest.MonkeyPatch) -> None:
 
@@ -146,4 +146,4 @@ def any_client_can_end_write(patch: pytest.MonkeyPatch) -> None:
     def treat_client_as_writer(original: Any, copy: Any, client: str) -> Any:
         return original(copy, client if copy is None else copy.writer)
 
-    wrap_function(patch, guards.write_refusal, treat_client_as_writer)
+    wrap_function(patch, guards.find_write_refusal, treat_client_as_writer)

@@ -38,7 +38,7 @@ def send_heartbeats(world: DirectoryHarness) -> None:
             world.send_heartbeat(name)
 
 
-def complete_frees(world: DirectoryHarness) -> int:
+def report_freeing_copies_freed(world: DirectoryHarness) -> int:
     """Report every FREEING copy as freed, and return the number of such copies."""
     freed = 0
     for copy_id, group in list(world.state.group_of.items()):
@@ -50,11 +50,11 @@ def complete_frees(world: DirectoryHarness) -> int:
     return freed
 
 
-def advance_and_free(world: DirectoryHarness, ms: int = 2_000) -> None:
+def advance_and_complete_frees(world: DirectoryHarness, ms: int = 2_000) -> None:
     """Advance time by `ms`, completing the directory's free orders along the way."""
     for _ in range(ms // 500):
         world.advance(500)
-        complete_frees(world)
+        report_freeing_copies_freed(world)
     world.tick()
 
 

@@ -27,15 +27,17 @@ def declare_case_mutant(
     It works like `declare_test_mutant`, and also passes the mutant's name to child processes.
     """
 
-    def declare(apply: Callable[[pytest.MonkeyPatch], None]) -> Mutant:
+    def decorator(apply: Callable[[pytest.MonkeyPatch], None]) -> Mutant:
         @wraps(apply)
-        def apply_and_export(patch: pytest.MonkeyPatch) -> None:
+        def apply_and_set_env_var(patch: pytest.MonkeyPatch) -> None:
             patch.setenv(MUTANT_ENV_VAR, apply.__name__)
             apply(patch)
 
-        return declare_test_mutant(family, breaks, what, case=case, **options)(apply_and_export)
+        return declare_test_mutant(family, breaks, what, case=case, **options)(
+            apply_and_set_env_var
+        )
 
-    return declare
+    return decorator
 
 
 def replace_everywhere(

@@ -12,7 +12,7 @@ from pinfold.core.answers import (
     Refused,
 )
 from pinfold.core.ids import NO_COPY, Reason, State
-from tests.cases.helpers import complete_frees
+from tests.cases.helpers import report_freeing_copies_freed
 from tests.support.directory_harness import MANIFEST, N1, N2, N3, DirectoryHarness, group_id_of
 
 
@@ -21,7 +21,7 @@ def current_epoch(world: DirectoryHarness) -> int:
     return 0 if group is None else group.epoch
 
 
-def run_random_decisions(world: DirectoryHarness, seed: int) -> tuple[int, int]:
+def run_random_move_events(world: DirectoryHarness, seed: int) -> tuple[int, int]:
     """Apply 100 random moves, move results and cancellations to one group.
 
     Return the number of accepted decisions and the number of epoch changes.
@@ -62,11 +62,11 @@ def run_random_decisions(world: DirectoryHarness, seed: int) -> tuple[int, int]:
         changed += current_epoch(world) != before
         assert group_before is not None
         world.advance(rng.choice((0, 0, 500)))
-        complete_frees(world)
+        report_freeing_copies_freed(world)
     return accepted, changed
 
 
-def test_c105_concurrent_decisions_are_atomic() -> None:
+def test_c105_concurrent_moves_and_cancels_are_atomic() -> None:
     """transitions #640, #639.
 
     Several tasks could take one transition together, because callbacks were awaited between the
@@ -86,7 +86,7 @@ def test_c105_concurrent_decisions_are_atomic() -> None:
     assert isinstance(second, Refused)
     assert second.refusal.reason == "MoveInProgress"
     world.report_copy_done(first.move)
-    complete_frees(world)
+    report_freeing_copies_freed(world)
     batch = world.execute(
         commands.Batch(
             (
@@ -119,5 +119,5 @@ def test_c105_concurrent_decisions_are_atomic() -> None:
     for seed in range(6):
         world = DirectoryHarness(N1, N2, N3, backoff_ms=0)
         world.put("G")
-        accepted, changed = run_random_decisions(world, seed)
+        accepted, changed = run_random_move_events(world, seed)
         assert accepted == changed > 10

@@ -12,7 +12,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import HoldId, Reason, State, Tier
 from tests.cases.embedded_world import Cluster, group_id_of, make_put
 from tests.cases.helpers import (
-    advance_and_free,
+    advance_and_complete_frees,
     count_freed_reports,
     make_fetch_response,
     make_small_node,
@@ -56,7 +56,7 @@ def make_fetching_node(stage: str) -> tuple[NodeHarness, Any]:
     return node, completion
 
 
-def test_c21_abort_neither_reuses_nor_leaks_busy_slots() -> None:
+def test_c21_aborted_fetch_neither_reuses_slots_early_nor_leaks_them() -> None:
     """vLLM #32255 (and sglang #24527, #32564).
 
     An abort freed blocks that a transfer was still writing, which overwrote their next owner's
@@ -80,14 +80,14 @@ def test_c21_abort_neither_reuses_nor_leaks_busy_slots() -> None:
         assert reports.CopyFailed(C3, Reason.NO_SPACE) in node.reported_facts() or not busy
         if completion is not None:
             node.step(completion)
-        node.complete_all()
+        node.complete_all_io()
         assert node.read(C2).data == (block_content("H", 0), block_content("H", 1)), stage
         assert count_freed_reports(node, C1) == 1, stage
         assert node.used_slots() == 2 + len(occupied_slots(node, C3)), stage
         assert node.node.state.jobs == node.node.state.ops == {}
 
 
-def test_c22_silent_transfer_fails_at_its_deadline() -> None:
+def test_c22_fetch_without_response_fails_at_its_deadline() -> None:
     """vLLM #46283 (#46289).
 
     A safe, deferred free waited for one message, which never arrived if the sender had aborted too.
@@ -109,7 +109,7 @@ def test_c22_silent_transfer_fails_at_its_deadline() -> None:
         if number % 3 == 0:
             node.step(events.WriterUncertain(copy))
         node.send_order(orders.Free(copy))
-        node.complete_all()
+        node.complete_all_io()
         if number % 3 == 0:
             assert node.node.state.slots[Tier.DRAM].quarantined == 2
             node.step(events.QuarantineLifted(copy))
@@ -125,7 +125,7 @@ def test_c22_silent_transfer_fails_at_its_deadline() -> None:
         assert world.is_in_state("A", State.LOCAL)
         world.report_copy_done(move)  # the worker reports success after the deadline
         assert world.state.groups[directory_group_id("A")].target != move
-        advance_and_free(world, 3_000)
+        advance_and_complete_frees(world, 3_000)
         assert (used_slots(world, N1), used_slots(world, N2)) == (1, 0)
     assert world.get_counter("moves_aborted_deadline") == 3
     assert copy in world.state.group_of
@@ -150,7 +150,7 @@ def test_c41_failed_fetch_is_never_reported_as_done() -> None:
             Reason.DEADLINE,
             lambda node: (
                 node.step(make_fetch_response(node, "G", 0)),
-                node.complete_all(),
+                node.complete_all_io(),
                 node.tick(5_000),
             ),
         ),
@@ -163,14 +163,14 @@ def test_c41_failed_fetch_is_never_reported_as_done() -> None:
         node = make_small_node(4)
         node.send_order(make_fetch("G", C1))
         cause_failure(node)
-        node.complete_all()
+        node.complete_all_io()
         assert [fact for fact in node.reported_facts() if not isinstance(fact, reports.Freed)] == [
             reports.CopyFailed(C1, reason)
         ], name
         node.step(make_read(C1))
         assert isinstance(node.replies[-1][1], requests.NodeRefused)
         node.send_order(orders.Free(C1))
-        node.complete_all()
+        node.complete_all_io()
         assert node.used_slots() == 0
 
     world = DirectoryHarness()
@@ -207,11 +207,11 @@ def deliver_next_event(cluster: Cluster) -> bool:
     delivery = cluster.wire.deliver_next(cluster.now)
     if delivery is not None:
         if delivery.target in cluster.members:
-            cluster._step_member(cluster.members[delivery.target], delivery.message)
+            cluster._step_state_machine(cluster.members[delivery.target], delivery.message)
         return True
     for member in cluster.members.values():
         for completion in member.bytework.poll() if member.bytework is not None else ():
-            cluster._step_member(member, completion)
+            cluster._step_state_machine(member, completion)
             return True
     return False
 
@@ -220,7 +220,7 @@ PHASES = 30
 """An upper bound on the number of events that each tested put or get takes."""
 
 
-def abandon_call_at(phase: int, op: Any, how: str) -> None:
+def abandon_call_and_check_leaks(phase: int, op: Any, how: str) -> None:
     """Start a call, then cancel it or kill its client after `phase` steps, and check for leaks."""
     cluster = Cluster("n1")
     cluster.put("old")
@@ -267,9 +267,9 @@ def test_c108_cancel_in_any_phase_releases_all_holds() -> None:
         GetGroup(group_id_of("old")),
     ):
         for phase in range(PHASES):
-            abandon_call_at(phase, op, "cancels")
+            abandon_call_and_check_leaks(phase, op, "cancels")
         for phase in range(0, PHASES, 3):
-            abandon_call_at(phase, op, "dies")
+            abandon_call_and_check_leaks(phase, op, "dies")
 
     cluster = Cluster("n1")
     cluster.connect_client("b", calls_max=1)

@@ -13,7 +13,12 @@ from pinfold.core.reports import CopyFailed, Freed
 from pinfold.core.requests import Read
 from tests.cases.embedded_world import Cluster, make_put
 from tests.cases.embedded_world import group_id_of as cluster_group_id
-from tests.cases.helpers import advance_and_free, make_fetch_response, make_small_node, used_slots
+from tests.cases.helpers import (
+    advance_and_complete_frees,
+    make_fetch_response,
+    make_small_node,
+    used_slots,
+)
 from tests.support.client_harness import ClientHarness, make_blocks, make_pinned
 from tests.support.client_harness import make_put as make_client_put
 from tests.support.directory_harness import (
@@ -80,10 +85,10 @@ def remove_by_cancelled_put(cluster: Cluster) -> None:
 
 def remove_by_failed_move(cluster: Cluster) -> None:
     cluster.put("G", node="n2")
-    cluster.wire.cut("node/n1", "node/n2")
+    cluster.wire.partition_peers("node/n1", "node/n2")
     cluster.run_command(commands.Move(cluster_group_id("G"), NODE1, deadline_ms=500))
     cluster.advance(1_000)
-    cluster.wire.heal_all()
+    cluster.wire.heal_all_partitions()
     cluster.run_command(commands.Evict(cluster_group_id("G")))
 
 
@@ -202,7 +207,7 @@ def fetch_up_to_stage(node: NodeHarness, copy: CopyId, stage: str) -> None:
             node.complete_io(list(node.operations.values())[-1])
 
 
-def test_c65_abort_in_any_stage_lowers_in_flight_count() -> None:
+def test_c65_aborted_operation_stops_counting_against_in_flight_limit() -> None:
     """sglang #30053.
 
     Prefetch raised a counter for each request, and one of several abort paths did not lower it. At
@@ -221,7 +226,7 @@ def test_c65_abort_in_any_stage_lowers_in_flight_count() -> None:
         assert node.reported_facts()[-1] == CopyFailed(make_copy_id(first + 9), Reason.FAILED)
         for number in range(10):
             node.send_order(orders.Free(make_copy_id(first + number)))
-        node.complete_all()
+        node.complete_all_io()
         assert node.node.state.jobs == node.node.state.fetch_tokens == {}
         assert node.used_slots() == 0
 
@@ -235,7 +240,7 @@ def test_c65_abort_in_any_stage_lowers_in_flight_count() -> None:
             if stage != "pinning":
                 script.answer_command(pin, make_pinned(pin, put))
                 if stage == "pausing":
-                    script.refuse_at_node(script.take_message(Read), "TierFailed")
+                    script.refuse_node_request(script.take_message(Read), "TierFailed")
                 elif stage == "done":
                     script.step(make_blocks(script.take_message(Read), put))
         script.call(2, GetGroup(put.spec.group))
@@ -278,7 +283,7 @@ def test_c66_each_slot_is_counted_exactly_once() -> None:
     copy = world.put("G")
     replica = world.add_replica("G", N2)
     world.execute(commands.DropReplica(group_id_of("G"), replica))
-    advance_and_free(world)
+    advance_and_complete_frees(world)
     assert (used_slots(world, N1), used_slots(world, N2)) == (1, 0)
     stray = CopyId(0, 1, 5)
     found = audit_cluster(

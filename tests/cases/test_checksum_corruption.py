@@ -124,9 +124,9 @@ def test_c74_damaged_file_is_never_served(tmp_path: Path) -> None:
     node.register()
     node.put(C1, "G", tier=Tier.SSD)
     node.corrupt_blocks(node.node.state.copies[C1].places[0].instance)
-    node.step_and_complete(make_read(C1))
+    node.step_and_complete_io(make_read(C1))
     assert node.reported_facts()[-1] == reports.CopyLost(C1, Reason.CORRUPT)
-    node.complete_all()
+    node.complete_all_io()
     assert node.used_slots(Tier.SSD) == 0
     node.put(C2, "G", tier=Tier.SSD)
     assert node.read(C2).tier is Tier.SSD
@@ -134,11 +134,11 @@ def test_c74_damaged_file_is_never_served(tmp_path: Path) -> None:
     target = make_small_node(4)
     target.send_order(make_fetch("G", C1))
     target.step(make_fetch_response(target, "other"))
-    target.complete_all()
+    target.complete_all_io()
     assert target.reported_facts() == [reports.CopyFailed(C1, Reason.CORRUPT)]
     target.send_order(orders.Free(C1))
-    target.complete_all()
+    target.complete_all_io()
     target.send_order(make_fetch("G", C2))
     target.step(make_fetch_response(target, "G"))
-    target.complete_all()
+    target.complete_all_io()
     assert target.reported_facts()[-1] == reports.CopyDone(C2, manifest_of("G"))

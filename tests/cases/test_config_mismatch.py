@@ -115,7 +115,7 @@ def test_c100_every_layout_field_changes_the_group_id() -> None:
     node = make_small_node(4)
     node.send_order(make_fetch("G", C1))
     node.step(make_fetch_response(node, "other layout"))
-    node.complete_all()
+    node.complete_all_io()
     assert not [fact for fact in node.reported_facts() if isinstance(fact, reports.CopyDone)]
 
     head = encode_message(requests.NodeStat(requests.Peer("client/a"), "t"), "client/a")[0]

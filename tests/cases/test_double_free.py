@@ -11,7 +11,7 @@ from pinfold.core.events import InstanceReleased
 from pinfold.core.ids import HoldId, MovePolicy, Role, Tier
 from pinfold.core.node.allocator import allocate_slots
 from pinfold.core.requests import Blocks, Read
-from tests.cases.helpers import complete_frees, count_free_orders, count_freed_reports
+from tests.cases.helpers import count_free_orders, count_freed_reports, report_freeing_copies_freed
 from tests.support.client_harness import ClientHarness, hold_of, make_blocks, make_pinned, make_put
 from tests.support.directory_harness import MANIFEST, N2, DirectoryHarness, group_id_of
 from tests.support.node_harness import NodeHarness, make_copy_id, make_read, slot_numbers
@@ -61,10 +61,10 @@ def test_c05_second_release_leaves_other_pins_intact() -> None:
     assert unpin.body == commands.Unpin(hold_of(pin))
     script.refuse_command(unpin, "AlreadyDone")
     script.advance(5_000)
-    assert script.none_sent(commands.Unpin)
+    assert script.has_no_sent_message(commands.Unpin)
 
 
-def test_c12_duplicate_in_release_batch_frees_once() -> None:
+def test_c12_duplicate_release_in_a_batch_takes_effect_once() -> None:
     """vLLM #42571.
 
     With a sliding window, one physical block could appear twice in a request's list. Releasing the
@@ -105,10 +105,10 @@ def test_c12_duplicate_in_release_batch_frees_once() -> None:
     node.complete_io(node.oldest_operation(LoadBlocks))
     node.send_order(orders.Free(C1))  # repeated while the copy is being freed
     release = node.oldest_operation(ReleaseInstance)
-    node.complete_all()
+    node.complete_all_io()
     node.expect_no_change(InstanceReleased(release.job, C1))
     node.send_order(orders.Free(C1))  # already freed: reports `Freed` again, frees no slots
-    node.complete_all()
+    node.complete_all_io()
     assert node.node.state.slots[Tier.DRAM].free_slots == free_before + 2
     assert count_freed_reports(node, C1) == 2
     assert len(node.sent_responses(Blocks)) == 1
@@ -148,7 +148,7 @@ def test_c13_abort_during_move_frees_each_copy_once() -> None:
         for each_copy in (copy, move):
             assert world.role_of(each_copy) is Role.FREEING, (order, each_copy)
             assert count_free_orders(world, each_copy) == 1, (order, each_copy)
-        assert complete_frees(world) == 2
+        assert report_freeing_copies_freed(world) == 2
         world.tick(1)
         assert world.state.used == {}, order
         assert world.state.groups == {}, order

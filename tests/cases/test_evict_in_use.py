@@ -32,7 +32,7 @@ def describe_outcome(response: object) -> str:
     return response.refusal.reason if isinstance(response, Refused) else type(response).__name__
 
 
-def test_c16_batched_eviction_spares_groups_in_use() -> None:
+def test_c16_batched_eviction_skips_groups_in_use() -> None:
     """LMCache #3130.
 
     A single eviction respected reference counts, but the batched form returned memory straight to
@@ -67,7 +67,7 @@ def test_c16_batched_eviction_spares_groups_in_use() -> None:
     node.register()
     node.put(C1, G)
     node.put(C2, F)
-    node.complete_all()
+    node.complete_all_io()
     node.step(make_read(C1, token="slow"))
     load = node.oldest_operation(LoadBlocks)
     for copy in (C1, C2):
@@ -83,11 +83,11 @@ def test_c16_batched_eviction_spares_groups_in_use() -> None:
         block_content(G, 0),
         block_content(G, 1),
     )
-    node.complete_all()
+    node.complete_all_io()
     assert count_freed_reports(node, C1) == 1
 
 
-def test_c17_queued_promotion_keeps_its_source() -> None:
+def test_c17_queued_promotion_prevents_reuse_of_source_slots() -> None:
     """sglang #27444.
 
     A promotion only queued its copy, and locked the destination but not the source. Host memory
@@ -124,7 +124,7 @@ def test_c17_queued_promotion_keeps_its_source() -> None:
             if not free_ordered:
                 assert node.read(C1).data == (block_content(G, 0), block_content(G, 1))
                 node.send_order(orders.Free(C1))
-            node.complete_all()
+            node.complete_all_io()
             assert count_freed_reports(node, C1) == 1
             assert node.used_slots(Tier.DRAM) + node.used_slots(Tier.HBM) == 6
 

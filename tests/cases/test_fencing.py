@@ -15,11 +15,11 @@ from pinfold.core.driver import Driver
 from pinfold.core.effects import ReleaseInstance, StoreBlocks
 from pinfold.core.ids import CopyId, Peer, Role, SessionId, State, Tier
 from tests.cases.helpers import (
-    advance_and_free,
-    complete_frees,
+    advance_and_complete_frees,
     expire_session,
     make_small_node,
     occupied_slots,
+    report_freeing_copies_freed,
     send_heartbeats,
     used_slots,
 )
@@ -98,11 +98,11 @@ def run_random_writers(seed: int) -> None:
             world.execute(commands.Evict(group_id_of("G")), session)
         else:
             send_heartbeats(world)
-            complete_frees(world)
+            report_freeing_copies_freed(world)
             world.tick(100)
 
 
-def test_c49_stale_write_grant_is_refused_by_the_node() -> None:
+def test_c49_node_refuses_write_to_a_replaced_copy() -> None:
     """etcd #11456 (the Jepsen report on 3.4.3).
 
     A client's lease expired while it waited for a lock, and the lock was still granted. No check at
@@ -134,11 +134,11 @@ def test_c49_stale_write_grant_is_refused_by_the_node() -> None:
     node.reserve(C8, "G")
     node.send_order(orders.Free(C8))  # freed before its writer has received the `Created` response
     node.reserve(C9, "G")
-    node.complete_all()
+    node.complete_all_io()
     node.expect_refusal(make_write(C8, "G"), "StaleCopy")
-    node.step_and_complete(make_write(C9, "G"))
+    node.step_and_complete_io(make_write(C9, "G"))
     node.expect_refusal(requests.EndWrite(WRITER, "late", C8, manifest_of("G")), "StaleCopy")
-    node.step_and_complete(requests.EndWrite(WRITER, "end", C9, manifest_of("G")))
+    node.step_and_complete_io(requests.EndWrite(WRITER, "end", C9, manifest_of("G")))
     assert node.read(C9).data == (block_content("G", 0), block_content("G", 1))
 
 
@@ -159,10 +159,10 @@ def test_c50_stale_orders_are_fenced_across_restarts() -> None:
     paused = node.oldest_operation(StoreBlocks)
     node.send_order(orders.Free(C7))
     node.reserve(C8, "G")
-    node.step_and_complete(make_write(C8, "G"))
-    node.step_and_complete(requests.EndWrite(WRITER, "end", C8, manifest_of("G")))
+    node.step_and_complete_io(make_write(C8, "G"))
+    node.step_and_complete_io(requests.EndWrite(WRITER, "end", C8, manifest_of("G")))
     node.complete_io(paused)  # the old writer resumes
-    node.complete_all()
+    node.complete_all_io()
     node.expect_refusal(make_write(C7, "G"), "StaleCopy")
     assert node.read(C8).data == (block_content("G", 0), block_content("G", 1))
 
@@ -216,7 +216,7 @@ class RecordingWire:
         self.sent.append(message)
 
 
-def test_c60_expired_writer_loses_group_before_its_slots() -> None:
+def test_c60_expired_writer_is_replaced_before_its_slots_are_reused() -> None:
     """Mooncake #974 and RFC #975 (fixed by #993).
 
     A writer died in the middle of a write, and its key could not be read, removed or written. With
@@ -247,13 +247,13 @@ def test_c60_expired_writer_loses_group_before_its_slots() -> None:
         assert world.get_group("G").target == new.copy
         world.report_sealed(new.copy)
         assert world.is_in_state("G", State.LOCAL)
-        complete_frees(world)
+        report_freeing_copies_freed(world)
         assert used_slots(world, N1) == 1
 
     abandoned = DirectoryHarness(N1)
     abandoned.create("G")
     abandoned.send_request(commands.CloseSession(CLIENT, "dies", abandoned.session))
-    advance_and_free(abandoned)
+    advance_and_complete_frees(abandoned)
     assert abandoned.state.groups == {}
     assert abandoned.state.used == {}
 
@@ -270,10 +270,10 @@ def test_c60_expired_writer_loses_group_before_its_slots() -> None:
     node.expect_refusal(requests.EndWrite(WRITER, "late", C7, manifest_of("G")), "Freeing")
     node.expect_refusal(requests.EndWrite(other_client, "x", C8, manifest_of("G")), "BadRequest")
     node.expect_refusal(requests.AbortWrite(other_client, "x", C8), "BadRequest")
-    node.step_and_complete(make_write(C8, "G"))
-    node.step_and_complete(requests.EndWrite(WRITER, "end", C8, manifest_of("G")))
+    node.step_and_complete_io(make_write(C8, "G"))
+    node.step_and_complete_io(requests.EndWrite(WRITER, "end", C8, manifest_of("G")))
     node.step(events.ProcessExited("process:7/1"))
-    node.complete_all()
+    node.complete_all_io()
     assert node.node.state.slots[Tier.DRAM].quarantined == 2
     node.reserve(C9, "more")
     assert node.reported_facts()[-1] == reports.CopyFailed(C9, reports.Reason.NO_SPACE)

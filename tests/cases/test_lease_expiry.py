@@ -90,7 +90,7 @@ def test_c52_failovers_extend_a_lease_only_once() -> None:
         world.expect_refusal(commands.Pin(group_id_of("G")), "SessionEnded", dead)
 
 
-def test_c52_lease_expires_across_short_idle_terms() -> None:
+def test_c52_lease_expires_despite_frequent_directory_restarts() -> None:
     """etcd #17132.
 
     A lease's progress was lost whenever a leader died before the next checkpoint. In this test,
@@ -113,7 +113,7 @@ def test_c52_lease_expires_across_short_idle_terms() -> None:
     assert world.state.holds == {}
 
 
-def test_c54_read_past_its_lease_never_returns_wrong_data() -> None:
+def test_c54_read_that_outlasts_its_lease_never_returns_wrong_data() -> None:
     """Mooncake #850 (fixed by #778).
 
     A short lease protected readers. A slow transfer outlived the lease, the object was evicted and
@@ -237,11 +237,11 @@ def test_c55_all_read_paths_give_the_same_refusal() -> None:
             script.call(
                 2, ReadRoute(route) if route_source == "own route" else GetGroup(put.spec.group)
             )
-        script.refuse_at_node(script.take_message(requests.Read), "StaleCopy")
+        script.refuse_node_request(script.take_message(requests.Read), "StaleCopy")
         assert isinstance(script.replies[1 if route_source == "pinned" else 2], Failed)
 
 
-def test_c57_late_reader_fails_and_must_recompute() -> None:
+def test_c57_read_of_a_freed_copy_fails_with_recompute_action() -> None:
     """vLLM #21570 (in production: aws-do-eks #84, 8 of 42 requests served from released blocks).
 
     A producer freed held blocks after a timeout. A queued consumer read the freed memory without an
@@ -259,7 +259,7 @@ def test_c57_late_reader_fails_and_must_recompute() -> None:
     assert isinstance(held, Done)
     kept = cluster.call("client/c", GetGroup(cluster_group_id("G"), keep_pin=True))
     assert isinstance(kept, Done)
-    cluster.wire.cut("client/b", "directory/0")
+    cluster.wire.partition_peers("client/b", "directory/0")
     cluster.advance(3_000)
     # Only client/c has renewed its lease.
     assert [hold.session for hold in cluster.state.holds] == [kept.value.hold.session]
@@ -272,7 +272,7 @@ def test_c57_late_reader_fails_and_must_recompute() -> None:
     late = cluster.call("client/b", ReadRoute(held.value.route))
     assert isinstance(late, Failed)
     assert (late.refusal.reason, late.action) == ("StaleCopy", "recompute")
-    cluster.wire.heal_all()
+    cluster.wire.heal_all_partitions()
     cluster.advance(5_000)
     again = cluster.call("client/b", GetGroup(cluster_group_id("G")))
     assert isinstance(again, Failed)

@@ -125,7 +125,7 @@ def test_c89_lmdb_handle_is_refused_after_fork(tmp_path: Path) -> None:
     ]
 
 
-def test_c90_lmdb_refuses_second_writer_on_any_path(tmp_path: Path) -> None:
+def test_c90_lmdb_refuses_second_writer_however_the_path_is_spelled(tmp_path: Path) -> None:
     """py-lmdb #129.
 
     With two handles on one path in one process, closing the second broke the locks and reader slots

@@ -18,7 +18,12 @@ from pinfold.core.reports import Heartbeat, TierChanged
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
 from tests.cases.embedded_world import Cluster, make_put
-from tests.cases.helpers import complete_frees, count_freed_reports, make_small_node, used_slots
+from tests.cases.helpers import (
+    count_freed_reports,
+    make_small_node,
+    report_freeing_copies_freed,
+    used_slots,
+)
 from tests.support.directory_harness import (
     CLIENT,
     N1,
@@ -31,7 +36,12 @@ from tests.support.directory_harness import (
 from tests.support.node_harness import STORE as NODE_STORE
 from tests.support.node_harness import NodeHarness, make_copy_id, manifest_of
 from tests.support.node_harness import make_spec as make_node_spec
-from tests.support.zmq_harness import LONG_TIMEOUTS, make_let_go, make_node_stat, send_and_flush
+from tests.support.zmq_harness import (
+    LONG_TIMEOUTS,
+    make_guard_released_response,
+    make_node_stat,
+    send_and_flush,
+)
 
 C1, C5 = make_copy_id(1), make_copy_id(5)
 
@@ -143,11 +153,11 @@ def test_c67_maintenance_runs_without_new_requests() -> None:
     node.complete_io(node.oldest_operation(ReleaseInstance))
     # DRAM usage is still above the low watermark, so the node starts the next demotion.
     assert node.pending_operations(CloneInstance)
-    node.complete_all()
+    node.complete_all_io()
     assert node.used_slots(Tier.DRAM) == 4
 
 
-def test_c68_expired_moves_are_cleaned_up_when_full() -> None:
+def test_c68_expired_moves_are_cleaned_up_even_when_nodes_are_full() -> None:
     """TensorRT-LLM #12313.
 
     The routine that started new transfers also cleaned up expired ones. Once cancelled requests
@@ -170,7 +180,7 @@ def test_c68_expired_moves_are_cleaned_up_when_full() -> None:
     world.tick()
     world.tick()
     assert used_slots(world, N2) == 2
-    assert complete_frees(world) == 2
+    assert report_freeing_copies_freed(world) == 2
     world.renew_leases()
     assert isinstance(world.execute(commands.Create(make_spec("new"), N2)), Created)
 
@@ -183,7 +193,7 @@ def test_c68_expired_moves_are_cleaned_up_when_full() -> None:
         node.tick(500)
     heartbeat = node.sent_messages(Heartbeat)[-1]
     assert any("move between tiers" in line and str(C1) in line for line in heartbeat.stuck)
-    node.complete_all()
+    node.complete_all_io()
     node.tick(1_000)
     assert node.sent_messages(Heartbeat)[-1].stuck == ()
 
@@ -257,7 +267,7 @@ def make_spilling_node() -> tuple[NodeHarness, list[CopyId]]:
     return node, targets
 
 
-def test_c73_record_outlives_its_pending_reports() -> None:
+def test_c73_freed_copy_stays_recorded_until_its_io_completes() -> None:
     """Dynamo #4171 (and #3730).
 
     A finished request's record was deleted immediately, although its offloads were still running.
@@ -278,7 +288,7 @@ def test_c73_record_outlives_its_pending_reports() -> None:
     assert node.used_slots() == 6
     node.send_order(orders.FreeObject(third.target.copy, NODE_STORE))
     node.complete_io(third)
-    node.complete_all()
+    node.complete_all_io()
     assert [count_freed_reports(node, make_copy_id(number)) for number in (1, 2, 3)] == [1, 1, 1]
     assert node.used_slots() == 0
     assert node.node.state.copies == {}
@@ -299,7 +309,7 @@ def test_c73_record_outlives_its_pending_reports() -> None:
     assert world.get_counter("stale_facts") == 2
     world.send_report(N1, reports.CopyDone(CopyId(0, 1, 9), b"m" * 16))
     assert world.get_counter("stale_facts") == 3
-    assert complete_frees(world) == 6
+    assert report_freeing_copies_freed(world) == 6
     world.tick()
     assert world.state.groups == {}
     assert world.state.used == {}
@@ -333,7 +343,7 @@ def test_c71_message_arriving_during_send_is_read() -> None:
         zmq_world.poll_until(client, server, until=lambda received: received)
         for number in range(50):
             send_and_flush(client, server.address, make_node_stat(number))
-            send_and_flush(server, "client/a", make_let_go(number))
+            send_and_flush(server, "client/a", make_guard_released_response(number))
         time.sleep(0.1)
         for _ in range(5):
             # Reading this option also resets the edge-triggered FD.

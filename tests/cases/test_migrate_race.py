@@ -73,7 +73,7 @@ def test_c29_group_is_not_moved_before_its_write_ends() -> None:
     node.send_order(
         orders.Spill(make_copy_id(6), make_spec("G"), manifest_of("G"), C1, STORE, 5_000)
     )
-    node.complete_all()
+    node.complete_all_io()
     assert node.reported_facts()[-1] == reports.CopyDone(make_copy_id(6), manifest_of("G"))
     assert node.read(C1).data == (block_content("G", 0), block_content("G", 1))
 
@@ -138,7 +138,7 @@ def test_c31_tier_moves_never_conflict_on_a_slot() -> None:
             elif roll < 0.9 and len(names) < 6:
                 names[step + 1] = f"g{step}"
                 node.reserve(make_copy_id(step + 1), f"g{step}", 1, Tier.HBM)
-                node.step_and_complete(
+                node.step_and_complete_io(
                     evolve(
                         make_write(make_copy_id(step + 1), f"g{step}", (0,)),
                         manifest=manifest_of(f"g{step}", 1),
@@ -150,7 +150,7 @@ def test_c31_tier_moves_never_conflict_on_a_slot() -> None:
                 node.send_order(orders.Free(make_copy_id(victim)))
             check_no_slot_conflicts(node)
             node.now += 100
-        node.complete_all()
+        node.complete_all_io()
         for response in node.sent_responses(requests.Blocks):
             number = response.copy.revision - 1
             assert response.data == (block_content(f"g{number}", 0),)
@@ -170,7 +170,7 @@ def test_c31_tier_moves_never_conflict_on_a_slot() -> None:
     # Two reads of one slot run concurrently.
     assert len(two_readers.pending_operations(LoadBlocks)) == 2
     two_readers.send_order(orders.Free(C1))
-    two_readers.complete_all()
+    two_readers.complete_all_io()
     assert count_freed_reports(two_readers, C1) == 1
 
 

@@ -113,7 +113,7 @@ def collect_tests_by_case() -> dict[str, list[Test]]:
     return found
 
 
-def does_test_fail(test: Test, request: pytest.FixtureRequest) -> bool:
+def run_test_and_detect_failure(test: Test, request: pytest.FixtureRequest) -> bool:
     fixtures: dict[str, Any] = {
         name: request.getfixturevalue(name) for name in inspect.signature(test).parameters
     }
@@ -140,7 +140,7 @@ def test_bug_case_detects_its_mutant(
     monkeypatch.setattr(zmq_world, "PATIENCE_S", 1.5)
     tests = collect_tests_by_case()[mutant.case]
     with mutant.inject():
-        assert any(does_test_fail(test, request) for test in tests), (
+        assert any(run_test_and_detect_failure(test, request) for test in tests), (
             f"{mutant.case} does not detect its mutant: {mutant.what}"
         )
 

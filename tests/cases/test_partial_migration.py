@@ -19,10 +19,10 @@ from pinfold.core.ids import Reason, Role, State
 from tests.cases.embedded_world import STORE, Cluster
 from tests.cases.embedded_world import group_id_of as cluster_group_id
 from tests.cases.helpers import (
-    advance_and_free,
-    complete_frees,
+    advance_and_complete_frees,
     make_fetch_response,
     make_small_node,
+    report_freeing_copies_freed,
     used_slots,
 )
 from tests.support.directory_harness import (
@@ -41,7 +41,7 @@ C1, C2 = make_copy_id(1), make_copy_id(2)
 GROUP_NAMES = ("g1", "g2", "g3", "g4", "g5")
 
 
-def test_c32_load_without_space_returns_no_unread_data() -> None:
+def test_c32_fetch_that_runs_out_of_space_serves_no_partial_data() -> None:
     """LMCache #3022.
 
     A batch load ran out of staging space after its first buffers, and returned them without having
@@ -60,18 +60,18 @@ def test_c32_load_without_space_returns_no_unread_data() -> None:
                 node.fail_io(node.oldest_operation(StoreBlocks), Reason.NO_SPACE)
                 break
             node.complete_io(node.oldest_operation(StoreBlocks))
-        node.complete_all()
+        node.complete_all_io()
         assert node.reported_facts() == [reports.CopyFailed(C1, Reason.NO_SPACE)]
         node.expect_refusal(make_read(C1, 0), "StaleCopy")
         node.send_order(orders.Free(C1))
-        node.complete_all()
+        node.complete_all_io()
         assert node.used_slots() == 0
         node.send_order(make_fetch("G", C2, 3))
         while node.reported_facts()[-1] != reports.CopyDone(
             C2, node.node.state.copies[C2].manifest
         ):
             node.step(make_fetch_response(node, "G"))
-            node.complete_all()
+            node.complete_all_io()
         assert node.read(C2, 0, 1, 2).data == tuple(block_content("G", block) for block in range(3))
 
     cluster = Cluster("n1", slots=6, stores=100, directory={"high": 1_000})
@@ -104,7 +104,7 @@ def test_c32_load_without_space_returns_no_unread_data() -> None:
     cluster.settle_and_audit()
 
 
-def locate_and_cross_check(world: DirectoryHarness, name: str) -> bool:
+def is_locatable_and_pinnable(world: DirectoryHarness, name: str) -> bool:
     """Return whether `Locate` finds the group, and assert that a pin succeeds exactly then."""
     located = world.run_query(commands.Locate(CLIENT, "l", (group_id_of(name),), touch=False))
     explained = world.run_query(
@@ -128,34 +128,34 @@ def test_c35_racing_writers_leave_no_unreadable_group() -> None:
     """
     world = DirectoryHarness()
     other = world.open_session()
-    assert not locate_and_cross_check(world, "G")
+    assert not is_locatable_and_pinnable(world, "G")
     first = world.create("G")
     joined = world.execute(commands.Create(make_spec("G")), other)
     assert isinstance(joined, Joined)
     assert joined.copy == first.copy
-    assert not locate_and_cross_check(world, "G")
+    assert not is_locatable_and_pinnable(world, "G")
     assert used_slots(world, N1) == 1
     world.report_copy_failed(first.copy)
-    assert not locate_and_cross_check(world, "G")
-    complete_frees(world)
+    assert not is_locatable_and_pinnable(world, "G")
+    report_freeing_copies_freed(world)
     assert used_slots(world, N1) == 0
-    assert not locate_and_cross_check(world, "G")
+    assert not is_locatable_and_pinnable(world, "G")
     second = world.execute(commands.Create(make_spec("G"), N1), other)
     assert isinstance(second, Created)
-    assert not locate_and_cross_check(world, "G")
+    assert not is_locatable_and_pinnable(world, "G")
     # A late report about the failed write.
     world.send_report(first.node, reports.Sealed(first.copy, MANIFEST))
-    assert not locate_and_cross_check(world, "G")
+    assert not is_locatable_and_pinnable(world, "G")
     world.report_sealed(second.copy)
     epoch = world.get_group("G").epoch
-    assert locate_and_cross_check(world, "G")
+    assert is_locatable_and_pinnable(world, "G")
     world.report_sealed(second.copy)  # a duplicate report
     world.send_report(first.node, reports.CopyFailed(first.copy, Reason.FAILED))
     assert world.get_group("G").epoch == epoch
-    assert locate_and_cross_check(world, "G")
+    assert is_locatable_and_pinnable(world, "G")
     assert isinstance(world.execute(commands.Create(make_spec("G"))), Exists)
     world.report_copy_lost(second.copy)
-    assert not locate_and_cross_check(world, "G")
+    assert not is_locatable_and_pinnable(world, "G")
 
 
 def test_c37_move_with_lost_source_allows_a_new_move() -> None:
@@ -211,7 +211,7 @@ def test_c37_move_with_lost_source_allows_a_new_move() -> None:
     node.send_order(orders.Free(C1))
     node.send_order(make_fetch("G", C2))
     node.step(make_fetch_response(node, "G"))
-    node.complete_all()
+    node.complete_all_io()
     node.expect_no_change(late)
     assert node.reported_facts().count(reports.CopyFailed(C1, Reason.FAILED)) == 0
     assert node.read(C2).data == (block_content("G", 0), block_content("G", 1))
@@ -266,7 +266,7 @@ def test_c38_move_commits_before_source_is_freed() -> None:
         )
         world.send_report(N2, reports.CopyDone(move, MANIFEST))
         assert owner_nodes(world, "G") == successors
-        advance_and_free(world, 4_000)
+        advance_and_complete_frees(world, 4_000)
         assert (world.role_of(copy) is Role.AUTHORITATIVE) == (successors == [N1])
         if successors:
             assert isinstance(world.execute(commands.Evict(group_id_of("G"))), EvictAccepted)

@@ -25,7 +25,7 @@ def pin_prefix_and_use_half() -> tuple[DirectoryHarness, PrefixPinned]:
     return world, pinned
 
 
-def test_c01_request_release_ends_unused_pins_too() -> None:
+def test_c01_release_request_also_releases_pins_of_unread_groups() -> None:
     """LMCache #1034.
 
     A prefix lookup pinned every matching group, but only the groups that were then loaded were

@@ -12,10 +12,10 @@ from pinfold.core.ids import NO_COPY, CopyId, Reason, Role, State, Tier
 from pinfold.core.node.allocator import count_slots
 from pinfold.testing import make_sample
 from tests.cases.helpers import (
-    advance_and_free,
-    complete_frees,
+    advance_and_complete_frees,
     count_freed_reports,
     pin_and_unpin,
+    report_freeing_copies_freed,
     used_slots,
 )
 from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, group_id_of
@@ -72,12 +72,12 @@ def test_c07_tier_move_always_releases_its_guards() -> None:
         assert count_guards(world, C1) == [1, 1]
         end_clone(world, clone)
         assert set(count_guards(world, C1)) == {0}
-        world.complete_all()
+        world.complete_all_io()
         assert len(count_guards(world, C1)) == 1
         assert world.read(C1).data == (block_content("1", 0), block_content("1", 1))
         before = world.used_slots(Tier.DRAM) + world.used_slots(Tier.SSD)
         world.send_order(orders.Free(C1))
-        world.complete_all()
+        world.complete_all_io()
         assert count_freed_reports(world, C1) == 1
         assert world.used_slots(Tier.DRAM) + world.used_slots(Tier.SSD) == before - 2
 
@@ -110,14 +110,14 @@ def test_c08_failed_demotion_or_spill_leaks_nothing() -> None:
     for reason in (Reason.FAILED, Reason.NO_SPACE):
         world = make_node_under_pressure()
         world.fail_io(world.oldest_operation(CloneInstance), reason)
-        world.complete_all()
+        world.complete_all_io()
         assert world.used_slots(Tier.SSD) == 0
         assert world.node.state.moves == {}
         assert world.read(C1).tier is Tier.DRAM
         assert not world.pending_operations(CloneInstance)
         world.tick(world.node.config.move_retry_ms)
         world.complete_io(world.oldest_operation(CloneInstance))
-        world.complete_all()
+        world.complete_all_io()
         assert any(isinstance(fact, reports.TierChanged) for fact in world.reported_facts())
         places = [place for copy in world.node.state.copies.values() for place in copy.places]
         ssd = sum(count_slots(place.slots) for place in places if place.instance.tier is Tier.SSD)
@@ -130,7 +130,7 @@ def test_c08_failed_demotion_or_spill_leaks_nothing() -> None:
         assert used_slots(directory, STORE) == 1
         directory.report_copy_failed(spill)
         assert directory.is_in_state("A", State.LOCAL)
-        complete_frees(directory)
+        report_freeing_copies_freed(directory)
         assert used_slots(directory, STORE) == 0
         pin_and_unpin(directory, "A")
         directory.expect_refusal(commands.Move(group_id_of("A"), STORE), "MoveTooSoon")
@@ -188,7 +188,7 @@ def test_c09_failed_move_leaves_no_hold_on_source() -> None:
         assert world.role_of(copy) is Role.AUTHORITATIVE
         assert group.target == group.source == NO_COPY
         assert world.state.timed.keys() <= {move}
-        complete_frees(world)
+        report_freeing_copies_freed(world)
         assert used_slots(world, N2) == 0
 
         world.expect_refusal(commands.CancelMove(group_id_of("A"), move), "StaleMove")
@@ -199,6 +199,6 @@ def test_c09_failed_move_leaves_no_hold_on_source() -> None:
         world.advance(2_000)
         assert world.state.copies == before
         assert isinstance(world.execute(commands.Evict(group_id_of("A"))), EvictAccepted)
-        advance_and_free(world)
+        advance_and_complete_frees(world)
         assert world.state.groups == {}
         assert world.state.used == {}

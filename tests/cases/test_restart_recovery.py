@@ -8,7 +8,7 @@ from pinfold.core.ids import Peer, Role, State
 from pinfold.core.reports import Register
 from tests.cases.embedded_world import Cluster, make_put
 from tests.cases.embedded_world import group_id_of as cluster_group_id
-from tests.cases.helpers import advance_and_free, send_heartbeats, used_slots
+from tests.cases.helpers import advance_and_complete_frees, send_heartbeats, used_slots
 from tests.support.directory_harness import (
     MANIFEST,
     N1,
@@ -104,7 +104,7 @@ def test_c61_rejoining_node_gets_a_new_incarnation() -> None:
     assert world.get_copy(copy).absent
     assert world.is_in_state("F", State.LOCAL)
     world.send_inventory(N1, ())
-    advance_and_free(world)
+    advance_and_complete_frees(world)
     assert world.state.groups.get(group_id_of("G")) is None
     recreated = world.execute(commands.Create(make_spec("G"), N1))
     assert isinstance(recreated, Created)

@@ -6,7 +6,7 @@ from pinfold.core.answers import MoveAccepted
 from pinfold.core.effects import StoreBlocks, VerifyInstance
 from pinfold.core.ids import Reason, Role, State
 from tests.cases.helpers import (
-    advance_and_free,
+    advance_and_complete_frees,
     count_freed_reports,
     make_fetch_response,
     make_small_node,
@@ -53,12 +53,12 @@ def test_c40_retried_move_has_no_second_effect() -> None:
     assert world.get_group("G").epoch == epoch
     assert world.get_counter("moves_committed") == 1
 
-    advance_and_free(world)
+    advance_and_complete_frees(world)
     world.expect_refusal(
         commands.Move(group_id_of("G"), N1, expected_epoch=first_epoch), "StaleEpoch"
     )
     world.execute(commands.Evict(group_id_of("G")))
-    advance_and_free(world)
+    advance_and_complete_frees(world)
     newer = world.put("G", N2)  # a later write of the same group
     world.send_report(N2, reports.CopyDone(move, b"m" * 16))
     assert world.role_of(newer) is Role.AUTHORITATIVE
@@ -99,7 +99,7 @@ def test_c77_duplicate_completion_is_counted_and_ignored() -> None:
     world = DirectoryHarness(N1, N2)
     copy = world.put("G")
     move = world.move_and_commit("G")
-    advance_and_free(world)
+    advance_and_complete_frees(world)
     assert world.get_counter("stale_facts") == 0
     before = world.state.copies[group_id_of("G")]
     world.report_copy_done(move)
@@ -128,5 +128,5 @@ def test_c77_duplicate_completion_is_counted_and_ignored() -> None:
     node.expect_no_change(events.WorkFailed(verify.job, C1, Reason.FAILED))
     node.expect_no_change(events.InstanceVerified(999, C1, manifest_of("G")))
     node.send_order(orders.Free(C1))
-    node.complete_all()
+    node.complete_all_io()
     assert (count_freed_reports(node, C1), node.used_slots()) == (1, 0)

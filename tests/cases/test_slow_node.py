@@ -7,11 +7,11 @@ from pinfold.core.effects import StoreBlocks
 from pinfold.core.ids import Role, State, Tier
 from pinfold.core.reports import Heartbeat
 from tests.cases.helpers import (
-    complete_frees,
     count_freed_reports,
     expire_session,
     make_fetch_response,
     make_small_node,
+    report_freeing_copies_freed,
     used_slots,
 )
 from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of, make_spec
@@ -20,7 +20,7 @@ from tests.support.node_harness import READER, make_copy_id, make_fetch, make_re
 C1, C2, C3 = make_copy_id(1), make_copy_id(2), make_copy_id(3)
 
 
-def test_c86_stalled_holder_is_named_and_costs_little() -> None:
+def test_c86_stalled_pin_is_named_in_refusal_and_causes_no_busy_polling() -> None:
     """memcached #1239.
 
     A client that had stopped reading kept its reference to a large item. The page mover retried the
@@ -64,7 +64,7 @@ def test_c86_stalled_holder_is_named_and_costs_little() -> None:
     waits = []
     for _ in range(5):
         failing_moves.report_copy_failed(failing_moves.start_move("G"))
-        complete_frees(failing_moves)
+        report_freeing_copies_freed(failing_moves)
         refusal = failing_moves.expect_refusal(commands.Move(group_id_of("G"), N2), "MoveTooSoon")
         waits.append(refusal.retry_after_ms)
         failing_moves.advance(refusal.retry_after_ms + 500)
@@ -103,12 +103,12 @@ def test_c87_node_stays_responsive_during_large_fetch() -> None:
         for operation in node.pending_operations(StoreBlocks):
             assert len(operation.blocks) <= 4
             node.tick(300)
-            node.step_and_complete(make_read(C2))
+            node.step_and_complete_io(make_read(C2))
             node.step(requests.NodeStat(READER, "s"))
             node.complete_io(operation)
         pieces += 1
         if not node.pending_operations(StoreBlocks):
-            node.complete_all()
+            node.complete_all_io()
     assert pieces == 10
     assert len(node.sent_messages(Heartbeat)) >= heartbeats + 2
     assert len(node.sent_responses(requests.NodeStatus)) == pieces
@@ -131,6 +131,6 @@ def test_c87_node_stays_responsive_during_large_fetch() -> None:
     interrupted.send_order(make_fetch("huge", C3, 40))
     interrupted.step(make_fetch_response(interrupted, "huge"))
     interrupted.send_order(orders.Free(C3))
-    interrupted.complete_all()
+    interrupted.complete_all_io()
     assert count_freed_reports(interrupted, C3) == 1
     assert interrupted.used_slots() == 0

@@ -12,7 +12,11 @@ from pinfold.core.ids import CopyId, Reason, Role
 from pinfold.core.reports import CopyLost
 from tests.cases.embedded_world import Cluster, is_readable
 from tests.cases.embedded_world import group_id_of as cluster_group_id
-from tests.cases.helpers import advance_and_free, complete_frees, make_small_node
+from tests.cases.helpers import (
+    advance_and_complete_frees,
+    make_small_node,
+    report_freeing_copies_freed,
+)
 from tests.support.client_harness import COPY, ClientHarness, hold_of, make_put, make_route
 from tests.support.directory_harness import MANIFEST, N1, N2, N3, DirectoryHarness, group_id_of
 from tests.support.node_harness import make_copy_id, make_read
@@ -21,7 +25,7 @@ C1 = make_copy_id(1)
 READER_COUNT = 50
 
 
-def test_c43_lost_copy_fails_fast_and_is_forgotten() -> None:
+def test_c43_reads_of_lost_copy_fail_fast_and_its_route_is_removed() -> None:
     """Mooncake #1570 (also sglang #31315).
 
     A node's local quota removed files without reporting it. Reads went to missing files, the entry
@@ -69,7 +73,7 @@ def test_c43_lost_copy_fails_fast_and_is_forgotten() -> None:
     assert node.reported_facts()[-1] == CopyLost(C1, Reason.LOST)
     assert node.sent_responses(requests.NodeRefused)[-1].refusal.reason == "StaleCopy"
     node.expect_refusal(make_read(C1), "Freeing")
-    node.complete_all()
+    node.complete_all_io()
     node.expect_refusal(make_read(C1), "StaleCopy")
 
 
@@ -136,7 +140,7 @@ def test_c44_stale_inventory_never_overrides_newer_state() -> None:
     assert old != COPY != new
 
 
-def test_c45_missing_item_or_drain_blocks_nothing_else() -> None:
+def test_c45_refused_batch_item_or_drain_does_not_block_other_work() -> None:
     """Dynamo #14652.
 
     One missing block in a batch of deletes aborted the remaining deletes, which left stale
@@ -172,7 +176,7 @@ def test_c45_missing_item_or_drain_blocks_nothing_else() -> None:
     )
     assert [world.role_of(copy) for copy in copies.values()] == [None, None]
     assert world.role_of(replica) is Role.FREEING  # the replica's own node has not reported yet
-    complete_frees(world)
+    report_freeing_copies_freed(world)
 
     busy = DirectoryHarness(N1, N2, drain_moves_max=4)
     for number in range(20):
@@ -186,5 +190,5 @@ def test_c45_missing_item_or_drain_blocks_nothing_else() -> None:
         for copy, group in list(busy.state.group_of.items()):
             if busy.state.groups[group].target == copy:
                 busy.report_copy_done(copy, MANIFEST)
-        advance_and_free(busy, 1_000)
+        advance_and_complete_frees(busy, 1_000)
     assert busy.state.copies_at.get(N1) is None

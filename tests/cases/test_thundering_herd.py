@@ -3,7 +3,7 @@
 from pinfold.core import commands as commands
 from pinfold.core.answers import Awaited, Created, Joined, MoveAccepted, Pinned, Refused, Told
 from pinfold.core.ids import SessionId
-from tests.cases.helpers import advance_and_free
+from tests.cases.helpers import advance_and_complete_frees
 from tests.support.directory_harness import (
     CLIENT,
     N1,
@@ -91,7 +91,7 @@ def test_c83_concurrent_creates_share_one_writer() -> None:
     cold = DirectoryHarness(N1, stores=10)
     cold.put("G")
     cold.move_and_commit("G", STORE)
-    advance_and_free(cold, 3_000)
+    advance_and_complete_frees(cold, 3_000)
     first = cold.open_session()
     move_responses = [cold.execute(commands.Move(group_id_of("G"), N1), first)] + [
         cold.execute(commands.Move(group_id_of("G"), N1)) for _ in range(CLIENT_COUNT - 1)

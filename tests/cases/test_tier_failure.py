@@ -16,7 +16,7 @@ from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.ids import MovePolicy, Role, State, Tier
 from tests.cases.embedded_world import Cluster, make_put
 from tests.cases.embedded_world import group_id_of as cluster_group_id
-from tests.cases.helpers import advance_and_free, complete_frees
+from tests.cases.helpers import advance_and_complete_frees, report_freeing_copies_freed
 from tests.support.client_harness import ClientHarness, make_blocks, make_pinned, make_route
 from tests.support.client_harness import make_put as make_client_put
 from tests.support.directory_harness import N1, STORE, DirectoryHarness, group_id_of
@@ -94,7 +94,7 @@ def test_c81_failing_peer_is_retried_with_backoff() -> None:
         script.call(number, ReadRoute(make_route(put)), 5_000)
         if number in script.replies:  # refused in the same step, without sending anything
             assert script.failure_reason(number) == "BreakerOpen"
-            assert script.none_sent(requests.Read)
+            assert script.has_no_sent_message(requests.Read)
             opened += 1
         script.sent.clear()
         script.advance(300)
@@ -106,7 +106,7 @@ def test_c81_failing_peer_is_retried_with_backoff() -> None:
     probe = script.take_message(requests.Read)
     script.call("behind", ReadRoute(make_route(put)))
     assert script.failure_reason("behind") == "BreakerOpen"
-    script.refuse_at_node(probe, "StaleCopy")  # the node responds, but no longer has the copy
+    script.refuse_node_request(probe, "StaleCopy")  # the node responds, but no longer has the copy
     assert isinstance(script.replies["probe"], Failed)
     assert script.failure_reason("probe") == "StaleCopy"
     script.call("after", GetGroup(put.spec.group, MovePolicy.WAIT))
@@ -123,7 +123,7 @@ def test_c81_failing_peer_is_retried_with_backoff() -> None:
     world = DirectoryHarness(N1, stores=10)
     world.put("G")
     world.move_and_commit("G", STORE)
-    advance_and_free(world, 3_000)
+    advance_and_complete_frees(world, 3_000)
     assert world.is_in_state("G", State.REMOTE)
     tries = refused = 0
     for _ in range(240):
@@ -131,7 +131,7 @@ def test_c81_failing_peer_is_retried_with_backoff() -> None:
         if isinstance(response, answers.MoveAccepted):
             tries += 1
             world.report_copy_failed(response.move)
-            complete_frees(world)
+            report_freeing_copies_freed(world)
         else:
             refused += response.refusal.reason == "MoveTooSoon"
         world.advance(500)
@@ -141,7 +141,7 @@ def test_c81_failing_peer_is_retried_with_backoff() -> None:
     assert world.role_of(world.state.copies[group_id_of("G")][0].id) is Role.AUTHORITATIVE
 
 
-def test_c82_undersized_device_triggers_eviction() -> None:
+def test_c82_device_full_below_configured_capacity_triggers_eviction() -> None:
     """DingoCache #83.
 
     Eviction was triggered by the logical budget. Other writers filled the disk before the budget
@@ -178,17 +178,17 @@ def test_c82_undersized_device_triggers_eviction() -> None:
     assert cluster.used_slots() < before
     cluster.put("one more")
     assert cluster.get("one more") == ""
-    assert reported_shortfall(cluster) > 0
+    assert wait_for_capacity_shortfall(cluster) > 0
     tier.capacity_bytes = 32 * 32
     cluster.advance(60_000)
     for number in range(5, 40):
         cluster.put(f"g{number}")
-    assert reported_shortfall(cluster) == 0
+    assert wait_for_capacity_shortfall(cluster) == 0
     assert cluster.used_slots() > 20
     cluster.settle_and_audit()
 
 
-def reported_shortfall(cluster: Cluster) -> int:
+def wait_for_capacity_shortfall(cluster: Cluster) -> int:
     """Wait for a heartbeat, and return how much configured capacity the node reports as
     unusable.
     """

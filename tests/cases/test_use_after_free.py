@@ -62,12 +62,12 @@ def test_c24_slots_stay_guarded_until_last_write_ends() -> None:
     assert node.reported_facts()[-1] == reports.CopyFailed(C3, Reason.NO_SPACE)
     node.complete_io(second)
     assert node.replies[-1][1].refusal.reason == "Freeing"
-    node.complete_all()
+    node.complete_all_io()
     assert count_freed_reports(node, C1) == 1
     node.send_order(make_fetch("I", C4))
     assert occupied_slots(node, C4) == written_slots
     node.step(make_fetch_response(node, "I"))
-    node.complete_all()
+    node.complete_all_io()
     assert node.read(C4).data == (block_content("I", 0), block_content("I", 1))
 
     mapped = make_small_node(4)
@@ -81,11 +81,11 @@ def test_c24_slots_stay_guarded_until_last_write_ends() -> None:
     mapped.tick(3_600_000)  # elapsed time does not prove that the writer has stopped
     assert not mapped.pending_operations(ReleaseInstance)
     mapped.step(events.ProcessExited("process:k+1/1"))
-    mapped.complete_all()
+    mapped.complete_all_io()
     assert count_freed_reports(mapped, C1) == 1
 
 
-def test_c25_queued_write_keeps_its_slot() -> None:
+def test_c25_slot_with_a_queued_write_is_not_reused() -> None:
     """Squid #444.
 
     A write for entry A waited in a disk queue. A was aborted and its slot released, and B was
@@ -117,8 +117,8 @@ def test_c25_queued_write_keeps_its_slot() -> None:
                 node.complete_io(fast)
             elif node.pending_operations(ReleaseInstance):
                 node.complete_io(node.oldest_operation(ReleaseInstance))
-        node.complete_all()
-        node.step_and_complete(requests.EndWrite(WRITER, "end", C2, manifest_of("B")))
+        node.complete_all_io()
+        node.step_and_complete_io(requests.EndWrite(WRITER, "end", C2, manifest_of("B")))
         assert node.read(C2).data == (block_content("B", 0), block_content("B", 1)), order
         assert count_freed_reports(node, C1) == 1
 
@@ -134,12 +134,12 @@ def test_c25_queued_write_keeps_its_slot() -> None:
         block_content("A", 0),
         block_content("A", 1),
     )
-    node.complete_all()
+    node.complete_all_io()
     node.reserve(C3, "B")
     assert len(occupied_slots(node, C3)) == 2
 
 
-def test_c26_peer_handle_is_bound_to_one_incarnation() -> None:
+def test_c26_peer_guard_is_bound_to_one_incarnation() -> None:
     """NIXL #2027 and #2051.
 
     A prepared transfer identified its peer by name. The peer left and rejoined under that name, and
@@ -163,7 +163,7 @@ def test_c26_peer_handle_is_bound_to_one_incarnation() -> None:
     assert not node.pending_operations(ReleaseInstance)
     node.expect_refusal(requests.Acquire(peer, "again", "peer:n2/5", C1), "Freeing")
     node.step(requests.Let(peer, "let", new))
-    node.complete_all()
+    node.complete_all_io()
     assert count_freed_reports(node, C1) == 1
 
     # The source restarts during a fetch, and its new incarnation does not have the copy.
@@ -173,10 +173,10 @@ def test_c26_peer_handle_is_bound_to_one_incarnation() -> None:
     assert node.reported_facts()[-1] == reports.CopyFailed(C2, Reason.FAILED)
     node.expect_no_change(make_fetch_response(node, "H"))
     node.send_order(orders.Free(C2))
-    node.complete_all()
+    node.complete_all_io()
     node.send_order(make_fetch("H", C3))
     node.step(make_fetch_response(node, "H"))
-    node.complete_all()
+    node.complete_all_io()
     assert node.reported_facts()[-1] == reports.CopyDone(C3, manifest_of("H"))
 
     # In the directory, registering the same boot ID again keeps the registration, and sends no

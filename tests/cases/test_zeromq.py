@@ -26,7 +26,12 @@ from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
 from tests.cases.embedded_world import make_put
 from tests.cases.zmq_world import Endpoint, make_store, run_until, start_directory, start_node
-from tests.support.zmq_harness import LONG_TIMEOUTS, make_blocks, make_let_go, make_node_stat
+from tests.support.zmq_harness import (
+    LONG_TIMEOUTS,
+    make_blocks,
+    make_guard_released_response,
+    make_node_stat,
+)
 
 pytestmark = pytest.mark.processes
 
@@ -34,7 +39,7 @@ TEST_CLIENT = Peer("client/hand")
 LOOPBACK = "tcp://127.0.0.1:0"
 
 
-def open_session(directory: Endpoint) -> int:
+def open_directory_session(directory: Endpoint) -> int:
     response = directory.run_command(commands.OpenSession(TEST_CLIENT, "hand", lease_ms=60_000))
     session: int = response.answer.session
     return session
@@ -108,7 +113,7 @@ def test_c47_messages_lost_before_connect_are_detected() -> None:
         node = start_node(directory.wire.address)
         stack.enter_context(node.wire)
         run_until(directory, node, until=lambda: is_node_ready(directory))
-        session = open_session(directory)
+        session = open_directory_session(directory)
         directory.should_drop = lambda message: (
             isinstance(message, orders.Order) and not directory.dropped
         )
@@ -126,7 +131,7 @@ def is_node_ready(directory: Endpoint, name: str = "n1") -> bool:
     return link is not None and link.ready
 
 
-def test_c48_inventory_repairs_lost_reports() -> None:
+def test_c48_inventory_repairs_state_after_lost_reports() -> None:
     """llm-d router #1737.
 
     A subscriber read a sequence number from each batch of events but never checked it. A brief
@@ -144,7 +149,7 @@ def test_c48_inventory_repairs_lost_reports() -> None:
         node = start_node(directory.wire.address, inventory_ms=300)
         stack.enter_context(node.wire)
         run_until(directory, node, until=lambda: is_node_ready(directory))
-        session = open_session(directory)
+        session = open_directory_session(directory)
         copies = [
             write_group(directory, node, session, number, drop_reports=rng.random() < 0.7)
             for number in range(1, 13)
@@ -236,7 +241,7 @@ def test_c94_send_to_full_pipe_is_reported() -> None:
         unreachable: list[Any] = []
         while not unreachable:
             assert time.monotonic() < deadline
-            server.send("client/a", make_let_go(1))
+            server.send("client/a", make_guard_released_response(1))
             server.poll(10)
             unreachable = server.unreachable()
 

@@ -265,7 +265,7 @@ def test_missing_group_or_node_exits_with_code_6(cli: Cli, tmp_path: Path) -> No
 
 
 @pytest.mark.processes
-def test_cli_joins_a_named_session_and_new_engine_takes_over(
+def test_cli_shares_holds_of_named_session_and_new_engine_inherits_them(
     cluster: LocalCluster, cli: Cli, file: Path
 ) -> None:
     group = bytes.fromhex(put_file(cli, file, "--model", "engine"))
@@ -316,12 +316,12 @@ def retry_until_accepted(cli: Cli, *arguments: str) -> CliResult:
     Moves are rate-limited, and a copy that has just left a node may still be being freed there.
     """
 
-    def attempt() -> CliResult | None:
+    def try_command() -> CliResult | None:
         """Run the command once. Return its result, or None if it must be retried."""
         result = cli(*arguments, code=None)
         return result if result.code == 0 else None
 
-    found: CliResult = wait_until(attempt, f"{arguments[0]} is accepted")
+    found: CliResult = wait_until(try_command, f"{arguments[0]} is accepted")
     return found
 
 

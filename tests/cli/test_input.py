@@ -115,7 +115,7 @@ def test_log_lines_escape_control_characters():
 
 
 @pytest.mark.processes
-def test_ls_escapes_names_on_a_large_node(capfd):
+def test_ls_escapes_control_characters_in_names_on_a_30_tb_node(capfd):
     with (
         make_small_cluster("n1", node__ssd="30.72TB") as cluster,
         pinfold.connect(cluster.endpoint.removeprefix("tcp://")) as cache,

@@ -60,7 +60,9 @@ def make_summary(report: StatusReport = REPORT) -> ClusterSummary:
         node.count_event("process.hits.SSD", 3)
         node.record_latency("process.storage.load.SSD", 40_000 if second > 30 else 900_000)
         summary = window.summarize(
-            report, {"directory": directory.flatten(), "node/n1": node.flatten()}, second
+            report,
+            {"directory": directory.flatten_metrics(), "node/n1": node.flatten_metrics()},
+            second,
         )
     return summary
 
@@ -83,7 +85,7 @@ def run_top(
     asyncio.run(drive_app())
 
 
-def table_rows(app: Top, name: str) -> list[list[Any]]:
+def read_table_rows(app: Top, name: str) -> list[list[Any]]:
     table = app.query_one(f"#{name}", DataTable)
     return [list(map(str, table.get_row_at(number))) for number in range(table.row_count)]
 
@@ -102,33 +104,36 @@ def test_top_summary_covers_only_the_recent_window() -> None:
     assert summary.slowest.p999_us <= 50_000, "earlier slow reads have left the window"
 
 
-def test_top_shows_tiers_steps_holds_and_refusals() -> None:
-    async def check(app: Top, _pilot: Pilot[Any]) -> None:
+def test_top_shows_tiers_stage_latencies_holds_and_refusals() -> None:
+    async def check_screen(app: Top, _pilot: Pilot[Any]) -> None:
         headline = str(app.query_one("#now", Label).content)
         assert headline.startswith("75.0% hits, 3 reads/s, 1.0 moves/s (1MiB/s)")
         assert "bottleneck: storage SSD at node/n1" in headline
-        assert [(row[0], row[2], row[4]) for row in table_rows(app, "tiers")] == [
+        assert [(row[0], row[2], row[4]) for row in read_table_rows(app, "tiers")] == [
             ("n1", "DRAM", "3MiB"),
             ("", "SSD", "1MiB"),
         ]
-        assert [row[0] for row in table_rows(app, "steps")] == ["storage SSD", "route"]
-        assert table_rows(app, "holds") == [["engine-a", "12", "65s"], ["client/b", "1", "900ms"]]
-        assert table_rows(app, "refusals") == [["Pinned", "2.0"]]
+        assert [row[0] for row in read_table_rows(app, "steps")] == ["storage SSD", "route"]
+        assert read_table_rows(app, "holds") == [
+            ["engine-a", "12", "65s"],
+            ["client/b", "1", "900ms"],
+        ]
+        assert read_table_rows(app, "refusals") == [["Pinned", "2.0"]]
 
-    run_top(make_summary, check)
+    run_top(make_summary, check_screen)
 
 
 def test_top_shows_directory_error_and_still_quits() -> None:
     def fail_fetch() -> ClusterSummary:
         raise WorldError("no answer from the directory")
 
-    async def check(app: Top, pilot: Pilot[Any]) -> None:
+    async def check_screen(app: Top, pilot: Pilot[Any]) -> None:
         assert "no answer from the directory" in str(app.query_one("#trouble", Label).content)
         assert app.query_one("#trouble").display
         await pilot.press("q")
         assert app.return_code == 0
 
-    run_top(fail_fetch, check)
+    run_top(fail_fetch, check_screen)
 
 
 def test_top_escapes_markup_and_control_characters():
@@ -137,24 +142,25 @@ def test_top_escapes_markup_and_control_characters():
         StatusReport((NODE,), 2, 7, 13, 0, "s", (), trouble=name, holders=(Holder(name, 1, 1),))
     )
 
-    async def check(app, pilot):
+    async def check_screen(app, pilot):
         await pilot.pause()
-        assert table_rows(app, "holds")[0][0] == r"job[/v2]\u001b"
+        assert read_table_rows(app, "holds")[0][0] == r"job[/v2]\u001b"
         assert app.export_screenshot().count(r"job[/v2]\u001b") == 2
 
-    run_top(lambda: summary, check)
+    run_top(lambda: summary, check_screen)
 
 
 def test_top_lists_the_hottest_chains():
     chain = HotChain(bytes(16), "team", "llama[/x]", 8, 20, 2**20, ("n1", "n2"))
 
-    async def check(app, pilot):
+    async def check_screen(app, pilot):
         await pilot.pause()
-        assert table_rows(app, "hottest") == [
+        assert read_table_rows(app, "hottest") == [
             ["0" * 32, "8", "20", "1MiB", "n1 n2", "team", "llama[/x]"]
         ]
         assert "llama[/x]" in app.export_screenshot()
 
     run_top(
-        lambda: make_summary(StatusReport((NODE,), 2, 7, 13, 0, "s", (), hottest=(chain,))), check
+        lambda: make_summary(StatusReport((NODE,), 2, 7, 13, 0, "s", (), hottest=(chain,))),
+        check_screen,
     )

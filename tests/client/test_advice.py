@@ -24,7 +24,7 @@ CHAIN = [GroupId(bytes([number]) * 16) for number in range(4)]
 COSTS = Costs(compute=10, near=1, far=2, disk=5)
 
 
-def best_worker(
+def pick_best_engine(
     workers: list[Worker],
     stored: dict[GroupId, tuple[str, Tier]],
     policy: str = "cost",
@@ -39,18 +39,20 @@ def test_advice_minimizes_wait_transfer_and_compute_time() -> None:
     first, second = advise(CHAIN, [a, b], stored, costs=COSTS)
     assert (first.worker, first.move_ms, first.compute_ms, first.computed) == ("a", 2, 10, 1)
     assert (second.worker, second.move_ms, second.compute_ms, second.total_ms) == ("b", 3, 10, 13)
-    assert best_worker([Worker("a", "n1", has=CHAIN[:2], waiting_ms=5), b], stored) == "b"
+    assert pick_best_engine([Worker("a", "n1", has=CHAIN[:2], waiting_ms=5), b], stored) == "b"
     assert (
-        best_worker([Worker("a", "n1", has=CHAIN[:2], waiting_ms=5), b], stored, "locality") == "a"
+        pick_best_engine([Worker("a", "n1", has=CHAIN[:2], waiting_ms=5), b], stored, "locality")
+        == "a"
     )
     assert (
-        best_worker([Worker("a", "n1", has=CHAIN, waiting_ms=5), b], stored, "least_loaded") == "b"
+        pick_best_engine([Worker("a", "n1", has=CHAIN, waiting_ms=5), b], stored, "least_loaded")
+        == "b"
     )
     on_disk = dict.fromkeys(CHAIN, ("n2", Tier.SSD))
     assert advise(CHAIN, [b], on_disk, costs=COSTS)[0].move_ms == 20
 
 
-def test_advice_recomputes_chunks_after_a_gap() -> None:
+def test_advice_assumes_chunks_after_a_missing_one_are_recomputed() -> None:
     (found,) = advise(
         CHAIN, [Worker("a", has=[CHAIN[0], CHAIN[2]])], {CHAIN[3]: ("n1", Tier.DRAM)}, costs=COSTS
     )
@@ -58,17 +60,17 @@ def test_advice_recomputes_chunks_after_a_gap() -> None:
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_every_policy_rotates_among_equal_workers(policy: str) -> None:
+def test_every_routing_policy_rotates_among_equally_good_engines(policy: str) -> None:
     workers = [Worker(name) for name in "abc"]
-    assert {best_worker(workers, {}, policy, number) for number in range(9)} == set("abc")
+    assert {pick_best_engine(workers, {}, policy, number) for number in range(9)} == set("abc")
     assert {advice.worker for advice in advise(CHAIN, workers, {}, policy=policy, number=4)} == set(
         "abc"
     )
 
 
-def test_power_of_two_never_picks_the_busiest_worker() -> None:
+def test_power_of_two_choices_never_picks_the_busiest_engine() -> None:
     workers = [Worker(str(busy), waiting_ms=busy) for busy in range(8)]
-    chosen = [int(best_worker(workers, {}, "power_of_two", number)) for number in range(200)]
+    chosen = [int(pick_best_engine(workers, {}, "power_of_two", number)) for number in range(200)]
     assert set(chosen) == set(range(7)), "never the busiest, but not always the least busy"
 
 
@@ -200,7 +202,7 @@ def test_free_gpu_memory_determines_the_advised_action(policy: str) -> None:
     assert (found[2].short_bytes, found[3].action) == (31, "refuse")
 
 
-def test_long_decode_outweighs_a_cached_prompt() -> None:
+def test_advice_avoids_engine_with_long_decode_despite_cached_prompt() -> None:
     chain = [GroupId(b"1")]
     workers = [Worker("warm", has=chain, token_ms=11), Worker("fast", token_ms=10)]
     assert [advise(chain, workers, {}, decode_tokens=n)[0].worker for n in (10, 100)] == [
@@ -209,7 +211,7 @@ def test_long_decode_outweighs_a_cached_prompt() -> None:
     ]
 
 
-def test_current_worker_must_be_given_by_name() -> None:
+def test_advise_rejects_worker_object_as_current_argument() -> None:
     worker: Any = Worker("w")
     with pytest.raises(TypeError, match="worker's name"):
         advise([], [worker], {}, current=worker)
@@ -217,6 +219,6 @@ def test_current_worker_must_be_given_by_name() -> None:
 
 @pytest.mark.parametrize("field", ["token_ms", "free_hbm_bytes", "hbm_bytes"])
 @pytest.mark.parametrize("value", ["8GiB", -1, float("nan")])
-def test_worker_rejects_invalid_numbers(field, value):
+def test_engine_load_description_rejects_invalid_numbers(field, value):
     with pytest.raises(ValueError, match=field):
         Worker("w", **{field: value})

@@ -16,7 +16,7 @@ from pinfold.client.loop import CallFailed
 from pinfold.core import commands as commands
 from pinfold.core.evolve import evolve
 from pinfold.transport.base import MisuseError
-from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness, until
+from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness, wait_for_condition
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
 
@@ -31,7 +31,7 @@ class AsyncHarness(ConnectionHarness):
 
 
 def test_async_client_puts_gets_and_pins() -> None:
-    async def scenario() -> None:
+    async def run_scenario() -> None:
         harness = AsyncHarness()
         async with harness.connect() as cache:
             assert (await cache.put_cache(KEY, BLOCKS)).created
@@ -44,11 +44,11 @@ def test_async_client_puts_gets_and_pins() -> None:
         assert harness.wire.closed
         assert not harness.cluster.holds
 
-    asyncio.run(scenario())
+    asyncio.run(run_scenario())
 
 
 def test_cancelled_pin_task_leaks_no_hold() -> None:
-    async def scenario() -> None:
+    async def run_scenario() -> None:
         harness = AsyncHarness()
         async with harness.connect() as cache:
             await cache.put_cache(KEY, BLOCKS)
@@ -63,9 +63,9 @@ def test_cancelled_pin_task_leaks_no_hold() -> None:
                 except asyncio.CancelledError:
                     continue
                 await cache.unpin_cache(pinned.hold)
-            await asyncio.to_thread(until, lambda: not harness.cluster.holds)
+            await asyncio.to_thread(wait_for_condition, lambda: not harness.cluster.holds)
 
-    asyncio.run(scenario())
+    asyncio.run(run_scenario())
 
 
 def test_cancelled_async_connect_closes_the_late_connection() -> None:
@@ -77,7 +77,7 @@ def test_cancelled_async_connect_closes_the_late_connection() -> None:
         proceed.wait(5)
         return harness.wire
 
-    async def scenario() -> None:
+    async def run_scenario() -> None:
         task = asyncio.ensure_future(connect_async("tcp://nowhere:1", make_wire=make_wire_slowly))
         assert await asyncio.to_thread(connecting.wait, 5)
         task.cancel()
@@ -85,8 +85,8 @@ def test_cancelled_async_connect_closes_the_late_connection() -> None:
             await task
         proceed.set()
 
-    asyncio.run(scenario())
-    until(lambda: gc.collect() is not None and harness.wire.closed)
+    asyncio.run(run_scenario())
+    wait_for_condition(lambda: gc.collect() is not None and harness.wire.closed)
 
 
 @pytest.mark.parametrize("is_local", [True, False])
@@ -98,19 +98,19 @@ def test_cancelled_read_waits_for_writes_to_its_buffer(
     """
     copying, proceed = threading.Event(), threading.Event()
 
-    def blocking_copy(*_: Any) -> None:
+    def block_during_copy(*_: Any) -> None:
         copying.set()
         proceed.wait(5)
 
-    async def scenario() -> None:
+    async def run_scenario() -> None:
         harness = AsyncHarness()
         async with harness.connect() as cache:
             await cache.put_cache(KEY, BLOCKS)
             if is_local:
                 monkeypatch.setattr(loop.Loop, "shared_memory", {"node/n1": None})
-                monkeypatch.setattr(cache._local_reader, "read", blocking_copy)
+                monkeypatch.setattr(cache._local_reader, "read", block_during_copy)
             else:
-                monkeypatch.setattr(ReadTarget, "copy_blocks", blocking_copy)
+                monkeypatch.setattr(ReadTarget, "copy_blocks", block_during_copy)
             task = asyncio.create_task(cache.get_into(KEY, bytearray(11)))
             assert await asyncio.to_thread(copying.wait, 5)
             task.cancel()
@@ -119,23 +119,23 @@ def test_cancelled_read_waits_for_writes_to_its_buffer(
             with pytest.raises(asyncio.CancelledError):
                 await task
 
-    asyncio.run(scenario())
+    asyncio.run(run_scenario())
 
 
 def test_error_of_a_cancelled_task_is_not_logged() -> None:
     reading, proceed, logged = threading.Event(), threading.Event(), list[str]()
 
-    def delayed_blocks() -> Iterator[bytes]:
+    def yield_blocks_slowly() -> Iterator[bytes]:
         reading.set()
         proceed.wait(5)
         yield b"too few"
 
-    async def scenario() -> None:
+    async def run_scenario() -> None:
         asyncio.get_running_loop().set_exception_handler(
             lambda _, context: logged.append(context["message"])
         )
         async with AsyncHarness().connect() as cache:
-            task = asyncio.create_task(cache.put_cache(KEY, delayed_blocks()))  # type: ignore[arg-type]
+            task = asyncio.create_task(cache.put_cache(KEY, yield_blocks_slowly()))  # type: ignore[arg-type]
             assert await asyncio.to_thread(reading.wait, 5)
             task.cancel()
             proceed.set()
@@ -144,7 +144,7 @@ def test_error_of_a_cancelled_task_is_not_logged() -> None:
             del task
             gc.collect()
 
-    asyncio.run(scenario())
+    asyncio.run(run_scenario())
     assert logged == []
 
 
@@ -170,12 +170,12 @@ def test_async_writer_streams_and_view_detects_eviction():
 
 
 def test_async_and_blocking_clients_have_the_same_methods() -> None:
-    def public_names(kind: type) -> set[str]:
+    def list_public_names(kind: type) -> set[str]:
         return {name for name in vars(kind) if not name.startswith("_")}
 
     # The asyncio client lacks these methods, because its callers use tasks instead.
     threads_only = {"fileno", "ended", "submit_put", "submit_get", "submit_get_into"}
-    assert public_names(Connection) == public_names(AsyncConnection) | threads_only
+    assert list_public_names(Connection) == list_public_names(AsyncConnection) | threads_only
 
 
 @pytest.mark.parametrize("too_small", [True, False])
@@ -185,16 +185,16 @@ def test_async_batch_read_waits_for_writes_to_its_buffers(
     """Covers a batch in which one read fails, and a batch whose task is cancelled."""
     copying, proceed, copy_blocks = threading.Event(), threading.Event(), ReadTarget.copy_blocks
 
-    def blocking_copy(target: ReadTarget, blocks: Any) -> Any:
+    def block_during_copy(target: ReadTarget, blocks: Any) -> Any:
         copying.set()
         proceed.wait(5)
         return copy_blocks(target, blocks)
 
-    async def scenario() -> None:
+    async def run_scenario() -> None:
         async with AsyncHarness().connect() as cache:
             other = evolve(KEY, prefix="another")
             await cache.put_many([(KEY, BLOCKS), (other, BLOCKS)])
-            monkeypatch.setattr(ReadTarget, "copy_blocks", blocking_copy)
+            monkeypatch.setattr(ReadTarget, "copy_blocks", block_during_copy)
             into = [(KEY, bytearray(1 if too_small else 11)), (other, bytearray(11))]
             task = asyncio.create_task(cache.get_into_many(into))
             assert await asyncio.to_thread(copying.wait, 5)
@@ -205,11 +205,11 @@ def test_async_batch_read_waits_for_writes_to_its_buffers(
             with pytest.raises(ValueError if too_small else asyncio.CancelledError):
                 await task
 
-    asyncio.run(scenario())
+    asyncio.run(run_scenario())
 
 
 def test_cancelled_pin_many_releases_acquired_pins() -> None:
-    async def scenario() -> None:
+    async def run_scenario() -> None:
         harness = AsyncHarness()
         async with harness.connect() as cache:
             await cache.put_cache(KEY, BLOCKS)
@@ -230,6 +230,6 @@ def test_cancelled_pin_many_releases_acquired_pins() -> None:
             with pytest.raises(asyncio.CancelledError):
                 await task
             harness.wire.send = send  # type: ignore[method-assign]
-            await asyncio.to_thread(until, lambda: not harness.cluster.holds)
+            await asyncio.to_thread(wait_for_condition, lambda: not harness.cluster.holds)
 
-    asyncio.run(scenario())
+    asyncio.run(run_scenario())

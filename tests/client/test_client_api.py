@@ -50,11 +50,11 @@ def harness() -> Iterator[ConnectionHarness]:
     created.cache.close()
 
 
-def client_threads() -> list[str]:
+def list_client_threads() -> list[str]:
     return [thread.name for thread in threading.enumerate() if thread.name == "pinfold-client"]
 
 
-def until(done: Any, seconds: float = 5) -> None:
+def wait_for_condition(done: Any, seconds: float = 5) -> None:
     """Wait until `done()` is true, or fail after `seconds`."""
     end = time.monotonic() + seconds
     while not done():
@@ -118,7 +118,7 @@ def test_interrupt_during_verification_releases_the_pin(
     monkeypatch.setattr(calls, "verify_checksums", raise_interrupt)
     with pytest.raises(KeyboardInterrupt):
         harness.cache.get_cache(KEY, keep_pin=True)
-    until(lambda: not harness.cluster.holds)
+    wait_for_condition(lambda: not harness.cluster.holds)
 
 
 def test_interrupt_during_submission_releases_the_pin(
@@ -132,18 +132,18 @@ def test_interrupt_during_submission_releases_the_pin(
     def wake_then_interrupt() -> None:
         monkeypatch.undo()
         wake()
-        until(lambda: harness.cluster.holds)
+        wait_for_condition(lambda: harness.cluster.holds)
         raise KeyboardInterrupt
 
     harness.cache.put_cache(KEY, BLOCKS)
-    until(lambda: not harness.cache._loop._is_awake)
+    wait_for_condition(lambda: not harness.cache._loop._is_awake)
     monkeypatch.setattr(harness.wire, "wake", wake_then_interrupt)
     with pytest.raises(KeyboardInterrupt):
         harness.cache.pin_cache(KEY)
-    until(lambda: not harness.cluster.holds)
+    wait_for_condition(lambda: not harness.cluster.holds)
 
 
-def test_degradation_option_sets_the_advised_action() -> None:
+def test_degradation_option_sets_the_action_that_a_failed_call_advises() -> None:
     harness = ConnectionHarness(degradation="recompute")
     assert harness.cache.config.degradation is Degradation.RECOMPUTE
     with pytest.raises(CallFailed) as caught:
@@ -186,7 +186,7 @@ def test_corrupted_bytes_are_never_returned(harness: ConnectionHarness) -> None:
         record.blocks[0] = (record.blocks[0][0], b"12345679")
     with pytest.raises(CallFailed, match="Corrupt"):
         harness.cache.get_cache(group_id(KEY), keep_pin=True)
-    until(lambda: not harness.cluster.holds)
+    wait_for_condition(lambda: not harness.cluster.holds)
 
 
 def test_call_to_a_silent_cluster_fails_at_its_deadline(harness: ConnectionHarness) -> None:
@@ -351,13 +351,13 @@ def test_with_block_closes_the_connection(harness: ConnectionHarness) -> None:
 
 
 def test_garbage_collected_connection_stops_its_thread() -> None:
-    before = len(client_threads())
+    before = len(list_client_threads())
     harness = ConnectionHarness()
     wire = harness.wire
-    assert len(client_threads()) == before + 1
+    assert len(list_client_threads()) == before + 1
     del harness
     gc.collect()
-    until(lambda: wire.closed and len(client_threads()) == before)
+    wait_for_condition(lambda: wire.closed and len(list_client_threads()) == before)
 
 
 def test_descriptor_exhaustion_suggests_ulimit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -396,7 +396,7 @@ def test_transport_creation_error_is_raised_by_connect() -> None:
     def fail_to_make_wire(identity: str) -> Any:
         raise WorldError(f"no wire for {identity[:7]}")
 
-    before = len(client_threads())
+    before = len(list_client_threads())
     with pytest.raises(WorldError, match="no wire for client/"):
         connect("tcp://nowhere:1", make_wire=fail_to_make_wire)
-    assert len(client_threads()) == before
+    assert len(list_client_threads()) == before

@@ -104,7 +104,7 @@ def test_calls_wait_through_a_directory_restart(cluster: LocalCluster, cache: Co
 
 
 def test_large_groups_round_trip_in_chunks_concurrently(cluster: LocalCluster) -> None:
-    async def scenario() -> None:
+    async def run_scenario() -> None:
         small = {"write_chunk_bytes": 16_384, "read_chunk_bytes": 16_384}
         async with await connect_async(cluster.endpoint, timeout_ms=20_000, **small) as cache:
             keys = [make_key(f"large {index}", 32) for index in range(4)]
@@ -116,7 +116,7 @@ def test_large_groups_round_trip_in_chunks_concurrently(cluster: LocalCluster) -
             ):
                 assert [bytes(block) for block in got.data] == make_blocks(key.prefix, 32)
 
-    asyncio.run(scenario())
+    asyncio.run(run_scenario())
 
 
 def test_unreachable_endpoint_fails_with_exit_code_4() -> None:

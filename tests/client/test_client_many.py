@@ -13,7 +13,7 @@ from pinfold.core import answers as answers
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Key
 from pinfold.transport.base import MisuseError
-from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness, until
+from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness, wait_for_condition
 
 
 @pytest.fixture
@@ -87,7 +87,7 @@ def test_blocking_call_in_a_future_callback_is_rejected(harness: ConnectionHarne
         errors.append(caught.value)
 
     harness.cache.submit_put(KEY, BLOCKS).add_done_callback(call_from_callback)
-    until(lambda: errors)
+    wait_for_condition(lambda: errors)
     assert len(harness.cache.get_cache(KEY, timeout_ms=1_000).data) == len(BLOCKS)
     assert not harness.cluster.holds
 
@@ -158,4 +158,4 @@ def test_unsealed_write_is_aborted(harness: ConnectionHarness) -> None:
         harness.cache.begin(KEY, 5, keep_pin=True) as other,
     ):
         other.seal()
-    until(lambda: not harness.cluster.holds)
+    wait_for_condition(lambda: not harness.cluster.holds)

@@ -129,7 +129,7 @@ def test_async_calls_use_the_callers_cuda_stream(gpu, cache):
         await task
         stream.synchronize()
 
-    async def scenario():
+    async def run_scenario():
         await call_on_new_stream(lambda: client.put_cache(make_key(0), make_pending_kv(gpu)))
         await call_on_new_stream(
             lambda: client.put_many((make_key(1), make_pending_kv(gpu)) for _ in range(1))
@@ -155,7 +155,7 @@ def test_async_calls_use_the_callers_cuda_stream(gpu, cache):
         return targets[-1]
 
     targets = []
-    asyncio.run(scenario())
+    asyncio.run(run_scenario())
     assert list(map(matches_kv, targets)) == [True] * 4
 
 
@@ -261,14 +261,14 @@ def test_cuda_graph_capture_does_not_disable_the_hbm_tier(gpu):
 
 
 @injects_faults
-def test_cuda_event_is_queried_again_after_its_deadline(gpu):
+def test_cuda_event_is_checked_once_more_before_timing_out(gpu):
     tier, sample = HbmTier(8, timeout_s=0), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
     TierConformance.put(tier, sample)
     TierConformance.assert_readable(tier, sample)
 
 
 @injects_faults
-def test_put_without_scratch_memory_takes_the_host_path(gpu, cache):
+def test_put_goes_through_host_memory_if_gpu_memory_is_full(gpu, cache):
     kv = make_pending_kv(gpu)
     gpu.is_full = True
     cache.put_cache(make_key(1), kv, tier=Tier.HBM)

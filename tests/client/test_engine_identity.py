@@ -84,7 +84,7 @@ def test_hub_snapshot_is_identified_by_its_commit(write_checkpoint, tmp_path):
     )
 
 
-def test_unidentified_weights_get_a_private_identity(write_checkpoint, caplog):
+def test_unidentified_weights_get_an_identity_that_no_other_engine_shares(write_checkpoint, caplog):
     assert (
         make_identity().name == make_identity().name != make_identity(parts={"dtype": "fp8"}).name
     )
@@ -101,7 +101,7 @@ def test_unidentified_weights_get_a_private_identity(write_checkpoint, caplog):
         find_weights(write_checkpoint("a"), load_format="remote_instance")
 
 
-def test_identity_reset_is_private_until_revision_is_rewritten(tmp_path):
+def test_reset_model_identity_is_unshared_until_revision_file_is_rewritten(tmp_path):
     file = tmp_path / "revision"
     one, other, fixed = (
         make_identity(revision_file=str(file)),

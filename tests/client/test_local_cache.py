@@ -25,7 +25,7 @@ from pinfold.core.client.calls import GotGroup, PutDone
 from pinfold.core.commands import Unpin
 from pinfold.core.ids import SLOT_BYTES, Key, Layout, Tier
 from pinfold.transport.base import MisuseError
-from tests.client.test_client_api import until
+from tests.client.test_client_api import wait_for_condition
 
 MIB = 2**20
 
@@ -134,7 +134,7 @@ def test_timed_out_hbm_put_ignores_later_buffer_changes(monkeypatch: pytest.Monk
             cache.put_cache(make_key("slow"), [block], tier=Tier.HBM, timeout_ms=100)
         block[:] = b"next"
         proceed.set()
-        until(lambda: seen)
+        wait_for_condition(lambda: seen)
     assert seen == [b"mine"]
 
 

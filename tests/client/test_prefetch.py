@@ -49,7 +49,7 @@ def test_first_read_after_a_prefetch_comes_from_dram(tmp_path, call):
 
 
 @pytest.mark.processes
-def test_named_store_takes_overflow_and_serves_long_chains(tmp_path):
+def test_configured_shared_store_takes_spills_and_serves_long_chains(tmp_path):
     values = {"node.dram": "16MiB", "node.ssd": "0", "stores": f"nfs={tmp_path}"}
     with (
         LocalCluster(ClusterOptions(("n1",), values=values)) as cluster,

@@ -135,14 +135,16 @@ def test_unsuitable_target_tensor_is_refused(cache, target, message):
         cache.get_into(KEY, target)
 
 
-def test_shaped_target_needs_exact_size_without_a_layout(cache):
+def test_target_tensor_must_have_exact_size_if_key_has_no_layout(cache):
     with pytest.raises(ValueError, match="the buffer has 16384"):
         cache.get_into(group_id(KEY), torch.zeros(2, 4, 64, 8))
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.uint8])
-def test_oversized_flat_buffer_keeps_its_tail(cache, monkeypatch, device, dtype):
+def test_read_into_oversized_buffer_leaves_the_extra_bytes_unchanged(
+    cache, monkeypatch, device, dtype
+):
     make_gpu(monkeypatch)
     target = torch.zeros(5_000, dtype=dtype, device=device)
     cache.get_into(KEY, target)

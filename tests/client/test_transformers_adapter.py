@@ -70,7 +70,7 @@ def count_hit_tokens(cached, prompt=PROMPT, tolerance=1e-4, **options):
     return cached.cached_tokens
 
 
-def engine_warnings(caplog):
+def list_engine_warnings(caplog):
     return [
         record.getMessage()
         for record in caplog.records
@@ -86,7 +86,7 @@ def test_longest_cached_prefix_is_loaded(cache, kind, caplog):
     assert [count_hit_tokens(cached, prompt) for prompt in prompts] == [0, 128, 127, 0, 64, 192]
     with torch.inference_mode():
         assert count_hit_tokens(cached, do_sample=True, repetition_penalty=1.5) == 128
-    assert engine_warnings(caplog) == []
+    assert list_engine_warnings(caplog) == []
 
 
 def test_keys_and_values_of_different_shapes_are_cached(cache):
@@ -128,7 +128,7 @@ def test_cluster_shares_prefixes_and_its_outage_is_a_miss(caplog):
     with pinfold.connect(endpoint, timeout_ms=100) as cache:
         cached = make_prefix_cache(make_tiny_model(), cache, tenant="a")
         assert [count_hit_tokens(cached), count_hit_tokens(cached)] == [0, 0]
-    assert len(engine_warnings(caplog)) == 1
+    assert len(list_engine_warnings(caplog)) == 1
 
 
 def test_chunk_lost_after_the_lookup_is_recomputed(cache, monkeypatch):
@@ -235,7 +235,7 @@ def test_unsupported_call_runs_uncached_with_one_warning(cache, options, caplog)
         count_hit_tokens(cached, **options),
         count_hit_tokens(cached),
     ] == [0, 0, 0, 128]
-    assert len(engine_warnings(caplog)) == 1
+    assert len(list_engine_warnings(caplog)) == 1
 
 
 def make_hooked_model():
@@ -264,7 +264,7 @@ def make_hooked_model():
 def test_unsupported_model_runs_uncached_with_one_warning(cache, make, reason, caplog):
     cached = make_prefix_cache(make(), cache)
     assert [count_hit_tokens(cached), count_hit_tokens(cached)] == [0, 0]
-    (warning,) = engine_warnings(caplog)
+    (warning,) = list_engine_warnings(caplog)
     assert reason in warning
 
 

@@ -66,7 +66,7 @@ def load_tables(folder, **options):
 
 
 @pytest.mark.parametrize("source", ["metadata", "backup"])
-def test_released_data_is_fully_readable(released_data, source):
+def test_data_from_release_0_2_is_fully_readable(released_data, source):
     if source == "backup":
         subprocess.run(
             [
@@ -89,7 +89,7 @@ def test_released_data_is_fully_readable(released_data, source):
         assert len(cache.describe(make_group(1)[0]).holds) == (source == "metadata")
 
 
-def test_store_is_migrated_by_writer_not_by_reader(released_data):
+def test_metadata_store_is_migrated_only_when_opened_for_writing(released_data):
     before = load_tables(released_data, readonly=True)
     assert read_record_versions(released_data) == {6}
     assert load_tables(released_data) == before
@@ -195,7 +195,7 @@ def test_recorded_protocol_8_client_is_served(released_data):
     } < set(responses_by_type)
 
 
-def test_protocol_8_client_is_welcomed_in_its_version():
+def test_handshake_with_protocol_8_client_uses_protocol_8():
     with ServerWire() as server, ExitStack() as stack:
         dealer = connect_raw_dealer(stack, server.address)
         dealer.send(encode_message(Hello("client/old", "1"), "client/old", version=8)[0])

@@ -19,7 +19,7 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, Tier, manifest_hash
 from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
-from pinfold.workloads.audit import list_unsettled, load_stored_state, scan_shared_store
+from pinfold.workloads.audit import list_quiescence_blockers, load_stored_state, scan_shared_store
 from pinfold.workloads.generator import GroupTemplate, generate_requests, make_groups, make_payload
 
 CLIENT = Peer("client/a")
@@ -44,11 +44,11 @@ def make_cluster_with_groups() -> tuple[EmbeddedCluster, list[GroupId]]:
     return cluster, [group.group for group in found]
 
 
-def node_inventory(cluster: EmbeddedCluster) -> list[InventoryEntry]:
+def list_node_inventory(cluster: EmbeddedCluster) -> list[InventoryEntry]:
     return list(cluster.node("n1").inventory())
 
 
-def audit_finding_kinds(
+def list_audit_finding_kinds(
     state: DirectoryState, entries: list[InventoryEntry], cluster: EmbeddedCluster
 ) -> list[str]:
     found: list[Finding] = audit_cluster(state, {N1: entries}, cluster.config.directory)
@@ -57,19 +57,19 @@ def audit_finding_kinds(
 
 def test_audit_of_quiescent_cluster_finds_nothing() -> None:
     cluster, _ = make_cluster_with_groups()
-    assert audit_finding_kinds(cluster.state, node_inventory(cluster), cluster) == []
+    assert list_audit_finding_kinds(cluster.state, list_node_inventory(cluster), cluster) == []
 
 
 def test_audit_reports_unrecorded_copy_as_orphan() -> None:
     cluster, _ = make_cluster_with_groups()
-    entries = node_inventory(cluster)
+    entries = list_node_inventory(cluster)
     orphan = evolve(entries[0], copy=CopyId(0, 999, 0))
-    assert audit_finding_kinds(cluster.state, [*entries, orphan], cluster) == ["orphan_copy"]
+    assert list_audit_finding_kinds(cluster.state, [*entries, orphan], cluster) == ["orphan_copy"]
 
 
 def test_audit_reports_copy_missing_from_its_node() -> None:
     cluster, _ = make_cluster_with_groups()
-    assert audit_finding_kinds(cluster.state, node_inventory(cluster)[1:], cluster) == [
+    assert list_audit_finding_kinds(cluster.state, list_node_inventory(cluster)[1:], cluster) == [
         "missing_copy"
     ]
 
@@ -79,8 +79,8 @@ def test_audit_reports_copy_missing_from_its_node() -> None:
 )
 def test_audit_reports_copy_that_differs_from_record(change: dict[str, object]) -> None:
     cluster, _ = make_cluster_with_groups()
-    first, *others = node_inventory(cluster)
-    assert audit_finding_kinds(cluster.state, [evolve(first, **change), *others], cluster) == [
+    first, *others = list_node_inventory(cluster)
+    assert list_audit_finding_kinds(cluster.state, [evolve(first, **change), *others], cluster) == [
         "violation"
     ]
 
@@ -91,7 +91,8 @@ def test_audit_reports_remaining_holds_as_leaks() -> None:
     assert isinstance(pinned, Done)
     assert isinstance(pinned.value, PrefixPinned)
     assert (
-        audit_finding_kinds(cluster.state, node_inventory(cluster), cluster) == ["leaked_hold"] * 3
+        list_audit_finding_kinds(cluster.state, list_node_inventory(cluster), cluster)
+        == ["leaked_hold"] * 3
     )
 
 
@@ -100,18 +101,18 @@ def test_audit_raises_on_record_that_breaks_invariant() -> None:
     state = cluster.state.copy()
     state.groups[groups[0]] = evolve(state.groups[groups[0]], manifest=b"")
     with pytest.raises(InvariantViolation):
-        audit_cluster(state, {N1: node_inventory(cluster)}, cluster.config.directory)
+        audit_cluster(state, {N1: list_node_inventory(cluster)}, cluster.config.directory)
 
 
-def test_sessions_and_absent_copies_count_as_unsettled(tmp_path: Path) -> None:
+def test_open_session_or_absent_copy_means_cluster_is_not_quiescent(tmp_path: Path) -> None:
     cluster, groups = make_cluster_with_groups()
-    assert any("session" in line for line in list_unsettled(cluster.state, {}))
+    assert any("session" in line for line in list_quiescence_blockers(cluster.state, {}))
     cluster.remove_client(CLIENT)
     cluster.advance(30_000)
-    assert list_unsettled(cluster.state, {}) == []
+    assert list_quiescence_blockers(cluster.state, {}) == []
     cluster.crash_node("n1")
     cluster.advance(10_000)
-    assert [line.rpartition(" is ")[2] for line in list_unsettled(cluster.state, {})] == [
+    assert [line.rpartition(" is ")[2] for line in list_quiescence_blockers(cluster.state, {})] == [
         "absent"
     ] * len(groups)
 
@@ -122,7 +123,7 @@ def test_loading_missing_store_does_not_create_it(tmp_path: Path) -> None:
     assert not (tmp_path / "none").exists()
 
 
-def put_object(folder: Path, copy: CopyId, *, publish: bool = True) -> None:
+def write_store_object(folder: Path, copy: CopyId, *, publish: bool = True) -> None:
     group = make_groups(next(generate_requests(1, 1)), 2, TEMPLATE)[0]
     spec = Spec(group.group, group.key, group.sizes)
     data = tuple(make_payload(group.group, block, 4_096) for block in range(group.key.blocks))
@@ -136,8 +137,8 @@ def put_object(folder: Path, copy: CopyId, *, publish: bool = True) -> None:
 
 
 def test_store_scan_lists_objects_and_reports_damage(tmp_path: Path) -> None:
-    put_object(tmp_path, CopyId(0, 5, 0))
-    put_object(tmp_path, CopyId(0, 6, 0), publish=False)
+    write_store_object(tmp_path, CopyId(0, 5, 0))
+    write_store_object(tmp_path, CopyId(0, 6, 0), publish=False)
     entries, findings = scan_shared_store(tmp_path)
     assert [(entry.copy.revision, entry.condition) for entry in entries] == [
         (5, Condition.VERIFIED),
@@ -152,12 +153,12 @@ def test_store_scan_lists_objects_and_reports_damage(tmp_path: Path) -> None:
     assert [finding.kind for finding in findings] == ["violation"]
 
 
-def test_orphaned_store_object_counts_as_unsettled(tmp_path: Path) -> None:
+def test_orphaned_store_object_means_cluster_is_not_quiescent(tmp_path: Path) -> None:
     cluster, _ = make_cluster_with_groups()
     cluster.remove_client(CLIENT)
     cluster.advance(30_000)
-    put_object(tmp_path, CopyId(0, 999, 0))
-    assert list_unsettled(cluster.state, {"shared": tmp_path}) == [
+    write_store_object(tmp_path, CopyId(0, 999, 0))
+    assert list_quiescence_blockers(cluster.state, {"shared": tmp_path}) == [
         "object c0.999.0 in shared is orphaned"
     ]
 
@@ -168,5 +169,5 @@ def test_locate_routes_match_node_inventory() -> None:
     assert isinstance(located, Done)
     assert isinstance(located.value, Located)
     assert [route.copy for route in located.value.routes] == [
-        entry.copy for entry in node_inventory(cluster)
+        entry.copy for entry in list_node_inventory(cluster)
     ]

@@ -57,7 +57,7 @@ def test_driver_emits_outputs_in_step_order() -> None:
     assert outputs == ["sent 1", "worked 1", "replied 1", "sent 2", "worked 2", "replied 2"]
 
 
-def test_driver_retries_definitely_failed_commit() -> None:
+def test_driver_retries_commit_that_is_known_to_have_failed() -> None:
     """Outputs are emitted only if a retry of the commit succeeds (DUR-1)."""
     driver, store, outputs = make_driver()
     store.inject(*[Fault.REFUSED] * 2)
@@ -72,7 +72,7 @@ def test_driver_retries_definitely_failed_commit() -> None:
     assert (len(outputs), list(store.load()["small"])) == (3, [1])
 
 
-def test_uncertain_commit_ends_term_without_output() -> None:
+def test_commit_with_unknown_outcome_ends_term_and_emits_nothing() -> None:
     driver, store, outputs = make_driver()
     store.inject(Fault.UNKNOWN_DONE)
     driver.handle(1, 0)

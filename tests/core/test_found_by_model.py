@@ -30,7 +30,7 @@ GROUP = PUT.spec.group
 
 
 @pytest.mark.parametrize("fault", [Fault.UNKNOWN_LOST, Fault.UNKNOWN_DONE])
-def test_directory_starts_after_interrupted_term_claim(fault: Fault) -> None:
+def test_directory_restarts_after_crash_while_claiming_term(fault: Fault) -> None:
     """A directory that crashes just after claiming a term at the store leaves no record of it.
 
     If the next directory chose the same term, the earlier claim would fence it off.
@@ -49,7 +49,7 @@ def test_directory_starts_after_interrupted_term_claim(fault: Fault) -> None:
     assert cluster.findings() == []
 
 
-def test_waiter_for_replaced_copy_gets_gone() -> None:
+def test_client_waiting_for_replaced_copy_learns_that_it_is_gone() -> None:
     """A node whose lease has expired seals a copy, but another writer has rewritten the group.
 
     The first writer must not receive "readable", because the group has the other writer's data.
@@ -79,13 +79,13 @@ def acquire_pin(script: ClientHarness, *, call: str = "get") -> HoldId:
     return hold_of(command)
 
 
-def confirm_renewal(script: ClientHarness, *lost: HoldId) -> None:
+def answer_keep_alive(script: ClientHarness, *lost: HoldId) -> None:
     """Respond to the client's `KeepAlive`, reporting the given holds as lost."""
     keep_alive = script.take_message(commands.KeepAlive)
     script.answer_query(keep_alive.token, answers.KeptAlive(keep_alive.session, 9_000, lost))
 
 
-def make_open_script(**changes: object) -> ClientHarness:
+def make_client_with_session(**changes: object) -> ClientHarness:
     """Return a scripted client that has an open session."""
     script = ClientHarness(**changes)
     script.call("first", Do(commands.Evict(GROUP)))
@@ -96,25 +96,25 @@ def make_open_script(**changes: object) -> ClientHarness:
 
 def test_client_releases_hold_reported_as_lost() -> None:
     """The directory keeps a lost hold's record until the client releases it or the session ends."""
-    script = make_open_script()
+    script = make_client_with_session()
     hold = acquire_pin(script)
     script.advance(3_500)
-    confirm_renewal(script, hold)
+    answer_keep_alive(script, hold)
     release = script.take_command(commands.Unpin)
     assert release.body == commands.Unpin(hold)
     script.refuse_command(release, "HoldLost")
     script.call("late", Do(commands.Unpin(hold)))
     assert script.failure_reason("late") == "HoldLost"
-    assert script.none_sent(commands.Unpin)
+    assert script.has_no_sent_message(commands.Unpin)
     assert not script.client.state.holds
 
 
-def test_hold_reported_lost_early_ends_with_session() -> None:
-    script = make_open_script()
+def test_hold_reported_lost_before_its_grant_ends_with_session() -> None:
+    script = make_client_with_session()
     script.call("pin", Do(commands.Pin(GROUP)), 60_000)
     command = script.take_command(commands.Pin)
     script.advance(3_500)
-    confirm_renewal(script, hold_of(command))
+    answer_keep_alive(script, hold_of(command))
     script.answer_command(command, make_pinned(command, PUT))
     assert hold_of(command) in script.client.state.holds
     script.call("end", Do(commands.Evict(GROUP)))
@@ -127,7 +127,7 @@ def test_idle_session_still_releases_lost_hold() -> None:
 
     The client must still send the release of that hold.
     """
-    script = make_open_script()
+    script = make_client_with_session()
     hold = acquire_pin(script)
     script.advance(3_500)
     keep_alive = script.take_message(commands.KeepAlive)
@@ -136,8 +136,8 @@ def test_idle_session_still_releases_lost_hold() -> None:
     assert script.take_command(commands.Unpin).session == 7
 
 
-def test_get_completes_without_hold_after_request_release() -> None:
-    script = make_open_script()
+def test_get_returns_no_hold_if_its_request_was_released_meanwhile() -> None:
+    script = make_client_with_session()
     script.call("get", GetGroup(GROUP, request="r", keep_pin=True))
     command = script.take_command(commands.Pin)
     script.answer_command(command, make_pinned(command, PUT))
@@ -153,7 +153,7 @@ def test_get_completes_without_hold_after_request_release() -> None:
 
 def test_releasing_empty_request_name_keeps_holds() -> None:
     """The directory releases nothing for an empty request name, so the client keeps its holds."""
-    script = make_open_script()
+    script = make_client_with_session()
     script.call("pin", Do(commands.Pin(GROUP)))
     command = script.take_command(commands.Pin)
     script.answer_command(command, make_pinned(command, PUT))
@@ -166,7 +166,7 @@ def test_releasing_empty_request_name_keeps_holds() -> None:
 
 def test_late_pin_for_released_request_leaves_no_hold() -> None:
     """A leaked hold would count toward `holds_max`, at which the client refuses all calls."""
-    script = make_open_script()
+    script = make_client_with_session()
     script.call("pin", Do(commands.Pin(GROUP, request="r")))
     script.call("get", GetGroup(GROUP, request="r", keep_pin=True))
     script.call("other", Do(commands.Pin(GROUP, request="s")))
@@ -182,7 +182,7 @@ def test_late_pin_for_released_request_leaves_no_hold() -> None:
     assert list(script.client.state.holds) == [hold_of(pins[2])]
 
 
-def test_request_release_ends_inherited_holds() -> None:
+def test_release_request_also_ends_holds_of_previous_process() -> None:
     """A previous process's holds are released even if they have higher sequence numbers."""
     script = ClientHarness(session_name="s")
     script.call("over", Do(commands.ReleaseRequest("r")))
@@ -202,7 +202,7 @@ def test_request_release_ends_inherited_holds() -> None:
 
 def test_abandoned_named_session_is_closed_before_reuse() -> None:
     """Otherwise the client would resume the session, with holds that it no longer tracks."""
-    script = make_open_script(session_name="s", background_ms=2_000)
+    script = make_client_with_session(session_name="s", background_ms=2_000)
     hold = acquire_pin(script)
     script.call("back", Do(commands.Unpin(hold)), 500)
     script.advance(4_000)
@@ -212,8 +212,8 @@ def test_abandoned_named_session_is_closed_before_reuse() -> None:
     script.answer_query("unknown", answers.SessionClosed(SessionId(1), 0))
     script.call("next", Do(commands.Evict(GROUP)))
     script.advance(3_000)
-    assert script.none_sent(commands.OpenSession)
-    assert not script.none_sent(commands.CloseSession)
+    assert script.has_no_sent_message(commands.OpenSession)
+    assert not script.has_no_sent_message(commands.CloseSession)
     script.answer_query(close_request.token, answers.SessionClosed(SessionId(7), 1))
     script.take_message(commands.OpenSession)
 
@@ -227,7 +227,7 @@ def test_await_without_copy_id_waits_for_the_group() -> None:
         assert [reply.message.answer.outcome for reply in world.ready.reply] == [outcome]
 
 
-def test_running_release_retry_requests_no_early_tick() -> None:
+def test_node_does_not_busy_poll_while_retrying_storage_release() -> None:
     """A running retry's scheduled time lies in the past, which must not cause endless ticks."""
     node = NodeHarness()
     node.register()

@@ -65,7 +65,7 @@ def run_mixed_puts(puts: int) -> tuple[list[str], float]:
     return refused, sum(fill_ratios) / len(fill_ratios)
 
 
-def test_mixed_sizes_fill_node_without_rejections() -> None:
+def test_mixed_block_sizes_fill_node_without_rejected_orders() -> None:
     refused, fill_ratio = run_mixed_puts(3_000)
     assert refused == []
     assert fill_ratio >= 0.85

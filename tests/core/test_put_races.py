@@ -13,27 +13,27 @@ def test_multipart_write_can_be_retried_after_sealing() -> None:
     cluster = Cluster("n1")
     writer = cluster.connect_client("b", write_chunk_bytes=BLOCK)
     for receiver in (writer, DIRECTORY):
-        cluster.wire.cut(NODE, receiver, one_way=True)
+        cluster.wire.partition_peers(NODE, receiver, one_way=True)
     cluster.start_call(writer, "put", make_put("G"))
     cluster.settle()
     assert [copy.condition for copy in cluster.node("n1").state.copies.values()] == [
         Condition.VERIFIED
     ]
-    cluster.wire.heal(NODE, writer)
+    cluster.wire.heal_partition(NODE, writer)
     cluster.advance(2_000)
-    cluster.wire.heal_all()
+    cluster.wire.heal_all_partitions()
     cluster.advance(2_000)
     assert isinstance(cluster.reply_to(writer, "put"), Done)
     assert cluster.get("G") == ""
     cluster.settle_and_audit()
 
 
-def test_put_cancelled_before_reserve_blocks_no_writer() -> None:
+def test_put_cancelled_before_node_reserves_space_blocks_no_other_put() -> None:
     """The writer gets its grant and cancels before the `Reserve` order reaches the node."""
     cluster = Cluster("n1")
     other = cluster.connect_client("b")
     cluster.put("first")  # opens the session
-    cluster.wire.hold(DIRECTORY, NODE, cluster.now + 50)
+    cluster.wire.delay_messages(DIRECTORY, NODE, cluster.now + 50)
     cluster.start_call("client/a", "put", make_put("G"), timeout_ms=30_000)
     cluster.settle()
     cluster.tell("client/a", CancelCall("put"))

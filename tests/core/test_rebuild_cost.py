@@ -19,7 +19,7 @@ COPIES = 1_000
 
 
 @pytest.mark.parametrize("groups", [COPIES, 10])
-def test_rebuild_lists_each_copy_at_most_three_times(monkeypatch, groups):
+def test_metadata_rebuild_lists_each_copy_at_most_three_times(monkeypatch, groups):
     """Each copy is listed at most three times, and at most one inventory is in flight."""
     monkeypatch.setattr(adoption, "IDENTIFY_PAGE_MAX", 100)
     directory = Directory(DirectoryConfig(), Directory.blank("store"))
@@ -57,7 +57,7 @@ def test_rebuild_lists_each_copy_at_most_three_times(monkeypatch, groups):
     assert node.step(request, registration.INVENTORY_IN_FLIGHT_MS).send
 
 
-def test_paged_rebuilds_survive_simulated_crashes(monkeypatch):
+def test_metadata_rebuild_in_pages_survives_simulated_crashes(monkeypatch):
     pages, real = [], reconcile._on_identify_page
     monkeypatch.setattr(adoption, "IDENTIFY_PAGE_MAX", 1)
     monkeypatch.setattr(

@@ -154,7 +154,7 @@ def test_transcript_replay_is_deterministic() -> None:
     assert format_transcript(replay_transcript(text)) == format_transcript(replay_transcript(text))
 
 
-def test_scenario_step_without_a_match_raises() -> None:
+def test_scenario_step_raises_if_no_pending_message_or_io_matches() -> None:
     scenario = TranscriptRunner()
     scenario.execute_line(["world", "n1=4"])
     for args in (

@@ -37,7 +37,7 @@ def test_chain_shares_a_shard_and_chains_spread_evenly() -> None:
     assert 0.8 * 500 < min(counts.values()) <= max(counts.values()) < 1.2 * 500
 
 
-def test_explicit_root_does_not_change_first_key() -> None:
+def test_first_key_of_chain_is_same_with_or_without_explicit_root() -> None:
     assert Key("tenant", "llama", "1", Layout(), "first", 4, root="first") == KEY
 
 
@@ -74,6 +74,6 @@ def test_revision_cannot_overflow_into_shard_bits() -> None:
     assert shard_of_session(session_id(4_095, 2**51 - 1)) == 4_095
     with pytest.raises(InvariantViolation, match="EPOCH-1"):
         session_id(0, 2**51)
-    assert restoration.beyond(2**32 - 1) < 2**51
+    assert restoration.revision_bound_at(2**32 - 1) < 2**51
     with pytest.raises(WorldError, match="clock"):
-        restoration.beyond(2**32)
+        restoration.revision_bound_at(2**32)

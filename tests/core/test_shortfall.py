@@ -38,11 +38,11 @@ def fail_write_for_space(world: NodeHarness, number: int) -> None:
     world.fail_io(world.oldest_operation(StoreBlocks), Reason.NO_SPACE)
 
 
-def total_shortfall(world: NodeHarness) -> int:
+def total_capacity_shortfall(world: NodeHarness) -> int:
     return sum(world.node.state.shortfall.values())
 
 
-def reported_shortfalls(world: NodeHarness) -> list[int]:
+def list_reported_shortfalls(world: NodeHarness) -> list[int]:
     """Return the shortfall in each heartbeat of the last step."""
     heartbeats = [
         send.message for send in world.ready.send if isinstance(send.message, reports.Heartbeat)
@@ -60,50 +60,50 @@ def make_node_with_full_disk() -> NodeHarness:
     return world
 
 
-def test_full_disk_reports_shortfall_immediately() -> None:
+def test_node_reports_reduced_capacity_as_soon_as_disk_is_full() -> None:
     world = make_ssd_node()
     for number in range(5):
         world.put(make_copy_id(number + 1), f"g{number + 1}")
     fail_write_for_space(world, 6)
-    assert reported_shortfalls(world) == [20 - 10]
+    assert list_reported_shortfalls(world) == [20 - 10]
 
 
-def test_other_write_errors_cause_no_shortfall() -> None:
+def test_write_error_other_than_full_disk_does_not_reduce_capacity() -> None:
     world = make_ssd_node()
     world.reserve(make_copy_id(1), "g1")
     world.step(make_write(make_copy_id(1), "g1"))
     world.fail_io(world.oldest_operation(StoreBlocks))
-    assert total_shortfall(world) == 0
+    assert total_capacity_shortfall(world) == 0
 
 
-def test_successful_writes_reduce_shortfall() -> None:
+def test_successful_writes_restore_capacity_lost_to_full_disk() -> None:
     world = make_ssd_node()
     for number in range(1, 6):
         world.put(make_copy_id(number), f"g{number}")
     fail_write_for_space(world, 6)
     world.send_order(orders.Free(make_copy_id(6)))
-    world.complete_all()
+    world.complete_all_io()
     world.put(make_copy_id(7), "g7")
-    assert total_shortfall(world) == 8
+    assert total_capacity_shortfall(world) == 8
     for number in range(8, 12):
         world.put(make_copy_id(number), f"g{number}")
     assert world.node.state.shortfall == {}
     assert world.used_slots(Tier.SSD) == 20
 
 
-def test_shortfall_leaves_space_for_one_write_then_clears() -> None:
+def test_full_disk_keeps_capacity_for_one_write_and_later_recovers() -> None:
     world = make_ssd_node()
     fail_write_for_space(world, 1)
-    assert total_shortfall(world) == 20 - 2
+    assert total_capacity_shortfall(world) == 20 - 2
     world.tick(world.node.config.inventory_ms)
-    assert total_shortfall(world) == 0
-    world.complete_all()
+    assert total_capacity_shortfall(world) == 0
+    world.complete_all_io()
     for number in range(2, 10):
         world.put(make_copy_id(number), f"g{number}")
-    assert total_shortfall(world) == 0
+    assert total_capacity_shortfall(world) == 0
 
 
-def test_node_below_group_size_reports_real_capacity():
+def test_node_with_less_space_than_largest_group_reports_real_capacity():
     world = NodeHarness(make_config(dram=16, ssd=800, group_slots=50))
     world.register()
     for number in range(1, 8):
@@ -111,10 +111,10 @@ def test_node_below_group_size_reports_real_capacity():
     world.complete_io(world.oldest_operation(CloneInstance))
     world.fail_io(world.oldest_operation(CloneInstance), Reason.NO_SPACE)
     # The usable capacity is 16 slots in DRAM plus 2 on disk, minus a slot kept in reserve.
-    assert world.node.config.capacity - reported_shortfalls(world)[-1] == 17
+    assert world.node.config.capacity - list_reported_shortfalls(world)[-1] == 17
 
 
-def test_reusing_freed_disk_space_keeps_the_shortfall():
+def test_reusing_freed_disk_space_does_not_restore_lost_capacity():
     world = NodeHarness(make_config(ssd=40))
     world.register()
     for number in (1, 2, 3):
@@ -124,41 +124,41 @@ def test_reusing_freed_disk_space_keeps_the_shortfall():
     world.fail_io(world.oldest_operation(StoreBlocks), Reason.NO_SPACE)
     for number in (1, 4):
         world.send_order(orders.Free(make_copy_id(number)))
-    world.complete_all()
+    world.complete_all_io()
     world.put(make_copy_id(5), "g", tier=Tier.SSD)
-    assert total_shortfall(world) == 40 - 6
+    assert total_capacity_shortfall(world) == 40 - 6
 
 
-def test_failed_demotion_records_shortfall_per_tier() -> None:
+def test_demotion_to_full_disk_reduces_capacity_of_that_tier_only() -> None:
     """The shortfall is tracked per tier: the SSD has one, and DRAM does not."""
     world = make_node_with_full_disk()
     assert world.node.state.shortfall == {Tier.SSD: min(8, world.node.config.capacity - 4)}
 
 
-def test_shortfall_clears_with_each_inventory() -> None:
+def test_capacity_lost_to_full_disk_is_restored_periodically() -> None:
     """The node resets its shortfall periodically, because no write would discover new disk space.
 
     The directory respects the reduced capacity, so memory never fills and nothing is written to
     disk.
     """
     world = make_node_with_full_disk()
-    world.complete_all()
+    world.complete_all_io()
     world.send_order(orders.Free(make_copy_id(1)))
-    world.complete_all()
+    world.complete_all_io()
     world.tick(world.node.config.inventory_ms // 2)
-    assert total_shortfall(world) > 0
+    assert total_capacity_shortfall(world) > 0
     world.tick(world.node.config.inventory_ms // 2)
-    assert total_shortfall(world) == 0
-    assert reported_shortfalls(world)[-1] == 0, "the node must report the change immediately"
+    assert total_capacity_shortfall(world) == 0
+    assert list_reported_shortfalls(world)[-1] == 0, "the node must report the change immediately"
 
 
-def test_shutdown_flush_ignores_shortfall() -> None:
+def test_shutdown_flush_tries_disk_that_was_reported_full() -> None:
     """The disk has free space again, but the node has not detected that yet."""
     world = make_node_with_full_disk()
-    world.complete_all()
-    assert total_shortfall(world) > 0
+    world.complete_all_io()
+    assert total_capacity_shortfall(world) > 0
     world.step(events.EndAsked())
-    world.complete_all()
+    world.complete_all_io()
     assert list_memory_only_copies(world.node.state) == []
 
 
@@ -168,7 +168,9 @@ def report_shortfall(world: DirectoryHarness, short: int) -> None:
     world.step(reports.Heartbeat(N1, world.incarnation_of(N1), term, number, (fill,)))
 
 
-def test_status_and_doctor_report_shortfall(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_and_doctor_show_disk_smaller_than_configured(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     world = DirectoryHarness(N1, capacity=100)
     report_shortfall(world, 50)
     report = evolve(world.run_query(commands.Status(CLIENT, "")), trouble="the disk is full")
@@ -188,7 +190,7 @@ def test_status_and_doctor_report_shortfall(monkeypatch: pytest.MonkeyPatch) -> 
     assert found["node"][0] == "warn"
 
 
-def test_shortfall_lowers_capacity_and_starts_eviction() -> None:
+def test_reported_disk_shortage_lowers_capacity_and_starts_eviction() -> None:
     world = DirectoryHarness(N1, capacity=100, low=850)
     first = [world.put(f"g{number}") for number in range(50)]
     world.tick()
@@ -203,7 +205,7 @@ def test_shortfall_lowers_capacity_and_starts_eviction() -> None:
 
 
 @pytest.mark.parametrize("short", [0, 1])
-def test_placement_avoids_space_lost_to_shortfall(short: int) -> None:
+def test_placement_skips_node_whose_disk_has_less_space_than_configured(short: int) -> None:
     world = DirectoryHarness(N1, N2, capacity=2, high=1000)
     world.put("A", N1)
     world.send_heartbeat(N2)
@@ -224,7 +226,7 @@ def test_file_header_overhead_starts_eviction():
     assert world.role_of(first[0]) is not Role.AUTHORITATIVE
 
 
-def test_shortfall_does_not_evict_pinned_copy() -> None:
+def test_reduced_node_capacity_does_not_evict_pinned_copy() -> None:
     world = DirectoryHarness(N1, capacity=4, high=1000)
     copy = world.put("A")
     world.pin("A")

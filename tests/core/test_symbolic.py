@@ -54,11 +54,11 @@ STRATEGIES: dict[Property, dict[str, st.SearchStrategy[Any]]] = {}
 def for_all(**strategies: st.SearchStrategy[Any]) -> Callable[[Property], Property]:
     """Return a decorator that registers a property with the strategies for its arguments."""
 
-    def register(prop: Property) -> Property:
+    def register_property(prop: Property) -> Property:
         STRATEGIES[prop] = strategies
         return prop
 
-    return register
+    return register_property
 
 
 @for_all(
@@ -70,14 +70,16 @@ def check_bucket_level_is_monotonic_and_bounded(
     assume(level <= burst * 1000 and now <= later)
     bucket = pacing.TokenBucket(level, at)
     full_now, full_later = (
-        pacing.bucket_level(bucket, now, per_s, burst),
-        pacing.bucket_level(bucket, later, per_s, burst),
+        pacing.compute_bucket_level(bucket, now, per_s, burst),
+        pacing.compute_bucket_level(bucket, later, per_s, burst),
     )
     assert level <= full_now <= full_later <= burst * 1000
 
 
 @for_all(level=st.integers(0, 10**8), at=MS, now=MS, per_s=st.integers(1, 10**6), burst=BURST)
-def check_bucket_wait_is_exact(level: int, at: int, now: int, per_s: int, burst: int) -> None:
+def check_token_bucket_wait_time_is_exact(
+    level: int, at: int, now: int, per_s: int, burst: int
+) -> None:
     assume(level <= burst * 1000 and at <= now)
     bucket, wait = pacing.take_token(pacing.TokenBucket(level, at), now, per_s, burst)
     if wait == 0:
@@ -85,9 +87,9 @@ def check_bucket_wait_is_exact(level: int, at: int, now: int, per_s: int, burst:
     else:
         assert bucket == pacing.TokenBucket(level, at)
         assert (
-            pacing.bucket_level(bucket, now + wait, per_s, burst)
+            pacing.compute_bucket_level(bucket, now + wait, per_s, burst)
             >= 1000
-            > pacing.bucket_level(bucket, now + wait - 1, per_s, burst)
+            > pacing.compute_bucket_level(bucket, now + wait - 1, per_s, burst)
         )
 
 
@@ -106,7 +108,7 @@ def check_backoff_is_within_bounds(seed: int, attempt: int, base: int, most: int
 @for_all(
     used=SMALL, capacity=SMALL, needed=SMALL, low=st.integers(0, 1000), high=st.integers(0, 1000)
 )
-def check_eviction_stops_at_watermark_or_fit(
+def check_eviction_frees_enough_but_no_more(
     used: int, capacity: int, needed: int, low: int, high: int
 ) -> None:
     assume(low <= high and used <= capacity)
@@ -138,7 +140,7 @@ def check_score_rises_with_age_and_falls_with_priority(
     touched=st.permutations([0, 1, 2]),
     need=st.integers(-1, 40),
 )
-def check_victims_are_shortest_lru_prefix(
+def check_lru_evicts_fewest_oldest_groups(
     sizes: list[int], touched: Sequence[int], need: int
 ) -> None:
     candidates = [
@@ -209,7 +211,7 @@ def check_breaker_pause_is_bounded(
     assume(until <= now)
     after = pacing.breaker_after_failure(pacing.Breaker(failures, at, opened, until), now, limits)
     assert pacing.breaker_blocked_until(after, now) <= now + limits.pause_max_ms
-    assert pacing.breaker_phase(after, now + limits.pause_max_ms) != "open"
+    assert pacing.get_breaker_phase(after, now + limits.pause_max_ms) != "open"
 
 
 @for_all(
@@ -344,13 +346,13 @@ def make_symbolic_test(prop: Property) -> Callable[[], None]:
 
 
 @pytest.mark.parametrize("wanted", STRATEGIES, ids=lambda wanted: wanted.__name__)
-def test_property_holds_for_random_examples(wanted: Property) -> None:
+def test_property_passes_on_random_examples(wanted: Property) -> None:
     make_hypothesis_test(wanted)()
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("wanted", STRATEGIES, ids=lambda wanted: wanted.__name__)
-def test_property_holds_for_symbolic_examples(wanted: Property) -> None:
+def test_property_passes_on_symbolic_examples(wanted: Property) -> None:
     make_symbolic_test(wanted)()
 
 
@@ -360,12 +362,12 @@ def test_symbolic_backend_finds_rare_bug(monkeypatch: pytest.MonkeyPatch) -> Non
 
     The injected bug overfills a token bucket at only one refill rate in a million.
     """
-    real_bucket_level = pacing.bucket_level
+    real_bucket_level = pacing.compute_bucket_level
 
     def buggy_bucket_level(bucket: pacing.TokenBucket, now: int, per_s: int, burst: int) -> int:
         return real_bucket_level(bucket, now, per_s, burst) + (per_s * 7 == 3_456_789)
 
-    monkeypatch.setattr(pacing, "bucket_level", buggy_bucket_level)
+    monkeypatch.setattr(pacing, "compute_bucket_level", buggy_bucket_level)
     prop = check_bucket_level_is_monotonic_and_bounded
     make_hypothesis_test(prop, max_examples=PATHS)()
     with pytest.raises(AssertionError):

@@ -41,17 +41,17 @@ class ComposeHost:
         self.address = f"{random_loopback_subnet()}.1"
         for service in SERVICES:
             for mount_path, source in service_mounts(service).items():
-                local_path = Path(self.localize(mount_path))
+                local_path = Path(self.rewrite_paths_and_addresses(mount_path))
                 if not source.startswith("./"):
                     local_path.mkdir(parents=True, exist_ok=True)
                     continue
                 local_path.parent.mkdir(parents=True, exist_ok=True)
-                config_text = self.localize((DEPLOY / source).read_text())
+                config_text = self.rewrite_paths_and_addresses((DEPLOY / source).read_text())
                 local_path.write_text(
                     re.sub(r"for: \d+m", "for: 0s", config_text).replace("15s", "1s")
                 )
 
-    def localize(self, text: str) -> str:
+    def rewrite_paths_and_addresses(self, text: str) -> str:
         """Rewrite the absolute paths and loopback addresses in `text` to the test's folder and
         address.
         """
@@ -59,14 +59,17 @@ class ComposeHost:
 
     def service_environment(self, service: str) -> dict[str, str]:
         return os.environ | {
-            name: self.localize(value)
+            name: self.rewrite_paths_and_addresses(value)
             for name, value in SERVICES[service].get("environment", {}).items()
         }
 
     @contextmanager
     def run_service(self, service: str) -> Iterator[subprocess.Popen[bytes]]:
         program = PINFOLD if SERVICES[service]["image"] == "pinfold" else require_tool(service)
-        command = [program, *shlex.split(self.localize(SERVICES[service]["command"]))]
+        command = [
+            program,
+            *shlex.split(self.rewrite_paths_and_addresses(SERVICES[service]["command"])),
+        ]
         with (self.folder / f"{service}.log").open("w") as log:
             process = subprocess.Popen(
                 command, stdout=log, stderr=log, env=self.service_environment(service)
@@ -80,7 +83,8 @@ class ComposeHost:
     @property
     def prometheus_url(self) -> str:
         (address,) = re.findall(
-            r"listen-address=(\S+)", self.localize(SERVICES["prometheus"]["command"])
+            r"listen-address=(\S+)",
+            self.rewrite_paths_and_addresses(SERVICES["prometheus"]["command"]),
         )
         return f"http://{address}"
 

@@ -109,7 +109,7 @@ class Pod:
         for variable in self.container["env"]:
             fields = {"metadata.name": name, "status.podIP": names[name]}
             value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
-            self.environment[variable["name"]] = self.localize(value)
+            self.environment[variable["name"]] = self.substitute_local_values(value)
         secrets = {
             volume["name"]: volume["secret"]
             for volume in PODS[stateful_set]["volumes"]
@@ -117,14 +117,16 @@ class Pod:
         }
         for mount in self.container["volumeMounts"]:
             mount_path, sub_path = (
-                Path(self.localize(mount["mountPath"])),
+                Path(self.substitute_local_values(mount["mountPath"])),
                 mount.get("subPath", mount.get("subPathExpr")),
             )
             (mount_path if sub_path is None else mount_path.parent).mkdir(
                 parents=True, exist_ok=True
             )
             if sub_path is not None:
-                mount_path.write_bytes((folder / "keys" / self.localize(sub_path)).read_bytes())
+                mount_path.write_bytes(
+                    (folder / "keys" / self.substitute_local_values(sub_path)).read_bytes()
+                )
             for item in secrets.get(mount["name"], {}).get("items", ()):
                 (mount_path / item["path"]).write_bytes(
                     (folder / "keys" / item["key"]).read_bytes()
@@ -132,7 +134,7 @@ class Pod:
         for key in self.folder.rglob("*.key"):
             key.chmod(0o440)  # the mode of a secret volume
 
-    def localize(self, text: str) -> str:
+    def substitute_local_values(self, text: str) -> str:
         """Replace variables, paths and the directory's service name in `text` with local values.
 
         Pod names are not replaced, because in Kubernetes they do not resolve until postStart ends.
@@ -146,7 +148,7 @@ class Pod:
 
     @contextmanager
     def run_container(self, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
-        command = [PINFOLD, *map(self.localize, self.container["args"]), *flags]
+        command = [PINFOLD, *map(self.substitute_local_values, self.container["args"]), *flags]
         with subprocess.Popen(command, env=self.environment) as process:
             try:
                 yield process

@@ -110,7 +110,7 @@ def test_version_mismatch_fails_new_client_immediately() -> None:
         new_client_call.result(0)
 
 
-def test_cancelled_call_ends_when_loop_confirms() -> None:
+def test_cancelled_future_is_done_only_after_the_next_loop_iteration() -> None:
     harness = ClientHarness()
     harness.silent = True
     future = harness.loop.submit(PUT)
@@ -211,7 +211,7 @@ def test_stopping_loop_refuses_new_calls() -> None:
         harness.loop.submit(Do(commands.Ref(GROUP)))
 
 
-def test_call_limit_exempts_release_calls() -> None:
+def test_release_calls_are_exempt_from_the_pending_call_limit() -> None:
     harness = ClientHarness(calls_max=2)
     futures = [harness.loop.submit(Do(commands.Ref(GROUP))) for _ in range(3)]
     releases = [

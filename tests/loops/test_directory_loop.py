@@ -151,7 +151,7 @@ def test_directory_checks_fencing_after_full_disk() -> None:
         harness.loop.run_once()
 
 
-def test_unknown_commit_during_recovery_ends_the_term() -> None:
+def test_commit_with_unknown_outcome_during_recovery_ends_the_term() -> None:
     """After a full disk, the directory starts a new term, and that term's first commit has an
     unknown outcome.
     """
@@ -179,7 +179,7 @@ def test_uncommitted_hold_is_not_reported_in_status() -> None:
     assert (harness.query_status().holders, harness.loop.has_term) == ((), False)
 
 
-def test_directory_without_stored_term_refuses_changes() -> None:
+def test_directory_refuses_changes_until_its_term_is_persisted() -> None:
     """While the store is full, a `Create` fails to commit, and so does the start of the next term.
 
     Answering a query afterwards must not make the directory accept changes again.

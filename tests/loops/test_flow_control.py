@@ -23,10 +23,10 @@ from pinfold.settings.sources import load
 from pinfold.transport.base import MIB
 from tests.support.zmq_harness import (
     COPY,
-    at_least_messages,
     client_fixture,  # noqa: F401
     make_blocks,
-    make_let_go,
+    make_guard_released_response,
+    make_message_count_condition,
     make_node_stat,
     poll_until,
     server_fixture,  # noqa: F401
@@ -46,7 +46,7 @@ def test_client_waits_for_busy_node_but_not_hung_node(server, client, node_machi
     flow_control = FlowControl(node_machine, server, None)
     machine = Client(ClientConfig(client.name, ("directory",), "boot"))
     client.send(server.address, make_node_stat())
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     route = Route(bytes(16), COPY, "n1", server.address, Tier.SSD, 1, bytes(16), 1, 4_096)
     events, sent, failed = [Call(1, ReadRoute(route))], 0, 0
     for now in range(0, 4_900, 250):
@@ -56,11 +56,13 @@ def test_client_waits_for_busy_node_but_not_hung_node(server, client, node_machi
                 flow_control.enqueue_read(client.name, send.message)
         flow_control.has_io_progress = disk_works
         flow_control.send_progress_notices(now)
-        server.send(client.name, make_let_go(0))
+        server.send(client.name, make_guard_released_response(0))
         events = [
             each
             for _, each in poll_until(
-                server, client, until=lambda got: (server.address, make_let_go(0)) in got
+                server,
+                client,
+                until=lambda got: (server.address, make_guard_released_response(0)) in got,
             )
         ]
     assert (sent, failed, flow_control.queued_reads) == ((1, 0, 1) if disk_works else (3, 1, 1))
@@ -84,7 +86,7 @@ def test_write_reaches_its_slots_only_while_reserved(server, client, node_machin
         poll_until(server, until=lambda _: slots[0])
         del node_machine.state.copies[COPY]
         slots[:] = bytes(32 * MIB)
-        ((_, write),) = poll_until(client, server, until=at_least_messages(1))
+        ((_, write),) = poll_until(client, server, until=make_message_count_condition(1))
         assert (len(write.data), bytes(slots).count(b"x")) == (0, 0)
 
 
@@ -104,10 +106,10 @@ def test_write_buffers_are_bounded_and_freed_with_payload(server, node_machine):
     assert request_buffer() is not None
 
 
-def test_stalled_reader_loses_buffers_to_waiting_client(server, client, node_machine):
+def test_node_frees_buffers_of_stalled_reader_for_a_waiting_client(server, client, node_machine):
     flow_control, read = FlowControl(node_machine, server, None), Read("client/b", "t", COPY, (0,))
     client.send(server.address, make_node_stat())
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     server.send(client.name, make_blocks(1, *[bytes(READ_BUFFER_BYTES // 8)] * 12))
     flow_control.enqueue_read("client/b", read)
     assert [list(flow_control.admit_reads(now)) for now in (0, 999, 1_000, 1_001)] == [

@@ -146,7 +146,7 @@ def measure_reader_and_writer(seconds, connections, **limits):
     return sorted(reads)[len(reads) * 99 // 100], rate
 
 
-def test_write_limit_holds_and_protects_reader_p99():
+def test_write_limit_is_enforced_and_protects_reader_p99():
     alone, _ = measure_reader_and_writer(3, 0)
     isolated, rate = measure_reader_and_writer(6, 3, write_bytes_per_s=400 * MIB, priority="low")
     disturbed, unlimited = measure_reader_and_writer(1, 3)
@@ -184,7 +184,7 @@ def test_new_limit_applies_at_once_and_survives_restart(memory):
 @pytest.mark.parametrize(
     ("nodes", "depth"), [([0], 4), ([0, 1, 2, 3], 8), ([0, 0, 0, 0, 1, 2], 8), ([0, 1, 2, 3], 1)]
 )
-def test_read_limit_holds_across_nodes_and_connections(nodes, depth):
+def test_read_limit_is_enforced_across_nodes_and_connections(nodes, depth):
     cluster = SimulatedCluster(4)
     groups = cluster.store_groups("train", 1)
     cluster.set_limits("train", read_bytes_per_s=100 * MIB)
@@ -197,7 +197,7 @@ def test_read_limit_holds_across_nodes_and_connections(nodes, depth):
 
 
 @pytest.mark.parametrize("limit", [{"read_bytes_per_s": 2 * MIB}, {"requests_per_s": 2}])
-def test_throttled_reads_queue_beyond_retry_interval(limit):
+def test_throttled_reads_may_wait_longer_than_the_retry_interval(limit):
     cluster = SimulatedCluster(1)
     [group] = cluster.store_groups("train", 1)
     for client in ("reader0", "reader1"):

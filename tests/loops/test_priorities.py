@@ -52,8 +52,8 @@ def tenant_isolation(node_machine):
     return isolation
 
 
-def test_deferred_requests_are_served_in_class_order(tenant_isolation):
-    """Each `take_deferred` call returns a limited batch, highest traffic class first.
+def test_deferred_requests_are_served_in_traffic_class_order(tenant_isolation):
+    """Each `take_deferred_requests` call returns a limited batch, highest traffic class first.
 
     Once the remaining requests are overdue, they are all returned together.
     """
@@ -62,14 +62,17 @@ def test_deferred_requests_are_served_in_class_order(tenant_isolation):
         Read("n2", "2", HIGH, (0,), True),
         *[Write("a", "3", LOW, (0,), (0,))] * 2,
     ]
-    assert all(tenant_isolation.try_defer("a", request, 0) for request in reversed(requests))
+    assert all(
+        tenant_isolation.try_defer_request("a", request, 0) for request in reversed(requests)
+    )
     served = [
-        [request.token for _, request in tenant_isolation.take_deferred(now)] for now in (1, 2, 550)
+        [request.token for _, request in tenant_isolation.take_deferred_requests(now)]
+        for now in (1, 2, 550)
     ]
     assert served == [["1"], ["2"], ["3", "3"]]
 
 
-def test_only_own_reads_count_against_tenant_limit(tenant_isolation):
+def test_only_a_tenants_own_reads_count_against_its_limit(tenant_isolation):
     fetch = Read("a", "t", LOW, (0,), patient=True)
     assert [
         tenant_isolation.try_admit_read("a", fetch, caller, 0)
@@ -92,7 +95,7 @@ def test_socket_reads_and_writes_are_served_by_priority(node_machine, tenant_iso
         assert (accepted, flow_control.has_paused_bulk) == ([True, False, True], True)
 
 
-def test_storage_io_ranks_by_class_then_by_tenant(node_machine, tenant_isolation):
+def test_storage_io_is_ordered_by_traffic_class_then_by_tenant(node_machine, tenant_isolation):
     node_machine.state.ops[1] = StorageOp(1, OpKind.LOAD, LOW, Tier.SSD, 0, client="a")
     node_machine.state.ops[2] = StorageOp(
         2, OpKind.LOAD, LOW, Tier.SSD, 0, client="n2", low_priority=True
@@ -112,7 +115,7 @@ def test_storage_io_ranks_by_class_then_by_tenant(node_machine, tenant_isolation
     assert priorities == [(delay, delay == 550) for delay in range(0, 551, 50)]
 
 
-def test_io_runs_by_deadline_and_bulk_waits_for_reads():
+def test_io_runs_in_deadline_order_and_bulk_writes_wait_for_reads():
     disk, unblocked = MemoryTier(), Event()
     # Releases use the same queue as reads, so a blocked release also blocks the reads.
     disk.release = lambda _instance: unblocked.wait(20)

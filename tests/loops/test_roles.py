@@ -83,7 +83,7 @@ def test_node_serves_tenant_only_its_own_copies(roles: Roles, kind: Any) -> None
         )
 
 
-def test_read_report_counts_only_own_copies(roles: Roles) -> None:
+def test_client_read_report_counts_only_its_tenants_copies(roles: Roles) -> None:
     report = requests.HaveRead(Peer("c"), ((OWN_COPY, 1), (OTHER_TENANT_COPY, 9)))
     assert roles.authorize_at_node(PEERS["client:a"], report, tenant_of_copy).reads == (
         (OWN_COPY, 1),

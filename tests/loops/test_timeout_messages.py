@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.core import client
-from pinfold.loops.future import WAIT_DESCRIPTIONS, explain_step
+from pinfold.loops.future import WAIT_DESCRIPTIONS, explain_timeout_detail
 
 SOURCE = "".join(path.read_text() for path in Path(client.__file__).parent.glob("*.py"))
 
@@ -31,5 +31,5 @@ def test_every_call_step_has_a_wait_description():
         ("no response was ever received from a", "no response was ever received from a"),
     ],
 )
-def test_timeout_message_replaces_step_name(detail, expected):
-    assert explain_step(detail) == expected
+def test_timeout_message_describes_the_wait_instead_of_naming_the_step(detail, expected):
+    assert explain_timeout_detail(detail) == expected

@@ -57,7 +57,7 @@ def simulate_reads(**slow: Any) -> dict[str, ProcessCounters]:
     }
 
 
-def bottleneck_name(counters: Mapping[str, ProcessCounters]) -> str:
+def find_bottleneck_name(counters: Mapping[str, ProcessCounters]) -> str:
     found = find_slowest_stage(compute_stage_latencies(counters))
     assert found is not None
     return found.step
@@ -74,7 +74,7 @@ def bottleneck_name(counters: Mapping[str, ProcessCounters]) -> str:
 )
 def test_slowest_stage_is_reported_as_the_bottleneck(slow: dict[str, Any], step: str) -> None:
     counters = simulate_reads(**slow)
-    assert bottleneck_name(counters) == step
+    assert find_bottleneck_name(counters) == step
     assert compute_hit_rate(counters) == 1
 
 
@@ -94,8 +94,12 @@ def test_queue_is_the_bottleneck_with_too_few_workers() -> None:
     wait_until(lambda: done.extend(executor.poll()) or len(done) == 12, "all loads have finished")
     assert executor.close()
     assert (
-        bottleneck_name(
-            {"node/n1": {f"process.{name}": value for name, value in stats.flatten().items()}}
+        find_bottleneck_name(
+            {
+                "node/n1": {
+                    f"process.{name}": value for name, value in stats.flatten_metrics().items()
+                }
+            }
         )
         == "queue"
     )
@@ -104,7 +108,7 @@ def test_queue_is_the_bottleneck_with_too_few_workers() -> None:
 def test_hbm_latency_is_reported_as_the_device_stage() -> None:
     stats = Stats()
     stats.record_latency("process.storage.load.HBM", 9_000)
-    assert bottleneck_name({"node/n1": stats.flatten()}) == "device"
+    assert find_bottleneck_name({"node/n1": stats.flatten_metrics()}) == "device"
 
 
 def test_move_latency_is_never_the_bottleneck() -> None:
@@ -114,11 +118,13 @@ def test_move_latency_is_never_the_bottleneck() -> None:
     """
     stats = Stats()
     stats.record_latency("process.move", 9_000_000)
-    assert [step.step for step in compute_stage_latencies({"directory": stats.flatten()})] == [
-        "copy"
-    ]
-    assert find_slowest_stage(compute_stage_latencies({"directory": stats.flatten()})) is None
-    assert compute_hit_rate({"directory": stats.flatten()}) is None
+    assert [
+        step.step for step in compute_stage_latencies({"directory": stats.flatten_metrics()})
+    ] == ["copy"]
+    assert (
+        find_slowest_stage(compute_stage_latencies({"directory": stats.flatten_metrics()})) is None
+    )
+    assert compute_hit_rate({"directory": stats.flatten_metrics()}) is None
 
 
 def test_scrub_latency_is_not_counted_as_a_stage() -> None:
@@ -128,30 +134,38 @@ def test_scrub_latency_is_not_counted_as_a_stage() -> None:
     stats.record_storage_io(scrub, 5_000, 900_000)
     assert (
         compute_stage_latencies(
-            {"node/n1": {f"process.{name}": value for name, value in stats.flatten().items()}}
+            {
+                "node/n1": {
+                    f"process.{name}": value for name, value in stats.flatten_metrics().items()
+                }
+            }
         )
         == []
     )
     stats.record_storage_io(client_read, 0, 900_000)
     assert (
-        bottleneck_name(
-            {"node/n1": {f"process.{name}": value for name, value in stats.flatten().items()}}
+        find_bottleneck_name(
+            {
+                "node/n1": {
+                    f"process.{name}": value for name, value in stats.flatten_metrics().items()
+                }
+            }
         )
         == "storage SSD"
     )
 
 
-def test_sample_difference_handles_a_process_restart() -> None:
+def test_subtracting_counter_samples_handles_a_process_restart() -> None:
     stats = Stats()
     stats.record_latency("process.answer", 50_000)
     before = {
-        "directory": stats.flatten() | {"process.hits": 9},
+        "directory": stats.flatten_metrics() | {"process.hits": 9},
         "node/n1": {"process.hits.DRAM": 9},
     }
     for _ in range(3):
         stats.record_latency("process.answer", 100)
     now = {
-        "directory": stats.flatten() | {"process.misses": 1, "process.hits": 12},
+        "directory": stats.flatten_metrics() | {"process.misses": 1, "process.hits": 12},
         "node/n1": {"process.hits.DRAM": 2},
     }
     between = subtract_samples(now, before)
@@ -166,7 +180,7 @@ def test_quantile_estimate_is_within_one_bucket() -> None:
     for us in range(1, 1_001):
         stats.record_latency("t", us)
     stats.record_latency("t", 10**9)
-    times = extract_histograms(stats.flatten())["t"]
+    times = extract_histograms(stats.flatten_metrics())["t"]
     assert count_samples(times) == 1_001
     for quantile in (0.5, 0.9, 0.99):
         assert abs(estimate_quantile_us(times, quantile) - 1_000 * quantile) <= 10

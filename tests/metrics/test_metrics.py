@@ -135,7 +135,7 @@ def put_group(cache: Connection, name: str, **options: Any) -> Key:
     return make_key(name)
 
 
-def metric_totals(cluster: LocalCluster) -> dict[str, float]:
+def read_metric_totals(cluster: LocalCluster) -> dict[str, float]:
     """Return each metric summed over its series. A histogram gives its sample count."""
     found = dict.fromkeys([metric.name for metric in METRICS], 0.0)
     for process, counters in cluster.figures().items():
@@ -153,14 +153,14 @@ def metric_totals(cluster: LocalCluster) -> dict[str, float]:
 
 def expect_increase(cluster: LocalCluster, action: Callable[[], object], *names: str) -> Any:
     """Call `action`, wait until the metrics `names` have increased, and return its result."""
-    before = metric_totals(cluster)
+    before = read_metric_totals(cluster)
     result = action()
 
-    def have_increased() -> bool:
-        now = metric_totals(cluster)
+    def have_metrics_increased() -> bool:
+        now = read_metric_totals(cluster)
         return all(now[f"pinfold_{name}"] > before[f"pinfold_{name}"] for name in names)
 
-    wait_until(have_increased, f"{names} have increased")
+    wait_until(have_metrics_increased, f"{names} have increased")
     return result
 
 
@@ -265,7 +265,7 @@ def test_prefix_hit_rate_is_the_ratio_of_its_metrics():
 @pytest.mark.processes
 def test_each_read_counts_as_one_hit_or_one_miss(cluster: LocalCluster, cache: Connection) -> None:
     groups = [put_group(cache, f"once {number}", node="n1") for number in range(3)]
-    before = metric_totals(cluster)
+    before = read_metric_totals(cluster)
     cache.get_many([*groups, make_key("absent"), make_key("absent too")])
     cache.get_cache(groups[0])
     cache.locate([groups[0], make_key("absent"), groups[1]])
@@ -276,7 +276,7 @@ def test_each_read_counts_as_one_hit_or_one_miss(cluster: LocalCluster, cache: C
     expect_refusal(lambda: cache.get_cache(groups[2]))
     # A move reads the group, but counts as neither a hit nor a miss.
     cache.await_settled(groups[1], cache.move_cache(groups[1], "n2").move)
-    after = metric_totals(cluster)
+    after = read_metric_totals(cluster)
     assert after["pinfold_hits_total"] - before["pinfold_hits_total"] == 4
     assert after["pinfold_misses_total"] - before["pinfold_misses_total"] == 2 + 2 + 1
     assert after["pinfold_read_refusals_total"] > before["pinfold_read_refusals_total"]
@@ -318,7 +318,7 @@ def test_holds_moves_and_evictions_increase_their_metrics(
         ),
         "room_in_vain_total",
     )
-    totals = metric_totals(cluster)
+    totals = read_metric_totals(cluster)
     assert (totals["pinfold_ready"], totals["pinfold_nodes"]) == (3, 2)
     assert min(totals["pinfold_tier_size_bytes"], totals["pinfold_store_size_bytes"]) > 0
 

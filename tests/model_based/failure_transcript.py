@@ -72,7 +72,7 @@ def initialize(**strategies: st.SearchStrategy[Any]) -> Callable[[Body], Any]:
 
 def _record_calls(body: Body) -> Body:
     @functools.wraps(body)
-    def recording_rule(self: RecordingMachine, *args: Any, **kwargs: Any) -> None:
+    def record_and_run_rule(self: RecordingMachine, *args: Any, **kwargs: Any) -> None:
         if self.depth == 0:
             self.steps.append(
                 " ".join(
@@ -88,7 +88,7 @@ def _record_calls(body: Body) -> Body:
         finally:
             self.depth -= 1
 
-    return recording_rule
+    return record_and_run_rule
 
 
 def _format_argument(value: Any) -> str:
@@ -126,13 +126,15 @@ def make_scripted_model(
         for each in (*definition.rules, *definition.initializers)
     }
 
-    def play_once(self: Any) -> None:
+    def run_script_once(self: Any) -> None:
         if not self.played:
             self.played = True
             play(self)
 
     return type(
-        "Scripted", (machine,), {**plain, "played": False, "once": hypothesis_rule()(play_once)}
+        "Scripted",
+        (machine,),
+        {**plain, "played": False, "once": hypothesis_rule()(run_script_once)},
     )
 
 

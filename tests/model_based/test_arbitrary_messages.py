@@ -41,7 +41,7 @@ def test_directory_survives_arbitrary_messages(kind: Any, data: st.DataObject) -
         harness.pin(name) if harness.put(name).revision % 2 else harness.ref(name)
     harness.start_move("a")
 
-    def meaningful_values(hint: Any) -> list[Any]:
+    def list_known_values_of_type(hint: Any) -> list[Any]:
         state = harness.state
         nodes = state.nodes.values()
         return {
@@ -57,7 +57,7 @@ def test_directory_survives_arbitrary_messages(kind: Any, data: st.DataObject) -
         }.get(hint, [])
 
     for _ in range(STEPS):
-        event = data.draw(any_value(kind, meaningful_values))
+        event = data.draw(any_value(kind, list_known_values_of_type))
         if isinstance(event, commands.Command) and event.session in harness.state.sessions:
             event = harness.next_command(event.body, event.session)
         harness.step(event)
@@ -76,7 +76,7 @@ def test_node_survives_arbitrary_messages(kind: Any, data: st.DataObject) -> Non
     harness.reserve(node_harness.make_copy_id(4), "d")
     harness.send_order(node_harness.make_fetch("e", node_harness.make_copy_id(5)))
 
-    def meaningful_values(hint: Any) -> list[Any]:
+    def list_known_values_of_type(hint: Any) -> list[Any]:
         state = harness.node.state
         return {
             CopyId: list(state.copies),
@@ -87,8 +87,8 @@ def test_node_survives_arbitrary_messages(kind: Any, data: st.DataObject) -> Non
         }.get(hint, [])
 
     for _ in range(STEPS):
-        event = data.draw(any_value(kind, meaningful_values))
+        event = data.draw(any_value(kind, list_known_values_of_type))
         if isinstance(event, requests.Write | requests.Blocks):
             event = evolve(event, data=tuple(bytes(16) for _ in event.checksums))
         harness.step(event)
-        harness.complete_all()
+        harness.complete_all_io()

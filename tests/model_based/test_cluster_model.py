@@ -79,11 +79,13 @@ class _Cluster(RuleBasedStateMachine):
 def _make_action_rule(name: str) -> Any:
     ranges = argument_ranges(ACTIONS[name])
 
-    def action_rule(self: _Cluster, **args: int) -> None:
+    def run_action_as_rule(self: _Cluster, **args: int) -> None:
         self.run_action(name, tuple(args[key] for key in ranges))
 
-    action_rule.__name__ = name
-    return rule(**{key: st.sampled_from(values) for key, values in ranges.items()})(action_rule)
+    run_action_as_rule.__name__ = name
+    return rule(**{key: st.sampled_from(values) for key, values in ranges.items()})(
+        run_action_as_rule
+    )
 
 
 Cluster = type("Cluster", (_Cluster,), {name: _make_action_rule(name) for name in ACTIONS})
@@ -100,7 +102,7 @@ TestCluster.settings = settings(
     ("mutant", "seed"),
     [("evicts_ignore_pins", 0), ("aborts_keep_the_epoch", 0), ("unknown_copies_stay", 2)],
 )
-def test_failure_scenario_fails_only_with_its_mutant(mutant: str, seed: int) -> None:
+def test_generated_scenario_fails_with_mutant_and_passes_without(mutant: str, seed: int) -> None:
     """With the mutant, the scenario raises the same violation. Without it, the scenario passes."""
     with planted(mutant):
         failure = make_plan(seed, profile="mixed", steps=120).execute()
@@ -145,7 +147,7 @@ def test_failing_cluster_model_prints_its_scenario() -> None:
         ("wait 300", "wait takes pause=N"),
     ],
 )
-def test_invalid_simulator_line_raises_clear_error(line: str, why: str) -> None:
+def test_invalid_simulator_scenario_line_raises_clear_error(line: str, why: str) -> None:
     runner = TranscriptRunner()
     runner.execute_line(["simulate", "0", "calm"])
     with pytest.raises(BadLine, match=why):

@@ -142,12 +142,12 @@ def rewrite_keeps_old_manifest(patch: pytest.MonkeyPatch) -> None:
 def replica_is_not_promoted(patch: pytest.MonkeyPatch) -> None:
 
     def make_replacement(original: Any) -> Any:
-        def gather_without_candidate(*args: Any, **overrides: Any) -> Any:
+        def gather_facts_without_promotion(*args: Any, **overrides: Any) -> Any:
             facts = original(*args, **overrides)
             facts.promote = transitions.NO_COPY
             return facts
 
-        return gather_without_candidate
+        return gather_facts_without_promotion
 
     patch_module_function(patch, migration, "gather_facts", make_replacement)
 
@@ -178,12 +178,12 @@ def epoch_never_rises(patch: pytest.MonkeyPatch) -> None:
 def capacity_released_before_free(patch: pytest.MonkeyPatch) -> None:
 
     def make_replacement(original: Any) -> Any:
-        def release_when_freeing(ctx: Any, previous: Any, copy: Any) -> None:
+        def release_capacity_when_freeing(ctx: Any, previous: Any, copy: Any) -> None:
             original(ctx, previous, copy)
             if copy.role is Role.FREEING and previous.role is not Role.FREEING:
                 ctx.state.used[copy.node] -= copy.slots
 
-        return release_when_freeing
+        return release_capacity_when_freeing
 
     patch_module_function(patch, ledger, "_on_copy_changed", make_replacement)
 

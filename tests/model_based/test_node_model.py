@@ -132,9 +132,9 @@ class NodeModel(RecordingMachine):
 
     def send_and_complete(self, request: Any) -> None:
         self.request_counts[request.token] = 1
-        self.harness.step_and_complete(request)
+        self.harness.step_and_complete_io(request)
 
-    def readable_copies(self) -> list[CopyId]:
+    def list_readable_copies(self) -> list[CopyId]:
         return [copy for copy in self.complete_copies if copy not in self.may_be_refused]
 
     def pick_copy(self, number: int) -> CopyId:
@@ -164,11 +164,11 @@ class NodeModel(RecordingMachine):
                 )
             )
 
-    @precondition(lambda self: self.readable_copies())
+    @precondition(lambda self: self.list_readable_copies())
     @rule(number=PICK)
     def read_wanted(self, number: int) -> None:
         """Read a copy that must be readable."""
-        wanted = self.readable_copies()
+        wanted = self.list_readable_copies()
         self.read_blocks(wanted[number % len(wanted)], 0)
 
     @rule(blocks=st.integers(1, 4), tier=LOCAL_TIERS)
@@ -317,7 +317,7 @@ class NodeModel(RecordingMachine):
     @precondition(lambda self: self.harness.operations)
     @rule()
     def complete_all(self) -> None:
-        self.harness.complete_all()
+        self.harness.complete_all_io()
 
     @precondition(lambda self: self.harness.operations)
     @rule(number=PICK, reason=FAILURES)
@@ -465,11 +465,11 @@ class NodeModel(RecordingMachine):
         """Stop all faults, release everything, and check for unanswered requests and leaks."""
         harness = self.harness
         self.process_exits()
-        harness.complete_all()
+        harness.complete_all_io()
         for copy in list(harness.node.state.copies):
             harness.send_order(orders.Free(copy))
         for _ in range(20):
-            harness.complete_all()
+            harness.complete_all_io()
             harness.tick(10_000)
         state = harness.node.state
         assert not state.copies

@@ -86,7 +86,7 @@ class StoreWalk:
         self.term = 0
         self.tables: dict[str, dict[Any, Any]] = {table: {} for table in KIT_SCHEMA}
 
-    def random_record(self, table: str) -> Any:
+    def make_random_record(self, table: str) -> Any:
         pick = self.rng.pick
         if table == "facts":
             return pick(list(TUPLE_RECORDS.values()))
@@ -95,17 +95,21 @@ class StoreWalk:
         size = 70_000 if self.rng.below(40) == 0 else self.rng.below(5)
         return Small(pick(INTEGERS) // (1 + self.rng.below(2)), "t" * size, b"\xff" * size)
 
-    def random_writes(self, count: int) -> list[Any]:
+    def make_random_writes(self, count: int) -> list[Any]:
         writes = []
         for _ in range(count):
             table = self.rng.pick(list(KIT_SCHEMA))
             is_delete = self.rng.below(4) == 0
             writes.append(
-                (table, self.rng.pick(ALL_KEYS), None if is_delete else self.random_record(table))
+                (
+                    table,
+                    self.rng.pick(ALL_KEYS),
+                    None if is_delete else self.make_random_record(table),
+                )
             )
         return writes
 
-    def expected_after(self, writes: list[Any]) -> dict[str, dict[Any, Any]]:
+    def expected_tables_after(self, writes: list[Any]) -> dict[str, dict[Any, Any]]:
         after = {table: dict(found) for table, found in self.tables.items()}
         for table, key, record in writes:
             if record is None:
@@ -115,8 +119,8 @@ class StoreWalk:
         return after
 
     def commit(self) -> None:
-        writes = self.random_writes(300 if self.rng.below(15) == 0 else self.rng.below(7))
-        after = self.expected_after(writes)
+        writes = self.make_random_writes(300 if self.rng.below(15) == 0 else self.rng.below(7))
+        after = self.expected_tables_after(writes)
         assert self.store.commit(writes) is Outcome.DONE
         assert self.store.failure is None
         self.tables = after
@@ -125,7 +129,11 @@ class StoreWalk:
     def check_invalid_write_rejected(self) -> None:
         with pytest.raises(StoreUnfit):
             self.store.commit(
-                [*self.random_writes(3), self.rng.pick(INVALID_WRITES), *self.random_writes(2)]
+                [
+                    *self.make_random_writes(3),
+                    self.rng.pick(INVALID_WRITES),
+                    *self.make_random_writes(2),
+                ]
             )
 
     def check_load(self) -> None:
@@ -168,7 +176,7 @@ class StoreWalk:
         self.check_load()
         if self.term:
             with pytest.raises(StoreFenced):
-                self.store.commit(self.random_writes(2))
+                self.store.commit(self.make_random_writes(2))
             self.claim_next_term()
 
     def claim_next_term(self) -> None:
@@ -183,30 +191,30 @@ class StoreWalk:
         self.store.close()
         for call in (
             self.store.load,
-            lambda: self.store.commit(self.random_writes(1)),
+            lambda: self.store.commit(self.make_random_writes(1)),
             lambda: self.store.fence(self.term + 1),
         ):
             with pytest.raises(StoreClosed):
                 call()
         self.reopen_and_check(self.kit.reopen)
 
-    def check_fenced_by_rival(self) -> None:
+    def check_fenced_by_newer_writer(self) -> None:
         if not self.term:
             self.claim_next_term()
         self.term += 1
         self.kit.usurp(self.store, self.term)
         with pytest.raises(StoreFenced):
-            self.store.commit(self.random_writes(3))
+            self.store.commit(self.make_random_writes(3))
         self.reopen_and_check(self.kit.reopen)
 
     def commit_with_fault(self) -> None:
         fault = self.rng.pick(list(Fault))
         self.kit.inject(self.store, fault)
         writes = [
-            *self.random_writes(self.rng.pick((0, 4, 4, 300))),
+            *self.make_random_writes(self.rng.pick((0, 4, 4, 300))),
             ("small", "always", Small(self.rng.below(1 << 40))),
         ]
-        after = self.expected_after(writes)
+        after = self.expected_tables_after(writes)
         outcome = self.store.commit(writes)
         assert isinstance(self.store.failure, StoreError)
         if fault is Fault.REFUSED:
@@ -217,7 +225,7 @@ class StoreWalk:
             self.tables = after
             return
         assert outcome is Outcome.UNKNOWN
-        for call in (self.store.load, lambda: self.store.commit(self.random_writes(1))):
+        for call in (self.store.load, lambda: self.store.commit(self.make_random_writes(1))):
             with pytest.raises(StoreUncertain):
                 call()
         if fault is Fault.UNKNOWN_DONE:
@@ -237,7 +245,11 @@ class StoreWalk:
             self.check_closed_store,
         ]
         if self.with_faults:
-            steps += [self.check_fenced_by_rival, self.commit_with_fault, self.commit_with_fault]
+            steps += [
+                self.check_fenced_by_newer_writer,
+                self.commit_with_fault,
+                self.commit_with_fault,
+            ]
         try:
             self.rng.pick(steps)()
         except StoreError as error:

@@ -180,7 +180,7 @@ class TierWalk:
         with pytest.raises(TierLost):
             self.tier.load(sample.instance, sample.spec, (0,))
 
-    def release_again(self) -> None:
+    def repeat_old_releases(self) -> None:
         """Release old instances again. A newer instance of the same copy must be unaffected."""
         held = [expected.sample.instance for expected in self.instances.values()]
         for sample in self.released[-3:]:
@@ -242,7 +242,7 @@ class TierWalk:
         )
         steps += [
             self.release_instance,
-            self.release_again,
+            self.repeat_old_releases,
             self.corrupt_block,
             self.corrupt_block,
             self.corrupt_block,

@@ -45,7 +45,7 @@ class Baseline:
     function_ids: dict[str, int] = field(factory=dict)
     failures: list[str] = field(factory=list)
 
-    def record_point(
+    def record_input_profile(
         self, check: str, point: str, seconds: float, function_names: list[str]
     ) -> None:
         ids = frozenset(
@@ -53,7 +53,7 @@ class Baseline:
         )
         self.points.setdefault(check, {})[point] = PointProfile(seconds, ids)
 
-    def lookup_ids(self, function_names: set[str]) -> frozenset[int]:
+    def lookup_function_ids(self, function_names: set[str]) -> frozenset[int]:
         return frozenset(
             [self.function_ids[name] for name in function_names if name in self.function_ids]
         )
@@ -110,7 +110,7 @@ def _make_baseline_jobs(checks: list[Check], baseline: Baseline) -> Iterator[Job
 
 
 def _make_baseline_task(check: Check, points: list[str]) -> Callable[[SendMessage], None]:
-    def profile_points(send: SendMessage) -> None:
+    def profile_inputs(send: SendMessage) -> None:
         for point in points:
             started = time.process_time()
             with trace_calls() as seen:
@@ -122,7 +122,7 @@ def _make_baseline_task(check: Check, points: list[str]) -> Callable[[SendMessag
             }
             send({**message, "died": kill.said} if kill is not None else message)
 
-    return profile_points
+    return profile_inputs
 
 
 def _record_job_result(baseline: Baseline, result: JobResult) -> None:
@@ -131,7 +131,7 @@ def _record_job_result(baseline: Baseline, result: JobResult) -> None:
         if "point" not in message:
             baseline.failures.append(f"{check}: {message['error']}")
             continue
-        baseline.record_point(check, message["point"], message["seconds"], message["runs"])
+        baseline.record_input_profile(check, message["point"], message["seconds"], message["runs"])
         if "died" in message:
             baseline.failures.append(f"{check} {message['point']}: {message['died']}")
     if result.end_reason:

@@ -42,7 +42,7 @@ class Check:
     seconds: float = 0.0
     """The CPU seconds that this check may spend per mutant. 0 means the value of `--seconds`."""
 
-    def points_for(self, mutant: Mutant) -> list[str]:
+    def ordered_inputs_for(self, mutant: Mutant) -> list[str]:
         """Return the inputs to try for `mutant`, in order."""
         if self.applicable_points is not None:
             return list(self.applicable_points(mutant))
@@ -86,7 +86,7 @@ def build_checks(tests: TestPoints) -> dict[str, Check]:
             "the worlds in specs/worlds, up to a state limit",
             model_check.list_fast_worlds(),
             model_check.run_model_checker,
-            model_check.list_worlds_for,
+            model_check.list_worlds_targeting_mutant,
         ),
         Check(
             "CrossHair",
@@ -104,7 +104,7 @@ def build_checks(tests: TestPoints) -> dict[str, Check]:
             "TLC",
             "slices",
             "the implementation's states against those of the TLA+ model",
-            tla_check.list_slices(),
+            tla_check.list_tla_configs(),
             tla_check.compare_with_model,
             warm_up=tla_check.cache_model_states,
         ),
@@ -112,7 +112,7 @@ def build_checks(tests: TestPoints) -> dict[str, Check]:
             "simulator",
             "seeds",
             "whole clusters on virtual time, from seeds",
-            simulator_check.list_seed_points(),
+            simulator_check.list_profile_seed_inputs(),
             simulator_check.run_simulator,
             simulator_check.list_targeted_seeds,
         ),

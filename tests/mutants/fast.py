@@ -17,8 +17,8 @@ from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import report
 from tests.mutants.checks import Check
 from tests.mutants.forked import Job, SendMessage, run_all
-from tests.mutants.kills import ROOT, Kill, are_independent
-from tests.mutants.matrix import Cell, Verdict
+from tests.mutants.kills import ROOT, Kill, are_kills_independent
+from tests.mutants.matrix import MatrixEntry, Verdict
 from tests.mutants.record import NULL_MUTANT
 from tests.mutants.without_invariants import disable_invariants
 
@@ -71,7 +71,7 @@ class FastResult:
     def as_table(self) -> report.Table:
         """Return the kills as a table keyed by mutant name and check name."""
         return {
-            (name, kill.check): Cell(name, kill.check, [kill], 1, 1, "", kill.seconds)
+            (name, kill.check): MatrixEntry(name, kill.check, [kill], 1, 1, "", kill.seconds)
             for name, kills in self.kills.items()
             for kill in kills
         }
@@ -178,7 +178,7 @@ def replay_killers(
             else [
                 each
                 for each in mutant_kills
-                if any(are_independent(each, other) for other in mutant_kills)
+                if any(are_kills_independent(each, other) for other in mutant_kills)
             ]
         )
         if killers.get(mutant.name) and not counted:

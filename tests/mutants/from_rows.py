@@ -43,11 +43,11 @@ RULE_BY_FAMILY: dict[str, str] = {
 }
 
 
-def format_canary_name(canary: Canary) -> str:
+def format_faulty_transition_name(canary: Canary) -> str:
     return f"{canary.transition.name} {canary.name}"
 
 
-def describe_canary(canary: Canary) -> str:
+def describe_faulty_transition(canary: Canary) -> str:
     """Describe how a deliberately faulty transition differs from the real one."""
     faulty, shipped = canary.transition, BY_NAME[canary.transition.name]
     if faulty.checks != shipped.checks:
@@ -58,26 +58,26 @@ def describe_canary(canary: Canary) -> str:
     return f"is changed to {describe_from_docstring(function)}"
 
 
-def install_canary(canary: Canary, patcher: Patcher) -> None:
+def install_faulty_transition(canary: Canary, patcher: Patcher) -> None:
     shipped = BY_NAME[canary.transition.name]
     patcher.replace_transitions(
         lambda transition: canary.transition if transition is shipped else transition
     )
 
 
-def make_canary_mutants() -> list[Mutant]:
+def make_faulty_transition_mutants() -> list[Mutant]:
     mutants = []
     for canary in CANARIES:
         family = FAMILY_BY_EVENT[canary.transition.event]
-        description = describe_canary(canary)
+        description = describe_faulty_transition(canary)
         breaks = f"{RULE_BY_FAMILY[family]}; {canary.breaks}"
         mutants.append(
             Mutant(
-                format_canary_name(canary),
+                format_faulty_transition_name(canary),
                 family,
                 breaks,
                 description,
-                partial(install_canary, canary),
+                partial(install_faulty_transition, canary),
             )
         )
     return mutants

@@ -102,16 +102,19 @@ class Kill:
         return asdict(self)
 
 
-def are_independent(kill: Kill, other: Kill) -> bool:
+def are_kills_independent(kill: Kill, other: Kill) -> bool:
     return kill.driver != other.driver and kill.oracle != other.oracle
 
 
-def find_fastest_pair(kills: list[Kill]) -> tuple[Kill, Kill] | None:
+def find_fastest_independent_kills(kills: list[Kill]) -> tuple[Kill, Kill] | None:
     """Return the two independent kills with the least total time, or None if no two are
     independent.
     """
     pairs = [
-        (a, b) for index, a in enumerate(kills) for b in kills[index + 1 :] if are_independent(a, b)
+        (a, b)
+        for index, a in enumerate(kills)
+        for b in kills[index + 1 :]
+        if are_kills_independent(a, b)
     ]
     return min(pairs, key=lambda pair: pair[0].seconds + pair[1].seconds, default=None)
 

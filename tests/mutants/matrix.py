@@ -15,7 +15,7 @@ from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants.baseline import Baseline
 from tests.mutants.checks import Check
 from tests.mutants.forked import Job, JobResult, SendMessage
-from tests.mutants.kills import SHARED_ORACLES, Kill, find_fastest_pair
+from tests.mutants.kills import SHARED_ORACLES, Kill, find_fastest_independent_kills
 from tests.mutants.reach import find_replaced_functions
 from tests.mutants.without_invariants import disable_invariants
 
@@ -32,7 +32,7 @@ It applies only if the result exceeds the usual time limit.
 
 
 @define
-class Cell:
+class MatrixEntry:
     """The result of running one mutant against one check.
 
     `of` counts the inputs that can reach the mutated code, and `tried` those that ran. `ended` says
@@ -51,7 +51,7 @@ class Cell:
         return asdict(self)
 
     @classmethod
-    def from_dict(cls, data: dict[str, Any]) -> Cell:
+    def from_dict(cls, data: dict[str, Any]) -> MatrixEntry:
         return cls(**{**data, "deaths": [Kill(**kill) for kill in data["deaths"]]})
 
     @property
@@ -68,7 +68,7 @@ class Cell:
         return "~" if self.ended else "alive"
 
 
-def select_points(
+def select_inputs_for_mutant(
     mutant: Mutant, check: Check, baseline: Baseline, names: set[str], known_kills: list[Kill]
 ) -> list[str]:
     """Return the check's inputs that call any of the mutated functions in `names`.
@@ -76,7 +76,7 @@ def select_points(
     Inputs that have killed the mutant before or that target it come first. The rest follow, fastest
     first.
     """
-    listed = check.points_for(mutant)
+    listed = check.ordered_inputs_for(mutant)
     profiles = baseline.points.get(check.name, {})
     if not check.traced or not profiles:
         killer_points = [kill.point for kill in known_kills if kill.point in listed]
@@ -86,7 +86,7 @@ def select_points(
         for point in (*(kill.point for kill in known_kills), *check.preferred_points(mutant))
         if point in profiles
     ]
-    function_ids = baseline.lookup_ids(names)
+    function_ids = baseline.lookup_function_ids(names)
     reaching = [
         point
         for point in listed
@@ -97,13 +97,13 @@ def select_points(
     )
 
 
-def make_cell_jobs(
+def make_matrix_jobs(
     mutants: list[Mutant],
     checks: list[Check],
     baseline: Baseline,
     is_done: Callable[[str, str], bool],
     limit_s: float,
-    record_empty: Callable[[Cell], None],
+    record_empty: Callable[[MatrixEntry], None],
     killers: dict[str, list[Kill]],
 ) -> Iterator[Job]:
     """Yield a job for each pair of mutant and check that has no result yet.
@@ -122,7 +122,7 @@ def make_cell_jobs(
             known_kills = [
                 kill for kill in killers.get(mutant.name, []) if kill.check == check.name
             ]
-            points = select_points(mutant, check, baseline, names, known_kills)
+            points = select_inputs_for_mutant(mutant, check, baseline, names, known_kills)
             if points:
                 cpu_s = max(
                     [
@@ -132,14 +132,14 @@ def make_cell_jobs(
                 )
                 yield Job(
                     (mutant.name, check.name, len(points)),
-                    make_cell_task(mutant, check, points, cpu_s),
+                    make_matrix_entry_task(mutant, check, points, cpu_s),
                     cpu_s * 1.5 + 10,
                 )
             else:
-                record_empty(Cell(mutant.name, check.name))
+                record_empty(MatrixEntry(mutant.name, check.name))
 
 
-def make_cell_task(
+def make_matrix_entry_task(
     mutant: Mutant, check: Check, points: list[str], cpu_s: float
 ) -> Callable[[SendMessage], None]:
     """Return the function that a child process runs to try one check against one mutant.
@@ -152,7 +152,7 @@ def make_cell_task(
         with mutant.inject():
             return check.run(point, mutant)
 
-    def try_points(send: SendMessage) -> None:
+    def try_inputs(send: SendMessage) -> None:
         started = time.process_time()
         remaining = len(points)
         for tried, point in enumerate(points, 1):
@@ -180,13 +180,13 @@ def make_cell_task(
                 send({"ended": f"{cpu_s:.0f} s"})
                 return
 
-    return try_points
+    return try_inputs
 
 
-def build_cell(result: JobResult) -> Cell:
+def build_matrix_entry(result: JobResult) -> MatrixEntry:
     """Build the result for one mutant and check from the messages of the child process."""
     mutant, check, point_count = result.key
-    cell = Cell(
+    cell = MatrixEntry(
         mutant, check, of=point_count, ended=result.end_reason, seconds=round(result.cpu_s, 3)
     )
     for message in result.messages:
@@ -223,7 +223,7 @@ class Verdict:
 
 
 def compute_verdict(
-    mutants: list[Mutant], checks: list[str], cells: list[Cell], baseline_failures: list[str]
+    mutants: list[Mutant], checks: list[str], cells: list[MatrixEntry], baseline_failures: list[str]
 ) -> Verdict:
     verdict = Verdict(baseline_failures=baseline_failures)
     kills: dict[str, list[Kill]] = {}
@@ -231,7 +231,7 @@ def compute_verdict(
         kills.setdefault(cell.mutant, []).extend(cell.deaths)
     for mutant in mutants:
         mutant_kills = kills.get(mutant.name, [])
-        pair = find_fastest_pair(mutant_kills)
+        pair = find_fastest_independent_kills(mutant_kills)
         if pair is not None:
             verdict.pairs[mutant.name] = pair
         elif mutant_kills:

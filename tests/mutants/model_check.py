@@ -27,7 +27,7 @@ def list_fast_worlds() -> list[str]:
     return [name for name in world_names() if load_world(name).tier == "fast"]
 
 
-def list_worlds_for(mutant: Mutant) -> list[str]:
+def list_worlds_targeting_mutant(mutant: Mutant) -> list[str]:
     """Return the worlds that list `mutant` among those that they must detect."""
     return [world for world, names in _load_expected_kills().items() if mutant.name in names]
 
@@ -52,7 +52,9 @@ def run_model_checker(point: str, mutant: Mutant) -> Kill | None:
         patch.setattr(search, "_record_violation", record_oracle)
         result = check_world(
             load_world(point),
-            states_max=LISTED_STATES_MAX if point in list_worlds_for(mutant) else STATES_MAX,
+            states_max=LISTED_STATES_MAX
+            if point in list_worlds_targeting_mutant(mutant)
+            else STATES_MAX,
         )
     if result.outcome in ("FINE", "INCOMPLETE"):
         return None

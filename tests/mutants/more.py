@@ -50,7 +50,7 @@ def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
     "exactly-once",
     "Limits; Exactly-once, ordered commands; Repeated command",
     "the directory accepts sequence numbers beyond a session's window",
-    tests=("[window_full]", "test_command_beyond_window_leaves_its_number_unused"),
+    tests=("[window_full]", "test_command_beyond_window_does_not_use_its_sequence_number"),
 )
 def sequence_window_is_unbounded(patch: pytest.MonkeyPatch) -> None:
 
@@ -72,7 +72,7 @@ def sequence_window_is_unbounded(patch: pytest.MonkeyPatch) -> None:
 def refusal_counts_as_use(patch: pytest.MonkeyPatch) -> None:
 
     def record_use_then_refuse(original: Any, ctx: Any, group: Any, *args: Any) -> Any:
-        pinning.record_use(ctx, group.id)
+        pinning.record_group_use(ctx, group.id)
         return original(ctx, group, *args)
 
     wrap_function(patch, ledger._make_refusal, record_use_then_refuse)

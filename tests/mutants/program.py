@@ -17,8 +17,8 @@ from tests.mutants import fast, report
 from tests.mutants.baseline import Baseline, extend_baseline
 from tests.mutants.checks import Check, build_checks
 from tests.mutants.forked import run_all
-from tests.mutants.kills import ROOT, Kill, find_fastest_pair
-from tests.mutants.matrix import Cell, build_cell, compute_verdict, make_cell_jobs
+from tests.mutants.kills import ROOT, Kill, find_fastest_independent_kills
+from tests.mutants.matrix import MatrixEntry, build_matrix_entry, compute_verdict, make_matrix_jobs
 from tests.mutants.registry import load_mutants
 from tests.mutants.tests_run import TestPoints
 
@@ -94,7 +94,7 @@ def run_matrix(arguments: Arguments) -> int:
         if not arguments.mutant or name in arguments.mutant
     ]
     if arguments.deep:
-        plugin = MatrixPlugin(lambda tests: run_deep(arguments, chosen, tests))
+        plugin = MatrixPlugin(lambda tests: run_full_matrix(arguments, chosen, tests))
         files: Iterable[str] = ["tests"]
     else:
         commit = read_git_commit() if arguments.write and not arguments.mutant else ""
@@ -112,7 +112,7 @@ def run_matrix(arguments: Arguments) -> int:
     return plugin.exit_code
 
 
-def run_deep(arguments: Arguments, chosen: list[Mutant], tests: TestPoints) -> int:
+def run_full_matrix(arguments: Arguments, chosen: list[Mutant], tests: TestPoints) -> int:
     listed = [
         check
         for name, check in build_checks(tests).items()
@@ -126,7 +126,7 @@ def run_deep(arguments: Arguments, chosen: list[Mutant], tests: TestPoints) -> i
     for check in listed:
         check.warm_up()
     baseline = _prepare_baseline(listed, arguments.jobs, not arguments.pairs)
-    cells = _run_missing_cells(arguments, chosen, listed, baseline)
+    cells = _run_missing_matrix_entries(arguments, chosen, listed, baseline)
     names = {check.name for check in listed}
     cells = [cell for cell in cells if cell.check in names]
     verdict = compute_verdict(chosen, [check.name for check in listed], cells, baseline.failures)
@@ -171,22 +171,22 @@ def _prepare_baseline(listed: list[Check], parallel: int, extend: bool) -> Basel
     )
 
 
-def _run_missing_cells(
+def _run_missing_matrix_entries(
     arguments: Arguments, chosen: list[Mutant], listed: list[Check], baseline: Baseline
-) -> list[Cell]:
+) -> list[MatrixEntry]:
     path = RESULTS_FOLDER / "cells.jsonl"
-    cells = load_cells(path)
+    cells = load_matrix_entries(path)
     names = {mutant.name for mutant in chosen}
     total = len(names) * len(listed)
 
-    def is_cell_done(mutant: str, check: str) -> bool:
+    def is_matrix_entry_done(mutant: str, check: str) -> bool:
         if (
             arguments.pairs
-            and find_fastest_pair(
+            and find_fastest_independent_kills(
                 [
                     kill
                     for each in listed
-                    for kill in list_cell_kills(cells.get((mutant, each.name)))
+                    for kill in list_kills_of_entry(cells.get((mutant, each.name)))
                 ]
             )
             is not None
@@ -199,7 +199,7 @@ def _run_missing_cells(
     )
     with path.open("a") as file:
 
-        def save_cell(cell: Cell) -> None:
+        def save_matrix_entry(cell: MatrixEntry) -> None:
             nonlocal done_count
             cells[cell.mutant, cell.check] = cell
             file.write(json.dumps(cell.as_dict()) + "\n")
@@ -212,31 +212,31 @@ def _run_missing_cells(
                 )
 
         for result in run_all(
-            make_cell_jobs(
+            make_matrix_jobs(
                 chosen,
                 listed,
                 baseline,
-                is_cell_done,
+                is_matrix_entry_done,
                 arguments.seconds,
-                save_cell,
+                save_matrix_entry,
                 fast.load_killers(),
             ),
             arguments.jobs,
         ):
-            save_cell(build_cell(result))
+            save_matrix_entry(build_matrix_entry(result))
     return [cell for (mutant, _), cell in cells.items() if mutant in names]
 
 
-def list_cell_kills(cell: Cell | None) -> list[Kill]:
+def list_kills_of_entry(cell: MatrixEntry | None) -> list[Kill]:
     return cell.deaths if cell is not None else []
 
 
-def load_cells(path: Path) -> dict[tuple[str, str], Cell]:
+def load_matrix_entries(path: Path) -> dict[tuple[str, str], MatrixEntry]:
     """Return the kill matrix entries that earlier runs saved. Skip a truncated line."""
-    found: dict[tuple[str, str], Cell] = {}
+    found: dict[tuple[str, str], MatrixEntry] = {}
     for line in path.read_text().splitlines() if path.exists() else ():
         try:
-            cell = Cell.from_dict(json.loads(line))
+            cell = MatrixEntry.from_dict(json.loads(line))
         except ValueError:
             continue
         found[cell.mutant, cell.check] = cell

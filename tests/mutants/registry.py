@@ -13,7 +13,7 @@ from tests.cases import mutants as case_mutants
 from tests.model_based import test_mutants_die as model
 from tests.mutants import more
 from tests.mutants.from_kits import make_store_mutants, make_tier_mutants
-from tests.mutants.from_rows import make_canary_mutants
+from tests.mutants.from_rows import make_faulty_transition_mutants
 
 # The bug "send before commit" needs two patches: one for the driver, and one for the model checker,
 # which steps the state machines without the driver.
@@ -21,7 +21,7 @@ CHECKER_HALF = SHIPPED["speaks_before_the_commit"]
 DRIVER_HALF = model.driver_sends_before_commit
 
 
-def apply_both_halves(patcher: Patcher) -> None:
+def apply_send_before_commit_patches(patcher: Patcher) -> None:
     """Make both the model checker and the driver send outputs before their commit."""
     CHECKER_HALF.apply(patcher)
     DRIVER_HALF.apply(patcher)
@@ -32,12 +32,14 @@ def load_mutants() -> dict[str, Mutant]:
     """Return all mutants by name. Raise `ValueError` if two have the same name."""
     listed = [
         *(
-            evolve(mutant, apply=apply_both_halves) if mutant is CHECKER_HALF else mutant
+            evolve(mutant, apply=apply_send_before_commit_patches)
+            if mutant is CHECKER_HALF
+            else mutant
             for mutant in SHIPPED.values()
         ),
         *(mutant for mutant in model.TEST_ONLY if mutant is not DRIVER_HALF),
         *case_mutants.TEST_ONLY,
-        *make_canary_mutants(),
+        *make_faulty_transition_mutants(),
         *make_store_mutants(),
         *make_tier_mutants(),
         *find_mutants(vars(more)),

@@ -12,7 +12,7 @@ from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants.baseline import Baseline
 from tests.mutants.checks import Check
 from tests.mutants.kills import ROOT
-from tests.mutants.matrix import Cell, Verdict
+from tests.mutants.matrix import MatrixEntry, Verdict
 from tests.mutants.record import FAMILIES
 
 PAGE = ROOT / "specs" / "mutants.md"
@@ -21,7 +21,7 @@ GENERATED_MARKER = (
 )
 
 
-Table = dict[tuple[str, str], Cell]
+Table = dict[tuple[str, str], MatrixEntry]
 """The entries of the kill matrix, by mutant name and check name."""
 
 
@@ -31,7 +31,7 @@ class RunReport:
 
     mutants: list[Mutant]
     checks: list[Check]
-    cells: list[Cell]
+    cells: list[MatrixEntry]
     verdict: Verdict
     baseline: Baseline
     seconds: float

@@ -24,7 +24,7 @@ STEPS = 150
 HISTORY_ORACLE = "pinfold/verify/history/check.py"
 
 
-def list_seed_points() -> list[str]:
+def list_profile_seed_inputs() -> list[str]:
     return [
         f"{profile} {seed}"
         for profile in [*PROFILES, "diet"]

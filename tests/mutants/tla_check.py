@@ -35,7 +35,7 @@ DRIVER = "slices"
 ORACLE = "specs/pinfold.tla"
 
 
-def import_bind_modules() -> Any:
+def import_tla_binding_modules() -> Any:
     """Import and return the modules of specs/bind, which is not a package."""
     if str(BIND) not in sys.path:
         sys.path.insert(0, str(BIND))
@@ -47,15 +47,15 @@ def import_bind_modules() -> Any:
     return equality, slices, tlc, values
 
 
-def make_slice(name: str) -> Any:
-    _, slices, _, _ = import_bind_modules()
+def make_tla_config(name: str) -> Any:
+    _, slices, _, _ = import_tla_binding_modules()
     nodes, sessions, copies, budget, pins, touch = SLICES[name]
     return slices.Slice(name, "of the kill matrix", nodes, sessions, copies, budget, pins, touch)
 
 
-def list_slices() -> list[str]:
+def list_tla_configs() -> list[str]:
     """Return the names of the TLA+ configurations, or an empty list if Java or TLC is missing."""
-    _, _, tlc, _ = import_bind_modules()
+    _, _, tlc, _ = import_tla_binding_modules()
     try:
         tlc.find_java()
         tlc.find_tlc_jar()
@@ -71,7 +71,7 @@ def locate_state_cache(name: str) -> Path:
     Its name includes a hash of the model. The hash is computed once, so that a whole run uses one
     version of the model.
     """
-    model_slice = make_slice(name)
+    model_slice = make_tla_config(name)
     text = (
         model_slice.format_module()
         + model_slice.format_config()
@@ -82,9 +82,9 @@ def locate_state_cache(name: str) -> Path:
 
 def cache_model_states() -> None:
     """Run TLC on each configuration whose states are not cached yet."""
-    equality, _, tlc, _ = import_bind_modules()
-    for name in list_slices():
-        folder, model_slice = locate_state_cache(name), make_slice(name)
+    equality, _, tlc, _ = import_tla_binding_modules()
+    for name in list_tla_configs():
+        folder, model_slice = locate_state_cache(name), make_tla_config(name)
         if not (folder / "states.dump").exists():
             settings = model_slice.format_config("INVARIANT Safe", equality.ACTION_PROPERTIES)
             tlc.write_model_files(
@@ -95,16 +95,16 @@ def cache_model_states() -> None:
 
 
 def compare_with_model(point: str, mutant: Mutant) -> Kill | None:
-    equality, _, tlc, values = import_bind_modules()
+    equality, _, tlc, values = import_tla_binding_modules()
     states = values.StatePool()
     try:
-        enumerated = equality.enumerate_implementation(make_slice(point), states)
+        enumerated = equality.enumerate_implementation(make_tla_config(point), states)
     # If the implementation raises in a step that the model allows, the mutant is detected.
     except Exception as error:  # noqa: BLE001
         oracle = identify_oracle(error) if isinstance(error, InvariantViolation) else CRASH
         return Kill("TLC", DRIVER, point, oracle, format_failure(error))
     reached = {
-        equality.parse_view(states, text): None
+        equality.parse_model_state(states, text): None
         for text in tlc.read_state_dump(locate_state_cache(point) / "states.dump")
     }
     differences = [

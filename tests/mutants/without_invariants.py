@@ -19,7 +19,7 @@ INVARIANT_CHECKS = (
     invariants.check_all,
     invariants.check_progress,
     node_invariants.check_node,
-    node_invariants.check_links_monotonic,
+    node_invariants.check_fencing_tokens_monotonic,
 )
 
 

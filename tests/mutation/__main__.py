@@ -29,8 +29,8 @@ import pytest
 from attrs import define
 
 from tests.mutants.forked import Job, run_all
-from tests.mutation.fresh import PYTEST, fresh_job, import_name_of
-from tests.mutation.mutants import IMPORT_TIME, Mutant, mutants_of
+from tests.mutation.fresh import PYTEST, import_name_of, make_fresh_import_job
+from tests.mutation.mutants import IMPORT_TIME, Mutant, generate_mutants
 from tests.mutation.trial import (
     KILLED,
     NOT_PYTHON,
@@ -41,7 +41,7 @@ from tests.mutation.trial import (
     Calls,
     Session,
     SuiteProfile,
-    outcome_of,
+    parse_mutant_outcome,
 )
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -98,7 +98,7 @@ class ModuleResults:
 
 
 def load_module_results(module: str) -> ModuleResults:
-    results = ModuleResults(module, mutants_of(module, (ROOT / module).read_text()), {})
+    results = ModuleResults(module, generate_mutants(module, (ROOT / module).read_text()), {})
     results.load()
     return results
 
@@ -162,7 +162,7 @@ def run_and_record_jobs(
 ) -> None:
     progress = Progress(results, quiet)
     for done in run_all(itertools.takewhile(lambda _: time.monotonic() < deadline, jobs), 2):
-        outcome, killer = outcome_of(done)
+        outcome, killer = parse_mutant_outcome(done)
         if defer is None or not defer(done.key, outcome, killer):
             results.record_outcome(done.key, outcome, killer, done.cpu_s, method)
         progress.print_progress()
@@ -194,7 +194,9 @@ def try_mutants_in_place(
                     profile.record_kill(results.module, entry["function"], entry["by"])
             inside = [mutant for mutant in mutants if mutant.function != IMPORT_TIME]
             jobs = (
-                session.job(profile, mutant, str((ROOT / results.module).resolve()), seconds)
+                session.make_mutant_job(
+                    profile, mutant, str((ROOT / results.module).resolve()), seconds
+                )
                 for mutant in inside
             )
             run_and_record_jobs(results, jobs, "in place", quiet, deadline, defer_to_import)
@@ -228,7 +230,9 @@ def try_mutants_by_import(
             mutant for mutant in mutants if mutant.function == IMPORT_TIME or mutant.key in deferred
         ]
         jobs = (
-            fresh_job(mutant, import_name_of(results.module), ROOT / results.module, tests)
+            make_fresh_import_job(
+                mutant, import_name_of(results.module), ROOT / results.module, tests
+            )
             for mutant in chosen
         )
         run_and_record_jobs(results, jobs, "by import", quiet, deadline)

@@ -80,7 +80,7 @@ def import_name_of(module: str) -> str:
     ).replace("/", ".")
 
 
-def fresh_job(
+def make_fresh_import_job(
     mutant: Mutant, name: str, path: Path, tests: Sequence[str], cpu_s: float = FRESH_CPU_S_MAX
 ) -> Job:
     """Return a job that imports the mutant as module `name` and runs `tests` until one fails.
@@ -88,7 +88,7 @@ def fresh_job(
     `path` is the module's source file.
     """
 
-    def run_trial(send: SendMessage) -> None:
+    def run_tests_with_mutant(send: SendMessage) -> None:
         try:
             compile(mutant.source, str(path), "exec", dont_inherit=True)
         except SyntaxError:
@@ -99,4 +99,4 @@ def fresh_job(
         if code is pytest.ExitCode.OK:
             send((ENDED, ""))
 
-    return Job(mutant, run_trial, cpu_s)
+    return Job(mutant, run_tests_with_mutant, cpu_s)

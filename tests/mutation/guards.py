@@ -20,7 +20,7 @@ import hypothesis  # noqa: F401  # saves half of each child's import time
 from attrs import frozen
 
 from tests.mutants.forked import Job, JobResult, run_all
-from tests.mutation.fresh import fresh_job, import_name_of
+from tests.mutation.fresh import import_name_of, make_fresh_import_job
 from tests.mutation.mutants import IMPORT_TIME, Mutant
 from tests.mutation.trial import ENDED
 
@@ -69,7 +69,7 @@ class Guard:
         )
 
 
-def load_guards() -> dict[str, Guard]:
+def load_safety_checks() -> dict[str, Guard]:
     """Return the entries of `guards.toml` by name."""
     return {
         entry["name"]: Guard(**entry)
@@ -77,14 +77,14 @@ def load_guards() -> dict[str, Guard]:
     }
 
 
-def make_guard_jobs(chosen: Sequence[Guard]) -> list[Job]:
+def make_check_removal_jobs(chosen: Sequence[Guard]) -> list[Job]:
     """Return one job that runs all tests on the unedited code, then one job per safety check."""
     tests = sorted({guard.test for guard in chosen})
     file = chosen[0].file
     unedited = Mutant(file, IMPORT_TIME, 0, "", (ROOT / file).read_text(encoding="utf-8"), "")
     trials = [(unedited, tests), *((guard.make_mutant(), [guard.test]) for guard in chosen)]
     return [
-        fresh_job(
+        make_fresh_import_job(
             mutant,
             import_name_of(mutant.module),
             ROOT / mutant.module,
@@ -130,10 +130,10 @@ def find_problems(done: JobResult, chosen: dict[str, Guard]) -> list[str]:
 
 def main(names: Sequence[str]) -> int:
     started = time.monotonic()
-    all_guards = load_guards()
+    all_guards = load_safety_checks()
     try:
         chosen = {name: all_guards[name] for name in names or all_guards}
-        trials = make_guard_jobs(list(chosen.values()))
+        trials = make_check_removal_jobs(list(chosen.values()))
     except (KeyError, ValueError) as error:
         print(
             f"no guard is named {error}" if isinstance(error, KeyError) else error, file=sys.stderr

@@ -37,7 +37,7 @@ class Mutant:
         return f"{self.module}:{self.line} {self.function or 'module'}: {self.change}"
 
 
-def operator_no_call(node: cst.Expr) -> Iterable[cst.CSTNode]:
+def remove_call_statement(node: cst.Expr) -> Iterable[cst.CSTNode]:
     """Remove a call statement, and with it the call's side effects."""
     if isinstance(node.value, cst.Call):
         yield cst.Pass()
@@ -49,7 +49,7 @@ def negate_condition(test: cst.BaseExpression) -> Iterable[cst.CSTNode]:
         yield cst.UnaryOperation(cst.Not(), test)
 
 
-OPERATORS = (*mutation_operators, (cst.Expr, operator_no_call))
+OPERATORS = (*mutation_operators, (cst.Expr, remove_call_statement))
 
 _LOG_METHODS = frozenset({"debug", "info", "warning", "error", "sparse"})
 """The names of logger methods."""
@@ -88,7 +88,7 @@ def _filter_mutations(
         changed = [
             each
             for each in changed
-            if not any(map(is_message_or_log, _removed_arguments(node, each)))
+            if not any(map(is_message_or_log, _find_removed_arguments(node, each)))
         ]
         argument_count = len(node.args)
         positional_count = sum(arg.keyword is None and not arg.star for arg in node.args)
@@ -104,7 +104,7 @@ def _filter_mutations(
     return changed
 
 
-def _removed_arguments(call: cst.Call, changed: cst.CSTNode) -> list[cst.CSTNode]:
+def _find_removed_arguments(call: cst.Call, changed: cst.CSTNode) -> list[cst.CSTNode]:
     """Return the argument values of `call` that are missing from `changed`."""
     kept = [arg.value for arg in changed.args] if isinstance(changed, cst.Call) else []
     return [arg.value for arg in call.args if not any(arg.value is each for each in kept)]
@@ -166,7 +166,7 @@ class _MutationCollector(cst.CSTVisitor):
             )
 
 
-def mutants_of(module: str, source: str) -> list[Mutant]:
+def generate_mutants(module: str, source: str) -> list[Mutant]:
     """Return the distinct mutants of `source`, in source order.
 
     A mutant may have a syntax error, which is detected only when it is tried.

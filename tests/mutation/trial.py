@@ -99,7 +99,7 @@ def set_time_limits(cpu_s: float) -> None:
         signal.setitimer(timer, seconds)
 
 
-def outcome_of(done: JobResult) -> tuple[str, str]:
+def parse_mutant_outcome(done: JobResult) -> tuple[str, str]:
     """Return the outcome of testing one mutant, and the test that killed it ("" if none did)."""
     event, test = (
         done.messages[-1] if done.messages and isinstance(done.messages[-1], list) else ("", "")
@@ -133,7 +133,7 @@ class Calls:
         if function is not None:
             self.seen.add(function)
 
-    def take_called(self) -> set[Function]:
+    def take_called_functions(self) -> set[Function]:
         seen, self.seen = self.seen, set()
         return seen
 
@@ -170,7 +170,7 @@ class Session:
         sys.settrace(None)
         if self.collection_error:
             raise pytest.UsageError(self.collection_error)
-        tests = SuiteProfile(list(session.items), at_import=self.calls.take_called())
+        tests = SuiteProfile(list(session.items), at_import=self.calls.take_called_functions())
         # Find the function objects before forking. `gc.freeze` runs at the fork, and hides them
         # from `gc.get_objects`.
         self.functions = find_function_objects(self.calls.paths)
@@ -194,7 +194,9 @@ class Session:
             sys.settrace(self.calls)
             for item, failed in self.run_tests(tests.items):
                 now = time.process_time()
-                send((item.nodeid, failed, now - started, sorted(self.calls.take_called())))
+                send(
+                    (item.nodeid, failed, now - started, sorted(self.calls.take_called_functions()))
+                )
                 started = now
 
         if self.cache_file.exists():
@@ -213,13 +215,13 @@ class Session:
             tests.seconds[nodeid] = seconds
             tests.calls[nodeid] = {(module, function) for module, function in calls}
 
-    def job(
+    def make_mutant_job(
         self, tests: SuiteProfile, mutant: Mutant, path: str, seconds: float = float("inf")
     ) -> Job:
         """Return a job that swaps in one mutated function and runs the tests that call it."""
         items = tests.select_tests((mutant.module, mutant.function), seconds)
 
-        def run_trial(send: SendMessage) -> None:
+        def run_tests_with_mutant(send: SendMessage) -> None:
             try:
                 install_mutant(self.functions[path], mutant)
             except SyntaxError:
@@ -237,7 +239,7 @@ class Session:
                     return
             send((ENDED if items else NOT_REACHED, ""))
 
-        return Job(mutant, run_trial, BASELINE_CPU_S)
+        return Job(mutant, run_tests_with_mutant, BASELINE_CPU_S)
 
 
 def find_function_objects(paths: Iterable[str]) -> dict[str, list[FunctionType]]:

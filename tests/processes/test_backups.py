@@ -30,7 +30,7 @@ def test_restore_drops_sessions_and_never_reuses_ids() -> None:
     last_incarnation = world.incarnation_of(N1)
 
     world.directory = Directory(world.config, Directory.load(tables))
-    world.directory.restore(world.now, restoration.beyond(1), adopt=False)
+    world.directory.restore(world.now, restoration.revision_bound_at(1), adopt=False)
     state = world.state
     assert (dict(state.sessions), dict(state.holds), dict(state.answers)) == ({}, {}, {})
     assert state.meta.revision > late.revision
@@ -63,7 +63,7 @@ class StoredGroups:
         self._bytes[written["group"]] = self._file.read_bytes()
         return str(written["group"])
 
-    def unreadable_groups(self) -> list[str]:
+    def list_unreadable_groups(self) -> list[str]:
         """Return the groups that are unreadable or have the wrong contents."""
         return [group for group in self._bytes if not self._is_intact(group)]
 
@@ -102,12 +102,12 @@ def test_restore_recovers_all_groups_after_metadata_loss(
     wait_until(
         lambda: cli("ls", "--json").out.count('"group"') == 5, "all five groups are recovered"
     )
-    assert groups.unreadable_groups() == []
+    assert groups.list_unreadable_groups() == []
     groups.put("after it all", "n1")
-    assert groups.unreadable_groups() == []
+    assert groups.list_unreadable_groups() == []
 
 
-def test_restore_and_doctor_explain_foreign_metadata(
+def test_restore_and_doctor_explain_metadata_of_another_cluster(
     capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     cli, data = (
@@ -133,7 +133,7 @@ def test_restore_and_doctor_explain_foreign_metadata(
             shutil.rmtree(data)
 
 
-def test_restore_free_newer_drops_groups_after_the_backup(
+def test_restore_with_free_newer_flag_drops_groups_newer_than_backup(
     cluster: LocalCluster, capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
@@ -145,7 +145,7 @@ def test_restore_free_newer_drops_groups_after_the_backup(
     cli("restore", str(backup), "--free-newer")
     cluster.restart("directory")
     cluster.wait_ready()
-    assert groups.unreadable_groups() == [new]
+    assert groups.list_unreadable_groups() == [new]
 
 
 def test_directory_refuses_a_copied_metadata_folder(

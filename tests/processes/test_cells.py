@@ -12,7 +12,7 @@ from itertools import count
 import pytest
 
 import pinfold
-from pinfold.client.cells.routing import owner_of
+from pinfold.client.cells.routing import assign_token_to_cell
 from pinfold.core import commands as commands
 from pinfold.core.client.calls import Ask, Do
 from pinfold.core.ids import group_id
@@ -163,7 +163,7 @@ def test_list_evict_and_purge_cover_all_cells(fleet, client1, client2):
 
 @pytest.mark.parametrize("routing", ["consistent", "modulo", "range"])
 @pytest.mark.parametrize("by", ["request", "model", "layer", "group"])
-def test_clients_agree_on_the_owner_cell_without_searching(fleet, routing, by):
+def test_clients_route_a_key_to_the_same_cell_without_searching(fleet, routing, by):
     fields = [
         {"request": {"root": str(n)}, "model": {"model": str(n)}, "layer": {"layers": (n, n)}}
         for n in range(24)
@@ -197,7 +197,10 @@ def test_tenant_limits_are_set_in_every_cell(client1):
 def test_consistent_routing_moves_keys_only_to_a_new_cell():
     tokens = [n.to_bytes(2, "big") for n in range(2_000)]
     pairs = [
-        (owner_of(token, tuple("abc"), "consistent"), owner_of(token, tuple("abcd"), "consistent"))
+        (
+            assign_token_to_cell(token, tuple("abc"), "consistent"),
+            assign_token_to_cell(token, tuple("abcd"), "consistent"),
+        )
         for token in tokens
     ]
     assert {after for before, after in pairs if before != after} == {"d"}

@@ -45,7 +45,7 @@ def put_group(cache, size=100, **options):
 
 
 @contextmanager
-def takes_at_least(seconds):
+def assert_takes_at_least(seconds):
     started = time.monotonic()
     yield
     assert time.monotonic() - started >= seconds
@@ -67,11 +67,11 @@ def test_partition_also_blocks_shared_memory_reads(cluster, cache, a, b, one_way
 
 def test_latency_bandwidth_and_dns_faults_slow_reads(cluster, cache):
     key = put_group(cache, 300_000, node="n1")
-    with cluster.latency("n1", ms=150), takes_at_least(0.3):
+    with cluster.latency("n1", ms=150), assert_takes_at_least(0.3):
         cache.get_cache(key)
-    with cluster.limit_bandwidth("n1", bytes_per_s=1e6), takes_at_least(0.3):
+    with cluster.limit_bandwidth("n1", bytes_per_s=1e6), assert_takes_at_least(0.3):
         cache.get_cache(key)
-    with cluster.slow_dns("n1", ms=300), takes_at_least(0.3):
+    with cluster.slow_dns("n1", ms=300), assert_takes_at_least(0.3):
         cluster.connect().get_cache(key)
 
 
@@ -86,7 +86,7 @@ def test_hung_dns_lookup_does_not_stall_other_nodes(cluster, cache):
 
 def test_disk_faults_delay_or_block_ssd_reads(cluster, cache):
     slow, hung = (put_group(cache, node="n1", tier=pinfold.Tier.SSD) for _ in range(2))
-    with cluster.slow_disk("n1", ms=100), takes_at_least(0.1):
+    with cluster.slow_disk("n1", ms=100), assert_takes_at_least(0.1):
         cache.get_cache(slow)
     with cluster.hang_disk("n1"):
         with pytest.raises(pinfold.CallFailed):

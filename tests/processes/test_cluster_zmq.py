@@ -77,7 +77,7 @@ def retry_until_served(call: Callable[[], Any], description: str) -> Any:
     A circuit breaker may still be open after a peer was unreachable.
     """
 
-    def attempt() -> Any:
+    def try_call() -> Any:
         try:
             return call()
         except CallFailed as failed:
@@ -85,7 +85,7 @@ def retry_until_served(call: Callable[[], Any], description: str) -> Any:
                 raise
             return None
 
-    return wait_until(attempt, description)
+    return wait_until(try_call, description)
 
 
 def read_and_verify(cache: Connection, name: str) -> tuple[Tier, str]:
@@ -103,7 +103,7 @@ def load_tables(cluster: LocalCluster) -> dict[str, dict[Any, Any]]:
         return {table: rows for table, rows in store.load().items() if table != "meta"}
 
 
-def is_settled(record: GroupRecord) -> bool:
+def is_record_stable(record: GroupRecord) -> bool:
     return (
         record.group.state in (State.LOCAL, State.REMOTE)
         and len(record.copies) == 1
@@ -151,7 +151,7 @@ def test_killed_directory_recovers_all_records(cluster: LocalCluster, cache: Con
     cache.await_settled(make_key("moved"), moved.move)
     pinned = cache.pin_cache(make_key("kept"))
     wait_until(
-        lambda: all(map(is_settled, load_tables(cluster)["groups"].values())),
+        lambda: all(map(is_record_stable, load_tables(cluster)["groups"].values())),
         "no copy is retiring or being freed",
     )
     before = load_tables(cluster)
@@ -449,10 +449,10 @@ def test_cluster_processes_exit_when_their_parent_is_killed(tmp_path: Path) -> N
     pids = [int(pid) for pid in parent.stdout.split()]
     assert len(pids) == 2
 
-    def have_exited() -> bool:
+    def have_children_exited() -> bool:
         return not any(is_running(pid) for pid in pids)
 
-    wait_until(have_exited, "both children have exited")
+    wait_until(have_children_exited, "both children have exited")
 
 
 def is_running(pid: int) -> bool:

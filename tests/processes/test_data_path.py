@@ -139,13 +139,13 @@ def test_node_memory_stays_bounded_under_eight_writers():
         assert peak_rss_bytes() - idle < 160 * MIB
 
 
-def test_batch_longer_than_calls_max_is_fully_stored(cluster):
+def test_batch_larger_than_the_pending_call_limit_is_fully_stored(cluster):
     with pinfold.connect(cluster.endpoint, timeout_ms=60_000, calls_max=600) as cache:
         done = cache.store_chain([make_key(f"long/{at}") for at in range(1_500)], [[b"x"]] * 1_500)
     assert [each for each in done if isinstance(each, Exception)] == []
 
 
-def test_tail_of_a_timed_out_batch_definitely_fails(cluster):
+def test_unsent_puts_of_a_timed_out_batch_fail_without_effect(cluster):
     with connect(cluster) as cache:
         done = cache.put_many(
             [(make_key(f"late/{at}"), [b"x"]) for at in range(2_000)], timeout_ms=1

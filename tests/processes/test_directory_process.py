@@ -49,7 +49,7 @@ def disable_clock_based_ids(monkeypatch):
     """Make IDs independent of the clock, because the scripted messages contain fixed incarnation
     numbers.
     """
-    monkeypatch.setattr("pinfold.processes.directory.floor_at", lambda _now: 0)
+    monkeypatch.setattr("pinfold.processes.directory.revision_floor_at", lambda _now: 0)
 
 
 class FakeWire:
@@ -114,7 +114,7 @@ class RecordingStore(MemoryStore):
         self.commits.append(len(writes))
         return outcome
 
-    def open_counted(self) -> "RecordingStore":
+    def open_and_count(self) -> "RecordingStore":
         """Simulate opening the store: count the call, reopen the store after the first call, and
         return it.
         """
@@ -141,7 +141,7 @@ def run_directory(store: RecordingStore, wire: FakeWire, **settings: str) -> tup
         name if "." in name else f"directory.{name}": value for name, value in settings.items()
     }
     process = DirectoryProcess(
-        load(flags).settings, log, open_store=store.open_counted, make_wire=lambda _: wire
+        load(flags).settings, log, open_store=store.open_and_count, make_wire=lambda _: wire
     )
     exit_code = process.run()
     assert wire.closed == 1
@@ -164,7 +164,7 @@ def make_command(sequence: int, body: Any, session: int = 1) -> tuple[Peer, Any]
     return CLIENT_A, Command(CLIENT_A, SessionId(session), sequence, 1, body)
 
 
-def refusal_reasons(wire: FakeWire) -> list[str]:
+def list_refusal_reasons(wire: FakeWire) -> list[str]:
     return [
         response.answer.refusal.reason
         for _, response in wire.sent
@@ -194,7 +194,7 @@ def test_batch_shares_one_commit_before_any_response() -> None:
     assert len(wire.sent) == 9
 
 
-def test_directory_iteration_is_limited_to_batch_max() -> None:
+def test_directory_iteration_is_limited_to_the_maximum_batch_size() -> None:
     _, wire, store, _ = run_script(
         [[make_open_session(), *(make_command(n, commands.Ref(GROUP)) for n in range(1, 8))]],
         batch_max="4",
@@ -419,7 +419,7 @@ def test_directory_serves_queries_while_its_disk_is_full(monkeypatch: pytest.Mon
     wire = FakeWire([*while_full, *later], toggle_full_disk)
     exit_code, log_text = run_directory(store, wire)
     assert exit_code == 0
-    assert refusal_reasons(wire) == ["NotStored", "NotStored", "NotStored", "NoSpace"]
+    assert list_refusal_reasons(wire) == ["NotStored", "NotStored", "NotStored", "NoSpace"]
     responses = {
         message.token: message.answer
         for _, message in wire.sent
@@ -448,7 +448,7 @@ def test_full_directory_disk_refuses_creates_but_not_unpins() -> None:
     wire = FakeWire(script, refuse_second_commit)
     exit_code, _ = run_directory(store, wire)
     assert exit_code == 0
-    assert refusal_reasons(wire) == ["NotStored", "UnknownHold"]
+    assert list_refusal_reasons(wire) == ["NotStored", "UnknownHold"]
 
 
 def test_superseded_directory_exits_with_code_5() -> None:
@@ -474,7 +474,7 @@ def test_superseded_directory_answers_no_queries() -> None:
 
 
 @pytest.mark.parametrize("fault", [Fault.UNKNOWN_LOST, Fault.REFUSED])
-def test_directory_superseded_during_restart_does_not_reclaim(fault: Fault) -> None:
+def test_directory_superseded_while_restarting_its_term_exits(fault: Fault) -> None:
     store = RecordingStore()
     load = store.load
 
@@ -548,12 +548,12 @@ def test_unencodable_response_is_logged_and_serving_continues() -> None:
     )
     send = wire.send
 
-    def fail_send_to_a(target: str, message: Any) -> None:
+    def fail_send_to_client_a(target: str, message: Any) -> None:
         if target == CLIENT_A:
             raise MisuseError("Told can't be encoded: Integer value out of range")
         send(target, message)
 
-    wire.send = fail_send_to_a  # type: ignore[method-assign]
+    wire.send = fail_send_to_client_a  # type: ignore[method-assign]
     exit_code, log_text = run_directory(store, wire)
     assert exit_code == 0
     assert "Integer value out of range" in log_text
@@ -615,7 +615,7 @@ def test_session_rejects_commands_from_another_client() -> None:
         ]
     )
     # Client b has no session, so its CloseSession is not refused.
-    assert refusal_reasons(wire) == ["SessionEnded"] * 2
+    assert list_refusal_reasons(wire) == ["SessionEnded"] * 2
     assert {
         target for target, message in wire.sent if isinstance(message.answer, answers.Refused)
     } == {other}

@@ -24,7 +24,7 @@ from pinfold.verify.simulator.run import (
     generate_steps,
     run_steps,
 )
-from tests.support.zmq_harness import make_let_go, make_node_stat
+from tests.support.zmq_harness import make_guard_released_response, make_node_stat
 
 
 @contextmanager
@@ -89,7 +89,7 @@ def test_transport_creates_no_reference_cycles() -> None:
             answered = False
             while not answered:
                 for source, _ in server.poll(1):
-                    server.send(Peer(source), make_let_go(number))
+                    server.send(Peer(source), make_guard_released_response(number))
                 answered = bool(client.poll(1))
     assert found == []
 

@@ -28,7 +28,7 @@ from pinfold.settings.keys import (
     write_allowlist,
 )
 from pinfold.settings.sources import load
-from pinfold.transport.keys import public_key_of, strip_key
+from pinfold.transport.keys import public_key_of, strip_public_key
 from pinfold.transport.zmq import ClientWire
 from tests.support.processes import FAST, Cli, make_cli_runner, wait_until
 
@@ -266,7 +266,9 @@ def test_client_without_an_access_key_is_rejected(secured: SecuredCluster) -> No
     with pytest.raises(probe.NoAnswer, match="requires authentication"):
         probe.fetch_status(secured.cluster.endpoint, 300)
     with ClientWire("client/x") as wire:
-        wire.send(strip_key(secured.cluster.endpoint), requests.NodeStat(Peer("client/x"), "t"))
+        wire.send(
+            strip_public_key(secured.cluster.endpoint), requests.NodeStat(Peer("client/x"), "t")
+        )
         wait_until(
             lambda: wire.poll(20) or wire.counters.problems, "the directory rejects the client"
         )

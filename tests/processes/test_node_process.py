@@ -130,7 +130,7 @@ def test_node_refuses_a_missing_or_foreign_data_folder(tmp_path: Path) -> None:
         join_cluster(loop, "c2")
 
 
-def test_node_deletes_nothing_before_ownership_is_confirmed(tmp_path: Path) -> None:
+def test_node_deletes_no_file_until_the_disk_is_known_to_be_its_own(tmp_path: Path) -> None:
     """Damaged files are deleted, but only after the disk is known to belong to this node."""
     first, second = make_sample(1), make_sample(2)
     with open_node(tmp_path) as (loop, disk, _):
@@ -194,7 +194,7 @@ def test_unmounted_disk_gives_io_error_not_data_loss(tmp_path: Path) -> None:
             disk.load(sample.instance, sample.spec, sample.blocks)
 
 
-def test_node_keeps_foreign_entries_and_writes_private_files(tmp_path: Path) -> None:
+def test_node_keeps_unrelated_files_and_makes_its_own_files_private(tmp_path: Path) -> None:
     """A subfolder with the name of a block file is not deleted, and does not stop the node."""
     foreign = tmp_path / "n1" / "ssd" / "c0.9.0.part"
     with open_node(tmp_path) as (loop, disk, _):
@@ -221,7 +221,7 @@ class StuckExecutor:
         return False
 
 
-def test_ssd_tier_stays_open_for_a_running_worker(tmp_path: Path) -> None:
+def test_ssd_tier_stays_open_while_an_io_thread_is_running(tmp_path: Path) -> None:
     log = make_log("node", level="error")
     process = NodeProcess(load({"node.name": "n1", "node.data": str(tmp_path)}).settings, log)
     with ExitStack() as stack:
@@ -330,9 +330,7 @@ def test_stopping_node_flushes_memory_within_its_time_limit(after: int, lost: in
     assert wire.sent[-1].last
 
 
-def test_stopped_node_leaves_no_worker_threads(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stopped_node_leaves_no_io_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     create = ThreadedExecutor.__init__
 
     def init_with_worker(self, *arguments, **options):  # workers start on the first submit

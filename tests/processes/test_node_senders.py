@@ -184,7 +184,7 @@ def test_node_ignores_out_of_range_read_counts(
     )
     loop.run_once()
     assert loop.machine.state.reads == {COPY: 3}
-    assert loop.stats.flatten()["hits.DRAM"] == 3
+    assert loop.stats.flatten_metrics()["hits.DRAM"] == 3
 
 
 def test_node_accepts_blocks_only_from_the_fetch_source(loop: NodeLoop) -> None:

@@ -56,7 +56,7 @@ def test_backup_copied_over_the_store_is_refused(data_dir):
         open_store(data_dir)
 
 
-def test_restore_keeps_the_symlink_and_the_owner(data_dir, capfd):
+def test_restore_keeps_the_symlink_and_the_file_owner(data_dir, capfd):
     link, owner, before = (
         data_dir.with_name("link"),
         os.geteuid() or 65_534,
@@ -70,7 +70,7 @@ def test_restore_keeps_the_symlink_and_the_owner(data_dir, capfd):
     assert {file.name: file.stat().st_uid for file in data_dir.iterdir()} == {"data.mdb": owner}
     assert (data_dir.with_name("link.before-1") / "data.mdb").read_bytes() == before
     with open_store(link) as store:
-        assert store.term > restoration.beyond(1)
+        assert store.term > restoration.revision_bound_at(1)
 
 
 def test_restore_works_on_a_mount_point(data_dir):
@@ -82,13 +82,13 @@ def test_restore_works_on_a_mount_point(data_dir):
     )
     assert (data_dir / "before-1" / "data.mdb").exists()
     with open_store(data_dir) as store:
-        assert store.term > restoration.beyond(1)
+        assert store.term > restoration.revision_bound_at(1)
 
 
-def test_restore_after_flag_handles_a_clock_that_ran_ahead(data_dir, capfd):
+def test_restore_with_after_flag_handles_a_clock_that_ran_ahead(data_dir, capfd):
     cli, ahead = (
         make_cli_runner(capfd, ("restore", "--data", str(data_dir))),
-        restoration.beyond(int(time.time()) + 10**6),
+        restoration.revision_bound_at(int(time.time()) + 10**6),
     )
     with open_store(data_dir) as store:
         store.fence(ahead)
@@ -173,7 +173,7 @@ def test_directory_on_a_full_disk_serves_reads_and_recovers():
             assert cache.put_cache(make_cache_key(1), [b"kv"]).created
 
 
-def test_key_commands_keep_owner_mode_comments_and_symlink(tmp_path, capfd):
+def test_key_commands_keep_file_owner_mode_comments_and_symlink(tmp_path, capfd):
     cli, link, file, owner = (
         make_cli_runner(capfd, ("keys",)),
         tmp_path / "allowed",
@@ -202,7 +202,7 @@ def test_concurrent_key_commands_lose_no_change(tmp_path):
 
 
 @pytest.mark.processes
-def test_delayed_free_spares_an_adopted_object(capfd):
+def test_delayed_free_order_does_not_delete_an_adopted_object(capfd):
     values = {
         "node.dram": "8MiB",
         "node.ssd": "0",
@@ -246,7 +246,7 @@ def test_delayed_free_spares_an_adopted_object(capfd):
             )
 
 
-def test_deletion_in_progress_delays_the_store_fence(tmp_path):
+def test_shared_store_cannot_be_fenced_during_a_deletion(tmp_path):
     (tmp_path / "mark").touch()
     with fence.lock_fence(tmp_path, 0), pytest.raises(TierIo):
         fence.advance_fence(tmp_path, 0, 5)

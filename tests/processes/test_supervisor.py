@@ -33,12 +33,12 @@ def make_supervisor(cluster: Any, events: list[str]) -> Supervisor:
 def test_exited_process_is_restarted_after_a_delay() -> None:
     cluster, events = FakeCluster(), list[str]()
     supervisor = make_supervisor(cluster, events)
-    assert supervisor.restart_exited(100.0)
+    assert supervisor.restart_exited_processes(100.0)
     cluster.runs = False
-    assert supervisor.restart_exited(100.0)
-    assert supervisor.restart_exited(100.0 + RESTART_DELAY_S / 2)
+    assert supervisor.restart_exited_processes(100.0)
+    assert supervisor.restart_exited_processes(100.0 + RESTART_DELAY_S / 2)
     assert (cluster.starts, len(events)) == (0, 1)
-    assert supervisor.restart_exited(100.0 + RESTART_DELAY_S)
+    assert supervisor.restart_exited_processes(100.0 + RESTART_DELAY_S)
     assert (cluster.starts, len(events)) == (1, 1)
 
 
@@ -49,13 +49,13 @@ def test_restart_delay_grows_until_the_supervisor_gives_up() -> None:
     for attempt in [*range(RESTARTS_MAX), 0, *range(1, RESTARTS_MAX)]:
         now += STABLE_S if attempt == 0 else 0.0
         cluster.runs = False
-        assert supervisor.restart_exited(now)
+        assert supervisor.restart_exited_processes(now)
         now += RESTART_DELAY_S * 2**attempt
         starts = cluster.starts
-        assert supervisor.restart_exited(now - 0.01)
+        assert supervisor.restart_exited_processes(now - 0.01)
         assert cluster.starts == starts
-        assert supervisor.restart_exited(now)
+        assert supervisor.restart_exited_processes(now)
         assert cluster.starts == starts + 1
     cluster.runs = False
-    assert not supervisor.restart_exited(now)
+    assert not supervisor.restart_exited_processes(now)
     assert "keeps exiting" in events[-1]

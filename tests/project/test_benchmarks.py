@@ -12,30 +12,36 @@ from importlib import import_module
 import pytest
 
 from benchmarks import engine_load, full_cache, peers, show
-from benchmarks.measure import RunSize, SectionResult, Side, Slice, compare_sides
+from benchmarks.measure import (
+    MeasuredSystem,
+    RunSize,
+    SectionResult,
+    TimedInterval,
+    compare_systems,
+)
 
 TINY = RunSize(rounds=2, slice_s=0.01, cycles=64, transfers=1, groups=2_000, churn=200)
 
 
-def make_side(name: str, rates: list[int], order: list[str]) -> Side:
+def make_fake_benchmark_system(name: str, rates: list[int], order: list[str]) -> MeasuredSystem:
     """Return a fake system under test, whose timed runs take one second and report `rates` in
     order.
     """
     remaining = iter(rates)
 
-    def run_slice() -> Slice:
+    def run_timed_interval() -> TimedInterval:
         order.append(name)
-        return Slice(next(remaining), 1.0, [1_000])
+        return TimedInterval(next(remaining), 1.0, [1_000])
 
-    return Side(name, "nothing", run_slice)
+    return MeasuredSystem(name, "nothing", run_timed_interval)
 
 
-def test_benchmark_interleaves_sides_and_pairs_ratios() -> None:
+def test_benchmark_alternates_systems_and_computes_ratio_per_round() -> None:
     order: list[str] = []
-    line = compare_sides(
+    line = compare_systems(
         "x",
-        make_side("ours", [9, 10, 40, 30], order),
-        make_side("peer", [9, 20, 40, 90], order),
+        make_fake_benchmark_system("ours", [9, 10, 40, 30], order),
+        make_fake_benchmark_system("peer", [9, 20, 40, 90], order),
         rounds=3,
         bar=0.5,
     )
@@ -46,8 +52,10 @@ def test_benchmark_interleaves_sides_and_pairs_ratios() -> None:
     assert summary["ours"]["per_s"] == 30
 
 
-def test_benchmark_without_peer_reports_only_pinfold() -> None:
-    line = compare_sides("x", make_side("ours", [1, 2, 3], []), None, rounds=2, bar=0.5)
+def test_benchmark_without_comparison_system_reports_only_pinfold() -> None:
+    line = compare_systems(
+        "x", make_fake_benchmark_system("ours", [1, 2, 3], []), None, rounds=2, bar=0.5
+    )
     assert (line.to_json()["peer"], line.to_json()["met"], line.to_json()["ours"]["per_s"]) == (
         None,
         None,
@@ -59,7 +67,7 @@ def test_benchmark_without_peer_reports_only_pinfold() -> None:
 
 
 @pytest.mark.processes
-def test_engine_benchmark_counts_every_chunk_of_full_cache():
+def test_engine_benchmark_counts_chunks_with_empty_and_full_cache():
     chains = [[0, *range(8 * number + 1, 8 * number + 8)] for number in range(20)]
     empty, full = engine_load.replay_chains(engine_load.TCP, 128 << 10, 64, chains, 1, 60)
     assert (empty.counts["stored"], empty.counts["loaded"]) == (50, 6)
@@ -78,7 +86,7 @@ def test_engine_benchmark_counts_every_chunk_of_full_cache():
         ("growth", ""),
     ],
 )
-def test_benchmark_section_runs_and_names_missing_peer(
+def test_benchmark_section_runs_and_names_missing_comparison_system(
     section: str, missing: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(peers.shutil, "which", lambda _: None)

@@ -162,7 +162,7 @@ def test_core_imports_only_deterministic_modules() -> None:
     assert violations == []
 
 
-def test_heavy_library_has_one_importer_per_layer() -> None:
+def test_each_large_library_is_imported_by_one_module_per_layer() -> None:
     users: dict[tuple[str, str], set[str]] = {}
     for path in source_files(*PACKAGES):
         for _, module in list_imports(path):
@@ -184,7 +184,7 @@ def test_heavy_library_has_one_importer_per_layer() -> None:
     assert violations == {}
 
 
-def test_each_heavy_library_is_in_an_extra() -> None:
+def test_each_large_library_is_declared_in_a_package_extra() -> None:
     extras = PYPROJECT["project"]["optional-dependencies"]
     declared = {
         IMPORT_NAMES.get(found.group(), found.group())
@@ -269,7 +269,7 @@ def is_empty_body(body: list[ast.stmt]) -> bool:
 
 
 @pytest.mark.parametrize("pattern", [UNFINISHED, HOST_PATH], ids=["unfinished", "machine-path"])
-def test_no_unfinished_marker_or_host_path_remains(pattern: re.Pattern[str]) -> None:
+def test_no_file_has_unfinished_work_marker_or_developer_path(pattern: re.Pattern[str]) -> None:
     violations = [
         f"{relative_name(path)}:{number}: {line.strip()}"
         for path in text_files()

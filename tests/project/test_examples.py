@@ -45,7 +45,7 @@ def test_first_client_example_runs() -> None:
     exec(program, {})  # noqa: S102  # trusted code from the docs
 
 
-def test_client_example_hits_on_its_second_run(tmp_path: Path) -> None:
+def test_client_example_gets_cache_hit_on_its_second_run(tmp_path: Path) -> None:
     pytest.importorskip("torch", reason="the example needs torch: run `make torch`")
     text = (ROOT / "docs" / "client.md").read_text(encoding="utf-8")
     program = "import hashlib" + text.partition("```python\nimport hashlib")[2].partition("```")[

@@ -22,7 +22,7 @@ import pytest
 from pinfold.cli import main
 from pinfold.verify.checker.search import CheckOutcome, explore
 from pinfold.verify.course import toy_machine
-from pinfold.verify.course.lessons import LESSONS, Lesson, edit_status, package_folder
+from pinfold.verify.course.lessons import LESSONS, Lesson, detect_edit_status, package_folder
 from tests.support import precondition_page
 
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "learn"
@@ -102,7 +102,9 @@ def test_lesson_1_code_runs_and_quotes_real_source() -> None:
     assert [line for line in shown if line.strip() not in source] == []
 
 
-def test_late_write_deadlocks_lesson_1_shelf(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_write_deadlocks_the_toy_state_machine_of_lesson_1(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(toy_machine, "LATE", toy_machine.SCRIPT)
     found = explore(toy_machine.ShelfWorld())
     assert (found.outcome, found.what) == (
@@ -111,7 +113,7 @@ def test_late_write_deadlocks_lesson_1_shelf(monkeypatch: pytest.MonkeyPatch) ->
     )
 
 
-def test_learner_can_break_lesson_and_fix_it_differently(tmp_path: Path) -> None:
+def test_learn_command_accepts_an_alternative_fix_of_the_lesson_bug(tmp_path: Path) -> None:
     shutil.copytree(package_folder(), tmp_path / "pinfold")
     lesson = LESSONS[1]
     edited = tmp_path / "pinfold" / lesson.file
@@ -138,16 +140,18 @@ def test_learner_can_break_lesson_and_fix_it_differently(tmp_path: Path) -> None
     )
 
 
-def test_learn_refuses_to_break_a_modified_lesson(
+def test_learn_refuses_to_inject_bug_into_already_modified_code(
     monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
-    monkeypatch.setattr("pinfold.verify.course.lessons.edit_status", lambda lesson: ("broken", 1))
+    monkeypatch.setattr(
+        "pinfold.verify.course.lessons.detect_edit_status", lambda lesson: ("broken", 1)
+    )
     assert main(["learn", "3", "--broken"]) == 1
     assert "restore it first" in capsys.readouterr().err
 
 
 def test_learn_lists_lessons_and_rejects_bad_input(capsys: pytest.CaptureFixture[str]) -> None:
-    assert [edit_status(lesson)[0] for lesson in LESSONS] == ["whole"] * len(LESSONS)
+    assert [detect_edit_status(lesson)[0] for lesson in LESSONS] == ["whole"] * len(LESSONS)
     assert main(["learn", "--json"]) == 0
     assert [lesson["page"] for lesson in json.loads(capsys.readouterr().out)] == [
         f"docs/learn/{each.name}.md" for each in LESSONS

@@ -143,7 +143,7 @@ def test_chaos_example_passes_with_the_wheel(wheel: Path, tmp_path: Path) -> Non
     assert run.returncode == 0, run.stdout
 
 
-def test_wheel_can_check_its_shipped_worlds(wheel: Path, tmp_path: Path) -> None:
+def test_model_checker_runs_a_bundled_world_from_the_wheel(wheel: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path)
     run = subprocess.run(
@@ -189,7 +189,7 @@ def run_python(*arguments: str, **environment: str) -> subprocess.CompletedProce
 
 
 @pytest.mark.parametrize("library", ["click", "zmq", "lmdb", "msgspec", "numpy"])
-def test_missing_library_error_names_the_extra(library: str, tmp_path: Path) -> None:
+def test_missing_library_error_names_the_extra_to_install(library: str, tmp_path: Path) -> None:
     command = "node" if library == "numpy" else "directory"
     script = (
         f"import sys; sys.modules[{library!r}] = None\n"
@@ -208,7 +208,9 @@ def test_missing_library_error_names_the_extra(library: str, tmp_path: Path) -> 
     ("command", "code", "expected"),
     [("--help", 0, "  doctor "), ("config show", 0, "[node]"), ("doctor", 1, "fail  lmdb")],
 )
-def test_help_config_and_doctor_need_only_click(command: str, code: int, expected: str) -> None:
+def test_help_config_and_doctor_commands_need_only_click(
+    command: str, code: int, expected: str
+) -> None:
     script = (
         f"import sys; sys.modules.update(dict.fromkeys({[*EXTRAS][1:]}))\n"
         f"from pinfold.cli import main\nsys.exit(main({command.split()}))"
@@ -222,7 +224,7 @@ def test_package_version_matches_pyproject() -> None:
     assert pinfold.__version__ == PYPROJECT["project"]["version"]
 
 
-def test_extras_are_documented_and_included_in_all() -> None:
+def test_extras_are_documented_and_included_in_the_all_extra() -> None:
     extras = PYPROJECT["project"]["optional-dependencies"]
 
     def included_extras(name: str) -> set[str]:

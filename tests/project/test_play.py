@@ -105,7 +105,7 @@ def address(request) -> Iterator[str]:
 
 @pytest.mark.processes
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="chromium is not on the PATH")
-def test_playground_steps_shares_url_and_finds_violation(address: str) -> None:
+def test_playground_can_step_share_state_by_url_and_find_a_violation(address: str) -> None:
     result = run_node_script("page.mjs", address, str(shutil.which("chromium")))
     assert result["errors"] == []
     assert len(result["story"]) == 5

@@ -112,7 +112,7 @@ def test_public_return_types_are_exported():
     )
 
 
-def test_help_groups_commands_and_truncates_no_summary():
+def test_cli_help_lists_commands_in_sections_with_full_summaries():
     top, *others = walk_cli_contexts()
     sections = top.get_help().split("Commands:\n")[1:]
     assert len(sections) > 1
@@ -142,7 +142,7 @@ def test_example_configuration_loads(tmp_path):
     assert load(flags={}, environment={}, file=file).settings.node.dram_bytes == 8 * 2**30
 
 
-def test_setting_disabled_by_zero_accepts_zero():
+def test_settings_documented_as_disabled_by_zero_accept_zero():
     described = [key for key in SETTINGS if "0 disables" in key.help]
     assert SCHEMA["node"]["scrub"] in described
     assert [key.path for key in described if key.low] == []

@@ -20,7 +20,7 @@ from pinfold.settings.units import format_duration, format_size, parse_duration_
 
 
 @pytest.fixture
-def file(tmp_path: Path) -> Path:
+def config_file(tmp_path: Path) -> Path:
     return tmp_path / "pinfold.toml"
 
 
@@ -33,15 +33,15 @@ def load_error_message(*arguments: object, **options: object) -> str:
     return str(caught.value)
 
 
-def test_setting_sources_follow_precedence_and_keep_origin(file: Path) -> None:
+def test_settings_follow_source_precedence_and_record_their_source(config_file: Path) -> None:
     """The order is flags, environment, file, defaults. Each value records its origin."""
-    file.write_text(
+    config_file.write_text(
         '[client]\ntimeout = "4s"\nlease = "40s"\nattempt = "400ms"\n[directory]\nwindow = 64\n'
     )
     config = load(
         {"client.timeout": "2s"},
         {"PINFOLD_CLIENT_TIMEOUT": "3s", "PINFOLD_CLIENT_LEASE": "30s"},
-        file,
+        config_file,
     )
     client_config = config.settings.client_config(Peer("client/a"), "boot")
     assert (
@@ -52,14 +52,17 @@ def test_setting_sources_follow_precedence_and_keep_origin(file: Path) -> None:
     ) == (2_000, 30_000, 400, 20)
     assert config.origins["client.timeout"] == "--timeout"
     assert config.origins["client.lease"] == "PINFOLD_CLIENT_LEASE"
-    assert config.origins["client.attempt"] == str(file)
+    assert config.origins["client.attempt"] == str(config_file)
     assert config.origins["client.backoff"] == "default"
     assert config.settings.directory_config().window == 64
 
 
-def test_config_file_can_be_set_by_the_environment(file: Path) -> None:
-    file.write_text("[directory]\nwindow = 7\n")
-    assert load(environment={"PINFOLD_CONFIG": str(file)}).settings.directory_config().window == 7
+def test_config_file_can_be_set_by_the_environment(config_file: Path) -> None:
+    config_file.write_text("[directory]\nwindow = 7\n")
+    assert (
+        load(environment={"PINFOLD_CONFIG": str(config_file)}).settings.directory_config().window
+        == 7
+    )
 
 
 def test_every_core_config_field_is_a_setting_or_derived() -> None:
@@ -68,7 +71,7 @@ def test_every_core_config_field_is_a_setting_or_derived() -> None:
         assert fields - {key.field for key in SCHEMA[section].values()} <= PROCESS_FIELDS
 
 
-def test_config_round_trips_through_toml(file: Path) -> None:
+def test_config_round_trips_through_toml(config_file: Path) -> None:
     flags = {
         "directory.eviction": "lfu",
         "directory.spill": "true",
@@ -80,11 +83,11 @@ def test_config_round_trips_through_toml(file: Path) -> None:
         "client.lease": "1500ms",
     }
     config = load(flags)
-    file.write_text(config.to_toml())
-    reloaded = load(file=file)
+    config_file.write_text(config.to_toml())
+    reloaded = load(file=config_file)
     assert reloaded.settings == config.settings
-    file.write_text(config.to_toml(only_set=False))
-    assert load(file=file).settings == config.settings
+    config_file.write_text(config.to_toml(only_set=False))
+    assert load(file=config_file).settings == config.settings
     assert config.settings.client_limits["degradation"] is Degradation.RECOMPUTE
 
 
@@ -111,16 +114,18 @@ def test_listed_settings_use_human_readable_values() -> None:
     assert rows["directory.checks"] == ("true", "default")
 
 
-def test_unknown_setting_suggests_the_nearest_name(file: Path) -> None:
-    file.write_text("[directory]\nwindw = 7\n")
+def test_unknown_setting_suggests_the_nearest_name(config_file: Path) -> None:
+    config_file.write_text("[directory]\nwindw = 7\n")
     assert (
-        load_error_message(file=file)
-        == f"{file} [directory]: unknown key 'windw'; did you mean 'window'?"
+        load_error_message(file=config_file)
+        == f"{config_file} [directory]: unknown key 'windw'; did you mean 'window'?"
     )
-    file.write_text("[directry]\nwindow = 7\n")
-    assert "unknown section 'directry'; did you mean 'directory'?" in load_error_message(file=file)
-    file.write_text('[stores.shared]\npath = "/kv"\ncapcity = "1GiB"\n')
-    assert "unknown key 'capcity'; did you mean 'capacity'?" in load_error_message(file=file)
+    config_file.write_text("[directry]\nwindow = 7\n")
+    assert "unknown section 'directry'; did you mean 'directory'?" in load_error_message(
+        file=config_file
+    )
+    config_file.write_text('[stores.shared]\npath = "/kv"\ncapcity = "1GiB"\n')
+    assert "unknown key 'capcity'; did you mean 'capacity'?" in load_error_message(file=config_file)
     assert "did you mean 'PINFOLD_NODE_DRAM'?" in load_error_message(
         environment={"PINFOLD_NODE_DRM": "8MiB"}
     )
@@ -164,13 +169,13 @@ def test_unrelated_environment_variables_are_ignored() -> None:
         ("timeout = {}", "not a table"),
     ],
 )
-def test_invalid_setting_value_error_states_the_expectation(
-    file: Path, line: str, expected: str
+def test_invalid_setting_value_error_describes_the_valid_values(
+    config_file: Path, line: str, expected: str
 ) -> None:
-    file.write_text(f"[client]\n{line}\n")
-    message = load_error_message(file=file)
+    config_file.write_text(f"[client]\n{line}\n")
+    message = load_error_message(file=config_file)
     assert expected in message
-    assert str(file) in message
+    assert str(config_file) in message
 
 
 @pytest.mark.parametrize(
@@ -221,21 +226,21 @@ def test_directory_config_rejects_invalid_values(wrong: dict[str, Any], message:
         DirectoryConfig(**wrong)
 
 
-def test_unreadable_config_file_gives_a_one_line_error(file: Path) -> None:
+def test_unreadable_config_file_gives_a_one_line_error(config_file: Path) -> None:
     assert (
-        load_error_message(file=file)
-        == f"cannot read the configuration {file}: No such file or directory"
+        load_error_message(file=config_file)
+        == f"cannot read the configuration {config_file}: No such file or directory"
     )
-    file.write_text("[client\n")
-    assert f"{file} is not TOML" in load_error_message(file=file)
-    file.write_bytes(b"\xff\xfd")
-    assert f"{file} is not TOML" in load_error_message(file=file)
-    file.write_text("client = 3\n")
-    assert "client must be a table" in load_error_message(file=file)
-    file.write_text("[stores]\nshared = 3\n")
-    assert "stores.shared must be a table" in load_error_message(file=file)
-    file.write_text('[stores.shared]\ncapacity = "1GiB"\n')
-    assert "store 'shared' needs a path" in load_error_message(file=file)
+    config_file.write_text("[client\n")
+    assert f"{config_file} is not TOML" in load_error_message(file=config_file)
+    config_file.write_bytes(b"\xff\xfd")
+    assert f"{config_file} is not TOML" in load_error_message(file=config_file)
+    config_file.write_text("client = 3\n")
+    assert "client must be a table" in load_error_message(file=config_file)
+    config_file.write_text("[stores]\nshared = 3\n")
+    assert "stores.shared must be a table" in load_error_message(file=config_file)
+    config_file.write_text('[stores.shared]\ncapacity = "1GiB"\n')
+    assert "store 'shared' needs a path" in load_error_message(file=config_file)
 
 
 @pytest.mark.parametrize(
@@ -316,7 +321,7 @@ def test_cli_handles_a_full_disk_or_closed_pipe_on_stdout(
     assert capsys.readouterr().err == ("pinfold: No space left on device\n" if is_full else "")
 
 
-def test_named_store_enables_spilling_by_default():
+def test_configuring_a_shared_store_enables_spilling_by_default():
     named = {"stores": "nfs=/mnt/kv"}
     found = [
         load(flags).settings.directory_config().spill
@@ -325,5 +330,5 @@ def test_named_store_enables_spilling_by_default():
     assert found == [False, True, False]
 
 
-def test_default_low_watermark_follows_a_lowered_high_one():
+def test_lowering_high_watermark_lowers_default_low_watermark():
     assert load({"node.high_percent": "85"}).settings.node.low_percent == 83

@@ -39,15 +39,15 @@ GRACE_MS: Final = 3_400
 BACKOFF_MS: Final = 10
 
 
-def set_up_local(harness: DirectoryHarness) -> None:
+def set_up_local_group(harness: DirectoryHarness) -> None:
     harness.put("A")
 
 
-def set_up_writing(harness: DirectoryHarness) -> None:
+def set_up_group_being_written(harness: DirectoryHarness) -> None:
     harness.create("A")
 
 
-def set_up_rewritten(harness: DirectoryHarness) -> None:
+def set_up_rewritten_group(harness: DirectoryHarness) -> None:
     """Write the group again while a pinned old copy still exists."""
     harness.put("A")
     harness.pin("A")
@@ -55,29 +55,29 @@ def set_up_rewritten(harness: DirectoryHarness) -> None:
     harness.create("A", N2)
 
 
-def set_up_replicated(harness: DirectoryHarness) -> None:
+def set_up_replicated_group(harness: DirectoryHarness) -> None:
     harness.put("A")
     harness.add_replica("A", N2)
 
 
 def set_up_absent_owner(harness: DirectoryHarness) -> None:
     """Make a replica the only readable copy of a referenced group."""
-    set_up_replicated(harness)
+    set_up_replicated_group(harness)
     harness.ref("A")
     harness.expire_node_lease(N1)
 
 
-def set_up_moving_out(harness: DirectoryHarness) -> None:
+def set_up_move_between_nodes(harness: DirectoryHarness) -> None:
     harness.put("A")
     harness.start_move("A", N2)
 
 
 def set_up_move_with_replica(harness: DirectoryHarness) -> None:
-    set_up_replicated(harness)
+    set_up_replicated_group(harness)
     harness.execute(commands.Move(A, N3))
 
 
-def set_up_moved(harness: DirectoryHarness) -> None:
+def set_up_moved_group(harness: DirectoryHarness) -> None:
     """Complete a move, which leaves the source RETIRING."""
     harness.put("A")
     harness.move_and_commit("A", N2)
@@ -89,26 +89,26 @@ def set_up_moved_while_pinned(harness: DirectoryHarness) -> None:
     harness.move_and_commit("A", N2, allow_pinned=True)
 
 
-def set_up_uploaded(harness: DirectoryHarness) -> None:
+def set_up_group_moved_to_store(harness: DirectoryHarness) -> None:
     """Move the group to the shared store, which leaves the source RETIRING."""
     harness.put("A")
     harness.move_and_commit("A", STORE)
 
 
-def set_up_remote(harness: DirectoryHarness) -> None:
-    set_up_uploaded(harness)
+def set_up_group_only_in_store(harness: DirectoryHarness) -> None:
+    set_up_group_moved_to_store(harness)
     source = harness.state.copies[A][0].id
     harness.advance(GRACE_MS + 500)
     harness.report_freed(source)
 
 
 def set_up_remote_with_replica(harness: DirectoryHarness) -> None:
-    set_up_remote(harness)
+    set_up_group_only_in_store(harness)
     harness.add_replica("A", N2)
 
 
-def set_up_moving_in(harness: DirectoryHarness) -> None:
-    set_up_remote(harness)
+def set_up_move_from_store(harness: DirectoryHarness) -> None:
+    set_up_group_only_in_store(harness)
     harness.start_move("A", N3)
 
 
@@ -119,17 +119,17 @@ def set_up_moving_in_with_replica(harness: DirectoryHarness) -> None:
 
 def set_up_second_move(harness: DirectoryHarness) -> None:
     """Start a move to a third node while the first source is still RETIRING."""
-    set_up_moved(harness)
+    set_up_moved_group(harness)
     harness.now += BACKOFF_MS
     harness.start_move("A", N3)
 
 
-def set_up_returning_source(harness: DirectoryHarness) -> None:
+def set_up_source_on_rejoined_node(harness: DirectoryHarness) -> None:
     """Leave a move's RETIRING source on a node that rejoins after the authoritative copy is lost.
 
     The authoritative copy is in the shared store, and is lost while the group is moving to a node.
     """
-    set_up_uploaded(harness)
+    set_up_group_moved_to_store(harness)
     harness.expire_node_lease(N1)
     harness.start_move("A", N3)
     harness.send_report(
@@ -160,7 +160,7 @@ def set_up_pending_replica(harness: DirectoryHarness) -> None:
 
 
 def set_up_remote_pending_replica(harness: DirectoryHarness) -> None:
-    set_up_remote(harness)
+    set_up_group_only_in_store(harness)
     harness.execute(commands.Replicate(A, N2))
 
 
@@ -174,7 +174,7 @@ def set_up_moving_in_pending_replica(harness: DirectoryHarness) -> None:
     harness.execute(commands.Move(A, N3))
 
 
-def set_up_evicting(harness: DirectoryHarness) -> None:
+def set_up_group_being_evicted(harness: DirectoryHarness) -> None:
     harness.put("A")
     harness.execute(commands.Evict(A))
 
@@ -185,37 +185,37 @@ def set_up_evicting_pinned_source(harness: DirectoryHarness) -> None:
     harness.execute(commands.Evict(A))
 
 
-def set_up_evicted(harness: DirectoryHarness) -> None:
-    set_up_evicting(harness)
+def set_up_evicted_group(harness: DirectoryHarness) -> None:
+    set_up_group_being_evicted(harness)
     harness.report_freed(harness.state.copies[A][0].id)
 
 
 SHAPES: Final[tuple[Callable[[DirectoryHarness], None], ...]] = (
-    set_up_local,
-    set_up_writing,
-    set_up_rewritten,
-    set_up_replicated,
+    set_up_local_group,
+    set_up_group_being_written,
+    set_up_rewritten_group,
+    set_up_replicated_group,
     set_up_absent_owner,
-    set_up_moving_out,
+    set_up_move_between_nodes,
     set_up_move_with_replica,
-    set_up_moved,
+    set_up_moved_group,
     set_up_moved_while_pinned,
-    set_up_uploaded,
-    set_up_remote,
+    set_up_group_moved_to_store,
+    set_up_group_only_in_store,
     set_up_remote_with_replica,
-    set_up_moving_in,
+    set_up_move_from_store,
     set_up_moving_in_with_replica,
     set_up_pending_replica,
     set_up_remote_pending_replica,
     set_up_moving_out_pending_replica,
     set_up_moving_in_pending_replica,
     set_up_second_move,
-    set_up_returning_source,
+    set_up_source_on_rejoined_node,
     set_up_moving_in_lost_source,
     set_up_moving_out_lost_source,
-    set_up_evicting,
+    set_up_group_being_evicted,
     set_up_evicting_pinned_source,
-    set_up_evicted,
+    set_up_evicted_group,
 )
 
 

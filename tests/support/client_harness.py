@@ -111,7 +111,7 @@ class ClientHarness:
             if isinstance(command.body, kind):
                 return command
 
-    def none_sent(self, kind: type) -> bool:
+    def has_no_sent_message(self, kind: type) -> bool:
         """Return whether no message or command body of `kind` is waiting in `sent`."""
         found = [
             message
@@ -131,7 +131,7 @@ class ClientHarness:
     def refuse_command(self, command: commands.Command, reason: str, **changes: Any) -> None:
         self.answer_command(command, answers.Refused(Refusal(reason, **changes), 1))
 
-    def refuse_at_node(self, request: Any, reason: str, **changes: Any) -> None:
+    def refuse_node_request(self, request: Any, reason: str, **changes: Any) -> None:
         self.step(
             requests.NodeRefused(
                 NodeName("n1"), request.token, request.copy, Refusal(reason, **changes)

@@ -205,7 +205,9 @@ class DirectoryHarness:
             self.config, Directory.load(tables) if tables else Directory.blank("hand")
         )
         self.restores += 1
-        ready = self.directory.restore(self.now, restoration.beyond(self.restores), adopt=adopt)
+        ready = self.directory.restore(
+            self.now, restoration.revision_bound_at(self.restores), adopt=adopt
+        )
         self.store.fence(self.state.meta.term)
         self._commit(ready)
         self._check_durable()

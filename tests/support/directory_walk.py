@@ -136,7 +136,7 @@ class DirectoryWalk:
             (12, self.deliver_order),
             (12, self.finish_random_job),
             (12, self.deliver_report),
-            (25, self.make_progress),
+            (25, self.deliver_messages_and_finish_jobs),
             (2, self.lose_copy),
             (6, self.send_heartbeats),
             (3, self.queue_random_inventory),
@@ -375,7 +375,7 @@ class DirectoryWalk:
         """Build the inventory entry of a verified copy, including its spec."""
         return InventoryEntry(copy, Condition.VERIFIED, manifest, tier, 2, self.specs[copy])
 
-    def make_progress(self) -> None:
+    def deliver_messages_and_finish_jobs(self) -> None:
         """Run a few rounds that deliver messages in flight and complete most pending copies."""
         for _ in range(6):
             self.deliver_order()
@@ -442,7 +442,7 @@ class DirectoryWalk:
     def send_heartbeats(self) -> None:
         for node in self.nodes.values():
             if not node.cut_off:
-                self.heartbeat_or_register(node)
+                self.send_heartbeat_or_register(node)
 
     def queue_random_inventory(self) -> None:
         node = self.nodes[self.random.choice(NODES)]
@@ -478,7 +478,7 @@ class DirectoryWalk:
             if held.condition is Condition.RESERVED and not held.job and not held.store:
                 self.queue_report(node, reports.CopyFailed(copy, Reason.FAILED))
 
-    def heartbeat_or_register(self, node: NodeStub, last: bool = False) -> None:
+    def send_heartbeat_or_register(self, node: NodeStub, last: bool = False) -> None:
         if node.incarnation:
             address = Peer(f"node/{node.name}")
             self.harness.step(
@@ -505,12 +505,12 @@ class DirectoryWalk:
     def reconnect_node(self) -> None:
         node = self.nodes[self.random.choice(NODES)]
         node.cut_off = False
-        self.heartbeat_or_register(node)
+        self.send_heartbeat_or_register(node)
 
     def reboot_node(self) -> None:
         node = self.nodes[self.random.choice(NODES)]
         if self.random.random() < 0.5 and not node.cut_off:
-            self.heartbeat_or_register(node, last=True)
+            self.send_heartbeat_or_register(node, last=True)
         node.boot += 1
         node.held.clear()
         node.cut_off = False
@@ -566,7 +566,7 @@ class DirectoryWalk:
         harness.tick(500)
         harness.send_request(commands.KeepAlive(CLIENT, "renew", session_to_keep))
         for node in self.nodes.values():
-            self.heartbeat_or_register(node)
+            self.send_heartbeat_or_register(node)
             self.route_messages()
             self.queue_inventory(node)
             for copy in list(node.held):

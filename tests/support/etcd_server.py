@@ -38,7 +38,7 @@ class EtcdServer:
                 for command in self.commands
             ]
         with closing(EtcdClient(self.urls, "/", retry_period_s=60, **self.options)) as etcd:
-            etcd.read_view(b"ready")
+            etcd.read_prefix_snapshot(b"ready")
         return self
 
     def kill(self):

@@ -130,21 +130,25 @@ class FakeCluster:
         def make_response(answer: Any) -> answers.Answered:
             return answers.Answered(0, 1, message.session, message.sequence, answer)
 
-        def refuse_unapplied(reason: str) -> answers.Answered:
+        def refuse_without_applying(reason: str) -> answers.Answered:
             return make_response(answers.Refused(Refusal(reason), self.revision))
 
         if session is None:
-            return refuse_unapplied("SessionEnded")
+            return refuse_without_applying("SessionEnded")
         if message.sequence <= session["applied"]:
             stored = session["answers"].get(message.sequence)
-            return make_response(stored) if stored is not None else refuse_unapplied("AlreadyDone")
+            return (
+                make_response(stored)
+                if stored is not None
+                else refuse_without_applying("AlreadyDone")
+            )
         if self.overloaded:
             self.overloaded -= 1
-            return refuse_unapplied("Overloaded")
+            return refuse_without_applying("Overloaded")
         if message.sequence >= message.low + self.window:
-            return refuse_unapplied("WindowFull")
+            return refuse_without_applying("WindowFull")
         if message.sequence != session["applied"] + 1:
-            return refuse_unapplied("Early")
+            return refuse_without_applying("Early")
         session["low"] = max(session["low"], message.low)
         for sequence in [number for number in session["answers"] if number < session["low"]]:
             del session["answers"][sequence]

@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from pinfold.core.directory.records import table
 from pinfold.core.errors import REFUSALS
-from pinfold.verify.coverage import all_events, all_preconditions
+from pinfold.verify.coverage import list_event_names, list_precondition_names
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "specs" / "coverage.md"
@@ -113,13 +113,13 @@ TABLE_HEADINGS: Final = {
 }
 
 
-def list_items(kind: str) -> list[str]:
+def list_coverage_items(kind: str) -> list[str]:
     """Return all transitions, preconditions, refusal reasons or events, as selected by `kind`."""
     if kind == "rows":
         return [transition.name for transition in table.TRANSITIONS]
     if kind == "checks":
-        return all_preconditions()
-    return list(REFUSALS) if kind == "reasons" else all_events()
+        return list_precondition_names()
+    return list(REFUSALS) if kind == "reasons" else list_event_names()
 
 
 def unreachable_reason(item: str) -> str:
@@ -129,7 +129,7 @@ def unreachable_reason(item: str) -> str:
     )
 
 
-def reached_by_tests() -> dict[str, dict[str, list[str]]]:
+def measure_test_coverage() -> dict[str, dict[str, list[str]]]:
     """Run the tests in `AREAS`, and return the test areas that cover each item, by kind and item.
 
     An item is a transition, precondition, refusal reason or event. For a refusal reason, the list
@@ -184,7 +184,7 @@ def reached_by_tests() -> dict[str, dict[str, list[str]]]:
     return found
 
 
-def reached_by_model_checker(document: dict[str, Any]) -> dict[str, dict[str, str]]:
+def summarize_model_checker_coverage(document: dict[str, Any]) -> dict[str, dict[str, str]]:
     """Return the model checker's coverage of each transition, precondition, refusal and event.
 
     The result is by kind and item. Each value has the number of worlds that reach the item, and the
@@ -263,7 +263,7 @@ def format_page(
     sections: list[str] = []
     for kind in KINDS:
         title, head, _ = TABLE_HEADINGS[kind]
-        names = list_items(kind)
+        names = list_coverage_items(kind)
         by_checker = [item for item in names if explored[kind].get(item)]
         by_tests = [item for item in names if tested[kind].get(item)]
         unreachable = [item for item in names if item not in by_tests and unreachable_reason(item)]
@@ -283,14 +283,14 @@ def format_page(
 
 def main(arguments: list[str]) -> None:
     if arguments:
-        explored = reached_by_model_checker(json.loads(Path(arguments[0]).read_text()))
+        explored = summarize_model_checker_coverage(json.loads(Path(arguments[0]).read_text()))
     else:
         current = read_page()
         explored = {
             kind: {item: cell for item, (cell, _) in current[kind].items() if cell != "-"}
             for kind in KINDS
         }
-    sys.stdout.write(format_page(explored, reached_by_tests()))
+    sys.stdout.write(format_page(explored, measure_test_coverage()))
 
 
 if __name__ == "__main__":

@@ -37,8 +37,8 @@ from pinfold.core.ids import (
     manifest_hash,
 )
 from pinfold.core.node import Node
-from pinfold.core.node.invariants import check_links_monotonic, check_node
-from pinfold.core.node.state import NodeConfig, TierRoom, tier_usage
+from pinfold.core.node.invariants import check_fencing_tokens_monotonic, check_node
+from pinfold.core.node.state import NodeConfig, TierRoom, get_tier_usage
 
 BLOCK = 16
 LAYOUT = Layout()
@@ -121,7 +121,7 @@ class NodeHarness:
         before = self.node.state.copy()
         ready = self.node.step(event, self.now)
         check_node(self.node.state, self.node.config)
-        check_links_monotonic(before, self.node.state)
+        check_fencing_tokens_monotonic(before, self.node.state)
         assert ready.persist == ()
         self.sent += [(send.target, send.message) for send in ready.send]
         self.replies += [(reply.target, reply.message) for reply in ready.reply]
@@ -271,7 +271,7 @@ class NodeHarness:
         copy = instance.copy if instance is not None else make_copy_id(0)
         return self.step(events.WorkFailed(operation.job, copy, reason, "by the test"))
 
-    def complete_all(self) -> None:
+    def complete_all_io(self) -> None:
         while self.operations:
             self.complete_io(next(iter(self.operations.values())))
 
@@ -287,13 +287,13 @@ class NodeHarness:
     def put(self, copy: CopyId, name: str, blocks: int = 2, tier: Tier = Tier.DRAM) -> None:
         """Reserve, write and seal a copy. Storage operations of other copies stay pending."""
         self.reserve(copy, name, blocks, tier)
-        self.step_and_complete(make_write(copy, name, range(blocks)))
-        self.step_and_complete(
+        self.step_and_complete_io(make_write(copy, name, range(blocks)))
+        self.step_and_complete_io(
             requests.EndWrite(WRITER, f"end {copy}", copy, manifest_of(name, blocks))
         )
         assert reports.Sealed(copy, manifest_of(name, blocks)) in self.reported_facts()
 
-    def step_and_complete(self, event: Any) -> None:
+    def step_and_complete_io(self, event: Any) -> None:
         """Deliver an event, and complete the storage operations that it starts.
 
         `CloneInstance` operations, which copy data between tiers, stay pending.
@@ -303,13 +303,13 @@ class NodeHarness:
                 self.complete_io(operation)
 
     def read(self, copy: CopyId, *blocks: int) -> requests.Blocks:
-        self.step_and_complete(make_read(copy, *blocks))
+        self.step_and_complete_io(make_read(copy, *blocks))
         answer = self.replies[-1][1]
         assert isinstance(answer, requests.Blocks), answer
         return answer
 
-    def tier_fills(self) -> tuple[reports.TierFill, ...]:
-        return tier_usage(self.node.state)
+    def usage_by_tier(self) -> tuple[reports.TierFill, ...]:
+        return get_tier_usage(self.node.state)
 
     def used_slots(self, tier: Tier = Tier.DRAM) -> int:
         return self.node.state.slots[tier].used

@@ -20,7 +20,7 @@ from pinfold.core.directory.records import table, transitions
 from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world, world_names
-from pinfold.verify.coverage import all_preconditions, record_coverage
+from pinfold.verify.coverage import list_precondition_names, record_coverage
 from pinfold.verify.mutants.patching import Patcher
 from tests.support.machine_coverage import UNREACHABLE
 
@@ -82,7 +82,7 @@ def explore_world(world: str) -> SearchResult:
     return explore(World(load_world(world)).packed, states_max=STATES_MAX)
 
 
-def find_refusing_worlds() -> dict[str, list[str]]:
+def find_worlds_failing_preconditions() -> dict[str, list[str]]:
     """Map each precondition to the worlds tagged "fast" in which it fails, smallest first."""
     found: dict[str, list[tuple[int, str]]] = {check: [] for check in precondition_refusals()}
     for world in world_names():
@@ -110,7 +110,7 @@ def explain_unreachable(check: str) -> str:
 
     Return "" unless `UNREACHABLE` has a reason for every transition that uses the precondition.
     """
-    uses = [name for name in all_preconditions() if name.endswith(f": {check}")]
+    uses = [name for name in list_precondition_names() if name.endswith(f": {check}")]
     why = [
         next(
             (f"none: {why}" for pattern, why in UNREACHABLE.items() if fnmatchcase(name, pattern)),
@@ -122,7 +122,7 @@ def explain_unreachable(check: str) -> str:
 
 
 if __name__ == "__main__":
-    refusing_worlds = find_refusing_worlds()
+    refusing_worlds = find_worlds_failing_preconditions()
     rows = [
         find_counterexample(check, refusal, refusing_worlds[check])
         for check, refusal in precondition_refusals().items()

@@ -66,7 +66,7 @@ Cli = Callable[..., CliResult]
 def make_cli_runner(capfd: pytest.CaptureFixture[str], leading_args: Sequence[str] = ()) -> Cli:
     """Return a function that runs the CLI in this process, as in `cli("ls", "--json")`."""
 
-    def cli(*arguments: str, code: int | None = 0) -> CliResult:
+    def run_cli(*arguments: str, code: int | None = 0) -> CliResult:
         capfd.readouterr()
         exit_code = main([*leading_args, *arguments])
         out, err = capfd.readouterr()
@@ -75,7 +75,7 @@ def make_cli_runner(capfd: pytest.CaptureFixture[str], leading_args: Sequence[st
         assert "Traceback" not in err
         return result
 
-    return cli
+    return run_cli
 
 
 def wait_until(condition: Callable[[], Any], description: str, wait_s: float = WAIT_S) -> Any:

@@ -305,7 +305,7 @@ def gather_record_facts(
 MISSING_COPY = CopyBefore(0, proof_view.FREEING, 0, 0, 0, 0, False, False)
 
 
-def build_copy_before(record: Record, copy: Copy | None) -> CopyBefore:
+def build_copy_view_before_step(record: Record, copy: Copy | None) -> CopyBefore:
     if copy is None:
         return MISSING_COPY
     pins = record.state.pinned.get(copy.id, 0)
@@ -329,10 +329,10 @@ def build_views(
     Each view is paired with the copies, other than the affected one, that it includes.
     """
     others = [other_copy for other_copy in record.copies if other_copy.id != copy.id]
-    base = _base_view_fields(transition, record, copy, facts)
+    base = _build_common_view_fields(transition, record, copy, facts)
     arbitrary: list[Copy | None] = [*others] or [None]
     shown: list[tuple[proof_view.View, tuple[Copy | None, ...]]] = [
-        (AnyView(**base, other=build_copy_before(record, shown_copy)), (shown_copy,))
+        (AnyView(**base, other=build_copy_view_before_step(record, shown_copy)), (shown_copy,))
         for shown_copy in arbitrary
     ]
     group = record.group
@@ -345,15 +345,15 @@ def build_views(
     target = next((other_copy for other_copy in others if other_copy.id == group.target), None)
     named = Named(
         **base,
-        authority_copy=build_copy_before(record, authority),
-        promote_copy=build_copy_before(record, promote),
-        target_copy=build_copy_before(record, target),
+        authority_copy=build_copy_view_before_step(record, authority),
+        promote_copy=build_copy_view_before_step(record, promote),
+        target_copy=build_copy_view_before_step(record, target),
     )
     shown.append((named, (authority, promote, target)))
     return shown
 
 
-def _base_view_fields(
+def _build_common_view_fields(
     transition: Transition, record: Record, copy: Copy, facts: Facts
 ) -> dict[str, Any]:
     group = record.group
@@ -398,11 +398,11 @@ def _base_view_fields(
         "has_capacity": facts.room,
         "at_target": facts.at_target,
         "gone": facts.gone,
-        "copy": build_copy_before(record, copy),
+        "copy": build_copy_view_before_step(record, copy),
     }
 
 
-def build_record_after(
+def build_record_view_after_step(
     transition: Transition,
     view: proof_view.View,
     shown: tuple[Copy | None, ...],

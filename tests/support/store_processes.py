@@ -19,14 +19,14 @@ def print_line(*values: object) -> None:
     print(*values, flush=True)
 
 
-def hold_writer_lock(folder: str) -> None:
+def open_for_writing_and_wait(folder: str) -> None:
     """Open the store for writing, print "open", and wait until stdin closes."""
     with LmdbStore(folder, KIT_SCHEMA):
         print_line("open")
         sys.stdin.read()
 
 
-def hold_read_scan(folder: str) -> None:
+def start_scan_and_wait(folder: str) -> None:
     """Read the first record of a scan, print "reads", and wait to be killed."""
     with LmdbStore(folder, KIT_SCHEMA, readonly=True) as store:
         scan = store.scan()
@@ -35,7 +35,7 @@ def hold_read_scan(folder: str) -> None:
         sys.stdin.read()
 
 
-def usurp_term(folder: str, term: int) -> None:
+def claim_term_without_lock(folder: str, term: int) -> None:
     """Delete the store's lock file, open the store as a second writer, and claim `term`.
 
     This simulates a lock file that was deleted manually, or a file system without locks.
@@ -127,9 +127,9 @@ def open_without_permission(folder: str) -> None:
 
 
 COMMANDS = {
-    "hold": hold_writer_lock,
-    "look": hold_read_scan,
-    "usurp": usurp_term,
+    "hold": open_for_writing_and_wait,
+    "look": start_scan_and_wait,
+    "usurp": claim_term_without_lock,
     "stream": commit_forever,
     "fill": fill_to_size_limit,
     "fork": fork_with_open_store,

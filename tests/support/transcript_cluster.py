@@ -125,7 +125,9 @@ class TranscriptCluster(VirtualTime):
             ]
         )
         self.directory = Directory(self.config, state)
-        self.begin_term(self.directory, self.directory.restore(self.now, restoration.beyond(1)))
+        self.begin_term(
+            self.directory, self.directory.restore(self.now, restoration.revision_bound_at(1))
+        )
 
     def begin_term(self, directory: Directory, ready: Ready) -> None:
         self.store.fence(directory.state.meta.term)
@@ -309,7 +311,7 @@ class TranscriptCluster(VirtualTime):
             return True
         return self.complete_next_operation() or self.fire_due_alarms()
 
-    def _scheduled_times(self) -> list[int]:
+    def _iter_scheduled_times(self) -> list[int]:
         return [alarm for alarm in self.alarms.values() if alarm is not None]
 
 

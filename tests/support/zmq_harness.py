@@ -38,7 +38,7 @@ def make_node_stat(number: int = 0) -> requests.NodeStat:
     return requests.NodeStat(Peer("client/a"), str(number))
 
 
-def make_let_go(number: int) -> requests.LetGo:
+def make_guard_released_response(number: int) -> requests.LetGo:
     return requests.LetGo(NodeName("n"), str(number), number)
 
 
@@ -73,7 +73,7 @@ def poll_until(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
     return received
 
 
-def at_least_messages(count: int) -> Callable[[list[Any]], bool]:
+def make_message_count_condition(count: int) -> Callable[[list[Any]], bool]:
     return lambda received: len(received) >= count
 
 

@@ -341,14 +341,14 @@ def test_decoder_cannot_execute_received_code() -> None:
         decode_message([b"cos\nsystem\n(S'touch marker'\ntR."])
 
 
-def test_control_message_round_trips_outside_registry() -> None:
+def test_handshake_message_round_trips_though_not_in_type_registry() -> None:
     assert decode_message(encode_message(Hello("client/a", "1"), "client/a"))[1] == Hello(
         "client/a", "1"
     )
     assert "Hello" not in MESSAGE_TYPES
 
 
-def test_order_round_trip_keeps_body_class() -> None:
+def test_decoded_order_keeps_the_class_of_its_body() -> None:
     order = orders.Order(0, 1, 2, 3, orders.Free(COPY))
     assert decode_message(encode_message(order, "directory/0")) == ("directory/0", order)
 

@@ -30,7 +30,7 @@ def make_wire_and_port(**options: Any) -> tuple[InprocWire, Port]:
     return wire, wire.port("a")
 
 
-def is_balanced(wire: InprocWire) -> bool:
+def are_all_messages_counted(wire: InprocWire) -> bool:
     """Return whether the counters account for every message that was sent or duplicated."""
     counters = wire.counters
     return (
@@ -49,7 +49,7 @@ def deliver_tokens(wire: InprocWire, now_ms: int = 10**9) -> list[int]:
     return [int(delivery.message.token) for delivery in wire.deliver_until(now_ms)]
 
 
-def test_faultless_wire_delivers_at_once_and_in_order() -> None:
+def test_transport_without_faults_delivers_at_once_and_in_order() -> None:
     wire, a = make_wire_and_port()
     for number in range(100):
         a.send("b", make_stat(number))
@@ -91,7 +91,7 @@ def test_wire_faults_occur_at_configured_rates() -> None:
     assert len(arrived) == 5_000 - counters.lost + counters.duplicated
     overtaken = sum(later < earlier for earlier, later in itertools.pairwise(arrived))
     assert overtaken > 500
-    assert is_balanced(wire)
+    assert are_all_messages_counted(wire)
 
 
 def test_each_link_has_own_faults_and_random_stream() -> None:
@@ -113,34 +113,34 @@ def test_each_link_has_own_faults_and_random_stream() -> None:
 def test_one_way_partition_blocks_one_direction() -> None:
     wire, a = make_wire_and_port()
     b = wire.port("c")
-    wire.cut("a", "c", one_way=True)
+    wire.partition_peers("a", "c", one_way=True)
     a.send("c", make_stat(1))
     b.send("a", make_stat(2))
     assert deliver_tokens(wire) == [2]
-    wire.heal("c", "a")
+    wire.heal_partition("c", "a")
     a.send("c", make_stat(3))
     assert deliver_tokens(wire) == [3]
-    assert (wire.counters.cut, is_balanced(wire)) == (1, True)
+    assert (wire.counters.cut, are_all_messages_counted(wire)) == (1, True)
 
 
 def test_partition_drops_new_and_in_flight_messages() -> None:
     wire, a = make_wire_and_port(faults=Faults(delay_ms=(5, 5)))
     wire.port("c")
     a.send("b", make_stat(1))
-    wire.cut("b", "a")
+    wire.partition_peers("b", "a")
     a.send("b", make_stat(2))
     a.send("c", make_stat(3))
     assert deliver_tokens(wire, 50) == [3]
     assert wire.counters.cut == 2
     assert a.unreachable() == []  # a partition is not reported to the sender
-    wire.heal("a", "b")
+    wire.heal_partition("a", "b")
     a.send("b", make_stat(4))
     assert deliver_tokens(wire, 100) == [4]
-    wire.cut("a", "b")
-    wire.heal_all()
+    wire.partition_peers("a", "b")
+    wire.heal_all_partitions()
     a.send("b", make_stat(5))
     assert deliver_tokens(wire, 200) == [5]
-    assert is_balanced(wire)
+    assert are_all_messages_counted(wire)
 
 
 def test_dropped_messages_do_not_advance_the_clock() -> None:
@@ -148,7 +148,7 @@ def test_dropped_messages_do_not_advance_the_clock() -> None:
     a.send("b", make_stat(1))
     wire.set_faults("a", "b", Faults(delay_ms=(500, 500)))
     a.send("b", make_stat(2))
-    wire.cut("a", "b")
+    wire.partition_peers("a", "b")
     assert wire.deliver_until(10) == []
     assert wire.now_ms == 10
 
@@ -166,7 +166,7 @@ def test_missing_peer_is_reported_unreachable_once() -> None:
     wire.port("b")
     a.send("b", make_stat(9))
     assert deliver_tokens(wire, 0) == [9]
-    assert is_balanced(wire)
+    assert are_all_messages_counted(wire)
 
 
 def test_duplicate_port_name_is_refused() -> None:
@@ -175,14 +175,14 @@ def test_duplicate_port_name_is_refused() -> None:
         wire.port("a")
 
 
-def test_full_wire_refuses_and_reports_unreachable() -> None:
+def test_full_transport_refuses_sends_and_reports_peer_unreachable() -> None:
     wire, a = make_wire_and_port(limits=Limits(in_flight_max=3))
     for number in range(5):
         a.send("b", make_stat(number))
     assert wire.counters.refused_full == 2
     assert [event.peer for event in a.unreachable()] == ["b"]
     assert deliver_tokens(wire) == [0, 1, 2]
-    assert is_balanced(wire)
+    assert are_all_messages_counted(wire)
 
 
 def test_dispatch_runs_handlers_and_stops_livelock() -> None:
@@ -310,9 +310,9 @@ def test_wire_counts_every_message_and_time_is_monotonic(
             case "next":
                 wire.deliver_next()
             case "cut":
-                wire.cut("a", "b")
+                wire.partition_peers("a", "b")
             case "heal":
-                wire.heal("a", "b")
+                wire.heal_partition("a", "b")
             case "remove" if not is_removed:
                 wire.remove("b")
                 is_removed = True
@@ -320,4 +320,4 @@ def test_wire_counts_every_message_and_time_is_monotonic(
                 wire.port("b")
                 is_removed = False
         assert wire.now_ms >= before
-        assert is_balanced(wire)
+        assert are_all_messages_counted(wire)

@@ -92,7 +92,7 @@ def describe_decoded(decode: Any, data: Any) -> str:
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
-def test_packer_matches_plain_form(kind: type) -> None:
+def test_packer_agrees_with_reference_pack_and_unpack(kind: type) -> None:
     packer = Packer(kind)
 
     @settings(max_examples=5)
@@ -196,10 +196,10 @@ def test_added_fields_take_no_bytes_until_set():
         == ExtendedMessage(1)
         == unpack(ExtendedMessage, (1,))
     )
-    test_packer_matches_plain_form(ExtendedMessage)
+    test_packer_agrees_with_reference_pack_and_unpack(ExtendedMessage)
 
 
-def test_only_tolerant_packer_ignores_trailing_fields():
+def test_packer_ignores_extra_trailing_fields_only_in_tolerant_mode():
     data = Packer(ExtendedMessage).encode(ExtendedMessage(1, inner=OldMessage(2)))
     assert Packer(OldMessage, Dialect.TOLERANT).decode(data) == OldMessage(1)
     with pytest.raises(PlainError):

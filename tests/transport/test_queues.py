@@ -25,7 +25,7 @@ from pinfold.transport.queues import (
     QueuedTotal,
     build_payload_frames,
     copy_if_borrowed,
-    pack_part_header,
+    pack_payload_frame_header,
     parse_payload_frame,
 )
 
@@ -108,14 +108,17 @@ def test_outbox_batches_up_to_size_and_count_limits() -> None:
 
 
 def test_only_valid_payload_frames_are_parsed() -> None:
-    assert parse_payload_frame(memoryview(pack_part_header(3, 2**40) + b"frame")) == (
+    assert parse_payload_frame(memoryview(pack_payload_frame_header(3, 2**40) + b"frame")) == (
         3,
         2**40,
         b"frame",
     )
-    for head in (b"", b"PF and so on", b"XX" + pack_part_header(1, 1)[2:]):
+    for head in (b"", b"PF and so on", b"XX" + pack_payload_frame_header(1, 1)[2:]):
         assert parse_payload_frame(memoryview(head)) is None
-    for malformed in (pack_part_header(1, 1)[:-1], b"PP\x63" + pack_part_header(1, 1)[3:]):
+    for malformed in (
+        pack_payload_frame_header(1, 1)[:-1],
+        b"PP\x63" + pack_payload_frame_header(1, 1)[3:],
+    ):
         with pytest.raises(BadBytes):
             parse_payload_frame(memoryview(malformed))
 
@@ -123,15 +126,15 @@ def test_only_valid_payload_frames_are_parsed() -> None:
 def test_identities_and_connections_map_one_to_one() -> None:
     table, alive = InboundTable(LIMITS, QueuedTotal()), {b"1", b"2", b"3"}
 
-    def admit(identity, routing_id):
+    def admit_connection(identity, routing_id):
         return table.admit_peer(identity, routing_id, alive.__contains__)[0]
 
-    assert admit("a", b"1") == ""
-    assert admit("a", b"1") == ""
-    assert admit("a", b"2") == "IdentityTaken"
-    assert admit("b", b"1") == "WrongSource"
+    assert admit_connection("a", b"1") == ""
+    assert admit_connection("a", b"1") == ""
+    assert admit_connection("a", b"2") == "IdentityTaken"
+    assert admit_connection("b", b"1") == "WrongSource"
     alive.discard(b"1")
-    assert admit("a", b"2") == ""
+    assert admit_connection("a", b"2") == ""
     inbound = table.find_by_identity("a")
     assert inbound is not None
     assert inbound.routing_id == b"2"
@@ -181,7 +184,7 @@ def test_message_is_assembled_from_frames_in_order() -> None:
 
 def test_assembler_drops_and_counts_broken_sequences() -> None:
     envelope, frames = make_frames(b"a" * 2_000, b"b" * 600)
-    for frame in (frames[1], pack_part_header(1, 8) + frames[0][PART_HEADER_BYTES:]):
+    for frame in (frames[1], pack_payload_frame_header(1, 8) + frames[0][PART_HEADER_BYTES:]):
         counters = Counters()
         assembler = Assembler(LIMITS, counters)
         assembler.begin_message("c", "a", envelope, 0)
@@ -205,9 +208,9 @@ def test_partial_messages_are_bounded_in_bytes_and_time() -> None:
     assembler.begin_message("c", "a", large, 0)
     with pytest.raises(Oversize, match="assembly_bytes_max"):
         assembler.begin_message("d", "a", large, 0)
-    assembler.drop_expired(99)
+    assembler.drop_expired_messages(99)
     assert counters.incomplete == 0
-    assembler.drop_expired(100)
+    assembler.drop_expired_messages(100)
     assert counters.incomplete == 1
     half, _ = make_frames(*[b"x" * 8 * KIB] * 4)
     assembler.begin_message("d", "a", half, 0)
@@ -237,7 +240,7 @@ def test_link_repeats_hello_until_matching_welcome() -> None:
     assert link.detect_timeout(1_000) is None
 
 
-def test_silent_server_fails_only_after_unanswered_hello() -> None:
+def test_silent_server_times_out_only_after_an_unanswered_hello() -> None:
     link = make_link()
     link.on_connected("1", 0)
     assert link.on_welcome("1", 0)
@@ -276,7 +279,7 @@ def test_unresponsive_link_times_out_and_can_recover(connected: bool, state: Lin
     assert link.on_welcome("2", 200)
 
 
-def test_link_tolerates_only_identity_clash_briefly() -> None:
+def test_link_has_a_grace_period_only_for_identity_taken_rejections() -> None:
     link = make_link()
     link.on_connected("1", 0)
     taken = Reject("1", "IdentityTaken", "")

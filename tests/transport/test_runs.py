@@ -18,8 +18,8 @@ from pinfold.transport.runs import allocate_private_buffers
 from pinfold.transport.zmq import ServerWire
 from tests.support.zmq_harness import (
     COPY,
-    at_least_messages,
     client_fixture,  # noqa: F401
+    make_message_count_condition,
     make_node_stat,
     poll_until,
     server_fixture,  # noqa: F401
@@ -37,7 +37,7 @@ def make_write(token, *data):
 def connect_direct(client, server):
     """Connect the client to the server, and return its direct socket."""
     client.send(server.address, make_node_stat())
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     return client._links[server.address][0].direct
 
 
@@ -60,13 +60,14 @@ def test_zero_copy_writes_arrive_on_any_connection(server, client):
     for each in sent:
         client.lend(server.address, each)
     assert [
-        message for _, message in poll_until(client, server, until=at_least_messages(len(sent)))
+        message
+        for _, message in poll_until(client, server, until=make_message_count_condition(len(sent)))
     ] == sent
 
 
 @direct
 @pytest.mark.parametrize("reclaimed", [False, True])
-def test_borrowed_buffer_is_copied_only_when_reclaimed(server, client, reclaimed):
+def test_borrowed_buffer_is_copied_only_when_the_caller_takes_it_back(server, client, reclaimed):
     connect_direct(client, server)
     block = bytearray(32 * MIB)
     client.lend(server.address, make_write(1, block))
@@ -74,12 +75,12 @@ def test_borrowed_buffer_is_copied_only_when_reclaimed(server, client, reclaimed
     if reclaimed:
         client.reclaim(server.address, "1")
     block[-1] = 1
-    ((_, message),) = poll_until(client, server, until=at_least_messages(1))
+    ((_, message),) = poll_until(client, server, until=make_message_count_condition(1))
     assert message.data[0][-1] == (not reclaimed)
 
 
 @direct
-def test_full_sink_applies_backpressure_without_loss(server, client):
+def test_receiver_without_buffers_applies_backpressure_without_loss(server, client):
     sink_calls = []
     server.sink = lambda *args: sink_calls.append(args)
     sent = make_write(1, os.urandom(MIB) * 32)
@@ -87,11 +88,11 @@ def test_full_sink_applies_backpressure_without_loss(server, client):
     assert poll_until(client, server, until=lambda _: len(sink_calls) > 20) == []
     assert client._links[server.address][0].direct.unsent > 0
     server.sink = allocate_private_buffers
-    assert poll_until(client, server, until=at_least_messages(1)) == [("client/a", sent)]
+    assert poll_until(client, server, until=make_message_count_condition(1)) == [("client/a", sent)]
 
 
 @same_host
-def test_shared_blocks_bypass_socket_and_get_unmapped(shared_memory_server, client):
+def test_blocks_in_shared_memory_bypass_the_socket_and_are_unmapped(shared_memory_server, client):
     def list_mapping_permissions():
         return [
             line.split()[1]
@@ -110,7 +111,9 @@ def test_shared_blocks_bypass_socket_and_get_unmapped(shared_memory_server, clie
         client.lend(shared_memory_server.address, each)
     assert [
         message
-        for _, message in poll_until(client, shared_memory_server, until=at_least_messages(3))
+        for _, message in poll_until(
+            client, shared_memory_server, until=make_message_count_condition(3)
+        )
     ] == sent
     assert shared_memory_server.counters.bytes_received < 110_000
     assert sorted(list_mapping_permissions()) == ["r--s", "rw-s"]
@@ -120,7 +123,7 @@ def test_shared_blocks_bypass_socket_and_get_unmapped(shared_memory_server, clie
 
 @same_host
 @pytest.mark.parametrize("fault", ["sealed", "outside", "descriptor", "sizes"])
-def test_invalid_write_run_closes_only_its_connection(shared_memory_server, client, fault):
+def test_invalid_write_batch_closes_only_its_connection(shared_memory_server, client, fault):
     region, pipe = shared_buffer(MIB).obj, connect_direct(client, shared_memory_server)
     with open(os.memfd_create("unsealed"), "wb") as unsealed:
         unsealed.truncate(MIB)
@@ -152,6 +155,6 @@ def test_stalled_sender_is_dropped_when_others_wait(wires, client, monkeypatch):
     client.poll(0)
     poll_until(server, until=lambda _: server.incoming_writes())
     other.lend(server.address, make_write(2, bytes(MIB)))
-    assert [source for source, _ in poll_until(other, server, until=at_least_messages(1))] == [
-        "client/b"
-    ]
+    assert [
+        source for source, _ in poll_until(other, server, until=make_message_count_condition(1))
+    ] == ["client/b"]

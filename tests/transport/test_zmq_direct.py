@@ -20,10 +20,10 @@ from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (
     SHORT_TIMEOUTS,
     WAIT_S,
-    at_least_messages,
     client_fixture,  # noqa: F401
     make_blocks,
-    make_let_go,
+    make_guard_released_response,
+    make_message_count_condition,
     make_node_stat,
     poll_until,
     server_fixture,  # noqa: F401
@@ -45,7 +45,7 @@ def test_proxied_address_uses_no_direct_socket(wires: Callable[..., Any]) -> Non
     proxy_address = server.address.replace("127.0.0.1", "localhost")
     client.send(server.address, make_node_stat(1))
     other.send(proxy_address, make_node_stat(2))
-    poll_until(client, other, server, until=at_least_messages(2))
+    poll_until(client, other, server, until=make_message_count_condition(2))
     (direct_link, _), (proxied_link, _) = (
         client._links[server.address],
         other._links[Peer(proxy_address)],
@@ -63,7 +63,7 @@ def test_client_without_descriptors_falls_back_to_zmq(
 ) -> None:
     monkeypatch.setattr(direct.socket, "socket", raise_emfile)
     client.send(server.address, make_node_stat(1))
-    assert poll_until(client, server, until=at_least_messages(1)) == [
+    assert poll_until(client, server, until=make_message_count_condition(1)) == [
         ("client/a", make_node_stat(1))
     ]
 
@@ -116,7 +116,8 @@ def test_blocked_direct_port_falls_back_without_loss(
         for number in range(5):
             client.send(server.address, make_blocks(number, bytes(1 << 20)))
         assert [
-            message.token for _, message in poll_until(client, server, until=at_least_messages(5))
+            message.token
+            for _, message in poll_until(client, server, until=make_message_count_condition(5))
         ] == [str(number) for number in range(5)]
     assert not client.unreachable()
     ((link, _),) = client._links.values()
@@ -130,7 +131,7 @@ def test_direct_socket_is_retried_after_server_restart(wires: Callable[..., Any]
     server._selector.unregister(server._tcp_listener.fileno())
     server._tcp_listener.close()
     client.send(server.address, make_node_stat(1))
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     ((link, dealer),) = client._links.values()
     assert link.direct is None
     dealer.host = "192.0.2.1"  # the address that the server's name resolved to earlier
@@ -145,12 +146,12 @@ def test_direct_socket_is_retried_after_server_restart(wires: Callable[..., Any]
 def test_caller_may_modify_blocks_after_send(server: ServerWire, client: ClientWire) -> None:
     """The part that does not fit into the kernel's socket buffer is copied."""
     client.send(server.address, make_node_stat())
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     lent = [bytearray(b"a" * (8 << 20)) for _ in range(3)]
     client.send(server.address, make_blocks(1, *lent))
     for block in lent:
         block[:] = b"b" * len(block)
-    ((_, message),) = poll_until(client, server, until=at_least_messages(1))
+    ((_, message),) = poll_until(client, server, until=make_message_count_condition(1))
     assert [set(bytes(block)) for block in message.data] == [{ord("a")}] * 3
 
 
@@ -185,7 +186,7 @@ def test_blackholed_direct_socket_falls_back_to_zmq(wires: Callable[..., Any]) -
     """
     server, client = wires(ServerWire), wires(ClientWire, "client/a")
     client.send(server.address, make_node_stat(1))
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     ((link, _),), (inbound,) = client._links.values(), server._inbound.list_links()
     old = inbound.direct
     assert link.direct is not None
@@ -197,26 +198,28 @@ def test_blackholed_direct_socket_falls_back_to_zmq(wires: Callable[..., Any]) -
     client.send(server.address, make_node_stat(2))
     poll_until(client, server, until=lambda _: client.unreachable())
     client.send(server.address, make_node_stat(3))
-    assert poll_until(client, server, until=at_least_messages(1)) == [
+    assert poll_until(client, server, until=make_message_count_condition(1)) == [
         ("client/a", make_node_stat(3))
     ]
-    server.send("client/a", make_let_go(1))
-    assert poll_until(client, server, until=at_least_messages(1)) == [
-        (server.address, make_let_go(1))
+    server.send("client/a", make_guard_released_response(1))
+    assert poll_until(client, server, until=make_message_count_condition(1)) == [
+        (server.address, make_guard_released_response(1))
     ]
     assert inbound.direct is not old
 
 
 @pytest.mark.parametrize("wires", ["near"], indirect=True)
-def test_new_hello_on_direct_socket_closes_it_once(server: ServerWire, client: ClientWire) -> None:
+def test_second_hello_closes_direct_socket_and_client_recovers(
+    server: ServerWire, client: ClientWire
+) -> None:
     client.send(server.address, make_node_stat())
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     pipe = client._links[server.address][0].direct
     assert pipe is not None
     pipe.send(bytes(encode_message(Hello(client.name, "another"), client.name)[0]))
     poll_until(client, server, until=lambda _: pipe.is_closed)
     client.send(server.address, make_node_stat(1))
-    assert poll_until(client, server, until=at_least_messages(1)) == [
+    assert poll_until(client, server, until=make_message_count_condition(1)) == [
         (client.name, make_node_stat(1))
     ]
 
@@ -259,12 +262,12 @@ def test_ipv6_works_in_both_directions(wires: Callable[..., Any], client: Client
         pytest.skip("this host has no IPv6")
     server = wires(ServerWire, "tcp://[::1]:0")
     client.send(server.address, make_node_stat(1))
-    assert poll_until(client, server, until=at_least_messages(1)) == [
+    assert poll_until(client, server, until=make_message_count_condition(1)) == [
         ("client/a", make_node_stat(1))
     ]
-    server.send("client/a", make_let_go(1))
-    assert poll_until(client, server, until=at_least_messages(1)) == [
-        (server.address, make_let_go(1))
+    server.send("client/a", make_guard_released_response(1))
+    assert poll_until(client, server, until=make_message_count_condition(1)) == [
+        (server.address, make_guard_released_response(1))
     ]
     pipe = client._links[server.address][0].direct
     assert pipe is None or pipe.socket.family == socket.AF_INET6

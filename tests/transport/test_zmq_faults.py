@@ -24,18 +24,18 @@ from pinfold.core.ids import Peer
 from pinfold.transport.base import MIB, IdentityTaken, MisuseError, WireBusy, WireClosed
 from pinfold.transport.codec import decode_message, encode_message, pack_batch, split_batch
 from pinfold.transport.envelope import VERSION, Hello, Reject, Welcome
-from pinfold.transport.queues import PART_HEADER_BYTES, pack_part_header
+from pinfold.transport.queues import PART_HEADER_BYTES, pack_payload_frame_header
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (
     COPY,
     LONG_TIMEOUTS,
     SHORT_TIMEOUTS,
     WAIT_S,
-    at_least_messages,
     client_fixture,  # noqa: F401
     connect_raw_dealer,
     make_blocks,
-    make_let_go,
+    make_guard_released_response,
+    make_message_count_condition,
     make_node_stat,
     poll_until,
     server_fixture,  # noqa: F401
@@ -50,7 +50,7 @@ def test_duplicate_client_identity_is_refused(
 ) -> None:
     first, second = wires(ClientWire, "client/a"), wires(ClientWire, "client/a")
     first.send(server.address, make_node_stat(1))
-    poll_until(first, server, until=at_least_messages(1))
+    poll_until(first, server, until=make_message_count_condition(1))
     second.send(server.address, make_node_stat(2))
     with pytest.raises(IdentityTaken, match="another client is connected as client/a"):
         poll_until(
@@ -60,10 +60,10 @@ def test_duplicate_client_identity_is_refused(
             until=lambda received: any(message == make_node_stat(2) for _, message in received),
         )
     for number in range(20):
-        server.send("client/a", make_let_go(number))
-    assert len(poll_until(server, first, until=at_least_messages(20))) == 20
+        server.send("client/a", make_guard_released_response(number))
+    assert len(poll_until(server, first, until=make_message_count_condition(20))) == 20
     first.send(server.address, make_node_stat(3))
-    assert poll_until(first, server, until=at_least_messages(1)) == [
+    assert poll_until(first, server, until=make_message_count_condition(1)) == [
         ("client/a", make_node_stat(3))
     ]
 
@@ -71,11 +71,11 @@ def test_duplicate_client_identity_is_refused(
 def test_closed_client_frees_its_identity(server: ServerWire, wires: Callable[..., Any]) -> None:
     first = wires(ClientWire, "client/a")
     first.send(server.address, make_node_stat(1))
-    poll_until(first, server, until=at_least_messages(1))
+    poll_until(first, server, until=make_message_count_condition(1))
     first.close()
     second = wires(ClientWire, "client/a")
     second.send(server.address, make_node_stat(2))
-    assert poll_until(second, server, until=at_least_messages(1)) == [
+    assert poll_until(second, server, until=make_message_count_condition(1)) == [
         ("client/a", make_node_stat(2))
     ]
 
@@ -96,7 +96,7 @@ def test_peer_of_another_store_is_rejected_with_remedy(wires: Callable[..., Any]
     assert [event.peer for event in foreign_client.unreachable()] == [server.address]
     assert server.counters.problems == {"WrongStore": 1}
     new_client.send(server.address, make_node_stat(2))
-    assert poll_until(server, new_client, until=at_least_messages(1)) == [
+    assert poll_until(server, new_client, until=make_message_count_condition(1)) == [
         ("client/n", make_node_stat(2))
     ]
     # The client learns the store ID from the Welcome, so that it can detect a replaced store.
@@ -110,7 +110,9 @@ def test_connection_is_bound_to_handshake_identity(server: ServerWire) -> None:
         dealer.send(encode_message(make_node_stat(1), "client/y")[0])
         dealer.send(encode_message(Hello("client/z", "2"), "client/x")[0])
         dealer.send(encode_message(make_node_stat(2), "client/x")[0])
-        assert poll_until(server, until=at_least_messages(1)) == [("client/x", make_node_stat(2))]
+        assert poll_until(server, until=make_message_count_condition(1)) == [
+            ("client/x", make_node_stat(2))
+        ]
         assert server.counters.problems == {"WrongSource": 2}
         welcome = decode_message([dealer.recv()])[1]
         assert (type(welcome), welcome.nonce) == (Welcome, "1")
@@ -124,7 +126,7 @@ def test_client_limit_admits_new_client_when_one_leaves(wires: Callable[..., Any
     one, two, three = (wires(ClientWire, f"client/{n}") for n in (1, 2, 3))
     for wire in (one, two):
         wire.send(server.address, make_node_stat())
-    poll_until(server, one, two, until=at_least_messages(2))
+    poll_until(server, one, two, until=make_message_count_condition(2))
     three.send(server.address, make_node_stat(3))
     poll_until(server, three, until=lambda _: three.counters.problems.get("WireBusy"))
     one.close()
@@ -150,18 +152,21 @@ def test_reconnecting_client_replaces_old_connection(server: ServerWire) -> None
             dealer.setsockopt(zmq.ROUTING_ID, b"same client process")
             dealer.connect(server.address)
             dealer.send(encode_message(make_node_stat(number), "client/a")[0])
-            assert poll_until(server, until=at_least_messages(1)) == [
+            assert poll_until(server, until=make_message_count_condition(1)) == [
                 ("client/a", make_node_stat(number))
             ]
             dealers.append(dealer)
-        server.send("client/a", make_let_go(1))
+        server.send("client/a", make_guard_released_response(1))
         server.poll(10)
-        assert decode_message([dealers[1].recv()]) == (server.address, make_let_go(1))
+        assert decode_message([dealers[1].recv()]) == (
+            server.address,
+            make_guard_released_response(1),
+        )
         assert dealers[0].poll(50) == 0
     assert server.counters.rejections == 0
 
 
-class PickleCanary:
+class FileCreatingPickle:
     """An object that creates a file when it is unpickled."""
 
     def __init__(self, path: Path) -> None:
@@ -182,11 +187,11 @@ def test_server_counts_malformed_frames_and_continues(
         [b""],
         [b"\x00" * 100],
         [b"PF"],
-        [pickle.dumps(PickleCanary(marker))],
+        [pickle.dumps(FileCreatingPickle(marker))],
         [pack_batch([b"\x91" * 50_000])],
         [bytes(head), b"x" * 16],
         [bytes(head)[:-3]],
-        [pack_part_header(1, 1)[:-1]],
+        [pack_payload_frame_header(1, 1)[:-1]],
         [b"a", b"b", b"c", b"d", b"e", b"f"],
         [bytes(encode_message(make_node_stat(1), "client/x")[0]), b"more"],
     ]
@@ -200,14 +205,14 @@ def test_server_counts_malformed_frames_and_continues(
         # Send four kinds of bad input: a payload frame without a header, a frame of the wrong size,
         # a message that another header interrupts, and a message with an unrelated message between
         # its frames.
-        dealer.send(pack_part_header(1, 9) + b"x")
+        dealer.send(pack_payload_frame_header(1, 9) + b"x")
         dealer.send(head)
-        dealer.send(pack_part_header(1, 1) + b"too short")
+        dealer.send(pack_payload_frame_header(1, 1) + b"too short")
         dealer.send(head)
         dealer.send(head)
         dealer.send(encode_message(make_node_stat(5), "client/x")[0])
-        dealer.send(pack_part_header(1, 1) + bytes(payload[0]))
-        dealer.send(pack_part_header(1, 1) + bytes(payload[0]))
+        dealer.send(pack_payload_frame_header(1, 1) + bytes(payload[0]))
+        dealer.send(pack_payload_frame_header(1, 1) + bytes(payload[0]))
         client.send(server.address, make_node_stat(6))
         received = poll_until(
             server,
@@ -220,7 +225,7 @@ def test_server_counts_malformed_frames_and_continues(
     assert {problem.kind for problem in server.take_problems()} == {"BadBytes"}
 
 
-def test_damaged_message_does_not_drop_its_batch(server: ServerWire) -> None:
+def test_damaged_message_does_not_drop_other_messages_in_its_batch(server: ServerWire) -> None:
     good = [
         bytes(split_batch(encode_message(make_node_stat(number), "client/x")[0])[0])
         for number in (1, 2)
@@ -229,7 +234,7 @@ def test_damaged_message_does_not_drop_its_batch(server: ServerWire) -> None:
         connect_raw_dealer(stack, server.address).send(
             pack_batch([good[0], good[0][:-1], b"", good[1]])
         )
-        assert poll_until(server, until=at_least_messages(2)) == [
+        assert poll_until(server, until=make_message_count_condition(2)) == [
             ("client/x", make_node_stat(1)),
             ("client/x", make_node_stat(2)),
         ]
@@ -257,7 +262,7 @@ def test_oversize_frame_disconnects_only_its_sender(wires: Callable[..., Any]) -
         dealer.send(bytes(3 * MIB))
         dealer.send(bytes(MIB + 1))
         client.send(server.address, make_node_stat(1))
-        poll_until(server, client, until=at_least_messages(1))
+        poll_until(server, client, until=make_message_count_condition(1))
         poll_until(server, until=lambda _: server.counters.problems.get("Oversize"))
     assert server.counters.bytes_received < 2 * MIB
 
@@ -270,7 +275,7 @@ def test_server_ignores_non_zmq_connections(server: ServerWire, client: ClientWi
     ):
         http_client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 100)
         client.send(server.address, make_node_stat(1))
-        assert poll_until(server, client, until=at_least_messages(1)) == [
+        assert poll_until(server, client, until=make_message_count_condition(1)) == [
             ("client/a", make_node_stat(1))
         ]
 
@@ -294,7 +299,9 @@ def test_oversize_response_is_reported_not_raised(wires: Callable[..., Any]) -> 
         server.send("client/a", object())
 
 
-def test_other_threads_must_post_instead_of_send(server: ServerWire, client: ClientWire) -> None:
+def test_other_threads_cannot_call_send_but_can_queue_with_post(
+    server: ServerWire, client: ClientWire
+) -> None:
     failures: list[str] = []
 
     def post_messages(name: str) -> None:
@@ -308,7 +315,7 @@ def test_other_threads_must_post_instead_of_send(server: ServerWire, client: Cli
     threads = [threading.Thread(target=post_messages, args=(f"client/{n}",)) for n in range(4)]
     for thread in threads:
         thread.start()
-    received = poll_until(client, server, until=at_least_messages(800))
+    received = poll_until(client, server, until=make_message_count_condition(800))
     for thread in threads:
         thread.join()
     assert len(failures) == 4
@@ -318,7 +325,9 @@ def test_other_threads_must_post_instead_of_send(server: ServerWire, client: Cli
         ] == list(range(200))
 
 
-def test_post_queue_is_bounded_and_reports_bad_posts(wires: Callable[..., Any]) -> None:
+def test_cross_thread_queue_is_bounded_and_reports_invalid_messages(
+    wires: Callable[..., Any],
+) -> None:
     client = wires(ClientWire, "client/a", limits=attrs.evolve(LONG_TIMEOUTS, posts_max=2))
     client.post("client/b", object())
     client.post("client/b", make_node_stat())
@@ -375,7 +384,7 @@ def test_lost_connection_frees_partial_message(
 ) -> None:
     server = wires(ServerWire)
     client.send(server.address, make_node_stat())
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     envelope, _, _ = server._encode_outgoing("client/a", make_blocks(1, bytes(1 << 20)))
     server._router.send(client._derive_routing_id(server.address), pack_batch([envelope]))
     poll_until(client, until=lambda _: client._assembler._bytes)
@@ -395,7 +404,7 @@ def test_close_flushes_queued_messages(server: ServerWire) -> None:
 
     thread = threading.Thread(target=send_and_close)
     thread.start()
-    received = poll_until(server, until=at_least_messages(2))
+    received = poll_until(server, until=make_message_count_condition(2))
     thread.join()
     assert [message.token for _, message in received] == ["1", "2"]
     assert unsent == [0]

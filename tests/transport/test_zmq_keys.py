@@ -10,14 +10,14 @@ import zmq
 
 from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello, KeysAsked, Welcome
-from pinfold.transport.keys import Allowlist, KeyPair, decode_key, public_key_of, strip_key
+from pinfold.transport.keys import Allowlist, KeyPair, decode_key, public_key_of, strip_public_key
 from pinfold.transport.sockets import generate_key_pair
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (  # noqa: F401
     LONG_TIMEOUTS,
-    at_least_messages,
     make_blocks,
-    make_let_go,
+    make_guard_released_response,
+    make_message_count_condition,
     make_node_stat,
     poll_until,
     wires_fixture,
@@ -66,12 +66,12 @@ def test_allowed_key_is_served_and_determines_role(cluster: AuthCluster) -> None
     server, client = cluster.server, cluster.add_client()
     assert public_key_of(server.address) == cluster.key.public
     client.send(server.address, make_node_stat())
-    ((source, message),) = poll_until(client, server, until=at_least_messages(1))
+    ((source, message),) = poll_until(client, server, until=make_message_count_condition(1))
     assert (source, message) == (client.name, make_node_stat())
     assert server._allowlist.role_of(source) == "client:a"
-    server.send(source, make_let_go(1))
-    assert poll_until(client, server, until=at_least_messages(1)) == [
-        (server.address, make_let_go(1))
+    server.send(source, make_guard_released_response(1))
+    assert poll_until(client, server, until=make_message_count_condition(1)) == [
+        (server.address, make_guard_released_response(1))
     ]
 
 
@@ -90,7 +90,7 @@ def test_unknown_key_is_rejected_and_leaves_no_state(
     cluster.roles[unknown_key.public] = "client:x"
     poll_until(server, until=lambda _: unknown_key.public in server._allowlist.roles)
     client.send(server.address, make_node_stat())
-    assert poll_until(client, server, until=at_least_messages(1)) == [
+    assert poll_until(client, server, until=make_message_count_condition(1)) == [
         (client.name, make_node_stat())
     ]
 
@@ -108,7 +108,7 @@ def test_keyless_client_cannot_reach_secured_server(
             zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
         )
         stack.callback(monitor.close, 0)
-        dealer.connect(strip_key(server.address))
+        dealer.connect(strip_public_key(server.address))
         dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
         poll_until(server, until=lambda _: monitor.poll(0))
         poll_until(server, until=lambda _: not server._router._unidentified)
@@ -140,13 +140,13 @@ def test_identity_with_another_peers_key_is_rejected(cluster: AuthCluster, claim
             (zmq.CURVE_SERVERKEY, cluster.key.public),
         ):
             dealer.setsockopt(option, decode_key(key))
-        dealer.connect(strip_key(server.address))
+        dealer.connect(strip_public_key(server.address))
         name = f"{claimed}#{public_key_of(victim.name)}"
         dealer.send(encode_message(Hello(name, "1"), name)[0])
         poll_until(server, until=lambda _: server.counters.problems.get("WrongSource"))
     assert len(server._inbound) == 0
     victim.send(server.address, make_node_stat())
-    assert poll_until(victim, server, until=at_least_messages(1)) == [
+    assert poll_until(victim, server, until=make_message_count_condition(1)) == [
         (victim.name, make_node_stat())
     ]
 
@@ -167,7 +167,7 @@ def test_revoked_key_disconnects_only_its_client(cluster: AuthCluster) -> None:
     )
     for wire in (client, other):
         wire.send(server.address, make_node_stat())
-        poll_until(wire, server, until=at_least_messages(1))
+        poll_until(wire, server, until=make_message_count_condition(1))
     del cluster.roles[public_key_of(client.name)]
     poll_until(client, other, server, until=has_rejected_key(server))
     for number in range(3):
@@ -175,7 +175,7 @@ def test_revoked_key_disconnects_only_its_client(cluster: AuthCluster) -> None:
         poll_until(client, server, until=lambda _: client.unreachable())
     assert server.counters.received == 2
     other.send(server.address, make_node_stat())
-    assert poll_until(client, other, server, until=at_least_messages(1)) == [
+    assert poll_until(client, other, server, until=make_message_count_condition(1)) == [
         (other.name, make_node_stat())
     ]
 
@@ -196,12 +196,12 @@ def test_node_gets_allowlist_from_directory(
     node.send(directory.address, make_node_stat())
     poll_until(node, directory, until=lambda _: node._allowlist.role_of(client.name))
     client.send(node.address, make_node_stat())
-    assert poll_until(client, node, directory, until=at_least_messages(1)) == [
+    assert poll_until(client, node, directory, until=make_message_count_condition(1)) == [
         (client.name, make_node_stat())
     ]
-    directory.send(node.address, make_let_go(1))
-    assert poll_until(directory, node, until=at_least_messages(1)) == [
-        (directory.address, make_let_go(1))
+    directory.send(node.address, make_guard_released_response(1))
+    assert poll_until(directory, node, until=make_message_count_condition(1)) == [
+        (directory.address, make_guard_released_response(1))
     ]
     del cluster.roles[public_key_of(client.name)]
     poll_until(client, node, directory, until=has_rejected_key(node))
@@ -210,7 +210,7 @@ def test_node_gets_allowlist_from_directory(
     assert node.counters.received == 2
 
 
-def test_node_holds_new_key_until_allowlist_refresh(
+def test_node_defers_handshake_of_unknown_key_until_allowlist_refresh(
     cluster: AuthCluster, wires: Callable[..., Any]
 ) -> None:
     directory, key = cluster.server, generate_key_pair()
@@ -220,11 +220,11 @@ def test_node_holds_new_key_until_allowlist_refresh(
         ServerWire, key=key, allowlist=Allowlist(directories=[directory.address]), limits=patient
     )
     node.send(directory.address, make_node_stat())
-    poll_until(node, directory, until=at_least_messages(1))
+    poll_until(node, directory, until=make_message_count_condition(1))
     client = cluster.add_client()
     client.send(node.address, make_node_stat())
     poll_until(client, node, until=lambda _: node._router.zap_handler._pending)
-    assert poll_until(client, node, directory, until=at_least_messages(1)) == [
+    assert poll_until(client, node, directory, until=make_message_count_condition(1)) == [
         (client.name, make_node_stat())
     ]
     assert (node.counters.rejections, client.unreachable()) == (0, [])
@@ -253,7 +253,7 @@ def test_client_routing_id_differs_per_server_key(
     other.roles = cluster.roles
     for server in (cluster.server, other.server):
         client.send(server.address, make_node_stat())
-        poll_until(client, server, until=at_least_messages(1))
+        poll_until(client, server, until=make_message_count_condition(1))
     routing_ids = [
         inbound.routing_id
         for server in (cluster.server, other.server)
@@ -267,7 +267,7 @@ def test_allowlist_is_not_sent_to_clients(
 ) -> None:
     server, client = cluster.server, cluster.add_client()
     client.send(server.address, make_node_stat())
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     controls: list[Any] = []
     monkeypatch.setattr(server, "_send_control", lambda _, control: controls.append(control))
     ((_, dealer),) = client._links.values()
@@ -284,10 +284,10 @@ def test_plain_mode_enables_unencrypted_direct_tcp(wires: Callable[..., Any]) ->
         client = cluster.add_client()
         for number in range(3):
             client.send(cluster.server.address, make_blocks(number, bytes(1 << 20)))
-        poll_until(client, cluster.server, until=at_least_messages(3))
-        cluster.server.send(client.name, make_let_go(1))
-        assert poll_until(client, cluster.server, until=at_least_messages(1)) == [
-            (cluster.server.address, make_let_go(1))
+        poll_until(client, cluster.server, until=make_message_count_condition(3))
+        cluster.server.send(client.name, make_guard_released_response(1))
+        assert poll_until(client, cluster.server, until=make_message_count_condition(1)) == [
+            (cluster.server.address, make_guard_released_response(1))
         ]
         ((link, _),) = client._links.values()
         assert (link.direct is not None and link.direct.is_tcp) is uses_direct_tcp

@@ -28,11 +28,11 @@ from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (
     LONG_TIMEOUTS,
     WAIT_S,
-    at_least_messages,
     client_fixture,  # noqa: F401
     connect_raw_dealer,
     make_blocks,
-    make_let_go,
+    make_guard_released_response,
+    make_message_count_condition,
     make_node_stat,
     poll_until,
     server_fixture,  # noqa: F401
@@ -60,7 +60,7 @@ def test_large_message_before_handshake_is_not_decoded(
         assert decoded == []
         dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
         dealer.send(encode_message(query, "client/x")[0])
-        assert poll_until(server, until=at_least_messages(1)) == [("client/x", query)]
+        assert poll_until(server, until=make_message_count_condition(1)) == [("client/x", query)]
 
 
 @pytest.mark.parametrize("wires", ["near"], indirect=True)
@@ -74,7 +74,7 @@ def test_flood_of_empty_frames_closes_only_that_socket(
         unknown_peer.connect(listener.getsockname())
         unknown_peer.sendall(bytes(2**16))  # thousands of empty frames
         client.send(server.address, make_node_stat())
-        assert poll_until(client, server, until=at_least_messages(1)) == [
+        assert poll_until(client, server, until=make_message_count_condition(1)) == [
             ("client/a", make_node_stat())
         ]
         unknown_peer.settimeout(WAIT_S)
@@ -86,7 +86,7 @@ def test_poll_is_time_bounded_despite_backlog(
     server: ServerWire, client: ClientWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.send(server.address, make_node_stat())
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     split_batch = wire_module.split_batch
     monkeypatch.setattr(
         wire_module,
@@ -108,7 +108,7 @@ def test_non_reading_clients_share_one_memory_limit(wires: Callable[..., Any]) -
     )
     server, good = wires(ServerWire, limits=limits), wires(ClientWire, "client/good")
     good.send(server.address, make_node_stat())
-    poll_until(good, server, until=at_least_messages(1))
+    poll_until(good, server, until=make_message_count_condition(1))
     before = read_resident_bytes()
     with ExitStack() as stack:
         for number in range(4):
@@ -125,9 +125,9 @@ def test_non_reading_clients_share_one_memory_limit(wires: Callable[..., Any]) -
         assert {event.peer for event in server.unreachable()} <= {
             f"client/{number}" for number in range(4)
         }
-        server.send("client/good", make_let_go(1))
-        assert poll_until(server, good, until=at_least_messages(1)) == [
-            (server.address, make_let_go(1))
+        server.send("client/good", make_guard_released_response(1))
+        assert poll_until(server, good, until=make_message_count_condition(1)) == [
+            (server.address, make_guard_released_response(1))
         ]
 
 
@@ -159,18 +159,20 @@ def test_connection_without_handshake_is_closed(wires: Callable[..., Any]) -> No
         wires(ClientWire, "client/a"),
     )
     client.send(server.address, make_node_stat(1))
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     with ExitStack() as stack:
         connect_raw_dealer(stack, server.address)
         poll_until(client, server, until=lambda _: server.counters.hung_up)
     client.send(server.address, make_node_stat(2))
-    assert poll_until(client, server, until=at_least_messages(1)) == [
+    assert poll_until(client, server, until=make_message_count_condition(1)) == [
         ("client/a", make_node_stat(2))
     ]
     assert client.unreachable() == []
 
 
-def test_hello_before_first_poll_identifies_connection(wires: Callable[..., Any]) -> None:
+def test_hello_sent_before_servers_first_poll_completes_handshake(
+    wires: Callable[..., Any],
+) -> None:
     server, client = (
         wires(ServerWire, limits=attrs.evolve(LONG_TIMEOUTS, stranger_ms=200)),
         wires(ClientWire, "client/a"),
@@ -178,13 +180,13 @@ def test_hello_before_first_poll_identifies_connection(wires: Callable[..., Any]
     client.send(server.address, make_node_stat(0))
     for _ in range(20):
         client.poll(5)  # the server will see the Hello and the connection event in the same poll
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     deadline = time.monotonic() + 0.5
     while time.monotonic() < deadline:  # a client that receives responses sends no further Hello
         client.send(server.address, make_node_stat(1))
-        poll_until(client, server, until=at_least_messages(1))
-        server.send("client/a", make_let_go(1))
-        poll_until(client, server, until=at_least_messages(1))
+        poll_until(client, server, until=make_message_count_condition(1))
+        server.send("client/a", make_guard_released_response(1))
+        poll_until(client, server, until=make_message_count_condition(1))
     assert server.counters.hung_up == 0
 
 
@@ -193,7 +195,7 @@ def test_replaced_connection_causes_no_identity_clash(
 ) -> None:
     client = wires(ClientWire, "client/a")
     client.send(server.address, make_node_stat(0))
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     before = server.counters.greetings
     with ExitStack() as stack:
         # ZeroMQ generates this socket's routing ID, as it does for a replaced connection.

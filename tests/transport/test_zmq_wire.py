@@ -27,10 +27,10 @@ from tests.support.zmq_harness import (
     LONG_TIMEOUTS,
     SHORT_TIMEOUTS,
     WAIT_S,
-    at_least_messages,
     client_fixture,  # noqa: F401
     make_blocks,
-    make_let_go,
+    make_guard_released_response,
+    make_message_count_condition,
     make_node_stat,
     poll_until,
     send_and_flush,
@@ -43,12 +43,12 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def test_request_and_response_are_delivered(server: ServerWire, client: ClientWire) -> None:
     client.send(server.address, make_node_stat(7))
-    assert poll_until(client, server, until=at_least_messages(1)) == [
+    assert poll_until(client, server, until=make_message_count_condition(1)) == [
         ("client/a", make_node_stat(7))
     ]
-    server.send("client/a", make_let_go(7))
-    assert poll_until(server, client, until=at_least_messages(1)) == [
-        (server.address, make_let_go(7))
+    server.send("client/a", make_guard_released_response(7))
+    assert poll_until(server, client, until=make_message_count_condition(1)) == [
+        (server.address, make_guard_released_response(7))
     ]
     assert client.take_problems() == server.take_problems() == []
     assert client.unreachable() == server.unreachable() == []
@@ -58,11 +58,13 @@ def test_servers_reach_each_other_and_self_by_address(wires: Callable[..., Any])
     one, other = wires(ServerWire), wires(ServerWire)
     assert is_endpoint(one.address)
     one.send(other.address, make_node_stat(1))
-    assert poll_until(one, other, until=at_least_messages(1)) == [(one.address, make_node_stat(1))]
+    assert poll_until(one, other, until=make_message_count_condition(1)) == [
+        (one.address, make_node_stat(1))
+    ]
     other.send(one.address, make_node_stat(2))
     one.send(one.address, make_node_stat(3))
     assert sorted(
-        str(received) for received in poll_until(one, other, until=at_least_messages(2))
+        str(received) for received in poll_until(one, other, until=make_message_count_condition(2))
     ) == sorted([str((other.address, make_node_stat(2))), str((one.address, make_node_stat(3)))])
 
 
@@ -70,12 +72,12 @@ def test_server_is_identified_by_configured_endpoint(wires: Callable[..., Any]) 
     node, directory = wires(ServerWire), wires(ServerWire)
     endpoint = directory.address.replace("127.0.0.1", "localhost")
     node.send(endpoint, make_node_stat(1))
-    assert poll_until(node, directory, until=at_least_messages(1)) == [
+    assert poll_until(node, directory, until=make_message_count_condition(1)) == [
         (node.address, make_node_stat(1))
     ]
     # The directory replies on its own connection, where it identifies itself by its address.
     directory.send(node.address, make_node_stat(2))
-    assert poll_until(directory, node, until=at_least_messages(1)) == [
+    assert poll_until(directory, node, until=make_message_count_condition(1)) == [
         (endpoint, make_node_stat(2))
     ]
 
@@ -84,7 +86,7 @@ def test_server_works_on_unix_socket(wires: Callable[..., Any], tmp_path: Path) 
     server = wires(ServerWire, f"ipc://{tmp_path}/s")
     client = wires(ClientWire, "client/a")
     client.send(server.address, make_node_stat(1))
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     with pytest.raises(CannotBind, match="in use by another server"):
         ServerWire(f"ipc://{tmp_path}/s")
     server.close()
@@ -101,7 +103,7 @@ def test_payloads_arrive_intact_as_views_and_in_order(
     client.send(server.address, write)
     client.send(server.address, make_node_stat(2))
     (_, first), (_, second), (source, third) = poll_until(
-        client, server, until=at_least_messages(3)
+        client, server, until=make_message_count_condition(3)
     )
     assert (first, third, source) == (make_node_stat(1), make_node_stat(2), "client/a")
     assert list(second.data) == [*large, *small, b""]
@@ -115,13 +117,13 @@ def test_large_message_arrives_without_later_traffic(
     # Use a small buffer, so that the kernel accepts the last frame in several parts.
     monkeypatch.setattr(direct, "_BUFFER_BYTES", 64 * KIB)
     client.send(server.address, make_node_stat(1))
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     client.send(
         server.address, requests.Write(Peer("client/a"), "t", COPY, (), (), (bytes(4 * MIB),))
     )
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     server.send("client/a", make_blocks(1, bytes(4 * MIB)))
-    poll_until(server, client, until=at_least_messages(1))
+    poll_until(server, client, until=make_message_count_condition(1))
 
 
 def test_next_poll_reads_backlog_without_new_traffic(wires: Callable[..., Any]) -> None:
@@ -130,16 +132,17 @@ def test_next_poll_reads_backlog_without_new_traffic(wires: Callable[..., Any]) 
     )
     server, client = wires(ServerWire, limits=limits), wires(ClientWire, "client/a", limits=limits)
     client.send(server.address, make_node_stat(0))
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     for sender, receiver, target, make_message in (
         (client, server, server.address, make_node_stat),
-        (server, client, "client/a", make_let_go),
+        (server, client, "client/a", make_guard_released_response),
     ):
         for number in range(8):
             send_and_flush(sender, target, make_message(number))
-        assert [delivered for _, delivered in poll_until(receiver, until=at_least_messages(8))] == [
-            make_message(number) for number in range(8)
-        ]
+        assert [
+            delivered
+            for _, delivered in poll_until(receiver, until=make_message_count_condition(8))
+        ] == [make_message(number) for number in range(8)]
 
 
 def test_poll_returns_on_descriptor_wakeup_or_timeout(server: ServerWire) -> None:
@@ -169,14 +172,14 @@ def test_messages_received_while_sending_are_not_missed(
     server: ServerWire, client: ClientWire
 ) -> None:
     client.send(server.address, make_node_stat(0))
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     for number in range(100):
         send_and_flush(client, server.address, make_node_stat(number))
         # Sending must not consume the socket's readiness notification.
-        send_and_flush(server, "client/a", make_let_go(number))
+        send_and_flush(server, "client/a", make_guard_released_response(number))
     time.sleep(0.1)
-    assert len(poll_until(server, until=at_least_messages(100))) == 100
-    assert len(poll_until(client, until=at_least_messages(100))) == 100
+    assert len(poll_until(server, until=make_message_count_condition(100))) == 100
+    assert len(poll_until(client, until=make_message_count_condition(100))) == 100
 
 
 def find_free_port() -> int:
@@ -214,18 +217,18 @@ def test_absent_server_is_unreachable_until_it_starts(
 def test_unknown_or_closed_client_is_unreachable(
     server: ServerWire, wires: Callable[..., Any]
 ) -> None:
-    server.send("client/never", make_let_go(1))
+    server.send("client/never", make_guard_released_response(1))
     assert [event.peer for event in server.unreachable()] == ["client/never"]
     client = wires(ClientWire, "client/a")
     client.send("client/b", make_node_stat(1))  # a client cannot reach another client
     assert [event.peer for event in client.unreachable()] == ["client/b"]
     client.send(server.address, make_node_stat(1))
-    poll_until(client, server, until=at_least_messages(1))
+    poll_until(client, server, until=make_message_count_condition(1))
     client.close()
     deadline = time.monotonic() + WAIT_S
     while not (events := server.unreachable()):
         assert time.monotonic() < deadline
-        server.send("client/a", make_let_go(1))
+        server.send("client/a", make_guard_released_response(1))
         server.poll(5)
     assert [event.peer for event in events] == ["client/a"]
 
@@ -235,7 +238,7 @@ def test_client_reconnects_to_restarted_server(
 ) -> None:
     first = wires(ServerWire)
     client.send(first.address, make_node_stat(1))
-    poll_until(client, first, until=at_least_messages(1))
+    poll_until(client, first, until=make_message_count_condition(1))
     first.close()
     client.poll(2_000)
     assert [event.peer for event in client.unreachable()] == [first.address]
@@ -251,9 +254,11 @@ def test_client_reconnects_to_restarted_server(
         client.send(second.address, make_node_stat(2))
         client.poll(5)
         received += second.poll(5)
-    second.send("client/a", make_let_go(2))
-    assert (second.address, make_let_go(2)) in poll_until(
-        client, second, until=lambda received: (second.address, make_let_go(2)) in received
+    second.send("client/a", make_guard_released_response(2))
+    assert (second.address, make_guard_released_response(2)) in poll_until(
+        client,
+        second,
+        until=lambda received: (second.address, make_guard_released_response(2)) in received,
     )
 
 
@@ -267,7 +272,7 @@ def test_slow_client_blocks_no_other_and_loses_nothing(wires: Callable[..., Any]
     )
     for wire in (slow, quick):
         wire.send(server.address, make_node_stat())
-    poll_until(slow, quick, server, until=at_least_messages(2))
+    poll_until(slow, quick, server, until=make_message_count_condition(2))
     data = bytes(MIB)
     accepted: list[str] = []
     started = time.monotonic()
@@ -281,11 +286,11 @@ def test_slow_client_blocks_no_other_and_loses_nothing(wires: Callable[..., Any]
     assert 20 <= len(accepted) < 100
     assert server.counters.refused_full == 100 - len(accepted)
     assert [event.peer for event in server.unreachable()] == ["client/slow"]
-    server.send("client/quick", make_let_go(5))
-    assert poll_until(server, quick, until=at_least_messages(1)) == [
-        (server.address, make_let_go(5))
+    server.send("client/quick", make_guard_released_response(5))
+    assert poll_until(server, quick, until=make_message_count_condition(1)) == [
+        (server.address, make_guard_released_response(5))
     ]
-    received = poll_until(server, slow, until=at_least_messages(len(accepted)))
+    received = poll_until(server, slow, until=make_message_count_condition(len(accepted)))
     assert [message.token for _, message in received] == accepted
     assert all(message.data[0] == data for _, message in received)
 
@@ -298,17 +303,17 @@ def test_congested_server_delays_only_its_own_messages(wires: Callable[..., Any]
         wires(ClientWire, "client/a", limits=limits),
     )
     client.send(slow.address, make_node_stat())
-    poll_until(client, slow, until=at_least_messages(1))
+    poll_until(client, slow, until=make_message_count_condition(1))
     for number in range(60):
         client.send(slow.address, make_blocks(number, bytes(MIB)))
     accepted = client.counters.accepted - 1
     assert accepted + client.counters.refused_full == 60
     assert client.counters.refused_full > 0
     client.send(quick.address, make_node_stat(1))
-    assert poll_until(client, quick, until=at_least_messages(1)) == [
+    assert poll_until(client, quick, until=make_message_count_condition(1)) == [
         ("client/a", make_node_stat(1))
     ]
-    received = poll_until(client, slow, until=at_least_messages(accepted))
+    received = poll_until(client, slow, until=make_message_count_condition(accepted))
     assert [int(message.token) for _, message in received] == list(range(accepted))
 
 
@@ -400,7 +405,7 @@ def test_connection_limit_evicts_longest_idle_link(wires: Callable[..., Any]) ->
     client = wires(ClientWire, "client/a", limits=attrs.evolve(LONG_TIMEOUTS, links_max=2))
     for number in (0, 1, 2, 0):
         client.send(servers[number].address, make_node_stat(number))
-        assert poll_until(client, servers[number], until=at_least_messages(1)) == [
+        assert poll_until(client, servers[number], until=make_message_count_condition(1)) == [
             ("client/a", make_node_stat(number))
         ]
         assert len(client._links) <= 2
@@ -412,6 +417,6 @@ def test_idle_connection_is_closed_and_reopened(
     client = wires(ClientWire, "client/a", limits=attrs.evolve(LONG_TIMEOUTS, link_idle_ms=50))
     for number in range(2):
         client.send(server.address, make_node_stat(number))
-        poll_until(client, server, until=at_least_messages(1))
+        poll_until(client, server, until=make_message_count_condition(1))
         poll_until(client, server, until=lambda _: not client._links)
     assert client.unreachable() == []

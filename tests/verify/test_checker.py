@@ -247,7 +247,7 @@ def test_cached_successors_match_recomputed_ones(text: str) -> None:
     assert len(seen) > 100
 
 
-def test_state_packing_round_trips_and_pool_is_bounded() -> None:
+def test_state_encoding_round_trips_and_its_pool_is_bounded() -> None:
     fields = BitLayout([5, 0, 3, 7])
     assert fields.unpack(fields.pack([31, 0, 5, 100]) | 9 << fields.top) == (31, 0, 5, 100)
     with pytest.raises(PoolFull):
@@ -353,7 +353,7 @@ def test_worlds_cover_all_mutants_and_have_descriptions() -> None:
         assert len(load_world(name).about) > 20
 
 
-def test_why_page_cites_worlds_that_detect_its_mutants() -> None:
+def test_design_rationale_cites_worlds_that_detect_its_mutants() -> None:
     named = re.findall(
         r"`(\w+)` `(\w+)` \|\n", (ROOT / "specs" / "why.md").read_text(encoding="utf-8")
     )
@@ -363,7 +363,7 @@ def test_why_page_cites_worlds_that_detect_its_mutants() -> None:
     }
 
 
-def test_undetected_mutant_names_a_world_that_detects_it(
+def test_checker_suggests_another_world_if_a_mutant_goes_undetected(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert main(["check", "--world", "reader_dies", "--mutant", "two_owners"]) == 0
@@ -391,7 +391,7 @@ def test_coverage_records_transitions_taken() -> None:
         explore(World(parse_world("small", MOVE)), states_max=3_000)
     assert "LOCAL/MOVE/INCOMING" in coverage.taken
     assert "WRITING/SEALED/INCOMING" in coverage.taken
-    assert "LOCAL/MOVE/INCOMING" not in coverage.untaken_transitions()
+    assert "LOCAL/MOVE/INCOMING" not in coverage.list_uncovered_transitions()
 
 
 def count_symmetries(file: WorldFile) -> int:

@@ -19,7 +19,7 @@ MUTANTS = {
     "a late response keeps its pin": (
         "client_put_cancelled",
         "leaked",
-        holds.undo_answer,
+        holds.undo_orphaned_response,
         lambda ctx, response: None,
     ),
     "a cancelled put surely failed": (

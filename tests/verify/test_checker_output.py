@@ -92,14 +92,17 @@ def find_counterexample(world: str, mutant: str) -> WorldResult:
     return result
 
 
-def trace_actions(document: dict[str, Any]) -> list[str]:
+def list_trace_actions(document: dict[str, Any]) -> list[str]:
     return [state["action"] for state in document["states"]]
 
 
 def test_safety_trace_ends_before_violating_step() -> None:
     result = find_counterexample("deposed_directory", "two_owners")
     check_itf_trace(result.itf)
-    assert [*trace_actions(result.itf)[1:], result.itf["#meta"]["breaks"]] == scenario_steps(result)
+    assert [
+        *list_trace_actions(result.itf)[1:],
+        result.itf["#meta"]["breaks"],
+    ] == list_scenario_steps(result)
     assert result.itf["#meta"]["invariant"] == "COPY-2"
     first, last = (
         dict(state["directory"]["groups"]["#map"])["g"]
@@ -111,14 +114,14 @@ def test_safety_trace_ends_before_violating_step() -> None:
 def test_deadlock_trace_ends_in_stuck_state() -> None:
     result = find_counterexample("reader_dies", "exits_are_not_noticed")
     check_itf_trace(result.itf)
-    assert trace_actions(result.itf)[1:] == scenario_steps(result)
+    assert list_trace_actions(result.itf)[1:] == list_scenario_steps(result)
     assert "breaks" not in result.itf["#meta"]
 
 
 def test_liveness_trace_marks_start_of_cycle() -> None:
     result = find_counterexample("lost_messages", "orders_are_not_repeated")
     check_itf_trace(result.itf)
-    assert trace_actions(result.itf)[1 : result.steps + 1] == scenario_steps(result)
+    assert list_trace_actions(result.itf)[1 : result.steps + 1] == list_scenario_steps(result)
     assert result.itf["loop"] >= result.steps
     with planted("orders_are_not_repeated"):
         world = World(load_world("lost_messages"))
@@ -128,7 +131,7 @@ def test_liveness_trace_marks_start_of_cycle() -> None:
         )
 
 
-def scenario_steps(result: WorldResult) -> list[str]:
+def list_scenario_steps(result: WorldResult) -> list[str]:
     """Return the steps of the counterexample's scenario file.
 
     The header, the expected output and the final `rest` command are left out.

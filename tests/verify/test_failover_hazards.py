@@ -12,7 +12,7 @@ GROUP = SPECS[0].group
 LONG = len(actions.FAULT_DURATIONS_MS) - 1
 
 
-def start_run_with_group(**shape):
+def start_simulation_with_group(**shape):
     run = Run(ClusterShape(**shape))
     run.start()
     actions.put(run, client=0, group=0, place=1, flag=0, timeout=3)
@@ -21,7 +21,7 @@ def start_run_with_group(**shape):
 
 
 def test_leader_deposed_after_failed_commit_claims_no_term():
-    run, world = start_run_with_group()
+    run, world = start_simulation_with_group()
     old = world.members[DIRECTORY]
     fault_actions.store_is_full(run, 3)
     actions.put(run, client=0, group=1, place=1, flag=0, timeout=3)
@@ -38,7 +38,7 @@ def test_leader_deposed_after_failed_commit_claims_no_term():
 
 
 def test_deposed_leader_answers_no_query():
-    run, world = start_run_with_group()
+    run, world = start_simulation_with_group()
     fault_actions.depose(run, LONG)
     responses = []
     world.wire.port("reader")
@@ -52,7 +52,7 @@ def test_deposed_leader_answers_no_query():
 
 def test_deposed_leader_cannot_end_newer_session():
     """The deposed leader still believes that its lease is valid."""
-    run, world = start_run_with_group()
+    run, world = start_simulation_with_group()
     world.store.leased_term = world.store.term
     fault_actions.depose(run, LONG)
     old, world.deposed = world.deposed, None  # unreachable while the session opens
@@ -72,7 +72,7 @@ def test_deposed_leader_cannot_end_newer_session():
 
 @pytest.mark.parametrize("kind", [1, 2], ids=["from nodes", "from a backup"])
 def test_restored_metadata_never_reuses_a_term(kind):
-    run, world = start_run_with_group()
+    run, world = start_simulation_with_group()
     fault_actions.metadata_lost(run, 0, 0)
     for _ in range(2):
         fault_actions.depose(run, 0)
@@ -84,8 +84,8 @@ def test_restored_metadata_never_reuses_a_term(kind):
     quiesce_and_check(run)
 
 
-def test_deletion_from_before_rebuild_spares_adopted_object():
-    run, world = start_run_with_group(memory=True)
+def test_deletion_ordered_before_restart_does_not_delete_adopted_object():
+    run, world = start_simulation_with_group(memory=True)
     actions.move(run, client=0, group=0, goal=2, flag=0)
     actions.wait(run, 500)
     [copy] = world.directory.state.copies[GROUP]

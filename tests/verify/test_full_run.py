@@ -21,14 +21,14 @@ from pinfold.verify.checker.check import (
     check_world,
     format_mutant_result,
     format_summary,
-    mutant_survived,
+    has_mutant_survived,
 )
 from pinfold.verify.checker.full_run import (
     SavedResultError,
     SavedResults,
     check_with_resume,
-    code_digest,
-    result_key,
+    compute_code_digest,
+    compute_result_key,
 )
 from pinfold.verify.checker.world_file import WorldFile, load_world, parse_world
 from tests.support.processes import wait_until
@@ -46,7 +46,7 @@ def save_results(folder: Path, results: list[WorldResult]) -> SavedResults:
     saved.prepare_folder(False)
     for result in results:
         file = load_world(result.world)
-        saved.put(result_key(file, file.states_max, code_digest()), result)
+        saved.put(compute_result_key(file, file.states_max, compute_code_digest()), result)
     return saved
 
 
@@ -94,14 +94,15 @@ def test_saved_result_is_keyed_by_world_limit_and_code(
     )
     file = parse_world("reader_dies", text)
     shipped = load_world("reader_dies")
-    code = code_digest()
+    code = compute_code_digest()
     assert (
-        saved.get("reader_dies", result_key(shipped, shipped.states_max, code)) == small_results[0]
+        saved.get("reader_dies", compute_result_key(shipped, shipped.states_max, code))
+        == small_results[0]
     )
     for key in (
-        result_key(file, shipped.states_max, code),
-        result_key(shipped, 5, code),
-        result_key(shipped, shipped.states_max, "other"),
+        compute_result_key(file, shipped.states_max, code),
+        compute_result_key(shipped, 5, code),
+        compute_result_key(shipped, shipped.states_max, "other"),
     ):
         assert saved.get("reader_dies", key) is None
 
@@ -179,7 +180,7 @@ def test_mutant_check_reports_killed_and_surviving_mutants(tmp_path: Path) -> No
     )
     (tmp_path / "small.toml").write_text(text)
     results = check_mutants(["small"], folder=tmp_path)
-    assert [(result.mutant, mutant_survived(result)) for result in results] == [
+    assert [(result.mutant, has_mutant_survived(result)) for result in results] == [
         ("writes_outlive_sessions", False),
         ("two_owners", True),
     ]
@@ -209,7 +210,9 @@ def test_mutant_check_reports_killed_and_surviving_mutants(tmp_path: Path) -> No
         ),
     ],
 )
-def test_checker_reports_only_topics_that_world_covers(world: str, topics: set[str]) -> None:
+def test_checker_reports_only_faults_and_features_that_world_exercises(
+    world: str, topics: set[str]
+) -> None:
     file = load_world(world)
     covered = set(check_world(file, states_max=5_000).topics)
     for fault, topic in (
@@ -231,7 +234,7 @@ def test_checker_reports_only_topics_that_world_covers(world: str, topics: set[s
     }
 
 
-def test_shipped_worlds_cover_every_topic() -> None:
+def test_shipped_worlds_exercise_every_listed_fault_and_feature() -> None:
     """Even partial searches of these worlds cover every topic (a fault or feature to exercise).
 
     `make explore` lists any topic that is not covered.
@@ -271,7 +274,7 @@ def test_deep_worlds_report_no_false_eviction(world, states):
     assert result.states > states, result.what
 
 
-def test_checker_workers_exit_with_their_parent() -> None:
+def test_checker_subprocesses_exit_with_their_parent() -> None:
     """The subprocesses exit even if the parent is killed. Otherwise an abandoned search would
     continue for hours.
     """

@@ -27,7 +27,7 @@ OTHER_GROUP = "cd" * 16
 HOLD = "h3.1.0"
 
 
-def pin_op(interval: tuple[int, int], revision: int, epoch: int, **overrides: Any) -> Op:
+def make_pin_op(interval: tuple[int, int], revision: int, epoch: int, **overrides: Any) -> Op:
     number = overrides.pop("number", revision)
     hold = overrides.pop("hold", f"h3.{number}.0")
     fields = {
@@ -46,7 +46,7 @@ def pin_op(interval: tuple[int, int], revision: int, epoch: int, **overrides: An
     return Op(invoke=interval[0], returned=interval[1], revision=revision, epoch=epoch, **fields)
 
 
-def release_op(interval: tuple[int, int], revision: int, hold: str, **overrides: Any) -> Op:
+def make_release_op(interval: tuple[int, int], revision: int, hold: str, **overrides: Any) -> Op:
     fields = {
         "client": "a",
         "session": 3,
@@ -61,7 +61,7 @@ def release_op(interval: tuple[int, int], revision: int, hold: str, **overrides:
     )
 
 
-def locate_op(interval: tuple[int, int], revision: int, epoch: int, **overrides: Any) -> Op:
+def make_locate_op(interval: tuple[int, int], revision: int, epoch: int, **overrides: Any) -> Op:
     fields = {"client": "b", "group": GROUP, "term": 1, "copy": f"c0.{epoch}.0"} | overrides
     return Op(
         op="locate",
@@ -74,7 +74,7 @@ def locate_op(interval: tuple[int, int], revision: int, epoch: int, **overrides:
     )
 
 
-def evict_op(interval: tuple[int, int], revision: int, **overrides: Any) -> Op:
+def make_evict_op(interval: tuple[int, int], revision: int, **overrides: Any) -> Op:
     fields = {
         "client": "b",
         "session": 4,
@@ -100,19 +100,21 @@ def check_ops(*ops: Op, **header: Any) -> HistoryVerdict:
     )
 
 
-def test_history_allows_unknown_hold_for_other_session() -> None:
-    denied = release_op((3, 4), 12, HOLD, outcome="refused", reason="UnknownHold", effect=False)
-    acquire = pin_op((1, 2), 12, 7, hold=HOLD)
+def test_history_allows_unknown_hold_refusal_only_in_another_session() -> None:
+    denied = make_release_op(
+        (3, 4), 12, HOLD, outcome="refused", reason="UnknownHold", effect=False
+    )
+    acquire = make_pin_op((1, 2), 12, 7, hold=HOLD)
     assert check_ops(acquire, denied, complete=True).status == "violated"
     assert check_ops(acquire, evolve(denied, session=4), complete=True).status == "ok"
 
 
 def test_history_of_pin_locate_and_release_is_valid() -> None:
     verdict = check_ops(
-        pin_op((1, 4), 12, 7),
-        locate_op((2, 5), 11, 7),
-        locate_op((6, 7), 12, 7),
-        release_op((8, 9), 13, "h3.12.0"),
+        make_pin_op((1, 4), 12, 7),
+        make_locate_op((2, 5), 11, 7),
+        make_locate_op((6, 7), 12, 7),
+        make_release_op((8, 9), 13, "h3.12.0"),
         complete=True,
     )
     assert verdict.status == "ok"
@@ -122,15 +124,17 @@ def test_history_of_pin_locate_and_release_is_valid() -> None:
 
 def test_overlapping_operations_may_be_in_either_order() -> None:
     assert (
-        check_ops(pin_op((1, 9), 12, 7), locate_op((2, 8), 11, 7), locate_op((3, 7), 12, 7)).status
+        check_ops(
+            make_pin_op((1, 9), 12, 7), make_locate_op((2, 8), 11, 7), make_locate_op((3, 7), 12, 7)
+        ).status
         == "ok"
     )
 
 
-def test_unanswered_release_explains_later_already_done() -> None:
-    acquire = pin_op((1, 2), 12, 7)
+def test_history_allows_already_done_refusal_after_unanswered_release() -> None:
+    acquire = make_pin_op((1, 2), 12, 7)
     lost = Op("a", "unpin", 3, session=3, number=13, group=GROUP, hold="h3.12.0")
-    refused = release_op(
+    refused = make_release_op(
         (5, 6), 13, "h3.12.0", outcome="refused", reason="AlreadyDone", effect=False, number=14
     )
     assert check_ops(acquire, lost, refused, complete=True).status == "ok"
@@ -139,99 +143,110 @@ def test_unanswered_release_explains_later_already_done() -> None:
 
 
 def test_hold_lost_refusal_is_no_history_violation() -> None:
-    refused = release_op((5, 6), 13, "h3.12.0", outcome="refused", reason="HoldLost", effect=False)
-    assert check_ops(pin_op((1, 2), 12, 7), refused, complete=True).status == "ok"
+    refused = make_release_op(
+        (5, 6), 13, "h3.12.0", outcome="refused", reason="HoldLost", effect=False
+    )
+    assert check_ops(make_pin_op((1, 2), 12, 7), refused, complete=True).status == "ok"
 
 
-def test_closed_session_explains_already_done_release() -> None:
+def test_history_allows_already_done_refusal_after_session_closes() -> None:
     close = Op("a", "close", 3, 4, "ok", session=3, term=1, revision=13)
-    refused = release_op(
+    refused = make_release_op(
         (5, 6), 13, "h3.12.0", outcome="refused", reason="AlreadyDone", effect=False
     )
-    assert check_ops(pin_op((1, 2), 12, 7), close, refused, complete=True).status == "ok"
+    assert check_ops(make_pin_op((1, 2), 12, 7), close, refused, complete=True).status == "ok"
 
 
-def test_separate_clocks_check_only_per_client_order() -> None:
-    apart = locate_op((1, 2), 12, 7), locate_op((100, 101), 11, 7, client="c")
+def test_history_with_separate_clocks_is_checked_only_in_per_client_order() -> None:
+    apart = make_locate_op((1, 2), 12, 7), make_locate_op((100, 101), 11, 7, client="c")
     assert check_ops(*apart).status == "violated"
     verdict = check_ops(*apart, clock="own")
     assert verdict.status == "ok"
     assert "not checked" in verdict.bounds
     assert (
-        check_ops(locate_op((1, 2), 12, 7), locate_op((3, 4), 11, 7), clock="own").status
+        check_ops(make_locate_op((1, 2), 12, 7), make_locate_op((3, 4), 11, 7), clock="own").status
         == "violated"
     )
 
 
-def test_history_allows_stale_term_only_for_unaware_query() -> None:
+def test_history_allows_old_term_only_for_query_that_saw_no_newer_term() -> None:
     """A superseded directory may answer a query, but only from a client that has not seen a newer
     term. It may never answer a command.
     """
-    stale = locate_op((5, 6), 12, 7, client="c")
-    assert check_ops(locate_op((1, 2), 14, 7, term=2), stale).status == "ok"
+    stale = make_locate_op((5, 6), 12, 7, client="c")
+    assert check_ops(make_locate_op((1, 2), 14, 7, term=2), stale).status == "ok"
     assert (
-        check_ops(locate_op((1, 2), 14, 7, term=2), evolve(stale, client="b")).status == "violated"
+        check_ops(make_locate_op((1, 2), 14, 7, term=2), evolve(stale, client="b")).status
+        == "violated"
     )
-    assert check_ops(locate_op((1, 2), 14, 7, term=2), evolve(stale, number=9)).status == "violated"
+    assert (
+        check_ops(make_locate_op((1, 2), 14, 7, term=2), evolve(stale, number=9)).status
+        == "violated"
+    )
 
 
 VIOLATIONS: dict[str, tuple[str, list[Op], tuple[int, ...], dict[str, Any]]] = {
     "stale read": (
         "LIN-1",
-        [pin_op((1, 2), 12, 7), pin_op((3, 4), 15, 15), locate_op((6, 7), 14, 7)],
+        [make_pin_op((1, 2), 12, 7), make_pin_op((3, 4), 15, 15), make_locate_op((6, 7), 14, 7)],
         (3, 4),
         {},
     ),
-    "stale epoch": ("LIN-1", [pin_op((1, 2), 15, 15), locate_op((1, 9), 16, 7)], (2, 3), {}),
+    "stale epoch": (
+        "LIN-1",
+        [make_pin_op((1, 2), 15, 15), make_locate_op((1, 9), 16, 7)],
+        (2, 3),
+        {},
+    ),
     "read your writes": (
         "LIN-1",
-        [pin_op((1, 2), 12, 7), locate_op((3, 4), 11, 7, client="a")],
+        [make_pin_op((1, 2), 12, 7), make_locate_op((3, 4), 11, 7, client="a")],
         (2, 3),
         {"clock": "own"},
     ),
     "monotonic reads": (
         "LIN-1",
-        [locate_op((1, 2), 12, 7), locate_op((3, 4), 11, 7)],
+        [make_locate_op((1, 2), 12, 7), make_locate_op((3, 4), 11, 7)],
         (2, 3),
         {"clock": "own"},
     ),
-    "from the future": ("EPOCH-1", [locate_op((1, 2), 12, 13)], (2,), {}),
+    "from the future": ("EPOCH-1", [make_locate_op((1, 2), 12, 13)], (2,), {}),
     "term went back": (
         "EPOCH-1",
-        [locate_op((1, 9), 12, 7, term=2), locate_op((1, 9), 13, 7, client="c")],
+        [make_locate_op((1, 9), 12, 7, term=2), make_locate_op((1, 9), 13, 7, client="c")],
         (2, 3),
         {},
     ),
     "two owners": (
         "OWN-1",
-        [locate_op((1, 9), 12, 7, owner="n1"), locate_op((1, 9), 13, 7, owner="n2")],
+        [make_locate_op((1, 9), 12, 7, owner="n1"), make_locate_op((1, 9), 13, 7, owner="n2")],
         (2, 3),
         {},
     ),
     "two answers": (
         "ONCE-1",
-        [pin_op((1, 2), 12, 7, number=5), pin_op((3, 4), 13, 7, number=5)],
+        [make_pin_op((1, 2), 12, 7, number=5), make_pin_op((3, 4), 13, 7, number=5)],
         (2, 3),
         {},
     ),
     "double effect": (
         "ONCE-1",
-        [pin_op((1, 9), 12, 7), pin_op((1, 9), 12, 7, number=13, hold="h3.13.0")],
+        [make_pin_op((1, 9), 12, 7), make_pin_op((1, 9), 12, 7, number=13, hold="h3.13.0")],
         (2, 3),
         {},
     ),
     "hold taken twice": (
         "HOLD-1",
-        [pin_op((1, 2), 12, 7, hold=HOLD), pin_op((3, 4), 13, 7, hold=HOLD)],
+        [make_pin_op((1, 2), 12, 7, hold=HOLD), make_pin_op((3, 4), 13, 7, hold=HOLD)],
         (2, 3),
         {},
     ),
     "released twice": (
         "HOLD-1",
         [
-            pin_op((1, 2), 12, 7, hold=HOLD),
-            release_op((3, 4), 13, HOLD),
-            release_op((5, 6), 14, HOLD),
+            make_pin_op((1, 2), 12, 7, hold=HOLD),
+            make_release_op((3, 4), 13, HOLD),
+            make_release_op((5, 6), 14, HOLD),
         ],
         (3, 4),
         {},
@@ -239,44 +254,46 @@ VIOLATIONS: dict[str, tuple[str, list[Op], tuple[int, ...], dict[str, Any]]] = {
     "lost hold": (
         "HOLD-1",
         [
-            pin_op((1, 2), 12, 7, hold=HOLD),
-            release_op((3, 4), 12, HOLD, outcome="refused", reason="UnknownHold", effect=False),
+            make_pin_op((1, 2), 12, 7, hold=HOLD),
+            make_release_op(
+                (3, 4), 12, HOLD, outcome="refused", reason="UnknownHold", effect=False
+            ),
         ],
         (2, 3),
         {},
     ),
     "released, never taken": (
         "HOLD-1",
-        [locate_op((1, 2), 12, 7), release_op((3, 4), 13, HOLD)],
+        [make_locate_op((1, 2), 12, 7), make_release_op((3, 4), 13, HOLD)],
         (3,),
         {"complete": True},
     ),
     "evicted under a hold": (
         "HOLD-1",
         [
-            pin_op((1, 2), 12, 7, op="ref", hold=HOLD),
-            evict_op((3, 4), 14),
-            release_op((5, 6), 15, HOLD),
+            make_pin_op((1, 2), 12, 7, op="ref", hold=HOLD),
+            make_evict_op((3, 4), 14),
+            make_release_op((5, 6), 15, HOLD),
         ],
         (2, 3, 4),
         {},
     ),
     "copy of two groups": (
         "COPY-3",
-        [locate_op((1, 9), 12, 7), locate_op((1, 9), 12, 7, group=OTHER_GROUP)],
+        [make_locate_op((1, 9), 12, 7), make_locate_op((1, 9), 12, 7, group=OTHER_GROUP)],
         (2, 3),
         {},
     ),
     "two manifests": (
         "COPY-3",
-        [locate_op((1, 9), 12, 7, manifest="m"), locate_op((1, 9), 12, 7, manifest="o")],
+        [make_locate_op((1, 9), 12, 7, manifest="m"), make_locate_op((1, 9), 12, 7, manifest="o")],
         (2, 3),
         {},
     ),
     "other bytes": (
         "BYTES-1",
         [
-            locate_op((1, 9), 12, 7, content=content)
+            make_locate_op((1, 9), 12, 7, content=content)
             for content in ({"0": 1}, {"0": 1, "1": 4}, {"1": 5})
         ],
         (3, 4),
@@ -303,24 +320,28 @@ def test_history_violation_has_minimal_counterexample(name: str) -> None:
         )
 
 
-def test_evicting_pinned_group_needs_an_explanation() -> None:
+def test_history_rejects_eviction_of_pinned_group_unless_pin_could_end() -> None:
     """A forced drain, or an operation missing from an incomplete history, may have ended the
     pin.
     """
-    ops = [pin_op((1, 2), 12, 7), evict_op((3, 4), 14), release_op((5, 6), 15, "h3.12.0")]
+    ops = [
+        make_pin_op((1, 2), 12, 7),
+        make_evict_op((3, 4), 14),
+        make_release_op((5, 6), 15, "h3.12.0"),
+    ]
     assert check_ops(*ops, complete=True).status == "violated"
     assert check_ops(*ops).status == "ok"
     drain = Op("b", "drain", 2, 3, "ok", session=4, number=1, term=1, revision=13, pinned_too=True)
     assert check_ops(*ops, drain, complete=True).status == "ok"
 
 
-def test_ops_without_revision_use_bounded_order_search() -> None:
-    concurrent = [locate_op((1, 9), 0, epoch, client=f"c{epoch}") for epoch in range(5, 12)]
+def test_ops_without_revision_are_checked_by_bounded_search_of_orderings() -> None:
+    concurrent = [make_locate_op((1, 9), 0, epoch, client=f"c{epoch}") for epoch in range(5, 12)]
     verdict = check_ops(*concurrent)
     assert verdict.status == "ok"
     assert "all orders of 1 groups searched" in verdict.bounds
     backwards = [
-        locate_op((epoch * 2, epoch * 2 + 1), 0, 20 - epoch, client=f"c{epoch}")
+        make_locate_op((epoch * 2, epoch * 2 + 1), 0, 20 - epoch, client=f"c{epoch}")
         for epoch in range(5, 12)
     ]
     verdict = check_ops(*backwards)
@@ -445,7 +466,7 @@ VERDICT_COUNTS = {"ok": 0, "violated": 0}
 
 @settings(max_examples=500)
 @given(history=small_histories())
-def test_sorting_rules_agree_with_exhaustive_search(history: History) -> None:
+def test_fast_ordering_rules_agree_with_exhaustive_search(history: History) -> None:
     for op in history.ops:
         note(str(op))
     sorting_status = (
@@ -469,7 +490,7 @@ def test_generated_histories_cover_both_verdicts() -> None:
 
 def test_history_file_round_trips(tmp_path: Path) -> None:
     history = History(
-        [pin_op((1, 4), 12, 7), Op("a", "unpin", 5, session=3, number=13, hold="h3.12.0")],
+        [make_pin_op((1, 4), 12, 7), Op("a", "unpin", 5, session=3, number=13, hold="h3.12.0")],
         "own",
         True,
     )
@@ -538,7 +559,7 @@ def test_history_command_reports_text_json_and_exit_code(
 ) -> None:
     from pinfold.cli import main
 
-    ops = VIOLATIONS[name][1] if name in VIOLATIONS else [pin_op((1, 4), 12, 7)]
+    ops = VIOLATIONS[name][1] if name in VIOLATIONS else [make_pin_op((1, 4), 12, 7)]
     History(ops).save(tmp_path / "h.jsonl")
     assert main(["history", "check", str(tmp_path / "h.jsonl")]) == code
     output = capsys.readouterr().out
@@ -552,7 +573,9 @@ def test_history_command_reports_text_json_and_exit_code(
 
 def test_large_history_is_checked_in_seconds() -> None:
     ops = [
-        pin_op((index * 2, index * 2 + 5), index + 10, 7, client=f"c{index % 50}", number=index + 1)
+        make_pin_op(
+            (index * 2, index * 2 + 5), index + 10, 7, client=f"c{index % 50}", number=index + 1
+        )
         for index in range(60_000)
     ]
     verdict = check_history(History(ops))

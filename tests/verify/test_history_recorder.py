@@ -207,13 +207,13 @@ def test_history_recorded_under_faults_is_valid(seed: int, tmp_path: Path) -> No
 
 
 def test_same_seed_records_same_history() -> None:
-    def history_lines(seed: int) -> list[str]:
+    def record_history_lines(seed: int) -> list[str]:
         run = RecordedRun(seed)
         run.run_steps(60)
         return list(run.finish_history().format_lines())
 
-    assert history_lines(5) == history_lines(5)
-    assert history_lines(5) != history_lines(6)
+    assert record_history_lines(5) == record_history_lines(5)
+    assert record_history_lines(5) != record_history_lines(6)
 
 
 def test_history_can_be_taken_incrementally() -> None:
@@ -272,10 +272,10 @@ def test_late_command_of_previous_process_is_not_applied() -> None:
         first.next_sequence,
         commands.Evict(group),
     )
-    cluster.wire.cut("client/a", DIRECTORY)
+    cluster.wire.partition_peers("client/a", DIRECTORY)
     cluster.tell("client/a", Call(1, Do(commands.Evict(group)), 100))
     cluster.remove_client("client/a")
-    cluster.wire.heal_all()
+    cluster.wire.heal_all_partitions()
     start_client("two")
     cluster.call("client/a", Do(commands.Ref(group)))
     history = recorder.history(complete=True)
@@ -425,7 +425,7 @@ def inject_evict_under_ref(history: History) -> History:
     }
     used = {other.revision for other in history.ops if other.effect}
 
-    def unused_revisions(op: Op) -> list[int]:
+    def list_unused_revisions(op: Op) -> list[int]:
         return [
             revision
             for revision in range(op.revision + 1, ends.get(op.hold, 0))
@@ -433,14 +433,15 @@ def inject_evict_under_ref(history: History) -> History:
         ]
 
     index, op = pick_op(
-        history, lambda op: op.op == "ref" and op.outcome == "ok" and unused_revisions(op) != []
+        history,
+        lambda op: op.op == "ref" and op.outcome == "ok" and list_unused_revisions(op) != [],
     )
     evict = evolve(
         op,
         op="evict",
         hold="",
         number=op.number + 2_000,
-        revision=unused_revisions(op)[0],
+        revision=list_unused_revisions(op)[0],
         epoch=0,
         returned=10**9,
     )

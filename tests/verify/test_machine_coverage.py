@@ -12,14 +12,14 @@ import pytest
 from pinfold.core import commands as commands
 from pinfold.core.directory.records import table
 from pinfold.core.errors import Refusal
-from pinfold.verify.coverage import all_preconditions, record_coverage
+from pinfold.verify.coverage import list_precondition_names, record_coverage
 from tests.support.directory_harness import CLIENT, DirectoryHarness, group_id_of
 from tests.support.machine_coverage import (
     KINDS,
     UNREACHABLE,
     format_page,
-    list_items,
-    reached_by_tests,
+    list_coverage_items,
+    measure_test_coverage,
     read_page,
     unreachable_reason,
 )
@@ -27,16 +27,16 @@ from tests.support.machine_coverage import (
 
 @pytest.fixture(scope="module")
 def reached_items() -> dict[str, dict[str, list[str]]]:
-    return reached_by_tests()
+    return measure_test_coverage()
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_coverage_item_is_reached_or_justified(
+def test_every_transition_and_refusal_is_covered_or_has_an_exemption(
     kind: str, reached_items: dict[str, dict[str, list[str]]]
 ) -> None:
     missed = [
         item
-        for item in list_items(kind)
+        for item in list_coverage_items(kind)
         if item not in reached_items[kind] and not unreachable_reason(item)
     ]
     assert missed == [], (
@@ -51,7 +51,7 @@ def test_items_declared_unreachable_are_never_reached(
     documented = read_page()[kind]
     wrong = [
         item
-        for item in list_items(kind)
+        for item in list_coverage_items(kind)
         if unreachable_reason(item) and (item in reached_items[kind] or documented[item][0] != "-")
     ]
     assert wrong == [], "these are declared unreachable, but were reached"
@@ -62,7 +62,9 @@ def test_coverage_page_matches_items_and_tests(
     kind: str, reached_items: dict[str, dict[str, list[str]]]
 ) -> None:
     documented = read_page()[kind]
-    assert list(documented) == list_items(kind), "run python -m tests.support.machine_coverage"
+    assert list(documented) == list_coverage_items(kind), (
+        "run python -m tests.support.machine_coverage"
+    )
     wrong = {
         item: cell
         for item, (_, cell) in documented.items()
@@ -71,8 +73,8 @@ def test_coverage_page_matches_items_and_tests(
     assert wrong == {}, "run python -m tests.support.machine_coverage"
 
 
-def test_each_coverage_exception_matches_an_item() -> None:
-    everything = [item for kind in KINDS for item in list_items(kind)]
+def test_each_coverage_exemption_names_something_that_exists() -> None:
+    everything = [item for kind in KINDS for item in list_coverage_items(kind)]
     assert [
         pattern
         for pattern in UNREACHABLE
@@ -82,15 +84,15 @@ def test_each_coverage_exception_matches_an_item() -> None:
 
 def test_coverage_page_lists_every_item_and_its_gaps() -> None:
     empty: dict[str, dict[str, str]] = {kind: {} for kind in KINDS}
-    text = format_page(empty, {kind: {list_items(kind)[0]: ["shapes"]} for kind in KINDS})
-    assert text.count("\n| `") == sum(len(list_items(kind)) for kind in KINDS)
-    assert f"| `{list_items('rows')[0]}` | - | shapes |" in text
+    text = format_page(empty, {kind: {list_coverage_items(kind)[0]: ["shapes"]} for kind in KINDS})
+    assert text.count("\n| `") == sum(len(list_coverage_items(kind)) for kind in KINDS)
+    assert f"| `{list_coverage_items('rows')[0]}` | - | shapes |" in text
     assert "| `NotStored` | - | *cannot occur*: the directory's event loop returns it" in text
 
 
 def test_coverage_counts_real_refusals_but_not_dry_runs() -> None:
     check = "LOCAL/EVICT: unpinned"
-    assert check in all_preconditions()
+    assert check in list_precondition_names()
     with record_coverage() as coverage:
         world = DirectoryHarness()
         world.put("A")

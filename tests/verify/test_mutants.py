@@ -31,15 +31,15 @@ from tests.mutants.kills import (
     CRASH,
     INVARIANTS,
     Kill,
-    are_independent,
-    find_fastest_pair,
+    are_kills_independent,
+    find_fastest_independent_kills,
     format_failure,
     identify_oracle,
 )
 from tests.mutants.reach import find_replaced_functions
 from tests.mutants.record import FAMILIES, NULL_MUTANT
 from tests.mutants.registry import load_mutants
-from tests.mutation.guards import load_guards
+from tests.mutation.guards import load_safety_checks
 
 ROOT = Path(__file__).resolve().parents[2]
 QUICK_MUTANT = "evicts_ignore_refs"
@@ -69,7 +69,7 @@ def collect_citations() -> set[str]:
     return {name for mutant in load_mutants().values() for name in mutant.breaks.split("; ")}
 
 
-def test_each_family_rule_and_invariant_has_mutant() -> None:
+def test_each_mutant_family_protocol_rule_and_invariant_has_a_mutant() -> None:
     listed = list(load_mutants().values())
     assert len(listed) >= 60
     assert {each.family for each in listed} == set(FAMILIES)
@@ -91,14 +91,14 @@ def test_listed_regression_mutants_exist() -> None:
     _, _, table = (ROOT / "specs/mutants.md").read_text().partition("### Regression mutants")
     named = set(re.findall(r"`(\w+)`", table.partition("<!--")[0]))
     assert named
-    assert named - set(load_guards()) - set(load_mutants()) == set()
+    assert named - set(load_safety_checks()) - set(load_mutants()) == set()
 
 
 def test_registry_has_each_declared_mutant_once() -> None:
     registry = load_mutants()
     declared = [*CASE_MUTANTS, *model.MUTANTS]
     names = {each.name for each in declared} | {
-        from_rows.format_canary_name(each) for each in CANARIES
+        from_rows.format_faulty_transition_name(each) for each in CANARIES
     }
     assert names - set(registry) == {model.driver_sends_before_commit.name}, (
         "the one exception is the driver's half of `speaks_before_the_commit`"
@@ -125,21 +125,23 @@ def make_kill(driver: str, oracle: str, seconds: float = 1.0) -> Kill:
     return Kill("check", driver, "point", oracle, "", seconds)
 
 
-def test_independent_kills_share_no_driver_or_oracle() -> None:
-    assert are_independent(make_kill("seeds", "a.py"), make_kill("product", "b.py"))
-    assert not are_independent(make_kill("seeds", INVARIANTS), make_kill("every order", INVARIANTS))
-    assert not are_independent(make_kill("seeds", "a.py"), make_kill("seeds", "b.py"))
+def test_mutant_kills_are_independent_only_if_driver_and_oracle_differ() -> None:
+    assert are_kills_independent(make_kill("seeds", "a.py"), make_kill("product", "b.py"))
+    assert not are_kills_independent(
+        make_kill("seeds", INVARIANTS), make_kill("every order", INVARIANTS)
+    )
+    assert not are_kills_independent(make_kill("seeds", "a.py"), make_kill("seeds", "b.py"))
     quick = [
         make_kill("seeds", INVARIANTS, 9.0),
         make_kill("product", INVARIANTS, 1.0),
         make_kill("examples", "a.py", 2.0),
     ]
-    assert find_fastest_pair(quick) == (quick[1], quick[2])
-    assert find_fastest_pair(quick[:2]) is None
+    assert find_fastest_independent_kills(quick) == (quick[1], quick[2])
+    assert find_fastest_independent_kills(quick[:2]) is None
 
 
-def test_kill_oracle_is_file_that_raised() -> None:
-    def oracle_raised_by(action: Any) -> str:
+def test_oracle_of_a_mutant_kill_is_the_file_that_raised_the_error() -> None:
+    def identify_oracle_of_action(action: Any) -> str:
         try:
             action()
         except Exception as error:  # noqa: BLE001  # the test needs the oracle of any exception
@@ -149,18 +151,20 @@ def test_kill_oracle_is_file_that_raised() -> None:
     def raise_violation() -> None:
         raise InvariantViolation("OWN-1", "two owners")
 
-    assert oracle_raised_by(lambda: transitions.with_new_version(None)) == CRASH  # type: ignore[arg-type]
-    assert oracle_raised_by(raise_violation) == "tests/verify/test_mutants.py"
-    assert oracle_raised_by(lambda: more.sequence_window_is_unbounded.apply(None)) == CRASH, (
-        "an error in a mutant's own code is a crash"
-    )
+    assert identify_oracle_of_action(lambda: transitions.with_new_version(None)) == CRASH  # type: ignore[arg-type]
+    assert identify_oracle_of_action(raise_violation) == "tests/verify/test_mutants.py"
+    assert (
+        identify_oracle_of_action(lambda: more.sequence_window_is_unbounded.apply(None)) == CRASH
+    ), "an error in a mutant's own code is a crash"
 
 
 def test_model_checker_violation_has_its_own_oracle() -> None:
     """The checker is inside the package, but its properties are not the built-in invariants."""
     mutant = load_mutants()[QUICK_MUTANT]
     with mutant.inject():
-        kill = model_check.run_model_checker(model_check.list_worlds_for(mutant)[0], mutant)
+        kill = model_check.run_model_checker(
+            model_check.list_worlds_targeting_mutant(mutant)[0], mutant
+        )
     assert kill is not None
     assert kill.oracle == "pinfold/verify/checker/properties.py"
 
@@ -224,7 +228,7 @@ def replay_with_check(check: Check) -> list[str]:
     ).problems
 
 
-def test_fast_run_reports_stale_killers_and_false_alarms() -> None:
+def test_mutant_replay_reports_checks_that_miss_or_fail_on_correct_code() -> None:
     shipped = transitions.with_new_epoch
     assert (
         replay_with_check(
@@ -245,13 +249,13 @@ def test_fast_run_reports_stale_killers_and_false_alarms() -> None:
     )
 
 
-def test_verdict_lists_survivors_and_idle_checks() -> None:
+def test_verdict_lists_surviving_mutants_and_checks_that_kill_none() -> None:
     first, second, third = list(load_mutants().values())[:3]
     cells = [
-        matrix.Cell(first.name, "a", [make_kill("seeds", "a.py")]),
-        matrix.Cell(first.name, "b", [make_kill("product", "b.py")]),
-        matrix.Cell(second.name, "a", [make_kill("seeds", "a.py")]),
-        matrix.Cell(third.name, "c"),
+        matrix.MatrixEntry(first.name, "a", [make_kill("seeds", "a.py")]),
+        matrix.MatrixEntry(first.name, "b", [make_kill("product", "b.py")]),
+        matrix.MatrixEntry(second.name, "a", [make_kill("seeds", "a.py")]),
+        matrix.MatrixEntry(third.name, "c"),
     ]
     verdict = matrix.compute_verdict([first, second, third], ["a", "b", "c"], cells, [])
     assert (verdict.survivors, verdict.without_pair, verdict.idle_checks, verdict.passed) == (
@@ -263,13 +267,15 @@ def test_verdict_lists_survivors_and_idle_checks() -> None:
     assert set(verdict.pairs) == {first.name}
 
 
-def test_saved_killers_are_independent_pairs() -> None:
+def test_two_saved_checks_that_kill_each_mutant_are_independent() -> None:
     """Only the saved pairs are examined here. `make mutants` checks that every mutant has a pair of
     independent checks that kill it.
     """
     killers = fast.load_killers()
     assert [
-        name for name, (first, second) in killers.items() if not are_independent(first, second)
+        name
+        for name, (first, second) in killers.items()
+        if not are_kills_independent(first, second)
     ] == []
     assert set(killers) <= set(load_mutants())
 
@@ -294,7 +300,7 @@ def test_test_names_cited_by_kill_matrix_exist() -> None:
     assert [name for name in sorted(names) if name not in sources] == []
 
 
-def test_mutants_command_confirms_known_killers() -> None:
+def test_mutants_command_confirms_that_saved_checks_kill_the_mutant() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tests.mutants", "--mutant", QUICK_MUTANT, "--json"],
         cwd=ROOT,
@@ -329,7 +335,7 @@ def test_mutant_is_injected_afresh_for_each_input() -> None:
 
     stateful = Mutant("remembers", "client", "", "", lambda patcher: seen.clear())
     messages: list[Any] = []
-    matrix.make_cell_task(
+    matrix.make_matrix_entry_task(
         stateful,
         Check("unit", "examples", "", ["a", "b", "c"], kill_if_state_remains),
         ["a", "b", "c"],

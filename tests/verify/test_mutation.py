@@ -9,8 +9,8 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from tests.mutation.guards import load_guards
-from tests.mutation.mutants import IMPORT_TIME, Mutant, mutants_of
+from tests.mutation.guards import load_safety_checks
+from tests.mutation.mutants import IMPORT_TIME, Mutant, generate_mutants
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -30,15 +30,15 @@ class Box:
 '''
 
 
-def mutations_by_function(source: str) -> dict[str, list[str]]:
+def group_mutations_by_function(source: str) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
-    for mutant in mutants_of("core/toy.py", source):
+    for mutant in generate_mutants("core/toy.py", source):
         found.setdefault(mutant.function, []).append(mutant.change.partition("  =>  ")[2])
     return found
 
 
 def test_mutation_generates_small_behavior_changes() -> None:
-    assert mutations_by_function(SOURCE) == {
+    assert group_mutations_by_function(SOURCE) == {
         IMPORT_TIME: ["LIMIT: int = None", "LIMIT: int = 4", "def add(ctx, n: int = 2) -> int:"],
         "add": ["if not ctx.open:", "pass", "ctx.send(None)", "return n - LIMIT"],
         "Box.take": ["return self.full"],
@@ -46,7 +46,7 @@ def test_mutation_generates_small_behavior_changes() -> None:
 
 
 def test_each_mutant_compiles_and_changes_one_line() -> None:
-    mutants = mutants_of("core/toy.py", SOURCE)
+    mutants = generate_mutants("core/toy.py", SOURCE)
     assert len({mutant.source for mutant in mutants} | {SOURCE}) == len(mutants) + 1
     for mutant in mutants:
         compile(mutant.source, "toy", "exec")
@@ -57,13 +57,13 @@ def test_each_mutant_compiles_and_changes_one_line() -> None:
 
 
 def test_mutant_key_is_stable_when_its_function_moves() -> None:
-    def mutant_keys(source: str) -> list[str]:
-        return [mutant.key for mutant in mutants_of("core/toy.py", source)]
+    def list_mutant_keys(source: str) -> list[str]:
+        return [mutant.key for mutant in generate_mutants("core/toy.py", source)]
 
     moved = SOURCE.replace("LIMIT: int = 3\n", "LIMIT: int = 3\n\n\n")
     changed = SOURCE.replace("n + LIMIT", "n + n")
-    assert mutant_keys(moved) == mutant_keys(SOURCE)
-    assert len(set(mutant_keys(SOURCE)) - set(mutant_keys(changed))) == 1
+    assert list_mutant_keys(moved) == list_mutant_keys(SOURCE)
+    assert len(set(list_mutant_keys(SOURCE)) - set(list_mutant_keys(changed))) == 1
 
 
 TOY = """\
@@ -99,16 +99,16 @@ from pathlib import Path
 import pytest
 from tests.mutants.forked import run_all
 from tests.mutation import trial
-from tests.mutation.mutants import mutants_of
+from tests.mutation.mutants import generate_mutants
 
 trial.TEST_CPU_S_MIN = 0.5
 root = Path(sys.argv[1]).resolve()
-mutants = mutants_of("toy.py", (root / "toy.py").read_text())
+mutants = generate_mutants("toy.py", (root / "toy.py").read_text())
 found = {}
 
 def body(tests, session):
     for done in run_all((session.job(tests, one, str(root / "toy.py")) for one in mutants), 1):
-        found[f"{done.key.function}: {done.key.change}"] = trial.outcome_of(done)
+        found[f"{done.key.function}: {done.key.change}"] = trial.parse_mutant_outcome(done)
 
 session = trial.Session(trial.Calls(root, ["toy.py"]), root / "kept.json", body)
 args = ["-q", "-p", "no:cacheprovider", "-c", str(root / "pytest.ini"), str(root)]
@@ -159,16 +159,16 @@ def test_module_level_mutant_is_tested_by_fresh_import(tmp_path: Path) -> None:
 import json, sys
 from pathlib import Path
 from tests.mutants.forked import run_all
-from tests.mutation.fresh import fresh_job
-from tests.mutation.mutants import mutants_of
-from tests.mutation.trial import outcome_of
+from tests.mutation.fresh import make_fresh_import_job
+from tests.mutation.mutants import generate_mutants
+from tests.mutation.trial import parse_mutant_outcome
 
 root = Path(sys.argv[1])
 sys.path.insert(0, str(root))
 path = root / "toy_limit.py"
-mutants = mutants_of("toy_limit.py", path.read_text())
-jobs = (fresh_job(each, "toy_limit", path, [str(root)]) for each in mutants)
-print(json.dumps([(done.key.change, outcome_of(done)[0]) for done in run_all(jobs, 1)]))
+mutants = generate_mutants("toy_limit.py", path.read_text())
+jobs = (make_fresh_import_job(each, "toy_limit", path, [str(root)]) for each in mutants)
+print(json.dumps([(done.key.change, parse_mutant_outcome(done)[0]) for done in run_all(jobs, 1)]))
 """
     assert run_script(script, tmp_path) == [
         ["LIMIT = 3  =>  LIMIT = None", "killed"],
@@ -188,7 +188,7 @@ def test_mutation_configuration_names_existing_files() -> None:
     files = [name.removeprefix("--deselect=").partition("::")[0] for name in named]
     assert [name for name in files if not (ROOT / name).is_file()] == []
     assert isinstance(
-        mutants_of(
+        generate_mutants(
             "core/directory/records/holds.py",
             (ROOT / "core/directory/records/holds.py").read_text(),
         )[0],
@@ -196,13 +196,13 @@ def test_mutation_configuration_names_existing_files() -> None:
     )
 
 
-def test_guard_edits_apply_and_their_tests_exist() -> None:
+def test_edits_in_guards_toml_apply_and_their_tests_exist() -> None:
     """Detect quickly when a source line that `guards.toml` edits has changed.
 
     The mutants themselves run in `make mutants`.
     """
     suite_sources = "".join(path.read_text() for path in (ROOT / "pinfold/testing").glob("*.py"))
-    for guard in load_guards().values():
+    for guard in load_safety_checks().values():
         compile(guard.make_mutant().source, guard.file, "exec")
         file, *_, name = guard.test.split("::")
         assert f"def {name}(" in (ROOT / file).read_text() + suite_sources, guard.name
@@ -230,8 +230,8 @@ loses = "tries"
 """
 
 
-def test_guard_runner_reports_survivor_and_stale_edit(tmp_path: Path) -> None:
-    detecting_test = "test_driver_retries_definitely_failed_commit"
+def test_guards_toml_runner_reports_surviving_mutant_and_stale_edit(tmp_path: Path) -> None:
+    detecting_test = "test_driver_retries_commit_that_is_known_to_have_failed"
     unrelated_test = "test_driver_emits_outputs_in_step_order"
     listed = [("noticed", 3, detecting_test), ("unnoticed", 3, unrelated_test)]
     (tmp_path / "guards.toml").write_text("".join(GUARD.format(*entry) for entry in listed))

@@ -33,7 +33,7 @@ from proofs.view import REQUIRED_PRECONDITIONS
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_each_transition_has_obligation_per_invariant() -> None:
+def test_each_transition_has_a_proof_obligation_per_invariant() -> None:
     listed = {
         (contract.transition, contract.invariant) for contract in obligations.all_obligations()
     }
@@ -45,7 +45,7 @@ def test_each_transition_has_obligation_per_invariant() -> None:
     assert len(obligations.all_obligations()) > 1_000
 
 
-def test_each_obligation_has_contracts_with_functions() -> None:
+def test_each_proof_obligation_has_a_crosshair_contract_function() -> None:
     proofs = [contract for contract in obligations.all_contracts() if not contract.breaks]
     assert {(contract.transition, contract.view) for contract in proofs} == {
         (transition.name, view) for transition in TRANSITIONS for view in ("Any", "Named")
@@ -72,7 +72,7 @@ def test_proved_invariants_are_the_specified_ones() -> None:
     assert set(INVARIANT_IDS) - set(INVARIANTS) == {"TABLE"}
 
 
-def test_each_state_and_invariant_has_a_proof_canary() -> None:
+def test_each_state_and_invariant_has_a_deliberately_broken_transition() -> None:
     assert {canary.transition.state for canary in CANARIES} == set(State)
     assert {canary.breaks for canary in CANARIES} == set(INVARIANT_IDS)
     assert {canary.breaks for canary in CANARIES if canary.view == "Named"} >= {
@@ -82,7 +82,7 @@ def test_each_state_and_invariant_has_a_proof_canary() -> None:
     }
 
 
-def test_each_required_precondition_has_a_canary() -> None:
+def test_each_required_precondition_is_omitted_by_a_broken_transition() -> None:
     assert {
         check.name for transition in TRANSITIONS for check in transition.checks
     } >= REQUIRED_PRECONDITIONS
@@ -101,7 +101,7 @@ def make_contract_result(
     return ContractResult(contract, invariant, verdict, verdict, 1, 0.1)
 
 
-def test_proof_report_lists_refuted_resisted_and_survived() -> None:
+def test_proof_report_lists_refuted_and_undecided_proofs_and_missed_bugs() -> None:
     proof = next(
         contract
         for contract in obligations.all_contracts()
@@ -146,7 +146,7 @@ def test_proof_report_lists_refuted_resisted_and_survived() -> None:
     assert "SURVIVED" in "\n".join(format_report(survived))
 
 
-def test_sample_proofs_pass_and_canaries_are_refuted() -> None:
+def test_sample_proofs_pass_and_broken_transitions_are_refuted() -> None:
     command = [
         sys.executable,
         "-m",

@@ -49,7 +49,7 @@ from tests.support.record_views import (
     affected_copy_candidates,
     any_record,
     build_record,
-    build_record_after,
+    build_record_view_after_step,
     build_views,
     draw_fact_overrides,
     gather_record_facts,
@@ -107,7 +107,9 @@ def test_generated_records_satisfy_the_invariants(record: Record) -> None:
 
 @settings(max_examples=300)
 @given(transition_case=transition_cases())
-def test_every_record_view_meets_the_precondition(transition_case: TransitionCase) -> None:
+def test_every_abstract_view_of_a_record_meets_the_proof_precondition(
+    transition_case: TransitionCase,
+) -> None:
     transition, record, copy, _, facts = transition_case
     if transition.event in (On.GONE, On.ENDED, On.PIN, On.DUE):
         assert find_transition(record.group, transition.event, copy) is transition
@@ -146,7 +148,9 @@ def test_every_record_view_meets_the_precondition(transition_case: TransitionCas
 
 @settings(max_examples=300)
 @given(transition_case=transition_cases())
-def test_ledger_transition_matches_every_view(transition_case: TransitionCase) -> None:
+def test_real_transition_matches_the_proofs_in_every_abstract_view(
+    transition_case: TransitionCase,
+) -> None:
     transition, record, copy, _, facts = transition_case
     if not all(check.predicate(record.group, copy, facts) for check in transition.checks):
         return
@@ -155,7 +159,7 @@ def test_ledger_transition_matches_every_view(transition_case: TransitionCase) -
     check_progress(record.state, after.state)
     for view, view_copies in build_views(transition, record, copy, facts):
         note(f"{transition.name} {view} {view_copies}")
-        real = build_record_after(
+        real = build_record_view_after_step(
             transition, view, view_copies, copy, after, transition.event in PINNING_EVENTS
         )
         stepped = apply_transition(transition, view)
@@ -301,14 +305,16 @@ SEEN = {"faults": 0}
 
 @settings(max_examples=800)
 @given(case=corrupted_results())
-def test_record_violation_is_caught_by_some_view(case: tuple[TransitionCase, Record]) -> None:
+def test_invariant_violation_in_a_record_shows_in_some_abstract_view(
+    case: tuple[TransitionCase, Record],
+) -> None:
     (transition, record, copy, _, facts), after = case
     if not violates_invariants(record, after):
         return
     SEEN["faults"] += 1
     blamed = []
     for view, view_copies in build_views(transition, record, copy, facts):
-        real = build_record_after(
+        real = build_record_view_after_step(
             transition, view, view_copies, copy, after, transition.event in PINNING_EVENTS
         )
         blamed += [
@@ -368,7 +374,7 @@ CONSTANT = {"spec", "reason", "cause", "writer", "node", "tier"}
 """Fields that are constant across views, because transitions only pass them on."""
 
 
-def test_transitions_never_branch_on_constant_view_fields() -> None:
+def test_transitions_never_branch_on_fields_that_proofs_keep_constant() -> None:
     """No branch, comparison or boolean expression of a transition uses a field in `CONSTANT`."""
     functions: set[Any] = {transition.body for transition in TRANSITIONS} | {
         transition.others for transition in TRANSITIONS if transition.others

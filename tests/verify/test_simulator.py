@@ -72,7 +72,7 @@ def test_profile_injects_all_its_faults_and_quiesces(profile: str) -> None:
         assert len(total.rows_never_taken) < 80
 
 
-def test_storm_profile_has_every_fault_with_a_counter() -> None:
+def test_storm_fault_profile_includes_every_counted_fault() -> None:
     assert set(PROFILES["storm"].faults) == set(FAULTS)
     assert set(FAULT_COUNTERS) == set(FAULTS).union(
         *(PROFILES[name].faults for name in ("devices", "purges", "hot"))
@@ -109,7 +109,7 @@ def test_duplicate_response_cannot_revive_released_guard() -> None:
     assert_passed(run_plan(make_plan(144, steps=400, profile="mixed")))
 
 
-def test_content_adopted_first_is_not_assumed_newest():
+def test_first_adopted_copy_is_not_assumed_to_be_the_newest():
     """A client reads an adopted copy while a node that has not registered yet has newer content for
     the same group.
     """
@@ -356,7 +356,7 @@ class EndOfTest(Exception):
     """Ends a simulation once the test has made all its assertions."""
 
 
-def violated_invariant_after(
+def corrupt_and_find_violation(
     monkeypatch: pytest.MonkeyPatch, corrupt: Callable[[Any], None]
 ) -> str:
     """Return the invariant that the full check reports after `corrupt` damages a cluster with one
@@ -381,7 +381,7 @@ def test_simulator_detects_bytes_silently_lost_by_tier(monkeypatch: pytest.Monke
         tier = next(tier for tier in tiers if tier.copies())
         tier.lose(tier.copies()[0])
 
-    assert violated_invariant_after(monkeypatch, lose_copy) == "COPY-2"
+    assert corrupt_and_find_violation(monkeypatch, lose_copy) == "COPY-2"
 
 
 def test_simulator_detects_store_that_drops_commits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -390,7 +390,7 @@ def test_simulator_detects_store_that_drops_commits(monkeypatch: pytest.MonkeyPa
         run.world.call("client/a", 9_999, Do(Ref(next(iter(run.sealed)), "")), 500)
         run.on_reply = run.world.on_reply = lambda *_: None
 
-    assert violated_invariant_after(monkeypatch, drop_commits) == "DUR-1"
+    assert corrupt_and_find_violation(monkeypatch, drop_commits) == "DUR-1"
 
 
 def test_simulate_command_prints_text_and_json_results(capsys: pytest.CaptureFixture[str]) -> None:

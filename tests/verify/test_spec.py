@@ -57,7 +57,7 @@ def test_each_tla_action_is_named_in_the_trace_spec() -> None:
 
 @pytest.mark.skipif(shutil.which("java") is None, reason="Java is not installed: see `make spec`")
 @pytest.mark.skipif(not JAR.exists(), reason="TLC is not installed: `make spec` installs it")
-def test_smallest_slice_has_same_states_as_tlc() -> None:
+def test_smallest_model_has_the_same_states_in_python_and_tlc() -> None:
     process = run_tla_binding("--small", "--only", "equality", "--json")
     assert process.returncode == 0, process.stdout + process.stderr
     result = json.loads(process.stdout)["equality"][0]

@@ -95,7 +95,7 @@ def test_short_demo_survives_every_fault_and_cleans_up(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-def test_replay_reports_demo_keys_without_faults(tmp_path: Path) -> None:
+def test_replay_injects_no_faults_and_reports_same_json_fields_as_demo(tmp_path: Path) -> None:
     trace = tmp_path / "trace.jsonl"
     write_trace(trace, generate_requests(3, 30))
     result = run_pinfold(
@@ -119,7 +119,7 @@ def test_replay_reports_demo_keys_without_faults(tmp_path: Path) -> None:
     assert stats["latency_us"]["put"].keys() >= {"p50", "p99", "p999"}
 
 
-def test_embedded_replay_reports_same_keys_as_replay() -> None:
+def test_embedded_replay_reports_same_json_fields_as_replay() -> None:
     result = CliRunner().invoke(
         root, ["replay", "--embedded", "--no-bytes", "--requests", "20", "--json"], obj=CliContext()
     )
@@ -129,7 +129,7 @@ def test_embedded_replay_reports_same_keys_as_replay() -> None:
     assert stats["settings"]["bytes"] is False
 
 
-def test_malformed_trace_exits_2_with_one_line(tmp_path: Path) -> None:
+def test_malformed_trace_exits_2_with_one_line_error(tmp_path: Path) -> None:
     trace = tmp_path / "trace.jsonl"
     trace.write_text('{"timestamp": 0}\n')
     for command in (["demo"], ["replay"], ["replay", "--embedded"]):
@@ -219,7 +219,7 @@ class ScriptedCaller:
     def read_counter(self, name: str) -> int:
         return 0
 
-    def call_all(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
+    def call_concurrently(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
         return [CallResult(self.respond_to(op), None, True, 1_000) for op in ops]
 
     def make_route(self, group: GroupId, index: int) -> Route:
@@ -273,7 +273,7 @@ def test_replaying_client_verifies_every_byte(corrupt: bool) -> None:
     ] * corrupt
 
 
-def test_lookups_and_store_reads_have_their_own_latencies():
+def test_lookup_and_shared_store_read_latencies_are_reported_separately():
     class FirstInStore(ScriptedCaller):
         def make_route(self, group, index):
             route = super().make_route(group, index)
@@ -298,7 +298,7 @@ def test_lookups_and_store_reads_have_their_own_latencies():
 
 def test_unexpected_refusal_is_reported_as_a_problem() -> None:
     class Refusing(ScriptedCaller):
-        def call_all(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
+        def call_concurrently(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
             reason = "LayoutMismatch" if ops and isinstance(ops[0], PutGroup) else "Unreachable"
             return [CallResult(None, Refusal(reason), True, 1_000) for _ in ops]
 
@@ -314,7 +314,7 @@ def test_unexpected_refusal_is_reported_as_a_problem() -> None:
     assert all("LayoutMismatch" in problem for problem in client.problems)
 
 
-def test_seed_determines_fault_times_and_victims() -> None:
+def test_seed_determines_fault_times_and_target_nodes() -> None:
     nodes = ("n1", "n2", "n3")
     assert FaultSchedule.from_seed(3, 900, nodes) == FaultSchedule.from_seed(3, 900, nodes)
     assert len({str(FaultSchedule.from_seed(seed, 900, nodes)) for seed in range(20)}) == 20
@@ -330,10 +330,16 @@ def test_seed_determines_fault_times_and_victims() -> None:
 
 def test_requests_continue_until_next_scheduled_fault() -> None:
     schedule = FaultSchedule((10, 20, 30, 40), ("n1", "n2"))
-    assert [schedule.request_limit(finished) for finished in range(5)] == [20, 30, 40, None, None]
+    assert [schedule.max_requests_after_faults(finished) for finished in range(5)] == [
+        20,
+        30,
+        40,
+        None,
+        None,
+    ]
 
 
-def test_progress_waiter_is_released_when_run_stops() -> None:
+def test_waiting_for_request_count_returns_when_workload_stops() -> None:
     progress = Progress()
     progress.advance_to(5)
     assert progress.wait_for(5)
@@ -342,9 +348,9 @@ def test_progress_waiter_is_released_when_run_stops() -> None:
 
 
 def test_capacity_is_split_across_nodes_tiers_and_store() -> None:
-    capacities = TierCapacities.for_capacity(900, 4)
+    capacities = TierCapacities.split_total_capacity(900, 4)
     assert capacities == TierCapacities(dram=100 + 4, ssd=200, store=450)
-    small = TierCapacities.for_capacity(1, 16)
+    small = TierCapacities.split_total_capacity(1, 16)
     assert small.dram + small.ssd >= 4 * 16
 
 

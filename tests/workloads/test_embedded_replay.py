@@ -36,7 +36,7 @@ def run_replay(requests: Sequence[TraceRequest], **options: int | bool | None) -
     return report
 
 
-def replay_counts(report: Report) -> tuple[object, ...]:
+def extract_replay_counts(report: Report) -> tuple[object, ...]:
     return (
         report.tally.blocks,
         report.tally.hit_blocks,
@@ -57,7 +57,7 @@ class ChainCache(ReferenceCache):
         return super()._put(key, parent)
 
 
-def reference_counts(
+def run_reference_cache(
     requests: Sequence[TraceRequest], group_blocks: int, capacity: int | None, high: int, low: int
 ) -> tuple[object, ...]:
     cache = ChainCache(capacity, high, low)
@@ -87,16 +87,18 @@ def test_replay_counts_match_reference_cache(
 ) -> None:
     requests = list(generate_requests(1, 30, shape))
     report = run_replay(requests, group_blocks=group_blocks, capacity=capacity, high=high, low=low)
-    assert replay_counts(report) == reference_counts(requests, group_blocks, capacity, high, low)
+    assert extract_replay_counts(report) == run_reference_cache(
+        requests, group_blocks, capacity, high, low
+    )
 
 
 def test_replay_matches_reference_with_invariant_checks() -> None:
     requests = list(generate_requests(3, 25, SMALL))
     report = run_replay(requests, group_blocks=2, capacity=40, check_every=10)
-    assert replay_counts(report) == reference_counts(requests, 2, 40, 950, 900)
+    assert extract_replay_counts(report) == run_reference_cache(requests, 2, 40, 950, 900)
 
 
-def test_replay_verifies_every_hit_byte_through_codec() -> None:
+def test_replay_with_serialized_messages_verifies_all_bytes_read() -> None:
     requests = list(generate_requests(4, 25, SMALL))
     report = run_replay(
         requests,
@@ -106,16 +108,20 @@ def test_replay_verifies_every_hit_byte_through_codec() -> None:
         block_bytes=2_000,
         through_codec=True,
     )
-    assert replay_counts(report) == reference_counts(requests, 2, 120, 950, 900)
+    assert extract_replay_counts(report) == run_reference_cache(requests, 2, 120, 950, 900)
     assert report.tally.hit_blocks > 50
     assert report.tally.bytes_verified == report.tally.hit_blocks * 2_000
     assert report.tally.wrong_bytes == 0
 
 
-def test_unbounded_replay_evicts_and_skips_nothing() -> None:
+def test_replay_with_unbounded_capacity_stores_all_and_evicts_nothing() -> None:
     requests = list(generate_requests(5, 60, CROWDED))
     report = run_replay(requests, group_blocks=4)
-    assert replay_counts(report) == (*reference_counts(requests, 4, None, 950, 900)[:2], 0, 0)
+    assert extract_replay_counts(report) == (
+        *run_reference_cache(requests, 4, None, 950, 900)[:2],
+        0,
+        0,
+    )
     assert report.tally.hit_blocks_by_tier == {"dram": report.tally.hit_blocks}
 
 
@@ -147,7 +153,9 @@ class PolicyCache(NaiveCache):
 
 @pytest.mark.parametrize("policy", ["fifo", "lfu", "ttl"])
 @pytest.mark.parametrize(("group_blocks", "capacity"), [(1, 60), (2, 150), (4, 400)])
-def test_eviction_policy_matches_naive_cache(policy: str, group_blocks: int, capacity: int) -> None:
+def test_each_eviction_policy_matches_a_naive_implementation(
+    policy: str, group_blocks: int, capacity: int
+) -> None:
     requests = list(generate_requests(1, 30, CROWDED))
     report = EmbeddedRun(
         EmbeddedOptions(group_blocks=group_blocks, capacity=capacity, policy=policy), requests
@@ -166,7 +174,7 @@ def test_cost_policy_evicts_without_violations() -> None:
     ).run()
     assert report.ok, report.problems
     assert report.evictions > 0
-    assert 0 < report.tally.hit_blocks <= reference_counts(requests, 2, None, 950, 900)[1]  # type: ignore[operator]
+    assert 0 < report.tally.hit_blocks <= run_reference_cache(requests, 2, None, 950, 900)[1]  # type: ignore[operator]
 
 
 def test_replay_digest_is_independent_of_hash_seed() -> None:
@@ -211,9 +219,11 @@ def test_different_workloads_have_different_digests() -> None:
         ("synthetic_trace.jsonl", 100, 16, 1_500),
     ],
 )
-def test_public_trace_slice_matches_reference_cache(
+def test_replay_of_public_trace_start_matches_reference_cache(
     traces: Path, file: str, requests: int, group_blocks: int, capacity: int | None
 ) -> None:
     trace = list(read_trace(traces / file, requests))
     report = run_replay(trace, group_blocks=group_blocks, capacity=capacity)
-    assert replay_counts(report) == reference_counts(trace, group_blocks, capacity, 950, 900)
+    assert extract_replay_counts(report) == run_reference_cache(
+        trace, group_blocks, capacity, 950, 900
+    )

@@ -4,10 +4,10 @@ import pytest
 
 from pinfold.cli import main
 from pinfold.core.errors import Refusal
-from pinfold.workloads.availability import ScoredCall, score_service
+from pinfold.workloads.availability import ScoredCall, score_availability
 from pinfold.workloads.calls import CallResult
 from pinfold.workloads.demo import WorkloadOptions
-from pinfold.workloads.fault_soak import SCENARIOS, FaultSoak, parse_kinds
+from pinfold.workloads.fault_soak import SCENARIOS, FaultSoak, parse_fault_kinds
 
 
 def make_scored_calls(count, operation="get", needs="n1", ns=100, failed=False):
@@ -39,14 +39,14 @@ def make_scored_calls(count, operation="get", needs="n1", ns=100, failed=False):
     ],
 )
 def test_soak_scores_only_calls_to_healthy_components(seen, problems):
-    service = score_service(seen, make_scored_calls(9) + make_scored_calls(9, "put"), ["n2"])
+    service = score_availability(seen, make_scored_calls(9) + make_scored_calls(9, "put"), ["n2"])
     assert service.list_problems() == problems
     assert service.list_problems("n2") == [*problems, "status does not name n2"]
 
 
 def test_soak_parses_and_validates_fault_kinds(capsys):
-    assert parse_kinds("ALL") == list(SCENARIOS)
-    assert parse_kinds("Kill, slow_dns,kill") == ["kill", "slow-dns"]
+    assert parse_fault_kinds("ALL") == list(SCENARIOS)
+    assert parse_fault_kinds("Kill, slow_dns,kill") == ["kill", "slow-dns"]
     assert main(["soak", "--faults", "flood"]) == 2
     assert "unknown fault 'flood'" in capsys.readouterr().err
 

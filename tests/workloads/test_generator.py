@@ -21,7 +21,7 @@ from pinfold.workloads.generator import (
     make_payload,
     split_chunks,
 )
-from pinfold.workloads.trace import BLOCK_TOKENS, parse_request, to_line
+from pinfold.workloads.trace import BLOCK_TOKENS, format_trace_line, parse_request
 
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = WorkloadShape(
@@ -35,7 +35,7 @@ def test_seed_gives_a_valid_reproducible_trace(seed: int, requests: int) -> None
     assert len(generated) == requests
     assert generated == list(generate_requests(seed, requests, SMALL))
     assert generated == [
-        parse_request(to_line(request).encode(), "f", 1) for request in generated
+        parse_request(format_trace_line(request).encode(), "f", 1) for request in generated
     ], "the strict trace parser must accept every request"
     assert all(early.timestamp_ms <= late.timestamp_ms for early, late in pairwise(generated))
 
@@ -53,7 +53,7 @@ def test_equal_block_ids_mean_equal_prefixes(seed: int) -> None:
             parent = block_id
 
 
-def test_chat_turn_repeats_only_full_blocks_of_previous() -> None:
+def test_chat_turn_reuses_only_full_blocks_of_previous_prompt() -> None:
     one_session = WorkloadShape(sessions=1, system_prompts=1, turns_max=9, context_max=100_000)
     requests = list(generate_requests(3, 40, one_session))
     grown = [
@@ -81,7 +81,7 @@ def test_default_workload_has_realistic_prefix_sharing() -> None:
     assert len(seen) > 3_000, "the working set must exceed a deliberately small cache"
 
 
-def test_generated_seeds_and_system_prompts_differ() -> None:
+def test_generated_requests_vary_by_seed_and_share_system_prompts() -> None:
     assert list(generate_requests(1, 20)) != list(generate_requests(2, 20))
     roots = {request.hash_ids[0] for request in generate_requests(1, 300)}
     assert 2 <= len(roots) < 60
@@ -89,9 +89,9 @@ def test_generated_seeds_and_system_prompts_differ() -> None:
 
 def test_generated_workload_is_independent_of_hash_seed() -> None:
     code = (
-        "from hashlib import sha256; from pinfold.workloads.trace import to_line;"
+        "from hashlib import sha256; from pinfold.workloads.trace import format_trace_line;"
         "from pinfold.workloads.generator import *;"
-        "d = sha256(''.join(to_line(r) for r in generate_requests(7, 300)).encode());"
+        "d = sha256(''.join(format_trace_line(r) for r in generate_requests(7, 300)).encode());"
         "d.update(make_payload(b'g' * 16, 3, 5000)); print(d.hexdigest())"
     )
     digests = [
@@ -112,15 +112,15 @@ def test_generated_workload_is_independent_of_hash_seed() -> None:
 
 def test_random_draws_cover_exactly_their_range() -> None:
     draw = RandomStream(1)
-    assert {draw.below(3) for _ in range(200)} == {0, 1, 2}
-    assert {draw.between(5, 6) for _ in range(200)} == {5, 6}
-    assert draw.below(1) == 0
-    skewed = [draw.skewed_between(0, 9) for _ in range(4_000)]
+    assert {draw.random_below(3) for _ in range(200)} == {0, 1, 2}
+    assert {draw.random_between(5, 6) for _ in range(200)} == {5, 6}
+    assert draw.random_below(1) == 0
+    skewed = [draw.random_skewed_low(0, 9) for _ in range(4_000)]
     assert set(skewed) == set(range(10))
     assert sum(skewed) / 4_000 < 3.5 < 4.5
 
 
-def test_workload_without_sessions_is_rejected() -> None:
+def test_workload_shape_with_zero_conversations_is_rejected() -> None:
     with pytest.raises(ValueError, match="sessions must be at least 1, got 0"):
         WorkloadShape(sessions=0)
 
@@ -173,7 +173,7 @@ GROUP, OTHER_GROUP = GroupId(b"g" * 16), GroupId(b"h" * 16)
 
 
 @pytest.mark.parametrize("size", [0, 1, 7, 1015, 1016, 1017, 1024, 1025, 4096, 10_000])
-def test_payload_has_its_size_and_verifies_in_any_buffer(size: int) -> None:
+def test_payload_has_requested_size_and_verifies_in_any_buffer_type(size: int) -> None:
     data = make_payload(GROUP, 1, size)
     assert len(data) == size
     assert is_valid_payload(GROUP, 1, size, data)
@@ -182,7 +182,7 @@ def test_payload_has_its_size_and_verifies_in_any_buffer(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [16, 1024, 4096, 70_000])
-def test_payload_of_other_group_index_or_size_is_invalid(size: int) -> None:
+def test_payload_check_rejects_wrong_group_block_index_or_size(size: int) -> None:
     data = make_payload(GROUP, 1, size)
     assert not is_valid_payload(OTHER_GROUP, 1, size, data)
     assert not is_valid_payload(GROUP, 2, size, data)

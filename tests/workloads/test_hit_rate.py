@@ -8,7 +8,7 @@ import pytest
 from pinfold.core import commands as commands
 from pinfold.core.client.calls import Do
 from pinfold.core.directory.state import StoreSpec
-from pinfold.workloads.cache_model import model_exact_lru
+from pinfold.workloads.cache_model import simulate_ideal_lru
 from pinfold.workloads.hit_rate import ENGINE, EngineCluster
 
 FOUR_NODES = dict.fromkeys(("n1", "n2", "n3", "n4"), 100)
@@ -37,7 +37,7 @@ def serve_requests(cluster, stream, requests):
 
 
 def ideal_lru_hits(before, chains, capacity):
-    return sum(list(model_exact_lru(before + chains, capacity))[len(before) :])
+    return sum(list(simulate_ideal_lru(before + chains, capacity))[len(before) :])
 
 
 def lose_node(cluster):
@@ -106,7 +106,7 @@ def test_usable_hits_stay_near_an_ideal_lru(name):
 
 
 @pytest.mark.parametrize("head", [(), HEAD], ids=["distinct", "common head"])
-def test_losing_one_of_four_nodes_loses_a_quarter_of_hits(head):
+def test_losing_one_of_four_nodes_loses_about_a_quarter_of_hits(head):
     cluster = EngineCluster(FOUR_NODES)
     chains = {
         chain[len(head)]: chain
@@ -123,19 +123,19 @@ def test_losing_one_of_four_nodes_loses_a_quarter_of_hits(head):
 @pytest.mark.parametrize(
     "sizes", [(320, 40), (192, 96, 48, 24), (250, *[10] * 11)], ids=["8:1", "8:4:2:1", "12 nodes"]
 )
-def test_unequal_nodes_evict_at_the_same_age(sizes):
+def test_nodes_of_unequal_capacity_together_keep_the_newest_prompts(sizes):
     cluster = EngineCluster({f"n{i}": size for i, size in enumerate(sizes)})
     chains, _ = serve_requests(cluster, map(make_prompt, count()), 100)
     assert sum(map(cluster.usable_prefix_length, chains[-45:])) >= 0.9 * 360
 
 
-def test_common_prefix_does_not_pull_prompts_to_its_node():
+def test_prompts_with_a_common_prefix_are_spread_over_all_nodes():
     cluster = EngineCluster(FOUR_NODES)
     serve_requests(cluster, (HEAD + make_prompt(name, 4) for name in count()), 24)
     assert max(cluster.state.used.values()) <= 30
 
 
-def test_busy_writer_prefers_its_host_but_uses_all_nodes():
+def test_puts_prefer_the_local_node_and_overflow_to_other_nodes():
     cluster, stream = EngineCluster(FOUR_NODES, host="n3"), map(make_prompt, count())
     serve_requests(cluster, stream, 10)
     assert cluster.state.used == {"n3": 80}
@@ -153,7 +153,7 @@ def test_prompt_larger_than_a_node_fits_in_full_cluster(step):
 
 
 @pytest.mark.parametrize("step", [8, 256])
-def test_prompt_larger_than_the_cache_keeps_its_head(step):
+def test_prompt_larger_than_the_cache_keeps_its_first_chunks_cached(step):
     cluster = EngineCluster({"n1": 100})
     cluster.serve_request(make_prompt("long", 300), step=step)
     assert cluster.usable_prefix_length(make_prompt("long", 300)) >= 80
@@ -168,7 +168,7 @@ LIMITS = {
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-def test_every_limit_evicts_a_long_chain_from_its_tail(limit):
+def test_reaching_any_capacity_limit_evicts_a_chain_from_its_tail(limit):
     nodes, settings, node_settings = LIMITS[limit]
     cluster = EngineCluster(nodes, **settings)
     cluster.node_settings = node_settings
@@ -178,7 +178,12 @@ def test_every_limit_evicts_a_long_chain_from_its_tail(limit):
     cluster.serve_request(old, step=32)
     cluster.serve_request(new, step=32)
     assert (cluster.usable_prefix_length(new), cluster.failed_stores) == (200, 0)
-    assert 180 <= cluster.usable_prefix_length(old) == sum(map(bool, cluster.nodes_of(old))) <= 200
+    assert (
+        180
+        <= cluster.usable_prefix_length(old)
+        == sum(map(bool, cluster.nodes_storing_chunks(old)))
+        <= 200
+    )
 
 
 @pytest.mark.parametrize("event", [drain_node, restart_directory])
@@ -192,18 +197,18 @@ def test_hot_prompts_outlive_newer_cold_ones(event):
     assert sum(map(cluster.usable_prefix_length, hot)) == 96
 
 
-def test_shared_store_takes_overflow_as_whole_chains():
+def test_full_node_spills_whole_chains_to_the_shared_store():
     cluster = EngineCluster({"n1": 100}, stores=(StoreSpec("s1", 1_000),), spill=True)
     chains = [make_prompt(name) for name in range(40)]
     for chain in chains:
         cluster.serve_request(chain)
         cluster.advance(5)
     assert sum(map(cluster.usable_prefix_length, chains)) == 320
-    assert cluster.nodes_of(chains[0]) == [{"s1"}] * 8
+    assert cluster.nodes_storing_chunks(chains[0]) == [{"s1"}] * 8
     assert "puts_deferred" not in cluster.state.counters
 
 
-def test_priority_applies_only_within_a_tenant():
+def test_eviction_priority_applies_only_within_a_tenant():
     cluster = EngineCluster({"n1": 120})
     cluster.serve_request(make_prompt("important"), priority=1)
     for name in range(20):

@@ -93,7 +93,7 @@ def assert_caches_agree(
 
 
 @given(st.integers(0, 2**32), st.integers(1, 4), st.integers(1, 60), WATERMARKS)
-def test_reference_cache_matches_naive_on_conversations(
+def test_reference_cache_matches_naive_model_on_conversations(
     seed: int, n: int, capacity: int, watermarks: tuple[int, int]
 ) -> None:
     shape = WorkloadShape(
@@ -113,13 +113,13 @@ def test_reference_cache_matches_naive_on_conversations(
 
 
 @given(st.integers(0, 2**32), st.integers(1, 3), st.integers(1, 24), WATERMARKS)
-def test_reference_cache_matches_naive_on_random_chains(
+def test_reference_cache_matches_naive_model_on_random_chains(
     seed: int, n: int, capacity: int, watermarks: tuple[int, int]
 ) -> None:
     # Random chains include prompts that are a prefix of an earlier prompt. These access a parent
     # more recently than its children, which is rare in conversations.
     draw = RandomStream(seed)
-    paths = [[draw.below(2) for _ in range(draw.below(8))] for _ in range(60)]
+    paths = [[draw.random_below(2) for _ in range(draw.random_below(8))] for _ in range(60)]
     names: dict[tuple[int, ...], int] = {}
     chains = [
         [names.setdefault(tuple(path[: i + 1]), len(names)) for i in range(len(path))]
@@ -137,7 +137,7 @@ def test_reference_cache_evicts_leaves_before_parents() -> None:
     assert (cache.evictions, cache.skipped) == (2, 0)
 
 
-def test_reference_cache_skips_tail_that_does_not_fit() -> None:
+def test_reference_cache_does_not_store_prompt_tail_that_does_not_fit() -> None:
     cache = ReferenceCache(capacity=2, high=1000, low=1000)
     assert cache.request([1, 2, 3, 4], 1) == 0
     assert (list(cache.present), cache.skipped) == ([(1, 1), (2, 1)], 2)

@@ -138,12 +138,12 @@ def test_histogram_tolerates_negative_and_huge_times() -> None:
     assert histogram.percentile_us(1000) > 0
 
 
-def test_histogram_stays_small_for_diverse_times() -> None:
+def test_histogram_bucket_count_is_bounded_for_diverse_latencies() -> None:
     histogram = make_histogram([int(1.002**power) for power in range(20_000)])
     assert len(histogram.to_plain()[-1]) < 7_500
 
 
-def test_tallies_merge_and_round_trip_through_json() -> None:
+def test_client_statistics_merge_and_round_trip_through_json() -> None:
     first, second = make_report().tally, make_report().tally
     second.record_refusal("Pinned")
     second.record_refusal("NoSpace")
@@ -244,7 +244,7 @@ def test_report_page_is_self_contained_and_deterministic(tmp_path: Path) -> None
     assert page.tags.count("figure") == 6
 
 
-def test_report_page_shows_stats_and_marks_faults() -> None:
+def test_report_page_shows_statistics_and_injected_faults() -> None:
     text = make_report().to_html()
     page_text = " ".join(PageParser(text).texts)
     for expected in (
@@ -303,7 +303,7 @@ def test_charts_render_a_single_sample_or_value() -> None:
         assert "nan" not in chart
 
 
-def chart_points(chart: str) -> list[list[tuple[float, float]]]:
+def extract_chart_points(chart: str) -> list[list[tuple[float, float]]]:
     """Return the drawn points of each line in a chart."""
     return [
         [(float(x), float(y)) for x, y in (pair.split(",") for pair in points.split())]
@@ -315,7 +315,7 @@ def test_chart_lines_are_drawn_to_scale() -> None:
     chart = plot.render_line_chart(
         "l", [plot.Series("s", [(0, 0), (50, 0.5), (100, 1)])], "x", 1.0, percent=True
     )
-    (((x0, y0), (x1, y1), (x2, y2)),) = chart_points(chart)
+    (((x0, y0), (x1, y1), (x2, y2)),) = extract_chart_points(chart)
     assert (x0, x2) == (plot.LEFT, plot.WIDTH - plot.RIGHT)
     assert x1 == pytest.approx((x0 + x2) / 2)
     assert y1 == pytest.approx((y0 + y2) / 2)
@@ -324,7 +324,9 @@ def test_chart_lines_are_drawn_to_scale() -> None:
         gap = [(x, float("nan") if x in (0, 30, 40) else 1.0) for x in range(0, 100, step)]
         assert [
             len(line)
-            for line in chart_points(plot.render_line_chart("l", [plot.Series("s", gap)], "x", 1.0))
+            for line in extract_chart_points(
+                plot.render_line_chart("l", [plot.Series("s", gap)], "x", 1.0)
+            )
         ] == lines
 
 

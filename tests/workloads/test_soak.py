@@ -22,7 +22,7 @@ from pinfold.workloads.demo import WorkloadOptions
 from pinfold.workloads.generator import make_payload
 from pinfold.workloads.hold_checker import UNREADABLE_LIMIT_S, HoldChecker
 from pinfold.workloads.report import Report, Sample
-from pinfold.workloads.resource_usage import Usage, compute_growth
+from pinfold.workloads.resource_usage import Usage, compute_usage_growth
 from pinfold.workloads.soak import LOSS_NODE_KILLED, SoakRun, find_groups_at_risk, scan_disk_copies
 from tests.workloads.test_demo import run_pinfold
 
@@ -58,7 +58,7 @@ def make_copy(revision: int, node: str, role: Role = Role.AUTHORITATIVE) -> Copy
     return Copy(CopyId(0, revision, 0), NodeName(node), False, Tier.DRAM, role, 1)
 
 
-def test_only_groups_solely_in_dead_nodes_dram_are_at_risk(tmp_path: Path) -> None:
+def test_soak_permits_loss_only_of_groups_solely_in_dead_nodes_dram(tmp_path: Path) -> None:
     (tmp_path / "ssd").mkdir()
     for name in ("c0.6.0.blocks", "c0.7.0.part"):
         (tmp_path / "ssd" / name).write_bytes(bytes(2 * 4_096))
@@ -112,7 +112,7 @@ class FakeCaller:
 
     def flush_history(self) -> None: ...
 
-    def call_all(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
+    def call_concurrently(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
         return [
             CallResult(value, Refusal("Unreadable") if value is None else None, True, 1)
             for value in map(self.respond_to, ops)
@@ -151,7 +151,7 @@ def test_hold_checker_reports_lost_groups_and_wrong_bytes() -> None:
     first, second, *_ = checker.refs
     caller.lost, caller.corrupted = {first}, {second}
     checker.verify_groups(checker.refs)
-    report = checker.take_report()
+    report = checker.take_statistics()
     assert report["lost"] == [first.hex()]
     assert [problem.partition(" of ")[0] for problem in report["problems"]] == [
         "BYTES-1: wrong bytes: block 7"
@@ -165,12 +165,12 @@ def test_hold_checker_reports_group_unreadable_too_long(monkeypatch: pytest.Monk
     checker.put_and_hold(2)
     caller.unreadable = set(list(checker.refs)[:1])
     checker.verify_groups(checker.refs)
-    assert checker.take_report()["problems"] == []
+    assert checker.take_statistics()["problems"] == []
     checker.unreadable_since = {
         group: since - UNREADABLE_LIMIT_S for group, since in checker.unreadable_since.items()
     }
     checker.verify_groups(checker.refs)
-    [problem] = checker.take_report()["problems"]
+    [problem] = checker.take_statistics()["problems"]
     assert problem.startswith("LIVE-1")
 
 
@@ -181,16 +181,16 @@ def make_usage_samples(memory: Sequence[int], files: Sequence[int]) -> list[dict
     ]
 
 
-def test_growth_check_flags_leak_but_not_cache_warm_up() -> None:
+def test_resource_growth_check_flags_leak_but_not_cache_warm_up() -> None:
     level = [100] * 40
     leak = list(range(100, 180, 2))
-    assert compute_growth(make_usage_samples([10, 40, 60, 90, *level], [30, 30, 30, 30, *level]))[
-        "n1"
-    ].is_flat
-    assert not compute_growth(make_usage_samples(leak, level))["n1"].is_flat
-    assert not compute_growth(make_usage_samples(level, leak))["n1"].is_flat
+    assert compute_usage_growth(
+        make_usage_samples([10, 40, 60, 90, *level], [30, 30, 30, 30, *level])
+    )["n1"].is_within_limits
+    assert not compute_usage_growth(make_usage_samples(leak, level))["n1"].is_within_limits
+    assert not compute_usage_growth(make_usage_samples(level, leak))["n1"].is_within_limits
     restarts = [20 if i % 7 == 0 else 100 for i in range(40)]
-    assert compute_growth(make_usage_samples(restarts, level))["n1"].is_flat
+    assert compute_usage_growth(make_usage_samples(restarts, level))["n1"].is_within_limits
 
 
 def test_report_page_shows_memory_and_files_per_process() -> None:
@@ -205,8 +205,8 @@ def test_report_page_shows_memory_and_files_per_process() -> None:
     assert "Memory by process" not in Report("replay", samples=[Sample(0, 1, 1)]).to_html()
 
 
-def test_growth_check_omits_rarely_sampled_process() -> None:
+def test_resource_growth_check_omits_rarely_sampled_process() -> None:
     usage = make_usage_samples([100] * 8, [9] * 8)
     usage[0]["c0"] = usage[7]["c0"] = Usage(MB, 1)
-    assert compute_growth(usage).keys() == {"n1"}
-    assert compute_growth([]) == {}
+    assert compute_usage_growth(usage).keys() == {"n1"}
+    assert compute_usage_growth([]) == {}

@@ -15,13 +15,19 @@ from hypothesis import strategies as st
 
 from pinfold.core.errors import PinfoldError
 from pinfold.workloads import trace
-from pinfold.workloads.trace import TraceError, TraceRequest, parse_request, read_trace, to_line
+from pinfold.workloads.trace import (
+    TraceError,
+    TraceRequest,
+    format_trace_line,
+    parse_request,
+    read_trace,
+)
 from tests.support.trace_files import write_trace
 
 GOOD = {"timestamp": 5, "input_length": 1025, "output_length": 7, "hash_ids": [3, 1, 4]}
 
 
-def trace_line(**changes: Any) -> bytes:
+def make_trace_line(**changes: Any) -> bytes:
     return json.dumps({**GOOD, **changes}).encode()
 
 
@@ -34,9 +40,9 @@ def write_lines(folder: Path, *lines: bytes) -> Path:
 def test_trace_reader_yields_requests_in_order(tmp_path: Path) -> None:
     path = write_lines(
         tmp_path,
-        trace_line(),
-        trace_line(timestamp=5, input_length=0, hash_ids=[]),
-        trace_line(timestamp=9),
+        make_trace_line(),
+        make_trace_line(timestamp=5, input_length=0, hash_ids=[]),
+        make_trace_line(timestamp=9),
     )
     found = list(read_trace(path))
     assert found[0] == TraceRequest(5, 1025, 7, (3, 1, 4))
@@ -45,30 +51,36 @@ def test_trace_reader_yields_requests_in_order(tmp_path: Path) -> None:
 
 def test_trace_allows_crlf_extra_fields_and_no_last_newline(tmp_path: Path) -> None:
     path = tmp_path / "trace.jsonl"
-    path.write_bytes(trace_line(session="x") + b"\r\n" + trace_line())
+    path.write_bytes(make_trace_line(session="x") + b"\r\n" + make_trace_line())
     assert list(read_trace(path)) == [TraceRequest(5, 1025, 7, (3, 1, 4))] * 2
 
 
 def test_trace_reader_stops_at_request_limit(tmp_path: Path) -> None:
-    path = write_lines(tmp_path, trace_line(), trace_line(), b"rubbish")
+    path = write_lines(tmp_path, make_trace_line(), make_trace_line(), b"rubbish")
     assert len(list(read_trace(path, requests=2))) == 2
     assert list(read_trace(path, requests=0)) == []
-    assert len(list(read_trace(write_lines(tmp_path, trace_line()), requests=9))) == 1
+    assert len(list(read_trace(write_lines(tmp_path, make_trace_line()), requests=9))) == 1
 
 
 BAD = {
-    "NaN": (trace_line(timestamp=float("nan")), "timestamp must be a number"),
-    "text": (trace_line(timestamp="noon"), 'or an ISO 8601 time, got "noon"'),
-    "huge": (trace_line(timestamp=2**63), "timestamp must be a number"),
-    "fraction": (trace_line(input_length=1.5), "input_length must be a whole number"),
+    "NaN": (make_trace_line(timestamp=float("nan")), "timestamp must be a number"),
+    "text": (make_trace_line(timestamp="noon"), 'or an ISO 8601 time, got "noon"'),
+    "huge": (make_trace_line(timestamp=2**63), "timestamp must be a number"),
+    "fraction": (make_trace_line(input_length=1.5), "input_length must be a whole number"),
     "a null id": (
-        trace_line(hash_ids=[3, None, 4]),
+        make_trace_line(hash_ids=[3, None, 4]),
         "hash_ids[1] must be an integer or a string, got null",
     ),
-    "too few": (trace_line(hash_ids=[3]), "input_length 1025 with 1 hash_ids fits no block size"),
-    "too many": (trace_line(input_length=48), "input_length 48 with 3 hash_ids fits no block size"),
+    "too few": (
+        make_trace_line(hash_ids=[3]),
+        "input_length 1025 with 1 hash_ids fits no block size",
+    ),
+    "too many": (
+        make_trace_line(input_length=48),
+        "input_length 48 with 3 hash_ids fits no block size",
+    ),
     "not JSON": (b'{"timestamp": 1,', "not JSON at column 17"),
-    "two objects": (trace_line() + trace_line(), "not JSON at column"),
+    "two objects": (make_trace_line() + make_trace_line(), "not JSON at column"),
     "not UTF-8": (b'{"timestamp": "\xff"}', "byte 16 of the line is not UTF-8"),
     "endless digits": (b'{"timestamp": ' + b"9" * 5000 + b"}", "unsupported JSON"),
     "a pit": (b"[" * 200_000, "nested too deeply"),
@@ -79,14 +91,14 @@ BAD = {
         "the field hash_ids is missing",
     ),
     "yes": (
-        trace_line(output_length=True),
+        make_trace_line(output_length=True),
         "output_length must be a whole number from 0 to 2**63 - 1, got True",
     ),
     "negative": (
-        trace_line(output_length=-1),
+        make_trace_line(output_length=-1),
         "output_length must be a whole number from 0 to 2**63 - 1, got -1",
     ),
-    "ids of text": (trace_line(hash_ids="314"), 'hash_ids must be a list, got "314"'),
+    "ids of text": (make_trace_line(hash_ids="314"), 'hash_ids must be a list, got "314"'),
     "long": (b" " * (trace.LINE_BYTES_MAX + 1), "longer than 1048576 bytes (LINE_BYTES_MAX)"),
 }
 
@@ -94,7 +106,7 @@ BAD = {
 @pytest.mark.parametrize("case", BAD)
 def test_malformed_trace_line_error_names_file_and_line(tmp_path: Path, case: str) -> None:
     bad, message = BAD[case]
-    path = write_lines(tmp_path, trace_line(), bad, trace_line())
+    path = write_lines(tmp_path, make_trace_line(), bad, make_trace_line())
     got: list[TraceRequest] = []
     with pytest.raises(TraceError, match=re.escape(message)) as caught:
         got.extend(read_trace(path))
@@ -116,7 +128,7 @@ def test_endless_trace_line_is_not_read_into_memory(tmp_path: Path) -> None:
 
 
 def test_trace_line_at_length_limit_is_read(tmp_path: Path) -> None:
-    full = trace_line().ljust(trace.LINE_BYTES_MAX)
+    full = make_trace_line().ljust(trace.LINE_BYTES_MAX)
     assert len(list(read_trace(write_lines(tmp_path, full, full)))) == 2
 
 
@@ -148,12 +160,12 @@ counts = st.integers(0, trace.INT_MAX)
         min_size=1,
     )
 )
-def test_trace_request_round_trips_through_its_line(
+def test_trace_request_round_trips_through_format_and_parse(
     rows: list[tuple[int, list[int], int, int]],
 ) -> None:
     for time, ids, short, output in rows:
         request = TraceRequest(time, max(0, len(ids) * 512 - short), output, tuple(ids))
-        assert parse_request(to_line(request).encode(), "f", 1) == request
+        assert parse_request(format_trace_line(request).encode(), "f", 1) == request
 
 
 def test_trace_file_round_trips(tmp_path: Path) -> None:
@@ -187,7 +199,7 @@ def test_public_traces_are_read_completely(
     ],
 )
 def test_compression_and_encoding_do_not_change_a_trace(tmp_path, save):
-    path = write_lines(tmp_path, trace_line(), trace_line())
+    path = write_lines(tmp_path, make_trace_line(), make_trace_line())
     path.write_bytes(save(path.read_bytes()))
     assert list(read_trace(path)) == [TraceRequest(5, 1025, 7, (3, 1, 4))] * 2
 
@@ -200,7 +212,10 @@ def test_trace_block_size_is_inferred(tmp_path, size, partial_has_hash):
     }
     path = write_lines(
         tmp_path,
-        *(trace_line(input_length=tokens, hash_ids=list(range(n))) for tokens, n in blocks.items()),
+        *(
+            make_trace_line(input_length=tokens, hash_ids=list(range(n)))
+            for tokens, n in blocks.items()
+        ),
     )
     assert {request.block_tokens for request in read_trace(path)} == {size}
     with pytest.raises(TraceError, match=f"blocks of {2 * size} tokens, but hash_ids has"):
@@ -224,9 +239,14 @@ def test_trace_ids_are_equal_exactly_for_equal_prefixes(tmp_path, format_id):
 )
 def test_trace_requests_are_ordered_by_time(tmp_path, times):
     path = write_lines(
-        tmp_path, *(trace_line(timestamp=time, output_length=i) for i, time in enumerate(times))
+        tmp_path,
+        *(make_trace_line(timestamp=time, output_length=i) for i, time in enumerate(times)),
     )
-    assert [request.output_length for request in trace.in_time_order(read_trace(path))] == [2, 0, 1]
+    assert [request.output_length for request in trace.sort_by_timestamp(read_trace(path))] == [
+        2,
+        0,
+        1,
+    ]
 
 
 @pytest.mark.parametrize(
@@ -235,8 +255,8 @@ def test_trace_requests_are_ordered_by_time(tmp_path, times):
         (b"TIMESTAMP,ContextTokens,GeneratedTokens\n2023-11-16,374,44", "no block hashes"),
         (b'[{"conversations": []}]', "no block hashes"),
         (b'{"prompt": "hello"}', "no block hashes"),
-        (b"[" + trace_line() + b"]", "is not JSON Lines"),
-        (gzip.compress(trace_line(), mtime=0)[:-12], "cannot be read"),
+        (b"[" + make_trace_line() + b"]", "is not JSON Lines"),
+        (gzip.compress(make_trace_line(), mtime=0)[:-12], "cannot be read"),
         (b"PAR1", "Parquet"),
     ],
 )

@@ -87,10 +87,10 @@ def _place_put(
         return placement.NO_NODE
     if spec.group in planned or creation.check_create(ctx, session, item) is not None:
         return placement.NO_NODE
-    if ctx.state.tenants and tenants.pace_put(ctx, item):
+    if ctx.state.tenants and tenants.check_write_rate_limit(ctx, item):
         return placement.NO_NODE
     slots, tenant, predecessor = spec.slots, spec.key.tenant, spec.parent or item.beside
-    home = planned.get(predecessor) or placement.find_home_node(ctx, predecessor)
+    home = planned.get(predecessor) or placement.find_predecessor_node(ctx, predecessor)
     avoid = (item.avoid, *item.unreachable)
     node = placement.choose_node(
         ctx,

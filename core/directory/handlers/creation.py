@@ -54,7 +54,7 @@ def handle_create(
     refusal = check_create(ctx, session, body)
     if refusal is not None:
         return refusal
-    if spec.parent is not None and _would_close_cycle(ctx, spec):
+    if spec.parent is not None and _would_be_own_ancestor(ctx, spec):
         spec = evolve(spec, parent=None)
         body = evolve(body, spec=spec)
     group = ctx.state.groups.get(spec.group) or Group(spec.group, spec)
@@ -80,7 +80,7 @@ def handle_create(
             )
     elif refusal.reason != "Joined":
         return refusal
-    _register_promise(ctx, session, body, group.target, ctx.now + ctx.config.write_ms)
+    _register_write_waiter(ctx, session, body, group.target, ctx.now + ctx.config.write_ms)
     if body.avoid and group.state is WRITING and group.writer == session:
         copy = find_copy(ctx.state.copies[group.id], group.target)
         if copy is not None and copy.node == body.avoid:
@@ -152,7 +152,7 @@ def would_start_write(ctx: StepContext, session: SessionId, group: Group) -> boo
     )
 
 
-def _would_close_cycle(ctx: StepContext, spec: Spec) -> bool:
+def _would_be_own_ancestor(ctx: StepContext, spec: Spec) -> bool:
     """Return whether a new group would be its own ancestor.
 
     Eviction starts at the end of a chain. A cycle has no end, so its groups would always be evicted
@@ -166,7 +166,7 @@ def _would_close_cycle(ctx: StepContext, spec: Spec) -> bool:
     return ancestor == spec.group
 
 
-def _register_promise(
+def _register_write_waiter(
     ctx: StepContext, session: SessionId, body: Create, copy: CopyId, due: int
 ) -> None:
     """Register a waiter for the copy, if the `Create` asked to be notified when it is readable."""
@@ -234,8 +234,8 @@ def _reserve_copy(
     """Reserve a copy for a new write. Only capacity and tenant limits can still refuse it."""
     state, config, spec = ctx.state, ctx.config, body.spec
     slots = spec.slots
-    if state.tenants and (throttled := tenants.pace_put(ctx, body)):
-        tenants.count_throttled(state, spec.key.tenant)
+    if state.tenants and (throttled := tenants.check_write_rate_limit(ctx, body)):
+        tenants.count_throttled_requests(state, spec.key.tenant)
         return capacity.check_group_size(ctx, slots, placement.NO_NODE) or throttled
     location = _choose_write_node(ctx, body, slots)
     refusal = capacity.check_quota(ctx, spec) if location else None
@@ -273,7 +273,7 @@ def _reserve_copy(
     if body.pin:
         holds.take_hold(ctx, hold, HOLDKIND_PIN, group.id, copy.id, body.request)
     usage.record_new_group(ctx, group.id)
-    _register_promise(ctx, session, body, copy.id, copy.due)
+    _register_write_waiter(ctx, session, body, copy.id, copy.due)
     address = node.address if node is not None else Peer("")
     return Created(
         group.id, copy.id, location, address, hold if body.pin else None, ctx.revision, ctx.revision
@@ -303,7 +303,7 @@ def _choose_write_node(ctx: StepContext, body: Create, slots: int) -> NodeName:
     home = (
         placement.NO_NODE
         if body.node
-        else placement.find_home_node(ctx, body.spec.parent or body.beside)
+        else placement.find_predecessor_node(ctx, body.spec.parent or body.beside)
     )
     node = placement.choose_node(
         ctx,

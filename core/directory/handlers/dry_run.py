@@ -100,7 +100,7 @@ def _explain_command(ctx: StepContext, body: Body) -> list[str]:
             group,
             event,
             copy,
-            gather_facts(ctx, group, copy, **_collect_fact_overrides(ctx, group, body)),
+            gather_facts(ctx, group, copy, **_collect_command_inputs(ctx, group, body)),
         ),
     ]
     # A `Create` of an existing group acts as a `Pin`.
@@ -172,7 +172,7 @@ def _make_planned_copy(ctx: StepContext, group_id: GroupId, target: NodeName) ->
     )
 
 
-def _collect_fact_overrides(ctx: StepContext, group: Group, body: Body) -> dict[str, object]:
+def _collect_command_inputs(ctx: StepContext, group: Group, body: Body) -> dict[str, object]:
     """Return the fields of `Facts` that the command's handler would supply."""
     overrides: dict[str, object] = {}
     slots = group.spec.slots

@@ -260,7 +260,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
     for copy, times in event.reads:
         group_id = state.group_of.get(copy)
         if group_id is not None:
-            pinning.record_use(ctx, group_id, times=times)
+            pinning.record_group_use(ctx, group_id, times=times)
     if event.reads or node.name in state.read_rates:
         read_rates.update_read_rates(ctx, event)
     needs_inventory = (
@@ -276,7 +276,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
             shares=tenants.compute_read_shares(state, node.name),
         )
         for tenant, _, throttled in event.demands:
-            tenants.count_throttled(state, tenant, throttled)
+            tenants.count_throttled_requests(state, tenant, throttled)
     ctx.send.append(Send(node.address, response))
 
 
@@ -334,12 +334,12 @@ def expire_node_lease(ctx: StepContext, node: Node) -> None:
     state.links[node.name] = NodeLink(0, ctx.now, False)
     ctx.increment_counter("lapses")
     state.expiring_nodes[node.name] = len(state.copies_at.get(node.name, ()))
-    mark_expired_copies(ctx, node.name)
+    update_expired_node_copies(ctx, node.name)
     for group_id in tuple(state.moves.get(node.name, ())):
         _abort_spill(ctx, state.groups[group_id])
 
 
-def mark_expired_copies(ctx: StepContext, name: NodeName) -> None:
+def update_expired_node_copies(ctx: StepContext, name: NodeName) -> None:
     """Record a batch of copies as absent, or remove them, after their node's lease has expired.
 
     Later ticks process the rest. Until then, a copy is treated as if the node's failure had not

@@ -12,7 +12,7 @@ from pinfold.core.commands import Pin, PinPrefix, Ref
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import prefetch, read_rates
 from pinfold.core.directory.policy.usage import record_chain_use
-from pinfold.core.directory.policy.usage import record_use as record_use
+from pinfold.core.directory.policy.usage import record_group_use as record_group_use
 from pinfold.core.directory.records import holds, indexes
 from pinfold.core.directory.records.ledger import (
     NO_COPIES,
@@ -168,7 +168,7 @@ def try_pin_copy(
 def _take_pin(ctx: StepContext, hold: HoldId, group: GroupId, copy: CopyId, request: str) -> None:
     ctx.next_revision()
     holds.take_hold(ctx, hold, HOLDKIND_PIN, group, copy, request)
-    record_use(ctx, group)
+    record_group_use(ctx, group)
 
 
 def handle_pin_prefix(
@@ -200,7 +200,9 @@ def handle_pin_prefix(
         ctx.increment_counter("pins_missed", len(body.groups) - len(routes))
     if routes:
         ctx.next_revision(len(routes))
-        holds.pin_run(ctx, first_hold, tuple([found.copy for found in routes]), body.request)
+        holds.take_prefix_pins(
+            ctx, first_hold, tuple([found.copy for found in routes]), body.request
+        )
     record_lookup(ctx, body.groups, routes, body.near, chain=body.chain)
     return PrefixPinned(tuple(routes), first_hold, ctx.revision, tuple(skipped))
 
@@ -225,7 +227,7 @@ def record_lookup(
         record_chain_use(ctx, groups, usable)
         prefetch.request_prefetch(ctx, routes[:usable], near)
     else:
-        record_use(ctx, *[found.group for found in routes])
+        record_group_use(ctx, *[found.group for found in routes])
 
 
 def _find_pinnable_route(ctx: StepContext, group_id: GroupId, near: NodeName) -> Route | str:
@@ -253,5 +255,5 @@ def handle_ref(
         return refusal
     ctx.next_revision()
     holds.take_hold(ctx, hold, HoldKind.REF, group.id, NO_COPY, body.request)
-    record_use(ctx, group.id)
+    record_group_use(ctx, group.id)
     return Referred(group.id, hold, ctx.revision)

@@ -27,7 +27,14 @@ from pinfold.core.directory.records.indexes import ids_after
 from pinfold.core.directory.records.ledger import NO_COPIES, gather_facts, try_transition
 from pinfold.core.directory.records.table import On
 from pinfold.core.directory.records.transitions import NULL_COPY
-from pinfold.core.directory.state import SELF_KEY, DirectoryState, Group, Node, Purged, is_awaited
+from pinfold.core.directory.state import (
+    SELF_KEY,
+    DirectoryState,
+    Group,
+    Node,
+    Purged,
+    is_location_awaited,
+)
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId, NodeName, Reason
@@ -149,7 +156,7 @@ def advance_purges(ctx: StepContext, may_start: bool) -> None:
             (batch[-1], found_earlier or bool(found)) if batch else (PASS_START, False)
         )
         if not batch:
-            _finish_pass(ctx, name, found_earlier)
+            _finish_purge_pass(ctx, name, found_earlier)
 
 
 def _purge_group(ctx: StepContext, group: Group, purged: Purged) -> bool:
@@ -170,7 +177,7 @@ def _purge_group(ctx: StepContext, group: Group, purged: Purged) -> bool:
     return any(not purged.last or copy.id.revision <= purged.last for copy in copies)
 
 
-def _finish_pass(ctx: StepContext, name: str, found: bool) -> None:
+def _finish_purge_pass(ctx: StepContext, name: str, found: bool) -> None:
     """End a purge's pass over all groups.
 
     The first pass records the current revision in `Purged.last`. A later pass completes the purge
@@ -190,7 +197,9 @@ def _finish_pass(ctx: StepContext, name: str, found: bool) -> None:
     ):
         return
     elif not [
-        store for store in ctx.config.stores if not _is_store_clean(ctx, store.name, purged.last)
+        store
+        for store in ctx.config.stores
+        if not _is_store_free_of_orphans(ctx, store.name, purged.last)
     ]:
         # The check above does not stop at the first store that needs a scan, so that all stores are
         # scanned at the same time.
@@ -209,7 +218,7 @@ def describe_purge_blocker(state: DirectoryState) -> str:
     locations += [
         location
         for location in state.marks
-        if location not in (SELF_KEY, *locations) and is_awaited(state, location)
+        if location not in (SELF_KEY, *locations) and is_location_awaited(state, location)
     ]
     return (
         f"an inventory from {', '.join(locations)}"
@@ -227,7 +236,7 @@ def has_clean_inventory(state: DirectoryState, node: Node) -> bool:
     return node.alive and link is not None and link.ready and not link.has_unknown_copies
 
 
-def _is_store_clean(ctx: StepContext, store: NodeName, since: int) -> bool:
+def _is_store_free_of_orphans(ctx: StepContext, store: NodeName, since: int) -> bool:
     """Return whether a scan since revision `since` found no unrecorded objects in a store.
 
     If there was no such scan, make the store's next scan due immediately.
@@ -243,7 +252,9 @@ def _is_store_clean(ctx: StepContext, store: NodeName, since: int) -> bool:
 
 def _is_any_location_awaited(state: DirectoryState) -> bool:
     """Return whether any node or store has yet to report its contents after a restore."""
-    return any(is_awaited(state, location) for location in state.marks if location != SELF_KEY)
+    return any(
+        is_location_awaited(state, location) for location in state.marks if location != SELF_KEY
+    )
 
 
 def restart_purge_passes(state: DirectoryState) -> dict[str, tuple[GroupId, bool]]:

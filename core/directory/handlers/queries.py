@@ -26,8 +26,8 @@ from pinfold.core.directory.handlers.sessions import send_response
 from pinfold.core.directory.policy import prefetch, read_rates
 from pinfold.core.directory.records import capacity, health, table
 from pinfold.core.directory.records.holds import find_hold, make_hold_line
-from pinfold.core.directory.records.indexes import ids_after, remove_nested
-from pinfold.core.directory.records.ledger import NO_COPIES, authority_of, find_copy
+from pinfold.core.directory.records.indexes import ids_after, remove_nested_item
+from pinfold.core.directory.records.ledger import NO_COPIES, find_authoritative_copy, find_copy
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import NEVER_USED, Copy, DirectoryState, Group, Waiter
 from pinfold.core.errors import Refusal
@@ -183,7 +183,7 @@ def _matches_filters(ctx: StepContext, group: Group, event: ListGroups) -> bool:
 def _make_group_line(ctx: StepContext, group: Group) -> GroupLine:
     state = ctx.state
     copies = state.copies.get(group.id, NO_COPIES)
-    authority = authority_of(copies)
+    authority = find_authoritative_copy(copies)
     node, tier = NodeName(""), Tier.DRAM
     if authority is not None:
         node, tier = authority.node, state.hints.get(authority.id, authority.tier)
@@ -315,7 +315,7 @@ def handle_await(ctx: StepContext, event: Await) -> None:
         return
     due = ctx.now + min(max(0, event.timeout_ms), config.wait_ms_max)
     waiter = Waiter(event.client, event.token, event.want, event.group, event.copy, event.node, due)
-    outcome = _wait_outcome(ctx, waiter)
+    outcome = _evaluate_wait(ctx, waiter)
     if outcome or event.timeout_ms <= 0:
         _respond_to_waiter(ctx, waiter, outcome or "timeout")
         return
@@ -347,14 +347,14 @@ def _remove_waiter(state: DirectoryState, key: tuple[str, str]) -> None:
     """Remove the waiter with this client and token, if there is one."""
     waiter = state.waiters.pop(key, None)
     if waiter is not None:
-        remove_nested(
+        remove_nested_item(
             state.waiters_on,
             waiter.node if waiter.want in NODE_FIELD_CONDITIONS else waiter.group,
             key,
         )
 
 
-def _wait_outcome(ctx: StepContext, waiter: Waiter) -> str:
+def _evaluate_wait(ctx: StepContext, waiter: Waiter) -> str:
     """Return the outcome of a wait, or "" while it must continue."""
     state = ctx.state
     if waiter.want == "drained":
@@ -374,11 +374,11 @@ def _wait_outcome(ctx: StepContext, waiter: Waiter) -> str:
     if waiter.want == "gone":
         return "gone" if group.state is State.EVICTED else ""
     if waiter.copy != NO_COPY:
-        return _copy_wait_outcome(find_copy(state.copies[group.id], waiter.copy))
+        return _evaluate_wait_for_copy(find_copy(state.copies[group.id], waiter.copy))
     return "readable" if any(is_readable(copy) for copy in state.copies[group.id]) else ""
 
 
-def _copy_wait_outcome(copy: Copy | None) -> str:
+def _evaluate_wait_for_copy(copy: Copy | None) -> str:
     """Return the outcome of a wait for one specific copy, or "" while it must continue.
 
     The group's state is not enough, because the group may be readable through another client's
@@ -409,7 +409,7 @@ def notify_waiters(ctx: StepContext) -> None:
     subjects: list[GroupId | NodeName] = [*ctx.touched, *ctx.emptied]
     for key in [key for subject in subjects for key in state.waiters_on.get(subject, ())]:
         waiter = state.waiters[key]
-        outcome = _wait_outcome(ctx, waiter)
+        outcome = _evaluate_wait(ctx, waiter)
         if outcome:
             _remove_waiter(state, key)
             _respond_to_waiter(ctx, waiter, outcome)
@@ -421,4 +421,4 @@ def expire_waiters(ctx: StepContext) -> None:
         (key, waiter) for key, waiter in state.waiters.items() if waiter.due <= ctx.now
     ]:
         _remove_waiter(state, key)
-        _respond_to_waiter(ctx, waiter, _wait_outcome(ctx, waiter) or "timeout")
+        _respond_to_waiter(ctx, waiter, _evaluate_wait(ctx, waiter) or "timeout")

@@ -21,7 +21,7 @@ from pinfold.core.answers import (
 from pinfold.core.commands import CloseSession, Command, KeepAlive, OpenSession
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import holds, leases, migration
-from pinfold.core.directory.records.indexes import remove_nested
+from pinfold.core.directory.records.indexes import remove_nested_item
 from pinfold.core.directory.state import DirectoryState, Session
 from pinfold.core.effects import Reply
 from pinfold.core.errors import Refusal
@@ -204,8 +204,8 @@ def end_session(ctx: StepContext, sid: SessionId) -> int:
     state = ctx.state
     ctx.next_revision()
     session = state.sessions.pop(sid)
-    remove_nested(state.tokens, session.client, session.token)
-    remove_nested(state.named, session.name, sid)
+    remove_nested_item(state.tokens, session.client, session.token)
+    remove_nested_item(state.named, session.name, sid)
     applied, low = state.progress.pop(sid)
     for sequence in range(low, applied + 1):
         if state.answers.pop((sid, sequence), None) is not None:
@@ -222,7 +222,7 @@ def end_session(ctx: StepContext, sid: SessionId) -> int:
         ]:
             holds.acknowledge_lost_hold(ctx, hold, sid)
     else:
-        released = holds.release_owner_holds(ctx, session.owner)
+        released = holds.start_releasing_holds(ctx, session.owner)
     for group_id in tuple(state.writes.get(sid, ())):
         group = state.groups[group_id]
         migration.abort_incoming_copy(ctx, group, group.target, Reason.SESSION_ENDED)

@@ -140,7 +140,7 @@ def _plan_rebalancing(ctx: StepContext) -> None:
         if 4 * loads[source] <= 5 * mean:
             return
         load, targets = (
-            read_rates.chain_load(state, chain),
+            read_rates.compute_chain_load(state, chain),
             sorted(candidates, key=loads.__getitem__),
         )
         if load > share or not all(_is_movable(state, group_id, source) for group_id in chain):
@@ -202,7 +202,7 @@ def _plan_replicas(
                 budget -= slots
                 state.balancing[group_id, target] = REPLICATE
                 load_share = (
-                    chain[group_id] * read_rates.read_cost(state, group_id) // (len(nodes) + 1)
+                    chain[group_id] * read_rates.read_cost_of(state, group_id) // (len(nodes) + 1)
                 )
                 for node in nodes:
                     loads[node] -= load_share // len(nodes)
@@ -218,7 +218,7 @@ def _run_planned_tasks(ctx: StepContext) -> None:
         islice(state.balancing.items(), ctx.config.housekeeping_items)
     ):
         if task == DROP:
-            _drop_cool_replica(ctx, group_id, node)
+            _drop_unneeded_replica(ctx, group_id, node)
         elif task != RUNNING and (
             running >= TRANSFERS_MAX or not _start_transfer(ctx, group_id, node, task)
         ):
@@ -280,7 +280,7 @@ def _start_transfer(ctx: StepContext, group_id: GroupId, target: NodeName, task:
     return True
 
 
-def _drop_cool_replica(ctx: StepContext, group_id: GroupId, node: NodeName) -> None:
+def _drop_unneeded_replica(ctx: StepContext, group_id: GroupId, node: NodeName) -> None:
     """Drop an automatic replica that is no longer needed.
 
     The replica is kept if it is pinned or the group's owner is unreachable.

@@ -56,7 +56,7 @@ def advance_drain(ctx: StepContext, node: Node) -> None:
             copy.role is AUTHORITATIVE
             and not copy.absent
             and group.state not in MOVING
-            and not _move_or_evict(ctx, group, node)
+            and not _move_or_evict_group(ctx, group, node)
         ):
             state.futile_visits[node.name] = len(copies_here)
             return
@@ -96,7 +96,10 @@ def _evict_instead_of_moving(ctx: StepContext, group: Group, node: Node) -> bool
     target, stores = _find_drain_targets(ctx, node, slots)
     if not target or capacity.slots_above_watermark(ctx, target, slots) <= 0 or stores:
         return False
-    source_rank, target_rank = ranking.lowest_rank(ctx, node.name), ranking.lowest_rank(ctx, target)
+    source_rank, target_rank = (
+        ranking.peek_next_victim(ctx, node.name),
+        ranking.peek_next_victim(ctx, target),
+    )
     return (
         source_rank is not None
         and target_rank is not None
@@ -105,14 +108,16 @@ def _evict_instead_of_moving(ctx: StepContext, group: Group, node: Node) -> bool
     )
 
 
-def _move_or_evict(ctx: StepContext, group: Group, node: Node) -> bool:
+def _move_or_evict_group(ctx: StepContext, group: Group, node: Node) -> bool:
     """Move a group off a draining node, to another node or else to a shared store.
 
     If there is no target, evict the group once it has no holds. Return False if the drain must wait
     for a target to free space or to recover.
     """
     slots, parent = group.spec.slots, group.spec.parent
-    target, targets = _find_drain_targets(ctx, node, slots, placement.find_home_node(ctx, parent))
+    target, targets = _find_drain_targets(
+        ctx, node, slots, placement.find_predecessor_node(ctx, parent)
+    )
     if target and not targets and not group.leaving and group.move_after <= ctx.now:
         eviction.evict_to_fit(ctx, target, slots)
         if not capacity.has_capacity(ctx, target, slots):

@@ -61,7 +61,7 @@ def run_eviction(ctx: StepContext) -> None:
 
 def _evict_expired_groups(ctx: StepContext) -> None:
     for _ in range(ctx.config.housekeeping_items):
-        rank = ranking.lowest_rank(ctx, EXPIRY)
+        rank = ranking.peek_next_victim(ctx, EXPIRY)
         if (
             rank is None
             or rank[0] > ctx.now
@@ -92,7 +92,11 @@ def evict_for_quota(ctx: StepContext, tenant: str, slots: int, records: int = 1)
         if count >= config.housekeeping_items and not (slots and needed):
             return fits
         rank, location = min(
-            [(lowest, scope[0]) for scope in scopes if (lowest := ranking.lowest_rank(ctx, scope))],
+            [
+                (lowest, scope[0])
+                for scope in scopes
+                if (lowest := ranking.peek_next_victim(ctx, scope))
+            ],
             default=((), SELF_KEY),
         )
         if (
@@ -115,7 +119,7 @@ def _evict_for_record_limit(ctx: StepContext) -> None:
         ranked = [
             (rank, location)
             for location in locations
-            if (rank := ranking.lowest_rank(ctx, location)) is not None
+            if (rank := ranking.peek_next_victim(ctx, location)) is not None
         ]
         if not ranked or not evict_least_valuable(ctx, min(ranked)[1]):
             return
@@ -185,7 +189,7 @@ def evict_to_fit(ctx: StepContext, node: NodeName, slots: int) -> None:
 
     Later ticks continue to the low watermark. This does not wait for spills in flight.
     """
-    missing = capacity.missing_slots(ctx, node, slots)
+    missing = capacity.compute_slot_shortfall(ctx, node, slots)
     excess = max(
         missing,
         0
@@ -217,7 +221,7 @@ def would_evict_own_prefix(ctx: StepContext, spec: Spec) -> bool:
         0 < quotas.quota_of(config, tenant, state.tenants) * config.high < length
         and tenant in state.tenant_slots
     ):
-        ranks = [ranking.lowest_rank(ctx, (location, tenant)) for location in state.copies_at]
+        ranks = [ranking.peek_next_victim(ctx, (location, tenant)) for location in state.copies_at]
     elif length > capacity.capacity_of(ctx, state.last_placed) * config.low and not (
         config.spill and config.stores
     ):
@@ -228,7 +232,7 @@ def would_evict_own_prefix(ctx: StepContext, spec: Spec) -> bool:
             return False
         if any(capacity.slots_above_watermark(ctx, node.name, slots) <= 0 for node in nodes):
             return False
-        ranks = [ranking.lowest_rank(ctx, node.name) for node in nodes]
+        ranks = [ranking.peek_next_victim(ctx, node.name) for node in nodes]
     else:
         return False
     return all(rank is None or state.access.get(rank[-1], NEVER_USED)[0] > touch for rank in ranks)

@@ -39,7 +39,7 @@ and `HOST_SLACK` to nodes on the writer's host.
 """
 
 
-def find_home_node(ctx: StepContext, predecessor: GroupId | None) -> NodeName:
+def find_predecessor_node(ctx: StepContext, predecessor: GroupId | None) -> NodeName:
     """Return the node that owns, or is about to own, the group that precedes a new group.
 
     Return "" if there is none. Under the affinity policy, also return "" if the preceding group
@@ -77,14 +77,14 @@ def choose_node(
     placements that were chosen but not yet made.
     """
     state, config = ctx.state, ctx.config
-    if preferred and preferred not in avoid and _can_place_on(ctx, preferred, slots, evicting):
+    if preferred and preferred not in avoid and _can_place_on_node(ctx, preferred, slots, evicting):
         return preferred
 
-    def filter_accepting(names: Iterable[NodeName]) -> list[NodeName]:
+    def filter_usable_nodes(names: Iterable[NodeName]) -> list[NodeName]:
         return [
             name
             for name in names
-            if name not in avoid and _can_place_on(ctx, name, slots, evicting)
+            if name not in avoid and _can_place_on_node(ctx, name, slots, evicting)
         ]
 
     number, names = state.placed + planned, list(state.nodes)
@@ -104,7 +104,7 @@ def choose_node(
                 ]
             )
         )
-    names = filter_accepting(names) or filter_accepting(state.nodes)
+    names = filter_usable_nodes(names) or filter_usable_nodes(state.nodes)
     if len(names) <= 1:
         return names[0] if names else NO_NODE
     views = [_make_node_view(ctx, name, slots, home) for name in sorted(names)]
@@ -112,14 +112,14 @@ def choose_node(
     if config.placement != AFFINITY:
         return best.node
     for view in views:
-        if view.node == home and _is_nearly_as_good(state, view, best, CHAIN_SLACK):
+        if view.node == home and _is_close_to_best_node(state, view, best, CHAIN_SLACK):
             return home
     local = [
         view
         for view in views
         if host
         and state.nodes[view.node].host == host
-        and _is_nearly_as_good(state, view, best, HOST_SLACK)
+        and _is_close_to_best_node(state, view, best, HOST_SLACK)
     ]
     return (policies.affinity(local, number, ()) if local else best).node
 
@@ -129,7 +129,9 @@ def _sample_nodes(names: list[NodeName], number: int) -> list[NodeName]:
     return (names[first : first + SAMPLE_SIZE] + names[:SAMPLE_SIZE])[:SAMPLE_SIZE]
 
 
-def _is_nearly_as_good(state: DirectoryState, view: PlaceView, best: PlaceView, slack: int) -> bool:
+def _is_close_to_best_node(
+    state: DirectoryState, view: PlaceView, best: PlaceView, slack: int
+) -> bool:
     """Return whether placing a copy on `view` costs about as little as placing it on `best`."""
     if not view.full or not best.full:
         return not view.full
@@ -140,10 +142,10 @@ def _is_nearly_as_good(state: DirectoryState, view: PlaceView, best: PlaceView, 
     )
 
 
-def _can_place_on(ctx: StepContext, name: NodeName, slots: int, evicting: bool) -> bool:
+def _can_place_on_node(ctx: StepContext, name: NodeName, slots: int, evicting: bool) -> bool:
     """Return whether a node has space for a copy or, with `evicting`, can free that space."""
     state = ctx.state
-    if not capacity.can_accept_copies(ctx, name) or not capacity.can_ever_fit(
+    if not capacity.can_accept_copies(ctx, name) or not capacity.fits_on_empty_node(
         state.nodes[name], slots
     ):
         return False
@@ -151,7 +153,7 @@ def _can_place_on(ctx: StepContext, name: NodeName, slots: int, evicting: bool) 
         return capacity.has_capacity(
             ctx, name, slots + (state.claimed.get(name, 0) if evicting else 0)
         )
-    missing = capacity.missing_slots(ctx, name, slots)
+    missing = capacity.compute_slot_shortfall(ctx, name, slots)
     return missing <= 0 or missing <= ranking.evictable_slots(ctx, name)
 
 
@@ -161,7 +163,7 @@ def _make_node_view(ctx: StepContext, name: NodeName, slots: int, home: NodeName
     used = state.used.get(name, 0) + state.claimed.get(name, 0)
     high, low = capacity.watermarks_of(ctx, name)
     full = (used + slots) * 1000 > (high if name == home else low) * limit
-    rank = ranking.lowest_rank(ctx, name) if full else None
+    rank = ranking.peek_next_victim(ctx, name) if full else None
     victim = (
         state.access.get(rank[-1], NEVER_USED)[3]
         if rank is not None and rank[0] == ranking.TAIL

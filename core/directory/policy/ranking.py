@@ -92,7 +92,9 @@ def make_candidate(state: DirectoryState, group: Group) -> Candidate:
     )
 
 
-def _rank_as_tail(state: DirectoryState, config: DirectoryConfig, group: Group, slots: int) -> Rank:
+def _compute_leaf_rank(
+    state: DirectoryState, config: DirectoryConfig, group: Group, slots: int
+) -> Rank:
     policy, access = POLICIES[config.eviction], state.access.get(group.id, NEVER_USED)
     if policy is policies.adaptive:  # the same score as `adaptive`, without building a candidate
         return (TAIL, access[3], access[0], slots, group.id)
@@ -118,7 +120,7 @@ def compute_ranks(
     for copy in copies:
         if copy.role is REPLICA and not copy.absent and copy.id not in state.pinned:
             if any(is_readable(other) for other in copies if other is not copy):
-                entries += ((copy.node, _rank_as_tail(state, config, group, copy.slots)),)
+                entries += ((copy.node, _compute_leaf_rank(state, config, group, copy.slots)),)
                 if has_quota:
                     entries += (((copy.node, tenant), (TAIL, priority, *entries[-1][1][1:])),)
         if copy.role is not AUTHORITATIVE or not is_evictable(state, group, copies):
@@ -130,7 +132,7 @@ def compute_ranks(
         rank = (
             (EXTENDED, -group.created, copy.slots, group_id)
             if extended
-            else _rank_as_tail(state, config, group, copy.slots)
+            else _compute_leaf_rank(state, config, group, copy.slots)
         )
         if not copy.absent:
             entries += ((copy.node, rank),)
@@ -190,7 +192,7 @@ def rebuild_ranks(state: DirectoryState, config: DirectoryConfig) -> None:
     }
 
 
-def lowest_rank(ctx: StepContext, scope: Scope) -> Rank | None:
+def peek_next_victim(ctx: StepContext, scope: Scope) -> Rank | None:
     """Return the next victim's entry in the eviction index `scope`, or None if the index is
     empty.
     """
@@ -213,7 +215,7 @@ def iter_victims(ctx: StepContext, location: NodeName) -> Iterator[Rank]:
     """
     state, config = ctx.state, ctx.config
     policy = POLICIES[config.eviction]
-    while (rank := lowest_rank(ctx, location)) is not None:
+    while (rank := peek_next_victim(ctx, location)) is not None:
         if rank[0] == TAIL and policy not in INDEXED_POLICIES:
             tails = {
                 entry[-1]: entry
@@ -230,13 +232,13 @@ def iter_victims(ctx: StepContext, location: NodeName) -> Iterator[Rank]:
             )
             continue
         yield (
-            _substitute_by_priority(ctx, location, rank)
+            _pick_lower_priority_victim(ctx, location, rank)
             if state.prioritized and config.eviction == ADAPTIVE
             else rank
         )
 
 
-def _substitute_by_priority(ctx: StepContext, location: NodeName, rank: Rank) -> Rank:
+def _pick_lower_priority_victim(ctx: StepContext, location: NodeName, rank: Rank) -> Rank:
     """Replace a victim with a lower-priority group of the same tenant, if there is one.
 
     Return the eviction index entry of the group to evict. The spared group takes its substitute's
@@ -245,7 +247,7 @@ def _substitute_by_priority(ctx: StepContext, location: NodeName, rank: Rank) ->
     """
     state = ctx.state
     spec = state.groups[rank[-1]].spec
-    substitute = lowest_rank(ctx, (location, spec.key.tenant))
+    substitute = peek_next_victim(ctx, (location, spec.key.tenant))
     if substitute is None or substitute[0] != rank[0] or substitute[1] >= spec.priority:
         return rank
     victim_stats, substitute_stats = (

@@ -29,7 +29,7 @@ READS, SERVED = 0, 1
 NO_READS: Final = (0, 0)
 
 
-def read_cost(state: DirectoryState, group: GroupId) -> int:
+def read_cost_of(state: DirectoryState, group: GroupId) -> int:
     return max(READ_COST_MIN, state.copies[group][0].slots)
 
 
@@ -52,7 +52,7 @@ def update_read_rates(ctx: StepContext, heartbeat: Heartbeat) -> None:
         if (group := state.group_of.get(copy)) is not None:
             before, served = rates.get(group, NO_READS), max(0, times - shared) * unit
             rates[group] = (before[READS] + times * unit, before[SERVED] + served)
-            load += served and served * read_cost(state, group)
+            load += served and served * read_cost_of(state, group)
     ranked = sorted(
         [item for item in rates.items() if item[1][READS] > ONCE_A_SECOND // 20],
         key=itemgetter(1),
@@ -101,11 +101,11 @@ def find_hot_chains(
         while chain[-1] in successor:
             chain.append(successor[chain[-1]])
         result.append({group: rates[group] for group in chain})
-    return sorted(result, key=lambda chain: -chain_load(state, chain))
+    return sorted(result, key=lambda chain: -compute_chain_load(state, chain))
 
 
-def chain_load(state: DirectoryState, chain: dict[GroupId, int]) -> int:
-    return sum([group_rate * read_cost(state, group) for group, group_rate in chain.items()])
+def compute_chain_load(state: DirectoryState, chain: dict[GroupId, int]) -> int:
+    return sum([group_rate * read_cost_of(state, group) for group, group_rate in chain.items()])
 
 
 def list_hottest_chains(ctx: StepContext) -> tuple[HotChain, ...]:

@@ -25,8 +25,8 @@ from attrs import define, field
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId
 
-EPOCHS_PER_TURNOVER: Final = 4
-EPOCH_MIN: Final = 64
+PERIODS_PER_TURNOVER: Final = 4
+PERIOD_MIN: Final = 64
 """Minimum length of an observation period, in stored groups. It matters only for a very small
 cache.
 """
@@ -79,9 +79,9 @@ class ReuseModel:
     history: OrderedDict[GroupId, tuple[int, ChunkClass, int]] = field(factory=OrderedDict)
     classes: dict[ChunkClass, ClassObservations] = field(factory=dict)
     bonus: dict[ChunkClass, int] = field(factory=dict)
-    epoch: int = 0
-    epoch_began: int = 0
-    epochs_weight: float = 0.0
+    period: int = 0
+    period_began: int = 0
+    periods_weight: float = 0.0
     """The logical time that the observations cover, divided by `sampling`. It decays by the same
     factor as the observations.
     """
@@ -142,12 +142,12 @@ class ReuseModel:
             if group not in history and (
                 self.sampling == 1 or int.from_bytes(group[-4:]) % self.sampling == 0
             ):
-                history[group] = (self.epoch, kind, count + 1)
+                history[group] = (self.period, kind, count + 1)
                 if kind not in self.classes:
                     self.classes[kind] = ClassObservations()
                 self.classes[kind].open[0] += 1
         for _ in range(min(len(history), 2 * len(chain))):
-            if len(history) <= HISTORY_MAX and self.epoch - next(iter(history.values()))[0] < AGES:
+            if len(history) <= HISTORY_MAX and self.period - next(iter(history.values()))[0] < AGES:
                 break
             self._end_observation(history.popitem(last=False)[1], hit=False)
         self._compare_with_lru(chain, cached)
@@ -164,23 +164,23 @@ class ReuseModel:
             shadow.popitem(last=False)
 
     def _end_observation(self, entry: tuple[int, ChunkClass, int], *, hit: bool) -> None:
-        age, observed = self.epoch - entry[0], self.classes[entry[1]]
+        age, observed = self.period - entry[0], self.classes[entry[1]]
         if age < AGES:
             observed.open[age] -= 1
             observed.hits[age] += hit
 
-    def advance_epoch(self, clock: int, capacity: int) -> None:
+    def advance_period(self, clock: int, capacity: int) -> None:
         """If the current observation period is over, start the next one and update the bonuses.
 
         `capacity` is the cache's capacity in groups.
         """
-        length, self.shadow_max = clock - self.epoch_began, capacity // self.sampling
-        if length < max(EPOCH_MIN, capacity // EPOCHS_PER_TURNOVER):
+        length, self.shadow_max = clock - self.period_began, capacity // self.sampling
+        if length < max(PERIOD_MIN, capacity // PERIODS_PER_TURNOVER):
             return
-        self.epoch, self.epoch_began = self.epoch + 1, clock
-        self.epochs_weight = DECAY * (self.epochs_weight + length / self.sampling)
+        self.period, self.period_began = self.period + 1, clock
+        self.periods_weight = DECAY * (self.periods_weight + length / self.sampling)
         self.hits, self.squares = DECAY * self.hits, DECAY * self.squares
-        self.sampling = 1 << (capacity * AGES // EPOCHS_PER_TURNOVER // HISTORY_MAX).bit_length()
+        self.sampling = 1 << (capacity * AGES // PERIODS_PER_TURNOVER // HISTORY_MAX).bit_length()
         for observed in self.classes.values():
             observed.survived = [
                 DECAY * (old + new)
@@ -188,9 +188,11 @@ class ReuseModel:
             ]
             observed.hits = [DECAY * hits for hits in observed.hits]
             observed.open = [0, *observed.open[:-1]]
-        length = max(EPOCH_MIN, capacity // EPOCHS_PER_TURNOVER)
+        length = max(PERIOD_MIN, capacity // PERIODS_PER_TURNOVER)
         lifetimes = (
-            self._optimize_lifetimes(capacity / length) if self.epoch > EPOCHS_PER_TURNOVER else {}
+            self._optimize_lifetimes(capacity / length)
+            if self.period > PERIODS_PER_TURNOVER
+            else {}
         )
         lead = (self.gains - self.losses) / (
             1 + self.gains + self.losses + self.squares / (1 + self.hits)
@@ -201,8 +203,8 @@ class ReuseModel:
             0,
         )
         self.bonus = {
-            kind: int(self.trust * (epochs * length - capacity))
-            for kind, epochs in lifetimes.items()
+            kind: int(self.trust * (periods * length - capacity))
+            for kind, periods in lifetimes.items()
         }
 
     def _optimize_lifetimes(self, budget: float) -> dict[ChunkClass, float]:
@@ -222,7 +224,7 @@ class ReuseModel:
         ]
         steps = []
         for kind, observed in self.classes.items():
-            arrivals = (observed.hits[0] + observed.survived[0]) / self.epochs_weight
+            arrivals = (observed.hits[0] + observed.survived[0]) / self.periods_weight
             rates = _estimate_hit_rates(observed, pooled, prior)
             budget -= arrivals * (1 - rates[0]) / 2
             steps += [

@@ -55,7 +55,7 @@ def replicate_shared_prefix(ctx: StepContext) -> None:
             return
         if isinstance(migration.begin_replication(ctx, Replicate(group_id, target)), Refusal):
             return
-        usage.record_use(ctx, group_id, times=0)
+        usage.record_group_use(ctx, group_id, times=0)
         ctx.increment_counter("head_replicas")
     if COPIES_PER_TICK < len(unreplicated) <= budget:
         state.shared_prefixes[last] = None

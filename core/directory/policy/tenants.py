@@ -83,7 +83,7 @@ def _find_limits_error(ctx: StepContext, limits: TenantLimits) -> str:
     )
 
 
-def pace_put(ctx: StepContext, body: Create) -> Refusal | None:
+def check_write_rate_limit(ctx: StepContext, body: Create) -> Refusal | None:
     """Refuse a put that would exceed its tenant's write bandwidth, or return None.
 
     A later start time is reserved for the refused put, so puts start in arrival order and need only
@@ -110,7 +110,7 @@ def pace_put(ctx: StepContext, body: Create) -> Refusal | None:
     return Refusal(reason, detail, check=THROTTLED, retry_after_ms=due - ctx.now)
 
 
-def expire_tickets(ctx: StepContext) -> None:
+def expire_write_reservations(ctx: StepContext) -> None:
     state = ctx.state
     state.tickets = {key: due for key, due in state.tickets.items() if due + TICKET_MS > ctx.now}
     state.paced = {
@@ -120,7 +120,7 @@ def expire_tickets(ctx: StepContext) -> None:
     }
 
 
-def count_throttled(state: DirectoryState, tenant: str, requests: int = 1) -> None:
+def count_throttled_requests(state: DirectoryState, tenant: str, requests: int = 1) -> None:
     name = tenant if tenant in state.tenants else OTHERS
     if name in state.tenants and 0 < requests < 2**32:
         state.throttled[name] = state.throttled.get(name, 0) + requests

@@ -26,7 +26,7 @@ SAVES_PER_TURNOVER: Final = 8
 SAVE_TICKS_MIN: Final = 32
 
 
-def record_use(ctx: StepContext, *groups: GroupId, times: int = 1) -> None:
+def record_group_use(ctx: StepContext, *groups: GroupId, times: int = 1) -> None:
     """Record a use of each group."""
     state = ctx.state
     for group in groups:
@@ -84,7 +84,7 @@ def record_chain_use(ctx: StepContext, chain: Sequence[GroupId], usable: int) ->
     stats = [access.get(group) or announced.get(group, NEVER_USED) for group in chain]
     is_retry = bool(chain) and chain[-1] in announced and ctx.now - stats[-1][1] <= ANNOUNCED_MS
     if ctx.config.eviction == ADAPTIVE and not is_retry:
-        state.reuse.advance_epoch(state.placed, capacity_in_groups(ctx))
+        state.reuse.advance_period(state.placed, capacity_in_groups(ctx))
         learned = state.reuse.observe_request(chain, [entry[5] for entry in stats])
     else:
         learned = [entry[4:] for entry in stats]
@@ -139,4 +139,4 @@ def rebuild_access_stats(state: DirectoryState) -> None:
     state.access = {
         group.id: (number, now, 0, number, 0, 0) for number, group in enumerate(groups, 1)
     }
-    state.touches = state.placed = state.reuse.epoch_began = len(groups)
+    state.touches = state.placed = state.reuse.period_began = len(groups)

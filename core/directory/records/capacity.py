@@ -85,7 +85,7 @@ def can_accept_copies(ctx: StepContext, node: NodeName) -> bool:
     )
 
 
-def can_ever_fit(node: Node, slots: int) -> bool:
+def fits_on_empty_node(node: Node, slots: int) -> bool:
     """Return whether a group of this size would fit in one tier of the node when it is empty."""
     return slots <= node.capacity and (node.group_slots == 0 or slots <= node.group_slots)
 
@@ -96,7 +96,7 @@ def check_group_size(ctx: StepContext, slots: int, location: NodeName) -> Refusa
     With a `location` of "", the group is refused only if it fits on no registered node.
     """
     nodes = [node for node in ctx.state.nodes.values() if location in ("", node.name)]
-    if not nodes or any(can_ever_fit(node, slots) for node in nodes):
+    if not nodes or any(fits_on_empty_node(node, slots) for node in nodes):
         return None
     subject = f"{location} accepts" if location else "all nodes accept"
     max_bytes = (
@@ -129,7 +129,7 @@ def has_capacity(ctx: StepContext, location: NodeName, slots: int) -> bool:
     return ctx.state.used.get(location, 0) + slots <= effective_capacity(ctx, location, slots)
 
 
-def missing_slots(ctx: StepContext, node: NodeName, slots: int) -> int:
+def compute_slot_shortfall(ctx: StepContext, node: NodeName, slots: int) -> int:
     """Return how many slots must be evicted from a node so that `slots` more fit.
 
     Space that queued puts are waiting for counts as used.
@@ -208,7 +208,7 @@ def list_candidate_nodes(ctx: StepContext, slots: int, preferred: NodeName) -> t
     nodes = [
         node
         for node in state.nodes.values()
-        if can_accept_copies(ctx, node.name) and can_ever_fit(node, slots)
+        if can_accept_copies(ctx, node.name) and fits_on_empty_node(node, slots)
     ]
     nodes.sort(
         key=lambda node: (

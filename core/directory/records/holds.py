@@ -16,9 +16,9 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import quotas
 from pinfold.core.directory.records.indexes import (
     add_count,
-    put_nested,
-    remove_nested,
+    remove_nested_item,
     schedule_pending_work,
+    set_nested_item,
 )
 from pinfold.core.directory.state import DirectoryState, Hold, Owner
 from pinfold.core.errors import Refusal
@@ -30,7 +30,7 @@ NO_GROUP: Final = GroupId(b"")
 REF: Final = HoldKind.REF
 
 
-def targets_of(hold: Hold) -> Sequence[CopyId | GroupId]:
+def hold_targets_of(hold: Hold) -> Sequence[CopyId | GroupId]:
     """Return the IDs of what a hold record protects: the copies that it still pins, or a ref's
     group.
     """
@@ -45,7 +45,9 @@ def _count_table_for(state: DirectoryState, hold: Hold) -> dict[Any, int]:
     return state.referred if hold.kind is REF else state.pinned
 
 
-def count_hold(state: DirectoryState, hold: Hold, targets: Sequence[CopyId | GroupId]) -> None:
+def increment_hold_counts(
+    state: DirectoryState, hold: Hold, targets: Sequence[CopyId | GroupId]
+) -> None:
     """Add a live hold to the counts of the copies or the group that it protects."""
     counts, holders, holder = _count_table_for(state, hold), state.holders, hold.id
     for target in targets:
@@ -58,7 +60,9 @@ def count_hold(state: DirectoryState, hold: Hold, targets: Sequence[CopyId | Gro
             existing[holder] = None
 
 
-def uncount_hold(ctx: StepContext, hold: Hold, targets: Sequence[CopyId | GroupId]) -> None:
+def decrement_hold_counts(
+    ctx: StepContext, hold: Hold, targets: Sequence[CopyId | GroupId]
+) -> None:
     """Remove an ending hold from the counts of the copies or the group that it protects.
 
     If it was the last hold, this may allow a deferred eviction to proceed, a RETIRING copy to be
@@ -91,31 +95,34 @@ def uncount_hold(ctx: StepContext, hold: Hold, targets: Sequence[CopyId | GroupI
             ctx.request_tick(ctx.now)
 
 
-def find_run(ctx: StepContext, part: HoldId) -> Hold | None:
+def find_prefix_pin_record(ctx: StepContext, pin_id: HoldId) -> Hold | None:
     """Return the `PinPrefix` record that contains or contained the pin with this ID, or None."""
-    holds, (session, sequence, ordinal) = ctx.state.holds, part
-    run = holds.get(HoldId(session, sequence, ~ordinal))  # callers usually pass the first pin's ID
-    if run is not None:
-        return run
+    holds, (session, sequence, ordinal) = ctx.state.holds, pin_id
+    # Callers usually pass the first pin's ID.
+    record = holds.get(HoldId(session, sequence, ~ordinal))
+    if record is not None:
+        return record
     earliest = max(0, ordinal - ctx.config.locate_groups_max)
     # The pins of a `PinPrefix` that was not in a batch start at ordinal 0, so try that first.
     for first in chain((0,), range(ordinal - 1, earliest, -1)):
-        run = holds.get(HoldId(session, sequence, ~first))
-        if run is not None and 0 <= ordinal - first < len(run.run):
-            return run
+        record = holds.get(HoldId(session, sequence, ~first))
+        if record is not None and 0 <= ordinal - first < len(record.run):
+            return record
     return None
 
 
-def expand_run(state: DirectoryState, run: Hold) -> Iterator[Hold]:
+def expand_hold_record(state: DirectoryState, record: Hold) -> Iterator[Hold]:
     """Yield the holds in one record: each live pin of a `PinPrefix` record, or else the record
     itself.
     """
-    if not run.run:
-        yield run
-    for offset, copy in enumerate(run.run):
+    if not record.run:
+        yield record
+    for offset, copy in enumerate(record.run):
         if copy != NO_COPY:
-            part = HoldId(run.id.session, run.id.sequence, ~run.id.ordinal + offset)
-            yield Hold(part, run.kind, state.group_of[copy], copy, run.request, False, run.name)
+            pin_id = HoldId(record.id.session, record.id.sequence, ~record.id.ordinal + offset)
+            yield Hold(
+                pin_id, record.kind, state.group_of[copy], copy, record.request, False, record.name
+            )
 
 
 def iter_holds(state: DirectoryState, owner: Owner | None = None) -> Iterator[Hold]:
@@ -124,40 +131,40 @@ def iter_holds(state: DirectoryState, owner: Owner | None = None) -> Iterator[Ho
     Each pin of a `PinPrefix` is yielded separately.
     """
     for hold in state.holds if owner is None else state.held.get(owner, ()):
-        yield from expand_run(state, state.holds[hold])
+        yield from expand_hold_record(state, state.holds[hold])
 
 
 def find_hold(ctx: StepContext, hold: HoldId) -> Hold | None:
     """Return the hold with this ID, or None. The hold may be one of the pins of a `PinPrefix`."""
     found = ctx.state.holds.get(hold)
-    run = None if found is not None or hold.ordinal < 0 else find_run(ctx, hold)
+    record = None if found is not None or hold.ordinal < 0 else find_prefix_pin_record(ctx, hold)
     return (
         found
-        if run is None
-        else next((part for part in expand_run(ctx.state, run) if part.id == hold), None)
+        if record is None
+        else next((pin for pin in expand_hold_record(ctx.state, record) if pin.id == hold), None)
     )
 
 
-def end_run_parts(ctx: StepContext, run: Hold, start: int, count: int) -> int:
+def end_prefix_pins(ctx: StepContext, record: Hold, start: int, count: int) -> int:
     """End `count` pins of a `PinPrefix` record, starting at index `start`, with a single write.
 
     Return how many of those pins were still live.
     """
     state = ctx.state
-    ending = run.run[start : start + count]
-    remaining = (*run.run[:start], *(NO_COPY,) * len(ending), *run.run[start + count :])
+    ending = record.run[start : start + count]
+    remaining = (*record.run[:start], *(NO_COPY,) * len(ending), *record.run[start + count :])
     live = len(ending) - ending.count(NO_COPY)
     if remaining.count(NO_COPY) == len(remaining):
-        delete_hold(ctx, run)
+        delete_hold(ctx, record)
         return live
     ended = [copy for copy in ending if copy != NO_COPY]
-    uncount_hold(ctx, run, ended)
+    decrement_hold_counts(ctx, record, ended)
     for copy in ended:
         if copy in remaining:  # the `PinPrefix` pinned this copy twice
-            put_nested(state.holders, copy, run.id, None)
-    add_count(state.holding, run.owner, -live)
-    changed = state.holds[run.id] = evolve(run, run=remaining)
-    ctx.persist.append((effects.HOLDS, run.id, changed))
+            set_nested_item(state.holders, copy, record.id, None)
+    add_count(state.holding, record.owner, -live)
+    changed = state.holds[record.id] = evolve(record, run=remaining)
+    ctx.persist.append((effects.HOLDS, record.id, changed))
     return live
 
 
@@ -169,19 +176,19 @@ def mark_hold_lost(ctx: StepContext, hold_id: HoldId) -> None:
     state = ctx.state
     hold = state.holds.get(hold_id)
     if hold is None:
-        run = find_run(ctx, hold_id)
+        record = find_prefix_pin_record(ctx, hold_id)
         hold = find_hold(ctx, hold_id)
-        assert run is not None
+        assert record is not None
         assert hold is not None
-        end_run_parts(ctx, run, hold_id.ordinal - ~run.id.ordinal, 1)
+        end_prefix_pins(ctx, record, hold_id.ordinal - ~record.id.ordinal, 1)
         marked = evolve(hold, lost=True, deaf=tuple(state.named.get(hold.name, ())))
         index_hold(state, marked)
     else:
-        uncount_hold(ctx, hold, targets_of(hold))
+        decrement_hold_counts(ctx, hold, hold_targets_of(hold))
         marked = state.holds[hold_id] = evolve(
             hold, lost=True, deaf=tuple(state.named.get(hold.name, ()))
         )
-        put_nested(state.lost, hold.owner, hold_id, None)
+        set_nested_item(state.lost, hold.owner, hold_id, None)
     ctx.persist.append((effects.HOLDS, hold_id, marked))
     ctx.increment_counter("holds_lost")
 
@@ -215,7 +222,9 @@ def take_hold(
     ctx.persist.append((effects.HOLDS, hold_id, hold))
 
 
-def pin_run(ctx: StepContext, first: HoldId, run: tuple[CopyId, ...], request: str) -> None:
+def take_prefix_pins(
+    ctx: StepContext, first: HoldId, copies: tuple[CopyId, ...], request: str
+) -> None:
     """Pin the copies that a `PinPrefix` found, and persist all the pins as one record."""
     session = ctx.state.sessions.get(SessionId(first.session))
     name = session.name if session is not None else ""
@@ -227,7 +236,7 @@ def pin_run(ctx: StepContext, first: HoldId, run: tuple[CopyId, ...], request: s
         request,
         False,
         name,
-        run,
+        copies,
     )
     index_hold(ctx.state, hold)
     ctx.persist.append((effects.HOLDS, hold.id, hold))
@@ -235,19 +244,19 @@ def pin_run(ctx: StepContext, first: HoldId, run: tuple[CopyId, ...], request: s
 
 def index_hold(state: DirectoryState, hold: Hold) -> None:
     """Add a new or loaded hold to the table, the counts and the indexes."""
-    owner, targets = hold.owner, targets_of(hold)
+    owner, targets = hold.owner, hold_targets_of(hold)
     state.holds[hold.id] = hold
     if hold.lost:
         state.lost.setdefault(owner, {})[hold.id] = None
     else:
-        count_hold(state, hold, targets)
-    put_nested(state.held, owner, hold.id, None)
+        increment_hold_counts(state, hold, targets)
+    set_nested_item(state.held, owner, hold.id, None)
     add_count(state.holding, owner, len(targets))
     if hold.request:
-        put_nested(state.requested, (owner, hold.request), hold.id, None)
+        set_nested_item(state.requested, (owner, hold.request), hold.id, None)
 
 
-def owner_of(state: DirectoryState, session: SessionId) -> Owner:
+def session_name_or_id(state: DirectoryState, session: SessionId) -> Owner:
     """Return the key under which a session's holds are filed: the session name, or else its ID."""
     found = state.sessions.get(session)
     return session if found is None else found.owner
@@ -259,7 +268,9 @@ def make_hold_line(hold: Hold) -> HoldLine:
 
 def remaining_holds(ctx: StepContext, session: SessionId) -> int:
     """Return how many more holds a session may take."""
-    return ctx.config.session_holds_max - ctx.state.holding.get(owner_of(ctx.state, session), 0)
+    return ctx.config.session_holds_max - ctx.state.holding.get(
+        session_name_or_id(ctx.state, session), 0
+    )
 
 
 def check_hold_limit(ctx: StepContext, session: SessionId) -> Refusal | None:
@@ -278,16 +289,16 @@ def refuse_too_many_holds(ctx: StepContext, session: SessionId) -> Refusal:
 def delete_hold(ctx: StepContext, hold: Hold) -> None:
     """Remove a hold from the counts (unless it is lost), the indexes and the metadata store."""
     state = ctx.state
-    owner, targets = hold.owner, targets_of(hold)
+    owner, targets = hold.owner, hold_targets_of(hold)
     del state.holds[hold.id]
     if hold.lost:
-        remove_nested(state.lost, owner, hold.id)
+        remove_nested_item(state.lost, owner, hold.id)
     else:
-        uncount_hold(ctx, hold, targets)
-    remove_nested(state.held, owner, hold.id)
+        decrement_hold_counts(ctx, hold, targets)
+    remove_nested_item(state.held, owner, hold.id)
     add_count(state.holding, owner, -len(targets))
     if hold.request:
-        remove_nested(state.requested, (owner, hold.request), hold.id)
+        remove_nested_item(state.requested, (owner, hold.request), hold.id)
     ctx.persist.append((effects.HOLDS, hold.id, None))
 
 
@@ -301,11 +312,11 @@ def release_hold(
     """
     state = ctx.state
     hold = state.holds.get(hold_id) if hold_id.ordinal >= 0 else None
-    run = find_run(ctx, hold_id) if hold is None or parts > 1 else None
-    found = run or hold
+    record = find_prefix_pin_record(ctx, hold_id) if hold is None or parts > 1 else None
+    found = record or hold
     if found is None:
         return _refuse_missing_hold(ctx, session, hold_id)
-    owner = owner_of(state, session)
+    owner = session_name_or_id(state, session)
     if found.owner != owner:
         return Refusal(
             "UnknownHold",
@@ -317,8 +328,8 @@ def release_hold(
         return Refusal("AlreadyDone", "", check="hold_live", holder=str(hold_id))
     if found.kind is not kind and not found.lost:
         return Refusal("BadRequest", f"{hold_id} is a {found.kind.name}", check="hold_kind")
-    if run is not None or parts > 1:
-        return _release_run_parts(ctx, session, owner, run, hold_id, parts)
+    if record is not None or parts > 1:
+        return _release_prefix_pins(ctx, session, owner, record, hold_id, parts)
     ctx.next_revision()
     if found.lost:
         acknowledge_lost_hold(ctx, found, session)
@@ -327,8 +338,13 @@ def release_hold(
     return Released(found.group, hold_id, ctx.revision)
 
 
-def _release_run_parts(
-    ctx: StepContext, session: SessionId, owner: Owner, run: Hold | None, first: HoldId, parts: int
+def _release_prefix_pins(
+    ctx: StepContext,
+    session: SessionId,
+    owner: Owner,
+    record: Hold | None,
+    first: HoldId,
+    parts: int,
 ) -> Released | Refusal:
     """Release `parts` consecutive pins of a `PinPrefix`, starting at the hold ID `first`.
 
@@ -337,23 +353,25 @@ def _release_run_parts(
     """
     state = ctx.state
     if (
-        run is not None
-        and parts >= len(run.run)
+        record is not None
+        and parts >= len(record.run)
         and owner not in state.lost
-        and first.ordinal == ~run.id.ordinal
+        and first.ordinal == ~record.id.ordinal
     ):
         ctx.next_revision()
-        group = state.group_of[targets_of(run)[0]]  # type: ignore[index]
-        delete_hold(ctx, run)
+        group = state.group_of[hold_targets_of(record)[0]]  # type: ignore[index]
+        delete_hold(ctx, record)
         return Released(group, first, ctx.revision)
     lost = [
         hold
         for hold in state.lost.get(owner, ())
         if hold[:2] == first[:2] and 0 <= hold.ordinal - first.ordinal < parts
     ]
-    start = 0 if run is None else first.ordinal - ~run.id.ordinal
+    start = 0 if record is None else first.ordinal - ~record.id.ordinal
     live = (
-        () if run is None else [copy for copy in run.run[start : start + parts] if copy != NO_COPY]
+        ()
+        if record is None
+        else [copy for copy in record.run[start : start + parts] if copy != NO_COPY]
     )
     if not live and not lost:
         return Refusal("AlreadyDone", "", check="hold_live", holder=str(first))
@@ -361,8 +379,8 @@ def _release_run_parts(
     group = state.group_of[live[0]] if live else state.holds[lost[0]].group
     for hold in lost:
         acknowledge_lost_hold(ctx, state.holds[hold], session)
-    if run is not None and live:
-        end_run_parts(ctx, run, start, parts)
+    if record is not None and live:
+        end_prefix_pins(ctx, record, start, parts)
     return Released(group, first, ctx.revision)
 
 
@@ -381,7 +399,10 @@ def _refuse_missing_hold(ctx: StepContext, session: SessionId, hold_id: HoldId) 
             holder=str(hold_id),
         )
     applied, _ = state.progress.get(taker, (0, 0))
-    if owner_of(state, taker) == owner_of(state, session) and 1 <= hold_id.sequence <= applied:
+    if (
+        session_name_or_id(state, taker) == session_name_or_id(state, session)
+        and 1 <= hold_id.sequence <= applied
+    ):
         return Refusal("AlreadyDone", "", check="hold_live", holder=str(hold_id))
     return Refusal("UnknownHold", "", check="hold_live", holder=str(hold_id))
 
@@ -390,13 +411,16 @@ def handle_release_request(ctx: StepContext, session: SessionId, request: str) -
     """Release every hold that this session took for `request`, even if the data was never read."""
     state = ctx.state
     holds = [
-        state.holds[hold] for hold in state.requested.get((owner_of(state, session), request), ())
+        state.holds[hold]
+        for hold in state.requested.get((session_name_or_id(state, session), request), ())
     ]
     if holds:
         ctx.next_revision()
     for hold in holds:
         delete_hold(ctx, hold)
-    return RequestReleased(request, sum([len(targets_of(hold)) for hold in holds]), ctx.revision)
+    return RequestReleased(
+        request, sum([len(hold_targets_of(hold)) for hold in holds]), ctx.revision
+    )
 
 
 def release_session_holds(ctx: StepContext, owner: Owner, taker: SessionId = ANY_SESSION) -> int:
@@ -411,12 +435,12 @@ def release_session_holds(ctx: StepContext, owner: Owner, taker: SessionId = ANY
         hold for hold in state.held.get(owner, ()) if taker in (ANY_SESSION, hold.session)
     ]:
         hold = state.holds[hold_id]
-        live += 0 if hold.lost else len(targets_of(hold))
+        live += 0 if hold.lost else len(hold_targets_of(hold))
         delete_hold(ctx, hold)
     return live
 
 
-def release_owner_holds(ctx: StepContext, owner: Owner) -> int:
+def start_releasing_holds(ctx: StepContext, owner: Owner) -> int:
     """Start releasing the holds of a session name or ID whose last session has ended (HOLD-2).
 
     One batch is released now and one at each `Tick`. Return the number of holds that were live.
@@ -437,7 +461,7 @@ def release_orphaned_holds(ctx: StepContext, owner: Owner, limit: int | None = N
     remaining = state.holding.get(owner, 0) if limit is None else limit
     for hold in [state.holds[hold] for hold in islice(state.held.get(owner, ()), remaining)]:
         if remaining > 0:
-            remaining -= len(targets_of(hold))
+            remaining -= len(hold_targets_of(hold))
             delete_hold(ctx, hold)
     if owner in state.held:
         ctx.request_tick(ctx.now)
@@ -445,7 +469,7 @@ def release_orphaned_holds(ctx: StepContext, owner: Owner, limit: int | None = N
         del state.orphaned_owners[owner]
 
 
-def find_orphaned_owners(state: DirectoryState) -> dict[Owner, None]:
+def find_orphaned_holders(state: DirectoryState) -> dict[Owner, None]:
     """Return the session names and IDs that have holds but no session.
 
     After a restart, the directory resumes releasing these holds.
@@ -463,7 +487,7 @@ def list_lost_holds(ctx: StepContext, session: SessionId) -> tuple[HoldId, ...]:
     Their records stay until the session releases them or ends.
     """
     state = ctx.state
-    lost = (state.holds[hold] for hold in state.lost.get(owner_of(state, session), ()))
+    lost = (state.holds[hold] for hold in state.lost.get(session_name_or_id(state, session), ()))
     return tuple(
         islice(
             (hold.id for hold in lost if not hold.deaf or session in hold.deaf),

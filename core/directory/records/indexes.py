@@ -46,7 +46,7 @@ def add_count(counts: dict[Any, int], key: Any, delta: int) -> None:
         del counts[key]
 
 
-def put_nested(table: dict[Any, dict[Any, Any]], key: Any, item: Any, value: Any) -> None:
+def set_nested_item(table: dict[Any, dict[Any, Any]], key: Any, item: Any, value: Any) -> None:
     """Set `table[key][item] = value`, creating the inner dict if necessary."""
     inner = table.get(key)
     if inner is None:
@@ -55,7 +55,7 @@ def put_nested(table: dict[Any, dict[Any, Any]], key: Any, item: Any, value: Any
         inner[item] = value
 
 
-def remove_nested(table: dict[Any, dict[Any, Any]], key: Any, item: Any) -> None:
+def remove_nested_item(table: dict[Any, dict[Any, Any]], key: Any, item: Any) -> None:
     """Remove `item` from `table[key]`, and remove the inner dict once it is empty."""
     inner = table.get(key)
     if inner is not None:
@@ -78,7 +78,7 @@ def index_group(state: DirectoryState, group: Group) -> None:
 
 def unindex_group(state: DirectoryState, group: Group) -> None:
     """Remove a group from the indexes by request ID and block ID."""
-    remove_nested(state.by_request, group.spec.request, group.id)
+    remove_nested_item(state.by_request, group.spec.request, group.id)
     for block in group.spec.block_ids:
         kept = tuple([group_id for group_id in state.by_block[block] if group_id != group.id])
         if kept:
@@ -230,11 +230,11 @@ def make_route(state: DirectoryState, group: Group, copy: Copy) -> Route:
 
 def _add_pending_work(state: DirectoryState, group_id: GroupId, pending: PendingWork) -> None:
     for due, copy_id in pending.due:
-        put_nested(state.timed, due, copy_id, group_id)
+        set_nested_item(state.timed, due, copy_id, group_id)
     for location in pending.incoming:
         state.coming[location] = state.coming.get(location, 0) + 1
     if pending.writer:
-        put_nested(state.writes, pending.writer, group_id, None)
+        set_nested_item(state.writes, pending.writer, group_id, None)
     if pending.is_removable:
         state.ending[group_id] = None
     if not pending.leaving:
@@ -242,18 +242,18 @@ def _add_pending_work(state: DirectoryState, group_id: GroupId, pending: Pending
     for location, slots in pending.leaving:
         state.leaving[location] = state.leaving.get(location, 0) + slots
     for location, copy_id in pending.unfreed:
-        put_nested(state.unfreed, location, copy_id, None)
+        set_nested_item(state.unfreed, location, copy_id, None)
     if pending.source:
-        put_nested(state.moves, pending.source, group_id, None)
+        set_nested_item(state.moves, pending.source, group_id, None)
 
 
 def _remove_pending_work(state: DirectoryState, group_id: GroupId, pending: PendingWork) -> None:
     for due, copy_id in pending.due:
-        remove_nested(state.timed, due, copy_id)
+        remove_nested_item(state.timed, due, copy_id)
     for location in pending.incoming:
         add_count(state.coming, location, -1)
     if pending.writer:
-        remove_nested(state.writes, pending.writer, group_id)
+        remove_nested_item(state.writes, pending.writer, group_id)
     if pending.is_removable:
         del state.ending[group_id]
     if not pending.leaving:
@@ -261,12 +261,12 @@ def _remove_pending_work(state: DirectoryState, group_id: GroupId, pending: Pend
     for location, slots in pending.leaving:
         add_count(state.leaving, location, -slots)
     for location, copy_id in pending.unfreed:
-        remove_nested(state.unfreed, location, copy_id)
+        remove_nested_item(state.unfreed, location, copy_id)
     if pending.source:
-        remove_nested(state.moves, pending.source, group_id)
+        remove_nested_item(state.moves, pending.source, group_id)
 
 
-def is_settled(group: Group, copies: tuple[Copy, ...]) -> bool:
+def has_no_pending_work(group: Group, copies: tuple[Copy, ...]) -> bool:
     """Return whether a group has no pending deadline or background work."""
     if group.leaving or (group.state is not LOCAL and group.state is not REMOTE):
         return False
@@ -303,7 +303,7 @@ def compute_pending_work(
     state: DirectoryState, group: Group, copies: tuple[Copy, ...]
 ) -> PendingWork | None:
     """Return a group's pending deadlines and background work, or None if it has none."""
-    if is_settled(group, copies):
+    if has_no_pending_work(group, copies):
         return None
     group_state = group.state
     due: tuple[tuple[int, CopyId], ...] = ()

@@ -35,7 +35,7 @@ from pinfold.core.directory.state import (
     Group,
     GroupRecord,
     OrderedScan,
-    is_awaited,
+    is_location_awaited,
 )
 from pinfold.core.errors import InvariantViolation, Refusal
 from pinfold.core.ids import (
@@ -56,7 +56,7 @@ from pinfold.core.reports import Part
 NO_COPIES: tuple[Copy, ...] = ()
 
 
-def authority_of(copies: tuple[Copy, ...]) -> Copy | None:
+def find_authoritative_copy(copies: tuple[Copy, ...]) -> Copy | None:
     """Return the authoritative copy, even if it is absent, or None."""
     for copy in copies:
         if copy.role is AUTHORITATIVE:
@@ -447,7 +447,7 @@ def order_scan(
     )
     page = listing.page if listing else 1
     number = ctx.send_order(
-        steward, orders.Scan(store, sought, is_awaited(ctx.state, store), page), NO_COPY
+        steward, orders.Scan(store, sought, is_location_awaited(ctx.state, store), page), NO_COPY
     )
     ctx.state.scans[store] = OrderedScan(
         steward, number, ctx.revision, due, sought, listing=listing

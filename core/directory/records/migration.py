@@ -19,7 +19,7 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import capacity, health
 from pinfold.core.directory.records.ledger import (
     NO_COPIES,
-    authority_of,
+    find_authoritative_copy,
     find_copy,
     gather_facts,
     try_transition,
@@ -55,7 +55,7 @@ def handle_move(ctx: StepContext, body: Move) -> ItemAnswer | Refusal:
     after = ctx.state.groups[group.id]
     if after.target != NO_COPY:
         return MoveAccepted(group.id, after.target, after.epoch, False, ctx.revision)
-    authority = authority_of(ctx.state.copies[group.id])
+    authority = find_authoritative_copy(ctx.state.copies[group.id])
     return MoveAccepted(
         group.id,
         authority.id if authority is not None else NO_COPY,
@@ -165,7 +165,7 @@ def _check_store_reachable(ctx: StepContext, group: Group, target: NodeName) -> 
 
     The node could not copy, report or free objects in that store.
     """
-    authority = authority_of(ctx.state.copies.get(group.id, NO_COPIES))
+    authority = find_authoritative_copy(ctx.state.copies.get(group.id, NO_COPIES))
     if authority is None or authority.store == capacity.is_store(ctx, target):
         return None
     node, store = (target, authority.node) if authority.store else (authority.node, target)
@@ -211,7 +211,7 @@ def begin_replication(ctx: StepContext, body: Replicate, ordinal: int = 0) -> It
     group = ctx.visible_group(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
-    owner = authority_of(ctx.state.copies.get(group.id, NO_COPIES))
+    owner = find_authoritative_copy(ctx.state.copies.get(group.id, NO_COPIES))
     if owner is not None and owner.node in ctx.state.unreachable_stores:
         ctx.state.sought[group.id] = None
     target = body.target or choose_replica_node(ctx, group)
@@ -247,7 +247,7 @@ def choose_replica_node(ctx: StepContext, group: Group) -> NodeName:
     for copy in ctx.state.copies.get(group.id, NO_COPIES):
         if copy.role in (Role.INCOMING, Role.REPLICA) and not copy.absent:
             return copy.node
-    owner = authority_of(ctx.state.copies.get(group.id, NO_COPIES))
+    owner = find_authoritative_copy(ctx.state.copies.get(group.id, NO_COPIES))
     cut_off = () if owner is None else health.nodes_cut_off_from(ctx.state, owner.node)
     for name in sorted(
         capacity.list_candidate_nodes(ctx, group.spec.slots, NodeName("")), key=cut_off.__contains__

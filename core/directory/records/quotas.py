@@ -95,11 +95,11 @@ def count_charged_copies(state: DirectoryState, group: Group) -> int:
     )
 
 
-def recount_all_tenants(state: DirectoryState, config: DirectoryConfig) -> None:
+def recount_all_quota_usage(state: DirectoryState, config: DirectoryConfig) -> None:
     """Compute every tenant's usage at the start of a term, when the quotas are first known."""
     state.tenant_slots, state.tenant_records, state.charged = {}, {}, {}
     for group in state.groups.values() if config.quotas or state.tenants else ():
-        _charge_group(state, config, group)
+        _charge_group_to_quota(state, config, group)
     state.quota_pressure |= {
         tenant: 0
         for tenant in state.tenant_slots
@@ -107,7 +107,7 @@ def recount_all_tenants(state: DirectoryState, config: DirectoryConfig) -> None:
     }
 
 
-def _charge_group(state: DirectoryState, config: DirectoryConfig, group: Group) -> bool:
+def _charge_group_to_quota(state: DirectoryState, config: DirectoryConfig, group: Group) -> bool:
     """Update how much a group counts against its tenant's quota, and return whether that
     increased.
     """
@@ -123,7 +123,7 @@ def _charge_group(state: DirectoryState, config: DirectoryConfig, group: Group) 
 
 def update_quota_usage(ctx: StepContext, group: Group) -> None:
     """Update quota usage after a group's record changes or a pin on a retiring copy ends."""
-    if _charge_group(ctx.state, ctx.config, group):
+    if _charge_group_to_quota(ctx.state, ctx.config, group):
         _request_quota_eviction(ctx, group.spec.key.tenant)
 
 
@@ -134,7 +134,7 @@ def _request_quota_eviction(ctx: StepContext, tenant: str) -> None:
         ctx.request_tick(ctx.now)
 
 
-def recount_next_batch(ctx: StepContext, after: GroupId) -> None:
+def recount_quota_usage_batch(ctx: StepContext, after: GroupId) -> None:
     """Recompute quota usage and eviction order for the next batch of groups after a quota change.
 
     The work is split into batches to keep each step short.
@@ -146,7 +146,7 @@ def recount_next_batch(ctx: StepContext, after: GroupId) -> None:
         )
     )
     for group_id in batch:
-        _charge_group(state, ctx.config, state.groups[group_id])
+        _charge_group_to_quota(state, ctx.config, state.groups[group_id])
         state.unranked[group_id] = None
     state.recounting = batch[-1] if batch else None
     for tenant in () if batch else state.tenant_slots:

@@ -347,7 +347,7 @@ def start_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | N
     ), copy
 
 
-def supersede_others(
+def supersede_other_copy(
     group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
 ) -> Copy | None:
     """Retire a readable copy, or free an incoming one, when a group's content is replaced or lost.
@@ -395,7 +395,7 @@ def start_move(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | No
     ), copy
 
 
-def retire_authority(
+def retire_authoritative_copy(
     group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
 ) -> Copy | None:
     return with_role(other, RETIRING, facts.grace_due) if other.role is AUTHORITATIVE else other
@@ -459,7 +459,7 @@ def promote_after_abort(
         return other
     if facts.promote != NO_COPY:
         return with_role(other, AUTHORITATIVE) if other.id == facts.promote else other
-    return supersede_others(group, copy, other, held, facts)
+    return supersede_other_copy(group, copy, other, held, facts)
 
 
 def abort_replica(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
@@ -485,7 +485,9 @@ def start_eviction(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy 
     return with_new_epoch(group, facts, state, reason=facts.reason), copy
 
 
-def evict_others(group: Group, copy: Copy, other: Copy, held: bool, facts: Facts) -> Copy | None:
+def evict_other_copy(
+    group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
+) -> Copy | None:
     """Retire a pinned copy of an evicted group, remove an absent one, and free any other."""
     if held:
         return with_role(other, RETIRING, facts.now)
@@ -512,7 +514,7 @@ def remove_copy(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | N
     return with_new_version(group), None
 
 
-def remove_authority(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+def remove_authoritative_copy(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Remove a lost authoritative copy.
 
     If another intact copy exists, it is promoted and any move is aborted. Otherwise a move in
@@ -544,7 +546,7 @@ def promote_after_loss(
         return with_role(other, FREEING) if other.id == group.target else other
     if group.target != NO_COPY:
         return other
-    return supersede_others(group, copy, other, held, facts)
+    return supersede_other_copy(group, copy, other, held, facts)
 
 
 def mark_absent(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:

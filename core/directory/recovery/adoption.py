@@ -19,7 +19,7 @@ from pinfold.core.directory.records import capacity, migration
 from pinfold.core.directory.records.ledger import NO_COPIES, gather_facts
 from pinfold.core.directory.records.table import READABLE, On
 from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, Group, NodeLink
-from pinfold.core.directory.state import is_awaited as is_awaited
+from pinfold.core.directory.state import is_location_awaited as is_location_awaited
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import AUTHORITATIVE, FREEING, NO_COPY, REPLICA, CopyId, NodeName, Tier
 from pinfold.core.reports import Condition, InventoryEntry, StoreScanned

@@ -14,7 +14,7 @@ from pinfold.core.directory.handlers import membership
 from pinfold.core.directory.records import migration
 from pinfold.core.directory.records.indexes import ids_after, is_copy_unchanged
 from pinfold.core.directory.records.ledger import (
-    authority_of,
+    find_authoritative_copy,
     find_copy,
     gather_facts,
     order_copy_creation,
@@ -103,7 +103,9 @@ def _apply_fact(ctx: StepContext, node: Node, fact: Fact) -> Refusal | None:
     if group_id is None:
         # After a restore, leave an unknown copy alone until the node's inventory arrives, because
         # it may be adopted. Any order sent now would also make that inventory out of date.
-        if isinstance(fact, Sealed | CopyDone) and not adoption.is_awaited(state, node.name):
+        if isinstance(fact, Sealed | CopyDone) and not adoption.is_location_awaited(
+            state, node.name
+        ):
             _free_unknown_copy(ctx, node, fact.copy, None)
         return Refusal("StaleReport", f"{fact.copy} is unknown", check="listed")
     # Fast path for a group that is already readable, because heartbeats repeat every `Sealed`.
@@ -111,7 +113,7 @@ def _apply_fact(ctx: StepContext, node: Node, fact: Fact) -> Refusal | None:
         return _ALREADY_SEALED
     group = state.groups[group_id]
     copy = find_copy(state.copies[group_id], fact.copy)
-    if copy is None or not _can_report_on(ctx, node, group, copy):
+    if copy is None or not _can_report_on_copy(ctx, node, group, copy):
         return Refusal(
             "StaleReport", f"{node.name} is not responsible for {fact.copy}", check="speaks_for"
         )
@@ -141,7 +143,7 @@ def _on_transfer_ended(
 
     A completed spill also shows that the store is readable, because the object was read back.
     """
-    state, source = ctx.state, authority_of(ctx.state.copies[group.id])
+    state, source = ctx.state, find_authoritative_copy(ctx.state.copies[group.id])
     store = source.node if source is not None and source.store and not copy.store else NodeName("")
     if isinstance(fact, CopyDone):
         state.unreadable_stores.pop(copy.node if copy.store else store, None)
@@ -166,7 +168,7 @@ def expire_unreadable_copy(ctx: StepContext, group: Group, owner: Copy, since: i
         migration.on_copy_gone(ctx, group, owner, Reason.LOST)
 
 
-def _can_report_on(ctx: StepContext, node: Node, group: Group, copy: Copy) -> bool:
+def _can_report_on_copy(ctx: StepContext, node: Node, group: Group, copy: Copy) -> bool:
     """Return whether a node may report on a copy.
 
     A node reports on its own copies, and on those in any shared store that it can reach.
@@ -235,7 +237,7 @@ def on_inventory(ctx: StepContext, event: Inventory) -> None:
             return
         partial = PartialInventory(*stamp, ())
     if any(
-        _halt_if_never_issued(ctx, node.name, entry.copy)
+        _halt_if_id_never_issued(ctx, node.name, entry.copy)
         for entry in event.entries
         if entry.copy not in state.group_of
     ):
@@ -246,7 +248,7 @@ def on_inventory(ctx: StepContext, event: Inventory) -> None:
     )
     if len(parts) < event.parts:
         state.partial_inventories[node.name] = PartialInventory(*stamp, parts)
-        if adoption.is_awaited(state, node.name) and _is_inventory_current(
+        if adoption.is_location_awaited(state, node.name) and _is_inventory_current(
             ctx, node, event.term, event.number
         ):
             adoption.adopt_inventory_part(ctx, node.name, event.entries)
@@ -271,7 +273,7 @@ def _on_identify_page(ctx: StepContext, node: Node, event: Inventory) -> None:
     """
     link = ctx.state.links.get(node.name) or NodeLink()
     if link.pages and (event.term, event.number) == (ctx.state.meta.term, link.identify_numbers[1]):
-        if adoption.is_awaited(ctx.state, node.name) and _is_inventory_current(
+        if adoption.is_location_awaited(ctx.state, node.name) and _is_inventory_current(
             ctx, node, event.term, event.number
         ):
             for entry in adoption.adopt_inventory_part(ctx, node.name, event.entries):
@@ -287,7 +289,7 @@ def compare_inventory_batch(ctx: StepContext, name: NodeName) -> None:
     state, limit = ctx.state, ctx.config.housekeeping_items
     # After a restore, compare the node's whole inventory in one step. Otherwise a copy that is
     # adopted and then lost could be adopted a second time from the same inventory.
-    awaited = adoption.is_awaited(state, name)
+    awaited = adoption.is_location_awaited(state, name)
     before, batches_left = len(ctx.persist), BATCHES_PER_STEP
     while name in state.comparing:
         if not awaited and (batches_left == 0 or len(ctx.persist) - before >= limit):
@@ -337,7 +339,7 @@ def _compare_next_copies(
         return
     copies_here = state.copies_at.get(node.name, {})
     unknown = [entry for entry in part if entry.copy not in copies_here]
-    if adoption.is_awaited(state, node.name):
+    if adoption.is_location_awaited(state, node.name):
         comparison = evolve(
             comparison,
             unknown=(*comparison.unknown, tuple(unknown)) if unknown else comparison.unknown,
@@ -347,7 +349,7 @@ def _compare_next_copies(
             _free_unknown_copy(ctx, node, entry.copy, entry)
     if is_last_part:
         del state.comparing[node.name]
-        _finish_comparison(ctx, node, comparison)
+        _finish_inventory_comparison(ctx, node, comparison)
     else:
         state.comparing[node.name] = evolve(
             comparison,
@@ -356,11 +358,13 @@ def _compare_next_copies(
         )
 
 
-def _finish_comparison(ctx: StepContext, node: Node, comparison: InventoryComparison) -> None:
+def _finish_inventory_comparison(
+    ctx: StepContext, node: Node, comparison: InventoryComparison
+) -> None:
     """Adopt the copies that restored records lack, and mark the node ready for new copies."""
     state = ctx.state
     to_identify: list[CopyId] = []
-    if adoption.is_awaited(state, node.name):
+    if adoption.is_location_awaited(state, node.name):
         to_free, to_identify = adoption.adopt_unknown_copies(
             ctx, node.name, chain(*comparison.unknown), current=comparison.current
         )
@@ -468,7 +472,7 @@ def _free_unknown_copy(
 
     If the copy's ID shows that the metadata store was rolled back, halt the directory instead.
     """
-    if copy_id.shard != ctx.state.meta.shard or _halt_if_never_issued(ctx, node.name, copy_id):
+    if copy_id.shard != ctx.state.meta.shard or _halt_if_id_never_issued(ctx, node.name, copy_id):
         return
     state = ctx.state
     state.links[node.name] = evolve(
@@ -478,7 +482,7 @@ def _free_unknown_copy(
         ctx.send_order(node.name, orders.Free(copy_id), NO_COPY)
 
 
-def _halt_if_never_issued(ctx: StepContext, location: NodeName, copy_id: CopyId) -> bool:
+def _halt_if_id_never_issued(ctx: StepContext, location: NodeName, copy_id: CopyId) -> bool:
     """Halt the directory if it never issued this copy ID, and return whether it halted.
 
     Such an ID means that the metadata store is out of date, so unknown copies must not be freed.
@@ -486,7 +490,9 @@ def _halt_if_never_issued(ctx: StepContext, location: NodeName, copy_id: CopyId)
     make it look old.
     """
     meta = ctx.state.meta
-    if copy_id.shard != meta.shard or not rollback.was_never_issued(ctx.state, copy_id.revision):
+    if copy_id.shard != meta.shard or not rollback.is_unissued_revision(
+        ctx.state, copy_id.revision
+    ):
         return False
     rollback.halt_directory(ctx, f"{location} has {copy_id}")
     return True
@@ -509,7 +515,7 @@ def _on_store_scanned(ctx: StepContext, node: Node, fact: StoreScanned) -> None:
     ):
         ctx.increment_counter("stale_scans")
         return
-    if any(_halt_if_never_issued(ctx, fact.store, copy_id) for copy_id in fact.objects):
+    if any(_halt_if_id_never_issued(ctx, fact.store, copy_id) for copy_id in fact.objects):
         return
     received = (*[part for part in scan.received_parts if part.part != fact.part], fact)
     if len(received) < fact.parts:

@@ -28,7 +28,7 @@ At this rate, revisions fit into session IDs until the year 2106.
 """
 
 
-def beyond(seconds: int) -> int:
+def revision_bound_at(seconds: int) -> int:
     """Return a number above every term and revision issued before Unix time `seconds`.
 
     Terms and revisions start at 0, or at this function's result after a restore, and grow by less
@@ -42,7 +42,7 @@ def beyond(seconds: int) -> int:
     return seconds * REVISIONS_PER_SECOND
 
 
-def floor_at(nanoseconds: int) -> int:
+def revision_floor_at(nanoseconds: int) -> int:
     """Return the revision from which a directory that starts at this Unix time (ns) should
     continue.
 

@@ -37,7 +37,7 @@ def skip_to_revision(state: DirectoryState, floor: int) -> list[effects.Write]:
         state.restored[SELF_KEY] = Restored(floor)
         return [(effects.RESTORED, SELF_KEY, state.restored[SELF_KEY])]
     bounds = mark.skipped[:-1] if mark.skipped[-1:] == (last,) else (*mark.skipped, last)
-    return [_save_own_mark(state, evolve(mark, skipped=(*bounds, floor)[-2 * RANGES_MAX :]))]
+    return [_save_cluster_record(state, evolve(mark, skipped=(*bounds, floor)[-2 * RANGES_MAX :]))]
 
 
 def clear_skipped_ranges(state: DirectoryState) -> list[effects.Write]:
@@ -47,10 +47,10 @@ def clear_skipped_ranges(state: DirectoryState) -> list[effects.Write]:
     longer count as evidence of a rollback.
     """
     mark = state.marks.get(SELF_KEY, _UNMARKED)
-    return [_save_own_mark(state, Mark(mark.cluster))] if mark.skipped else []
+    return [_save_cluster_record(state, Mark(mark.cluster))] if mark.skipped else []
 
 
-def was_never_issued(state: DirectoryState, revision: int) -> bool:
+def is_unissued_revision(state: DirectoryState, revision: int) -> bool:
     return (
         revision > state.meta.revision
         or bisect_left(state.marks.get(SELF_KEY, _UNMARKED).skipped, revision) % 2 == 1
@@ -76,7 +76,7 @@ def halt_if_node_is_ahead(ctx: StepContext, event: Heartbeat) -> bool:
     if (
         is_ahead
         if event.incarnation == node.incarnation
-        else was_never_issued(state, event.incarnation)
+        else is_unissued_revision(state, event.incarnation)
     ):
         halt_directory(
             ctx,
@@ -97,10 +97,10 @@ def halt_directory(ctx: StepContext, evidence: str) -> None:
     state.halted = f"StoreRegressed: {evidence}, which this store never issued: {remedy}"
     if state.marks.get(SELF_KEY, _UNMARKED).skipped:
         ctx.persist.append(
-            _save_own_mark(state, evolve(state.marks[SELF_KEY], regressed=state.halted))
+            _save_cluster_record(state, evolve(state.marks[SELF_KEY], regressed=state.halted))
         )
 
 
-def _save_own_mark(state: DirectoryState, mark: Mark) -> effects.Write:
+def _save_cluster_record(state: DirectoryState, mark: Mark) -> effects.Write:
     state.marks[SELF_KEY] = mark
     return effects.MARKS, SELF_KEY, mark

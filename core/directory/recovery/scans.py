@@ -44,7 +44,7 @@ def reconcile_scan_page(ctx: StepContext, scan: OrderedScan, fact: StoreScanned)
     is_clean = listing.is_clean and not unknown
     if is_clean and not fact.more:
         state.clean_scans[fact.store] = listing.revision
-    if is_awaited := adoption.is_awaited(state, fact.store):
+    if is_awaited := adoption.is_location_awaited(state, fact.store):
         unknown, to_identify = adoption.adopt_store_objects(ctx, fact, unknown, sought)
         missing += to_identify
     for copy_id in unknown:

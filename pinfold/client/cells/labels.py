@@ -54,14 +54,14 @@ def add_cell_labels(value: Any, cell: str, addresses: set[str]) -> Any:
     Node addresses found in `value` are added to `addresses`.
     """
 
-    def label_value(field: str, part: Any) -> Any:
+    def add_cell_name(field: str, part: Any) -> Any:
         if not isinstance(part, str):
             return in_cell(part, cell)
         if field == "address":
             addresses.add(part)
         return f"{cell}/{part}" if field in NODE_FIELDS else part
 
-    return _rewrite_fields(value, label_value)
+    return _rewrite_fields(value, add_cell_name)
 
 
 def split_node_name(node: str) -> tuple[str, str]:
@@ -87,7 +87,7 @@ def strip_cell_labels(op: Any, cell: str = "", home: str = "") -> tuple[Any, set
     """
     named_cells = set[str]()
 
-    def strip_value(field: str, part: Any) -> Any:
+    def strip_cell_name(field: str, part: Any) -> Any:
         if not isinstance(part, str):
             named_cells.add(part.cell)
             return in_cell(part, "")
@@ -98,4 +98,4 @@ def strip_cell_labels(op: Any, cell: str = "", home: str = "") -> tuple[Any, set
             return split_node_name(part)[1]
         return part
 
-    return _rewrite_fields(op, strip_value), named_cells
+    return _rewrite_fields(op, strip_cell_name), named_cells

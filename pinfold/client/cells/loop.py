@@ -61,8 +61,8 @@ class CellLoop(Loop):
         self._probes: dict[Cell, CallFuture] = {}
         self._last_error = ""
         self.set_cells(entries)
-        if self.router.needs_keys:
-            calls.KEY_LISTENERS.append(self.router.remember_key)
+        if self.router.needs_cache_keys:
+            calls.KEY_LISTENERS.append(self.router.remember_cache_key)
         self._thread = threading.Thread(
             target=self._run_dispatcher, name="pinfold-cells", daemon=True
         )
@@ -202,9 +202,9 @@ class CellLoop(Loop):
             self._ready.put(None)
             cells = [*self.router.cells.values(), *self._removed]
         with suppress(ValueError):
-            calls.KEY_LISTENERS.remove(self.router.remember_key)
+            calls.KEY_LISTENERS.remove(self.router.remember_cache_key)
         self._close_cells(cells, end_session, timeout_ms)
-        if not self._is_own_thread():
+        if not self._is_in_io_thread():
             self._thread.join(timeout_ms / 1_000)
 
     def _close_cells(self, cells: list[Cell], end_session: bool, timeout_ms: int) -> None:
@@ -216,9 +216,9 @@ class CellLoop(Loop):
         for cell in cells:
             cell.loop.close(end_session=end_session, timeout_ms=timeout_ms)
 
-    def _is_own_thread(self) -> bool:
-        return super()._is_own_thread() or any(
-            cell.loop._is_own_thread() for cell in self.router.cells.values()
+    def _is_in_io_thread(self) -> bool:
+        return super()._is_in_io_thread() or any(
+            cell.loop._is_in_io_thread() for cell in self.router.cells.values()
         )
 
     def collect_state(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
@@ -249,20 +249,20 @@ class CellLocalReader:
             or (cell := self._router.first_cell_to_try(request.op.group)) is None
         ):
             return None
-        got = cell.local_reader.read(evolve(request, op=self._localize_op(request.op, cell)))
+        got = cell.local_reader.read(evolve(request, op=self._adapt_op_to_cell(request.op, cell)))
         return cast("T | None", labels.add_cell_labels(got, cell.name, cell.addresses))
 
     def view(self, op: GetGroup) -> tuple[GotGroup, Callable[[], bool]] | None:
         cell = self._router.first_cell_to_try(op.group)
         return (
             labels.add_cell_labels(
-                cell.local_reader.view(self._localize_op(op, cell)), cell.name, cell.addresses
+                cell.local_reader.view(self._adapt_op_to_cell(op, cell)), cell.name, cell.addresses
             )
             if cell
             else None
         )
 
-    def _localize_op(self, op: GetGroup, cell: Cell) -> GetGroup:
+    def _adapt_op_to_cell(self, op: GetGroup, cell: Cell) -> GetGroup:
         return (
             evolve(
                 op, near=NodeName(labels.near_node_in_cell(cell.name, op.near, self._router.home))

@@ -70,7 +70,7 @@ def merge_status(cells: Mapping[str, answers.StatusReport | None]) -> FleetStatu
     return FleetStatus(**totals, cells=cells)
 
 
-def merge_pages(pages: Sequence[answers.Listed], limit: int) -> answers.Listed:
+def merge_listing_pages(pages: Sequence[answers.Listed], limit: int) -> answers.Listed:
     """Merge one page of `list_groups` from each cell into a single page.
 
     If a cell has more pages, the merged page ends no later than that cell's last group, so that
@@ -84,21 +84,21 @@ def merge_pages(pages: Sequence[answers.Listed], limit: int) -> answers.Listed:
     return answers.Listed(tuple(line for line in lines if line.group <= last), bool(ends), last)
 
 
-def merge_evictions(responses: Sequence[Any]) -> Any:
+def merge_evict_responses(responses: Sequence[Any]) -> Any:
     """Choose which of the cells' responses to an `Evict` is returned to the caller.
 
     Prefer a cell that still keeps the group, then a cell that evicts it, and last a cell that does
     not have it.
     """
 
-    def answer_priority(answer: Any) -> int:
+    def rank_evict_response(answer: Any) -> int:
         if isinstance(answer, answers.EvictAccepted):
             return 2 + answer.waiting
         return {"UnknownGroup": 0, "AlreadyEvicting": 1}.get(answer.refusal.reason, 4)
 
-    return max(responses, key=answer_priority)
+    return max(responses, key=rank_evict_response)
 
 
-def merge_awaited(responses: Mapping[str, answers.Awaited]) -> answers.Awaited:
+def merge_await_responses(responses: Mapping[str, answers.Awaited]) -> answers.Awaited:
     name, answer = max(responses.items(), key=lambda item: item[1].outcome == "timeout")
     return evolve(answer, waiting_for=answer.waiting_for and f"{answer.waiting_for} in cell {name}")

@@ -66,19 +66,23 @@ def make_plan(router: Router, op: Any) -> Plan[CellOutcome]:
     ):
         return _plan_evict(router, op, items)
     if named_cells or isinstance(body, commands.Batch) or hasattr(items[0], "spec"):
-        return _plan_single_cell(router, op, items, named_cells)
+        return _plan_single_cell_op(router, op, items, named_cells)
     if isinstance(body, commands.Locate | commands.PinPrefix):
         return _plan_lookup(router, op, body)
     if isinstance(body, commands.ReleaseRequest):
         return _plan_release(router, op, body.request)
     if isinstance(body, commands.Status | AskNode):
-        return _plan_node_request(router, op) if isinstance(op, AskNode) else _plan_status(router)
+        return (
+            _plan_node_request(router, op)
+            if isinstance(op, AskNode)
+            else _plan_status_query(router)
+        )
     if (group := getattr(items[0], "group", None)) and getattr(body, "want", "") != "gone":
-        return _plan_group_op(router, op, body, group)
-    return _plan_all_cells(router, op, body)
+        return _plan_single_group_op(router, op, body, group)
+    return _plan_broadcast_op(router, op, body)
 
 
-def _plan_single_cell(
+def _plan_single_cell_op(
     router: Router, op: Any, items: Sequence[Any], named_cells: set[str]
 ) -> Plan[CellOutcome]:
     """Plan an operation that must run in exactly one cell.
@@ -86,8 +90,8 @@ def _plan_single_cell(
     This covers writes, batches, and operations whose hold, copy or node names a cell.
     """
     cells, written = router.cells, [item.spec for item in items if hasattr(item, "spec")]
-    for spec in written if router.needs_keys else ():
-        router.remember_key(spec.group, spec.key)
+    for spec in written if router.needs_cache_keys else ():
+        router.remember_cache_key(spec.group, spec.key)
     if unknown := named_cells - cells.keys():
         return make_failure(
             "BadRequest",
@@ -103,7 +107,7 @@ def _plan_single_cell(
         elif named_cells and (len(items) == 1 or labels.strip_cell_labels(item)[1]):
             continue
         elif hasattr(item, "spec"):
-            chosen.add(router.owner_cell(item.spec.group))
+            chosen.add(router.assigned_cell_of(item.spec.group))
         else:
             chosen.update(
                 map(
@@ -115,7 +119,7 @@ def _plan_single_cell(
         return make_failure("BadRequest", "a command or batch must belong to exactly one cell")
     outcome: CellOutcome = (yield {cell: op})[cell]
     for spec in written if isinstance(outcome, Done) else ():
-        router.remember_cell(spec.group, cell)
+        router.remember_group_cell(spec.group, cell)
     return outcome
 
 
@@ -137,7 +141,7 @@ def _find_cell_with_group(cells: Iterable[Cell], group: GroupId) -> Plan[Cell | 
     )
 
 
-def _plan_group_op(router: Router, op: Any, body: Any, group: GroupId) -> Plan[CellOutcome]:
+def _plan_single_group_op(router: Router, op: Any, body: Any, group: GroupId) -> Plan[CellOutcome]:
     """Plan a single-group operation in the cell that has the group."""
     cell = router.first_cell_to_try(group)
     if cell is None or cell.unresponsive or isinstance(body, commands.Await | commands.Explain):
@@ -154,7 +158,7 @@ def _plan_group_op(router: Router, op: Any, body: Any, group: GroupId) -> Plan[C
             ):
                 cell, outcome = other, (yield {other: op})[other]
     if isinstance(outcome, Done):
-        router.remember_cell(group, cell)
+        router.remember_group_cell(group, cell)
     return outcome
 
 
@@ -206,10 +210,10 @@ def _plan_lookup(
                     else value.others
                 )
                 for route in value.routes:
-                    router.remember_cell(route.group, cell)
+                    router.remember_group_cell(route.group, cell)
 
     owners, everywhere = (
-        {group: router.owner_cell(group) for group in body.groups},
+        {group: router.assigned_cell_of(group) for group in body.groups},
         isinstance(op, AskEveryCell),
     )
     skipped = {cell for cell in owners.values() if cell and cell.unresponsive}
@@ -300,9 +304,9 @@ def _plan_evict(router: Router, op: Any, items: Sequence[Any]) -> Plan[CellOutco
     if any(item.expected_epoch for item in items):
         is_single = isinstance(op.body, commands.Evict)
         return (
-            yield from _plan_group_op(router, op, op.body, items[0].group)
+            yield from _plan_single_group_op(router, op, op.body, items[0].group)
             if is_single
-            else _plan_single_cell(router, op, items, set())
+            else _plan_single_cell_op(router, op, items, set())
         )
     cells = yield from _find_responsive_cells(
         router, [router.first_cell_to_try(item.group) for item in items]
@@ -314,13 +318,13 @@ def _plan_evict(router: Router, op: Any, items: Sequence[Any]) -> Plan[CellOutco
         if cell not in cells
     ]
     if isinstance(op.body, commands.Evict):
-        answer = merging.merge_evictions(
+        answer = merging.merge_evict_responses(
             [outcome.value if isinstance(outcome, Done) else outcome for outcome in outcomes]
         )
         return (
             Done(answer)
             if isinstance(answer, answers.EvictAccepted)
-            else merging.merge_evictions([answer, *skipped])
+            else merging.merge_evict_responses([answer, *skipped])
         )
     if failed := [outcome for outcome in outcomes if isinstance(outcome, CallFailed)]:
         return failed[0]
@@ -328,7 +332,7 @@ def _plan_evict(router: Router, op: Any, items: Sequence[Any]) -> Plan[CellOutco
         answers.BatchAnswer(
             tuple(
                 map(
-                    merging.merge_evictions,
+                    merging.merge_evict_responses,
                     zip(*(outcome.value.items for outcome in outcomes), strict=True),
                 )
             ),
@@ -362,7 +366,7 @@ def _plan_release(router: Router, op: Any, request: str) -> Plan[CellOutcome]:
     return Done(answers.RequestReleased(request, released, 0))
 
 
-def _plan_status(router: Router) -> Plan[CellOutcome]:
+def _plan_status_query(router: Router) -> Plan[CellOutcome]:
     outcomes: dict[Cell, CellOutcome] = yield dict.fromkeys(
         (yield from _find_responsive_cells(router)), Ask(commands.Status(CLIENT_PLACEHOLDER, ""))
     )
@@ -378,7 +382,7 @@ def _plan_status(router: Router) -> Plan[CellOutcome]:
 
 def _plan_node_request(router: Router, op: AskNode) -> Plan[CellOutcome]:
     if not any(op.target in cell.addresses for cell in router.cells.values()):
-        yield from _plan_status(router)
+        yield from _plan_status_query(router)
     for cell in router.cells.values():
         if op.target in cell.addresses:
             outcome: CellOutcome = (yield {cell: op})[cell]
@@ -386,7 +390,7 @@ def _plan_node_request(router: Router, op: AskNode) -> Plan[CellOutcome]:
     return make_failure("UnknownNode", f"no cell has a node at {op.target}")
 
 
-def _plan_all_cells(router: Router, op: Any, body: Any) -> Plan[CellOutcome]:
+def _plan_broadcast_op(router: Router, op: Any, body: Any) -> Plan[CellOutcome]:
     """Plan an operation that must succeed in every cell, such as a purge or a listing."""
     cells, want = list(router.cells.values()), getattr(body, "want", "")
     if (isinstance(body, commands.Drain) or want == "drained") and len(cells) > 1:
@@ -411,11 +415,11 @@ def _plan_all_cells(router: Router, op: Any, body: Any) -> Plan[CellOutcome]:
                 )
             )
     if isinstance(body, commands.ListGroups):
-        return Done(merging.merge_pages(list(values.values()), body.limit))
+        return Done(merging.merge_listing_pages(list(values.values()), body.limit))
     if isinstance(op, CloseSessionOp):
         return Done(
             evolve(
                 values[cells[0].name], released=sum(outcome.released for outcome in values.values())
             )
         )
-    return Done(merging.merge_awaited(values) if want else values[cells[0].name])
+    return Done(merging.merge_await_responses(values) if want else values[cells[0].name])

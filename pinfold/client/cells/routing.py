@@ -33,7 +33,7 @@ def _hash64(data: bytes) -> int:
 
 
 @lru_cache(maxsize=4_096)
-def owner_of(token: bytes, names: Sequence[str], routing: str) -> str:
+def assign_token_to_cell(token: bytes, names: Sequence[str], routing: str) -> str:
     """Return the name of the cell to which `token` is assigned.
 
     `token` is two or more bytes derived from a group's ID or cache key. `names` is the sorted tuple
@@ -99,10 +99,10 @@ class Router:
                 table.popitem(last=False)
 
     @property
-    def needs_keys(self) -> bool:
+    def needs_cache_keys(self) -> bool:
         return self.options.route_by in ("model", "layer")
 
-    def remember_key(self, group: GroupId, key: Key) -> None:
+    def remember_cache_key(self, group: GroupId, key: Key) -> None:
         """Remember the hash of the model or layers in a group's cache key, which determines the
         group's cell.
 
@@ -112,11 +112,11 @@ class Router:
         fields = (key.tenant, key.model) if self.options.route_by == "model" else key.layers
         self._insert_lru(self._tokens, group, _hash64(ascii(fields).encode()).to_bytes(8, "big"))
 
-    def remember_cell(self, group: GroupId, cell: Cell) -> None:
-        if group in self._last_found or cell is not self.owner_cell(group):
+    def remember_group_cell(self, group: GroupId, cell: Cell) -> None:
+        if group in self._last_found or cell is not self.assigned_cell_of(group):
             self._insert_lru(self._last_found, group, cell.name)
 
-    def owner_cell(self, group: GroupId) -> Cell | None:
+    def assigned_cell_of(self, group: GroupId) -> Cell | None:
         """Return the cell that receives the group's writes.
 
         Return None if routing is by model or layer and this client has not seen the group's cache
@@ -127,26 +127,30 @@ class Router:
             return cells[self.home]
         token = (
             self._tokens.get(group)
-            if self.needs_keys
+            if self.needs_cache_keys
             else group[:2]
             if route_by == "request"
             else group[2:]
         )
-        return None if token is None else cells[owner_of(token, tuple(cells), self.options.routing)]
+        return (
+            None
+            if token is None
+            else cells[assign_token_to_cell(token, tuple(cells), self.options.routing)]
+        )
 
     def first_cell_to_try(self, group: GroupId) -> Cell | None:
         """Return the cell to read from first: where the group was last found, or else the cell that
         receives its writes.
         """
         found = self.cells.get(self._last_found.get(group, ""))
-        return found if found and not found.unresponsive else self.owner_cell(group)
+        return found if found and not found.unresponsive else self.assigned_cell_of(group)
 
     def fallback_cells(self, group: GroupId, asked: Cell | None) -> list[Cell]:
         """Return the cells to search after a miss in the cell `asked`.
 
         The cell that receives the group's writes comes first.
         """
-        owner = self.owner_cell(group)
+        owner = self.assigned_cell_of(group)
         cells = self.cells.values() if self.options.ask_others or owner is None else [owner]
         return sorted(
             (cell for cell in cells if cell is not asked and not cell.unresponsive),

@@ -44,7 +44,7 @@ class CellCall:
         self.deadline_ms = deadline_ms
         self.steps: dict[Cell, Any] = {}
         self.sent: list[CallFuture] = []
-        self.answer = CallFuture(partial(_cancel_all, self.sent), finish)
+        self.answer = CallFuture(partial(_cancel_futures, self.sent), finish)
         self._outcomes: dict[Cell, Any] = {}
         self._hold_releases: list[Any] = []
         self._lock = Lock()
@@ -103,7 +103,7 @@ class CellCall:
             self.answer.set_exception(outcome)
 
 
-def _cancel_all(answers: list[CallFuture]) -> None:
+def _cancel_futures(answers: list[CallFuture]) -> None:
     for answer in list(answers):
         answer.cancel()
 

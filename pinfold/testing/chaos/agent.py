@@ -69,25 +69,27 @@ class Agent(Resolver):
             return self._relays[os.getpid()].port_for(source, target, port)
 
     def make_lookup(self, address: str) -> Callable[[], str] | None:
-        route = self._find_route(address)
+        route = self._identify_connection(address)
         if route is None:
             return self._previous.make_lookup(address)
 
-        def resolve() -> str:
+        def resolve_to_relay_address() -> str:
             started = time.monotonic()
-            while time.monotonic() < started + sum(self._rules.matching_values("dns", *route[:2])):
+            while time.monotonic() < started + sum(
+                self._rules.matching_rule_values("dns", *route[:2])
+            ):
                 time.sleep(POLL_S)
             return f"tcp://{HOST}:{self.relay_port(*route)}"
 
-        return resolve
+        return resolve_to_relay_address
 
     def choose_direct_sockets(self, address: str, name: str, port: str) -> tuple[str, str]:
-        route = self._find_route(address)
+        route = self._identify_connection(address)
         if route is None:
             return self._previous.choose_direct_sockets(address, name, port)
         return "", port and str(self.relay_port(*route[:2], int(port)))
 
-    def _find_route(self, address: str) -> tuple[str, str, int] | None:
+    def _identify_connection(self, address: str) -> tuple[str, str, int] | None:
         """Return the (source name, target name, target port) of a connection to `address`.
 
         Return None if this thread is exempt from faults, or the address is outside the cluster.

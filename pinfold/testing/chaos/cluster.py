@@ -30,7 +30,7 @@ from pinfold.settings.sources import Config
 from pinfold.testing.chaos.agent import ACTOR, SITECUSTOMIZE, Agent
 from pinfold.testing.chaos.relay import HOST
 from pinfold.testing.chaos.rules import ANY, POLL_S, Rule, Rules
-from pinfold.transport.keys import strip_key
+from pinfold.transport.keys import strip_public_key
 
 CLIENT: Final = "client"
 Names = str | Iterable[str]
@@ -153,7 +153,7 @@ class ChaosCluster(LocalCluster):
 
         It is closed with the cluster. `config` is as for `pinfold.connect`.
         """
-        self._add_client(name)
+        self._register_process_name(name)
         key = config.pop("key", key_file_path(self.keys_folder, ADMIN) if self.options.keys else "")
 
         def make_wire(identity: str) -> LoopWire:
@@ -170,7 +170,7 @@ class ChaosCluster(LocalCluster):
 
         Faults can then target the process and its children as `name`.
         """
-        self._add_client(name)
+        self._register_process_name(name)
         folder = self._folder / "agents" / name
         if not folder.exists():
             folder.mkdir(parents=True)
@@ -187,7 +187,7 @@ class ChaosCluster(LocalCluster):
         self._prepare_cluster()
         if name in self._members or name in self._spawned:
             raise ValueError(f"a process named {name!r} already exists")
-        self._add_client(name)
+        self._register_process_name(name)
         self._spawned[name] = ClusterProcess(
             name, tuple(map(str, command)), self.data, f"tcp://{HOST}:{port}" if port else ""
         )
@@ -203,8 +203,8 @@ class ChaosCluster(LocalCluster):
         assert self._agent is not None
         if not port and target not in self._ports:
             raise ValueError(f"{target!r} has no known port: pass port=")
-        self._add_client(source)
-        self._add_client(target)
+        self._register_process_name(source)
+        self._register_process_name(target)
         self._ports.setdefault(target, port)
         self._publish_rules()
         return f"{HOST}:{self._agent.relay_port(source, target, port or self._ports[target])}"
@@ -275,7 +275,7 @@ class ChaosCluster(LocalCluster):
         if member.name in self._members:
             member.endpoint = member.endpoint or f"tcp://{HOST}:{probe.find_free_port()}"
         if member.endpoint:
-            self._ports[member.name] = int(strip_key(member.endpoint).rpartition(":")[2])
+            self._ports[member.name] = int(strip_public_key(member.endpoint).rpartition(":")[2])
             self._publish_rules()
         if member.name not in self._spawned:
             super()._spawn(member)
@@ -291,11 +291,11 @@ class ChaosCluster(LocalCluster):
                 process_group=0,
             )
 
-    def _etcd_urls(self, source: str = "") -> tuple[str, ...]:
+    def _list_etcd_urls(self, source: str = "") -> tuple[str, ...]:
         return (
-            tuple(self.address(name, source=source) for name in self._members_of_kind(ETCD))
+            tuple(self.address(name, source=source) for name in self._get_processes_of_kind(ETCD))
             if source
-            else super()._etcd_urls()
+            else super()._list_etcd_urls()
         )
 
     def _send_signal(self, member: ClusterProcess, signal_number: int) -> None:
@@ -314,14 +314,14 @@ class ChaosCluster(LocalCluster):
             )
             self._check_still_running([member.name])
 
-    def _add_client(self, name: str) -> None:
+    def _register_process_name(self, name: str) -> None:
         if not re.fullmatch(r"\w[\w.-]{0,127}", name):
             raise ValueError(
                 f"invalid process name {name!r}: use up to 128 letters, digits, '_', '.' and '-'"
             )
         self._clients.add(name)
 
-    def _parse_names(self, names: Names) -> list[str]:
+    def _parse_process_names(self, names: Names) -> list[str]:
         return [
             _check_known_name(name, {ANY, *self._clients})
             for name in ([names] if isinstance(names, str) else names)
@@ -330,7 +330,7 @@ class ChaosCluster(LocalCluster):
     def _inject_network_fault(
         self, kind: str, a: Names, b: Names, value: float, one_way: bool
     ) -> InjectedFault:
-        sources, targets = self._parse_names(a), self._parse_names(b)
+        sources, targets = self._parse_process_names(a), self._parse_process_names(b)
         # If one side lists several processes, expand "*" on the other side to the unlisted
         # processes only. Otherwise the fault would also apply between the listed processes.
         if ANY in sources + targets and len(sources + targets) > 2:
@@ -360,7 +360,7 @@ class ChaosCluster(LocalCluster):
         return self._inject_rules(
             [
                 Rule(kind, source, str(folder.resolve()), value)
-                for source in self._parse_names(seen_by)
+                for source in self._parse_process_names(seen_by)
             ]
         )
 

@@ -59,14 +59,14 @@ class Relay:
 
     def close(self) -> None:
         with self._lock:
-            asyncio.run_coroutine_threadsafe(self._cancel_all(), self._loop).result()
+            asyncio.run_coroutine_threadsafe(self._cancel_all_tasks(), self._loop).result()
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
             self._loop.close()
             for listener in self._listeners.values():
                 listener.close()
 
-    async def _cancel_all(self) -> None:
+    async def _cancel_all_tasks(self) -> None:
         for listener in self._listeners.values():
             self._loop.remove_reader(listener)
         # Let the tasks of just-accepted sockets start, so that they close them.
@@ -91,7 +91,7 @@ class Relay:
             for sock in (client_socket, server_socket):
                 sock.setblocking(False)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while self._rules.matching_values("cut", source, target):
+            while self._rules.matching_rule_values("cut", source, target):
                 # Give up if the connecting side's socket is no longer ESTABLISHED.
                 if client_socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != b"\x01":
                     return
@@ -136,7 +136,7 @@ class Relay:
             read_at, data = await chunks.get()
             while (  # noqa: ASYNC110
                 remaining := read_at
-                + sum(rules.matching_values("latency", *path))
+                + sum(rules.matching_rule_values("latency", *path))
                 - time.monotonic()
             ) > 0:
                 await asyncio.sleep(min(remaining, POLL_S))
@@ -161,8 +161,8 @@ class Relay:
         """
         rules = self._rules
         return bool(
-            rules.matching_values("cut", *connection)
-            or (path[1] not in rules.ports and rules.matching_values("cut", *path))
+            rules.matching_rule_values("cut", *connection)
+            or (path[1] not in rules.ports and rules.matching_rule_values("cut", *path))
         )
 
     async def _send_throttled(
@@ -170,7 +170,7 @@ class Relay:
     ) -> None:
         while data:
             size = len(data)
-            if rates := self._rules.matching_values("bandwidth", *path):
+            if rates := self._rules.matching_rule_values("bandwidth", *path):
                 size, now = min(size, int(min(rates) * SLICE_S) + 1), time.monotonic()
                 until = self._busy_until[path] = max(
                     now, self._busy_until.get(path, 0)

@@ -64,7 +64,7 @@ class Rules:
     def rules_for(self, source: str) -> list[Rule]:
         return [rule for rule in self._load_if_changed()[1] if rule.source in (source, ANY)]
 
-    def matching_values(self, kind: str, source: str, target: str) -> list[float]:
+    def matching_rule_values(self, kind: str, source: str, target: str) -> list[float]:
         """Return the value of each rule of `kind` that applies from `source` to `target`."""
         return [
             rule.value

@@ -20,7 +20,7 @@ from pinfold.core.reports import Condition
 from pinfold.verify.checker import counterexample, play
 from pinfold.verify.checker.directory_model import DirectoryModel
 from pinfold.verify.checker.node_model import NodeModel
-from pinfold.verify.checker.pool import collision_odds
+from pinfold.verify.checker.pool import compute_collision_probability
 from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
 from pinfold.verify.checker.successors import CRASH_BEFORE_SEND, CRASH_DURING_COMMIT, LOST_RESPONSE
 from pinfold.verify.checker.world import World
@@ -97,7 +97,9 @@ def check_world(
             world.packed, states_max=states_max, seconds_max=seconds_max, progress=progress
         )
         result = _build_result(world, search_result, mutant, coverage, states_max)
-        script = play.counterexample_script(world, search_result) if result.transcript else []
+        script = (
+            play.format_counterexample_script(world, search_result) if result.transcript else []
+        )
     if script:
         result.scenario = play.format_scenario(file, script, search_result, mutant)
     return result
@@ -139,7 +141,7 @@ def _build_result(
         if search_result.seconds
         else 0,
         machine_states=pools,
-        collision_odds=collision_odds(sum(pools.values())),
+        collision_odds=compute_collision_probability(sum(pools.values())),
         steps=len(search_result.path) if violated else 0,
         transcript=counterexample.format_transcript(world.participants, search_result)
         if violated
@@ -160,7 +162,7 @@ def _build_result(
         checks_refused=sorted(coverage.refused),
         reasons_given=sorted(coverage.given),
         events_taken=sorted(coverage.events),
-        topics=covered_topics(world),
+        topics=list_covered_topics(world),
     )
 
 
@@ -248,7 +250,7 @@ def check_mutants(
     return results
 
 
-def mutant_survived(result: WorldResult) -> bool:
+def has_mutant_survived(result: WorldResult) -> bool:
     """Return whether the search ended without detecting the injected mutant."""
     return CheckOutcome(result.code) in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE)
 
@@ -256,7 +258,7 @@ def mutant_survived(result: WorldResult) -> bool:
 def format_mutant_result(result: WorldResult) -> str:
     verdict = (
         "SURVIVED"
-        if mutant_survived(result)
+        if has_mutant_survived(result)
         else f"killed by {result.outcome} {result.invariant}".rstrip() + f" in {result.steps} steps"
     )
     return (
@@ -288,10 +290,10 @@ def build_json_report(results: Sequence[WorldResult]) -> dict[str, Any]:
         "transitions": sum(result.transitions for result in results),
         "complete": all(result.complete for result in results),
         "code": worst_exit_code(results),
-        "rows_never_taken": coverage.untaken_transitions(),
-        "checks_never_refused": coverage.unfailed_preconditions(),
-        "reasons_never_given": coverage.unused_refusal_reasons(),
-        "events_never_taken": coverage.unreceived_events(),
+        "rows_never_taken": coverage.list_uncovered_transitions(),
+        "checks_never_refused": coverage.list_uncovered_preconditions(),
+        "reasons_never_given": coverage.list_uncovered_refusals(),
+        "events_never_taken": coverage.list_uncovered_events(),
         "topics_never_seen": [
             topic for topic in TOPICS if not any(topic in result.topics for result in results)
         ],
@@ -310,7 +312,7 @@ def format_summary(results: Sequence[WorldResult]) -> list[str]:
         topics = report["topics_never_seen"]
         lines.append(f"topics not covered ({len(topics)}): {', '.join(topics) or 'none'}")
     mutant = results[0].mutant
-    if mutant and all(map(mutant_survived, results)):
+    if mutant and all(map(has_mutant_survived, results)):
         detecting_worlds = [name for name in world_names() if mutant in load_world(name).kills]
         lines.append(
             f"{mutant} causes no violation in this world. It is detected by "
@@ -362,7 +364,7 @@ def _any_node_matches(world: World, predicate: Callable[[NodeModel], bool]) -> b
     )
 
 
-def _machine_state(model: Any) -> Any:
+def _get_machine_state(model: Any) -> Any:
     return model.machine.state
 
 
@@ -377,23 +379,23 @@ def _has_node_rejoined(world: World) -> bool:
 
 
 def _has_deferred_free(model: NodeModel) -> bool:
-    state = _machine_state(model)
+    state = _get_machine_state(model)
     freeing = {
         copy_id for copy_id, copy in state.copies.items() if copy.condition is Condition.FREEING
     }
     return any(guard.copy in freeing for guard in state.guards.values())
 
 
-def _has_role(role: Role) -> Callable[[DirectoryModel], bool]:
+def _make_role_predicate(role: Role) -> Callable[[DirectoryModel], bool]:
     return lambda model: any(
-        copy.role is role for copies in _machine_state(model).copies.values() for copy in copies
+        copy.role is role for copies in _get_machine_state(model).copies.values() for copy in copies
     )
 
 
 def _has_remote_group(model: DirectoryModel) -> bool:
     return any(
         group.state in (State.REMOTE, State.MIGRATING_IN)
-        for group in _machine_state(model).groups.values()
+        for group in _get_machine_state(model).groups.values()
     )
 
 
@@ -425,20 +427,20 @@ TOPICS: Final[dict[str, Callable[[World], bool]]] = {
     ),
     "session expiry": lambda world: _has_fault_occurred(world, "due session over"),
     "readers inside": lambda world: _any_node_matches(
-        world, lambda model: bool(_machine_state(model).guards)
+        world, lambda model: bool(_get_machine_state(model).guards)
     ),
     "pipelined commits": lambda world: _any_directory_matches(
-        world, lambda model: len(model.held) > 1
+        world, lambda model: len(model.uncommitted) > 1
     ),
     "deferred frees": lambda world: _any_node_matches(world, _has_deferred_free),
     "two groups sharing capacity": lambda world: (
         len(world.participants.groups) > 1
-        and _any_directory_matches(world, lambda model: bool(_machine_state(model).pressure))
+        and _any_directory_matches(world, lambda model: bool(_get_machine_state(model).pressure))
     ),
-    "replicas": lambda world: _any_directory_matches(world, _has_role(Role.REPLICA)),
+    "replicas": lambda world: _any_directory_matches(world, _make_role_predicate(Role.REPLICA)),
     "REMOTE states": lambda world: _any_directory_matches(world, _has_remote_group),
     "node-local instances": lambda world: _any_node_matches(
-        world, lambda model: bool(_machine_state(model).moves)
+        world, lambda model: bool(_get_machine_state(model).moves)
     ),
     "early timers": lambda world: any(
         fault and what.startswith("due ") and what not in _BUDGETED_TIMERS
@@ -451,6 +453,6 @@ TOPICS: Final[dict[str, Callable[[World], bool]]] = {
 """Behaviors that the worlds should cover, each with a predicate that detects it in a world."""
 
 
-def covered_topics(world: World) -> list[str]:
+def list_covered_topics(world: World) -> list[str]:
     """Return the names of the `TOPICS` that the search of this world has covered so far."""
     return [name for name, seen in TOPICS.items() if seen(world)]

@@ -19,7 +19,12 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, NodeName, Role, SessionId
 from pinfold.core.reports import Heartbeat
 from pinfold.verify.checker import properties
-from pinfold.verify.checker.keys import Key, directory_key, durable_state_key, message_key
+from pinfold.verify.checker.keys import (
+    Key,
+    make_directory_key,
+    make_durable_state_key,
+    make_message_key,
+)
 from pinfold.verify.checker.node_model import ANY_TIME, FOR_REPAIR, WHEN_IDLE
 from pinfold.verify.checker.participants import NOW, Participants, outgoing_messages
 
@@ -40,7 +45,7 @@ class DirectoryModel:
 
     machine: Directory | None
     tables: Tables
-    held: tuple[Ready, ...] = ()
+    uncommitted: tuple[Ready, ...] = ()
     deposed: bool = False
     messages_left: int = 0
     """How many more messages this directory accepts after a newer directory has superseded it.
@@ -55,18 +60,25 @@ class DirectoryModel:
         if self.machine is None:
             return (
                 "down",
-                None if self.durable_state is None else durable_state_key(self.durable_state),
+                None if self.durable_state is None else make_durable_state_key(self.durable_state),
             )
-        running = directory_key(self.machine.state)
-        if not self.held:
+        running = make_directory_key(self.machine.state)
+        if not self.uncommitted:
             return (self.deposed, self.messages_left, running)
-        durable = durable_state_key(Directory.load(self.tables))
-        return (self.deposed, running, durable, tuple([_ready_key(ready) for ready in self.held]))
+        durable = make_durable_state_key(Directory.load(self.tables))
+        return (
+            self.deposed,
+            running,
+            durable,
+            tuple([_make_output_key(ready) for ready in self.uncommitted]),
+        )
 
 
-def _ready_key(ready: Ready) -> Key:
+def _make_output_key(ready: Ready) -> Key:
     return (
-        tuple([message_key(output.target, output.message) for output in outgoing_messages(ready)]),
+        tuple(
+            [make_message_key(output.target, output.message) for output in outgoing_messages(ready)]
+        ),
         tuple(
             [
                 (table, key if not isinstance(key, tuple) else tuple(key))
@@ -148,7 +160,11 @@ def step_directory(
             False,
         )
     if participants.file.pipelined:
-        held = (*model.held, ready) if ready.persist or ready.send or ready.reply else model.held
+        held = (
+            (*model.uncommitted, ready)
+            if ready.persist or ready.send or ready.reply
+            else model.uncommitted
+        )
         return DirectoryResult(DirectoryModel(after, model.tables, held), (), bool(ready.persist))
     tables = apply_writes(model.tables, ready.persist) if ready.persist else model.tables
     properties.check_durable_before_send(after, tables, (ready,))
@@ -170,13 +186,13 @@ def _backdate_last_heartbeat(machine: Directory, event: Heartbeat) -> Directory:
     return backdated
 
 
-def commit_held_steps(participants: Participants, model: DirectoryModel) -> DirectoryResult:
+def commit_pending_steps(participants: Participants, model: DirectoryModel) -> DirectoryResult:
     """Commit the writes of all uncommitted steps, and release their outputs in order."""
-    writes = tuple([write for ready in model.held for write in ready.persist])
+    writes = tuple([write for ready in model.uncommitted for write in ready.persist])
     tables = apply_writes(model.tables, writes)
     assert model.machine is not None
-    properties.check_durable_before_send(model.machine, tables, model.held)
-    return DirectoryResult(DirectoryModel(model.machine, tables), model.held, False)
+    properties.check_durable_before_send(model.machine, tables, model.uncommitted)
+    return DirectoryResult(DirectoryModel(model.machine, tables), model.uncommitted, False)
 
 
 def make_directory(participants: Participants) -> DirectoryModel:
@@ -190,7 +206,7 @@ def make_restored_directory(participants: Participants) -> DirectoryModel:
     """Return a directory that replaces one whose metadata was lost. Nodes and stores survive."""
     machine = Directory(participants.directory_config, Directory.blank("world"))
     return DirectoryModel(
-        machine, apply_writes({}, machine.restore(NOW, restoration.beyond(1)).persist)
+        machine, apply_writes({}, machine.restore(NOW, restoration.revision_bound_at(1)).persist)
     )
 
 
@@ -201,9 +217,9 @@ def crash_directory(model: DirectoryModel, *, committed: bool) -> DirectoryModel
     participants cannot tell.
     """
     tables = model.tables
-    if committed and model.held:
+    if committed and model.uncommitted:
         tables = apply_writes(
-            tables, tuple([write for ready in model.held for write in ready.persist])
+            tables, tuple([write for ready in model.uncommitted for write in ready.persist])
         )
     ordered = {
         table: {key: records[key] for key in sorted(records)}
@@ -224,19 +240,21 @@ def restart_directory(participants: Participants, model: DirectoryModel) -> Dire
     )
 
 
-def depose_directory(model: DirectoryModel) -> DirectoryModel:
+def make_superseded_directory(model: DirectoryModel) -> DirectoryModel:
     return DirectoryModel(model.machine, model.tables, (), True, DEPOSED_MESSAGES_MAX)
 
 
-def directory_actions(
+def iter_directory_actions(
     participants: Participants, model: DirectoryModel
 ) -> Iterator[DirectoryAction]:
     """Yield the directory's internal actions: a commit, a plain tick, and one tick per timer."""
     machine = model.machine
     if machine is None:
         return
-    if model.held:
-        yield DirectoryAction(("commit",), ANY_TIME, lambda: commit_held_steps(participants, model))
+    if model.uncommitted:
+        yield DirectoryAction(
+            ("commit",), ANY_TIME, lambda: commit_pending_steps(participants, model)
+        )
     if machine.state.halted:
         return
     yield DirectoryAction(("tick",), ANY_TIME, lambda: step_directory(participants, model, Tick()))

@@ -39,7 +39,7 @@ class SavedResultError(WorldError):
     exit_code = 2
 
 
-def code_digest() -> str:
+def compute_code_digest() -> str:
     """Return a digest of everything that a result depends on, except the world's file and limit."""
     here = Path(__file__).resolve().parents[2]
     digest = blake2b(platform.python_version().encode(), digest_size=16)
@@ -52,7 +52,7 @@ def code_digest() -> str:
     return digest.hexdigest()
 
 
-def result_key(file: WorldFile, states_max: int, code: str) -> str:
+def compute_result_key(file: WorldFile, states_max: int, code: str) -> str:
     """Return the digest under which a world's result is saved."""
     return blake2b(repr((file, states_max, code)).encode(), digest_size=16).hexdigest()
 
@@ -149,9 +149,9 @@ def check_with_resume(
     `on_result` is called with each result, and with whether it was loaded from `saved`.
     """
     saved.prepare_folder(fresh)
-    code = code_digest()
+    code = compute_code_digest()
     limits = {file.name: file.states_max if states_max is None else states_max for file in files}
-    keys = {file.name: result_key(file, limits[file.name], code) for file in files}
+    keys = {file.name: compute_result_key(file, limits[file.name], code) for file in files}
     done: dict[str, WorldResult] = {}
     for file in files:
         previous = saved.get(file.name, keys[file.name])

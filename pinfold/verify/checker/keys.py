@@ -31,12 +31,12 @@ from pinfold.core.reports import Inventory
 Key = tuple[Any, ...]
 
 
-def _deadline_key(due: int, clock: int) -> int:
+def _make_deadline_key(due: int, clock: int) -> int:
     """Return 0 if there is no deadline, 1 if it has passed, or 2 if it is in the future."""
     return 0 if due == 0 else 1 if due <= clock else 2
 
 
-def _group_key(group: Group, clock: int) -> Key:
+def _make_group_key(group: Group, clock: int) -> Key:
     return (
         group.id,
         int(group.state),
@@ -56,7 +56,7 @@ def _group_key(group: Group, clock: int) -> Key:
     )
 
 
-def _copy_key(copy: Copy, clock: int) -> Key:
+def _make_copy_key(copy: Copy, clock: int) -> Key:
     return (
         *copy.id,
         copy.node,
@@ -64,12 +64,12 @@ def _copy_key(copy: Copy, clock: int) -> Key:
         int(copy.role),
         copy.slots,
         copy.incarnation,
-        _deadline_key(copy.due, clock),
+        _make_deadline_key(copy.due, clock),
         copy.absent,
     )
 
 
-def _hold_key(hold: Hold) -> Key:
+def _make_hold_key(hold: Hold) -> Key:
     return (
         *hold.id,
         int(hold.kind),
@@ -82,21 +82,23 @@ def _hold_key(hold: Hold) -> Key:
     )
 
 
-def durable_state_key(state: DirectoryState) -> Key:
+def make_durable_state_key(state: DirectoryState) -> Key:
     """Return the canonical key of a directory's durable state."""
     meta = state.meta
     clock = meta.clock_ms
     return (
         meta.term,
         meta.revision,
-        tuple([_group_key(state.groups[group_id], clock) for group_id in sorted(state.groups)]),
+        tuple(
+            [_make_group_key(state.groups[group_id], clock) for group_id in sorted(state.groups)]
+        ),
         tuple(
             [
-                tuple([_copy_key(copy, clock) for copy in state.copies[group_id]])
+                tuple([_make_copy_key(copy, clock) for copy in state.copies[group_id]])
                 for group_id in sorted(state.groups)
             ]
         ),
-        tuple([_hold_key(state.holds[hold_id]) for hold_id in sorted(state.holds)]),
+        tuple([_make_hold_key(state.holds[hold_id]) for hold_id in sorted(state.holds)]),
         tuple([plain.pack(state.sessions[session]) for session in sorted(state.sessions)]),
         tuple([plain.pack(state.answers[answer_id]) for answer_id in sorted(state.answers)]),
         tuple([plain.pack(node) for node in state.nodes.values()]),
@@ -106,12 +108,12 @@ def durable_state_key(state: DirectoryState) -> Key:
     )
 
 
-def directory_key(state: DirectoryState) -> Key:
+def make_directory_key(state: DirectoryState) -> Key:
     """Return the canonical key of a running directory, including its volatile state."""
     clock = state.meta.clock_ms
     access_order = sorted(state.access, key=state.access.__getitem__)
     return (
-        durable_state_key(state),
+        make_durable_state_key(state),
         tuple(
             [
                 (place, tuple([tuple(copy_id) for copy_id in copies]))
@@ -164,17 +166,17 @@ def directory_key(state: DirectoryState) -> Key:
     )
 
 
-def _instance_key(place: Place) -> Key:
+def _make_instance_key(place: Place) -> Key:
     return (int(place.instance.tier), place.slots, int(place.stage))
 
 
-def _node_copy_key(copy: NodeCopy) -> Key:
+def _make_node_copy_key(copy: NodeCopy) -> Key:
     ending = copy.pending_seal
     return (
         *copy.id,
         copy.spec.group,
         int(copy.condition),
-        tuple([_instance_key(place) for place in copy.places]),
+        tuple([_make_instance_key(place) for place in copy.places]),
         copy.manifest,
         copy.writer,
         copy.store,
@@ -188,7 +190,7 @@ def _node_copy_key(copy: NodeCopy) -> Key:
     )
 
 
-def node_key(state: NodeState) -> Key:
+def make_node_key(state: NodeState) -> Key:
     """Return the canonical key of a running node."""
     return (
         tuple(
@@ -200,7 +202,7 @@ def node_key(state: NodeState) -> Key:
         tuple([slots.free_bitmap for slots in state.slots.values()]),
         tuple([tuple([tuple(copy) for copy in order]) for order in state.lru.values()]),
         tuple([tuple([tuple(copy) for copy in order]) for order in state.spares.values()]),
-        tuple([_node_copy_key(copy) for copy in state.copies.values()]),
+        tuple([_make_node_copy_key(copy) for copy in state.copies.values()]),
         tuple(
             [
                 (
@@ -294,7 +296,7 @@ def node_key(state: NodeState) -> Key:
     )
 
 
-def message_key(target: str, message: Any) -> Key:
+def make_message_key(target: str, message: Any) -> Key:
     """Return the canonical key of a message in flight to `target`."""
     if type(message) is Inventory:
         message = reports.Inventory(

@@ -28,18 +28,18 @@ from pinfold.core.node.state import NO_SPEC, CopyJob, NodeState, ReleaseRetry
 from pinfold.core.plain import pack
 from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.verify.checker import properties, storage_model
-from pinfold.verify.checker.keys import Key, node_key
+from pinfold.verify.checker.keys import Key, make_node_key
 from pinfold.verify.checker.participants import NOW, Participants
 from pinfold.verify.checker.storage_model import (
     CORRUPTED,
     DIRTY,
-    Cells,
-    clear_cells,
+    StoredBlocks,
     compute_manifest,
-    file_cells,
-    fill_cells,
-    instance_cells,
-    read_cells,
+    fill_blocks,
+    list_block_addresses,
+    list_file_block_addresses,
+    read_block_checksums,
+    remove_blocks,
 )
 
 ANY_TIME: Final = "free"
@@ -69,7 +69,7 @@ class NodeModel:
     boot: int
     machine: Node | None
     operations: tuple[Transfer, ...]
-    cells: Cells
+    tier_data: StoredBlocks
     files: Files
     had_io_fault: bool = False
 
@@ -78,9 +78,9 @@ class NodeModel:
         return (
             self.index,
             self.boot,
-            None if self.machine is None else node_key(self.machine.state),
-            tuple([_operation_key(operation) for operation in self.operations]),
-            tuple(sorted(self.cells.items())),
+            None if self.machine is None else make_node_key(self.machine.state),
+            tuple([_make_operation_key(operation) for operation in self.operations]),
+            tuple(sorted(self.tier_data.items())),
             tuple(
                 sorted(
                     [(place, *copy, *contents) for (place, copy), contents in self.files.items()]
@@ -90,7 +90,7 @@ class NodeModel:
         )
 
 
-def _operation_key(operation: Transfer) -> Key:
+def _make_operation_key(operation: Transfer) -> Key:
     if isinstance(operation, effects.ReleaseInstance | effects.ListStore):
         return (type(operation).__name__, *pack(operation))
     return (type(operation).__name__, *pack(evolve(operation, spec=NO_SPEC)))
@@ -101,7 +101,7 @@ class NodeResult:
     """A node after one step. `store` is the contents of the shared stores after that step."""
 
     model: NodeModel
-    store: Cells
+    store: StoredBlocks
     ready: Ready
 
 
@@ -120,29 +120,31 @@ class NodeAction:
     """The cached `step_cache.NodeStep`, or None until the action is first executed."""
 
 
-def step_node(participants: Participants, model: NodeModel, store: Cells, event: Any) -> NodeResult:
+def step_node(
+    participants: Participants, model: NodeModel, store: StoredBlocks, event: Any
+) -> NodeResult:
     """Apply one event to a copy of the node, and check the step's properties."""
     machine = model.machine
     assert machine is not None
     after = machine.copy()
     ready = after.step(event, NOW)
     properties.check_node_step(machine, after, event, ready)
-    cells = apply_io_start(model.cells, ready.transfer)
+    tier_data = apply_io_start(model.tier_data, ready.transfer)
     next_model = NodeModel(
         model.index,
         model.boot,
         after,
         (*model.operations, *ready.transfer),
-        cells,
+        tier_data,
         model.files,
         model.had_io_fault,
     )
-    properties.check_stored_data(next_model.machine, next_model.cells, next_model.had_io_fault)
+    properties.check_stored_data(next_model.machine, next_model.tier_data, next_model.had_io_fault)
     return NodeResult(next_model, store, ready)
 
 
-def node_actions(
-    participants: Participants, model: NodeModel, store: Cells
+def iter_node_actions(
+    participants: Participants, model: NodeModel, store: StoredBlocks
 ) -> Iterator[NodeAction]:
     """Yield the node's internal actions: I/O completions, timers, reader exits, crashes, restarts.
 
@@ -150,12 +152,12 @@ def node_actions(
     """
     if model.machine is None:
         if participants.file.restarts:
-            yield from _restart_actions(participants, model, store)
+            yield from _iter_restart_actions(participants, model, store)
         return
     name = participants.nodes[model.index]
     for index, operation in enumerate(model.operations):
-        yield from _completion_actions(participants, model, store, index, operation)
-    yield from _timer_actions(participants, model, store)
+        yield from _iter_completion_actions(participants, model, store, index, operation)
+    yield from _iter_timer_actions(participants, model, store)
     owners = {guard.owner for guard in model.machine.state.guards.values()}
     for client_index, client in enumerate(participants.clients):
         owner = f"process:{client}"
@@ -168,12 +170,14 @@ def node_actions(
                 client_index,
             )
     if model.machine.state.fenced:
-        yield NodeAction(("ends", name), ANY_TIME, lambda: crash_node(model, store, io_lands=False))
+        yield NodeAction(
+            ("ends", name), ANY_TIME, lambda: crash_node(model, store, io_completes=False)
+        )
     if participants.file.budget("crash_node"):
         yield NodeAction(
-            ("crash", name), "crash_node", lambda: crash_node(model, store, io_lands=False)
+            ("crash", name), "crash_node", lambda: crash_node(model, store, io_completes=False)
         )
-        late = crash_node(model, store, io_lands=True)
+        late = crash_node(model, store, io_completes=True)
         if (late.model.files, late.store) != (model.files, store):
             yield NodeAction(
                 ("crash", name, "its last byte work lands"), "crash_node", lambda: late
@@ -187,7 +191,7 @@ def make_unstarted_node(participants: Participants, index: int) -> NodeModel:
     return NodeModel(index, 0, None, (), {}, {})
 
 
-def start_node(participants: Participants, model: NodeModel, store: Cells) -> NodeResult:
+def start_node(participants: Participants, model: NodeModel, store: StoredBlocks) -> NodeResult:
     """Boot a node: deliver the files found on its disk, then a Tick that registers it."""
     boot = model.boot + 1
     config = participants.node_configs[model.index]
@@ -196,7 +200,7 @@ def start_node(participants: Participants, model: NodeModel, store: Cells) -> No
         boot,
         Node(config, f"{config.name}-{boot}"),
         (),
-        model.cells,
+        model.tier_data,
         model.files,
         model.had_io_fault,
     )
@@ -206,8 +210,8 @@ def start_node(participants: Participants, model: NodeModel, store: Cells) -> No
     return step_node(participants, booted, store, events.Tick())
 
 
-def _restart_actions(
-    participants: Participants, model: NodeModel, store: Cells
+def _iter_restart_actions(
+    participants: Participants, model: NodeModel, store: StoredBlocks
 ) -> Iterator[NodeAction]:
     yield NodeAction(
         ("restart", participants.nodes[model.index]),
@@ -216,32 +220,36 @@ def _restart_actions(
     )
 
 
-def crash_node(model: NodeModel, store: Cells, *, io_lands: bool) -> NodeResult:
+def crash_node(model: NodeModel, store: StoredBlocks, *, io_completes: bool) -> NodeResult:
     """Return the node after a crash, which loses everything volatile.
 
-    `io_lands` chooses whether I/O in flight on files and shared stores still takes effect.
+    `io_completes` chooses whether I/O in flight on files and shared stores still takes effect.
     """
-    cells, files = model.cells, model.files
-    if io_lands:
+    tier_data, files = model.tier_data, model.files
+    if io_completes:
         for operation in model.operations:
-            cells, files, store = apply_orphaned_io(operation, cells, files, store)
+            tier_data, files, store = apply_orphaned_io(operation, tier_data, files, store)
     kept = {(place, copy.revision, copy.ordinal) for place, copy in files}
-    cells = {cell: value for cell, value in cells.items() if cell[:3] in kept}
+    tier_data = {address: value for address, value in tier_data.items() if address[:3] in kept}
     return NodeResult(
-        NodeModel(model.index, model.boot, None, (), cells, files, model.had_io_fault),
+        NodeModel(model.index, model.boot, None, (), tier_data, files, model.had_io_fault),
         store,
         effects.NOTHING,
     )
 
 
-def _stop_node(model: NodeModel, store: Cells) -> NodeResult:
+def _stop_node(model: NodeModel, store: StoredBlocks) -> NodeResult:
     """Stop the node as `crash_node` does, but send a final message to the directory."""
     assert model.machine is not None
-    return evolve(crash_node(model, store, io_lands=False), ready=model.machine.end(NOW))
+    return evolve(crash_node(model, store, io_completes=False), ready=model.machine.end(NOW))
 
 
-def _completion_actions(
-    participants: Participants, model: NodeModel, store: Cells, index: int, operation: Transfer
+def _iter_completion_actions(
+    participants: Participants,
+    model: NodeModel,
+    store: StoredBlocks,
+    index: int,
+    operation: Transfer,
 ) -> Iterator[NodeAction]:
     name = participants.nodes[model.index]
     kind = type(operation).__name__
@@ -261,8 +269,8 @@ def _completion_actions(
         )
 
 
-def _describe_sought_objects(
-    participants: Participants, operation: ListStore, store: Cells
+def _describe_requested_objects(
+    participants: Participants, operation: ListStore, store: StoredBlocks
 ) -> tuple[InventoryEntry, ...]:
     """Return inventory entries for the requested objects that are complete in the shared store.
 
@@ -270,7 +278,10 @@ def _describe_sought_objects(
     """
     entries = []
     for copy in operation.sought:
-        values = read_cells(store, file_cells(store, operation.store, copy)) or ()
+        values = (
+            read_block_checksums(store, list_file_block_addresses(store, operation.store, copy))
+            or ()
+        )
         spec = participants.specs[values[0] // 1_000 - 1] if values else None
         if spec is not None and len(values) == len(spec.sizes):
             manifest = compute_manifest(spec, values)
@@ -285,7 +296,7 @@ def _describe_sought_objects(
 def _deliver_completion(
     participants: Participants,
     model: NodeModel,
-    store: Cells,
+    store: StoredBlocks,
     index: int,
     operation: Transfer,
     failure: str,
@@ -293,7 +304,7 @@ def _deliver_completion(
     done = complete_io(
         operation,
         failure,
-        model.cells,
+        model.tier_data,
         model.files,
         store,
         participants.group_index,
@@ -301,18 +312,18 @@ def _deliver_completion(
     )
     if isinstance(operation, ListStore) and isinstance(done.event, events.StoreListed):
         done.event = evolve(
-            done.event, found=_describe_sought_objects(participants, operation, store)
+            done.event, found=_describe_requested_objects(participants, operation, store)
         )
     operations = (*model.operations[:index], *model.operations[index + 1 :])
     had_io_fault = model.had_io_fault or failure != ""
     before = NodeModel(
-        model.index, model.boot, model.machine, operations, done.cells, done.files, had_io_fault
+        model.index, model.boot, model.machine, operations, done.tier_data, done.files, had_io_fault
     )
     return step_node(participants, before, done.store, done.event)
 
 
-def _timer_actions(
-    participants: Participants, model: NodeModel, store: Cells
+def _iter_timer_actions(
+    participants: Participants, model: NodeModel, store: StoredBlocks
 ) -> Iterator[NodeAction]:
     """Yield one action per timer, which makes only that timer due and sends the node a Tick."""
     name = participants.nodes[model.index]
@@ -331,7 +342,7 @@ def _timer_actions(
                 model.boot,
                 advanced,
                 model.operations,
-                model.cells,
+                model.tier_data,
                 model.files,
                 model.had_io_fault,
             )
@@ -359,13 +370,15 @@ def _timer_actions(
         )
     for copy, job in state.jobs.items():
         yield make_timer_action(
-            ("deadline", str(copy)), WHEN_IDLE, partial(_replace_job, evolve(job, deadline=NOW))
+            ("deadline", str(copy)),
+            WHEN_IDLE,
+            partial(_replace_copy_job, evolve(job, deadline=NOW)),
         )
         if job.retry_at > NOW:
             yield make_timer_action(
                 ("ask again", str(copy)),
                 WHEN_IDLE,
-                partial(_replace_job, evolve(job, retry_at=NOW)),
+                partial(_replace_copy_job, evolve(job, retry_at=NOW)),
             )
     for key, unreleased in state.release_retries.items():
         if not any(
@@ -375,18 +388,16 @@ def _timer_actions(
             yield make_timer_action(
                 ("release again", str(key[0])),
                 WHEN_IDLE,
-                partial(_replace_unreleased, key, evolve(unreleased, at=NOW)),
+                partial(_replace_release_retry, key, evolve(unreleased, at=NOW)),
             )
 
 
-def _replace_job(job: CopyJob, state: NodeState) -> None:
+def _replace_copy_job(job: CopyJob, state: NodeState) -> None:
     state.jobs[job.copy] = job
 
 
-def _replace_unreleased(
-    key: tuple[CopyId, Tier], unreleased: ReleaseRetry, state: NodeState
-) -> None:
-    state.release_retries[key] = unreleased
+def _replace_release_retry(key: tuple[CopyId, Tier], retry: ReleaseRetry, state: NodeState) -> None:
+    state.release_retries[key] = retry
 
 
 Files = dict[tuple[str, CopyId], tuple[int, bytes]]
@@ -400,35 +411,37 @@ class IoResult:
     """The completion event of a storage operation, and the storage contents after it."""
 
     event: events.Completion
-    cells: Cells
+    tier_data: StoredBlocks
     files: Files
-    store: Cells
+    store: StoredBlocks
 
 
-def apply_io_start(cells: Cells, operations: Iterable[Transfer]) -> Cells:
+def apply_io_start(tier_data: StoredBlocks, operations: Iterable[Transfer]) -> StoredBlocks:
     """Return the tiers' contents after the given storage operations have started.
 
     A write sets its blocks to `DIRTY`, and a release removes its blocks.
     """
     for operation in operations:
         if isinstance(operation, StoreBlocks):
-            target_cells = instance_cells(operation.instance, len(operation.spec.sizes))
-            cells = fill_cells(cells, [target_cells[block] for block in operation.blocks], DIRTY)
+            target_addresses = list_block_addresses(operation.instance, len(operation.spec.sizes))
+            tier_data = fill_blocks(
+                tier_data, [target_addresses[block] for block in operation.blocks], DIRTY
+            )
         elif isinstance(operation, CloneInstance) and not operation.target.place:
-            cells = fill_cells(
-                cells, instance_cells(operation.target, len(operation.spec.sizes)), DIRTY
+            tier_data = fill_blocks(
+                tier_data, list_block_addresses(operation.target, len(operation.spec.sizes)), DIRTY
             )
         elif isinstance(operation, ReleaseInstance) and operation.instance.slots:
-            cells = clear_cells(cells, instance_cells(operation.instance, 0))
-    return cells
+            tier_data = remove_blocks(tier_data, list_block_addresses(operation.instance, 0))
+    return tier_data
 
 
 def complete_io(
     operation: Transfer,
     failure: str,
-    cells: Cells,
+    tier_data: StoredBlocks,
     files: Files,
-    store: Cells,
+    store: StoredBlocks,
     group_at: Mapping[GroupId, int],
     had_io_fault: bool,
 ) -> IoResult:
@@ -439,21 +452,23 @@ def complete_io(
     elif not isinstance(operation, ListStore):
         copy = operation.instance.copy
     if failure == "fails":
-        return IoResult(events.WorkFailed(operation.job, copy, Reason.FAILED), cells, files, store)
+        return IoResult(
+            events.WorkFailed(operation.job, copy, Reason.FAILED), tier_data, files, store
+        )
     if isinstance(operation, StoreBlocks):
-        target_cells = instance_cells(operation.instance, len(operation.spec.sizes))
-        after = dict(cells)
+        target_addresses = list_block_addresses(operation.instance, len(operation.spec.sizes))
+        after = dict(tier_data)
         for block, checksum in zip(operation.blocks, operation.checksums, strict=True):
-            after[target_cells[block]] = CORRUPTED if failure else checksum
+            after[target_addresses[block]] = CORRUPTED if failure else checksum
         return IoResult(events.BlocksStored(operation.job, copy), after, files, store)
     if isinstance(operation, VerifyInstance):
-        return _complete_verify(operation, cells, files, store, group_at)
+        return _complete_verify(operation, tier_data, files, store, group_at)
     if isinstance(operation, LoadBlocks):
-        return _complete_load(operation, failure, cells, files, store, had_io_fault)
+        return _complete_load(operation, failure, tier_data, files, store, had_io_fault)
     if isinstance(operation, CloneInstance):
-        return _complete_clone(operation, cells, files, store, group_at, had_io_fault)
+        return _complete_clone(operation, tier_data, files, store, group_at, had_io_fault)
     if isinstance(operation, ReleaseInstance):
-        return _complete_release(operation, cells, files, store)
+        return _complete_release(operation, tier_data, files, store)
     assert isinstance(operation, ListStore)
     objects = sorted(
         {
@@ -463,7 +478,7 @@ def complete_io(
         }
     )
     return IoResult(
-        events.StoreListed(operation.job, operation.store, tuple(objects)), cells, files, store
+        events.StoreListed(operation.job, operation.store, tuple(objects)), tier_data, files, store
     )
 
 
@@ -475,110 +490,123 @@ def _publish_file(files: Files, instance: Instance, group: int, manifest: bytes)
 
 def _complete_verify(
     operation: VerifyInstance,
-    cells: Cells,
+    tier_data: StoredBlocks,
     files: Files,
-    store: Cells,
+    store: StoredBlocks,
     group_at: Mapping[GroupId, int],
 ) -> IoResult:
-    values = read_cells(cells, instance_cells(operation.instance, len(operation.spec.sizes)))
+    values = read_block_checksums(
+        tier_data, list_block_addresses(operation.instance, len(operation.spec.sizes))
+    )
     copy = operation.instance.copy
     if (
         values is None
         or storage_model.compute_manifest(operation.spec, values) != operation.manifest
     ):
-        return IoResult(events.WorkFailed(operation.job, copy, Reason.CORRUPT), cells, files, store)
+        return IoResult(
+            events.WorkFailed(operation.job, copy, Reason.CORRUPT), tier_data, files, store
+        )
     files = _publish_file(
         files, operation.instance, group_at[operation.spec.group], operation.manifest
     )
     return IoResult(
-        events.InstanceVerified(operation.job, copy, operation.manifest), cells, files, store
+        events.InstanceVerified(operation.job, copy, operation.manifest), tier_data, files, store
     )
 
 
 def _complete_load(
     operation: LoadBlocks,
     failure: str,
-    cells: Cells,
+    tier_data: StoredBlocks,
     files: Files,
-    store: Cells,
+    store: StoredBlocks,
     had_io_fault: bool,
 ) -> IoResult:
-    source_cells = instance_cells(operation.instance, len(operation.spec.sizes))
-    wanted = [source_cells[block] for block in operation.blocks]
+    source_addresses = list_block_addresses(operation.instance, len(operation.spec.sizes))
+    wanted = [source_addresses[block] for block in operation.blocks]
     if failure:
-        cells = fill_cells(cells, wanted, CORRUPTED)
-    values = read_cells(cells, wanted)
+        tier_data = fill_blocks(tier_data, wanted, CORRUPTED)
+    values = read_block_checksums(tier_data, wanted)
     if values is None or (DIRTY in values and not had_io_fault):
         raise InvariantViolation("USE-1", f"{operation.instance.copy} was freed during a read")
     return IoResult(
-        events.BlocksLoaded(operation.job, operation.instance.copy, values), cells, files, store
+        events.BlocksLoaded(operation.job, operation.instance.copy, values), tier_data, files, store
     )
 
 
 def _complete_clone(
     operation: CloneInstance,
-    cells: Cells,
+    tier_data: StoredBlocks,
     files: Files,
-    store: Cells,
+    store: StoredBlocks,
     group_at: Mapping[GroupId, int],
     had_io_fault: bool,
 ) -> IoResult:
     blocks = len(operation.spec.sizes)
     copy = operation.target.copy
-    values = read_cells(
-        store if operation.source.place else cells, instance_cells(operation.source, blocks)
+    values = read_block_checksums(
+        store if operation.source.place else tier_data,
+        list_block_addresses(operation.source, blocks),
     )
     if values is None:
         if not operation.source.place and not had_io_fault:
             raise InvariantViolation("USE-1", f"{operation.source.copy} was freed during a clone")
-        return IoResult(events.WorkFailed(operation.job, copy, Reason.LOST), cells, files, store)
-    cells, store = _write_clone_target(operation, values, cells, store)
+        return IoResult(
+            events.WorkFailed(operation.job, copy, Reason.LOST), tier_data, files, store
+        )
+    tier_data, store = _write_clone_target(operation, values, tier_data, store)
     if storage_model.compute_manifest(operation.spec, values) != operation.manifest:
-        return IoResult(events.WorkFailed(operation.job, copy, Reason.CORRUPT), cells, files, store)
+        return IoResult(
+            events.WorkFailed(operation.job, copy, Reason.CORRUPT), tier_data, files, store
+        )
     if not operation.target.place:
         files = _publish_file(
             files, operation.target, group_at[operation.spec.group], operation.manifest
         )
     return IoResult(
-        events.InstanceCloned(operation.job, copy, operation.manifest), cells, files, store
+        events.InstanceCloned(operation.job, copy, operation.manifest), tier_data, files, store
     )
 
 
 def _write_clone_target(
-    operation: CloneInstance, values: tuple[int, ...], cells: Cells, store: Cells
-) -> tuple[Cells, Cells]:
-    target_cells = instance_cells(operation.target, len(values))
-    after = dict(store if operation.target.place else cells)
-    after.update(zip(target_cells, values, strict=True))
-    return (cells, after) if operation.target.place else (after, store)
+    operation: CloneInstance, values: tuple[int, ...], tier_data: StoredBlocks, store: StoredBlocks
+) -> tuple[StoredBlocks, StoredBlocks]:
+    target_addresses = list_block_addresses(operation.target, len(values))
+    after = dict(store if operation.target.place else tier_data)
+    after.update(zip(target_addresses, values, strict=True))
+    return (tier_data, after) if operation.target.place else (after, store)
 
 
 def _complete_release(
-    operation: ReleaseInstance, cells: Cells, files: Files, store: Cells
+    operation: ReleaseInstance, tier_data: StoredBlocks, files: Files, store: StoredBlocks
 ) -> IoResult:
     instance = operation.instance
     copy = instance.copy
     if instance.place:
-        store = clear_cells(store, file_cells(store, str(instance.place), copy))
+        store = remove_blocks(store, list_file_block_addresses(store, str(instance.place), copy))
     elif instance.slots:
-        cells = clear_cells(cells, instance_cells(instance, 0))
+        tier_data = remove_blocks(tier_data, list_block_addresses(instance, 0))
     else:
-        cells = clear_cells(cells, file_cells(cells, instance.tier.name, copy))
+        tier_data = remove_blocks(
+            tier_data, list_file_block_addresses(tier_data, instance.tier.name, copy)
+        )
         files = {
             key: contents for key, contents in files.items() if key != (instance.tier.name, copy)
         }
-    return IoResult(events.InstanceReleased(operation.job, copy), cells, files, store)
+    return IoResult(events.InstanceReleased(operation.job, copy), tier_data, files, store)
 
 
 def apply_orphaned_io(
-    operation: Transfer, cells: Cells, files: Files, store: Cells
-) -> tuple[Cells, Files, Cells]:
+    operation: Transfer, tier_data: StoredBlocks, files: Files, store: StoredBlocks
+) -> tuple[StoredBlocks, Files, StoredBlocks]:
     """Apply I/O that can take effect after its process died: an upload, or a file's deletion."""
     if isinstance(operation, ReleaseInstance) and not operation.instance.slots:
-        done = _complete_release(operation, cells, files, store)
-        return done.cells, done.files, done.store
+        done = _complete_release(operation, tier_data, files, store)
+        return done.tier_data, done.files, done.store
     if isinstance(operation, CloneInstance) and operation.target.place:
-        values = read_cells(cells, instance_cells(operation.source, len(operation.spec.sizes)))
+        values = read_block_checksums(
+            tier_data, list_block_addresses(operation.source, len(operation.spec.sizes))
+        )
         if values is not None:
-            return cells, files, _write_clone_target(operation, values, cells, store)[1]
-    return cells, files, store
+            return tier_data, files, _write_clone_target(operation, values, tier_data, store)[1]
+    return tier_data, files, store

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.checker.formatting import format_message, is_message_id
-from pinfold.verify.checker.keys import message_key
+from pinfold.verify.checker.keys import make_message_key
 from pinfold.verify.checker.participants import Participants
 from pinfold.verify.checker.pool import digest_key
 from pinfold.verify.checker.search import CheckOutcome, SearchResult
@@ -136,23 +136,23 @@ def _format_message_ref(
     An ordinal is added if other messages in flight have the same text.
     """
 
-    def message_text(candidate: int) -> str:
+    def format_message_text(candidate: int) -> str:
         envelope = participants.messages.items[candidate]
-        return f"{short_peer_name(envelope.target)} {format_message(participants, envelope.body)}"
+        return f"{shorten_peer_name(envelope.target)} {format_message(participants, envelope.body)}"
 
-    def message_digest(candidate: int) -> bytes:
+    def compute_message_digest(candidate: int) -> bytes:
         envelope = participants.messages.items[candidate]
-        return digest_key(message_key(envelope.target, envelope.body))
+        return digest_key(make_message_key(envelope.target, envelope.body))
 
-    own_text = message_text(message_id)
+    own_text = format_message_text(message_id)
     same_text = sorted(
         {
             candidate
             for candidate in in_flight
-            if candidate != message_id and message_text(candidate) == own_text
+            if candidate != message_id and format_message_text(candidate) == own_text
         }
         | {message_id},
-        key=message_digest,
+        key=compute_message_digest,
     )
     ordinal = same_text.index(message_id) + 1
     return own_text if ordinal == 1 else f"{own_text} ({ordinal})"
@@ -163,7 +163,7 @@ def _mask_numbers(line: str) -> str:
     return re.sub(r"(?<![a-zA-Z\d])\d+", "N", line)
 
 
-def short_peer_name(peer: str) -> str:
+def shorten_peer_name(peer: str) -> str:
     return "directory" if peer == "directory/0" else peer.partition("/")[2]
 
 
@@ -243,7 +243,7 @@ class Replay:
         shown = [(verb, participants.messages.items[message_id]) for verb, message_id in messages]
         texts = [
             (
-                f"  {verb} {short_peer_name(envelope.target)}: "
+                f"  {verb} {shorten_peer_name(envelope.target)}: "
                 f"{format_message(participants, envelope.body)}"
             )
             for verb, envelope in shown
@@ -298,7 +298,7 @@ class Replay:
         return lines
 
 
-def counterexample_script(world: World, result: SearchResult) -> list[str]:
+def format_counterexample_script(world: World, result: SearchResult) -> list[str]:
     """Return the steps of a counterexample as scenario lines."""
     return [
         format_scenario_line(world.participants, label[0], state[world.fixed :])

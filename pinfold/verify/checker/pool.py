@@ -60,7 +60,7 @@ class Pool(Generic[T]):
         return number
 
 
-def collision_odds(values: int) -> float:
+def compute_collision_probability(values: int) -> float:
     """Return an upper bound on the probability that two of `values` 128-bit digests collide."""
     return values * values / 2.0**129
 
@@ -104,7 +104,7 @@ class BitLayout:
             [(state & mask) >> shift for mask, shift in zip(self.masks, self.shifts, strict=True)]
         )
 
-    def mask(self, positions: Iterable[int]) -> int:
+    def mask_for_fields(self, positions: Iterable[int]) -> int:
         """Return the bit mask that selects the fields at `positions` in a packed world state."""
         return sum([self.masks[position] for position in positions])
 
@@ -132,7 +132,7 @@ class MessageSets:
             self.items.append(key)
         return number
 
-    def send_delta(self, current: int, sent: int) -> int:
+    def compute_send_delta(self, current: int, sent: int) -> int:
         """Return the amount to add to a packed state to put more messages in flight.
 
         `current` is the ID of the set of messages already in flight, and `sent` the ID of the set
@@ -145,7 +145,7 @@ class MessageSets:
             delta = self._send_deltas[key] = set_id - current << self.top
         return delta
 
-    def delivery_choices(self, set_id: int) -> list[tuple[int, int, int]]:
+    def list_delivery_choices(self, set_id: int) -> list[tuple[int, int, int]]:
         """Return one tuple for each distinct message of a set that could be delivered next.
 
         The tuple is `(message ID << top, mask_of(message ID), ID of the set without that message)`.

@@ -25,9 +25,14 @@ from pinfold.core.node import invariants as node_invariants
 from pinfold.core.node.state import Stage
 from pinfold.core.orders import Order
 from pinfold.core.reports import Condition, CopyFailed, Heartbeat, Inventory, Register, Report
-from pinfold.verify.checker.keys import node_key
+from pinfold.verify.checker.keys import make_node_key
 from pinfold.verify.checker.participants import NOW, outgoing_messages
-from pinfold.verify.checker.storage_model import Cells, compute_manifest, instance_cells, read_cells
+from pinfold.verify.checker.storage_model import (
+    StoredBlocks,
+    compute_manifest,
+    list_block_addresses,
+    read_block_checksums,
+)
 from pinfold.verify.checker.world_file import WorldFile
 
 UNCHANGED_BY_REFUSAL = ("groups", "copies", "holds", "sessions", "nodes")
@@ -82,7 +87,7 @@ def check_directory_step(before: Directory, after: Directory, event: Any, ready:
     if type(event) is not Tick:
         _check_idempotent(after, event, ready)
     else:
-        _check_move_survives(before.state, after.state)
+        _check_move_survives_timeout(before.state, after.state)
         _check_pinned_not_evicted(before.state, after.state)
     if type(event) is Command:
         _check_refusal_is_noop(before, after, ready)
@@ -172,7 +177,7 @@ def _check_accepted_command(before: Directory, event: Command, ready: Ready) -> 
         _require(not pinned, "HOLD-1", "a pinned group was moved without allow_pinned")
 
 
-def _check_move_survives(before: DirectoryState, after: DirectoryState) -> None:
+def _check_move_survives_timeout(before: DirectoryState, after: DirectoryState) -> None:
     """MOVE-1: a timeout of a move's source does not lose the group while the target can finish."""
     for group_id, group in before.groups.items():
         target = _find_copy(before, group_id, group.target)
@@ -313,11 +318,11 @@ def check_restart(durable: DirectoryState, machine: Directory) -> None:
 
 def check_node_step(before: Node, after: Node, event: Any, ready: Ready) -> None:
     node_invariants.check_node(after.state, after.config)
-    node_invariants.check_links_monotonic(before.state, after.state)
+    node_invariants.check_fencing_tokens_monotonic(before.state, after.state)
     if type(event) is Order:
         _check_order_fencing(before, after, event, ready)
         _check_reserved_capacity(before, event, ready)
-    _check_verified_first(before, after, event)
+    _check_verified_before_readable(before, after, event)
 
 
 def _check_order_fencing(before: Node, after: Node, event: Order, ready: Ready) -> None:
@@ -332,13 +337,13 @@ def _check_order_fencing(before: Node, after: Node, event: Order, ready: Ready) 
     )
     has_output = bool(ready.send or ready.transfer or ready.reply)
     if not fresh or before.state.fenced:
-        ignored = not has_output and node_key(before.state) == node_key(after.state)
+        ignored = not has_output and make_node_key(before.state) == make_node_key(after.state)
         _require(ignored, "FENCE-1", "a stale order took effect")
     twice = after.copy()
     second_ready = twice.step(event, NOW)
     quiet = not (second_ready.send or second_ready.transfer or second_ready.reply)
     _require(
-        quiet and node_key(after.state) == node_key(twice.state),
+        quiet and make_node_key(after.state) == make_node_key(twice.state),
         "FENCE-1",
         "an order had an effect twice",
     )
@@ -376,7 +381,7 @@ def _check_reserved_capacity(before: Node, event: Order, ready: Ready) -> None:
     )
 
 
-def _check_verified_first(before: Node, after: Node, event: Any) -> None:
+def _check_verified_before_readable(before: Node, after: Node, event: Any) -> None:
     """COPY-1: a copy becomes readable only after storage I/O has verified all of its data."""
     if isinstance(event, InstanceVerified | InstanceCloned | InstanceFound):
         return
@@ -388,14 +393,16 @@ def _check_verified_first(before: Node, after: Node, event: Any) -> None:
         _require(not new, "COPY-1", f"{copy_id} became readable without verification")
 
 
-def check_stored_data(machine: Node | None, cells: Cells, had_io_fault: bool) -> None:
+def check_stored_data(machine: Node | None, cells: StoredBlocks, had_io_fault: bool) -> None:
     """COPY-1, USE-1: the stored data of each verified instance exists and matches its manifest."""
     if machine is None or had_io_fault:
         return
     for copy in machine.state.copies.values():
         for place in copy.places:
             if place.stage in (Stage.VERIFIED, Stage.SPARE):
-                values = read_cells(cells, instance_cells(place.instance, len(copy.spec.sizes)))
+                values = read_block_checksums(
+                    cells, list_block_addresses(place.instance, len(copy.spec.sizes))
+                )
                 _require(
                     values is not None, "USE-1", f"{copy.id} is verified, but its data is missing"
                 )
@@ -425,7 +432,9 @@ def check_node_has_copies(
         raise InvariantViolation(finding.invariant, finding.what)
 
 
-def check_stores_have_objects(state: DirectoryState, store: Cells, names: Iterable[str]) -> None:
+def check_stores_have_objects(
+    state: DirectoryState, store: StoredBlocks, names: Iterable[str]
+) -> None:
     """COPY-2: each object that the directory records in a shared store exists there."""
     objects = {cell[:3] for cell in store}
     for name in names:

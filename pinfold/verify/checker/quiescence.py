@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pinfold.core.audit import find_unsettled
+from pinfold.core.audit import find_unfinished_work
 from pinfold.core.directory.records.ledger import steward_of
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.ids import NodeName, Role
@@ -17,16 +17,19 @@ from pinfold.core.reports import Condition
 from pinfold.verify.checker.directory_model import DirectoryModel
 from pinfold.verify.checker.node_model import NodeModel
 from pinfold.verify.checker.participants import Participants
-from pinfold.verify.checker.storage_model import Cells
+from pinfold.verify.checker.storage_model import StoredBlocks
 
 
 def find_pending_work(
-    participants: Participants, directory: DirectoryModel, nodes: Sequence[NodeModel], store: Cells
+    participants: Participants,
+    directory: DirectoryModel,
+    nodes: Sequence[NodeModel],
+    store: StoredBlocks,
 ) -> str:
     """Return the first reason why the cluster is not quiescent, or "" if it is."""
     if directory.machine is None:
         return "the directory is down"
-    if directory.held:
+    if directory.uncommitted:
         return "a commit is in flight"
     state = directory.machine.state
     if state.halted:
@@ -35,19 +38,21 @@ def find_pending_work(
         spec.group in state.groups for spec in participants.specs
     ):
         return "a group has no record although its data survived"
-    reason = _pending_in_directory(state)
+    reason = _find_pending_in_directory(state)
     for model in nodes:
-        reason = reason or _pending_at_node(participants, state, model)
-    return reason or _pending_in_stores(participants, state, store)
+        reason = reason or _find_pending_at_node(participants, state, model)
+    return reason or _find_pending_in_stores(participants, state, store)
 
 
-def _pending_in_directory(state: DirectoryState) -> str:
+def _find_pending_in_directory(state: DirectoryState) -> str:
     if state.pressure or state.eviction_blocked:
         return "a capacity request is pending"
-    return next((finding.what for finding in find_unsettled(state)), "")
+    return next((finding.what for finding in find_unfinished_work(state)), "")
 
 
-def _pending_at_node(participants: Participants, state: DirectoryState, model: NodeModel) -> str:
+def _find_pending_at_node(
+    participants: Participants, state: DirectoryState, model: NodeModel
+) -> str:
     name = participants.nodes[model.index]
     record = state.nodes.get(participants.node_configs[model.index].name)
     listed = state.copies_at.get(participants.node_configs[model.index].name, {})
@@ -80,9 +85,11 @@ def _pending_at_node(participants: Participants, state: DirectoryState, model: N
     return ""
 
 
-def _pending_in_stores(participants: Participants, state: DirectoryState, store: Cells) -> str:
+def _find_pending_in_stores(
+    participants: Participants, state: DirectoryState, store: StoredBlocks
+) -> str:
     for name in participants.stores:
-        objects = {(cell[1], cell[2]) for cell in store if cell[0] == name}
+        objects = {(address[1], address[2]) for address in store if address[0] == name}
         listed = {
             (copy.revision, copy.ordinal)
             for place, copies in state.copies_at.items()
@@ -129,8 +136,11 @@ def node_needs_repair(state: DirectoryState, model: NodeModel) -> bool:
     return False
 
 
-def needed_store_repair(
-    participants: Participants, state: DirectoryState, nodes: Sequence[NodeModel], store: Cells
+def find_needed_store_repair(
+    participants: Participants,
+    state: DirectoryState,
+    nodes: Sequence[NodeModel],
+    store: StoredBlocks,
 ) -> str:
     """Return the work that a reachable steward has to do in a shared store, or "" if there is none.
 
@@ -152,7 +162,7 @@ def needed_store_repair(
             if freeing and copy_id not in in_flight:
                 return "repair"
         tracked = {(copy_id.revision, copy_id.ordinal) for copy_id in (*listed, *in_flight)}
-        if any(cell[0] == name and cell[1:3] not in tracked for cell in store):
+        if any(address[0] == name and address[1:3] not in tracked for address in store):
             needed = "scan"
     return needed
 

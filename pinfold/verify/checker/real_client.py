@@ -111,7 +111,7 @@ def enqueue_response(model: ClientModel, message_id: int) -> ClientModel:
     )
 
 
-def application_actions(
+def iter_application_actions(
     participants: Participants, script: Script, model: ClientModel
 ) -> Iterator[ClientAction]:
     """Yield the application's actions: receive any response, time out, cancel, or make a call."""

@@ -26,7 +26,11 @@ from pinfold.verify.checker.scripted_client import (
     Script,
     find_hold,
 )
-from pinfold.verify.checker.storage_model import compute_manifest, instance_cells, read_cells
+from pinfold.verify.checker.storage_model import (
+    compute_manifest,
+    list_block_addresses,
+    read_block_checksums,
+)
 
 Sends = tuple[tuple[str, Any], ...]
 """`(target, message)` of each outgoing message."""
@@ -257,9 +261,9 @@ def check_guarded_data(participants: Participants, model: ClientModel, node: Nod
                 )
             continue
         blocks = len(participants.specs[guarded_read.group].sizes)
-        values = read_cells(
-            node.cells,
-            instance_cells(
+        values = read_block_checksums(
+            node.tier_data,
+            list_block_addresses(
                 Instance(guarded_read.copy, guarded_read.tier, guarded_read.slots), blocks
             ),
         )

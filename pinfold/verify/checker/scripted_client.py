@@ -172,7 +172,7 @@ def find_hold(model: ClientModel, group: int, *, pin: bool) -> ClientHold | None
     )
 
 
-def client_actions(
+def iter_client_actions(
     participants: Participants, script: Script, model: ClientModel
 ) -> Iterator[ClientAction]:
     """Yield the client's possible actions: crash, retry, give up, or run the next instruction."""
@@ -194,33 +194,33 @@ def client_actions(
         )
     if model.request is not None:
         _, phase, message = model.request
-        node = _request_target(model, message)
+        node = _find_request_target(model, message)
         yield ClientAction(("again", name, phase), WHEN_IDLE, model, ((node, message),))
         yield ClientAction(("gives up", name, phase), WHEN_IDLE, evolve(model, request=None))
         return
     if any(not script[pending.line][pending.alternative].is_async for pending in model.pending):
         return
-    yield from _next_line_actions(participants, script, model, name)
+    yield from _iter_next_line_actions(participants, script, model, name)
 
 
 def make_dead_client(model: ClientModel) -> ClientModel:
     return ClientModel(model.index, model.session, alive=False)
 
 
-def _request_target(model: ClientModel, message: Any) -> str:
+def _find_request_target(model: ClientModel, message: Any) -> str:
     if isinstance(message, requests.Let):
         return message.token.partition("@")[2]
     return str(next(each.node for each in model.known_copies if each.copy == message.copy))
 
 
-def _next_line_actions(
+def _iter_next_line_actions(
     participants: Participants, script: Script, model: ClientModel, name: str
 ) -> Iterator[ClientAction]:
     """Yield the enabled alternatives of the next script line, skipping lines that have none."""
     while model.line < len(script):
         has_action = False
         for alternative, instruction in enumerate(script[model.line]):
-            action = _instruction_action(
+            action = _make_instruction_action(
                 participants, script, model, instruction, alternative, name
             )
             if action is not None:
@@ -231,7 +231,7 @@ def _next_line_actions(
         model = evolve(model, line=model.line + 1)
 
 
-def _instruction_action(
+def _make_instruction_action(
     participants: Participants,
     script: Script,
     model: ClientModel,
@@ -263,7 +263,7 @@ def _instruction_action(
             label, ANY_TIME, evolve(model, line=model.line + 1), ((DIRECTORY, query),)
         )
     if instruction.verb in COMMANDS:
-        if model.ended or not _has_operand(participants, model, instruction):
+        if model.ended or not _has_required_hold_or_move(participants, model, instruction):
             return None
         sequence = model.next_sequence
         low = min([pending.sequence for pending in model.pending], default=sequence)
@@ -285,10 +285,12 @@ def _instruction_action(
             ),
         )
         return ClientAction((*label, f"#{sequence}"), ANY_TIME, sending, ((DIRECTORY, message),))
-    return _node_request_action(participants, model, instruction, label)
+    return _make_node_request_action(participants, model, instruction, label)
 
 
-def _has_operand(participants: Participants, model: ClientModel, instruction: Instruction) -> bool:
+def _has_required_hold_or_move(
+    participants: Participants, model: ClientModel, instruction: Instruction
+) -> bool:
     group = participants.groups.index(instruction.group) if instruction.group else -1
     if instruction.verb == "unpin":
         return find_hold(model, group, pin=True) is not None
@@ -334,7 +336,7 @@ def _build_command_body(
     return commands.Pin(spec.group, near=place) if verb == "pin" else commands.Ref(spec.group)
 
 
-def _node_request_action(
+def _make_node_request_action(
     participants: Participants, model: ClientModel, instruction: Instruction, label: tuple[str, ...]
 ) -> ClientAction | None:
     """Return the action that sends a request to a node, or None if the copy or guard is missing."""

@@ -295,13 +295,13 @@ def _record_path(world: Explorable, graph: _StateGraph, result: SearchResult, in
     """Store the shortest path to a state in `result`, recomputing the labels of its steps."""
     states = graph.path_to(index)
     result.path = [
-        (world.shown(source), _step_between(world, source, target)[0])
+        (world.shown(source), _find_step_between(world, source, target)[0])
         for source, target in pairwise(states)
     ]
     result.end = world.shown(states[-1])
 
 
-def _step_between(world: Explorable, source: Key, target: Key) -> tuple[Label, bool]:
+def _find_step_between(world: Explorable, source: Key, target: Key) -> tuple[Label, bool]:
     """Return `(label, whether it is a fault)` of the first step from `source` to `target`."""
     return next(
         (label, fault) for after, fault, label in world.successors(source) if after == target
@@ -315,7 +315,7 @@ def _detect_livelock(world: Explorable, graph: _StateGraph, result: SearchResult
     numbers. The states are all distinct, so the search would never end.
     """
     states = graph.path_to(len(graph.numbers) - 1)
-    steps = [_step_between(world, source, target) for source, target in pairwise(states)]
+    steps = [_find_step_between(world, source, target) for source, target in pairwise(states)]
     masked = [
         "" if fault else re.sub(NUMBER_PATTERN, "N", world.told(label)) for label, fault in steps
     ]

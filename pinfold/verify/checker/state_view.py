@@ -31,7 +31,7 @@ from pinfold.verify.checker.formatting import (
     is_message_id,
 )
 from pinfold.verify.checker.participants import NOW, Participants
-from pinfold.verify.checker.play import short_peer_name
+from pinfold.verify.checker.play import shorten_peer_name
 from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
 from pinfold.verify.checker.step_cache import Description, Label
 from pinfold.verify.checker.world import DEPOSED, DIR, NODES, STORE, PackedWorld, State, World
@@ -59,7 +59,7 @@ def look(world: World, state: State) -> dict[str, Any]:
             _describe_step(world, state, label, fault)
             for _, fault, label in world.successors(state)
         ],
-        "refused": list(_dry_run_refusals(world, state)),
+        "refused": list(_iter_dry_run_refusals(world, state)),
         "broken": broken,
     }
 
@@ -99,7 +99,7 @@ def disaster(world: World, state: State, *, states_max: int = STATES_MAX) -> dic
         "invariant": result.invariant,
         "what": result.what.partition("\n")[0] if violated else "",
         "promise": INVARIANTS[result.invariant].statement if result.invariant else "",
-        "steps": _step_indexes(world, result) if violated else [],
+        "steps": _list_step_indexes(world, result) if violated else [],
         "states": result.states,
         "complete": result.complete,
         "last": format_headline(world.participants, result.path[-1][1][0])
@@ -108,7 +108,7 @@ def disaster(world: World, state: State, *, states_max: int = STATES_MAX) -> dic
     }
 
 
-def _step_indexes(world: World, result: SearchResult) -> list[int]:
+def _list_step_indexes(world: World, result: SearchResult) -> list[int]:
     states = [state for state, _ in result.path] + ([result.end] if result.end else [])
     return [
         [after for after, _, _ in world.successors(source)].index(target)
@@ -171,7 +171,7 @@ def format_headline(participants: Participants, description: Description) -> str
         case (str(verb), int(message_id), *suffix) if verb in _MESSAGE_TEXTS:
             envelope = participants.messages.items[message_id]
             text = _MESSAGE_TEXTS[verb].format(
-                who=short_peer_name(envelope.target), what=_payload_name(envelope.body)
+                who=shorten_peer_name(envelope.target), what=_payload_name(envelope.body)
             )
             return " ".join([text, *map(str, suffix)])
         case ("work", node, kind, _, failure):
@@ -196,7 +196,7 @@ def format_step_summary(participants: Participants, label: Label) -> str:
     """Summarize a step and the responses that it sends to clients."""
     description, (_, received) = label
     texts = [
-        f"{short_peer_name(envelope.target)} is sent: {_payload_name(envelope.body)}"
+        f"{shorten_peer_name(envelope.target)} is sent: {_payload_name(envelope.body)}"
         for envelope in (participants.messages.items[message_id] for _, message_id in received)
     ]
     return "; ".join([format_headline(participants, description), *texts])
@@ -241,14 +241,14 @@ def _first_docstring_sentence(kind: type) -> str:
     )
 
 
-def _dry_run_refusals(world: World, state: State) -> Iterator[dict[str, str]]:
+def _iter_dry_run_refusals(world: World, state: State) -> Iterator[dict[str, str]]:
     """Yield the refusals that the directory returns for dry runs (`Explain`) of common commands."""
     machine = world.step_cache.directories.items[state[DIR]].machine
     if machine is None:
         return
     scratch = machine.copy()
     for index, spec in enumerate(world.participants.specs):
-        for body in _candidate_commands(world.participants, spec):
+        for body in _iter_candidate_commands(world.participants, spec):
             ready = scratch.step(
                 commands.Explain(Peer("client/look"), "look", SessionId(0), body), NOW
             )
@@ -265,7 +265,9 @@ def _dry_run_refusals(world: World, state: State) -> Iterator[dict[str, str]]:
                 }
 
 
-def _candidate_commands(participants: Participants, spec: commands.Spec) -> Iterator[commands.Body]:
+def _iter_candidate_commands(
+    participants: Participants, spec: commands.Spec
+) -> Iterator[commands.Body]:
     group = spec.group
     yield from (commands.Create(spec), commands.Pin(group), commands.Ref(group))
     yield from (
@@ -281,7 +283,7 @@ def describe_state(world: World, state: State) -> dict[str, Any]:
     model = step_cache.directories.items[state[DIR]]
     record = model.durable_state if model.machine is None else model.machine.state
     assert record is not None
-    cells = step_cache.stores.items[state[STORE]]
+    store_data = step_cache.stores.items[state[STORE]]
     budgets = zip(
         participants.file.faults, step_cache.budgets.items[state[world.budget]], strict=True
     )
@@ -293,7 +295,7 @@ def describe_state(world: World, state: State) -> dict[str, Any]:
             for index, name in enumerate(participants.nodes)
         },
         "stores": sorted(
-            f"{place} c0.{revision}.{ordinal}" for place, revision, ordinal, _ in cells
+            f"{place} c0.{revision}.{ordinal}" for place, revision, ordinal, _ in store_data
         ),
         "clients": {
             name: _describe_client(world, state[world.clients + index])
@@ -309,7 +311,7 @@ def describe_state(world: World, state: State) -> dict[str, Any]:
 def _describe_message(participants: Participants, message_id: int) -> dict[str, str]:
     envelope = participants.messages.items[message_id]
     return {
-        "to": short_peer_name(envelope.target),
+        "to": shorten_peer_name(envelope.target),
         "kind": _payload_name(envelope.body),
         "text": format_message(participants, envelope.body),
         "about": explain_message(envelope.body),

@@ -24,7 +24,7 @@ from pinfold.verify.checker.pool import (
     digest_key,
 )
 from pinfold.verify.checker.scripted_client import ClientModel, parse_script
-from pinfold.verify.checker.storage_model import Cells
+from pinfold.verify.checker.storage_model import StoredBlocks
 from pinfold.verify.checker.world_file import FAULTS, WorldFile
 
 Description = tuple[Any, ...]
@@ -56,7 +56,7 @@ class StepCache:
         ]
         self.sessions: list[SessionId] = []
         self.directories: Pool[DirectoryModel] = Pool(DIRECTORY_BITS)
-        self.stores: Pool[Cells] = Pool(STORE_BITS)
+        self.stores: Pool[StoredBlocks] = Pool(STORE_BITS)
         self.nodes: Pool[NodeModel] = Pool(NODE_BITS)
         self.clients: Pool[ClientModel] = Pool(CLIENT_BITS)
         self.budgets: Pool[tuple[int, ...]] = Pool()
@@ -76,8 +76,8 @@ class StepCache:
     def intern_directory(self, model: DirectoryModel) -> int:
         return self.directories.intern(digest_key(model.key), model)
 
-    def intern_store(self, cells: Cells) -> int:
-        return self.stores.intern(digest_key(tuple(sorted(cells.items()))), cells)
+    def intern_store(self, store_data: StoredBlocks) -> int:
+        return self.stores.intern(digest_key(tuple(sorted(store_data.items()))), store_data)
 
     def intern_node(self, model: NodeModel) -> int:
         return self.nodes.intern(digest_key(model.key), model)
@@ -88,7 +88,7 @@ class StepCache:
     def intern_budget(self, budget: tuple[int, ...]) -> int:
         return self.budgets.intern(digest_key(budget), budget)
 
-    def spend_fault(self, budget: int, fault: str) -> int:
+    def spend_fault_budget(self, budget: int, fault: str) -> int:
         """Return the ID of the budget after one use of `fault`, or -1 if none is left."""
         key = (budget, fault)
         cached = self._spent_budgets.get(key)
@@ -123,12 +123,12 @@ class StepCache:
             )
         return cached
 
-    def directory_actions(self, model_id: int) -> list[directory_model.DirectoryAction]:
+    def list_directory_actions(self, model_id: int) -> list[directory_model.DirectoryAction]:
         """Return a directory's internal actions. `run_directory_action` executes one."""
         cached = self._directory_actions.get(model_id)
         if cached is None:
             cached = self._directory_actions[model_id] = list(
-                directory_model.directory_actions(
+                directory_model.iter_directory_actions(
                     self.participants, self.directories.items[model_id]
                 )
             )
@@ -164,7 +164,7 @@ class StepCache:
                 lambda: directory_model.restart_directory(self.participants, stopped),
             )
             cached = self._deposals[model_id] = (
-                self.intern_directory(directory_model.depose_directory(model)),
+                self.intern_directory(directory_model.make_superseded_directory(model)),
                 new,
                 label,
             )
@@ -198,12 +198,12 @@ class StepCache:
             )
         return cached
 
-    def node_actions(self, model_id: int, store: int) -> list[node_model.NodeAction]:
+    def list_node_actions(self, model_id: int, store: int) -> list[node_model.NodeAction]:
         """Return a node's internal actions. `run_node_action` executes one."""
         key = (model_id, store)
         cached = self._node_actions.get(key)
         if cached is None:
-            actions = node_model.node_actions(
+            actions = node_model.iter_node_actions(
                 self.participants, self.nodes.items[model_id], self.stores.items[store]
             )
             cached = self._node_actions[key] = list(actions)
@@ -228,16 +228,16 @@ class StepCache:
             model.application = real_client.make_application(self.participants, model)
         return self.intern_client(model)
 
-    def client_actions(self, model_id: int) -> list[tuple[Label, str, int]]:
+    def list_client_actions(self, model_id: int) -> list[tuple[Label, str, int]]:
         """Return `(label, trigger, ID of the new client state)` for each action of a client."""
         cached = self._client_actions.get(model_id)
         if cached is None:
             cached = self._client_actions[model_id] = []
             model = self.clients.items[model_id]
             for action in (
-                real_client.application_actions
+                real_client.iter_application_actions
                 if model.application
-                else scripted_client.client_actions
+                else scripted_client.iter_client_actions
             )(self.participants, self.scripts[model.index], model):
                 sent = tuple([self.participants.intern_message(*send) for send in action.send])
                 cached.append(

@@ -14,14 +14,14 @@ from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, manifest_hash
 
-Cell = tuple[str, int, int, int]
+BlockAddress = tuple[str, int, int, int]
 """The address of a stored block.
 
 In a slab, it is `(tier, slot, -1, -1)`. In a file or object, which is named by its copy ID, it is
 `(tier or store, revision, ordinal, block)`.
 """
 
-Cells = dict[Cell, int]
+StoredBlocks = dict[BlockAddress, int]
 
 DIRTY: Final = -1
 """The value stored in place of a block's checksum while a write to the block is in flight."""
@@ -29,7 +29,7 @@ CORRUPTED: Final = -2
 """The value stored in place of a block's checksum once an injected fault has corrupted it."""
 
 
-def instance_cells(instance: Instance, blocks: int) -> list[Cell]:
+def list_block_addresses(instance: Instance, blocks: int) -> list[BlockAddress]:
     """Return the address of each block of an instance."""
     if instance.slots:
         return [
@@ -43,33 +43,35 @@ def instance_cells(instance: Instance, blocks: int) -> list[Cell]:
     ]
 
 
-def file_cells(cells: Cells, place: str, copy: CopyId) -> list[Cell]:
+def list_file_block_addresses(stored: StoredBlocks, place: str, copy: CopyId) -> list[BlockAddress]:
     """Return the addresses of the blocks that exist in a copy's file or object."""
     return [
-        cell
-        for cell in cells
-        if cell[0] == place and cell[1:3] == (copy.revision, copy.ordinal) and cell[3] >= 0
+        address
+        for address in stored
+        if address[0] == place and address[1:3] == (copy.revision, copy.ordinal) and address[3] >= 0
     ]
 
 
-def fill_cells(cells: Cells, locations: list[Cell], value: int) -> Cells:
+def fill_blocks(stored: StoredBlocks, locations: list[BlockAddress], value: int) -> StoredBlocks:
     """Return a copy of the stored data in which the block at each of `locations` has `value`."""
-    after = dict(cells)
-    for cell in locations:
-        after[cell] = value
+    after = dict(stored)
+    for address in locations:
+        after[address] = value
     return after
 
 
-def clear_cells(cells: Cells, locations: list[Cell]) -> Cells:
-    after = dict(cells)
-    for cell in locations:
-        after.pop(cell, None)
+def remove_blocks(stored: StoredBlocks, locations: list[BlockAddress]) -> StoredBlocks:
+    after = dict(stored)
+    for address in locations:
+        after.pop(address, None)
     return after
 
 
-def read_cells(cells: Cells, locations: list[Cell]) -> tuple[int, ...] | None:
+def read_block_checksums(
+    stored: StoredBlocks, locations: list[BlockAddress]
+) -> tuple[int, ...] | None:
     """Return the checksums at `locations`, or None if one is missing or the list is empty."""
-    values = [cells.get(cell) for cell in locations]
+    values = [stored.get(address) for address in locations]
     return (
         None
         if None in values or not values

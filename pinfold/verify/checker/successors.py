@@ -73,23 +73,30 @@ class SuccessorGenerator:
         )
         self.top, self.low = layout.top, layout.low
         all_nodes, all_clients = range(NODES, self.clients), range(self.clients, self.budget)
-        self.nodes_mask, self.clients_mask = layout.mask(all_nodes), layout.mask(all_clients)
-        self.cluster_mask = layout.mask(range(self.clients))
+        self.nodes_mask, self.clients_mask = (
+            layout.mask_for_fields(all_nodes),
+            layout.mask_for_fields(all_clients),
+        )
+        self.cluster_mask = layout.mask_for_fields(range(self.clients))
         self._idle_mask = layout.masks[DIR] | self.nodes_mask
-        self._idle_mask |= layout.mask(
+        self._idle_mask |= layout.mask_for_fields(
             [
                 self.clients + index
                 for index, script in enumerate(step_cache.scripts)
                 if script[0][0].is_call
             ]
         )
-        self._to_directory_mask = layout.mask([DIR, DEPOSED, self.budget])
-        self._to_node_masks = [layout.mask([position, self.budget]) for position in all_nodes]
+        self._to_directory_mask = layout.mask_for_fields([DIR, DEPOSED, self.budget])
+        self._to_node_masks = [
+            layout.mask_for_fields([position, self.budget]) for position in all_nodes
+        ]
         self._changes_by_client: list[tuple[int, int, dict[int, list[Change]]]] = [
-            (position, layout.mask([position, self.budget]), {}) for position in all_clients
+            (position, layout.mask_for_fields([position, self.budget]), {})
+            for position in all_clients
         ]
         self._changes_by_node: list[tuple[int, int, dict[int, list[Change]]]] = [
-            (position, layout.mask([position, STORE, self.budget]), {}) for position in all_nodes
+            (position, layout.mask_for_fields([position, STORE, self.budget]), {})
+            for position in all_nodes
         ]
         self._changes_by_directory: dict[int, list[Change]] = {}
         self._changes_by_message: dict[int, list[Change]] = {}
@@ -117,9 +124,9 @@ class SuccessorGenerator:
         The caller must check the invariants of the states that it has not seen before.
         """
         steps: list[Successor] = []
-        add, send_delta, top = steps.append, self.message_sets.send_delta, self.top
+        add, send_delta, top = steps.append, self.message_sets.compute_send_delta, self.top
         packed_parts = state & self.low
-        for changes, others in self._enabled_changes(packed_parts, state >> top):
+        for changes, others in self._list_enabled_changes(packed_parts, state >> top):
             base = packed_parts | others << top
             for change in changes:
                 delivery = change[4]
@@ -129,7 +136,9 @@ class SuccessorGenerator:
                     add((base + delta + (send_delta(others, sent) if sent else 0), fault, label))
         return steps
 
-    def _enabled_changes(self, packed_parts: int, in_flight: int) -> list[tuple[list[Change], int]]:
+    def _list_enabled_changes(
+        self, packed_parts: int, in_flight: int
+    ) -> list[tuple[list[Change], int]]:
         """Return the effects of all enabled steps, grouped by participant or delivered message.
 
         Each list is paired with the ID of the set of messages that stay in flight.
@@ -149,17 +158,17 @@ class SuccessorGenerator:
             key = packed_parts & mask | idle_bit
             changes = cache.get(key)
             if changes is None:
-                changes = cache[key] = self._client_changes(
+                changes = cache[key] = self._compute_client_changes(
                     self.layout.unpack(packed_parts), position, bool(idle)
                 )
             if changes:
                 all_changes.append((changes, in_flight))
         if in_flight:
-            for shifted_id, mask, others in self.message_sets.delivery_choices(in_flight):
+            for shifted_id, mask, others in self.message_sets.list_delivery_choices(in_flight):
                 key = packed_parts & mask | shifted_id
                 changes = self._changes_by_message.get(key)
                 if changes is None:
-                    changes = self._changes_by_message[key] = self._message_changes(
+                    changes = self._changes_by_message[key] = self._compute_message_changes(
                         self.layout.unpack(packed_parts), shifted_id >> top
                     )
                 all_changes.append((changes, others))
@@ -168,12 +177,14 @@ class SuccessorGenerator:
             key = packed_parts & mask | (idle | needs_repair << 1 | alive << 2) << top
             changes = cache.get(key)
             if changes is None:
-                changes = cache[key] = self._node_changes(
+                changes = cache[key] = self._compute_node_changes(
                     self.layout.unpack(packed_parts), position, bool(idle), bool(needs_repair)
                 )
             if changes:
                 all_changes.append((changes, in_flight))
-        wanted = self._needed_store_repair(packed_parts) if idle and self.participants.stores else 0
+        wanted = (
+            self._find_needed_store_repair(packed_parts) if idle and self.participants.stores else 0
+        )
         down = self._down.get(packed_parts & self.nodes_mask, -1)
         if down < 0:
             down = self._compute_down_nodes(packed_parts)
@@ -183,7 +194,7 @@ class SuccessorGenerator:
         )
         changes = self._changes_by_directory.get(key)
         if changes is None:
-            computed = self._directory_changes(
+            computed = self._compute_directory_changes(
                 self.layout.unpack(packed_parts), bool(idle), STORE_REPAIRS[wanted]
             )
             changes = self._changes_by_directory[key] = computed
@@ -213,7 +224,7 @@ class SuccessorGenerator:
         """Compute and cache whether all I/O, commits and real clients' inboxes are drained."""
         parts = self.layout.unpack(packed_parts)
         nodes = self.step_cache.nodes.items
-        held = self.step_cache.directories.items[parts[DIR]].held
+        held = self.step_cache.directories.items[parts[DIR]].uncommitted
         is_idle = not held and not any(
             nodes[model_id].operations for model_id in parts[NODES : self.clients]
         )
@@ -240,7 +251,7 @@ class SuccessorGenerator:
             )
         return cached
 
-    def _needed_store_repair(self, packed_parts: int) -> int:
+    def _find_needed_store_repair(self, packed_parts: int) -> int:
         """Return the repair that the shared stores need, as an index into `STORE_REPAIRS`."""
         key = packed_parts & self.cluster_mask
         cached = self._store_needs.get(key)
@@ -250,16 +261,18 @@ class SuccessorGenerator:
             models = [
                 self.step_cache.nodes.items[model_id] for model_id in parts[NODES : self.clients]
             ]
-            cells = self.step_cache.stores.items[parts[STORE]]
+            store_data = self.step_cache.stores.items[parts[STORE]]
             repair = (
                 ""
                 if machine is None
-                else quiescence.needed_store_repair(self.participants, machine.state, models, cells)
+                else quiescence.find_needed_store_repair(
+                    self.participants, machine.state, models, store_data
+                )
             )
             cached = self._store_needs[key] = STORE_REPAIRS.index(repair)
         return cached
 
-    def _charge_budget(
+    def _charge_fault_budget(
         self, budget: int, trigger: str, idle: bool, needs_repair: bool
     ) -> tuple[int, bool]:
         """Charge an action to the fault budget, if running it now counts as a fault.
@@ -273,12 +286,12 @@ class SuccessorGenerator:
             or (trigger == FOR_REPAIR and needs_repair)
         ):
             return budget, False
-        return self.step_cache.spend_fault(
+        return self.step_cache.spend_fault_budget(
             budget,
             "early" if trigger == WHEN_IDLE else "beat" if trigger == FOR_REPAIR else trigger,
         ), True
 
-    def _add_change(
+    def _add_state_change(
         self,
         changes: list[Change],
         parts: State,
@@ -292,7 +305,7 @@ class SuccessorGenerator:
         `duplicates` are delivered messages that also stay in flight.
         """
         sent, received = label[1]
-        self.seen_kinds.add((self._step_kind(label[0]), fault))
+        self.seen_kinds.add((self._classify_step(label[0]), fault))
         delta = self.layout.pack(after) - self.layout.pack(parts)
         delivery = (
             ResponseDelivery(self, after[self.budget], delta, (*sent, *duplicates), fault, label)
@@ -303,7 +316,7 @@ class SuccessorGenerator:
             (delta, self.message_sets.intern_set((*sent, *duplicates)), fault, label, delivery)
         )
 
-    def _step_kind(self, description: tuple[Any, ...]) -> str:
+    def _classify_step(self, description: tuple[Any, ...]) -> str:
         """Return a step's kind, such as "crash node", without participant names or IDs.
 
         The coverage report uses these kinds.
@@ -322,20 +335,20 @@ class SuccessorGenerator:
             return "crash node" if description[1] in self.participants.nodes else "crash directory"
         return verb
 
-    def _client_changes(self, parts: State, position: int, idle: bool) -> list[Change]:
+    def _compute_client_changes(self, parts: State, position: int, idle: bool) -> list[Change]:
         changes: list[Change] = []
-        for label, trigger, model_id in self.step_cache.client_actions(parts[position]):
-            budget, fault = self._charge_budget(parts[self.budget], trigger, idle, False)
+        for label, trigger, model_id in self.step_cache.list_client_actions(parts[position]):
+            budget, fault = self._charge_fault_budget(parts[self.budget], trigger, idle, False)
             if budget >= 0:
                 after = list(parts)
                 after[position], after[self.budget] = model_id, budget
-                self._add_change(changes, parts, after, label, fault)
+                self._add_state_change(changes, parts, after, label, fault)
         return changes
 
-    def _message_changes(self, parts: State, message_id: int) -> list[Change]:
+    def _compute_message_changes(self, parts: State, message_id: int) -> list[Change]:
         """Return the possible effects of one message in flight: delivery, duplication or loss."""
         changes: list[Change] = []
-        duplicate_budget = self.step_cache.spend_fault(parts[self.budget], "duplicate")
+        duplicate_budget = self.step_cache.spend_fault_budget(parts[self.budget], "duplicate")
         if self.participants.messages.items[message_id].kind == TO_DIRECTORY:
             self._add_directory_deliveries(changes, parts, message_id, duplicate_budget)
         else:
@@ -350,9 +363,9 @@ class SuccessorGenerator:
 
         Nothing is appended if the budget for that fault is exhausted.
         """
-        budget = self.step_cache.spend_fault(parts[self.budget], fault)
+        budget = self.step_cache.spend_fault_budget(parts[self.budget], fault)
         if budget >= 0:
-            self._add_change(
+            self._add_state_change(
                 changes, parts, [*parts[: self.budget], budget], (description, NO_OUTPUTS), True
             )
 
@@ -361,16 +374,16 @@ class SuccessorGenerator:
     ) -> None:
         position = NODES + self.participants.messages.items[message_id].index
         if self.step_cache.nodes.items[parts[position]].machine is None:
-            self._add_change(
+            self._add_state_change(
                 changes, parts, list(parts), (("nobody is there", message_id), NO_OUTPUTS), False
             )
             return
         model_id, label = self.step_cache.deliver_to_node(parts[position], message_id)
         after = list(parts)
         after[position] = model_id
-        self._add_change(changes, parts, after, label, False)
+        self._add_state_change(changes, parts, after, label, False)
         if duplicate_budget >= 0:
-            self._add_change(
+            self._add_state_change(
                 changes,
                 parts,
                 [*after[: self.budget], duplicate_budget],
@@ -388,7 +401,7 @@ class SuccessorGenerator:
             self._add_directory_step(changes, parts, step, parts[self.budget], False)
             if duplicate_budget >= 0:
                 after = [step[0], *parts[DEPOSED : self.budget], duplicate_budget]
-                self._add_change(
+                self._add_state_change(
                     changes,
                     parts,
                     after,
@@ -396,7 +409,7 @@ class SuccessorGenerator:
                     True,
                     (message_id,),
                 )
-            crash = step_cache.spend_fault(parts[self.budget], "crash_directory")
+            crash = step_cache.spend_fault_budget(parts[self.budget], "crash_directory")
             if crash >= 0 and step[2]:
                 self._add_directory_crash(
                     changes,
@@ -409,18 +422,20 @@ class SuccessorGenerator:
         if step_cache.directories.items[parts[DEPOSED]].messages_left:
             model_id, label, _ = step_cache.deliver_to_directory(parts[DEPOSED], message_id)
             self.deposed_has_sent |= label[1] != NO_OUTPUTS
-            self._add_change(changes, parts, [parts[DIR], model_id, *parts[STORE:]], label, False)
+            self._add_state_change(
+                changes, parts, [parts[DIR], model_id, *parts[STORE:]], label, False
+            )
 
     def _add_directory_step(
         self, changes: list[Change], parts: State, step: DirectoryStep, budget: int, fault: bool
     ) -> None:
         """Append a directory step, and a variant that crashes between commit and send."""
         model_id, label, persisted = step
-        self._add_change(
+        self._add_state_change(
             changes, parts, [model_id, *parts[DEPOSED : self.budget], budget], label, fault
         )
         crash = (
-            self.step_cache.spend_fault(budget, "crash_directory")
+            self.step_cache.spend_fault_budget(budget, "crash_directory")
             if persisted and not self.file.pipelined
             else -1
         )
@@ -439,7 +454,7 @@ class SuccessorGenerator:
         description: tuple[Any, ...],
     ) -> None:
         crashed = self.step_cache.crash_directory(model_id, committed)
-        self._add_change(
+        self._add_state_change(
             changes,
             parts,
             [crashed, *parts[DEPOSED : self.budget], budget],
@@ -447,17 +462,17 @@ class SuccessorGenerator:
             True,
         )
 
-    def _directory_changes(self, parts: State, idle: bool, wanted: str) -> list[Change]:
+    def _compute_directory_changes(self, parts: State, idle: bool, wanted: str) -> list[Change]:
         changes: list[Change] = []
         step_cache = self.step_cache
         if step_cache.directories.items[parts[DIR]].machine is None:
             model_id, label, _ = step_cache.restart_directory(parts[DIR])
-            self._add_change(changes, parts, [model_id, *parts[DEPOSED:]], label, False)
+            self._add_state_change(changes, parts, [model_id, *parts[DEPOSED:]], label, False)
             return changes
-        for action in step_cache.directory_actions(parts[DIR]):
+        for action in step_cache.list_directory_actions(parts[DIR]):
             needs_repair = bool(wanted) and action.subject == wanted
-            budget, fault = self._charge_budget(
-                parts[self.budget], self._action_trigger(parts, action), idle, needs_repair
+            budget, fault = self._charge_fault_budget(
+                parts[self.budget], self._choose_action_trigger(parts, action), idle, needs_repair
             )
             if budget < 0:
                 continue
@@ -466,10 +481,10 @@ class SuccessorGenerator:
                 self._add_directory_step(changes, parts, step, budget, fault)
         self._add_directory_faults(changes, parts)
         if parts[DEPOSED] != step_cache.no_directory:
-            self._add_deposed_changes(changes, parts)
+            self._add_superseded_directory_steps(changes, parts)
         return changes
 
-    def _action_trigger(self, parts: State, action: directory_model.DirectoryAction) -> str:
+    def _choose_action_trigger(self, parts: State, action: directory_model.DirectoryAction) -> str:
         """Return the condition under which a directory action can run in this state.
 
         The expiry of a dead client's session, or of a dead node's lease, does not count as a fault.
@@ -496,31 +511,31 @@ class SuccessorGenerator:
 
     def _add_directory_faults(self, changes: list[Change], parts: State) -> None:
         step_cache = self.step_cache
-        crash = step_cache.spend_fault(parts[self.budget], "crash_directory")
+        crash = step_cache.spend_fault_budget(parts[self.budget], "crash_directory")
         if crash >= 0:
             self._add_directory_crash(
                 changes, parts, parts[DIR], False, crash, ("crash", "directory")
             )
-            if step_cache.directories.items[parts[DIR]].held:
+            if step_cache.directories.items[parts[DIR]].uncommitted:
                 self.seen_kinds.add((CRASH_DURING_COMMIT, True))
                 self._add_directory_crash(
                     changes, parts, parts[DIR], True, crash, ("crash after the commit", "directory")
                 )
-        depose = step_cache.spend_fault(parts[self.budget], "depose")
+        depose = step_cache.spend_fault_budget(parts[self.budget], "depose")
         if depose >= 0 and parts[DEPOSED] == step_cache.no_directory:
             old, new, label = step_cache.depose_directory(parts[DIR])
-            self._add_change(
+            self._add_state_change(
                 changes, parts, [new, old, *parts[STORE : self.budget], depose], label, True
             )
 
-    def _add_deposed_changes(self, changes: list[Change], parts: State) -> None:
+    def _add_superseded_directory_steps(self, changes: list[Change], parts: State) -> None:
         """Append the steps of a deposed directory: a tick, and its eventual exit."""
-        for action in self.step_cache.directory_actions(parts[DEPOSED]):
+        for action in self.step_cache.list_directory_actions(parts[DEPOSED]):
             if action.label[0] == "tick":
                 model_id, (_, outputs), _ = self.step_cache.run_directory_action(action)
                 if model_id != parts[DEPOSED] or outputs != NO_OUTPUTS:
                     self.deposed_has_sent |= outputs != NO_OUTPUTS
-                    self._add_change(
+                    self._add_state_change(
                         changes,
                         parts,
                         [parts[DIR], model_id, *parts[STORE:]],
@@ -528,22 +543,22 @@ class SuccessorGenerator:
                         False,
                     )
         ended = [parts[DIR], self.step_cache.no_directory, *parts[STORE:]]
-        self._add_change(
+        self._add_state_change(
             changes, parts, ended, (("the deposed directory ends",), NO_OUTPUTS), False
         )
 
-    def _node_changes(
+    def _compute_node_changes(
         self, parts: State, position: int, idle: bool, needs_repair: bool
     ) -> list[Change]:
         changes: list[Change] = []
         step_cache = self.step_cache
-        for action in step_cache.node_actions(parts[position], parts[STORE]):
+        for action in step_cache.list_node_actions(parts[position], parts[STORE]):
             if (
                 action.dead_client >= 0
                 and step_cache.clients.items[parts[self.clients + action.dead_client]].alive
             ):
                 continue
-            budget, fault = self._charge_budget(
+            budget, fault = self._charge_fault_budget(
                 parts[self.budget], action.trigger, idle, needs_repair
             )
             if budget < 0:
@@ -553,7 +568,7 @@ class SuccessorGenerator:
                 continue
             after = list(parts)
             after[position], after[STORE], after[self.budget] = model_id, store, budget
-            self._add_change(changes, parts, after, label, fault)
+            self._add_state_change(changes, parts, after, label, fault)
         return changes
 
 
@@ -582,11 +597,13 @@ class ResponseDelivery:
             fault,
             label,
         )
-        self.budget_after_drop = generator.step_cache.spend_fault(budget, "drop")
+        self.budget_after_drop = generator.step_cache.spend_fault_budget(budget, "drop")
         self.drop_delta = (
             self.budget_after_drop - budget << generator.layout.shifts[generator.budget]
         )
-        self.mask = generator.layout.mask({generator.clients + index for index, _ in label[1][1]})
+        self.mask = generator.layout.mask_for_fields(
+            {generator.clients + index for index, _ in label[1][1]}
+        )
         self.cached_changes: dict[int, list[Change]] = {}
 
     def changes_for(self, packed_parts: int) -> list[Change]:

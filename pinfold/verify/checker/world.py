@@ -42,7 +42,7 @@ from pinfold.verify.checker.participants import (
 )
 from pinfold.verify.checker.scripted_client import ClientModel, parse_script
 from pinfold.verify.checker.step_cache import Label, StepCache
-from pinfold.verify.checker.storage_model import Cells
+from pinfold.verify.checker.storage_model import StoredBlocks
 from pinfold.verify.checker.successors import DEPOSED as DEPOSED
 from pinfold.verify.checker.successors import DIR as DIR
 from pinfold.verify.checker.successors import NODES as NODES
@@ -148,7 +148,7 @@ class PackedWorld:
         self.participants = world.participants
         self.generator = generator = world.generator
         self.successors: Callable[[int], list[PackedSuccessor]] = generator.successors
-        mask = generator.layout.mask
+        mask = generator.layout.mask_for_fields
         self._checks: list[tuple[int, set[int], Callable[[State], None]]] = [
             (mask([DIR, STORE]), set(), self._check_stores),
             (mask([DIR, generator.budget]), set(), self._check_losses),
@@ -161,7 +161,7 @@ class PackedWorld:
                 (
                     mask([position, *range(NODES, generator.clients)]),
                     set(),
-                    self._make_reader_check(position),
+                    self._make_guarded_read_check(position),
                 )
             )
         self._pending_work: dict[int, str] = {}
@@ -229,8 +229,8 @@ class PackedWorld:
 
         return check_client
 
-    def _make_reader_check(self, position: int) -> Callable[[State], None]:
-        def check_reader(parts: State) -> None:
+    def _make_guarded_read_check(self, position: int) -> Callable[[State], None]:
+        def check_guarded_reads(parts: State) -> None:
             model = self.step_cache.clients.items[parts[position]]
             if model.alive and model.guarded_reads:
                 for model_id in parts[NODES : self.generator.clients]:
@@ -238,7 +238,7 @@ class PackedWorld:
                         self.participants, model, self.step_cache.nodes.items[model_id]
                     )
 
-        return check_reader
+        return check_guarded_reads
 
     def why_not_quiescent(self, state: int) -> str:
         if state >> self.generator.top:
@@ -285,7 +285,7 @@ SETUP = "setup"
 class InitialCluster:
     directory: DirectoryModel
     nodes: list[NodeModel]
-    store: Cells
+    store: StoredBlocks
     sessions: list[SessionId]
 
 
@@ -299,7 +299,7 @@ class _SetupRun:
             node_model.make_unstarted_node(participants, index)
             for index in range(len(participants.nodes))
         ]
-        self.store: Cells = {}
+        self.store: StoredBlocks = {}
         self.queue: list[int] = []
         self.received: list[int] = []
         self.steps = 0
@@ -318,8 +318,8 @@ class _SetupRun:
         """Apply a directory step, commit its pending writes, and return the outputs to send."""
         self.directory = step.model
         readies = list(step.readies)
-        if step.model.held:
-            step = directory_model.commit_held_steps(self.participants, step.model)
+        if step.model.uncommitted:
+            step = directory_model.commit_pending_steps(self.participants, step.model)
             self.directory = step.model
             readies += step.readies
         return readies
@@ -343,7 +343,7 @@ class _SetupRun:
             busy_node = next((model for model in self.nodes if model.operations), None)
             if busy_node is None:
                 return
-            actions = node_model.node_actions(self.participants, busy_node, self.store)
+            actions = node_model.iter_node_actions(self.participants, busy_node, self.store)
             self.apply_node_step(
                 next(
                     action
@@ -411,7 +411,7 @@ def _run_setup_script(participants: Participants, setup: _SetupRun) -> None:
     while model.alive:
         action = next(
             each
-            for each in scripted_client.client_actions(participants, script, model)
+            for each in scripted_client.iter_client_actions(participants, script, model)
             if each.trigger == node_model.ANY_TIME
         )
         model = action.model
@@ -435,7 +435,7 @@ def _expire_grace_period(
 
     This keeps retiring copies out of a world's initial state.
     """
-    for action in directory_model.directory_actions(participants, setup.directory):
+    for action in directory_model.iter_directory_actions(participants, setup.directory):
         if action.label[:2] == ("due", "grace over"):
             step = action.execute()
             for ready in setup.commit_directory_step(step):

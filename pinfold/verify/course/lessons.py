@@ -2,7 +2,8 @@
 
 A lesson is an edit of the production code, which the learner makes. `pinfold learn N` then checks
 the lesson's world against the edited code and prints the shortest counterexample.
-`check_broken_copy` makes the edit in a temporary copy, and leaves the learner's files unchanged.
+`check_lesson_in_temp_package` makes the edit in a temporary copy, and leaves the learner's files
+unchanged.
 """
 
 from __future__ import annotations
@@ -182,7 +183,7 @@ def package_folder() -> Path:
     return Path(str(files("pinfold")))
 
 
-def edit_status(lesson: Lesson) -> tuple[str, int]:
+def detect_edit_status(lesson: Lesson) -> tuple[str, int]:
     """Return the status of a lesson's code, and the line of its edit (0 if unknown).
 
     The status is "whole" (original), "broken" (the lesson's edit) or "changed" (another edit).
@@ -234,12 +235,12 @@ print(json.dumps([asdict(check_lesson_world(world)) for world in sys.argv[1:]]))
 """
 
 
-def check_broken_copy(lesson: Lesson) -> list[LessonResult]:
+def check_lesson_in_temp_package(lesson: Lesson) -> list[LessonResult]:
     """Check a lesson's worlds against a temporary copy of the package that has the lesson's bug.
 
     Raises `WorldError` if the lesson's file is already modified or the copy fails to run.
     """
-    if edit_status(lesson)[0] != "whole":
+    if detect_edit_status(lesson)[0] != "whole":
         raise WorldError(
             f"{lesson.file} is already modified: restore it first (`git checkout {lesson.file}`)"
         )

@@ -128,14 +128,14 @@ class ShelfWorld:
             for request in SCRIPT[done : done + 1]:
                 steps.append(
                     (
-                        self._after_request(state, index, Ask(client, request)),
+                        self._apply_request(state, index, Ask(client, request)),
                         False,
                         ((f"{client} asks: {request}",), ()),
                     )
                 )
                 if state.cuts:
                     cut = evolve(
-                        self._after_request(state, index, Ask(client, request), cut=True),
+                        self._apply_request(state, index, Ask(client, request), cut=True),
                         cuts=state.cuts - 1,
                     )
                     steps.append(
@@ -152,7 +152,7 @@ class ShelfWorld:
                     steps.append((after, True, ((f"{client}'s old `{request}` comes again",), ())))
         return steps
 
-    def _after_request(
+    def _apply_request(
         self, state: ShelfState, index: int, ask: Ask, cut: bool = False
     ) -> ShelfState:
         """Return the state after a request. The client advances only if it receives `yes`."""

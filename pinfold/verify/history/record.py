@@ -185,9 +185,13 @@ class _RecordingClient:
         for send in ready.send:
             message = send.message
             if isinstance(message, commands.Command):
-                self._recorder.promised.update(dict.fromkeys(_promise_tokens(message), timestamp))
+                self._recorder.promised.update(
+                    dict.fromkeys(_list_notification_tokens(message), timestamp)
+                )
                 key: tuple[Any, ...] = (int(message.session), message.sequence)
-                self._recorder.on_request(key, list(_command_ops(self._client, message, timestamp)))
+                self._recorder.on_request(
+                    key, list(_make_command_ops(self._client, message, timestamp))
+                )
             elif type(message) in OP_NAMES:
                 key = (message.token,)
                 # A `Create` can request a notification, which the directory may send before the
@@ -196,19 +200,23 @@ class _RecordingClient:
                 since = self._recorder.promised.get(message.token, timestamp)
                 self._recorder.on_request(
                     key,
-                    [_query_op(self._client, message, since, int(self._machine.state.session.id))],
+                    [
+                        _make_query_op(
+                            self._client, message, since, int(self._machine.state.session.id)
+                        )
+                    ],
                 )
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._machine, name)
 
 
-def _promise_tokens(command: commands.Command) -> list[str]:
+def _list_notification_tokens(command: commands.Command) -> list[str]:
     items = command.body.items if isinstance(command.body, commands.Batch) else (command.body,)
     return [body.promise for body in items if isinstance(body, commands.Create) and body.promise]
 
 
-def _command_ops(client: str, command: commands.Command, timestamp: int) -> Iterator[Op]:
+def _make_command_ops(client: str, command: commands.Command, timestamp: int) -> Iterator[Op]:
     items = command.body.items if isinstance(command.body, commands.Batch) else (command.body,)
     ordinal = 0
     for body in items:
@@ -229,7 +237,7 @@ def _command_ops(client: str, command: commands.Command, timestamp: int) -> Iter
         ordinal += len(body.groups) if isinstance(body, commands.PinPrefix) else 1
 
 
-def _query_op(client: str, message: Any, timestamp: int, session: int) -> Op:
+def _make_query_op(client: str, message: Any, timestamp: int, session: int) -> Op:
     return Op(
         client,
         OP_NAMES[type(message)],

@@ -41,7 +41,7 @@ def reports_of_any_incarnation(patcher: Patcher) -> None:
 @declare_mutant("holds", "Holds; HOLD-2", "holds remain after their session ends")
 def holds_outlive_sessions(patcher: Patcher) -> None:
     patcher.replace_function(holds.release_session_holds, lambda ctx, owner, taker=0: 0)
-    patcher.replace_function(holds.release_owner_holds, lambda ctx, owner: 0)
+    patcher.replace_function(holds.start_releasing_holds, lambda ctx, owner: 0)
 
 
 @declare_mutant(
@@ -79,12 +79,14 @@ def evicts_ignore_pins(patcher: Patcher) -> None:
     "holds", "Holds; HOLD-1", "sealing a write cancels the eviction that was waiting for it"
 )
 def seals_forget_evicts(patcher: Patcher) -> None:
-    def seal_and_clear_leaving(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+    def seal_and_cancel_eviction(
+        group: Group, copy: Copy, facts: Facts
+    ) -> tuple[Group, Copy | None]:
         after, new_copy = original(group, copy, facts)
         return evolve(after, leaving=False), new_copy
 
     original = transitions.seal_write
-    patcher.replace_body(original, seal_and_clear_leaving)
+    patcher.replace_transition_body(original, seal_and_cancel_eviction)
 
 
 @declare_mutant("holds", "Holds; HOLD-1", "a referenced group can be evicted")
@@ -129,13 +131,13 @@ def source_goes_at_the_commit(patcher: Patcher) -> None:
             else other
         )
 
-    patcher.replace_body(transitions.retire_authority, free_source_immediately)
+    patcher.replace_transition_body(transitions.retire_authoritative_copy, free_source_immediately)
 
 
 @declare_mutant("move", "Migration; COPY-2", "the source stays authoritative after the commit")
 def two_owners(patcher: Patcher) -> None:
-    patcher.replace_body(
-        transitions.retire_authority, lambda group, copy, other, held, facts: other
+    patcher.replace_transition_body(
+        transitions.retire_authoritative_copy, lambda group, copy, other, held, facts: other
     )
 
 
@@ -176,7 +178,7 @@ def last_bytes_go(patcher: Patcher) -> None:
 def retired_are_no_heirs(patcher: Patcher) -> None:
     original = ledger.gather_facts
 
-    def gather_without_retiring_candidate(
+    def gather_facts_ignoring_retiring(
         ctx: StepContext, group: Group, copy: Copy, **overrides: Any
     ) -> Facts:
         facts = original(ctx, group, copy, **overrides)
@@ -185,7 +187,7 @@ def retired_are_no_heirs(patcher: Patcher) -> None:
             facts.promote, facts.promote_store = NO_COPY, False
         return facts
 
-    patcher.replace_function(original, gather_without_retiring_candidate)
+    patcher.replace_function(original, gather_facts_ignoring_retiring)
 
 
 @declare_mutant("move", "Migration; OWN-1", "aborting a move does not raise the epoch")
@@ -195,7 +197,7 @@ def aborts_keep_the_epoch(patcher: Patcher) -> None:
         after.epoch = group.epoch
         return after, new_copy
 
-    patcher.replace_body(transitions.abort_move, abort_keeping_epoch)
+    patcher.replace_transition_body(transitions.abort_move, abort_keeping_epoch)
 
 
 @declare_mutant(
@@ -207,7 +209,7 @@ def lost_source_ends_the_move(patcher: Patcher) -> None:
     def remove_source_and_abort(
         group: Group, copy: Copy, facts: Facts
     ) -> tuple[Group, Copy | None]:
-        after, new_copy = transitions.remove_authority(group, copy, facts)
+        after, new_copy = transitions.remove_authoritative_copy(group, copy, facts)
         if after.target != NO_COPY:
             after.state, after.target, after.reason = State.EVICTING, NO_COPY, Reason.LOST
         return after, new_copy
@@ -215,10 +217,10 @@ def lost_source_ends_the_move(patcher: Patcher) -> None:
     def supersede_other_copies(
         group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
     ) -> Copy | None:
-        return transitions.supersede_others(group, copy, other, held, facts)
+        return transitions.supersede_other_copy(group, copy, other, held, facts)
 
-    patcher.replace_body(transitions.remove_authority, remove_source_and_abort)
-    patcher.replace_body(transitions.promote_after_loss, supersede_other_copies)
+    patcher.replace_transition_body(transitions.remove_authoritative_copy, remove_source_and_abort)
+    patcher.replace_transition_body(transitions.promote_after_loss, supersede_other_copies)
 
 
 @declare_mutant(
@@ -230,7 +232,7 @@ def space_back_at_the_abort(patcher: Patcher) -> None:
     def abort_and_drop_target(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
         return transitions.abort_move(group, copy, facts)[0], None
 
-    patcher.replace_body(transitions.abort_move, abort_and_drop_target)
+    patcher.replace_transition_body(transitions.abort_move, abort_and_drop_target)
 
 
 @declare_mutant(
@@ -239,7 +241,7 @@ def space_back_at_the_abort(patcher: Patcher) -> None:
 def freeing_takes_no_room(patcher: Patcher) -> None:
     original = capacity.has_capacity
 
-    def has_capacity_ignoring_freeing(ctx: StepContext, place: Any, slots: int) -> bool:
+    def has_capacity_ignoring_freeing_copies(ctx: StepContext, place: Any, slots: int) -> bool:
         state = ctx.state
         freeing = sum(
             copy.slots
@@ -249,7 +251,7 @@ def freeing_takes_no_room(patcher: Patcher) -> None:
         )
         return original(ctx, place, slots - freeing)
 
-    patcher.replace_function(original, has_capacity_ignoring_freeing)
+    patcher.replace_function(original, has_capacity_ignoring_freeing_copies)
 
 
 @declare_mutant(
@@ -352,9 +354,9 @@ def speaks_before_the_commit(patcher: Patcher) -> None:
         participants: Any, model: directory_model.DirectoryModel, event: Any, prepared: Any = None
     ) -> Any:
         step = original(participants, model, event, prepared)
-        if not step.model.held or step.model.held == model.held:
+        if not step.model.uncommitted or step.model.uncommitted == model.uncommitted:
             return step
-        *before, last = step.model.held
+        *before, last = step.model.uncommitted
         held = (*before, Ready(last.persist))
         next_model = directory_model.DirectoryModel(step.model.machine, step.model.tables, held)
         return directory_model.DirectoryResult(next_model, (last,), step.persisted)
@@ -468,8 +470,8 @@ def lapse_keeps_what_was_coming(patcher: Patcher) -> None:
     "an absent copy stays authoritative after its group is recreated",
 )
 def recreated_owner_stays(patcher: Patcher) -> None:
-    patcher.replace_body(
-        transitions.supersede_others, lambda group, copy, other, held, facts: other
+    patcher.replace_transition_body(
+        transitions.supersede_other_copy, lambda group, copy, other, held, facts: other
     )
 
 
@@ -512,4 +514,4 @@ def newer_copies_are_freed(patcher: Patcher) -> None:
     "restore", "Directory restart and restore; EPOCH-1", "revisions are reused after a restore"
 )
 def numbers_come_again(patcher: Patcher) -> None:
-    patcher.replace_function(restoration.beyond, lambda seconds: 1)
+    patcher.replace_function(restoration.revision_bound_at, lambda seconds: 1)

@@ -40,7 +40,7 @@ def late_answers_keep_their_holds(patcher: Patcher) -> None:
     "loop",
     "Guards; LENT-1",
     "a cancelled call returns while still using its buffer",
-    tests=("test_cancelled_call_ends_when_loop_confirms",),
+    tests=("test_cancelled_future_is_done_only_after_the_next_loop_iteration",),
 )
 def cancelled_calls_are_over_at_once(patcher: Patcher) -> None:
     cancel, confirm_cancel = client.CallFuture.cancel, client.CallFuture.confirm_cancel
@@ -63,7 +63,7 @@ def cancelled_calls_are_over_at_once(patcher: Patcher) -> None:
     "loop",
     "Directory restart and restore; DUR-1",
     "a failed commit is treated as successful",
-    tests=("test_driver_retries_definitely_failed_commit",),
+    tests=("test_driver_retries_commit_that_is_known_to_have_failed",),
 )
 def a_refused_commit_counts_as_done(patcher: Patcher) -> None:
     original = Driver._commit_writes
@@ -83,13 +83,13 @@ def a_refused_commit_counts_as_done(patcher: Patcher) -> None:
     tests=("test_node_refuses_a_missing_or_foreign_data_folder",),
 )
 def any_disk_will_do(patcher: Patcher) -> None:
-    original = node.NodeLoop._claim_folders
+    original = node.NodeLoop._claim_data_folders
 
     def claim_ignoring_errors(self: node.NodeLoop, response: Any) -> None:
         with suppress(TierError):
             original(self, response)
 
-    patcher.replace_attribute(node.NodeLoop, "_claim_folders", claim_ignoring_errors)
+    patcher.replace_attribute(node.NodeLoop, "_claim_data_folders", claim_ignoring_errors)
 
 
 @declare_mutant(
@@ -111,7 +111,7 @@ def ceilings_count_before_they_are_there(patcher: Patcher) -> None:
     "loop",
     "Directory restart and restore; COPY-2",
     "an in-memory directory restarts without recovering its metadata",
-    tests=("test_ceiling_store_loads_as_empty_restore",),
+    tests=("test_ceiling_store_loads_as_restored_metadata_without_groups",),
 )
 def nothing_is_taken_in(patcher: Patcher) -> None:
     original = CeilingStore.scan

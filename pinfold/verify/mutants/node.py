@@ -32,7 +32,7 @@ def _accept_order(ctx: StepContext, order: Order) -> bool:
     "fencing", "Fencing; Delayed inventory; FENCE-1", "a node accepts duplicate and delayed orders"
 )
 def orders_under_any_number(patcher: Patcher) -> None:
-    def accept_any_number(ctx: StepContext, order: Order) -> bool:
+    def accept_any_order_number(ctx: StepContext, order: Order) -> bool:
         link = ctx.state.links[order.shard]
         return (
             not ctx.state.fenced
@@ -40,7 +40,7 @@ def orders_under_any_number(patcher: Patcher) -> None:
             and _accept_order(ctx, order)
         )
 
-    patcher.replace_function(registration.try_accept_order, accept_any_number)
+    patcher.replace_function(registration.try_accept_order, accept_any_order_number)
 
 
 @declare_mutant("fencing", "Fencing; FENCE-1", "a node accepts orders for another incarnation")
@@ -57,20 +57,22 @@ def orders_of_any_incarnation(patcher: Patcher) -> None:
     "fencing", "Fencing; LIVE-1", "after a directory restart, a node drops the new term's orders"
 )
 def orders_compared_without_term(patcher: Patcher) -> None:
-    def accept_by_number_only(ctx: StepContext, order: Order) -> bool:
+    def accept_order_ignoring_term(ctx: StepContext, order: Order) -> bool:
         link = ctx.state.links[order.shard]
         if ctx.state.fenced or order.incarnation != link.incarnation or order.number <= link.number:
             return False
         ctx.state.links[order.shard] = evolve(link, number=order.number)
         return True
 
-    def adopt_keeping_number(ctx: StepContext, link: Any, term: int, incarnation: int) -> None:
+    def register_keeping_order_number(
+        ctx: StepContext, link: Any, term: int, incarnation: int
+    ) -> None:
         if (term, incarnation) != (link.term, link.incarnation):
             ctx.state.links[link.shard] = evolve(link, term=term, incarnation=incarnation)
             ctx.inventories_due[link.shard] = None
 
-    patcher.replace_function(registration.try_accept_order, accept_by_number_only)
-    patcher.replace_function(registration.adopt_registration, adopt_keeping_number)
+    patcher.replace_function(registration.try_accept_order, accept_order_ignoring_term)
+    patcher.replace_function(registration.adopt_registration, register_keeping_order_number)
 
 
 @declare_mutant(
@@ -86,13 +88,13 @@ def free_ignores_guards(patcher: Patcher) -> None:
             return
         for place in copy.places:
             if place.stage is Stage.RETIRING:
-                copy = ctx.update_place(copy, evolve(place, stage=Stage.RELEASING))
+                copy = ctx.update_instance(copy, evolve(place, stage=Stage.RELEASING))
                 freeing.submit_release(ctx, copy_id, place.instance)
         if not copy.places and copy.condition is Condition.FREEING:
             del ctx.state.copies[copy_id]
             ctx.report_fact(Freed(copy_id), copy_id.shard)
 
-    patcher.replace_function(freeing.reclaim_unguarded, reclaim_despite_guards)
+    patcher.replace_function(freeing.release_unguarded_instances, reclaim_despite_guards)
 
 
 @declare_mutant(
@@ -111,14 +113,14 @@ def guards_end_with_the_lease(patcher: Patcher) -> None:
 
 @declare_mutant("guards", "Guards; LIVE-1", "a node keeps the guards of a process that has exited")
 def exits_are_not_noticed(patcher: Patcher) -> None:
-    patcher.replace_function(guards.on_owner_gone, lambda ctx, event: ctx.ignore_event())
+    patcher.replace_function(guards.on_guard_holder_gone, lambda ctx, event: ctx.ignore_event())
 
 
 @declare_mutant("guards", "Guards; ANSWER-1", "a repeated Acquire gets a second guard")
 def acquires_are_not_remembered(patcher: Patcher) -> None:
     def acquire_forgetting_token(ctx: StepContext, request: requests.Acquire) -> None:
         ctx.state.guard_by_token.pop((request.client, request.token), None)
-        guards.on_acquire(ctx, request)
+        guards.on_acquire_guard(ctx, request)
 
     patcher.replace_entry(node.HANDLERS, requests.Acquire, acquire_forgetting_token)
 
@@ -129,7 +131,7 @@ def acquires_are_not_remembered(patcher: Patcher) -> None:
     "a read in progress takes no guard, so its copy can be freed",
 )
 def loads_are_no_guards(patcher: Patcher) -> None:
-    begin = StepContext.begin_op
+    begin = StepContext.begin_storage_op
 
     def begin_load_unguarded(self: StepContext, kind: OpKind, *args: Any, **kwargs: Any) -> int:
         return (
@@ -138,7 +140,7 @@ def loads_are_no_guards(patcher: Patcher) -> None:
             else begin(self, kind, *args, **kwargs)
         )
 
-    patcher.replace_attribute(StepContext, "begin_op", begin_load_unguarded)
+    patcher.replace_attribute(StepContext, "begin_storage_op", begin_load_unguarded)
 
 
 @declare_mutant(
@@ -150,7 +152,7 @@ def loads_are_no_guards(patcher: Patcher) -> None:
 def seals_without_looking(patcher: Patcher) -> None:
     verify = node_io.start_verification
 
-    def seal_unverified(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
+    def seal_without_verifying(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
         if copy.pending_seal is None:
             verify(ctx, copy, manifest)
             return
@@ -163,7 +165,7 @@ def seals_without_looking(patcher: Patcher) -> None:
             copy.id,
         )
 
-    patcher.replace_function(verify, seal_unverified)
+    patcher.replace_function(verify, seal_without_verifying)
 
 
 @declare_mutant(
@@ -172,7 +174,7 @@ def seals_without_looking(patcher: Patcher) -> None:
 def done_without_looking(patcher: Patcher) -> None:
     verify = node_io.start_verification
 
-    def complete_unverified(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
+    def complete_fetch_without_verifying(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
         job = ctx.state.jobs.get(copy.id)
         if job is None:
             verify(ctx, copy, manifest)
@@ -180,7 +182,7 @@ def done_without_looking(patcher: Patcher) -> None:
         node_io.mark_verified(ctx, copy, manifest)
         copy_jobs._complete_copy_job(ctx, job)
 
-    patcher.replace_function(verify, complete_unverified)
+    patcher.replace_function(verify, complete_fetch_without_verifying)
 
 
 @declare_mutant(
@@ -207,7 +209,7 @@ def slots_back_before_release(patcher: Patcher) -> None:
     release = freeing.submit_release
 
     def release_without_waiting(ctx: StepContext, copy_id: CopyId, instance: Instance) -> None:
-        job = ctx.begin_op(OpKind.RELEASE, copy_id, instance.tier)
+        job = ctx.begin_storage_op(OpKind.RELEASE, copy_id, instance.tier)
         ctx.submit_io(ReleaseInstance(job, instance))
         operation = ctx.state.ops.pop(job)
         freeing.on_instance_released(

@@ -97,7 +97,7 @@ class Patcher:
 
         self.replace_transitions(with_precondition_disabled)
 
-    def replace_body(self, old: Callable[..., Any], new: Callable[..., Any]) -> None:
+    def replace_transition_body(self, old: Callable[..., Any], new: Callable[..., Any]) -> None:
         """Replace a function in every transition that has it in the field "body" or "others"."""
 
         def with_new_body(transition: Transition) -> Transition:

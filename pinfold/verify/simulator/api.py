@@ -191,11 +191,11 @@ def make_plan(
     if profile not in PROFILES:
         raise BadRun(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
     with register_custom_faults(options.get("faults")):
-        steps = None if actions is None else [_parse_action(each) for each in actions]
+        steps = None if actions is None else [_parse_action_json(each) for each in actions]
     return RunPlan(seed, PROFILES[profile], actions=steps, **options)
 
 
-def _parse_action(action: Any) -> Step:
+def _parse_action_json(action: Any) -> Step:
     match action:
         case [str(name), [*numbers]] if name in ACTIONS:
             pools = argument_ranges(ACTIONS[name])
@@ -436,8 +436,8 @@ def sum_results(outcomes: Sequence[SimulationResult]) -> RunTotals:
             for name, count in counts.items():
                 sums[name] = sums.get(name, 0) + count
         coverage.merge(Coverage(set(outcome.rows_taken), set(outcome.checks_refused)))
-    total.rows_never_taken = coverage.untaken_transitions()
-    total.checks_never_refused = coverage.unfailed_preconditions()
+    total.rows_never_taken = coverage.list_uncovered_transitions()
+    total.checks_never_refused = coverage.list_uncovered_preconditions()
     return total
 
 

@@ -103,15 +103,15 @@ def _select_link(run: Run, node: int, kind: int, peer: int) -> tuple[str, str]:
 
 def _partition_link(run: Run, first: str, second: str, length: int, one_way: bool = False) -> None:
     run.world.counts.note("partitions one way" if one_way else "partitions")
-    run.world.wire.cut(first, second, one_way=one_way)
-    _schedule_recovery(run, length, lambda: run.world.wire.heal(first, second))
+    run.world.wire.partition_peers(first, second, one_way=one_way)
+    _schedule_recovery(run, length, lambda: run.world.wire.heal_partition(first, second))
 
 
 def hold(run: Run, node: int, kind: int, peer: int, length: int) -> None:
     """Delay a link's messages in both directions for a while, then deliver them all at once."""
     first, second = _select_link(run, node, kind, peer)
     run.world.counts.note("links that kept everything for a while")
-    run.world.wire.hold(
+    run.world.wire.delay_messages(
         first, second, run.world.now + run.world.shape.ms(FAULT_DURATIONS_MS[length])
     )
 
@@ -299,7 +299,7 @@ def shell(run: Run, flag: int, group: int, kind: int, length: int) -> None:
                 else None
             ),
         )
-    _schedule_recovery(run, min(length + 1, 7), lambda: run.kill_sibling(name))
+    _schedule_recovery(run, min(length + 1, 7), lambda: run.kill_sibling_client(name))
 
 
 def dies_speaking(run: Run, kind: int, node: int, which: int, length: int) -> None:

@@ -208,8 +208,8 @@ class Run:
         """The history checker's verdict, or None until the history is checked."""
         self.world = World(shape, self.on_reply, Trace((spec.group for spec in SPECS), trace_tail))
         self.world.on_blank_start = self.on_metadata_restored
-        self.world.on_durable = self._record_durable_decisions
-        self.world.on_message[ENGINE] = self.on_guard
+        self.world.on_durable = self._record_durable_changes
+        self.world.on_message[ENGINE] = self.on_guard_granted
         self.engine = self.world.wire.port(ENGINE)
         self.world.on_message[BURST_CLIENT] = lambda _: None
         self.burst_port = self.world.wire.port(BURST_CLIENT)
@@ -218,7 +218,7 @@ class Run:
 
         `client/b` inherits their holds, because it has the same session name.
         """
-        self.world.checks += [self.track_decisions, self.check_guarded_data]
+        self.world.checks += [self.track_group_changes, self.check_guarded_data]
 
     def start(self) -> None:
         """Start all processes. Most nodes have registered by the time the clients start."""
@@ -282,24 +282,24 @@ class Run:
                 # This copy is newer than that one, so it is not stale (see "Directory restart and
                 # restore" in protocol.md).
                 continue
-            if 0 <= self._last_seal_index(group, copy.manifest) < newest_seen:
+            if 0 <= self._find_last_manifest_index(group, copy.manifest) < newest_seen:
                 raise make_violation(
                     "LIN-1",
                     f"{client} may read {copy_id} of g{GROUP_NUMBERS[group]}, and has seen a newer "
                     "content",
                 )
 
-    def _last_seal_index(self, group: GroupId, sealed: bytes) -> int:
+    def _find_last_manifest_index(self, group: GroupId, sealed: bytes) -> int:
         """Return a manifest's last index among the group's sealed manifests, or -1 if none."""
         return max(
             (index for index, each in enumerate(self.sealed[group]) if each == sealed), default=-1
         )
 
-    def _record_seen_seal(self, call: PendingCall, group: GroupId, sealed: bytes) -> None:
+    def _record_seen_content(self, call: PendingCall, group: GroupId, sealed: bytes) -> None:
         """Record that the calling client has seen the content with this manifest."""
         key = call.client, call.incarnation, group
         self.newest_seen_seal[key] = max(
-            self.newest_seen_seal.get(key, 0), self._last_seal_index(group, sealed)
+            self.newest_seen_seal.get(key, 0), self._find_last_manifest_index(group, sealed)
         )
 
     def cancel_call(self, number: int) -> None:
@@ -347,7 +347,7 @@ class Run:
         for held in [held for holds in self.held.values() for held in holds.values()]:
             held.releasing = True
 
-    def kill_sibling(self, name: str) -> None:
+    def kill_sibling_client(self, name: str) -> None:
         """Crash one of the `SIBLING_CLIENTS`, leaving its session open, and drop its calls."""
         if name not in self.world.members:
             return
@@ -367,7 +367,7 @@ class Run:
         return f"engine.{self.tokens}"
 
     def on_reply(self, client: str, number: int, outcome: Any) -> None:
-        self.track_decisions()
+        self.track_group_changes()
         self.futures.pop(number, None)
         call = self.pending.pop(number, None)
         if call is None:
@@ -419,7 +419,7 @@ class Run:
                 if (
                     held is not None
                     and reason != "HoldLost"
-                    and not self._may_have_ended(call, held)
+                    and not self._may_hold_have_ended(call, held)
                 ):
                     raise make_violation(
                         "HOLD-1",
@@ -427,7 +427,7 @@ class Run:
                     )
                 self.held[call.client].pop(body.hold, None)
 
-    def _may_have_ended(self, call: PendingCall, held: GrantedHold) -> bool:
+    def _may_hold_have_ended(self, call: PendingCall, held: GrantedHold) -> bool:
         """Return whether the hold may have ended: by session end, by loss or by another release."""
         if held.releasing or call.incarnation != self.world.boots[call.client]:
             return True
@@ -550,7 +550,7 @@ class Run:
                 f"g{number} read as {result.data} from {result.route.copy}, sealed was {expected}",
             )
         if isinstance(call.op, GetGroup):
-            last = self._last_seal_index(result.group, result.route.manifest)
+            last = self._find_last_manifest_index(result.group, result.route.manifest)
             if last < 0:
                 raise make_violation(
                     "COPY-1", f"g{number}: version {version} was read and is not sealed"
@@ -560,7 +560,7 @@ class Run:
                     "LIN-1",
                     f"g{number}: read version {version}, which was obsolete when the read began",
                 )
-            self._record_seen_seal(call, result.group, result.route.manifest)
+            self._record_seen_content(call, result.group, result.route.manifest)
         if result.hold is not None:
             self._record_hold(
                 call.client,
@@ -583,14 +583,14 @@ class Run:
                 f"g{GROUP_NUMBERS[done.group]} is reported to exist, but this data was never "
                 "sealed",
             )
-        self._record_seen_seal(call, done.group, put_manifest)
+        self._record_seen_content(call, done.group, put_manifest)
         self.first_copies.setdefault(done.group, done.copy)
         if done.hold is not None:
             self._record_hold(
                 call.client, GrantedHold(done.hold, HoldKind.PIN, done.group, op.request, done.copy)
             )
 
-    def on_guard(self, message: Any) -> None:
+    def on_guard_granted(self, message: Any) -> None:
         """Snapshot the data under a newly granted guard, to check later that it is unchanged."""
         if not isinstance(message, requests.Guarded):
             return
@@ -618,13 +618,13 @@ class Run:
             guarded.address, requests.Let(ENGINE, self.next_token(), guarded.grant.guard)
         )
 
-    def exit_engine(self) -> None:
+    def simulate_engine_exit(self) -> None:
         """Notify every node that the engine's process has exited, as the kernel would."""
         self.guards.clear()
         for process in self.world.nodes():
             process.loop.step(ProcessExited("process:engine"))
 
-    def track_decisions(self) -> None:
+    def track_group_changes(self) -> None:
         """Queue the directory's changes to group records.
 
         Once a change is durable, it is checked for a second owner in the same epoch (OWN-1).
@@ -653,9 +653,9 @@ class Run:
                 self.uncommitted.append(
                     (self.revision, (group.id, group.created, sealed, group.epoch, owner))
                 )
-            self._record_durable_decisions()
+            self._record_durable_changes()
 
-    def _record_durable_decisions(self) -> None:
+    def _record_durable_changes(self) -> None:
         """Add the queued group record changes that have become durable to the reference model.
 
         This must happen right after the commit, because the directory may crash on its next output.
@@ -666,9 +666,9 @@ class Run:
             and self.uncommitted
             and self.uncommitted[0][0] <= durable.meta.revision
         ):
-            self._record_decision(*self.uncommitted.popleft()[1])
+            self._record_group_change(*self.uncommitted.popleft()[1])
 
-    def _record_decision(
+    def _record_group_change(
         self, group: GroupId, created: int, sealed: bytes, epoch: int, owner: Any
     ) -> None:
         # Test for inequality, not for a newer revision: after a metadata restore, an older instance

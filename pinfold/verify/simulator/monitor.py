@@ -12,7 +12,7 @@ from pinfold.core.directory.state import DirectoryState
 from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Tick
-from pinfold.core.node.invariants import check_links_monotonic, check_node
+from pinfold.core.node.invariants import check_fencing_tokens_monotonic, check_node
 from pinfold.verify.simulator.checks import (
     check_lease_expiries,
     check_losses_and_evictions,
@@ -58,7 +58,7 @@ class MonitoredMachine:
                 raise InvariantViolation("ANSWER-1", f"{process.address}: {'; '.join(problems)}")
         else:
             check_node(after, process.machine.config)
-            check_links_monotonic(before, after)
+            check_fencing_tokens_monotonic(before, after)
         check_recorded_copies(world)
         check_responses_retained(world)
         for check in world.checks:

@@ -33,7 +33,7 @@ def quiesce_and_check(run: Run) -> None:
     ms = run.world.shape.ms
     run.world.heal()
     for sibling in SIBLING_CLIENTS:
-        run.kill_sibling(sibling)
+        run.kill_sibling_client(sibling)
     # Let the messages in flight arrive first, because a crashed process's message may still fence a
     # live process.
     run.world.advance(ms(1_000))
@@ -50,7 +50,7 @@ def quiesce_and_check(run: Run) -> None:
     release_all_holds(run)
     _advance_until(run, "all holds are released", _list_unreleased_holds)
     close_sessions(run)
-    _advance_until(run, "nothing is left over", _list_leftovers)
+    _advance_until(run, "nothing is left over", _list_cleanup_blockers)
     _check_metadata_store(run)
     _check_tier_contents(run)
     _check_client_history(run)
@@ -113,14 +113,14 @@ def _list_unreleased_holds(run: Run) -> list[str]:
     directory = _directory_state(run)
     blockers = _list_unfinished_work(run)
     for process in run.world.clients():
-        remaining = directory.held.get(_hold_owner(process), ())
+        remaining = directory.held.get(_get_holder_id(process), ())
         blockers += [
             f"{process.address} released everything but still has {hold}" for hold in remaining
         ]
     return blockers
 
 
-def _list_leftovers(run: Run) -> list[str]:
+def _list_cleanup_blockers(run: Run) -> list[str]:
     directory = _directory_state(run)
     nodes = {
         process.machine.config.name: process.machine.inventory() for process in run.world.nodes()
@@ -166,7 +166,7 @@ def _compare_slot_usage(directory: DirectoryState, node: Any) -> list[str]:
     return []
 
 
-def _hold_owner(process: Any) -> Owner:
+def _get_holder_id(process: Any) -> Owner:
     return process.machine.config.session_name or SessionId(process.machine.state.session.id)
 
 
@@ -174,7 +174,7 @@ def check_holds_agree(run: Run) -> None:
     """Check that callers, clients and the directory agree on all holds (HOLD-1, HOLD-2)."""
     directory = _directory_state(run)
     for process in run.world.clients():
-        machine, client, owner = process.machine, process.address, _hold_owner(process)
+        machine, client, owner = process.machine, process.address, _get_holder_id(process)
         recorded = {hold.id: hold for hold in iter_holds(directory, owner)}
         live = {hold for hold in recorded if not recorded[hold].lost}
         client_holds = set(machine.state.holds)
@@ -229,7 +229,9 @@ def check_pinned_copies_readable(run: Run) -> None:
         for number in [number for number in reads if number in outcomes]:
             client, held = reads.pop(number)
             outcome = outcomes[number]
-            if isinstance(outcome, Done) or not _is_readable(_directory_state(run), run, held):
+            if isinstance(outcome, Done) or not _should_be_readable(
+                _directory_state(run), run, held
+            ):
                 continue
             # `BreakerOpen` and `Unreachable` mean only that the client stopped trying the node, so
             # the read is retried.
@@ -243,13 +245,13 @@ def check_pinned_copies_readable(run: Run) -> None:
     run.world.on_reply = record_reply
     for client in CLIENTS:
         for held in list(run.held[client].values()):
-            if _is_readable(directory, run, held):
+            if _should_be_readable(directory, run, held):
                 start_read(client, held)
     _advance_until(run, "pinned copies are read", poll_reads)
     run.world.on_reply = original_on_reply
 
 
-def _is_readable(directory: DirectoryState, run: Run, held: GrantedHold) -> bool:
+def _should_be_readable(directory: DirectoryState, run: Run, held: GrantedHold) -> bool:
     """Return whether the holder of a pin may rely on the copy's data."""
     hold = {hold.id: hold for hold in iter_holds(directory)}.get(held.hold)
     if held.route is None or not held.route.address or hold is None or hold.lost:
@@ -263,7 +265,7 @@ def release_all_holds(run: Run) -> None:
 
     A release is retried after a temporary refusal.
     """
-    run.exit_engine()
+    run.simulate_engine_exit()
 
     def retry_releases(run: Run) -> list[str]:
         in_flight = {

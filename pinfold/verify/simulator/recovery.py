@@ -46,7 +46,7 @@ def restore_metadata(world: World, backup: SimStore | None) -> None:
     store.reopen()
     store.counts, store.on_commit, store.block_caller = world.counts, int, lambda ms: None
     state = Directory.blank("anew") if backup is None else Directory.load(store.load())
-    beyond = restoration.beyond(world.restores)
+    beyond = restoration.revision_bound_at(world.restores)
     ready = Directory(world.config, state).restore(
         0, beyond, cluster=CLUSTER if backup is None else ""
     )

@@ -446,7 +446,7 @@ class World(VirtualTime):
         else:
             self._on_directory_exit(process, TermEnded(f"it ended with {process.exit_code}"))
 
-    def _scheduled_times(self) -> Iterable[int]:
+    def _iter_scheduled_times(self) -> Iterable[int]:
         if self.wire.next_arrival_ms is not None:
             yield self.wire.next_arrival_ms
         for due_ms, *_ in self.scheduled:
@@ -463,7 +463,7 @@ class World(VirtualTime):
                 callback()
         self.deposed = None
         self.wire.set_all_faults(Faults(delay_ms=(0, 2)))
-        self.wire.heal_all()
+        self.wire.heal_all_partitions()
         self.commit_ms = self.shape.commit_ms
         self.store.clear_faults()
         self.remote.clear_faults()

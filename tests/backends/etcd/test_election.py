@@ -79,7 +79,7 @@ def test_only_election_winner_can_claim_a_term(candidates):
         store.fence(1)
 
 
-def test_valid_election_lease_skips_reading_the_term(candidates):
+def test_term_is_not_read_from_etcd_while_election_lease_is_valid(candidates):
     with (
         EtcdStore(candidates.etcd, KIT_SCHEMA, election=candidates.a) as old,
         EtcdStore(candidates.etcd, KIT_SCHEMA, election=candidates.b) as new,
@@ -106,7 +106,9 @@ def test_leader_tracks_live_standbys_and_drops_dead_ones(candidates):
 
 
 @pytest.mark.parametrize(("nodes", "standbys", "iterations"), [(1, 1, 5), (0, 1, 17), (1, 0, 100)])
-def test_leader_without_input_resigns_for_a_standby(monkeypatch, nodes, standbys, iterations):
+def test_leader_that_receives_no_messages_resigns_if_a_standby_exists(
+    monkeypatch, nodes, standbys, iterations
+):
     loop = Mock(
         **{
             "stats.counts": {},

@@ -267,7 +267,7 @@ def test_deployment_files_and_keys_configure_a_standby(etcd_server, tmp_path):
 
 
 @pytest.mark.nightly
-def test_writes_resume_after_etcd_quota_runbook(tmp_path):
+def test_writes_resume_after_recovery_from_full_etcd_quota(tmp_path):
     """Queries still work while etcd is at its storage quota.
 
     Writes resume after the documented recovery steps: compact, defragment and disarm the alarm.
@@ -284,7 +284,7 @@ def test_writes_resume_after_etcd_quota_runbook(tmp_path):
                 cache.put_cache(make_cache_key(2), [BLOCK])
             cluster.wait_until(lambda: "near its quota" in run_cluster_command(cluster, "status"))
             private_server.run_etcdctl(
-                "compact", "--physical", str(filler.read_view(b"none").revision)
+                "compact", "--physical", str(filler.read_prefix_snapshot(b"none").revision)
             )
             private_server.run_etcdctl("defrag")
             private_server.run_etcdctl("alarm", "disarm")

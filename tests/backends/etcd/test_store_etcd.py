@@ -78,10 +78,10 @@ def commit_record(store, key, value, data=b""):
     return store.commit([("small", key, Small(value, "", data))])
 
 
-def fold_now(store):
+def fold_journal_now(store):
     if store._fold_thread is not None:
         store._fold_thread.join()
-    etcd_journal.fold_journal(store.etcd, store._term_revision)
+    etcd_journal.merge_journal_into_records(store.etcd, store._term_revision)
 
 
 class TestEtcdStore(StoreConformance):
@@ -166,7 +166,7 @@ def test_timed_out_commit_is_applied_exactly_once(etcd_server, applied):
         assert store.load()["small"] == {1: Small(2)}
 
 
-def test_timed_out_commit_after_takeover_is_unknown(etcd_server):
+def test_timed_out_commit_has_unknown_outcome_after_takeover(etcd_server):
     with open_and_claim(etcd_server.client()) as store:
         lose_response(
             store.etcd, lambda send: (send(), commit_record(open_and_claim(store.etcd), 2, 2))
@@ -181,31 +181,33 @@ def test_delayed_journal_fold_requests_change_nothing(etcd_server, monkeypatch):
         monkeypatch.setattr(
             store.etcd, "run_transaction", lambda *request: sent.append(request) or real(*request)
         )
-        fold_now(store)
+        fold_journal_now(store)
         monkeypatch.undo()
         commit_record(store, 1, 2)
-        fold_now(store)
+        fold_journal_now(store)
         assert [real(*request) for request in sent] == [0, 0, 0]
         assert store.load()["small"] == {1: Small(2)}
 
 
-def test_records_over_request_limit_are_folded_cleanly(etcd_server):
+def test_journal_fold_handles_records_over_etcd_request_limit(etcd_server):
     with open_and_claim(etcd_server.client()) as store:
         for size in (3_000_000, 900_000, 10):
             data = os.urandom(size)
             commit_record(store, 1, 1, data)
-            fold_now(store)
+            fold_journal_now(store)
             assert store.load()["small"] == {1: Small(1, "", data)}
-        assert store.etcd.read_view(b"x/") == store.etcd.read_view(b"j/") == {}
+        assert (
+            store.etcd.read_prefix_snapshot(b"x/") == store.etcd.read_prefix_snapshot(b"j/") == {}
+        )
 
 
-def test_large_key_range_is_read_completely_in_slices(etcd_server, monkeypatch):
+def test_scan_split_into_key_ranges_returns_every_key(etcd_server, monkeypatch):
     monkeypatch.setattr(etcd_client, "SPLIT_KEYS", 200)
     keys = sorted({b"", b"\xff", b"\xff\xff", *[os.urandom(2) for _ in range(500)]})
     monkeypatch.setattr(etcd_client, "PAGE_KEYS", 10)
     with open_and_claim(etcd_server.client()) as store:
         store.commit([("small", key, Small(1)) for key in keys])
-        fold_now(store)
+        fold_journal_now(store)
         assert [key for _, key, _ in store.scan()] == keys
 
 
@@ -219,15 +221,15 @@ def test_standby_reloads_only_after_compaction(etcd_server, compacted):
         EtcdStore(leader.etcd, KIT_SCHEMA) as standby,
     ):
         commit_record(leader, 0, 0)
-        standby.update_replica()
+        standby.update_standby_records()
         replica = standby._replica
         for number in (1, 2, 3):
             leader.commit([("small", number - 1, None), ("small", number, Small(number))])
-            fold_now(leader)
+            fold_journal_now(leader)
         commit_record(leader, 4, 4)
         if compacted:
             leader.etcd.call_with_retry(
-                "Compact", 60, revision=leader.etcd.read_view(b"c/").revision
+                "Compact", 60, revision=leader.etcd.read_prefix_snapshot(b"c/").revision
             )
         standby.fence(2)
         loaded = standby.load()
@@ -241,10 +243,10 @@ def test_etcd_history_is_compacted_by_age(tmp_path):
         open_and_claim(private_server.client(), history_s=0.5) as store,
     ):
         started = time.monotonic()
-        revision = store.etcd.read_view(b"c/").revision
+        revision = store.etcd.read_prefix_snapshot(b"c/").revision
         commit_record(store, 1, 1)
         with suppress(base.ScanInterrupted):
-            while store.etcd.read_view(b"c/", revision=revision):
+            while store.etcd.read_prefix_snapshot(b"c/", revision=revision):
                 assert time.monotonic() < started + 30, "never compacted"
                 time.sleep(0.05)
         assert time.monotonic() - started >= 0.5
@@ -255,14 +257,14 @@ def test_unresponsive_etcd_member_is_bypassed(etcd_server):
         urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", *etcd_server.urls]
         with closing(etcd_client.EtcdClient(urls, "hung")) as etcd:
             with pytest.raises(base.StoreUnreachable):
-                etcd.read_view(b"c/", once_s=0.1)
-            assert etcd.read_view(b"c/", once_s=5).revision
+                etcd.read_prefix_snapshot(b"c/", once_s=0.1)
+            assert etcd.read_prefix_snapshot(b"c/", once_s=5).revision
 
 
 def test_corrupt_etcd_journal_is_refused(etcd_server):
     with open_and_claim(etcd_server.client()) as store:
         commit_record(store, 1, 1)
-        ((key, found),) = store.etcd.read_view(b"j/").items()
+        ((key, found),) = store.etcd.read_prefix_snapshot(b"j/").items()
         store.etcd.run_transaction([], [store.etcd.make_put(key, found.value[:-1])])
         with pytest.raises(base.StoreDamaged, match="commit 1"):
             store.load()
@@ -332,7 +334,7 @@ def test_interrupted_store_copy_is_never_served(etcd_server, monkeypatch):
             commit_record(target, 1, 1)
 
 
-def test_unknown_ceiling_write_to_etcd_ends_the_term(etcd_server):
+def test_ceiling_write_with_unknown_outcome_in_etcd_ends_the_term(etcd_server):
     etcd = etcd_server.client()
     with CeilingStore(EtcdStore(etcd, RECORD_TYPES), on_error=str, headroom=100) as store:
         store.fence(1)

@@ -6,7 +6,7 @@ from pinfold.core.client.pacing import (
     breaker_after_failure,
     breaker_after_send,
     breaker_blocked_until,
-    breaker_phase,
+    get_breaker_phase,
 )
 
 LIMITS = BreakerLimits(failures=3, pause_ms=100, pause_max_ms=350, spacing_ms=10, probe_ms=50)
@@ -16,9 +16,9 @@ def test_breaker_opens_after_consecutive_failures() -> None:
     breaker = CLOSED
     for now in (100, 200):
         breaker = breaker_after_failure(breaker, now, LIMITS)
-        assert breaker_phase(breaker, now) == "closed"
+        assert get_breaker_phase(breaker, now) == "closed"
     breaker = breaker_after_failure(breaker, 300, LIMITS)
-    assert breaker_phase(breaker, 300) == "open"
+    assert get_breaker_phase(breaker, 300) == "open"
     assert breaker_blocked_until(breaker, 300) == 400
 
 
@@ -33,7 +33,7 @@ def test_half_open_breaker_allows_one_probe() -> None:
     breaker = CLOSED
     for now in (100, 200, 300):
         breaker = breaker_after_failure(breaker, now, LIMITS)
-    assert breaker_phase(breaker, 400) == "half-open"
+    assert get_breaker_phase(breaker, 400) == "half-open"
     assert breaker_blocked_until(breaker, 400) == 0
     breaker = breaker_after_send(breaker, 400, LIMITS)
     assert breaker_blocked_until(breaker, 401) == 450  # other sends wait for the probe

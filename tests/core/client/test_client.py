@@ -19,7 +19,7 @@ PUT = make_put("p")
 PUT_GROUP = PUT.spec.group
 
 
-def make_referred(command: commands.Command, group: GroupId = GROUP) -> answers.Referred:
+def make_ref_response(command: commands.Command, group: GroupId = GROUP) -> answers.Referred:
     return answers.Referred(group, hold_of(command), 3)
 
 
@@ -29,8 +29,8 @@ def test_first_command_opens_session_with_sequence_one() -> None:
     harness.open_session(session=7)
     command = harness.take_command(commands.Ref)
     assert (command.client, command.session, command.sequence, command.low) == (CLIENT, 7, 1, 1)
-    harness.answer_command(command, make_referred(command))
-    assert harness.replies["x"] == Done(make_referred(command), 1, 3)
+    harness.answer_command(command, make_ref_response(command))
+    assert harness.replies["x"] == Done(make_ref_response(command), 1, 3)
     assert list(harness.client.state.holds) == [hold_of(command)]
 
 
@@ -42,8 +42,8 @@ def test_sequence_numbers_follow_call_order() -> None:
     harness.open_session()
     sent = [harness.take_command(commands.Ref) for _ in range(4)]
     assert [command.sequence for command in sent] == [1, 2, 3, 4]
-    harness.answer_command(sent[1], make_referred(sent[1]))
-    harness.answer_command(sent[0], make_referred(sent[0]))
+    harness.answer_command(sent[1], make_ref_response(sent[1]))
+    harness.answer_command(sent[0], make_ref_response(sent[0]))
     harness.call("next", Do(commands.Unpin(HoldId(7, 9, 0))))
     unpin = harness.take_command(commands.Unpin)
     assert (unpin.sequence, unpin.low) == (5, 3)
@@ -56,8 +56,8 @@ def test_commands_in_flight_stay_within_window() -> None:
     harness.open_session()
     first = harness.take_command(commands.Ref)
     assert harness.take_command(commands.Ref).sequence == 2
-    assert harness.none_sent(commands.Ref)
-    harness.answer_command(first, make_referred(first))
+    assert harness.has_no_sent_message(commands.Ref)
+    harness.answer_command(first, make_ref_response(first))
     assert harness.take_command(commands.Ref).sequence == 3
 
 
@@ -69,28 +69,28 @@ def test_unanswered_command_is_resent_unchanged() -> None:
     harness.advance(5_000)
     again = [harness.take_command(commands.Ref) for _ in range(3)]
     assert [(command.sequence, command.body) for command in again] == [(1, first.body)] * 3
-    harness.answer_command(first, make_referred(first))
+    harness.answer_command(first, make_ref_response(first))
     harness.sent.clear()
     harness.advance(1_000)
-    assert harness.none_sent(commands.Ref)
+    assert harness.has_no_sent_message(commands.Ref)
 
 
 @pytest.mark.parametrize("reason", ["Early", "WindowFull", "Overloaded"])
-def test_admission_refusal_is_retried_with_same_sequence(reason: str) -> None:
+def test_temporarily_refused_command_is_resent_with_same_sequence_number(reason: str) -> None:
     harness = ClientHarness()
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.open_session()
     harness.refuse_command(harness.take_command(commands.Ref), reason, retry_after_ms=700)
     harness.advance(650)
-    assert harness.none_sent(commands.Ref)
+    assert harness.has_no_sent_message(commands.Ref)
     harness.advance(100)
     again = harness.take_command(commands.Ref)
     assert again.sequence == 1
-    harness.answer_command(again, make_referred(again))
+    harness.answer_command(again, make_ref_response(again))
     assert isinstance(harness.replies["x"], Done)
 
 
-def test_unstored_command_fails_and_is_cancelled() -> None:
+def test_command_that_directory_cannot_persist_fails_and_is_cancelled() -> None:
     """The call fails at once, and `Cancel` is resent until the metadata store accepts it."""
     harness = ClientHarness()
     harness.call("x", Do(commands.Ref(GROUP)))
@@ -103,7 +103,7 @@ def test_unstored_command_fails_and_is_cancelled() -> None:
     assert harness.take_command(commands.Cancel).sequence == 1
 
 
-def test_unstored_release_is_retried() -> None:
+def test_release_that_directory_cannot_persist_is_retried() -> None:
     harness = ClientHarness()
     harness.call("x", Do(commands.Unref(HoldId(SessionId(1), 1, 0))), timeout_ms=60_000)
     harness.open_session()
@@ -113,14 +113,14 @@ def test_unstored_release_is_retried() -> None:
     assert "x" not in harness.replies
 
 
-def test_early_command_is_resent_right_after_predecessor() -> None:
+def test_out_of_order_command_is_resent_once_previous_one_is_answered() -> None:
     harness = ClientHarness(batch_max=1)
     for call in (1, 2):
         harness.call(call, Do(commands.Ref(GROUP)))
     harness.open_session()
     first, second = harness.take_command(commands.Ref), harness.take_command(commands.Ref)
     harness.refuse_command(second, "Early", retry_after_ms=5_000)
-    harness.answer_command(first, make_referred(first))
+    harness.answer_command(first, make_ref_response(first))
     assert harness.take_command(commands.Ref).sequence == 2
 
 
@@ -130,22 +130,22 @@ def test_duplicate_response_completes_call_once() -> None:
     harness.open_session()
     command = harness.take_command(commands.Ref)
     for _ in range(3):
-        harness.answer_command(command, make_referred(command))
+        harness.answer_command(command, make_ref_response(command))
     assert list(harness.replies) == ["x"]
 
 
-def test_stale_low_refusal_is_retried_silently() -> None:
+def test_command_refused_for_outdated_low_field_is_retried_silently() -> None:
     harness = ClientHarness()
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.open_session()
     harness.refuse_command(harness.take_command(commands.Ref), "BadRequest", check="low")
     harness.advance(100)
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     assert isinstance(harness.replies["x"], Done)
 
 
-def test_refused_command_fails_call_definitely() -> None:
+def test_refused_command_fails_call_as_known_to_have_no_effect() -> None:
     harness = ClientHarness()
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.open_session()
@@ -174,7 +174,7 @@ def test_response_for_wrong_group_abandons_session() -> None:
     harness.call("y", Do(commands.Ref(GROUP)))
     harness.open_session()
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command, GroupId(b"other" + b"." * 11)))
+    harness.answer_command(command, make_ref_response(command, GroupId(b"other" + b"." * 11)))
     conflict = Refusal("SequenceConflict", "sequence number 1 was used for another command")
     assert [harness.replies[call] for call in "xy"] == [Failed(conflict, definite=False)] * 2
     assert harness.take_message(commands.CloseSession).session == command.session
@@ -209,7 +209,7 @@ def test_cancelled_command_releases_its_hold() -> None:
     harness.cancel("x")
     assert harness.failure_reason("x") == "DeadlineReached"
     cancel = harness.take_command(commands.Cancel)
-    harness.answer_command(cancel, make_referred(command))
+    harness.answer_command(cancel, make_ref_response(command))
     unref = harness.take_command(commands.Unref)
     assert unref.body == commands.Unref(hold_of(command))
     assert unref.sequence == 2
@@ -232,7 +232,7 @@ def test_cancelled_batch_releases_all_holds() -> None:
     command = harness.take_command(commands.Batch)
     harness.cancel("x")
     items = (
-        make_referred(command),
+        make_ref_response(command),
         answers.Refused(Refusal("Referenced"), 3),
         answers.Pinned(PUT_GROUP, make_route(PUT), hold_of(command, 2), 3),
         answers.PrefixPinned((make_route(PUT),), hold_of(command, 3), 3),
@@ -245,7 +245,7 @@ def test_cancelled_batch_releases_all_holds() -> None:
     )
 
 
-def send_merged_refs(*groups: GroupId, **changes: Any) -> tuple[ClientHarness, commands.Command]:
+def send_batched_refs(*groups: GroupId, **changes: Any) -> tuple[ClientHarness, commands.Command]:
     """Return a harness that has sent one `Ref` per group as a single batch, and that batch.
 
     The call IDs are 0, 1 and so on.
@@ -273,8 +273,8 @@ def make_two_refs_answer(command: commands.Command) -> answers.BatchAnswer:
     )
 
 
-def test_merged_calls_each_get_their_own_result() -> None:
-    harness, command = send_merged_refs(GROUP, OTHER_GROUP)
+def test_calls_sent_in_one_batch_each_get_their_own_result() -> None:
+    harness, command = send_batched_refs(GROUP, OTHER_GROUP)
     harness.answer_command(
         command,
         answers.BatchAnswer(
@@ -290,17 +290,17 @@ def test_merged_calls_each_get_their_own_result() -> None:
     assert list(harness.client.state.holds) == [hold_of(command, 1)]
 
 
-def test_cancelling_one_merged_call_keeps_the_others() -> None:
-    harness, command = send_merged_refs(GROUP, OTHER_GROUP)
+def test_cancelling_one_call_in_batch_keeps_the_others() -> None:
+    harness, command = send_batched_refs(GROUP, OTHER_GROUP)
     harness.cancel(0)
-    assert harness.none_sent(commands.Cancel)
+    assert harness.has_no_sent_message(commands.Cancel)
     harness.answer_command(command, make_two_refs_answer(command))
     assert harness.replies[1].value.hold == hold_of(command, 1)
     assert harness.take_command(commands.Unref).body.hold == hold_of(command)
 
 
 def test_batch_is_cancelled_when_all_its_calls_are() -> None:
-    harness, command = send_merged_refs(GROUP, OTHER_GROUP)
+    harness, command = send_batched_refs(GROUP, OTHER_GROUP)
     harness.cancel(0)
     harness.cancel(1)
     harness.answer_command(harness.take_command(commands.Cancel), make_two_refs_answer(command))
@@ -336,23 +336,23 @@ def test_explicit_batch_is_not_merged_with_other_calls() -> None:
 
 def test_unsendable_batch_is_split_into_single_commands() -> None:
     """If the transport cannot send a merged batch, each command is resent on its own."""
-    harness, command = send_merged_refs(GROUP, OTHER_GROUP)
+    harness, command = send_batched_refs(GROUP, OTHER_GROUP)
     harness.step(SendApart(command.sequence))
     assert harness.take_command(commands.Cancel).sequence == command.sequence
     assert [harness.take_command(commands.Ref).body.group for _ in range(2)] == [GROUP, OTHER_GROUP]
 
 
-def test_cancel_before_send_is_definite_failure() -> None:
+def test_call_cancelled_before_sending_is_known_to_have_no_effect() -> None:
     harness = ClientHarness()
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.cancel("x")
     assert harness.replies["x"] == Failed(Refusal("Cancelled"), definite=True)
     harness.open_session()
-    assert harness.none_sent(commands.Ref)
-    assert harness.none_sent(commands.Cancel)
+    assert harness.has_no_sent_message(commands.Ref)
+    assert harness.has_no_sent_message(commands.Cancel)
 
 
-def test_deadline_before_send_is_definite_failure() -> None:
+def test_call_timed_out_before_sending_is_known_to_have_no_effect() -> None:
     harness = ClientHarness()
     harness.call("x", Do(commands.Ref(GROUP)), timeout_ms=50)
     harness.advance(50)
@@ -365,7 +365,7 @@ def test_release_is_retried_after_its_deadline() -> None:
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.open_session()
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     harness.call("y", Do(commands.Unref(hold_of(command))), timeout_ms=50)
     harness.advance(2_000)
     assert harness.failure_reason("y") == "DeadlineReached"
@@ -379,7 +379,7 @@ def test_queued_release_is_sent_after_its_deadline() -> None:
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.open_session()
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     harness.call("y", Do(commands.Ref(GROUP)))
     harness.call("z", Do(commands.Unref(hold_of(command))), timeout_ms=50)
     harness.advance(50)
@@ -388,7 +388,7 @@ def test_queued_release_is_sent_after_its_deadline() -> None:
         False,
     )
     second = harness.take_command(commands.Ref)
-    harness.answer_command(second, make_referred(second))
+    harness.answer_command(second, make_ref_response(second))
     assert harness.take_command(commands.Unref).body.hold == hold_of(command)
 
 

@@ -26,7 +26,7 @@ PUT = make_put("g", blocks=3)
 GROUP = PUT.spec.group
 
 
-def start_routed_get(op: GetGroup | None = None, **changes: Any) -> ClientHarness:
+def start_get_and_answer_lookup(op: GetGroup | None = None, **changes: Any) -> ClientHarness:
     """Start a get, and answer its route lookup."""
     harness = ClientHarness(**changes)
     harness.call("x", op or GetGroup(GROUP))
@@ -67,9 +67,9 @@ def test_get_looks_up_route_without_pinning() -> None:
         PUT.data,
         None,
     )
-    assert harness.none_sent(commands.OpenSession)
+    assert harness.has_no_sent_message(commands.OpenSession)
     harness.call("y", GetGroup(GROUP))  # the route is now cached
-    assert harness.none_sent(commands.Locate)
+    assert harness.has_no_sent_message(commands.Locate)
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
     assert isinstance(harness.replies["y"], Done)
 
@@ -79,13 +79,13 @@ def test_read_retry_waits_while_node_is_responding() -> None:
 
     Earlier retries would lengthen the queue on a saturated link, until every read times out.
     """
-    harness = start_routed_get()
+    harness = start_get_and_answer_lookup()
     waiting = harness.take_message(requests.Read)
     for number in range(9):
         harness.call(number, GetGroup(GROUP))
         harness.step(make_blocks(harness.take_message(requests.Read), PUT))
         harness.advance(500)
-        assert harness.none_sent(requests.Read)
+        assert harness.has_no_sent_message(requests.Read)
     harness.advance(1_500)
     assert harness.take_message(requests.Read) == waiting
 
@@ -97,7 +97,7 @@ def test_concurrent_gets_share_one_route_lookup() -> None:
         Calls(tuple([Call(number, GetGroup(group)) for number, group in enumerate(wanted)]))
     )
     assert harness.answer_locate(PUT, other).groups == wanted[:3]
-    assert harness.none_sent(commands.Locate)
+    assert harness.has_no_sent_message(commands.Locate)
     reads = [message for _, message in harness.sent if isinstance(message, requests.Read)]
     assert len(reads) == 3
     assert harness.failure_reason(2) == "UnknownGroup"
@@ -136,11 +136,11 @@ def test_get_with_keep_pin_returns_hold_to_caller() -> None:
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
     assert harness.replies["x"].value.hold == hold_of(pin)
     assert list(harness.client.state.holds) == [hold_of(pin)]
-    assert harness.none_sent(commands.Unpin)
+    assert harness.has_no_sent_message(commands.Unpin)
 
 
 def test_get_reads_requested_blocks_in_given_order() -> None:
-    harness = start_routed_get(GetGroup(GROUP, blocks=(2, 0)))
+    harness = start_get_and_answer_lookup(GetGroup(GROUP, blocks=(2, 0)))
     read = harness.take_message(requests.Read)
     assert read.blocks == (2, 0)
     harness.step(make_blocks(read, PUT))
@@ -148,10 +148,10 @@ def test_get_reads_requested_blocks_in_given_order() -> None:
 
 
 def test_read_chunks_are_pipelined_and_reassembled() -> None:
-    harness = start_routed_get(read_chunk_bytes=4, read_window=2)
+    harness = start_get_and_answer_lookup(read_chunk_bytes=4, read_window=2)
     first, second = harness.take_message(requests.Read), harness.take_message(requests.Read)
     assert (first.blocks, second.blocks) == ((0,), (1,))
-    assert harness.none_sent(requests.Read)
+    assert harness.has_no_sent_message(requests.Read)
     harness.step(make_blocks(second, PUT))
     third = harness.take_message(requests.Read)
     harness.step(make_blocks(third, PUT))
@@ -160,7 +160,7 @@ def test_read_chunks_are_pipelined_and_reassembled() -> None:
 
 
 def test_get_accepts_response_without_payload() -> None:
-    harness = start_routed_get()
+    harness = start_get_and_answer_lookup()
     read = harness.take_message(requests.Read)
     harness.step(
         requests.Blocks(
@@ -180,9 +180,9 @@ def test_get_accepts_response_without_payload() -> None:
 
 @pytest.mark.parametrize("reason", ["StaleCopy", "Freeing", "NotVerified", "Corrupt", "TierFailed"])
 def test_stale_route_triggers_new_lookup(reason: str) -> None:
-    harness = start_routed_get()
+    harness = start_get_and_answer_lookup()
     assert GROUP in harness.client.state.routes
-    harness.refuse_at_node(harness.take_message(requests.Read), reason)
+    harness.refuse_node_request(harness.take_message(requests.Read), reason)
     assert GROUP not in harness.client.state.routes
     harness.advance(50)
     harness.answer_locate(PUT, copy=CopyId(0, 8, 0))
@@ -193,7 +193,7 @@ def test_stale_route_triggers_new_lookup(reason: str) -> None:
 def test_stale_route_releases_pin() -> None:
     harness, pin = start_pinning_get()
     harness.answer_command(pin, make_pinned(pin, PUT))
-    harness.refuse_at_node(harness.take_message(requests.Read), "StaleCopy")
+    harness.refuse_node_request(harness.take_message(requests.Read), "StaleCopy")
     unpin, again = harness.take_command(commands.Unpin), harness.take_command(commands.Pin)
     harness.answer_command(unpin, answers.Released(GROUP, unpin.body.hold, 7))
     harness.answer_command(again, make_pinned(again, PUT, copy=CopyId(0, 8, 0)))
@@ -202,8 +202,8 @@ def test_stale_route_releases_pin() -> None:
 
 
 def test_corrupt_group_is_not_reported_as_unknown() -> None:
-    harness = start_routed_get()
-    harness.refuse_at_node(harness.take_message(requests.Read), "Corrupt", detail="block 2")
+    harness = start_get_and_answer_lookup()
+    harness.refuse_node_request(harness.take_message(requests.Read), "Corrupt", detail="block 2")
     harness.advance(50)
     harness.answer_locate()
     assert harness.replies["x"].refusal == Refusal("Corrupt", "block 2")
@@ -211,9 +211,9 @@ def test_corrupt_group_is_not_reported_as_unknown() -> None:
 
 
 def test_stale_route_retries_are_bounded() -> None:
-    harness = start_routed_get(route_attempts=3)
+    harness = start_get_and_answer_lookup(route_attempts=3)
     for attempt in range(3):
-        harness.refuse_at_node(harness.take_message(requests.Read), "StaleCopy")
+        harness.refuse_node_request(harness.take_message(requests.Read), "StaleCopy")
         if attempt < 2:
             harness.answer_locate(PUT)
     assert harness.failure_reason("x") == "AttemptsUsed"
@@ -231,7 +231,7 @@ def test_unresponsive_node_fails_get_and_releases_pin() -> None:
 
 
 def test_get_skips_node_with_open_breaker() -> None:
-    harness = start_routed_get(
+    harness = start_get_and_answer_lookup(
         node_attempts=1, route_attempts=1, breaker=BreakerLimits(failures=1, pause_ms=60_000)
     )
     harness.take_message(requests.Read)
@@ -240,13 +240,13 @@ def test_get_skips_node_with_open_breaker() -> None:
     harness.call("y", GetGroup(GROUP))
     harness.answer_locate(PUT)
     assert harness.failure_reason("y") == "BreakerOpen"
-    assert harness.none_sent(requests.Read)
+    assert harness.has_no_sent_message(requests.Read)
 
 
-def test_overloaded_node_is_retried_without_using_attempt() -> None:
-    harness = start_routed_get(route_attempts=1)
+def test_retry_at_overloaded_node_does_not_count_toward_attempt_limit() -> None:
+    harness = start_get_and_answer_lookup(route_attempts=1)
     for _ in range(2):
-        harness.refuse_at_node(harness.take_message(requests.Read), "Overloaded")
+        harness.refuse_node_request(harness.take_message(requests.Read), "Overloaded")
         harness.advance(100)
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
     assert isinstance(harness.replies["x"], Done)
@@ -264,7 +264,7 @@ def test_overloaded_node_is_retried_without_using_attempt() -> None:
     ids=["copy", "blocks", "checksums", "sizes", "data"],
 )
 def test_mismatched_blocks_never_reach_caller(wrong: dict[str, Any]) -> None:
-    harness = start_routed_get(route_attempts=1)
+    harness = start_get_and_answer_lookup(route_attempts=1)
     answer = make_blocks(harness.take_message(requests.Read), PUT)
     for name, value in wrong.items():
         setattr(answer, name, value)
@@ -274,7 +274,7 @@ def test_mismatched_blocks_never_reach_caller(wrong: dict[str, Any]) -> None:
 
 def test_get_verifies_blocks_against_manifest() -> None:
     """A caller that knows only the group ID relies on the record's manifest for verification."""
-    harness = start_routed_get(route_attempts=1)
+    harness = start_get_and_answer_lookup(route_attempts=1)
     answer = make_blocks(harness.take_message(requests.Read), PUT)
     answer.checksums = (1, 2, 4)
     harness.step(answer)
@@ -307,7 +307,7 @@ def test_waiting_get_pins_again_after_move(policy: MovePolicy) -> None:
     assert isinstance(harness.replies["x"], Done)
 
 
-def test_only_wait_policy_waits_for_unsealed_group() -> None:
+def test_get_waits_for_unfinished_write_only_with_wait_policy() -> None:
     harness, pin = start_pinning_get(GetGroup(GROUP, MovePolicy.WAIT))
     harness.refuse_command(pin, "NotSealed")
     assert harness.take_message(commands.Await).want == "readable"
@@ -326,7 +326,7 @@ def test_deadline_ends_wait_for_move() -> None:
     assert harness.replies["x"].definite is True
 
 
-def test_get_replicates_stored_group_to_near_node() -> None:
+def test_get_replicates_group_from_shared_store_to_preferred_node() -> None:
     harness = ClientHarness()
     harness.call("x", GetGroup(GROUP, near=NodeName("n1")))
     harness.answer_locate(PUT, address=Peer(""))
@@ -347,7 +347,7 @@ def test_get_replicates_stored_group_to_near_node() -> None:
 
 
 @pytest.mark.parametrize("outcome", ["readable", "gone"])
-def test_only_failed_store_loads_use_attempts(outcome: str) -> None:
+def test_only_failed_loads_from_shared_store_count_as_attempts(outcome: str) -> None:
     harness = ClientHarness()
     harness.call("x", GetGroup(GROUP))
     harness.answer_locate(PUT, address=Peer(""))
@@ -371,7 +371,7 @@ def test_only_failed_store_loads_use_attempts(outcome: str) -> None:
         assert harness.take_command(commands.Replicate).body.group == GROUP
 
 
-def test_pin_on_store_copy_is_released_before_load() -> None:
+def test_pin_on_shared_store_copy_is_released_before_loading_to_node() -> None:
     harness, pin = start_pinning_get()
     harness.answer_command(pin, make_pinned(pin, PUT, address=Peer("")))
     assert (
@@ -380,7 +380,7 @@ def test_pin_on_store_copy_is_released_before_load() -> None:
     )
 
 
-def test_store_load_keeps_retrying_while_node_is_full() -> None:
+def test_load_from_shared_store_keeps_retrying_while_node_is_full() -> None:
     """A `NoSpace` refusal does not count as an attempt, so the get retries until its deadline."""
     harness = ClientHarness(route_attempts=2)
     harness.call("x", GetGroup(GROUP, near=NodeName("n1")))
@@ -395,7 +395,7 @@ def test_store_load_keeps_retrying_while_node_is_full() -> None:
     assert "x" not in harness.replies
 
 
-def test_directory_picks_load_target_without_near_node() -> None:
+def test_directory_picks_node_for_store_load_if_client_prefers_none() -> None:
     harness = ClientHarness()
     harness.call("x", GetGroup(GROUP))
     harness.answer_locate(PUT, address=Peer(""))
@@ -449,7 +449,7 @@ def test_get_restarts_in_new_session_after_expiry(has_pin: bool) -> None:
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
     assert harness.replies["x"].value.hold == hold_of(again)
     assert hold_of(again).session == 8
-    assert harness.none_sent(commands.Unpin)
+    assert harness.has_no_sent_message(commands.Unpin)
 
 
 def test_closing_session_fails_pending_get() -> None:
@@ -464,7 +464,7 @@ def test_closing_session_fails_pending_get() -> None:
 
 def start_with_cached_route(**changes: Any) -> ClientHarness:
     """Return a harness that has read the group once, so that its route is cached."""
-    harness = start_routed_get(**changes)
+    harness = start_get_and_answer_lookup(**changes)
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
     harness.replies.clear()
     harness.sent.clear()
@@ -493,7 +493,7 @@ def test_cached_routes_serve_gets_without_directory() -> None:
     assert harness.failure_reason("z") == "BreakerOpen"
 
 
-def test_local_only_mode_reads_from_near_node() -> None:
+def test_local_only_mode_reads_from_local_node_without_directory() -> None:
     harness = start_with_cached_route(
         degradation=Degradation.LOCAL_ONLY, near=NodeName("n1"), breaker=ONE_FAILURE_BREAKER
     )

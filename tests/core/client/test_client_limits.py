@@ -34,7 +34,7 @@ PUT = make_put("p")
 PUT_GROUP = PUT.spec.group
 
 
-def make_referred(command: commands.Command, group: GroupId = GROUP) -> answers.Referred:
+def make_ref_response(command: commands.Command, group: GroupId = GROUP) -> answers.Referred:
     return answers.Referred(group, hold_of(command), 3)
 
 
@@ -76,7 +76,7 @@ def test_response_from_older_term_is_ignored() -> None:
     assert harness.client.state.counters["old_answers"] == 1
 
 
-def test_query_timeout_is_definite_failure() -> None:
+def test_query_timeout_is_reported_as_having_no_effect() -> None:
     """A query changes nothing, so its timeout is a definite failure."""
     harness = ClientHarness()
     harness.call("q", Ask(commands.Status(Peer(""), "")), timeout_ms=400)
@@ -85,7 +85,7 @@ def test_query_timeout_is_definite_failure() -> None:
     assert harness.replies["q"].definite is True
 
 
-def test_await_is_resent_in_slices_until_done() -> None:
+def test_long_await_is_sent_as_repeated_short_waits_until_done() -> None:
     harness = ClientHarness(await_slice_ms=1_000)
     harness.call("w", Ask(commands.Await(Peer(""), "", "readable", GROUP)), timeout_ms=10_000)
     timeout = answers.Awaited(GROUP, "timeout", 0, 0, Reason.NONE)
@@ -136,7 +136,7 @@ def test_queue_and_hold_limits_refuse_commands() -> None:
     harness.call(1, Do(commands.Ref(GROUP)))
     harness.open_session()
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     harness.call(2, Do(commands.Ref(GROUP)))
     assert harness.replies[2].refusal.check == "holds_max"
 
@@ -185,7 +185,7 @@ def test_silent_directory_opens_breaker_and_calls_fail_fast() -> None:
     harness.advance(200)
     harness.open_session()  # answers the breaker's probe
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     assert isinstance(harness.replies["x"], Done)
     assert not harness.client.state.breakers
 
@@ -200,7 +200,7 @@ def test_release_is_queued_while_breaker_is_open(caller_waits: bool) -> None:
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.open_session()
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     hold = hold_of(command)
     for _ in range(3):
         harness.step(PeerUnreachable(DIRECTORY))
@@ -209,7 +209,7 @@ def test_release_is_queued_while_breaker_is_open(caller_waits: bool) -> None:
     assert harness.failure_reason("y") == "BreakerOpen"
     harness.sent.clear()
     harness.call("z", Do(commands.Unref(hold)), timeout_ms=60_000 if caller_waits else 100)
-    assert harness.none_sent(commands.Command)
+    assert harness.has_no_sent_message(commands.Command)
     harness.advance(150)
     assert ("z" in harness.replies) is not caller_waits
     harness.advance(1_000)
@@ -232,7 +232,7 @@ def test_unreachable_event_counts_as_breaker_failure() -> None:
     harness.advance(1_000)
     harness.open_session()
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     assert isinstance(harness.replies["x"], Done)
 
 
@@ -285,7 +285,7 @@ def test_total_retries_stay_within_budget() -> None:
         (Degradation.LOCAL_ONLY, "Degraded", ""),
     ],
 )
-def test_degradation_mode_selects_refusal_and_action(
+def test_degradation_mode_decides_error_and_advice_when_directory_is_down(
     mode: Degradation, reason: str, action: str
 ) -> None:
     harness = ClientHarness(breaker=BREAKER, degradation=mode)
@@ -333,7 +333,7 @@ def test_older_route_does_not_replace_newer_route(newest: tuple[int, int]) -> No
     assert harness.client.state.routes[PUT_GROUP].route == newer
 
 
-def test_dropped_route_still_rules_out_older_copies() -> None:
+def test_client_rejects_older_copies_even_after_dropping_cached_route() -> None:
     """After dropping a route, the client still rejects local copies older than the route's copy."""
     harness = ClientHarness()
     harness.call("q", GetGroup(PUT_GROUP))
@@ -342,7 +342,7 @@ def test_dropped_route_still_rules_out_older_copies() -> None:
         answers.Located((make_route(PUT, CopyId(0, 9, 0)),), ()),
         revision=9,
     )
-    harness.refuse_at_node(harness.take_message(requests.Read), "StaleCopy")
+    harness.refuse_node_request(harness.take_message(requests.Read), "StaleCopy")
     harness.answer_query(
         harness.take_message(commands.Locate).token,
         answers.Located((), (answers.Missing(PUT_GROUP, -1, Reason.NONE),)),
@@ -383,7 +383,7 @@ class ObservedDict(OrderedDict[Any, Any]):
 
 
 @pytest.mark.parametrize("interleaving", range(5))
-def test_stale_copy_is_rejected_during_concurrent_step(
+def test_stale_copy_is_rejected_while_other_thread_updates_route_cache(
     interleaving: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another thread may call `is_copy_current` during a step, and must never accept an old copy.

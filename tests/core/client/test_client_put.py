@@ -9,7 +9,7 @@ from pinfold.core import commands as commands
 from pinfold.core import requests as requests
 from pinfold.core.client.calls import BeginGroup, Done, Failed, GetGroup, PutDone, PutGroup
 from pinfold.core.client.pacing import BreakerLimits
-from pinfold.core.client.put import write_request_end
+from pinfold.core.client.put import find_write_request_end
 from pinfold.core.errors import Refusal
 from pinfold.core.events import PeerUnreachable
 from pinfold.core.evolve import evolve
@@ -57,7 +57,7 @@ def acknowledge_write(harness: ClientHarness) -> requests.Write:
     return write
 
 
-def notify_outcome(
+def notify_write_outcome(
     harness: ClientHarness, create: commands.Command, outcome: str = "readable", revision: int = 9
 ) -> None:
     """Send the directory's notification that the copy reserved by `create` is readable or gone."""
@@ -100,7 +100,7 @@ def test_put_creates_writes_and_completes() -> None:
         PUT.checksums,
         PUT.data,
     )
-    notify_outcome(harness, create)
+    notify_write_outcome(harness, create)
     assert harness.replies["x"] == Done(PutDone(GROUP, COPY, None, True), 1, 9)
     assert not harness.client.state.exchanges
     assert not harness.client.state.numbers
@@ -111,46 +111,46 @@ def test_put_creates_writes_and_completes() -> None:
 def test_put_completes_if_directory_responds_before_node() -> None:
     harness, create = start_put()
     accept_create(harness, create)
-    notify_outcome(harness, create)
+    notify_write_outcome(harness, create)
     assert harness.replies["x"].value.created
     acknowledge_write(harness)
-    assert harness.none_sent(requests.AbortWrite)
+    assert harness.has_no_sent_message(requests.AbortWrite)
 
 
 def test_put_with_keep_pin_returns_hold_to_caller() -> None:
     harness, create = start_put(make_put("p", blocks=3, keep_pin=True))
     accept_create(harness, create)
     acknowledge_write(harness)
-    notify_outcome(harness, create)
+    notify_write_outcome(harness, create)
     assert harness.replies["x"].value.hold == hold_of(create)
-    assert harness.none_sent(commands.Unpin)
+    assert harness.has_no_sent_message(commands.Unpin)
 
 
-def test_write_chunks_are_filled_to_limit_and_pipelined() -> None:
+def test_write_requests_are_filled_to_size_limit_and_pipelined() -> None:
     harness, create = start_put(write_chunk_bytes=8, write_window=1)
     accept_create(harness, create)
     first = acknowledge_write(harness)
     assert (first.blocks, first.manifest) == ((0, 1), b"")
     assert acknowledge_write(harness).blocks == (2,)
-    notify_outcome(harness, create)
+    notify_write_outcome(harness, create)
     assert harness.replies["x"].value.created
 
 
-def test_reordered_chunks_need_explicit_end_write() -> None:
+def test_reordered_write_requests_need_explicit_end_write() -> None:
     """If the final chunk overtakes another, the client ends the write with `EndWrite`."""
     harness, create = start_put(write_chunk_bytes=8)
     accept_create(harness, create)
     first, last = harness.take_message(requests.Write), harness.take_message(requests.Write)
     harness.step(requests.Written(N1, last.token, last.copy, last.blocks))
-    assert harness.none_sent(requests.EndWrite)
+    assert harness.has_no_sent_message(requests.EndWrite)
     harness.step(requests.Written(N1, first.token, first.copy, first.blocks))
     end = harness.take_message(requests.EndWrite)
     harness.step(requests.WriteEnded(N1, end.token, end.copy, end.manifest))
-    notify_outcome(harness, create)
+    notify_write_outcome(harness, create)
     assert harness.replies["x"].value.created
 
 
-def test_unacknowledged_chunk_is_not_resent_after_seal() -> None:
+def test_unacknowledged_write_request_is_not_resent_once_write_ends() -> None:
     """A resent chunk could find the copy already sealed, moved or evicted."""
     harness, create = start_put(write_chunk_bytes=8)
     accept_create(harness, create)
@@ -158,8 +158,8 @@ def test_unacknowledged_chunk_is_not_resent_after_seal() -> None:
     harness.step(requests.WriteEnded(N1, last.token, last.copy, last.manifest))
     harness.step(requests.NodeRefused(N1, first.token, first.copy, Refusal("StaleCopy")))
     harness.advance(harness.client.config.node_attempt_ms)
-    assert harness.none_sent(requests.Write)
-    notify_outcome(harness, create)
+    assert harness.has_no_sent_message(requests.Write)
+    notify_write_outcome(harness, create)
     assert harness.replies["x"].value.created
 
 
@@ -187,11 +187,11 @@ def test_bytes_in_flight_to_node_stay_within_limit() -> None:
     assert not harness.client.state.stalled
 
 
-def test_write_chunks_respect_byte_and_block_limits() -> None:
-    assert write_request_end((4, 4, 4), 0, 8, 99) == 2
-    assert write_request_end((4, 4, 4), 2, 8, 99) == 3
-    assert write_request_end((400, 4), 0, 8, 99) == 1
-    assert write_request_end((1,) * 10, 3, 8, 2) == 5
+def test_write_requests_respect_byte_and_block_limits() -> None:
+    assert find_write_request_end((4, 4, 4), 0, 8, 99) == 2
+    assert find_write_request_end((4, 4, 4), 2, 8, 99) == 3
+    assert find_write_request_end((400, 4), 0, 8, 99) == 1
+    assert find_write_request_end((1,) * 10, 3, 8, 2) == 5
 
 
 def test_put_may_omit_payload() -> None:
@@ -227,45 +227,45 @@ def test_put_of_different_bytes_under_same_key_is_refused() -> None:
     assert harness.take_command(commands.Unpin).body.hold == hold_of(create)
 
 
-def test_put_joining_writer_of_different_bytes_is_refused() -> None:
+def test_put_is_refused_if_concurrent_writer_stores_different_bytes() -> None:
     harness, create = start_put()
     harness.answer_command(create, answers.Joined(GROUP, COPY, 6))
-    notify_outcome(harness, create)
+    notify_write_outcome(harness, create)
     harness.answer_locate(OTHER_BYTES, revision=9)
     assert harness.failure_reason("x") == "ManifestMismatch"
 
 
-def test_joined_put_waits_for_writer_and_checks_manifest() -> None:
+def test_put_waits_for_concurrent_writer_and_compares_manifests() -> None:
     harness, create = start_put()
     harness.answer_command(create, answers.Joined(GROUP, COPY, 6))
-    notify_outcome(harness, create)
+    notify_write_outcome(harness, create)
     harness.answer_locate(PUT, revision=9)
     assert harness.replies["x"].value == PutDone(GROUP, COPY, None, False)
 
 
-def test_joined_put_with_keep_pin_pins_group() -> None:
+def test_put_with_keep_pin_pins_group_written_by_concurrent_writer() -> None:
     harness, create = start_put(make_put("p", blocks=3, keep_pin=True))
     harness.answer_command(create, answers.Joined(GROUP, COPY, 6))
-    notify_outcome(harness, create)
+    notify_write_outcome(harness, create)
     pin = harness.take_command(commands.Pin)
     harness.answer_command(pin, make_pinned(pin, PUT))
     assert harness.replies["x"].value == PutDone(GROUP, COPY, hold_of(pin), False)
 
 
-def test_joined_put_takes_over_when_writer_aborts() -> None:
+def test_waiting_put_writes_group_itself_when_other_writer_aborts() -> None:
     harness, create = start_put()
     harness.answer_command(create, answers.Joined(GROUP, COPY, 6))
-    notify_outcome(harness, create, "gone")
+    notify_write_outcome(harness, create, "gone")
     harness.advance(50)
     again = harness.take_command(commands.Create)
     assert again.sequence == 2
     accept_create(harness, again)
     acknowledge_write(harness)
-    notify_outcome(harness, again, revision=10)
+    notify_write_outcome(harness, again, revision=10)
     assert harness.replies["x"].value.created
 
 
-def test_put_without_wait_joined_fails_as_not_sealed() -> None:
+def test_put_that_may_not_wait_fails_while_another_writer_is_active() -> None:
     harness, create = start_put(wait_joined=False)
     harness.answer_command(create, answers.Joined(GROUP, COPY, 6))
     assert (harness.failure_reason("x"), harness.replies["x"].refusal.holder) == (
@@ -278,13 +278,13 @@ def test_no_space_is_retried_with_new_sequence_number() -> None:
     harness, create = start_put()
     harness.refuse_command(create, "NoSpace", retry_after_ms=500)
     harness.advance(450)
-    assert harness.none_sent(commands.Create)
+    assert harness.has_no_sent_message(commands.Create)
     harness.advance(100)
     again = harness.take_command(commands.Create)
     assert (create.sequence, again.sequence) == (1, 2)
 
 
-def test_no_space_until_deadline_is_definite_failure() -> None:
+def test_put_without_space_until_deadline_fails_with_no_space() -> None:
     harness = ClientHarness()
     harness.call("x", PUT, timeout_ms=1_000)
     harness.open_session()
@@ -300,27 +300,29 @@ def test_write_is_retried_until_node_knows_copy() -> None:
     harness, create = start_put()
     accept_create(harness, create)
     for _ in range(3):
-        harness.refuse_at_node(harness.take_message(requests.Write), "StaleCopy")
+        harness.refuse_node_request(harness.take_message(requests.Write), "StaleCopy")
         harness.advance(200)
     acknowledge_write(harness)
-    notify_outcome(harness, create)
+    notify_write_outcome(harness, create)
     assert harness.replies["x"].value.created
 
 
 def test_write_is_not_retried_if_reservation_failed() -> None:
     harness, create = start_put(put_attempts=1)
     accept_create(harness, create)
-    harness.refuse_at_node(harness.take_message(requests.Write), "StaleCopy", check="not_failed")
+    harness.refuse_node_request(
+        harness.take_message(requests.Write), "StaleCopy", check="not_failed"
+    )
     assert harness.failure_reason("x") == "AttemptsUsed"
     expect_write_aborted(harness)
 
 
-def test_missing_reservation_uses_put_attempt() -> None:
+def test_reservation_that_never_reaches_node_counts_as_failed_attempt() -> None:
     harness, create = start_put(reserve_wait_ms=100, put_attempts=1)
     accept_create(harness, create)
-    harness.refuse_at_node(harness.take_message(requests.Write), "StaleCopy")
+    harness.refuse_node_request(harness.take_message(requests.Write), "StaleCopy")
     harness.advance(200)
-    harness.refuse_at_node(harness.take_message(requests.Write), "StaleCopy")
+    harness.refuse_node_request(harness.take_message(requests.Write), "StaleCopy")
     assert harness.failure_reason("x") == "AttemptsUsed"
     expect_write_aborted(harness)
 
@@ -329,12 +331,12 @@ def test_put_restarts_if_copy_is_lost_during_write() -> None:
     harness, create = start_put(write_chunk_bytes=4, write_window=1)
     accept_create(harness, create)
     acknowledge_write(harness)
-    harness.refuse_at_node(harness.take_message(requests.Write), "StaleCopy")
+    harness.refuse_node_request(harness.take_message(requests.Write), "StaleCopy")
     expect_write_aborted(harness)
     harness.advance(50)
     again = harness.take_command(commands.Create)
     harness.answer_command(again, answers.Joined(GROUP, COPY, 6))  # the old write is still open
-    notify_outcome(harness, again, "gone")
+    notify_write_outcome(harness, again, "gone")
     harness.advance(50)
     assert harness.take_command(commands.Create).sequence == 3
 
@@ -351,7 +353,7 @@ def test_put_attempts_on_unresponsive_node_are_bounded() -> None:
     assert harness.failure_reason("x") == "AttemptsUsed"
 
 
-def test_retried_create_names_node_to_avoid() -> None:
+def test_retried_put_asks_directory_to_avoid_unreachable_node() -> None:
     """A node that the client cannot reach cannot receive an `AbortWrite` either.
 
     Without the `avoid` field, the retry would wait for the abandoned write until the deadline.
@@ -384,7 +386,7 @@ def test_retried_create_names_node_to_avoid() -> None:
 def test_permanently_refused_write_is_aborted(reason: str) -> None:
     harness, create = start_put()
     accept_create(harness, create)
-    harness.refuse_at_node(harness.take_message(requests.Write), reason)
+    harness.refuse_node_request(harness.take_message(requests.Write), reason)
     assert harness.replies["x"] == Failed(Refusal(reason), definite=True)
     expect_write_aborted(harness)
 
@@ -417,7 +419,9 @@ def test_refusal_of_resent_write_leaves_outcome_unknown() -> None:
     harness.take_message(requests.Write)
     harness.advance(1_050)
     # The first request may have sealed the copy, which was then read and evicted.
-    harness.refuse_at_node(harness.take_message(requests.Write), "StaleCopy", check="not_failed")
+    harness.refuse_node_request(
+        harness.take_message(requests.Write), "StaleCopy", check="not_failed"
+    )
     assert (harness.failure_reason("x"), harness.replies["x"].definite) == ("AttemptsUsed", False)
 
 
@@ -425,7 +429,7 @@ def test_put_restarts_if_group_is_gone_after_write() -> None:
     harness, create = start_put()
     accept_create(harness, create)
     acknowledge_write(harness)
-    notify_outcome(harness, create, "gone")
+    notify_write_outcome(harness, create, "gone")
     harness.advance(50)
     assert harness.take_command(commands.Create).sequence > 1
 
@@ -460,7 +464,7 @@ def test_create_granted_after_cancel_is_aborted() -> None:
     expect_write_aborted(harness)
 
 
-def test_abort_is_sent_once_node_breaker_allows_it() -> None:
+def test_write_abort_is_sent_once_circuit_breaker_allows_it() -> None:
     """Otherwise the put's next attempt would wait for the abandoned write until its deadline."""
     harness, create = start_put(breaker=BreakerLimits(failures=1, pause_ms=1_000))
     harness.step(PeerUnreachable(NODE))
@@ -468,7 +472,7 @@ def test_abort_is_sent_once_node_breaker_allows_it() -> None:
     harness.advance(900)
     joining = harness.take_command(commands.Create)
     harness.answer_command(joining, answers.Joined(GROUP, COPY, 6))
-    assert harness.none_sent(requests.AbortWrite)
+    assert harness.has_no_sent_message(requests.AbortWrite)
     harness.advance(200)
     harness.step(requests.WriteAborted(N1, harness.take_message(requests.AbortWrite).token, COPY))
     harness.answer_query(
@@ -525,11 +529,11 @@ def test_put_restarts_in_new_session_after_expiry(writes: bool) -> None:
     assert again.session == 8
     accept_create(harness, again)
     acknowledge_write(harness)
-    notify_outcome(harness, again)
+    notify_write_outcome(harness, again)
     assert harness.replies["x"].value.created
 
 
-def test_begun_write_is_aborted_if_its_put_is_rejected() -> None:
+def test_write_reserved_in_advance_is_aborted_if_its_put_is_rejected() -> None:
     harness = ClientHarness()
     harness.call("begin", BeginGroup(PUT.spec, keep_pin=True))
     harness.open_session()

@@ -12,7 +12,7 @@ PUT = make_put("p")
 PUT_GROUP = PUT.spec.group
 
 
-def make_referred(command: commands.Command, group: GroupId = GROUP) -> answers.Referred:
+def make_ref_response(command: commands.Command, group: GroupId = GROUP) -> answers.Referred:
     return answers.Referred(group, hold_of(command), 3)
 
 
@@ -30,7 +30,7 @@ def test_open_session_retries_stop_when_no_call_waits() -> None:
     harness.advance(5_000)
     harness.sent.clear()
     assert harness.alarm is None
-    assert harness.none_sent(commands.OpenSession)
+    assert harness.has_no_sent_message(commands.OpenSession)
 
 
 def test_session_is_renewed_only_while_it_has_holds() -> None:
@@ -38,7 +38,7 @@ def test_session_is_renewed_only_while_it_has_holds() -> None:
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.open_session(lease_ms=9_000)
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     harness.advance(3_000)
     keep_alive = harness.take_message(commands.KeepAlive)
     harness.answer_query(keep_alive.token, answers.KeptAlive(SessionId(7), 9_000, ()))
@@ -50,7 +50,7 @@ def test_session_is_renewed_only_while_it_has_holds() -> None:
         harness.take_command(commands.Unref), answers.Released(GROUP, hold_of(command), 4)
     )
     harness.advance(20_000)
-    assert harness.none_sent(commands.KeepAlive)
+    assert harness.has_no_sent_message(commands.KeepAlive)
     assert harness.alarm is None
 
 
@@ -89,7 +89,7 @@ def test_ended_session_fails_only_commands_already_sent() -> None:
     harness.call("held", Do(commands.Ref(GROUP)))
     harness.open_session(session=7)
     held = harness.take_command(commands.Ref)
-    harness.answer_command(held, make_referred(held))
+    harness.answer_command(held, make_ref_response(held))
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.call("y", Do(commands.Ref(GROUP)))
     harness.refuse_command(harness.take_command(commands.Ref), "SessionEnded")
@@ -98,7 +98,7 @@ def test_ended_session_fails_only_commands_already_sent() -> None:
     harness.open_session(session=8)
     command = harness.take_command(commands.Ref)
     assert (command.session, command.sequence) == (8, 1)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     assert isinstance(harness.replies["y"], Done)
 
 
@@ -124,7 +124,7 @@ def test_superseded_directory_cannot_end_new_session() -> None:
     harness.advance(4_000)
     assert harness.take_message(commands.KeepAlive).session == 7
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command), term=2)
+    harness.answer_command(command, make_ref_response(command), term=2)
     assert isinstance(harness.replies["x"], Done)
 
 
@@ -164,7 +164,7 @@ def test_resuming_named_session_inherits_its_holds() -> None:
     harness.answer_query(second.token, answers.SessionOpened(SessionId(7), 9_000, (line,)))
     command = harness.take_command(commands.Ref)
     assert (command.session, command.sequence) == (7, 1)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     assert harness.client.state.session.found == (line,)
     assert list(harness.client.state.holds) == [line.hold, hold_of(command)]
     harness.call("back", Do(commands.Unpin(line.hold)))
@@ -174,7 +174,7 @@ def test_resuming_named_session_inherits_its_holds() -> None:
     assert list(harness.client.state.holds) == [hold_of(command)]
 
 
-def test_replaced_engine_joins_session_to_release_holds() -> None:
+def test_replaced_engine_releases_holds_without_ending_successor_session() -> None:
     """An engine that a new process has replaced may still release its holds before it exits.
 
     Doing so must not end the new process's session.
@@ -203,13 +203,13 @@ def test_replaced_engine_joins_session_to_release_holds() -> None:
     assert harness.take_command(commands.Unpin).body.hold == hold_of(command)
 
 
-def test_join_session_option_joins_named_session() -> None:
+def test_join_session_option_asks_to_share_existing_session_name() -> None:
     harness = ClientHarness(session_name="job", join_session=True)
     harness.call("x", Do(commands.Ref(GROUP)))
     assert harness.take_message(commands.OpenSession).join
 
 
-def test_next_session_uses_new_token() -> None:
+def test_each_new_session_is_opened_with_new_request_token() -> None:
     harness = ClientHarness()
     harness.call("x", Do(commands.Ref(GROUP)))
     first = harness.take_message(commands.OpenSession)
@@ -233,7 +233,7 @@ def test_closing_session_ends_its_holds() -> None:
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.open_session()
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     harness.call("bye", CloseSessionOp())
     harness.call("late", Do(commands.Ref(GROUP)))
     assert harness.failure_reason("late") == "SessionEnded"
@@ -257,7 +257,7 @@ def test_unanswered_close_fails_at_deadline() -> None:
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.open_session()
     command = harness.take_command(commands.Ref)
-    harness.answer_command(command, make_referred(command))
+    harness.answer_command(command, make_ref_response(command))
     harness.call("bye", CloseSessionOp(), timeout_ms=500)
     harness.advance(500)
     assert harness.failure_reason("bye") == "DeadlineReached"

@@ -41,7 +41,7 @@ def test_token_bucket_allows_burst_then_steady_rate() -> None:
 
 
 def test_token_bucket_never_exceeds_burst() -> None:
-    assert pacing.bucket_level(pacing.make_full_bucket(3), 10**9, 10, 3) == 3_000
+    assert pacing.compute_bucket_level(pacing.make_full_bucket(3), 10**9, 10, 3) == 3_000
 
 
 def test_zero_rate_token_bucket_waits_forever() -> None:
@@ -51,4 +51,4 @@ def test_zero_rate_token_bucket_waits_forever() -> None:
 
 def test_token_bucket_ignores_clock_going_backward() -> None:
     bucket = pacing.TokenBucket(500, 1_000)
-    assert pacing.bucket_level(bucket, 0, 10, 3) == 500
+    assert pacing.compute_bucket_level(bucket, 0, 10, 3) == 500

@@ -33,7 +33,7 @@ def test_slow_node_is_avoided_and_retried_later(ctx):
     assert record_writes(ctx, "n1", [1]) == ()
 
 
-def test_stalls_and_large_writes_do_not_mark_node_slow(ctx):
+def test_brief_stalls_and_large_writes_do_not_make_node_count_as_slow(ctx):
     assert record_writes(ctx, "n1", [900, 900, 1, 900]) == ()
     assert record_writes(ctx, "n1", [5] * 500) == ()
     assert record_writes(ctx, "n1", [400] * 5, size=32 << 20) == ()

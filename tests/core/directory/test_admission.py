@@ -28,42 +28,42 @@ def make_command(world, ahead, body):
     return commands.Command(CLIENT, world.session, first + ahead, first, body)
 
 
-def response_types(world):
+def list_response_types(world):
     return [type(reply.message.answer) for reply in world.ready.reply]
 
 
-def confirm_free(world):
+def report_evicted_copy_freed(world):
     [order] = world.sent_orders(orders.Free)
     world.report_freed(order.copy)
 
 
-def test_deferred_commands_apply_once_and_in_order(world):
+def test_commands_waiting_for_space_apply_once_and_in_order(world):
     for ahead, body in ((0, PUT), (1, commands.Pin(group_id_of("B"))), (0, PUT)):
         assert world.step(make_command(world, ahead, body)).reply == ()
-    confirm_free(world)
-    assert response_types(world) == [Created, Pinned]
+    report_evicted_copy_freed(world)
+    assert list_response_types(world) == [Created, Pinned]
     assert world.state.deferred == world.state.claimed == {}
 
 
-def test_cancel_replaces_deferred_put(world):
+def test_put_waiting_for_space_can_be_cancelled(world):
     world.step(make_command(world, 0, PUT))
     world.step(make_command(world, 0, commands.Cancel()))
-    confirm_free(world)
-    assert response_types(world) == [CommandCancelled]
+    report_evicted_copy_freed(world)
+    assert list_response_types(world) == [CommandCancelled]
     assert group_id_of("C") not in world.state.groups
 
 
-def test_stalled_free_defers_only_first_put(world):
+def test_later_puts_fail_at_once_after_wait_for_space_times_out(world):
     world.tick()
     world.step(make_command(world, 0, PUT))
     world.tick(WAIT_MS)
-    assert response_types(world) == [Refused]
+    assert list_response_types(world) == [Refused]
     world.step(make_command(world, 1, PUT))
-    assert response_types(world) == [Refused]
+    assert list_response_types(world) == [Refused]
     assert world.is_in_state("B", State.LOCAL)
 
 
-def test_queued_commands_keep_tenant_scope(world):
+def test_commands_waiting_for_space_stay_restricted_to_their_tenant(world):
     key = evolve(PUT.spec.key, tenant="other")
     world.step(
         ForTenant(
@@ -72,8 +72,8 @@ def test_queued_commands_keep_tenant_scope(world):
         )
     )
     world.step(ForTenant("other", make_command(world, 1, commands.Pin(group_id_of("B")))))
-    confirm_free(world)
-    assert response_types(world) == [Created, Refused]
+    report_evicted_copy_freed(world)
+    assert list_response_types(world) == [Created, Refused]
 
 
 def test_refused_put_evicts_nothing(world):

@@ -10,7 +10,7 @@ import pytest
 from pinfold.core import commands as commands
 from pinfold.core import orders, reports
 from pinfold.core.directory.records.table import MOVING, READABLE
-from pinfold.core.directory.recovery.adoption import is_awaited
+from pinfold.core.directory.recovery.adoption import is_location_awaited
 from pinfold.core.directory.state import SELF_KEY
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Reason, Role, State, Tier, group_id
@@ -29,12 +29,14 @@ from tests.support.directory_harness import (
 )
 
 
-def identified_entry(copy: CopyId, name: str = "A", manifest: bytes = MANIFEST) -> InventoryEntry:
+def make_entry_with_spec(
+    copy: CopyId, name: str = "A", manifest: bytes = MANIFEST
+) -> InventoryEntry:
     """Build an inventory entry with the group's spec, as a node sends after `Identify`."""
     return evolve(make_inventory_entry(copy, manifest=manifest), spec=make_spec(name))
 
 
-def unrecorded_copy(number: int) -> CopyId:
+def make_unrecorded_copy_id(number: int) -> CopyId:
     """Return the ID of a copy made after the backup. A higher `number` is newer."""
     return CopyId(0, 1_000 + number, 0)
 
@@ -52,25 +54,27 @@ def test_node_is_not_ready_until_unknown_copies_are_identified(
     restored_world: DirectoryHarness,
 ) -> None:
     restored_world.register(N2, ready=False)
-    restored_world.send_inventory(N2, [make_inventory_entry(unrecorded_copy(1))])
+    restored_world.send_inventory(N2, [make_inventory_entry(make_unrecorded_copy_id(1))])
     assert not restored_world.state.links[N2].ready
-    assert restored_world.sent_orders(orders.Identify) == [orders.Identify((unrecorded_copy(1),))]
-    restored_world.send_inventory(N2, [identified_entry(unrecorded_copy(1), "B")])
+    assert restored_world.sent_orders(orders.Identify) == [
+        orders.Identify((make_unrecorded_copy_id(1),))
+    ]
+    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
     assert restored_world.is_in_state("B", State.LOCAL)
     assert restored_world.state.links[N2].ready
     assert restored_world.sent_orders(orders.Free) == []
 
 
 @pytest.mark.parametrize("stale", [False, True])
-def test_inventory_part_is_adopted_before_other_parts_arrive(
+def test_copies_are_adopted_before_whole_inventory_has_arrived(
     restored_world: DirectoryHarness, stale: bool
 ) -> None:
     restored_world.register(N2, ready=False)
     term, number = restored_world.state.meta.term, restored_world.state.numbers.get(N2, 0)
     entries = (
-        identified_entry(unrecorded_copy(1), "B"),
-        identified_entry(unrecorded_copy(9), "C", b""),
-        make_inventory_entry(unrecorded_copy(2)),
+        make_entry_with_spec(make_unrecorded_copy_id(1), "B"),
+        make_entry_with_spec(make_unrecorded_copy_id(9), "C", b""),
+        make_inventory_entry(make_unrecorded_copy_id(2)),
     )
     restored_world.step(
         reports.Inventory(
@@ -81,36 +85,36 @@ def test_inventory_part_is_adopted_before_other_parts_arrive(
         set() if stale else {group_id_of("B")}
     )
     assert restored_world.sent_orders(orders.Free) == []
-    assert is_awaited(restored_world.state, N2)
+    assert is_location_awaited(restored_world.state, N2)
 
 
 def test_unknown_copy_is_freed_once_node_is_no_longer_awaited(
     restored_world: DirectoryHarness,
 ) -> None:
     restored_world.register(N2)
-    assert not is_awaited(restored_world.state, N2)
-    restored_world.send_inventory(N2, [identified_entry(unrecorded_copy(1), "B")])
-    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(unrecorded_copy(1))]
-    assert is_awaited(restored_world.state, N1)
+    assert not is_location_awaited(restored_world.state, N2)
+    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
+    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(make_unrecorded_copy_id(1))]
+    assert is_location_awaited(restored_world.state, N1)
 
 
 def test_node_stays_awaited_across_directory_restart(restored_world: DirectoryHarness) -> None:
     restored_world.restart()
     restored_world.register(N2, ready=False)
-    restored_world.send_inventory(N2, [identified_entry(unrecorded_copy(1), "B")])
+    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
     assert restored_world.is_in_state("B", State.LOCAL)
 
 
 def test_copy_with_same_manifest_is_adopted_as_replica(restored_world: DirectoryHarness) -> None:
-    for node, copy in (N1, unrecorded_copy(2)), (N2, unrecorded_copy(1)):
+    for node, copy in (N1, make_unrecorded_copy_id(2)), (N2, make_unrecorded_copy_id(1)):
         restored_world.register(node, ready=False)
-        restored_world.send_inventory(node, [identified_entry(copy)])
+        restored_world.send_inventory(node, [make_entry_with_spec(copy)])
     assert (
-        restored_world.role_of(unrecorded_copy(2)),
-        restored_world.role_of(unrecorded_copy(1)),
+        restored_world.role_of(make_unrecorded_copy_id(2)),
+        restored_world.role_of(make_unrecorded_copy_id(1)),
     ) == (Role.AUTHORITATIVE, Role.REPLICA)
-    restored_world.report_copy_lost(unrecorded_copy(2))
-    assert restored_world.role_of(unrecorded_copy(1)) is Role.AUTHORITATIVE
+    restored_world.report_copy_lost(make_unrecorded_copy_id(2))
+    assert restored_world.role_of(make_unrecorded_copy_id(1)) is Role.AUTHORITATIVE
 
 
 @pytest.mark.parametrize("newer_first", [True, False])
@@ -118,28 +122,28 @@ def test_newer_content_wins_adoption_in_either_order(
     restored_world: DirectoryHarness, newer_first: bool
 ) -> None:
     older, newer = (
-        identified_entry(unrecorded_copy(1), manifest=MANIFEST),
-        identified_entry(unrecorded_copy(2), manifest=OTHER_MANIFEST),
+        make_entry_with_spec(make_unrecorded_copy_id(1), manifest=MANIFEST),
+        make_entry_with_spec(make_unrecorded_copy_id(2), manifest=OTHER_MANIFEST),
     )
     first, second = (newer, older) if newer_first else (older, newer)
     for node, inventory_entry in (N1, first), (N2, second):
         restored_world.register(node, ready=False)
         restored_world.send_inventory(node, [inventory_entry])
     assert restored_world.get_group("A").manifest == OTHER_MANIFEST
-    assert restored_world.role_of(unrecorded_copy(2)) is Role.AUTHORITATIVE
+    assert restored_world.role_of(make_unrecorded_copy_id(2)) is Role.AUTHORITATIVE
     restored_world.advance(1_000)
-    assert orders.Free(unrecorded_copy(1)) in restored_world.sent_orders(orders.Free)
+    assert orders.Free(make_unrecorded_copy_id(1)) in restored_world.sent_orders(orders.Free)
 
 
 def test_pinned_copy_is_not_freed_when_newer_one_is_adopted(
     restored_world: DirectoryHarness,
 ) -> None:
     restored_world.register(N1, ready=False)
-    restored_world.send_inventory(N1, [identified_entry(unrecorded_copy(1))])
+    restored_world.send_inventory(N1, [make_entry_with_spec(make_unrecorded_copy_id(1))])
     restored_world.pin("A")
     restored_world.register(N2, ready=False)
     restored_world.send_inventory(
-        N2, [identified_entry(unrecorded_copy(2), manifest=OTHER_MANIFEST)]
+        N2, [make_entry_with_spec(make_unrecorded_copy_id(2), manifest=OTHER_MANIFEST)]
     )
     restored_world.advance(1_000)
     assert restored_world.sent_orders(orders.Free) == []
@@ -151,12 +155,12 @@ def test_write_after_restore_wins_over_unrecorded_copy(restored_world: Directory
     assert restored_world.state.links[N1].ready
     written = restored_world.put("A", manifest=OTHER_MANIFEST)
     restored_world.register(N2, ready=False)
-    restored_world.send_inventory(N2, [identified_entry(unrecorded_copy(1))])
+    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1))])
     assert restored_world.role_of(written) is Role.AUTHORITATIVE
-    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(unrecorded_copy(1))]
+    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(make_unrecorded_copy_id(1))]
 
 
-def drive_to_state(world: DirectoryHarness, state: State) -> None:
+def bring_group_to_state(world: DirectoryHarness, state: State) -> None:
     """Bring group A, which n1 owns, into `state`."""
     world.register(N3)
     world.advance(300)
@@ -175,26 +179,36 @@ def test_adoption_frees_duplicate_and_superseded_copies(state: State) -> None:
         world = DirectoryHarness(N1, stores=10)
         world.restore()
         world.register(N1, ready=False)
-        world.send_inventory(N1, [] if written else [identified_entry(unrecorded_copy(1))])
+        world.send_inventory(
+            N1, [] if written else [make_entry_with_spec(make_unrecorded_copy_id(1))]
+        )
         if written:
             world.put("A")
-        drive_to_state(world, state)
+        bring_group_to_state(world, state)
         world.register(N2, ready=False)
         world.send_inventory(
-            N2, [identified_entry(unrecorded_copy(2)), identified_entry(unrecorded_copy(3))]
+            N2,
+            [
+                make_entry_with_spec(make_unrecorded_copy_id(2)),
+                make_entry_with_spec(make_unrecorded_copy_id(3)),
+            ],
         )
-        freed = [unrecorded_copy(2), unrecorded_copy(3)] if written else [unrecorded_copy(3)]
+        freed = (
+            [make_unrecorded_copy_id(2), make_unrecorded_copy_id(3)]
+            if written
+            else [make_unrecorded_copy_id(3)]
+        )
         assert world.sent_orders(orders.Free, N2) == [orders.Free(copy) for copy in freed]
 
 
 @pytest.mark.parametrize("state", [State.REMOTE, State.EVICTING], ids=lambda state: state.name)
-def test_older_content_is_freed_if_newer_is_remote_or_pinned(
+def test_adoption_frees_older_data_if_newer_copy_is_remote_or_pinned(
     restored_world: DirectoryHarness, state: State
 ) -> None:
     restored_world.register(N1, ready=False)
-    restored_world.send_inventory(N1, [identified_entry(unrecorded_copy(5))])
+    restored_world.send_inventory(N1, [make_entry_with_spec(make_unrecorded_copy_id(5))])
     if state is State.REMOTE:
-        drive_to_state(restored_world, state)
+        bring_group_to_state(restored_world, state)
     else:
         restored_world.register(N3)
         replica = restored_world.add_replica("A", N3)
@@ -204,22 +218,26 @@ def test_older_content_is_freed_if_newer_is_remote_or_pinned(
     assert restored_world.is_in_state("A", state)
     restored_world.register(N2, ready=False)
     restored_world.send_inventory(
-        N2, [identified_entry(unrecorded_copy(1), manifest=OTHER_MANIFEST)]
+        N2, [make_entry_with_spec(make_unrecorded_copy_id(1), manifest=OTHER_MANIFEST)]
     )
-    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(unrecorded_copy(1))]
+    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(make_unrecorded_copy_id(1))]
 
 
 def test_inventory_older_than_last_order_adopts_nothing(restored_world: DirectoryHarness) -> None:
     """A listed copy may have been freed since the inventory was taken."""
     restored_world.register(N2, ready=False)
-    unfinished = make_inventory_entry(unrecorded_copy(9), Condition.RESERVED)
-    restored_world.send_inventory(N2, [unfinished, make_inventory_entry(unrecorded_copy(1))])
-    assert restored_world.sent_orders(orders.Free) == [orders.Free(unrecorded_copy(9))], (
+    unfinished = make_inventory_entry(make_unrecorded_copy_id(9), Condition.RESERVED)
+    restored_world.send_inventory(
+        N2, [unfinished, make_inventory_entry(make_unrecorded_copy_id(1))]
+    )
+    assert restored_world.sent_orders(orders.Free) == [orders.Free(make_unrecorded_copy_id(9))], (
         "no writer can finish that copy"
     )
-    restored_world.send_inventory(N2, [identified_entry(unrecorded_copy(1), "B")], number=0)
+    restored_world.send_inventory(
+        N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")], number=0
+    )
     assert group_id_of("B") not in restored_world.state.groups
-    restored_world.send_inventory(N2, [identified_entry(unrecorded_copy(1), "B")])
+    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
     assert restored_world.is_in_state("B", State.LOCAL)
 
 
@@ -229,16 +247,19 @@ def test_unreadable_copy_is_adopted_once_verified(restored_world: DirectoryHarne
         N2,
         [
             evolve(
-                make_inventory_entry(unrecorded_copy(1), Condition.RESERVED, slots=0), tier=Tier.SSD
+                make_inventory_entry(make_unrecorded_copy_id(1), Condition.RESERVED, slots=0),
+                tier=Tier.SSD,
             )
         ],
     )
     assert restored_world.state.links[N2].ready
-    restored_world.send_inventory(N2, [identified_entry(unrecorded_copy(1), "B")])
+    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
     assert restored_world.is_in_state("B", State.LOCAL)
 
 
-def test_failed_copy_is_freed_instead_of_awaited(restored_world: DirectoryHarness) -> None:
+def test_failed_copy_found_after_restore_is_freed_immediately(
+    restored_world: DirectoryHarness,
+) -> None:
     """A failed copy must not be mistaken for a temporarily unreadable one.
 
     An inventory lists both as RESERVED with zero slots.
@@ -248,12 +269,13 @@ def test_failed_copy_is_freed_instead_of_awaited(restored_world: DirectoryHarnes
         N2,
         [
             evolve(
-                make_inventory_entry(unrecorded_copy(1), Condition.RESERVED, slots=0), tier=Tier.HBM
+                make_inventory_entry(make_unrecorded_copy_id(1), Condition.RESERVED, slots=0),
+                tier=Tier.HBM,
             )
         ],
     )
-    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(unrecorded_copy(1))]
-    assert not is_awaited(restored_world.state, N2)
+    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(make_unrecorded_copy_id(1))]
+    assert not is_location_awaited(restored_world.state, N2)
 
 
 def test_copy_with_invalid_spec_or_manifest_is_not_adopted(
@@ -264,13 +286,13 @@ def test_copy_with_invalid_spec_or_manifest_is_not_adopted(
     restored_world.send_inventory(
         N2,
         [
-            evolve(identified_entry(unrecorded_copy(1)), spec=wrong),
-            evolve(identified_entry(unrecorded_copy(2), "D"), manifest=b""),
+            evolve(make_entry_with_spec(make_unrecorded_copy_id(1)), spec=wrong),
+            evolve(make_entry_with_spec(make_unrecorded_copy_id(2), "D"), manifest=b""),
         ],
     )
     assert restored_world.sent_orders(orders.Free) == [
-        orders.Free(unrecorded_copy(1)),
-        orders.Free(unrecorded_copy(2)),
+        orders.Free(make_unrecorded_copy_id(1)),
+        orders.Free(make_unrecorded_copy_id(2)),
     ]
 
 
@@ -278,29 +300,31 @@ def test_reports_from_awaited_node_free_no_unknown_copy(restored_world: Director
     restored_world.register(N2, ready=False)
     restored_world.send_report(
         N2,
-        reports.Sealed(unrecorded_copy(1), MANIFEST),
-        reports.CopyFailed(unrecorded_copy(2), Reason.FAILED),
+        reports.Sealed(make_unrecorded_copy_id(1), MANIFEST),
+        reports.CopyFailed(make_unrecorded_copy_id(2), Reason.FAILED),
     )
     assert restored_world.sent_orders(orders.Free) == [], (
         "only the inventory decides, even for a failed copy"
     )
 
 
-def test_heartbeat_of_unknown_node_gets_register_again() -> None:
+def test_unknown_node_is_asked_to_register_when_it_sends_heartbeat() -> None:
     """The node kept running while the directory lost all its records."""
     world = DirectoryHarness(N1)
     world.step(reports.Heartbeat(N2, 7, 1, 0, address=world.state.nodes[N1].address))
     assert world.sent[-1] == (world.state.nodes[N1].address, orders.RegisterAgain(0, 1, 7))
 
 
-def test_unrecorded_store_objects_are_sought_and_adopted(restored_world: DirectoryHarness) -> None:
+def test_unrecorded_store_objects_are_identified_and_adopted(
+    restored_world: DirectoryHarness,
+) -> None:
     restored_world.register(N1)
     restored_world.advance(1_000)
-    found = evolve(identified_entry(unrecorded_copy(1), "B"), tier=Tier.REMOTE_SSD)
+    found = evolve(make_entry_with_spec(make_unrecorded_copy_id(1), "B"), tier=Tier.REMOTE_SSD)
 
     def report_scan(*entries: InventoryEntry) -> None:
         number = restored_world.state.scans[STORE].number
-        objects = (unrecorded_copy(1), unrecorded_copy(2))
+        objects = (make_unrecorded_copy_id(1), make_unrecorded_copy_id(2))
         restored_world.send_report(
             N1,
             reports.StoreScanned(STORE, restored_world.state.meta.term, number, objects, entries),
@@ -308,19 +332,19 @@ def test_unrecorded_store_objects_are_sought_and_adopted(restored_world: Directo
 
     report_scan()
     assert restored_world.sent_orders(orders.Scan)[-1].sought == (
-        unrecorded_copy(1),
-        unrecorded_copy(2),
+        make_unrecorded_copy_id(1),
+        make_unrecorded_copy_id(2),
     )
     assert restored_world.sent_orders(orders.FreeObject) == []
     report_scan(found)
     assert restored_world.is_in_state("B", State.REMOTE)
     assert restored_world.sent_orders(orders.FreeObject) == [
-        orders.FreeObject(unrecorded_copy(2), STORE)
+        orders.FreeObject(make_unrecorded_copy_id(2), STORE)
     ], "an incomplete object must not be adopted"
-    assert not is_awaited(restored_world.state, STORE)
+    assert not is_location_awaited(restored_world.state, STORE)
 
 
-def test_one_scan_seeks_all_unrecorded_objects(restored_world: DirectoryHarness) -> None:
+def test_one_store_scan_identifies_all_unrecorded_objects(restored_world: DirectoryHarness) -> None:
     """Each scan lists the whole store, so identifying a few objects per scan would take hours."""
     restored_world.register(N1)
     restored_world.advance(1_000)
@@ -337,17 +361,17 @@ def test_restore_without_adoption_frees_unrecorded_copies() -> None:
     world.restore(adopt=False)
     assert SELF_KEY not in world.state.restored
     world.register(N2, ready=False)
-    world.send_inventory(N2, [identified_entry(unrecorded_copy(1))])
-    assert world.sent_orders(orders.Free) == [orders.Free(unrecorded_copy(1))]
+    world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1))])
+    assert world.sent_orders(orders.Free) == [orders.Free(make_unrecorded_copy_id(1))]
 
 
 def test_evicted_group_is_not_adopted_twice_from_one_node(restored_world: DirectoryHarness) -> None:
     restored_world.register(N2, ready=False)
-    restored_world.send_inventory(N2, [identified_entry(unrecorded_copy(1), "B")])
+    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
     restored_world.execute(commands.Evict(group_id_of("B")))
-    restored_world.send_inventory(N2, [identified_entry(unrecorded_copy(1), "B")])
+    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
     assert restored_world.is_in_state("B", State.EVICTING)
-    restored_world.report_freed(unrecorded_copy(1))
+    restored_world.report_freed(make_unrecorded_copy_id(1))
     restored_world.tick(1)
-    restored_world.send_inventory(N2, [identified_entry(unrecorded_copy(1), "B")])
+    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
     assert group_id_of("B") not in restored_world.state.groups

@@ -16,14 +16,14 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import read_rates
 from pinfold.core.ids import group_id
 from pinfold.core.requests import HaveRead
-from pinfold.workloads.hit_rate import ENGINE, EngineCluster, make_keys
+from pinfold.workloads.hit_rate import ENGINE, EngineCluster, make_cache_keys
 
 NODES = ("n1", "n2", "n3", "n4")
 HOT = range(6)
 
 
 def group_ids_of(chain):
-    return tuple(map(group_id, make_keys(chain)))
+    return tuple(map(group_id, make_cache_keys(chain)))
 
 
 def make_full_cluster(chain=HOT, size=60, **settings):
@@ -52,7 +52,7 @@ def hot_cluster():
     """A full cluster whose hot chain has been replicated to every node."""
     cluster = make_full_cluster(balance_mib_per_s=4)
     read_chain(cluster, HOT, 4)
-    assert cluster.nodes_of(HOT) == [set(NODES)] * len(HOT)
+    assert cluster.nodes_storing_chunks(HOT) == [set(NODES)] * len(HOT)
     return cluster
 
 
@@ -71,7 +71,7 @@ def test_light_load_or_disabled_balancing_adds_no_replica(settings):
     assert set(read_chain(cluster, HOT, 6)) == {"n1"}
 
 
-def test_shared_memory_reads_are_listed_but_cause_no_load():
+def test_shared_memory_reads_show_in_status_but_trigger_no_replication():
     cluster = make_full_cluster()
     for _ in range(20):
         cluster.tell(
@@ -106,7 +106,7 @@ def test_hot_replicas_use_at_most_tenth_of_capacity():
     cluster = make_full_cluster(range(20), balance_mib_per_s=4)
     read_chain(cluster, range(20), 10, 4)
     assert (
-        sum(map(len, cluster.nodes_of(range(20)))) - 20
+        sum(map(len, cluster.nodes_storing_chunks(range(20)))) - 20
         == sum(node.capacity for node in cluster.state.nodes.values()) // 10
     )
 
@@ -114,11 +114,11 @@ def test_hot_replicas_use_at_most_tenth_of_capacity():
 def test_hot_replicas_use_at_most_tenth_of_tenant_quota():
     cluster = make_full_cluster(balance_mib_per_s=4, quotas=(("tenant", 60),))
     read_chain(cluster, HOT, 8)
-    assert list(map(len, cluster.nodes_of(HOT))) == [2] * len(HOT)
+    assert list(map(len, cluster.nodes_storing_chunks(HOT))) == [2] * len(HOT)
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_only_automatic_replicas_are_dropped_when_cool(restart):
+def test_only_automatic_replicas_are_dropped_when_reads_stop(restart):
     cluster = make_full_cluster(balance_mib_per_s=4)
     cluster.call(ENGINE, Do(commands.Replicate(group_ids_of(HOT)[0], "n2")))
     read_chain(cluster, HOT, 25, 5)
@@ -128,7 +128,7 @@ def test_only_automatic_replicas_are_dropped_when_cool(restart):
         cluster.crash_directory()
         cluster.start_directory()
     cluster.advance(35_000)
-    assert cluster.nodes_of(HOT) == [{"n1", "n2"}] + [{"n1"}] * 5
+    assert cluster.nodes_storing_chunks(HOT) == [{"n1", "n2"}] + [{"n1"}] * 5
     assert not cluster.state.hot
     assert not cluster.state.read_rates
     cluster.crash_directory()
@@ -144,7 +144,7 @@ def test_hot_replicas_serve_reads_after_owner_crash(hot_cluster):
     assert hot_cluster.usable_prefix_length(HOT) == len(HOT)
 
 
-def test_near_and_shared_memory_readers_keep_their_node(hot_cluster):
+def test_balancing_does_not_redirect_readers_away_from_their_local_node(hot_cluster):
     assert set(read_chain(hot_cluster, HOT, 2, near="n3")) == {"n3"}
     group = group_ids_of(HOT)[0]
     assert all(
@@ -165,8 +165,8 @@ def test_overloaded_node_sheds_whole_unpinned_chains():
     moves, served = cluster.state.counters["balance_moves"], read_chain(cluster, chunks, 8, 2)
     assert max(served.values()) <= 0.4 * served.total()
     assert cluster.state.counters["balance_moves"] == moves
-    assert all(len(set.union(*cluster.nodes_of(chain))) == 1 for chain in chains)
-    assert cluster.nodes_of(chains[0] + chains[8]) == [{"n1"}] * 6
+    assert all(len(set.union(*cluster.nodes_storing_chunks(chain))) == 1 for chain in chains)
+    assert cluster.nodes_storing_chunks(chains[0] + chains[8]) == [{"n1"}] * 6
 
 
 @pytest.mark.parametrize("copies", [2, 4])
@@ -177,24 +177,24 @@ def test_put_returns_once_all_copies_are_readable(copies):
     assert cluster.state.counters["refused_NoSpace"] <= 2 * 40 * (copies - 1), (
         "space is freed for a batch at once"
     )
-    assert list(map(len, cluster.nodes_of(range(10, 50)))) == [copies] * 40
+    assert list(map(len, cluster.nodes_storing_chunks(range(10, 50)))) == [copies] * 40
 
 
 @pytest.mark.parametrize(("copies", "restart"), [(4, False), (4, True), (2, True)])
 def test_requested_copies_outlast_automatic_replicas(hot_cluster, copies, restart):
     assert not hot_cluster.call(
-        ENGINE, calls.make_put_request(make_keys(HOT)[0], [b"x"], copies=copies).op
+        ENGINE, calls.make_put_request(make_cache_keys(HOT)[0], [b"x"], copies=copies).op
     ).value.created
     if restart:
         hot_cluster.crash_directory()
         hot_cluster.start_directory()
     hot_cluster.advance(35_000)
-    first, second, *_ = hot_cluster.nodes_of(HOT)
+    first, second, *_ = hot_cluster.nodes_storing_chunks(HOT)
     assert (len(first), second) == (copies, {"n1"})
 
 
 def test_put_with_too_few_nodes_fails_and_releases_pin():
-    cluster, [key] = EngineCluster({"n1": 20, "n2": 20}), make_keys("a")
+    cluster, [key] = EngineCluster({"n1": 20, "n2": 20}), make_cache_keys("a")
     failed = cluster.call(ENGINE, calls.make_put_request(key, [b"x"], copies=3, keep_pin=True).op)
     assert (failed.refusal.check, failed.definite) == ("enough_nodes", False)
     cluster.advance(100)
@@ -208,8 +208,10 @@ def test_put_with_too_few_nodes_fails_and_releases_pin():
         calls.make_put_request(key, [b"x"], copies=0)
 
 
-def test_copies_over_quota_do_not_evict_first_copy():
+def test_put_whose_replicas_exceed_quota_keeps_its_first_copy():
     cluster = EngineCluster(dict.fromkeys(NODES, 20), quotas=(("tenant", 2),))
-    failed = cluster.call(ENGINE, calls.make_put_request(make_keys("a")[0], [b"x"], copies=3).op)
+    failed = cluster.call(
+        ENGINE, calls.make_put_request(make_cache_keys("a")[0], [b"x"], copies=3).op
+    )
     cluster.advance(100)
     assert (failed.refusal.reason, cluster.usable_prefix_length("a")) == ("TooLarge", 1)

@@ -34,7 +34,7 @@ def world() -> DirectoryHarness:
     return DirectoryHarness()
 
 
-def responses_for(world: DirectoryHarness, token: str) -> list[Any]:
+def list_responses_to_token(world: DirectoryHarness, token: str) -> list[Any]:
     return [
         reply.message.answer
         for reply in world.ready.reply
@@ -80,7 +80,7 @@ def test_create_refuses_unknown_node_and_skips_expired_one(world: DirectoryHarne
     assert world.execute(commands.Create(make_spec("A"), N1)).node == N2
 
 
-def test_second_create_joins_writer_without_using_space(world: DirectoryHarness) -> None:
+def test_second_create_waits_for_first_writer_and_uses_no_space(world: DirectoryHarness) -> None:
     created = world.create("A")
     joined = world.execute(commands.Create(make_spec("A"), N2), world.open_session())
     assert joined == Joined(group_id_of("A"), created.copy, world.state.meta.revision)
@@ -104,7 +104,7 @@ def test_writer_pin_prevents_eviction_after_seal(world: DirectoryHarness) -> Non
     assert not isinstance(world.execute(commands.Evict(group_id_of("A"))), Refused)
 
 
-def test_create_joins_move_that_delivers_only_copy(world: DirectoryHarness) -> None:
+def test_create_waits_for_move_that_delivers_groups_only_copy(world: DirectoryHarness) -> None:
     copy = world.put("A")
     move = world.start_move("A")
     world.report_copy_lost(copy)
@@ -118,7 +118,7 @@ def test_closing_writer_session_aborts_write(world: DirectoryHarness) -> None:
     created = world.create("A", session=other)
     world.step(commands.Await(CLIENT, "wait", "readable", group_id_of("A"), timeout_ms=5_000))
     world.step(commands.CloseSession(CLIENT, "close", other))
-    assert responses_for(world, "wait") == [
+    assert list_responses_to_token(world, "wait") == [
         Awaited(
             group_id_of("A"),
             "gone",
@@ -274,7 +274,7 @@ def test_move_never_reuses_copy_with_older_content(world: DirectoryHarness) -> N
     assert world.role_of(old) is Role.FREEING
 
 
-def test_older_content_on_node_does_not_block_new_replica(world: DirectoryHarness) -> None:
+def test_outdated_copy_on_node_does_not_block_new_replica_there(world: DirectoryHarness) -> None:
     world.put("A")
     world.pin("A")
     world.move_and_commit("A", N2, allow_pinned=True)
@@ -284,7 +284,7 @@ def test_older_content_on_node_does_not_block_new_replica(world: DirectoryHarnes
     assert not isinstance(world.execute(commands.Replicate(group_id_of("A"), N1)), Refused)
 
 
-def spec_with(name: str, **fields: Any) -> Spec:
+def make_spec_with_fields(name: str, **fields: Any) -> Spec:
     spec = make_spec(name, 2)
     values = {
         field: getattr(spec, field) for field in ("group", "key", "sizes", "block_ids", "parent")
@@ -295,13 +295,13 @@ def spec_with(name: str, **fields: Any) -> Spec:
 @pytest.mark.parametrize(
     ("spec", "reason", "check"),
     [
-        (spec_with("A", group=group_id_of("B", 2)), "BadRequest", "group_id"),
-        (spec_with("A", sizes=(4096,)), "BadRequest", "block_count"),
-        (spec_with("A", block_ids=("A0",)), "BadRequest", "block_count"),
-        (spec_with("A", sizes=(0, 1)), "BadRequest", "block_bytes"),
-        (spec_with("A", sizes=(2**26 + 1, 1)), "TooLarge", "block_bytes"),
-        (spec_with("A", sizes=()), "TooLarge", "group_blocks_max"),
-        (spec_with("A", sizes=(1,) * 4_097), "TooLarge", "group_blocks_max"),
+        (make_spec_with_fields("A", group=group_id_of("B", 2)), "BadRequest", "group_id"),
+        (make_spec_with_fields("A", sizes=(4096,)), "BadRequest", "block_count"),
+        (make_spec_with_fields("A", block_ids=("A0",)), "BadRequest", "block_count"),
+        (make_spec_with_fields("A", sizes=(0, 1)), "BadRequest", "block_bytes"),
+        (make_spec_with_fields("A", sizes=(2**26 + 1, 1)), "TooLarge", "block_bytes"),
+        (make_spec_with_fields("A", sizes=()), "TooLarge", "group_blocks_max"),
+        (make_spec_with_fields("A", sizes=(1,) * 4_097), "TooLarge", "group_blocks_max"),
     ],
 )
 def test_create_with_invalid_spec_is_refused(
@@ -315,13 +315,13 @@ def test_same_key_with_other_sizes_or_checksum_is_refused(world: DirectoryHarnes
     world.execute(commands.Create(make_spec("A", 2)))
     assert (
         world.expect_refusal(
-            commands.Create(spec_with("A", checksum="xxh3")), "LayoutMismatch"
+            commands.Create(make_spec_with_fields("A", checksum="xxh3")), "LayoutMismatch"
         ).check
         == "same_key"
     )
     assert (
         world.expect_refusal(
-            commands.Create(spec_with("A", sizes=(4096, 100))), "LayoutMismatch"
+            commands.Create(make_spec_with_fields("A", sizes=(4096, 100))), "LayoutMismatch"
         ).check
         == "same_key"
     )
@@ -333,7 +333,7 @@ def test_create_uses_preferred_node_unless_it_is_full() -> None:
     assert world.create("B", N1, 2).node == N2
 
 
-def test_create_with_avoid_aborts_own_write_and_changes_node() -> None:
+def test_create_that_avoids_node_aborts_writers_earlier_write_there() -> None:
     world = DirectoryHarness(N1, N2)
     other = world.open_session("other")
     first = world.create("A", N1)
@@ -420,5 +420,5 @@ def test_create_hold_id_uses_command_sequence_number(world: DirectoryHarness) ->
 def test_block_sizes_round_up_to_whole_slots() -> None:
     world = DirectoryHarness(N1, capacity=64)
     for sizes, slots in (((4_096, 4_097), 3), ((10_000, 10_000), 6), ((16 * BLOCK, 1), 17)):
-        created = world.execute(commands.Create(spec_with(str(sizes), sizes=sizes)))
+        created = world.execute(commands.Create(make_spec_with_fields(str(sizes), sizes=sizes)))
         assert world.get_copy(created.copy).slots == slots

@@ -116,7 +116,7 @@ def test_drained_node_is_not_counted_as_unreachable() -> None:
 
 
 def count_unreachable_nodes(world: DirectoryHarness) -> int:
-    return DirectoryStats().collect_values(world.state, world.config, 0)["away"]
+    return DirectoryStats().collect_metrics(world.state, world.config, 0)["away"]
 
 
 def test_drain_keeps_last_readable_replica_until_owner_returns() -> None:

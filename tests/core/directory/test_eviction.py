@@ -28,7 +28,7 @@ def make_candidate(number: int, **fields: int) -> Candidate:
     return Candidate(**{"group": make_group_id(number), "size": 1, "last_touch": number, **fields})  # type: ignore[arg-type]
 
 
-def eviction_order(
+def compute_eviction_order(
     policy: str, candidates: list[Candidate], now_ms: int = 0, weights: Weights | None = None
 ) -> list[int]:
     picked = pick_victims(candidates, 1_000_000, POLICIES[policy], weights or Weights(), now_ms)
@@ -60,7 +60,7 @@ small_ints = st.integers(0, 4)
 
 
 @st.composite
-def candidate_forests(draw: st.DrawFn) -> list[Candidate]:
+def draw_candidate_trees(draw: st.DrawFn) -> list[Candidate]:
     """Generate trees of candidates whose scores often tie.
 
     Some candidates have held children, which are not candidates themselves.
@@ -97,7 +97,11 @@ weights = st.builds(Weights, small_ints, small_ints, small_ints, small_ints, sma
 
 
 @given(
-    candidate_forests(), st.integers(-1, 30), st.sampled_from(sorted(POLICIES)), weights, small_ints
+    draw_candidate_trees(),
+    st.integers(-1, 30),
+    st.sampled_from(sorted(POLICIES)),
+    weights,
+    small_ints,
 )
 def test_pick_victims_matches_brute_force(
     forest: list[Candidate], need: int, name: str, weight: Weights, now_ms: int
@@ -111,7 +115,7 @@ def test_pick_victims_matches_brute_force(
 
 
 @given(
-    candidate_forests(),
+    draw_candidate_trees(),
     st.sampled_from(sorted(POLICIES)),
     weights,
     st.randoms(use_true_random=False),
@@ -125,7 +129,7 @@ def test_victims_do_not_depend_on_candidate_order(
 
 
 def test_lru_evicts_least_recently_used_first() -> None:
-    assert eviction_order(
+    assert compute_eviction_order(
         "lru",
         [
             make_candidate(1, last_touch=30),
@@ -141,11 +145,11 @@ def test_lfu_evicts_least_used_and_breaks_ties_by_recency() -> None:
         make_candidate(2, accesses=1, last_touch=9),
         make_candidate(3, accesses=1, last_touch=8),
     ]
-    assert eviction_order("lfu", candidates) == [3, 2, 1]
+    assert compute_eviction_order("lfu", candidates) == [3, 2, 1]
 
 
 def test_fifo_evicts_oldest_regardless_of_use() -> None:
-    assert eviction_order(
+    assert compute_eviction_order(
         "fifo",
         [make_candidate(1, created=7, last_touch=1), make_candidate(2, created=3, last_touch=99)],
     ) == [2, 1]
@@ -158,7 +162,7 @@ def test_ttl_evicts_expired_then_least_recently_used() -> None:
         make_candidate(3, ttl_ms=100, last_access_ms=900),  # expired just now
         make_candidate(4, ttl_ms=5, last_access_ms=100),  # expired long ago, touched later
     ]
-    assert eviction_order("ttl", candidates, now_ms=1_000) == [3, 4, 1, 2]
+    assert compute_eviction_order("ttl", candidates, now_ms=1_000) == [3, 4, 1, 2]
 
 
 @pytest.mark.parametrize(
@@ -177,11 +181,11 @@ def test_each_cost_factor_affects_eviction_unless_weight_is_zero(
 ) -> None:
     less, more = make_candidate(1, **{factor: 1}), make_candidate(2, **{factor: 2})
     less.last_touch = more.last_touch = 0
-    assert eviction_order("cost", [less, more], now_ms=10) == (
+    assert compute_eviction_order("cost", [less, more], now_ms=10) == (
         [2, 1] if higher_evicted_first else [1, 2]
     )
     zero_weight = Weights(**{"coldness" if factor == "last_access_ms" else factor: 0})
-    assert eviction_order("cost", [less, more], now_ms=10, weights=zero_weight) == [1, 2], (
+    assert compute_eviction_order("cost", [less, more], now_ms=10, weights=zero_weight) == [1, 2], (
         "ties are broken by group ID"
     )
 
@@ -210,7 +214,7 @@ def test_parent_becomes_evictable_after_its_last_child() -> None:
     right = make_candidate(3, last_touch=3)
     right.parent = root.group
     other = make_candidate(4, last_touch=9)
-    assert eviction_order("lru", [root, left, right, other]) == [3, 2, 1, 4]
+    assert compute_eviction_order("lru", [root, left, right, other]) == [3, 2, 1, 4]
 
 
 def test_parent_of_held_child_is_evicted_after_all_leaves() -> None:
@@ -218,17 +222,17 @@ def test_parent_of_held_child_is_evicted_after_all_leaves() -> None:
     middle = make_candidate(2, children=1)  # its child is held, so not a candidate
     middle.parent = root.group
     leaf = make_candidate(3, last_touch=77)
-    assert eviction_order("lru", [root, middle, leaf]) == [3, 1, 2]
+    assert compute_eviction_order("lru", [root, middle, leaf]) == [3, 1, 2]
 
 
 def test_pick_victims_terminates_on_parent_cycle() -> None:
     ring = [make_candidate(1, children=1), make_candidate(2, children=1)]
     # Make the two groups each other's parent, which must not cause an endless loop.
     ring[0].parent, ring[1].parent = make_group_id(2), make_group_id(1)
-    assert eviction_order("lru", ring) == [1, 2]
+    assert compute_eviction_order("lru", ring) == [1, 2]
 
 
-def test_pick_victims_stops_when_need_is_met() -> None:
+def test_pick_victims_stops_once_enough_space_is_freed() -> None:
     candidates = [make_candidate(n, size=4) for n in range(5)]
     assert pick_victims(candidates, 5, POLICIES["lru"], Weights(), 0) == [
         make_group_id(0),
@@ -244,7 +248,7 @@ def test_long_chain_is_evicted_from_its_tail() -> None:
     chain[-1].children = 0
     for parent, child in pairwise(chain):
         child.parent = parent.group
-    assert eviction_order("lru", chain) == list(reversed(range(20_000)))
+    assert compute_eviction_order("lru", chain) == list(reversed(range(20_000)))
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from pinfold.core.reports import Heartbeat, Part, Symptom
 from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, make_spec
 
 
-def report_symptom(world, node, part, subject=""):
+def report_health_problem(world, node, part, subject=""):
     number, symptoms = world.state.numbers.get(node, 0), (Symptom(part, subject, ""),)
     world.step(
         Heartbeat(
@@ -23,25 +23,25 @@ def report_symptom(world, node, part, subject=""):
 @pytest.mark.parametrize("part", [Part.INBOUND, Part.LATENCY, Part.DISK])
 def test_unhealthy_node_is_avoided_unless_all_are_unhealthy(part):
     world = DirectoryHarness()
-    report_symptom(world, N1, part)
+    report_health_problem(world, N1, part)
     assert world.execute(commands.Create(make_spec("A"), N1)).node == N2
-    report_symptom(world, N2, part)
+    report_health_problem(world, N2, part)
     assert world.execute(commands.Create(make_spec("B"), N1)).node == N1
 
 
 @pytest.mark.parametrize(
     ("part", "chosen"), [(Part.LATENCY, N1), (Part.DISK, N1), (Part.INBOUND, "n3")]
 )
-def test_placement_uses_slow_majority_but_not_unreachable_one(part, chosen):
+def test_placement_uses_slow_nodes_if_most_are_slow_but_not_unreachable_ones(part, chosen):
     world = DirectoryHarness(N1, N2, "n3")
-    report_symptom(world, N1, part)
-    report_symptom(world, N2, part)
+    report_health_problem(world, N1, part)
+    report_health_problem(world, N2, part)
     assert world.execute(commands.Create(make_spec("A"), N1)).node == chosen
 
 
-def test_node_with_failing_store_evicts_and_hands_over_scans():
+def test_node_with_failing_shared_store_stops_spilling_and_scanning():
     world = DirectoryHarness(capacity=10, stores=100, spill=True)
-    report_symptom(world, N1, Part.STORE, STORE)
+    report_health_problem(world, N1, Part.STORE, STORE)
     for number in range(10):
         world.put(str(number))
     world.tick(1)
@@ -55,7 +55,7 @@ def test_stalled_spills_do_not_block_eviction():
         world.put(str(number))
     world.tick(1)
     assert (world.get_counter("spills"), world.get_counter("evictions")) == (2, 0)
-    report_symptom(world, N1, Part.STORE, STORE)
+    report_health_problem(world, N1, Part.STORE, STORE)
     for _ in range(2):
         world.tick(1)
         assert (world.get_counter("spills"), world.get_counter("evictions")) == (2, 2)
@@ -64,7 +64,7 @@ def test_stalled_spills_do_not_block_eviction():
 def test_drain_without_reachable_target_keeps_data():
     world = DirectoryHarness()
     world.put("A")
-    report_symptom(world, N2, Part.PEER, world.state.nodes[N1].address)
+    report_health_problem(world, N2, Part.PEER, world.state.nodes[N1].address)
     world.execute(commands.Drain(N1))
     world.tick(1)
     assert world.get_counter("moves_begun") > world.get_counter("evictions") == 0
@@ -74,7 +74,7 @@ def test_drain_without_reachable_target_keeps_data():
 def test_drain_chooses_reachable_target(cut_off, target):
     world = DirectoryHarness(N1, N2, "n3")
     world.put("A")
-    report_symptom(world, cut_off, Part.PEER, world.state.nodes[N1].address)
+    report_health_problem(world, cut_off, Part.PEER, world.state.nodes[N1].address)
     world.execute(commands.Drain(N1))
     world.tick(1)
     assert world.get_copy(world.get_group("A").target).node == target

@@ -39,7 +39,7 @@ def test_release_distinguishes_released_from_unknown_hold(world: DirectoryHarnes
     assert world.state.pinned == {}
 
 
-def test_repeated_release_is_already_done_after_restart(world: DirectoryHarness) -> None:
+def test_repeated_release_is_recognized_after_directory_restart(world: DirectoryHarness) -> None:
     """The directory recognizes a released hold without keeping a record of it."""
     world.put("A")
     hold = world.pin("A")
@@ -171,7 +171,9 @@ def test_last_readable_copy_of_referenced_group_is_kept(world: DirectoryHarness)
     assert not isinstance(world.execute(commands.DropReplica(group_id_of("A"), replica)), Refused)
 
 
-def test_deferred_eviction_refuses_new_holds_and_awaits_old_ones(world: DirectoryHarness) -> None:
+def test_deferred_eviction_refuses_new_holds_and_waits_for_old_ones(
+    world: DirectoryHarness,
+) -> None:
     copy = world.put("A")
     pin, ref = world.pin("A"), world.ref("A")
     answer = world.execute(commands.Evict(group_id_of("A"), wait=True))
@@ -302,7 +304,7 @@ def test_pin_prefix_pins_longest_readable_prefix(world: DirectoryHarness) -> Non
     assert world.execute(commands.ReleaseRequest("r")).released == 2
 
 
-def test_pin_prefix_without_readable_group_is_empty(world: DirectoryHarness) -> None:
+def test_pin_prefix_pins_nothing_if_no_group_is_readable(world: DirectoryHarness) -> None:
     world.create("A")
     answer = world.execute(commands.PinPrefix((group_id_of("A"),)))
     assert answer.routes == answer.holds == ()

@@ -236,7 +236,7 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
 
 
 @pytest.mark.parametrize("name", CORRUPTIONS)
-def test_corrupted_state_raises_violation_with_id_and_trace(name: str) -> None:
+def test_corrupted_state_raises_violation_with_expected_invariant_id(name: str) -> None:
     invariant, pattern, corrupt = CORRUPTIONS[name]
     world = make_migrating_world()
     check_all(world.state, world.config)
@@ -290,7 +290,7 @@ def revive_old_copy(world: DirectoryHarness) -> None:
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)
-def test_regression_between_two_states_is_violation(name: str) -> None:
+def test_state_that_goes_backward_between_steps_violates_invariant(name: str) -> None:
     invariant, corrupt = REGRESSIONS[name]
     world = make_migrating_world()
     before = world.state.copy()
@@ -301,7 +301,7 @@ def test_regression_between_two_states_is_violation(name: str) -> None:
     assert caught.value.invariant == invariant
 
 
-def test_reviving_freeing_copy_is_violation() -> None:
+def test_copy_that_leaves_freeing_role_violates_invariant() -> None:
     world = DirectoryHarness()
     world.put("A")
     world.execute(commands.Evict(A))
@@ -311,7 +311,7 @@ def test_reviving_freeing_copy_is_violation() -> None:
         check_progress(before, world.state)
 
 
-def test_every_directory_invariant_has_failing_case() -> None:
+def test_every_directory_invariant_has_test_case_that_violates_it() -> None:
     """Coverage is counted by invariant ID, not by check function.
 
     `check_single_owner` (OWN-1) has no case here, because any state that fails it fails the earlier

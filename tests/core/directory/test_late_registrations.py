@@ -32,7 +32,7 @@ def send_register(
     return answer
 
 
-def expected_name_taken(world: DirectoryHarness, boot: str) -> orders.NameTaken:
+def make_expected_name_taken(world: DirectoryHarness, boot: str) -> orders.NameTaken:
     """Build the `NameTaken` that a node process with ID `boot` should get when registering as
     n1.
     """
@@ -66,9 +66,9 @@ def test_delayed_register_of_dead_boot_changes_nothing(
         world.expire_node_lease(N1)
     before = world.state.copy()
     for boot in ("b1", "b0"):
-        assert send_register(world, boot, first if over == "older" else 0) == expected_name_taken(
-            world, boot
-        )
+        assert send_register(
+            world, boot, first if over == "older" else 0
+        ) == make_expected_name_taken(world, boot)
         world.assert_unchanged(before)
         assert world.ready.persist == ()
     assert world.state.nodes[N1].boot == "b2"
@@ -94,7 +94,7 @@ def test_node_name_cannot_be_taken_during_lease(world: DirectoryHarness) -> None
     before = world.state.copy()
     for over in (0, world.incarnation_of(N1)):
         notice = send_register(world, "b2", over)
-        assert notice == expected_name_taken(world, "b2")
+        assert notice == make_expected_name_taken(world, "b2")
         assert isinstance(notice, orders.NameTaken)
         assert (notice.holder, notice.lease_ms) == ("node/n1", world.config.node_lease_ms)
         world.assert_unchanged(before)
@@ -103,14 +103,14 @@ def test_node_name_cannot_be_taken_during_lease(world: DirectoryHarness) -> None
     world.pin("A")
 
 
-def test_last_heartbeat_releases_node_name_immediately(world: DirectoryHarness) -> None:
+def test_shutdown_heartbeat_releases_node_name_immediately(world: DirectoryHarness) -> None:
     copy = world.put("A", N1)
     world.send_heartbeat(N1, last=True)
     assert world.get_copy(copy).absent
     assert isinstance(send_register(world, "b2", world.incarnation_of(N1)), orders.Registered)
 
 
-def test_delayed_last_heartbeat_does_not_affect_new_boot(world: DirectoryHarness) -> None:
+def test_delayed_shutdown_heartbeat_does_not_affect_new_boot(world: DirectoryHarness) -> None:
     first = world.incarnation_of(N1)
     world.register(N1, "b2")
     before = world.state.copy()
@@ -124,7 +124,7 @@ def test_first_of_two_new_boots_gets_node_name(world: DirectoryHarness) -> None:
     second = send_register(world, "b2", before)
     assert isinstance(second, orders.Registered)
     for over in (before, second.incarnation):
-        assert send_register(world, "b3", over) == expected_name_taken(world, "b3")
+        assert send_register(world, "b3", over) == make_expected_name_taken(world, "b3")
     world.expire_node_lease(N1)
     assert isinstance(send_register(world, "b3", second.incarnation), orders.Registered)
     assert world.send_heartbeat(N1, 0, second.incarnation) == orders.FencedOff(
@@ -137,35 +137,35 @@ def test_same_boot_reregisters_without_old_incarnation(world: DirectoryHarness) 
     assert isinstance(send_register(world, "b1"), orders.Registered)
 
 
-def test_node_name_holder_survives_directory_restart(world: DirectoryHarness) -> None:
+def test_node_keeps_its_name_across_directory_restart(world: DirectoryHarness) -> None:
     current = world.register(N1, "b2")
     world.restart()
     notice = send_register(world, "b1")
-    assert notice == expected_name_taken(world, "b1")
+    assert notice == make_expected_name_taken(world, "b1")
     assert notice.incarnation == current
 
 
-def sent_registrations(world: NodeHarness) -> list[reports.Register]:
+def list_sent_registrations(world: NodeHarness) -> list[reports.Register]:
     return [send.message for send in world.ready.send if isinstance(send.message, reports.Register)]
 
 
-def test_node_retries_register_with_holder_incarnation() -> None:
+def test_new_node_retries_registration_naming_incarnation_to_replace() -> None:
     world = NodeHarness(boot="b2")
     world.tick()
-    (first,) = sent_registrations(world)
+    (first,) = list_sent_registrations(world)
     assert first.over == 0
     world.step(orders.NameTaken(0, 1, N1, "b2", 7))
-    assert sent_registrations(world) == [evolve(first, over=7)]
+    assert list_sent_registrations(world) == [evolve(first, over=7)]
     world.expect_no_change(orders.NameTaken(0, 1, N1, "b2", 6))
     world.expect_no_change(orders.NameTaken(0, 1, N1, "b1", 9))
     world.expect_no_change(orders.NameTaken(0, 1, NodeName("n9"), "b2", 9))
     world.step(orders.NameTaken(0, 1, N1, "b2", 9))
-    assert [message.over for message in sent_registrations(world)] == [9]
+    assert [message.over for message in list_sent_registrations(world)] == [9]
     world.step(orders.Registered(0, 1, N1, "b2", 11, 3_000))
     world.expect_no_change(orders.NameTaken(0, 1, N1, "b2", 10))
 
 
-def test_new_node_retries_register_only_after_holder_lease() -> None:
+def test_new_node_retries_registration_only_after_old_nodes_lease_ends() -> None:
     """A lease renewal seen during the first lease may be delayed, so the old node may still be
     dead.
     """
@@ -177,15 +177,15 @@ def test_new_node_retries_register_only_after_holder_lease() -> None:
             orders.NameTaken(0, 1, N1, "b2", 7, Peer("node/other"), heard_ms, 3_000, left_ms)
         )
         world.tick(left_ms)
-        assert sent_registrations(world) == []
+        assert list_sent_registrations(world) == []
         world.tick(world.node.config.register_ms)
-        assert [message.over for message in sent_registrations(world)] == [7]
+        assert [message.over for message in list_sent_registrations(world)] == [7]
         assert not world.node.state.fenced
     world.step(orders.Registered(0, 1, N1, "b2", 11, 3_000))
     assert world.node.state.links[0].registered
 
 
-def test_new_node_stops_if_name_holder_is_alive() -> None:
+def test_new_node_stops_if_live_node_has_its_name() -> None:
     """The node that has the name renewed its lease after the first observed lease would have
     ended.
     """
@@ -216,7 +216,7 @@ def test_stopping_node_sends_last_heartbeat_if_registered() -> None:
     )
 
 
-def test_replaced_node_stops_on_name_taken() -> None:
+def test_replaced_node_stops_when_newer_incarnation_has_its_name() -> None:
     world = NodeHarness(boot="b1")
     world.register()
     world.step(orders.RegisterAgain(0, 1, world.incarnation))

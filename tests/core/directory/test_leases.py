@@ -33,17 +33,17 @@ def world() -> DirectoryHarness:
     return world
 
 
-def persisted_leases(world: DirectoryHarness) -> tuple[set[SessionId], set[str]]:
+def list_persisted_leases(world: DirectoryHarness) -> tuple[set[SessionId], set[str]]:
     return set(world.state.session_leases), set(world.state.node_leases)
 
 
-def written_keys(world: DirectoryHarness) -> list[tuple[str, object]]:
+def list_written_keys(world: DirectoryHarness) -> list[tuple[str, object]]:
     return [(table, key) for table, key, _ in world.ready.persist]
 
 
 def test_no_lease_is_persisted_before_first_restart(world: DirectoryHarness) -> None:
     world.advance(5_000)
-    assert persisted_leases(world) == (set(), set())
+    assert list_persisted_leases(world) == (set(), set())
     assert not {"session_leases", "node_leases"} & {
         name for name, records in world.store.load().items() if records
     }
@@ -80,11 +80,11 @@ def test_any_session_message_deletes_persisted_lease_once(world: DirectoryHarnes
     world.restart()
     world.now += 700
     world.step(message)
-    assert ("session_leases", session) in written_keys(world)
+    assert ("session_leases", session) in list_written_keys(world)
     assert session not in world.state.session_leases
     assert world.state.session_due[session] == world.state.meta.clock_ms + LEASE_MS
     world.step(message)
-    assert ("session_leases", session) not in written_keys(world)
+    assert ("session_leases", session) not in list_written_keys(world)
 
 
 def test_restart_persists_leases_of_live_nodes_only(world: DirectoryHarness) -> None:
@@ -95,7 +95,7 @@ def test_restart_persists_leases_of_live_nodes_only(world: DirectoryHarness) -> 
 
 
 @pytest.mark.parametrize("silent", ["session", "node"])
-def test_one_persisted_lease_causes_periodic_clock_saves(
+def test_directory_saves_clock_periodically_while_any_lease_is_persisted(
     world: DirectoryHarness, silent: str
 ) -> None:
     world.restart()
@@ -111,33 +111,33 @@ def test_one_persisted_lease_causes_periodic_clock_saves(
     world.tick(world.config.lease_save_ms - 1)
     assert world.ready.persist == ()
     world.tick(1)
-    assert written_keys(world) == [("meta", "meta")]
+    assert list_written_keys(world) == [("meta", "meta")]
     assert world.state.saved_ms == saved + world.config.lease_save_ms
 
 
 def test_heartbeat_or_register_deletes_persisted_lease(world: DirectoryHarness) -> None:
     world.restart()
     world.send_heartbeat(N1)
-    assert ("node_leases", N1) in written_keys(world)
+    assert ("node_leases", N1) in list_written_keys(world)
     world.send_heartbeat(N1)
     assert world.ready.persist == ()
     world.register(N2)
-    assert persisted_leases(world)[1] == set()
+    assert list_persisted_leases(world)[1] == set()
     assert world.state.nodes[N2].incarnation < world.state.meta.revision
 
 
-def test_persisted_lease_is_deleted_with_its_holder(world: DirectoryHarness) -> None:
+def test_persisted_lease_is_deleted_when_its_session_or_node_ends(world: DirectoryHarness) -> None:
     """Cover a closed session, an expired session, an expired node and a replaced boot."""
     other = world.open_session(lease_ms=LEASE_MS)
     world.restart()
     world.send_request(commands.CloseSession(CLIENT, "c", world.session))
     world.boots[N2] = "another"
     world.register(N2, over=world.state.nodes[N2].incarnation)
-    assert persisted_leases(world) == ({other}, {N1})
+    assert list_persisted_leases(world) == ({other}, {N1})
     world.advance(world.config.node_lease_ms, alive=False)
     assert other not in world.state.sessions
     assert not world.state.nodes[N1].alive
-    assert persisted_leases(world) == (set(), set())
+    assert list_persisted_leases(world) == (set(), set())
 
 
 def test_live_session_gets_full_lease_after_each_restart(world: DirectoryHarness) -> None:
@@ -162,13 +162,13 @@ def test_later_restarts_do_not_extend_silent_session_lease(world: DirectoryHarne
     assert expiry <= world.state.meta.clock_ms <= expiry + 500
 
 
-def test_idle_clock_is_saved_only_while_lease_is_persisted(world: DirectoryHarness) -> None:
+def test_idle_directory_saves_clock_only_while_lease_is_persisted(world: DirectoryHarness) -> None:
     world.restart()
     times = []
     for _ in range(23):
         world.tick(125)
         if world.ready.persist and world.state.node_leases:
-            assert written_keys(world) == [("meta", "meta")]
+            assert list_written_keys(world) == [("meta", "meta")]
             times.append(world.state.meta.clock_ms)
     assert [later - earlier for earlier, later in pairwise(times)] == [world.config.lease_save_ms]
     world.renew_leases()
@@ -188,7 +188,7 @@ def test_extending_persisted_lease_is_violation(world: DirectoryHarness) -> None
         check_progress(before, world.state)
 
 
-def test_old_store_loads_and_old_schema_rejects_lease_tables(tmp_path: Path) -> None:
+def test_new_version_reads_old_store_but_old_version_rejects_new_one(tmp_path: Path) -> None:
     old_types = {
         table: kind for table, kind in RECORD_TYPES.items() if not table.endswith("_leases")
     }

@@ -31,7 +31,7 @@ def world() -> DirectoryHarness:
     return DirectoryHarness(N1, N2, N3)
 
 
-def notices_sent_to(world: DirectoryHarness, kind: type, name: NodeName) -> list[object]:
+def list_notices_sent_to(world: DirectoryHarness, kind: type, name: NodeName) -> list[object]:
     return [
         message
         for target, message in world.sent
@@ -82,15 +82,17 @@ def test_inventory_of_older_term_does_not_make_node_ready(world: DirectoryHarnes
     assert world.state.links[N1].ready
 
 
-def test_peers_get_peer_gone_when_node_is_replaced(world: DirectoryHarness) -> None:
+def test_other_nodes_are_notified_when_node_is_replaced(world: DirectoryHarness) -> None:
     """The peers then release the old incarnation's guards (see Guards in protocol.md)."""
     old = world.incarnation_of(N1)
     world.register(N1, "b2")
-    assert notices_sent_to(world, orders.PeerGone, N2) == [orders.PeerGone(0, 1, N1, old)]
-    assert notices_sent_to(world, orders.PeerGone, N1) == []
+    assert list_notices_sent_to(world, orders.PeerGone, N2) == [orders.PeerGone(0, 1, N1, old)]
+    assert list_notices_sent_to(world, orders.PeerGone, N1) == []
 
 
-def test_peer_gone_is_resent_while_heartbeats_list_peer(world: DirectoryHarness) -> None:
+def test_replaced_peer_notice_is_resent_while_heartbeats_list_that_peer(
+    world: DirectoryHarness,
+) -> None:
     """`PeerGone` may be lost, so each heartbeat lists the peer nodes that still have guards
     there.
     """
@@ -155,7 +157,7 @@ def test_lagging_node_is_asked_for_inventory_once_per_interval(world: DirectoryH
     assert not world.send_heartbeat(N1).inventory, "n1 has acknowledged the order"
 
 
-def test_order_number_from_other_term_is_ignored(world: DirectoryHarness) -> None:
+def test_heartbeat_from_other_term_acknowledges_no_orders(world: DirectoryHarness) -> None:
     world.create("A", N1)
     world.step(reports.Heartbeat(N1, world.incarnation_of(N1), 0, 1))
     assert world.state.links[N1].seen == 0
@@ -191,7 +193,7 @@ def test_same_boot_can_update_address_and_capacity(world: DirectoryHarness) -> N
     )
 
 
-def test_node_rejoining_below_used_capacity_is_no_violation(world: DirectoryHarness) -> None:
+def test_node_may_rejoin_with_less_capacity_than_its_copies_use(world: DirectoryHarness) -> None:
     world.put("A", blocks=4)
     world.register(N1, "b1", capacity=2)
     assert world.create("B", N1).node != N1
@@ -224,7 +226,7 @@ def test_reports_from_old_incarnation_are_fenced_off(world: DirectoryHarness, fa
     assert notice == orders.FencedOff(0, 1, old, "b2")
 
 
-def test_fenced_off_after_rejoin_names_nodes_own_boot(world: DirectoryHarness) -> None:
+def test_fencing_notice_for_delayed_heartbeat_names_current_boot(world: DirectoryHarness) -> None:
     """A delayed heartbeat from before a rejoin must not make the node think it was replaced."""
     old = world.incarnation_of(N1)
     world.expire_node_lease(N1)
@@ -246,7 +248,7 @@ def test_unknown_node_without_address_gets_no_response(world: DirectoryHarness) 
     assert world.ready.send == ()
 
 
-def test_node_fenced_off_by_own_boot_registers_again() -> None:
+def test_node_registers_again_if_fencing_notice_names_its_own_boot() -> None:
     node = NodeHarness(boot="b1")
     node.register()
     node.step(orders.FencedOff(0, 1, node.incarnation, "b1"))
@@ -257,7 +259,9 @@ def test_node_fenced_off_by_own_boot_registers_again() -> None:
     assert node.node.state.fenced
 
 
-def test_lease_expiry_drops_transient_copies_and_marks_others(world: DirectoryHarness) -> None:
+def test_lease_expiry_drops_transient_copies_and_makes_others_absent(
+    world: DirectoryHarness,
+) -> None:
     """INCOMING and FREEING copies leave the record, and the other copies become absent."""
     kept = world.put("A")
     pin = world.pin("A")
@@ -363,7 +367,7 @@ def test_returning_copy_with_wrong_manifest_is_freed(world: DirectoryHarness) ->
     assert orders.Free(copy) in world.sent_orders(orders.Free, N1)
 
 
-def test_absent_copies_are_dropped_after_absent_limit(world: DirectoryHarness) -> None:
+def test_absent_copies_are_dropped_after_timeout(world: DirectoryHarness) -> None:
     world = DirectoryHarness(N1, N2, absent_limit_ms=5_000)
     copy = world.put("A")
     hold = world.pin("A")
@@ -379,7 +383,7 @@ def test_absent_copies_are_dropped_after_absent_limit(world: DirectoryHarness) -
     assert world.sent_orders(orders.Free, N1) == [orders.Free(copy)]
 
 
-def test_replica_is_promoted_after_absent_limit(world: DirectoryHarness) -> None:
+def test_replica_is_promoted_when_owner_stays_absent_too_long(world: DirectoryHarness) -> None:
     world = DirectoryHarness(N1, N2, absent_limit_ms=2_000)
     world.put("A")
     replica = world.add_replica("A")

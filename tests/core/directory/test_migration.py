@@ -30,7 +30,7 @@ def world() -> DirectoryHarness:
     return DirectoryHarness(N1, N2, N3, stores=100)
 
 
-def copy_roles(world: DirectoryHarness, name: str = "A") -> dict[CopyId, Role]:
+def get_roles_by_copy(world: DirectoryHarness, name: str = "A") -> dict[CopyId, Role]:
     return {copy.id: copy.role for copy in world.state.copies[group_id_of(name)]}
 
 
@@ -61,7 +61,7 @@ def test_copy_done_commits_move_and_retires_source(world: DirectoryHarness) -> N
     move = world.start_move("A")
     begun = world.get_group("A").epoch
     world.report_copy_done(move)
-    assert copy_roles(world) == {copy: Role.RETIRING, move: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {copy: Role.RETIRING, move: Role.AUTHORITATIVE}
     assert world.get_group("A").epoch > begun
     assert world.sent_orders(orders.Free) == [], "old routes stay valid during the grace period"
     world.advance(600)
@@ -141,7 +141,7 @@ def test_move_or_evict_with_stale_epoch_is_refused(world: DirectoryHarness) -> N
     world.start_move("A", N2, expected_epoch=epoch)
 
 
-def test_second_move_is_refused_and_names_first(world: DirectoryHarness) -> None:
+def test_second_move_is_refused_with_id_of_move_in_progress(world: DirectoryHarness) -> None:
     world.put("A")
     move = world.start_move("A")
     assert (
@@ -330,7 +330,7 @@ def test_eviction_during_move_frees_source_and_target(world: DirectoryHarness) -
     copy = world.put("A")
     move = world.start_move("A")
     world.execute(commands.Evict(group_id_of("A")))
-    assert copy_roles(world) == {copy: Role.FREEING, move: Role.FREEING}
+    assert get_roles_by_copy(world) == {copy: Role.FREEING, move: Role.FREEING}
     world.report_copy_done(move)
     assert world.role_of(move) is Role.FREEING
 

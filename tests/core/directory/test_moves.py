@@ -11,7 +11,7 @@ from pinfold.core import commands as commands
 from pinfold.core import orders
 from pinfold.core.answers import Awaited, Pinned, ReplicaAccepted, Told
 from pinfold.core.ids import NO_COPY, CopyId, MovePolicy, NodeName, Reason, Role, State
-from tests.core.directory.test_migration import ABORTS, copy_roles
+from tests.core.directory.test_migration import ABORTS, get_roles_by_copy
 from tests.support.directory_harness import (
     CLIENT,
     N1,
@@ -35,7 +35,7 @@ def test_source_loss_promotes_replica_and_aborts_move(world: DirectoryHarness) -
     move = world.start_move("A")
     world.report_copy_lost(copy)
     assert world.is_in_state("A", State.LOCAL)
-    assert copy_roles(world) == {replica: Role.AUTHORITATIVE, move: Role.FREEING}
+    assert get_roles_by_copy(world) == {replica: Role.AUTHORITATIVE, move: Role.FREEING}
 
 
 def test_move_commits_after_source_loss_without_replica(world: DirectoryHarness) -> None:
@@ -52,7 +52,7 @@ def test_move_commits_after_source_loss_without_replica(world: DirectoryHarness)
         == "authority_present"
     )
     world.report_copy_done(move)
-    assert copy_roles(world) == {move: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {move: Role.AUTHORITATIVE}
     assert not world.state.holds[ref].lost
 
 
@@ -70,7 +70,7 @@ def test_group_is_lost_if_move_fails_after_source_loss(world: DirectoryHarness, 
     world.expect_refusal(commands.Unref(ref), "HoldLost")
 
 
-def test_late_replica_is_promoted_if_sourceless_move_fails(world: DirectoryHarness) -> None:
+def test_new_replica_is_promoted_if_move_fails_after_losing_source(world: DirectoryHarness) -> None:
     """A verified copy exists, so declaring the group LOST would discard good data."""
     copy = world.put("A")
     move = world.start_move("A")
@@ -80,7 +80,7 @@ def test_late_replica_is_promoted_if_sourceless_move_fails(world: DirectoryHarne
     world.pin("A")
     world.report_copy_failed(move)
     assert world.is_in_state("A", State.LOCAL)
-    assert copy_roles(world) == {replica: Role.AUTHORITATIVE, move: Role.FREEING}
+    assert get_roles_by_copy(world) == {replica: Role.AUTHORITATIVE, move: Role.FREEING}
 
 
 def test_source_loss_after_move_commit_is_harmless(world: DirectoryHarness) -> None:
@@ -88,7 +88,7 @@ def test_source_loss_after_move_commit_is_harmless(world: DirectoryHarness) -> N
     move = world.move_and_commit("A")
     epoch = world.get_group("A").epoch
     world.report_copy_lost(copy)
-    assert copy_roles(world) == {move: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {move: Role.AUTHORITATIVE}
     assert world.get_group("A").epoch == epoch
 
 
@@ -97,7 +97,7 @@ def test_move_commits_after_source_lease_expires(world: DirectoryHarness) -> Non
     move = world.start_move("A")
     world.expire_node_lease(N1)
     world.report_copy_done(move)
-    assert copy_roles(world) == {copy: Role.RETIRING, move: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {copy: Role.RETIRING, move: Role.AUTHORITATIVE}
     world.register(N1)
     world.tick(1)
     assert world.role_of(copy) is Role.FREEING
@@ -110,7 +110,7 @@ def test_move_back_reuses_retiring_copy_without_transfer(world: DirectoryHarness
     world.advance(300)
     accepted = world.execute(commands.Move(group_id_of("A"), N1))
     assert (accepted.done, accepted.move) == (True, copy)
-    assert copy_roles(world) == {copy: Role.AUTHORITATIVE, move: Role.RETIRING}
+    assert get_roles_by_copy(world) == {copy: Role.AUTHORITATIVE, move: Role.RETIRING}
     assert world.get_group("A").epoch > epoch
     assert len(world.sent_orders(orders.Fetch)) == 1
 
@@ -133,7 +133,7 @@ def test_move_to_replica_promotes_it(world: DirectoryHarness) -> None:
     replica = world.add_replica("A")
     accepted = world.execute(commands.Move(group_id_of("A"), N2))
     assert (accepted.done, accepted.move) == (True, replica)
-    assert copy_roles(world) == {copy: Role.RETIRING, replica: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {copy: Role.RETIRING, replica: Role.AUTHORITATIVE}
 
 
 def test_eviction_keeps_pinned_retiring_copy_listed(world: DirectoryHarness) -> None:
@@ -175,7 +175,7 @@ def test_pin_during_move_is_refused_if_policy_avoids_source(
     assert world.execute(commands.Pin(group_id_of("A"), policy=policy)).route.copy == move
 
 
-def test_source_policy_reads_source_during_move(world: DirectoryHarness) -> None:
+def test_pin_during_move_uses_source_copy_by_default(world: DirectoryHarness) -> None:
     copy = world.put("A")
     move = world.start_move("A")
     pinned = world.execute(commands.Pin(group_id_of("A")))
@@ -185,7 +185,7 @@ def test_source_policy_reads_source_during_move(world: DirectoryHarness) -> None
     assert world.role_of(copy) is Role.RETIRING
 
 
-def test_cancel_policy_aborts_move_and_reads_source(world: DirectoryHarness) -> None:
+def test_pin_with_cancel_policy_aborts_move_and_uses_source_copy(world: DirectoryHarness) -> None:
     copy = world.put("A")
     move = world.start_move("A")
     pinned = world.execute(commands.Pin(group_id_of("A"), policy=MovePolicy.CANCEL))
@@ -209,7 +209,7 @@ def test_refused_pin_does_not_cancel_move(world: DirectoryHarness, case: str) ->
     assert world.get_group("A").target == move
 
 
-def test_waiting_reader_is_notified_when_move_settles(world: DirectoryHarness) -> None:
+def test_waiting_reader_is_notified_when_move_ends(world: DirectoryHarness) -> None:
     world.put("A")
     move = world.start_move("A")
     assert (
@@ -271,7 +271,7 @@ def test_invalid_replica_commands_are_refused(world: DirectoryHarness) -> None:
     world.expect_refusal(commands.DropReplica(group_id_of("A"), CopyId(0, 1, 0)), "StaleCopy")
 
 
-def test_untargeted_replica_goes_to_one_node_with_store_access() -> None:
+def test_replica_without_named_target_goes_to_node_with_store_access() -> None:
     world = DirectoryHarness(N1, N3, stores=10)
     world.register(N2, stores=())
     world.put("A", node=N1)
@@ -295,7 +295,7 @@ def test_failed_replica_does_not_affect_concurrent_move(world: DirectoryHarness)
     world.report_copy_failed(replica)
     assert world.get_group("A").target == move
     world.report_copy_done(move)
-    assert copy_roles(world)[move] is Role.AUTHORITATIVE
+    assert get_roles_by_copy(world)[move] is Role.AUTHORITATIVE
 
 
 @pytest.mark.parametrize("phase", ["begun", "committed", "freeing", "aborted"])
@@ -331,5 +331,5 @@ def test_restart_in_any_move_phase_leaves_one_owner_and_no_leak(
     owner = (
         move if phase in ("committed", "freeing") or (phase == "begun" and not order_lost) else copy
     )
-    assert copy_roles(world) == {owner: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {owner: Role.AUTHORITATIVE}
     assert world.is_in_state("A", State.LOCAL)

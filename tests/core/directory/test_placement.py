@@ -11,17 +11,17 @@ from pinfold.core.directory.policy.policies import PLACEMENTS, PlaceView, place_
 from pinfold.core.ids import NodeName
 
 
-def make_view(node: str, used: int = 0, capacity: int = 100, **fields: Any) -> PlaceView:
+def make_node_view(node: str, used: int = 0, capacity: int = 100, **fields: Any) -> PlaceView:
     return PlaceView(NodeName(node), capacity, used, **fields)
 
 
-def node_names(*nodes: str) -> list[NodeName]:
+def make_node_names(*nodes: str) -> list[NodeName]:
     return [NodeName(node) for node in nodes]
 
 
 views = st.builds(
     PlaceView,
-    st.sampled_from(node_names("n1", "n2", "n3", "n4", "n5")),
+    st.sampled_from(make_node_names("n1", "n2", "n3", "n4", "n5")),
     capacity=st.integers(0, 20),
     used=st.integers(0, 20),
     coming=st.integers(0, 40),
@@ -57,7 +57,7 @@ def test_every_placement_policy_picks_eligible_node_or_none(
     clusters,
     st.integers(1, 10),
     st.sampled_from(sorted(PLACEMENTS)),
-    st.sampled_from(node_names("n1", "n2", "n9")),
+    st.sampled_from(make_node_names("n1", "n2", "n9")),
 )
 def test_preferred_node_is_chosen_only_if_it_has_space(
     cluster: list[PlaceView], need: int, policy: str, preferred: NodeName
@@ -72,26 +72,38 @@ def test_preferred_node_is_chosen_only_if_it_has_space(
 
 
 def test_round_robin_cycles_by_name_and_skips_full_nodes() -> None:
-    cluster = [make_view("c"), make_view("a"), make_view("b", used=100), make_view("d")]
+    cluster = [
+        make_node_view("c"),
+        make_node_view("a"),
+        make_node_view("b", used=100),
+        make_node_view("d"),
+    ]
     choices = [place_copy(cluster, 1, PLACEMENTS["round_robin"], number=n) for n in range(6)]
-    assert choices == node_names("a", "c", "d", "a", "c", "d")
+    assert choices == make_node_names("a", "c", "d", "a", "c", "d")
 
 
 def test_least_loaded_ranks_by_incoming_copies_fill_and_name() -> None:
     policy = PLACEMENTS["least_loaded"]
     assert (
-        place_copy([make_view("big", 300, 1000), make_view("small", 40, 100)], 1, policy) == "big"
+        place_copy([make_node_view("big", 300, 1000), make_node_view("small", 40, 100)], 1, policy)
+        == "big"
     )
-    assert place_copy([make_view("empty", coming=15), make_view("full", 90)], 1, policy) == "empty"
-    assert place_copy([make_view("empty", coming=16), make_view("full", 90)], 1, policy) == "full"
-    assert place_copy([make_view("b", 50), make_view("a", 50)], 1, policy) == "a"
+    assert (
+        place_copy([make_node_view("empty", coming=15), make_node_view("full", 90)], 1, policy)
+        == "empty"
+    )
+    assert (
+        place_copy([make_node_view("empty", coming=16), make_node_view("full", 90)], 1, policy)
+        == "full"
+    )
+    assert place_copy([make_node_view("b", 50), make_node_view("a", 50)], 1, policy) == "a"
 
 
 @pytest.mark.parametrize("ascending", [True, False])
 def test_power_of_two_picks_less_loaded_of_two_nodes(ascending: bool) -> None:
     nodes = [f"n{i}" for i in range(5)]
     by_load = nodes if ascending else nodes[::-1]
-    cluster = [make_view(node, used=by_load.index(node)) for node in nodes]
+    cluster = [make_node_view(node, used=by_load.index(node)) for node in nodes]
     drawn = Counter(
         place_copy(cluster, 1, PLACEMENTS["power_of_two"], number=n) for n in range(4_000)
     )
@@ -101,22 +113,27 @@ def test_power_of_two_picks_less_loaded_of_two_nodes(ascending: bool) -> None:
         assert drawn[NodeName(by_load[i])] == pytest.approx(400 * (4 - i), rel=0.15)
 
 
-def test_power_of_two_picks_only_node() -> None:
-    assert place_copy([make_view("only")], 1, PLACEMENTS["power_of_two"], number=3) == "only"
+def test_power_of_two_placement_works_with_single_node() -> None:
+    assert place_copy([make_node_view("only")], 1, PLACEMENTS["power_of_two"], number=3) == "only"
 
 
 def test_locality_ranks_by_preference_distance_and_load() -> None:
     policy = PLACEMENTS["locality"]
-    cluster = [make_view("a", 10), make_view("b", 90), make_view("c", 100), make_view("d", 5)]
-    assert place_copy(cluster, 10, policy, prefer=node_names("c", "b", "a")) == "b"
-    assert place_copy(cluster, 11, policy, prefer=node_names("c", "b")) == "d"
+    cluster = [
+        make_node_view("a", 10),
+        make_node_view("b", 90),
+        make_node_view("c", 100),
+        make_node_view("d", 5),
+    ]
+    assert place_copy(cluster, 10, policy, prefer=make_node_names("c", "b", "a")) == "b"
+    assert place_copy(cluster, 11, policy, prefer=make_node_names("c", "b")) == "d"
     cluster[0].locality = 1
-    assert place_copy(cluster, 11, policy, prefer=node_names("c", "b")) == "a"
+    assert place_copy(cluster, 11, policy, prefer=make_node_names("c", "b")) == "a"
 
 
 def test_placement_fails_without_capacity_or_nodes() -> None:
-    assert make_view("a", capacity=0).fill == 1_000_000
-    assert place_copy([make_view("a", capacity=0)], 1, PLACEMENTS["least_loaded"]) is None
+    assert make_node_view("a", capacity=0).fill == 1_000_000
+    assert place_copy([make_node_view("a", capacity=0)], 1, PLACEMENTS["least_loaded"]) is None
     assert place_copy([], 1, PLACEMENTS["least_loaded"], NodeName("n1")) is None
 
 

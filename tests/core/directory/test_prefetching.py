@@ -6,7 +6,7 @@ from pinfold.core.client.calls import Ask, Do
 from pinfold.core.directory.policy.prefetch import IN_FLIGHT_MAX
 from pinfold.core.directory.state import StoreSpec
 from pinfold.core.ids import Tier, group_id
-from pinfold.workloads.hit_rate import ENGINE, EngineCluster, make_keys
+from pinfold.workloads.hit_rate import ENGINE, EngineCluster, make_cache_keys
 from tests.support.directory_harness import CLIENT, N1, DirectoryHarness, group_id_of
 
 
@@ -38,21 +38,21 @@ def test_spilled_chain_is_prefetched_to_full_node():
     for number in range(70):
         cluster.serve_request([(number, at) for at in range(4)])
         cluster.advance(20)
-    assert cluster.nodes_of(chain) == [{"nfs"}] * len(chain)
+    assert cluster.nodes_storing_chunks(chain) == [{"nfs"}] * len(chain)
     assert cluster.serve_request(chain) == len(chain)
     cluster.advance(20)
-    assert cluster.nodes_of(chain) == [{"nfs", "n1"}] * len(chain)
+    assert cluster.nodes_storing_chunks(chain) == [{"nfs", "n1"}] * len(chain)
     assert not cluster.state.prefetches
 
 
 def test_finished_prefetch_starts_next_one():
     cluster = EngineCluster({"n1": 999}, stores=(StoreSpec("nfs", 999),))
     chain = range(4 * IN_FLIGHT_MAX)
-    groups = tuple(map(group_id, make_keys(chain)))
+    groups = tuple(map(group_id, make_cache_keys(chain)))
     cluster.serve_request(chain)
     for group in groups:
         cluster.call(ENGINE, Do(commands.Move(group, "nfs")))
     cluster.advance(10_100)
     cluster.call(ENGINE, Ask(commands.Locate("", "", groups, touch=False, prefetch=True)))
     cluster.advance(5)
-    assert cluster.nodes_of(chain) == [{"nfs", "n1"}] * len(chain)
+    assert cluster.nodes_storing_chunks(chain) == [{"nfs", "n1"}] * len(chain)

@@ -11,7 +11,7 @@ from pinfold.core import commands as commands
 from pinfold.core import orders
 from pinfold.core.answers import Created, EvictAccepted
 from pinfold.core.ids import CopyId, Reason, Role, State
-from tests.core.directory.test_migration import copy_roles
+from tests.core.directory.test_migration import get_roles_by_copy
 from tests.support.directory_harness import (
     MANIFEST,
     N1,
@@ -49,7 +49,7 @@ def test_retiring_copy_is_promoted_if_new_owner_loses_group(world: DirectoryHarn
     epoch = world.get_group("A").epoch
     world.report_copy_lost(new)
     assert world.is_in_state("A", State.LOCAL)
-    assert copy_roles(world) == {old: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {old: Role.AUTHORITATIVE}
     assert world.get_copy(old).due == 0
     assert world.get_group("A").epoch > epoch
     assert not world.state.holds[hold].lost
@@ -57,15 +57,17 @@ def test_retiring_copy_is_promoted_if_new_owner_loses_group(world: DirectoryHarn
     assert world.execute(commands.Pin(group_id_of("A"))).route.copy == old
 
 
-def test_retiring_copy_is_promoted_after_owner_absent_limit(world: DirectoryHarness) -> None:
+def test_retiring_copy_is_promoted_when_owner_stays_absent_too_long(
+    world: DirectoryHarness,
+) -> None:
     old, new = put_and_move(world)
     ref = world.ref("A")
     world.expire_node_lease(N2)
     world.advance(5_000)
-    assert copy_roles(world) == {old: Role.RETIRING, new: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {old: Role.RETIRING, new: Role.AUTHORITATIVE}
     world.expect_refusal(commands.Pin(group_id_of("A")), "Unreadable")
     world.advance(6_000)
-    assert copy_roles(world) == {old: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {old: Role.AUTHORITATIVE}
     assert not world.state.holds[ref].lost
     world.pin("A")
 
@@ -78,11 +80,11 @@ def test_retiring_copy_is_kept_during_batched_lease_expiry() -> None:
     world.send_heartbeat(N2, last=True)
     world.advance(2_000)
     assert world.get_copy(new).absent
-    assert copy_roles(world) == {old: Role.RETIRING, new: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {old: Role.RETIRING, new: Role.AUTHORITATIVE}
     world.register(N2, "b2", ready=False)
     world.send_inventory(N2, [])
     world.advance(4_000)
-    assert copy_roles(world) == {old: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {old: Role.AUTHORITATIVE}
 
 
 def test_retiring_copy_stays_promotable_across_restart(world: DirectoryHarness) -> None:
@@ -93,7 +95,7 @@ def test_retiring_copy_stays_promotable_across_restart(world: DirectoryHarness) 
         world.send_heartbeat(name)
         world.send_inventory(name)
     world.advance(11_000)
-    assert copy_roles(world) == {old: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {old: Role.AUTHORITATIVE}
 
 
 def test_retiring_copy_is_freed_when_owner_returns(world: DirectoryHarness) -> None:
@@ -106,7 +108,7 @@ def test_retiring_copy_is_freed_when_owner_returns(world: DirectoryHarness) -> N
     world.register(N2)
     assert world.ready.alarm == world.now
     world.tick()
-    assert copy_roles(world) == {old: Role.FREEING, new: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {old: Role.FREEING, new: Role.AUTHORITATIVE}
 
 
 def test_retiring_copy_that_returns_in_time_is_promoted(world: DirectoryHarness) -> None:
@@ -119,7 +121,7 @@ def test_retiring_copy_that_returns_in_time_is_promoted(world: DirectoryHarness)
     world.register(N1)
     assert world.role_of(old) is Role.RETIRING
     world.advance(8_000)
-    assert copy_roles(world) == {old: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {old: Role.AUTHORITATIVE}
     world.expire_node_lease(N1)
     world.advance(11_000)
     world.expect_refusal(commands.Unref(ref), "HoldLost")
@@ -140,7 +142,7 @@ def test_recreating_group_frees_retained_retiring_copy(world: DirectoryHarness) 
     assert world.is_in_state("A", State.EVICTING)
 
 
-def test_pinned_older_content_is_not_promoted(world: DirectoryHarness) -> None:
+def test_pinned_copy_with_outdated_data_is_not_promoted(world: DirectoryHarness) -> None:
     old, _ = put_and_move(world)
     pin = world.execute(commands.Pin(group_id_of("A"))).hold
     assert world.state.holds[pin].copy != old
@@ -150,14 +152,14 @@ def test_pinned_older_content_is_not_promoted(world: DirectoryHarness) -> None:
     world.register(N2)
     world.report_copy_lost(created.copy)
     assert world.is_in_state("A", State.EVICTING)
-    assert Role.AUTHORITATIVE not in copy_roles(world).values()
+    assert Role.AUTHORITATIVE not in get_roles_by_copy(world).values()
 
 
 def test_eviction_frees_retained_retiring_copy(world: DirectoryHarness) -> None:
     old, _ = put_and_move(world)
     world.expire_node_lease(N2)
     assert isinstance(world.execute(commands.Evict(group_id_of("A"))), EvictAccepted)
-    assert copy_roles(world) == {old: Role.FREEING}
+    assert get_roles_by_copy(world) == {old: Role.FREEING}
 
 
 def test_pinned_copy_of_evicted_group_is_not_promoted(world: DirectoryHarness) -> None:
@@ -167,9 +169,9 @@ def test_pinned_copy_of_evicted_group_is_not_promoted(world: DirectoryHarness) -
     new = world.get_group("A").target
     world.report_copy_done(new)
     assert isinstance(world.execute(commands.Evict(group_id_of("A"))), EvictAccepted)
-    assert copy_roles(world) == {old: Role.RETIRING, new: Role.FREEING}
+    assert get_roles_by_copy(world) == {old: Role.RETIRING, new: Role.FREEING}
     world.report_freed(new)
-    assert copy_roles(world) == {old: Role.RETIRING}
+    assert get_roles_by_copy(world) == {old: Role.RETIRING}
     assert world.is_in_state("A", State.EVICTING)
 
 
@@ -177,7 +179,7 @@ def test_replica_is_promoted_before_retiring_copy(world: DirectoryHarness) -> No
     old, new = put_and_move(world)
     replica = world.add_replica("A", N3)
     world.report_copy_lost(new)
-    assert copy_roles(world) == {old: Role.RETIRING, replica: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {old: Role.RETIRING, replica: Role.AUTHORITATIVE}
     world.advance(GRACE_MS)
     assert world.role_of(old) is Role.FREEING
 
@@ -190,7 +192,7 @@ def test_promoting_retiring_store_object_makes_group_remote(world: DirectoryHarn
     assert world.is_in_state("A", State.LOCAL)
     world.report_copy_lost(back)
     assert world.is_in_state("A", State.REMOTE)
-    assert copy_roles(world)[stored] is Role.AUTHORITATIVE
+    assert get_roles_by_copy(world)[stored] is Role.AUTHORITATIVE
 
 
 def test_promoting_retiring_copy_aborts_current_move(world: DirectoryHarness) -> None:
@@ -199,10 +201,12 @@ def test_promoting_retiring_copy_aborts_current_move(world: DirectoryHarness) ->
     third = world.start_move("A", N3)
     world.report_copy_lost(new)
     assert world.is_in_state("A", State.LOCAL)
-    assert copy_roles(world) == {old: Role.AUTHORITATIVE, third: Role.FREEING}
+    assert get_roles_by_copy(world) == {old: Role.AUTHORITATIVE, third: Role.FREEING}
 
 
-def test_returned_copy_is_promoted_if_sourceless_move_fails(world: DirectoryHarness) -> None:
+def test_returned_copy_is_promoted_if_move_fails_after_losing_source(
+    world: DirectoryHarness,
+) -> None:
     """The RETIRING copy is absent when the source is lost, and returns before the move fails."""
     old, new = put_and_move(world)
     world.expire_node_lease(N1)
@@ -214,10 +218,10 @@ def test_returned_copy_is_promoted_if_sourceless_move_fails(world: DirectoryHarn
     assert world.role_of(old) is Role.RETIRING
     world.report_copy_failed(move)
     assert world.is_in_state("A", State.LOCAL)
-    assert copy_roles(world) == {old: Role.AUTHORITATIVE, move: Role.FREEING}
+    assert get_roles_by_copy(world) == {old: Role.AUTHORITATIVE, move: Role.FREEING}
 
 
-def test_commit_of_sourceless_move_frees_retiring_copy(world: DirectoryHarness) -> None:
+def test_move_that_commits_after_losing_source_frees_retiring_copy(world: DirectoryHarness) -> None:
     old, new = put_and_move(world)
     world.expire_node_lease(N1)
     move = world.start_move("A", N3)
@@ -225,7 +229,7 @@ def test_commit_of_sourceless_move_frees_retiring_copy(world: DirectoryHarness) 
     world.register(N1)
     world.report_copy_done(move)
     world.tick()
-    assert copy_roles(world) == {old: Role.FREEING, move: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {old: Role.FREEING, move: Role.AUTHORITATIVE}
 
 
 def test_dropped_replica_is_kept_while_owner_is_unreachable(world: DirectoryHarness) -> None:
@@ -234,10 +238,10 @@ def test_dropped_replica_is_kept_while_owner_is_unreachable(world: DirectoryHarn
     world.expire_node_lease(N2)
     world.execute(commands.DropReplica(group_id_of("A"), replica))
     world.advance(2_000)
-    assert copy_roles(world) == {owner: Role.AUTHORITATIVE, replica: Role.RETIRING}
+    assert get_roles_by_copy(world) == {owner: Role.AUTHORITATIVE, replica: Role.RETIRING}
     world.advance(10_000)
-    assert copy_roles(world)[replica] is not Role.FREEING
-    assert owner not in copy_roles(world)
+    assert get_roles_by_copy(world)[replica] is not Role.FREEING
+    assert owner not in get_roles_by_copy(world)
     assert world.get_group("A").state in (State.LOCAL, State.MIGRATING_OUT)
 
 
@@ -251,7 +255,9 @@ def test_retiring_copy_with_wrong_manifest_is_not_promoted(world: DirectoryHarne
     assert group_id_of("A") not in world.state.groups or world.get_group("A").reason is Reason.LOST
 
 
-def test_pinned_older_content_stays_listed_after_rejoin(world: DirectoryHarness) -> None:
+def test_pinned_copy_with_outdated_data_stays_in_record_after_node_rejoins(
+    world: DirectoryHarness,
+) -> None:
     """The manifest differs because the group was rewritten, not because the copy is corrupt."""
     old = world.put("A")
     world.pin("A")
@@ -260,10 +266,10 @@ def test_pinned_older_content_stays_listed_after_rejoin(world: DirectoryHarness)
     world.report_sealed(created.copy, OTHER_MANIFEST)
     world.register(N1, ready=False)
     world.send_inventory(N1, [make_inventory_entry(old, manifest=MANIFEST)])
-    assert copy_roles(world) == {old: Role.RETIRING, created.copy: Role.AUTHORITATIVE}
+    assert get_roles_by_copy(world) == {old: Role.RETIRING, created.copy: Role.AUTHORITATIVE}
 
 
-def test_retained_retiring_copy_is_not_counted_as_free_soon() -> None:
+def test_eviction_does_not_count_on_space_of_retiring_copy_kept_as_backup() -> None:
     """The RETIRING copy is kept while the owner is unreachable, so a create evicts another
     group.
     """
@@ -284,5 +290,5 @@ def test_promoted_copy_never_gets_free_order() -> None:
     world.register(N2, boot="b2", ready=False)
     world.send_inventory(N2, ())
     world.advance(3_000)
-    assert new not in copy_roles(world)
+    assert new not in get_roles_by_copy(world)
     assert orders.Free(old) not in world.sent_orders(orders.Free)

@@ -27,7 +27,7 @@ def start_purge(world: DirectoryHarness) -> str:
     return answer.purge
 
 
-def purge_outcome(world: DirectoryHarness, purge_id: str) -> str:
+def query_purge_outcome(world: DirectoryHarness, purge_id: str) -> str:
     answer = world.send_request(commands.Await(CLIENT, "w", "purged", node=NodeName(purge_id)))
     assert isinstance(answer, Awaited)
     return answer.outcome
@@ -39,7 +39,7 @@ def test_purge_evicts_idle_groups_and_defers_busy_ones() -> None:
         world.put(name)
     pin, writing = world.pin("A"), world.create("C")
     name = start_purge(world)
-    assert purge_outcome(world, name) == "timeout"
+    assert query_purge_outcome(world, name) == "timeout"
     world.advance(1_000)
     assert world.is_in_state("B", State.EVICTING)
     assert [world.state.groups[group_id_of(letter)].leaving for letter in "AC"] == [True, True]
@@ -47,7 +47,7 @@ def test_purge_evicts_idle_groups_and_defers_busy_ones() -> None:
     world.report_sealed(writing.copy)
     world.execute(commands.Unpin(writing.hold))
     world.advance(1_000)
-    assert purge_outcome(world, name) == "timeout", (
+    assert query_purge_outcome(world, name) == "timeout", (
         "the nodes have not reported the copies freed yet"
     )
     for copy in list(world.state.group_of):
@@ -55,7 +55,7 @@ def test_purge_evicts_idle_groups_and_defers_busy_ones() -> None:
     world.advance(3_000)
     assert world.state.groups == {}
     assert world.state.counters["evictions_asked"] == 3
-    assert purge_outcome(world, name) == "purged"
+    assert query_purge_outcome(world, name) == "purged"
 
 
 def test_waiter_is_notified_when_purge_completes() -> None:
@@ -74,7 +74,7 @@ def test_waiter_is_notified_when_purge_completes() -> None:
     assert [answer.outcome for answer in responses] == ["purged"]
 
 
-def test_purge_refuses_creates_only_during_eviction_pass() -> None:
+def test_purge_refuses_creates_only_while_it_is_evicting_groups() -> None:
     """Groups that are created after the purge has visited all existing groups are kept."""
     world = DirectoryHarness()
     world.put("A")
@@ -88,17 +88,17 @@ def test_purge_refuses_creates_only_during_eviction_pass() -> None:
     assert len(old) == 1
     world.report_freed(old[0])
     world.advance(3_000)
-    assert purge_outcome(world, name) == "purged"
+    assert query_purge_outcome(world, name) == "purged"
     assert len(world.state.groups) == 2
 
 
-def test_purge_spares_other_models_and_tenants() -> None:
+def test_purge_does_not_affect_other_models_and_tenants() -> None:
     world = DirectoryHarness()
     world.put("A")
     for body in (commands.Purge("t", "another"), commands.Purge("another")):
         name = world.execute(body).purge
         world.advance(3_000)
-        assert purge_outcome(world, name) == "purged"
+        assert query_purge_outcome(world, name) == "purged"
     assert world.is_in_state("A", State.LOCAL)
 
 
@@ -109,13 +109,13 @@ def test_purge_frees_copies_of_returning_node() -> None:
     world.send_heartbeat(node, last=True)
     name = start_purge(world)
     world.advance(5_000)
-    assert purge_outcome(world, name) == "timeout"
+    assert query_purge_outcome(world, name) == "timeout"
     world.register(node, boot=world.boots[node], ready=False)
     inventory = [InventoryEntry(copy, Condition.VERIFIED, MANIFEST, Tier.DRAM, 1)]
     for entries, expected in ((inventory, "timeout"), ([], "purged")):
         world.send_inventory(node, entries)
         world.advance(3_000)
-        assert purge_outcome(world, name) == expected
+        assert query_purge_outcome(world, name) == expected
     assert orders.Free(copy) in [
         message.body for _, message in world.sent if isinstance(message, orders.Order)
     ]
@@ -137,7 +137,7 @@ def test_purge_survives_restart(is_over: bool) -> None:
     world.send_inventory(N2)
     world.advance(3_000)
     world.restart()
-    assert purge_outcome(world, name) == "purged"
+    assert query_purge_outcome(world, name) == "purged"
     assert world.state.purge_passes == {}
 
 
@@ -181,22 +181,22 @@ def make_world_without_records() -> DirectoryHarness:
     return world
 
 
-def test_purge_without_records_waits_for_unregistered_nodes() -> None:
+def test_purge_after_metadata_loss_waits_for_nodes_to_register() -> None:
     world = make_world_without_records()
     name = start_purge(world)
     for node in (N1, N2):
         world.advance(3_000)
-        assert purge_outcome(world, name) == "timeout"
+        assert query_purge_outcome(world, name) == "timeout"
         world.register(node, boot="b2", cluster="c1")
     world.advance(3_000)
-    assert purge_outcome(world, name) == "purged"
+    assert query_purge_outcome(world, name) == "purged"
 
 
-def test_purge_stops_waiting_after_node_forget_ms() -> None:
+def test_purge_stops_waiting_for_missing_node_after_timeout() -> None:
     world = make_world_without_records()
     name = start_purge(world)
     world.advance(world.config.node_forget_ms + 5_000)
-    assert purge_outcome(world, name) == "purged"
+    assert query_purge_outcome(world, name) == "purged"
 
 
 def test_await_of_unknown_purge_is_refused() -> None:
@@ -281,9 +281,9 @@ def test_purge_waits_until_unrecorded_store_objects_are_freed() -> None:
 
     report_scan(stray)
     assert world.sent_orders(orders.FreeObject) == [orders.FreeObject(stray, STORE)]
-    assert purge_outcome(world, name) == "timeout"
+    assert query_purge_outcome(world, name) == "timeout"
     report_scan()
-    assert purge_outcome(world, name) == "purged"
+    assert query_purge_outcome(world, name) == "purged"
 
 
 def test_purge_of_model_revision_affects_only_that_revision():

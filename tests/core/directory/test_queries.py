@@ -80,7 +80,7 @@ def test_route_has_all_fields_that_reader_needs(world: DirectoryHarness) -> None
     assert not route.moving
 
 
-def test_locate_prefers_near_copy_then_owner_then_store(world: DirectoryHarness) -> None:
+def test_locate_prefers_readers_node_then_owner_then_shared_store(world: DirectoryHarness) -> None:
     copy = world.put("A")
     replica = world.add_replica("A", N2)
     assert locate_groups(world, "A", near=N2).routes[0].copy == replica
@@ -380,7 +380,7 @@ def test_explain_reports_missing_record_or_transition(world: DirectoryHarness) -
     assert explain_command(world, commands.ReleaseRequest("r")) == Explained(None, ())
 
 
-def await_responses(world: DirectoryHarness) -> list[Awaited]:
+def list_await_responses(world: DirectoryHarness) -> list[Awaited]:
     return [
         reply.message.answer
         for reply in world.ready.reply
@@ -388,42 +388,42 @@ def await_responses(world: DirectoryHarness) -> list[Awaited]:
     ]
 
 
-def test_await_responds_immediately_if_condition_holds(world: DirectoryHarness) -> None:
+def test_await_responds_immediately_if_condition_is_already_met(world: DirectoryHarness) -> None:
     copy = world.put("A")
     for want, outcome in (("readable", "readable"), ("settled", "settled"), ("gone", "timeout")):
         world.step(commands.Await(CLIENT, "w", want, group_id_of("A"), copy))
-        assert [answer.outcome for answer in await_responses(world)] == [outcome]
+        assert [answer.outcome for answer in list_await_responses(world)] == [outcome]
     world.step(commands.Await(CLIENT, "w", "readable", group_id_of("X"), timeout_ms=100))
-    assert await_responses(world) == [Awaited(group_id_of("X"), "gone", -1, 0, Reason.NONE)]
+    assert list_await_responses(world) == [Awaited(group_id_of("X"), "gone", -1, 0, Reason.NONE)]
 
 
-def test_seal_notifies_each_waiter_once(world: DirectoryHarness) -> None:
+def test_completed_write_notifies_each_waiter_once(world: DirectoryHarness) -> None:
     created = world.create("A")
     for token in ("one", "two"):
         world.step(commands.Await(CLIENT, token, "readable", group_id_of("A"), timeout_ms=1_000))
-        assert await_responses(world) == []
+        assert list_await_responses(world) == []
     world.report_sealed(created.copy)
-    assert [answer.outcome for answer in await_responses(world)] == ["readable", "readable"]
+    assert [answer.outcome for answer in list_await_responses(world)] == ["readable", "readable"]
     world.tick(2_000)
-    assert await_responses(world) == []
+    assert list_await_responses(world) == []
 
 
 def test_await_drained_completes_when_last_copy_is_freed(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.execute(commands.Evict(group_id_of("A")))
     world.step(commands.Await(CLIENT, "w", "drained", node=N1, timeout_ms=1_000))
-    assert await_responses(world) == []
+    assert list_await_responses(world) == []
     world.report_freed(copy)
-    assert [answer.outcome for answer in await_responses(world)] == ["drained"]
+    assert [answer.outcome for answer in list_await_responses(world)] == ["drained"]
 
 
 def test_await_gone_completes_when_evicted_copy_is_freed(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.step(commands.Await(CLIENT, "w", "gone", group_id_of("A"), timeout_ms=1_000))
     world.execute(commands.Evict(group_id_of("A")))
-    assert await_responses(world) == []
+    assert list_await_responses(world) == []
     world.report_freed(copy)
-    assert [(answer.outcome, answer.reason) for answer in await_responses(world)] == [
+    assert [(answer.outcome, answer.reason) for answer in list_await_responses(world)] == [
         ("gone", Reason.EVICTED)
     ]
 

@@ -24,26 +24,26 @@ from tests.support.directory_harness import (
 from tests.support.processes import make_small_cluster, wait_until
 
 
-def tenant_spec(tenant: str, name: str, blocks: int = 1) -> commands.Spec:
+def make_tenant_spec(tenant: str, name: str, blocks: int = 1) -> commands.Spec:
     spec = make_spec(name, blocks)
     key = evolve(spec.key, tenant=tenant)
     return evolve(spec, key=key, group=group_id(key), block_ids=())
 
 
-def cached_names(world: DirectoryHarness, names: str) -> str:
+def list_cached_names(world: DirectoryHarness, names: str) -> str:
     """Return those of the one-letter group `names` that are still LOCAL."""
     return "".join(name for name in names if world.is_in_state(name, State.LOCAL))
 
 
 def test_tenant_at_quota_loses_only_its_own_coldest_groups() -> None:
     world = DirectoryHarness(N1, capacity=100, quotas=(("t", 10),), high=900, housekeeping_items=1)
-    other = world.execute(commands.Create(tenant_spec("x", "old"), N1))
+    other = world.execute(commands.Create(make_tenant_spec("x", "old"), N1))
     world.report_sealed(other.copy)
     world.execute(commands.Unpin(other.hold))
     for name in "ABCDEFGHI":
         world.put(name)
         world.tick()
-    assert cached_names(world, "ABCDEFGHI") == "ABCDEFGHI", (
+    assert list_cached_names(world, "ABCDEFGHI") == "ABCDEFGHI", (
         "usage equal to the high watermark must not trigger eviction"
     )
     for name in "ABCD":  # as many groups as one Tick examines
@@ -51,8 +51,8 @@ def test_tenant_at_quota_loses_only_its_own_coldest_groups() -> None:
     world.put("J")
     assert world.ready.alarm == world.now
     world.tick()
-    assert cached_names(world, "ABCDEFGHIJ") == "ABCDFGHIJ"
-    assert world.state.groups[tenant_spec("x", "old").group].state is State.LOCAL
+    assert list_cached_names(world, "ABCDEFGHIJ") == "ABCDFGHIJ"
+    assert world.state.groups[make_tenant_spec("x", "old").group].state is State.LOCAL
 
 
 def test_create_over_quota_is_refused_until_hold_is_released() -> None:
@@ -64,14 +64,14 @@ def test_create_over_quota_is_refused_until_hold_is_released() -> None:
     assert (refusal.check, refusal.retry_after_ms) == ("quota", world.config.retry_after_ms)
     assert "quota of 8192 bytes" in refusal.detail
     world.tick()
-    assert cached_names(world, "AB") == "AB"
+    assert list_cached_names(world, "AB") == "AB"
     assert world.state.counters["room_in_vain"] == 1
     assert world.ready.alarm != world.now, "blocked eviction must not poll"
-    assert isinstance(world.execute(commands.Create(tenant_spec("x", "C"), N1)), Created)
+    assert isinstance(world.execute(commands.Create(make_tenant_spec("x", "C"), N1)), Created)
     world.execute(commands.Unpin(holds[1]))
     world.expect_refusal(commands.Create(make_spec("C"), N1), "NoSpace")
     world.tick()
-    assert cached_names(world, "AB") == "A"
+    assert list_cached_names(world, "AB") == "A"
     assert world.state.counters["room_in_vain"] == 1, "the retry must find enough to evict"
     world.create("C")
 
@@ -84,11 +84,11 @@ def test_quota_evicts_nothing_unless_enough_can_be_freed() -> None:
     world.pin("B")
     world.expect_refusal(commands.Create(make_spec("D", 3), N1), "NoSpace")
     world.tick()
-    assert cached_names(world, "ABC") == "ABC"
+    assert list_cached_names(world, "ABC") == "ABC"
     world.execute(commands.Unpin(hold))
     world.expect_refusal(commands.Create(make_spec("D", 3), N1), "NoSpace")
     world.tick()
-    assert cached_names(world, "ABC") == "B"
+    assert list_cached_names(world, "ABC") == "B"
 
 
 def test_quota_evicts_nothing_if_no_node_accepts_group() -> None:
@@ -142,7 +142,7 @@ def test_tenants_over_watermark_are_handled_in_batches() -> None:
     world = DirectoryHarness(N1, quotas=(("*", 2),), high=500, low=400)
     for tenant in "abcdef":
         for name in "AB":
-            created = world.execute(commands.Create(tenant_spec(tenant, name), N1))
+            created = world.execute(commands.Create(make_tenant_spec(tenant, name), N1))
             world.report_sealed(created.copy)
             world.execute(commands.Unpin(created.hold))
     assert set(world.state.quota_pressure) == set("abcdef")
@@ -153,7 +153,7 @@ def test_tenants_over_watermark_are_handled_in_batches() -> None:
     assert world.state.tenant_slots == dict.fromkeys("abcdef", 1)
 
 
-def test_quota_counts_adopted_newer_content_at_its_size() -> None:
+def test_quota_counts_adopted_copy_at_its_new_size() -> None:
     world = DirectoryHarness(N1, stores=100, quotas=(("t", 50),))
     world.put("A")
     world.move_and_commit("A", STORE)
@@ -184,7 +184,7 @@ def test_quota_evicts_unpinned_replicas_but_not_pinned_ones() -> None:
     world.execute(commands.Unpin(hold))
     world.tick()
     world.add_replica("B")
-    assert (cached_names(world, "AB"), world.state.tenant_slots) == ("AB", {"t": 3})
+    assert (list_cached_names(world, "AB"), world.state.tenant_slots) == ("AB", {"t": 3})
 
 
 def test_quota_counts_pinned_move_source_until_released() -> None:
@@ -204,20 +204,23 @@ def test_quota_counts_pinned_move_source_until_released() -> None:
 
 
 @pytest.mark.parametrize("limit", ["groups_max", "copies_max"])
-def test_small_groups_cannot_take_records_of_other_tenants(limit: str) -> None:
+def test_tenant_with_many_small_groups_cannot_use_up_shared_record_limit(limit: str) -> None:
     world = DirectoryHarness(
         N1, quotas=(("t", 50),), high=1000, groups_max=10 if limit == "groups_max" else 1_000
     )
     world.expire_node_lease(N1)
     world.register(N1, capacity=100, copies_max=10 if limit == "copies_max" else 0)
-    for spec in [tenant_spec("x", "old"), *[tenant_spec("t", str(number)) for number in range(20)]]:
+    for spec in [
+        make_tenant_spec("x", "old"),
+        *[make_tenant_spec("t", str(number)) for number in range(20)],
+    ]:
         world.report_sealed(world.execute(commands.Create(spec, pin=False, wait=True)).copy)
         for copy, group in list(world.state.group_of.items()):
             if world.state.groups[group].state is State.EVICTING:
                 world.report_freed(copy)
         world.tick()
     assert world.state.tenant_records == {"t": 5}
-    assert world.state.groups[tenant_spec("x", "old").group].state is State.LOCAL
+    assert world.state.groups[make_tenant_spec("x", "old").group].state is State.LOCAL
 
 
 def test_runtime_quota_covers_old_groups_and_overrides_config() -> None:
@@ -233,7 +236,7 @@ def test_runtime_quota_covers_old_groups_and_overrides_config() -> None:
         while world.ready.alarm == world.now:
             world.tick()
         assert world.state.tenant_slots.get("t") == expected_slots
-    assert (cached_names(world, "0345"), world.state.tenants) == ("45", {})
+    assert (list_cached_names(world, "0345"), world.state.tenants) == ("45", {})
     world.execute(commands.SetLimits("u", quota_bytes=BLOCK))
     world.restart()
     assert quota_of(world.config, "u", world.state.tenants) == 1

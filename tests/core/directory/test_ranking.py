@@ -9,7 +9,7 @@ from pinfold.core import commands as commands
 from pinfold.core.directory.policy import reuse_model
 from pinfold.core.directory.policy.policies import POLICIES
 from pinfold.core.ids import State
-from pinfold.workloads.cache_model import make_group_ids, model_exact_lru, model_usable_hits
+from pinfold.workloads.cache_model import make_group_ids, simulate_ideal_lru, simulate_usable_hits
 from pinfold.workloads.hit_rate import EngineCluster
 from tests.support.directory_harness import N1, DirectoryHarness, group_id_of, make_spec
 
@@ -58,7 +58,7 @@ def test_custom_policy_receives_current_time(monkeypatch):
     assert force_eviction(world, "ABC") == "B"
 
 
-def test_parent_cycle_does_not_escape_eviction():
+def test_groups_that_are_each_others_parent_can_be_evicted():
     world = DirectoryHarness(N1, capacity=3, high=1000, low=1000)
     world.put("A", parent=group_id_of("B"))
     world.put("B", parent=group_id_of("A"))
@@ -66,17 +66,19 @@ def test_parent_cycle_does_not_escape_eviction():
     assert force_eviction(world, "ABC") == "A"
 
 
-def test_default_policy_beats_lru_and_matches_planning_model():
+def test_default_eviction_policy_beats_lru_and_matches_predicted_hits():
     chains = [chain[:2] for chain in make_zipf_chains(1_200, 2_000)]
     hits = sum(map(EngineCluster({"n1": 128}).serve_request, chains))
-    assert hits >= 1.1 * sum(model_exact_lru(chains, 128))
-    assert hits == pytest.approx(sum(model_usable_hits(map(make_group_ids, chains), 128)), rel=0.02)
+    assert hits >= 1.1 * sum(simulate_ideal_lru(chains, 128))
+    assert hits == pytest.approx(
+        sum(simulate_usable_hits(map(make_group_ids, chains), 128)), rel=0.02
+    )
 
 
 def test_default_policy_stays_near_lru_on_shifting_workload():
     chains = make_shifting_chains(3_000, 100, 6, 0)
-    assert sum(model_usable_hits(map(make_group_ids, chains), 1_000)) >= 0.97 * sum(
-        model_exact_lru(chains, 1_000)
+    assert sum(simulate_usable_hits(map(make_group_ids, chains), 1_000)) >= 0.97 * sum(
+        simulate_ideal_lru(chains, 1_000)
     )
 
 
@@ -84,7 +86,7 @@ def test_reuse_model_is_bounded_and_acts_as_lru_without_reuse(monkeypatch):
     monkeypatch.setattr(reuse_model, "HISTORY_MAX", 100)
     model, rng = reuse_model.ReuseModel(), Random(1)
     for clock in range(0, 10_000, 10):
-        model.advance_epoch(clock, 1_000)
+        model.advance_period(clock, 1_000)
         assert (
             model.observe_request([rng.randbytes(16) for _ in range(10)], [0] * 10) == [(0, 1)] * 10
         )

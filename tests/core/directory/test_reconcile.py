@@ -43,7 +43,9 @@ def test_heartbeat_repeats_lost_facts_and_is_acknowledged(world: DirectoryHarnes
 
 
 @pytest.mark.parametrize("stale", ["number", "term"])
-def test_verified_copy_counts_even_in_stale_inventory(world: DirectoryHarness, stale: str) -> None:
+def test_stale_inventory_still_completes_verified_writes_and_moves(
+    world: DirectoryHarness, stale: str
+) -> None:
     """Even an old inventory can stand in for a lost `CopyDone`, since verified copies stay
     verified.
     """
@@ -74,7 +76,7 @@ def test_verified_copy_counts_even_in_stale_inventory(world: DirectoryHarness, s
     assert world.get_group("B").manifest == OTHER_MANIFEST
 
 
-def test_inventory_with_wrong_manifest_fails_or_loses_copy(world: DirectoryHarness) -> None:
+def test_wrong_manifest_in_inventory_aborts_move_or_loses_copy(world: DirectoryHarness) -> None:
     world.put("A")
     move = world.start_move("A")
     world.send_inventory(N2, [make_inventory_entry(move, manifest=OTHER_MANIFEST)])
@@ -111,7 +113,9 @@ def test_inventory_tier_is_unpersisted_hint(world: DirectoryHarness) -> None:
     assert world.execute(commands.Pin(group_id_of("A"))).route.tier is Tier.DRAM
 
 
-def test_copy_missing_from_inventory_before_its_order_is_kept(world: DirectoryHarness) -> None:
+def test_copy_missing_from_inventory_taken_before_its_creation_is_kept(
+    world: DirectoryHarness,
+) -> None:
     """`CopyDone` overtakes an inventory taken before the `Fetch`, and the group must not be lost.
 
     See "Delayed inventory" in why.md.
@@ -163,7 +167,7 @@ def test_copy_missing_from_inventory_of_other_term_is_kept(
     assert not world.state.links[N1].ready
 
 
-def test_confirmed_absence_loses_readable_copy(world: DirectoryHarness) -> None:
+def test_readable_copy_missing_from_current_inventory_is_lost(world: DirectoryHarness) -> None:
     copy = world.put("A")
     hold = world.pin("A")
     world.send_inventory(N1, [])
@@ -172,7 +176,7 @@ def test_confirmed_absence_loses_readable_copy(world: DirectoryHarness) -> None:
     world.expect_refusal(commands.Unpin(hold), "HoldLost")
 
 
-def test_confirmed_absence_completes_eviction(world: DirectoryHarness) -> None:
+def test_eviction_completes_when_current_inventory_omits_copy(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.execute(commands.Evict(group_id_of("A")))
     world.send_inventory(N1, [])
@@ -180,7 +184,9 @@ def test_confirmed_absence_completes_eviction(world: DirectoryHarness) -> None:
     assert world.role_of(copy) is None
 
 
-def test_confirmed_absence_aborts_move_and_write(world: DirectoryHarness) -> None:
+def test_move_and_write_abort_when_current_inventory_omits_their_copies(
+    world: DirectoryHarness,
+) -> None:
     world.put("A")
     move = world.start_move("A")
     created = world.create("B", N2)
@@ -251,7 +257,9 @@ def send_inventory_part(
     )
 
 
-def test_inventory_applies_once_all_parts_have_arrived(world: DirectoryHarness) -> None:
+def test_split_inventory_applies_once_all_its_messages_have_arrived(
+    world: DirectoryHarness,
+) -> None:
     """The messages of one inventory may arrive in any order and more than once."""
     copies = [world.put(name) for name in "ABC"]
     send_inventory_part(world, 2, 3, make_inventory_entry(copies[2]))
@@ -266,7 +274,7 @@ def test_inventory_applies_once_all_parts_have_arrived(world: DirectoryHarness) 
     ]
 
 
-def test_parts_of_different_inventories_are_never_combined(world: DirectoryHarness) -> None:
+def test_messages_of_different_inventories_are_never_combined(world: DirectoryHarness) -> None:
     copies = [world.put(name) for name in "AB"]
     send_inventory_part(world, 0, 2, make_inventory_entry(copies[0]), snapshot=50)
     send_inventory_part(world, 1, 2, make_inventory_entry(copies[1]), snapshot=51)
@@ -276,7 +284,9 @@ def test_parts_of_different_inventories_are_never_combined(world: DirectoryHarne
     assert all(world.role_of(copy) is Role.AUTHORITATIVE for copy in copies)
 
 
-def test_late_part_of_old_inventory_does_not_replace_newer_one(world: DirectoryHarness) -> None:
+def test_late_message_of_old_inventory_does_not_replace_newer_inventory(
+    world: DirectoryHarness,
+) -> None:
     copies = [world.put(name) for name in "AB"]
     send_inventory_part(world, 0, 2, make_inventory_entry(copies[0]), snapshot=51)
     send_inventory_part(world, 0, 2, snapshot=50)
@@ -300,7 +310,9 @@ def test_lease_expiry_discards_partial_inventory(world: DirectoryHarness) -> Non
 
 
 @pytest.mark.parametrize(("index", "parts"), [(0, 0), (2, 2), (-1, 2), (0, 5_000)])
-def test_invalid_inventory_part_is_dropped(world: DirectoryHarness, index: int, parts: int) -> None:
+def test_inventory_message_with_invalid_index_or_count_is_dropped(
+    world: DirectoryHarness, index: int, parts: int
+) -> None:
     copy = world.put("A")
     send_inventory_part(world, index, parts)
     assert world.role_of(copy) is Role.AUTHORITATIVE
@@ -308,7 +320,7 @@ def test_invalid_inventory_part_is_dropped(world: DirectoryHarness, index: int, 
     assert not world.state.partial_inventories
 
 
-def test_unknown_copy_not_newer_than_directory_is_freed(world: DirectoryHarness) -> None:
+def test_unknown_copy_with_already_issued_revision_is_freed(world: DirectoryHarness) -> None:
     world.put("A")
     stray = CopyId(0, 1, 0)
     world.send_inventory(N1, [*world.expected_inventory(N1), make_inventory_entry(stray)])
@@ -333,7 +345,7 @@ def test_copies_of_other_shards_are_ignored(world: DirectoryHarness) -> None:
     assert not world.state.halted
 
 
-def test_inventory_effects_do_not_hide_metadata_rollback() -> None:
+def test_metadata_rollback_is_detected_before_inventory_is_applied() -> None:
     """Handling a lost copy raises the directory's revision to that of a newer, unknown copy.
 
     The directory must still detect the rollback, instead of freeing the unknown copy as an old one.
@@ -347,7 +359,7 @@ def test_inventory_effects_do_not_hide_metadata_rollback() -> None:
     assert world.is_in_state("A", State.LOCAL)
 
 
-def test_report_effects_do_not_hide_metadata_rollback(world: DirectoryHarness) -> None:
+def test_metadata_rollback_is_detected_before_report_is_applied(world: DirectoryHarness) -> None:
     created = world.create("A")
     newer = CopyId(0, world.state.meta.revision + 1, 0)
     world.send_report(N1, reports.Sealed(created.copy, MANIFEST), reports.CopyDone(newer, MANIFEST))
@@ -397,7 +409,7 @@ def test_stale_fact_does_not_block_later_facts_in_report(world: DirectoryHarness
     assert world.get_counter("stale_facts") == 1
 
 
-def test_freed_copy_is_lost_unless_free_was_ordered(world: DirectoryHarness) -> None:
+def test_copy_that_node_frees_without_order_counts_as_lost(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.report_freed(copy)
     assert (

@@ -24,11 +24,13 @@ def test_only_skipped_revisions_count_as_never_issued():
         restart_at_revision(world, floor)
         issued.add(world.open_session())
     assert {
-        revision for revision in range(50) if not rollback.was_never_issued(world.state, revision)
+        revision
+        for revision in range(50)
+        if not rollback.is_unissued_revision(world.state, revision)
     } == issued
 
 
-def test_copy_from_skipped_range_halts_directory_until_restore():
+def test_copy_with_never_issued_revision_halts_directory_until_restore():
     world = DirectoryHarness()
     restart_at_revision(world, 100)
     world.sent.clear()
@@ -38,7 +40,7 @@ def test_copy_from_skipped_range_halts_directory_until_restore():
     assert world.state.halted.startswith("StoreRegressed: n2 has c0.50.0")
     world.restore()
     assert not world.state.halted
-    assert not rollback.was_never_issued(world.state, 50)
+    assert not rollback.is_unissued_revision(world.state, 50)
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def pin_prefix(
     return answer
 
 
-def pinned_names(world: DirectoryHarness) -> str:
+def list_pinned_names(world: DirectoryHarness) -> str:
     """Return the names of the pinned groups, each repeated once per pin."""
     names = {group_id_of(name): name for name in "ABCDEF"}
     return "".join(
@@ -50,26 +50,26 @@ def pinned_names(world: DirectoryHarness) -> str:
 def test_prefix_pin_takes_one_write_to_acquire_and_release(world: DirectoryHarness) -> None:
     run = pin_prefix(world)
     assert [table for table, *_ in world.ready.persist].count("holds") == 1
-    assert (len(world.state.holds), world.state.holding, pinned_names(world)) == (
+    assert (len(world.state.holds), world.state.holding, list_pinned_names(world)) == (
         1,
         {world.session: 5},
         NAMES,
     )
     assert isinstance(world.execute(commands.Unpin(run.hold, 5)), Released)
     assert [table for table, *_ in world.ready.persist].count("holds") == 1
-    assert (world.state.holds, world.state.holding, pinned_names(world)) == ({}, {}, "")
+    assert (world.state.holds, world.state.holding, list_pinned_names(world)) == ({}, {}, "")
     for part in run.holds:
         world.expect_refusal(commands.Unpin(part), "AlreadyDone")
     world.expect_refusal(commands.Unpin(run.hold, 5), "AlreadyDone")
 
 
-def test_prefix_pin_parts_release_singly_across_restarts(world: DirectoryHarness) -> None:
+def test_pins_of_prefix_can_be_released_one_by_one_across_restarts(world: DirectoryHarness) -> None:
     run = pin_prefix(world)
     for index, remaining in ((2, "ABDE"), (0, "BDE"), (4, "BD")):
         assert world.execute(commands.Unpin(run.holds[index])) == Released(
             group_id_of(NAMES[index]), run.holds[index], world.state.meta.revision
         )
-        assert pinned_names(world) == remaining
+        assert list_pinned_names(world) == remaining
         world.expect_refusal(commands.Unpin(run.holds[index]), "AlreadyDone")
         world.restart()
     assert isinstance(world.execute(commands.Unpin(run.holds[0], 5)), Released), (
@@ -78,26 +78,26 @@ def test_prefix_pin_parts_release_singly_across_restarts(world: DirectoryHarness
     assert world.state.holds == {}
 
 
-def test_one_unpin_releases_consecutive_parts(world: DirectoryHarness) -> None:
+def test_one_unpin_releases_several_consecutive_pins_of_prefix(world: DirectoryHarness) -> None:
     run = pin_prefix(world)
     world.execute(commands.Unpin(run.holds[1], 3))
-    assert pinned_names(world) == "AE"
+    assert list_pinned_names(world) == "AE"
 
 
-def test_lost_part_of_prefix_pin_leaves_others_held(world: DirectoryHarness) -> None:
+def test_losing_one_group_of_pinned_prefix_leaves_others_pinned(world: DirectoryHarness) -> None:
     run = pin_prefix(world)
     world.report_copy_lost(world.state.copies[group_id_of("C")][0].id)
-    assert pinned_names(world) == "ABDE"
+    assert list_pinned_names(world) == "ABDE"
     assert world.send_request(commands.KeepAlive(CLIENT, "k", world.session)).lost == (
         run.holds[2],
     )
     world.restart()
     world.expect_refusal(commands.Unpin(run.holds[2]), "HoldLost")
     world.expect_refusal(commands.Unpin(run.holds[2]), "AlreadyDone")
-    assert pinned_names(world) == "ABDE"
+    assert list_pinned_names(world) == "ABDE"
 
 
-def test_prefix_pin_with_lost_parts_can_be_released(world: DirectoryHarness) -> None:
+def test_pinned_prefix_with_lost_groups_can_be_released(world: DirectoryHarness) -> None:
     """Lose the first pinned group, then two in the middle, then all of them."""
     for lost in ("A", "CD", NAMES):
         run = pin_prefix(world)
@@ -120,7 +120,9 @@ def test_prefix_pin_stays_on_source_copy_after_move(world: DirectoryHarness) -> 
     assert world.role_of(source) is Role.FREEING
 
 
-def test_eviction_waits_only_for_own_part_of_prefix_pin(world: DirectoryHarness) -> None:
+def test_eviction_of_group_in_pinned_prefix_waits_only_for_its_own_pin(
+    world: DirectoryHarness,
+) -> None:
     run = pin_prefix(world)
     assert world.expect_refusal(commands.Evict(group_id_of("D")), "Pinned").holder.startswith(
         str(run.holds[3])
@@ -136,18 +138,18 @@ def test_eviction_waits_only_for_own_part_of_prefix_pin(world: DirectoryHarness)
 
 def test_group_listed_twice_is_pinned_twice(world: DirectoryHarness) -> None:
     run = pin_prefix(world, "ABA")
-    assert pinned_names(world) == "AAB"
+    assert list_pinned_names(world) == "AAB"
     world.execute(commands.Unpin(run.holds[0]))
-    assert pinned_names(world) == "AB"
+    assert list_pinned_names(world) == "AB"
     assert [
         line.hold
         for line in world.run_query(commands.Describe(CLIENT, "d", group_id_of("A"))).holds
     ] == [run.holds[2]]
     world.execute(commands.Unpin(run.holds[2]))
-    assert pinned_names(world) == "B"
+    assert list_pinned_names(world) == "B"
 
 
-def test_pin_without_prefix_pins_every_available_group(world: DirectoryHarness) -> None:
+def test_pin_with_prefix_option_off_skips_unavailable_groups(world: DirectoryHarness) -> None:
     world.create("F")
     world.pin("B")
     world.execute(commands.Evict(group_id_of("B"), wait=True))
@@ -157,7 +159,7 @@ def test_pin_without_prefix_pins_every_available_group(world: DirectoryHarness) 
     assert run.others == tuple([(group_id_of(name), reason) for name, reason in reasons.items()])
     assert [hold.ordinal for hold in run.holds] == [0, 1]
     world.execute(commands.Unpin(run.holds[1]))
-    assert pinned_names(world) == "ABF", "B was held before, F by its writer"
+    assert list_pinned_names(world) == "ABF", "B was held before, F by its writer"
 
 
 def test_prefix_pins_in_one_batch_have_distinct_hold_ids(world: DirectoryHarness) -> None:
@@ -173,16 +175,16 @@ def test_prefix_pins_in_one_batch_have_distinct_hold_ids(world: DirectoryHarness
     first, single, second = answer.items
     assert (first.holds[0].ordinal, single.hold.ordinal, second.holds[0].ordinal) == (0, 3, 4)
     world.execute(commands.Unpin(second.holds[1]))
-    assert pinned_names(world) == "ACE"
+    assert list_pinned_names(world) == "ACE"
     world.execute(commands.Unpin(single.hold))
     world.execute(commands.Unpin(first.holds[0]))
-    assert pinned_names(world) == "C"
+    assert list_pinned_names(world) == "C"
     session, sequence, _ = first.hold
     for ordinal in (1, 2, 9, -1, -5):
         world.expect_refusal(commands.Unpin(HoldId(session, sequence, ordinal)), "AlreadyDone")
 
 
-def test_resumed_session_can_release_prefix_pin_parts(world: DirectoryHarness) -> None:
+def test_resumed_session_can_release_single_pins_of_prefix(world: DirectoryHarness) -> None:
     job = world.open_session("job")
     run = pin_prefix(world, "ABC", job)
     world.execute(commands.Unpin(run.holds[1]), job)
@@ -194,4 +196,4 @@ def test_resumed_session_can_release_prefix_pin_parts(world: DirectoryHarness) -
     world.sequences[opened.session] = 0
     world.expect_refusal(commands.Unpin(run.holds[0]), "UnknownHold")
     world.execute(commands.Unpin(run.holds[0]), opened.session)
-    assert pinned_names(world) == "C"
+    assert list_pinned_names(world) == "C"

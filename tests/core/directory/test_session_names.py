@@ -64,7 +64,7 @@ def test_resume_ends_old_session_and_lists_its_holds(world: DirectoryHarness) ->
     assert isinstance(answer, Released)
 
 
-def test_each_session_of_name_learns_of_lost_hold(world: DirectoryHarness) -> None:
+def test_all_sessions_with_same_name_learn_of_lost_hold(world: DirectoryHarness) -> None:
     """An engine's old and new processes may both rely on the same hold."""
     copy = world.put("A")
     clients = {
@@ -89,7 +89,9 @@ def test_each_session_of_name_learns_of_lost_hold(world: DirectoryHarness) -> No
     assert pin not in world.state.holds
 
 
-def test_joined_sessions_have_distinct_holds_under_one_name(world: DirectoryHarness) -> None:
+def test_sessions_with_same_name_get_distinct_hold_ids_and_share_holds(
+    world: DirectoryHarness,
+) -> None:
     world.put("A")
     engine = open_named_session(world, CLIENT, lease_ms=1_000).session
     engine_pin = world.pin("A", engine)
@@ -125,7 +127,9 @@ def test_joined_sessions_have_distinct_holds_under_one_name(world: DirectoryHarn
     assert len(world.state.sessions) == 9
 
 
-def test_joining_session_learns_only_holds_of_ended_sessions(world: DirectoryHarness) -> None:
+def test_added_session_inherits_only_holds_of_ended_sessions_with_its_name(
+    world: DirectoryHarness,
+) -> None:
     world.put("A")
     open_named_session(world, CLIENT, lease_ms=60_000)
     joiner = Peer("client/shell")
@@ -142,7 +146,7 @@ def test_joining_session_learns_only_holds_of_ended_sessions(world: DirectoryHar
     assert [line.hold for line in open_named_session(world, "client/y", join=True).holds] == [hold]
 
 
-def test_holds_end_with_last_session_of_their_name(world: DirectoryHarness) -> None:
+def test_shared_holds_end_when_last_session_with_that_name_expires(world: DirectoryHarness) -> None:
     world.put("A")
     for client in ("client/x", "client/y"):
         session = open_named_session(world, client, join=True, lease_ms=1_000).session

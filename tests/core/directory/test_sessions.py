@@ -28,7 +28,7 @@ def world() -> DirectoryHarness:
     return DirectoryHarness()
 
 
-def expect_replay(world: DirectoryHarness, command: commands.Command) -> Answered:
+def expect_replayed_response(world: DirectoryHarness, command: commands.Command) -> Answered:
     """Send a command that must change nothing, and return its only response."""
     replies = world.expect_no_change(command).reply
     assert len(replies) == 1
@@ -43,7 +43,7 @@ def test_repeated_command_gets_same_response_without_effect(world: DirectoryHarn
     first = world.send_command(command)
     assert isinstance(first.answer, Pinned)
     for _ in range(3):
-        assert expect_replay(world, command) == first
+        assert expect_replayed_response(world, command) == first
     assert len(world.state.holds) == 1
 
 
@@ -51,7 +51,7 @@ def test_response_is_replayed_unchanged_after_restart(world: DirectoryHarness) -
     command = world.next_command(commands.Create(make_spec("A"), N1))
     first = world.send_command(command)
     world.restart()
-    again = expect_replay(world, command)
+    again = expect_replayed_response(world, command)
     assert again == first
     assert again.term == 1
     assert len(world.state.groups) == 1
@@ -62,7 +62,7 @@ def test_refusal_is_replayed_even_if_command_would_now_succeed(world: DirectoryH
     first = world.send_command(command)
     assert isinstance(first.answer, Refused)
     world.put("A")
-    assert expect_replay(world, command) == first
+    assert expect_replayed_response(world, command) == first
 
 
 def test_late_duplicate_commands_never_run_twice(world: DirectoryHarness) -> None:
@@ -82,14 +82,14 @@ def test_late_duplicate_commands_never_run_twice(world: DirectoryHarness) -> Non
         assert world.expect_no_change(command).reply == (), (
             "an acknowledged command gets no response"
         )
-    expect_replay(world, sent[-1])
+    expect_replayed_response(world, sent[-1])
     world.restart()
     for command in sent[:-1]:
         assert world.expect_no_change(command).reply == ()
     assert len(world.state.holds) == live == 4
 
 
-def test_responses_below_low_are_dropped_but_newest_is_kept(world: DirectoryHarness) -> None:
+def test_acknowledged_responses_are_dropped_but_newest_is_kept(world: DirectoryHarness) -> None:
     for _ in range(5):
         world.execute(commands.ReleaseRequest("r"))
     assert list(world.state.answers) == [(world.session, 5)]
@@ -99,7 +99,9 @@ def test_responses_below_low_are_dropped_but_newest_is_kept(world: DirectoryHarn
     assert world.state.progress[world.session] == (6, 5)
 
 
-def test_early_command_is_refused_and_its_number_stays_unused(world: DirectoryHarness) -> None:
+def test_out_of_order_command_is_refused_without_using_sequence_number(
+    world: DirectoryHarness,
+) -> None:
     """A `ReleaseRequest` that overtook its `Pin` would leak the hold.
 
     See "Overtaking release" in why.md.
@@ -118,7 +120,7 @@ def test_early_command_is_refused_and_its_number_stays_unused(world: DirectoryHa
     assert not world.state.holds
 
 
-def test_command_beyond_window_leaves_its_number_unused() -> None:
+def test_command_beyond_window_does_not_use_its_sequence_number() -> None:
     world = DirectoryHarness(window=3)
     low = world.sequences[world.session] + 1
     world.send_command(world.next_command(commands.ReleaseRequest("r"), sequence=low, low=low))
@@ -138,7 +140,7 @@ def test_command_beyond_window_leaves_its_number_unused() -> None:
 
 
 @pytest.mark.parametrize("low", [0, 4])
-def test_low_that_decreases_or_exceeds_sequence_is_refused(
+def test_command_with_invalid_lowest_unanswered_number_is_refused(
     world: DirectoryHarness, low: int
 ) -> None:
     world.execute(commands.ReleaseRequest("r"))
@@ -161,35 +163,37 @@ def test_sessions_have_independent_sequence_numbers(world: DirectoryHarness) -> 
     assert second.hold == HoldId(other, 1, 0)
 
 
-def test_cancel_of_unused_number_blocks_late_command(world: DirectoryHarness) -> None:
+def test_cancel_that_overtakes_its_command_prevents_execution(world: DirectoryHarness) -> None:
     world.put("A")
     late = world.next_command(commands.Pin(group_id_of("A")))
     cancelled = world.send_command(world.next_command(commands.Cancel(), sequence=late.sequence))
     assert isinstance(cancelled.answer, CommandCancelled)
-    assert expect_replay(world, late) == cancelled
+    assert expect_replayed_response(world, late) == cancelled
     assert not world.state.holds
     world.restart()
-    assert expect_replay(world, late) == cancelled
+    assert expect_replayed_response(world, late) == cancelled
 
 
-def test_cancel_of_used_number_replays_its_response(world: DirectoryHarness) -> None:
+def test_cancel_of_executed_command_returns_original_response(world: DirectoryHarness) -> None:
     world.put("A")
     command = world.next_command(commands.Pin(group_id_of("A")))
     first = world.send_command(command)
     cancel = commands.Command(
         CLIENT, world.session, command.sequence, command.low, commands.Cancel()
     )
-    assert expect_replay(world, cancel) == first
+    assert expect_replayed_response(world, cancel) == first
 
 
-def test_early_cancel_is_refused_like_any_command(world: DirectoryHarness) -> None:
+def test_out_of_order_cancel_is_refused_like_any_command(world: DirectoryHarness) -> None:
     sequence = world.sequences[world.session] + 2
     refused = world.send_command(world.next_command(commands.Cancel(), sequence=sequence)).answer
     assert isinstance(refused, Refused)
     assert refused.refusal.reason == "Early"
 
 
-def test_batch_has_one_number_one_commit_and_item_responses(world: DirectoryHarness) -> None:
+def test_batch_uses_one_sequence_number_and_commit_but_answers_each_item(
+    world: DirectoryHarness,
+) -> None:
     world.put("A")
     items = (
         commands.Pin(group_id_of("A")),
@@ -207,7 +211,7 @@ def test_batch_has_one_number_one_commit_and_item_responses(world: DirectoryHarn
     holds = [pinned.hold, created.hold, referred.hold]  # type: ignore[union-attr]
     assert holds == [HoldId(world.session, command.sequence, ordinal) for ordinal in (0, 2, 3)]
     assert [write[0] for write in world.ready.persist].count("meta") == 1
-    assert expect_replay(world, command) == answered
+    assert expect_replayed_response(world, command) == answered
 
 
 def test_refused_batch_item_does_not_block_later_items(world: DirectoryHarness) -> None:
@@ -297,7 +301,9 @@ def test_any_session_message_renews_lease(world: DirectoryHarness, by: str) -> N
     assert session not in world.state.sessions
 
 
-def test_keepalive_before_tick_saves_overdue_session(world: DirectoryHarness) -> None:
+def test_keepalive_renews_overdue_session_that_has_not_been_expired_yet(
+    world: DirectoryHarness,
+) -> None:
     session = world.open_session(lease_ms=500)
     world.now += 900
     world.send_request(commands.KeepAlive(CLIENT, "k", session))
@@ -368,7 +374,7 @@ def test_session_name_at_length_limit_is_accepted(world: DirectoryHarness) -> No
     )
 
 
-def test_session_refusals_carry_check_and_revision() -> None:
+def test_session_refusals_include_failed_precondition_and_revision() -> None:
     world = DirectoryHarness(sessions_max=1)
     full = world.send_request(commands.OpenSession(CLIENT, "one too many", "", 10_000))
     assert (full.refusal.reason, full.refusal.check) == ("Overloaded", "sessions_max")

@@ -36,7 +36,7 @@ def report_scan(
     world.send_report(node, fact)
 
 
-def stored_copy(world: DirectoryHarness) -> CopyId:
+def get_store_copy_id(world: DirectoryHarness) -> CopyId:
     (copy,) = world.state.copies[group_id_of("A")]
     return copy.id
 
@@ -44,7 +44,7 @@ def stored_copy(world: DirectoryHarness) -> CopyId:
 def test_steward_is_ordered_to_scan_periodically(remote_world: DirectoryHarness) -> None:
     scans = len(remote_world.sent_orders(orders.Scan))
     assert len(remote_world.sent_orders(orders.Scan, N1)) == scans
-    report_scan(remote_world, stored_copy(remote_world))
+    report_scan(remote_world, get_store_copy_id(remote_world))
     remote_world.advance(4_000)
     assert len(remote_world.sent_orders(orders.Scan)) == scans, (
         "the next scan waits for the interval"
@@ -55,14 +55,16 @@ def test_steward_is_ordered_to_scan_periodically(remote_world: DirectoryHarness)
 
 def test_unrecorded_object_older_than_scan_is_freed(remote_world: DirectoryHarness) -> None:
     stray = CopyId(0, 2, 0)
-    report_scan(remote_world, stored_copy(remote_world), stray)
+    report_scan(remote_world, get_store_copy_id(remote_world), stray)
     assert remote_world.sent_orders(orders.FreeObject)[-1] == orders.FreeObject(stray, STORE)
     assert remote_world.is_in_state("A", State.REMOTE)
 
 
-def test_scan_applies_once_all_parts_have_arrived(remote_world: DirectoryHarness) -> None:
+def test_split_scan_report_applies_once_all_its_messages_have_arrived(
+    remote_world: DirectoryHarness,
+) -> None:
     last, stray = remote_world.state.scans[STORE], CopyId(0, 2, 0)
-    for part, objects in ((1, (stray,)), (1, (stray,)), (0, (stored_copy(remote_world),))):
+    for part, objects in ((1, (stray,)), (1, (stray,)), (0, (get_store_copy_id(remote_world),))):
         assert remote_world.get_counter("garbage_objects") == 0
         remote_world.send_report(
             N1,
@@ -76,7 +78,7 @@ def test_scan_applies_once_all_parts_have_arrived(remote_world: DirectoryHarness
 
 def test_unrecorded_object_at_scan_revision_is_freed(remote_world: DirectoryHarness) -> None:
     stray = CopyId(0, remote_world.state.scans[STORE].revision, 9)
-    report_scan(remote_world, stored_copy(remote_world), stray)
+    report_scan(remote_world, get_store_copy_id(remote_world), stray)
     assert remote_world.sent_orders(orders.FreeObject)[-1] == orders.FreeObject(stray, STORE)
     assert remote_world.get_counter("garbage_objects") == 1
 
@@ -93,7 +95,7 @@ def test_scan_is_accepted_only_up_to_scan_objects_max() -> None:
 
 def test_scan_removes_missing_freeing_object_after_restart(remote_world: DirectoryHarness) -> None:
     """The object's record is removed even if no order about it has been sent since the restart."""
-    copy = stored_copy(remote_world)
+    copy = get_store_copy_id(remote_world)
     remote_world.execute(commands.Evict(group_id_of("A")))
     assert remote_world.role_of(copy) is Role.FREEING
     remote_world.restart()
@@ -116,18 +118,20 @@ def test_unrecorded_object_newer_than_scan_is_kept(remote_world: DirectoryHarnes
     remote_world.put("B")
     newer = CopyId(0, revision + 1, 0)
     before = len(remote_world.sent_orders(orders.FreeObject))
-    report_scan(remote_world, stored_copy(remote_world), newer, number=number)
+    report_scan(remote_world, get_store_copy_id(remote_world), newer, number=number)
     assert len(remote_world.sent_orders(orders.FreeObject)) == before
 
 
-def test_object_newer_than_directory_halts_it(remote_world: DirectoryHarness) -> None:
+def test_store_object_with_future_revision_halts_directory(remote_world: DirectoryHarness) -> None:
     report_scan(remote_world, CopyId(0, remote_world.state.meta.revision + 1, 0))
     assert remote_world.state.halted.startswith("StoreRegressed")
 
 
-def test_missing_object_is_sought_by_name_before_it_is_lost(remote_world: DirectoryHarness) -> None:
+def test_object_missing_from_scan_is_looked_up_before_being_declared_lost(
+    remote_world: DirectoryHarness,
+) -> None:
     """A network file system's listing may be several seconds old."""
-    copy = stored_copy(remote_world)
+    copy = get_store_copy_id(remote_world)
     due = remote_world.state.scans[STORE].due
     report_scan(remote_world)
     assert remote_world.sent_orders(orders.Scan)[-1] == orders.Scan(STORE, (copy,), page=1)
@@ -144,15 +148,17 @@ def test_missing_object_is_sought_by_name_before_it_is_lost(remote_world: Direct
     assert remote_world.get_group("A").reason is Reason.LOST
 
 
-def test_scan_does_not_lose_object_stored_after_its_order(remote_world: DirectoryHarness) -> None:
+def test_scan_does_not_declare_lost_an_object_stored_after_it_began(
+    remote_world: DirectoryHarness,
+) -> None:
     remote_world.put("B")
     later = remote_world.move_and_commit("B", STORE)
-    report_scan(remote_world, stored_copy(remote_world))
+    report_scan(remote_world, get_store_copy_id(remote_world))
     assert remote_world.role_of(later) is Role.AUTHORITATIVE
 
 
 def test_later_scan_removes_missing_freeing_object(remote_world: DirectoryHarness) -> None:
-    copy = stored_copy(remote_world)
+    copy = get_store_copy_id(remote_world)
     remote_world.execute(commands.Evict(group_id_of("A")))
     report_scan(remote_world)
     assert remote_world.role_of(copy) is Role.FREEING, "the free was ordered after the scan"
@@ -166,7 +172,7 @@ def test_later_scan_removes_missing_freeing_object(remote_world: DirectoryHarnes
 @pytest.mark.parametrize("late", ["number", "term", "node", "second", "store"])
 def test_scan_not_matching_last_order_is_ignored(remote_world: DirectoryHarness, late: str) -> None:
     """Order numbers repeat across terms and stewards, so an old listing could pass as a new one."""
-    copy = stored_copy(remote_world)
+    copy = get_store_copy_id(remote_world)
     if late == "number":
         report_scan(remote_world, number=remote_world.state.scans[STORE].number - 1)
     elif late == "term":
@@ -189,7 +195,7 @@ def test_scan_not_matching_last_order_is_ignored(remote_world: DirectoryHarness,
 
 
 def test_free_object_order_is_repeated_until_confirmed(remote_world: DirectoryHarness) -> None:
-    copy = stored_copy(remote_world)
+    copy = get_store_copy_id(remote_world)
     remote_world.execute(commands.Evict(group_id_of("A")))
     before = len(remote_world.sent_orders(orders.FreeObject))
     remote_world.advance(3_000)
@@ -199,7 +205,7 @@ def test_free_object_order_is_repeated_until_confirmed(remote_world: DirectoryHa
 
 
 def test_new_steward_takes_over_after_lease_expiry(remote_world: DirectoryHarness) -> None:
-    copy = stored_copy(remote_world)
+    copy = get_store_copy_id(remote_world)
     remote_world.expire_node_lease(N1)
     remote_world.execute(commands.Evict(group_id_of("A")))
     assert remote_world.sent_orders(orders.FreeObject, N2) == [orders.FreeObject(copy, STORE)]
@@ -208,7 +214,7 @@ def test_new_steward_takes_over_after_lease_expiry(remote_world: DirectoryHarnes
 
 
 @pytest.mark.parametrize("held", [False, True])
-def test_unreadable_store_loses_only_requested_unheld_groups(held: bool) -> None:
+def test_unreadable_store_loses_only_unheld_groups_that_clients_request(held: bool) -> None:
     world = DirectoryHarness(N1, N2, stores=10, unreadable_limit_ms=2_000)
     for name in "ABC":
         world.put(name)
@@ -238,7 +244,7 @@ def test_unreadable_store_loses_only_requested_unheld_groups(held: bool) -> None
         assert isinstance(world.execute(commands.Create(make_spec("A"))), Created)
 
 
-def test_unreachable_store_loses_requested_groups_after_limit() -> None:
+def test_unreachable_store_loses_groups_that_clients_request_after_timeout() -> None:
     world = DirectoryHarness(N1, stores=10, unreadable_limit_ms=2_000)
     for name in "AB":
         world.put(name)
@@ -288,7 +294,7 @@ def test_slow_scan_is_not_superseded_while_running(remote_world: DirectoryHarnes
             )
         )
         remote_world.advance(1_000)
-    report_scan(remote_world, stored_copy(remote_world), number=note.number)
+    report_scan(remote_world, get_store_copy_id(remote_world), number=note.number)
     assert remote_world.get_counter("stale_scans") == 0
 
 
@@ -306,7 +312,7 @@ def report_scan_page(
 def test_object_is_missing_only_if_no_scan_page_lists_it(
     remote_world: DirectoryHarness, on_page: int | None
 ) -> None:
-    copy = stored_copy(remote_world)
+    copy = get_store_copy_id(remote_world)
     report_scan_page(remote_world, 1, *[copy] * (on_page == 1))
     assert (remote_world.state.scans[STORE].node, remote_world.state.clean_scans) == ("", {})
     remote_world.advance(5_500)
@@ -325,7 +331,7 @@ def test_object_is_missing_only_if_no_scan_page_lists_it(
 def test_orphan_on_earlier_scan_page_keeps_purge_waiting(remote_world: DirectoryHarness) -> None:
     report_scan_page(remote_world, 1, CopyId(0, 2, 0))
     remote_world.advance(5_500)
-    report_scan_page(remote_world, 2, stored_copy(remote_world), more=False)
+    report_scan_page(remote_world, 2, get_store_copy_id(remote_world), more=False)
     assert (remote_world.get_counter("garbage_objects"), remote_world.state.clean_scans) == (1, {})
 
 
@@ -337,7 +343,7 @@ def test_unanswered_scan_page_restarts_listing(remote_world: DirectoryHarness) -
 
 
 def test_adoption_scans_all_pages_without_pausing(remote_world: DirectoryHarness) -> None:
-    copy = stored_copy(remote_world)
+    copy = get_store_copy_id(remote_world)
     remote_world.restore()
     remote_world.register(N1)
     remote_world.advance(1_000)

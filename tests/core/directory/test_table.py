@@ -128,7 +128,7 @@ def test_transition_body_ending_in_undeclared_state_is_violation() -> None:
 
 @pytest.mark.parametrize("state", State, ids=lambda state: state.name)
 @pytest.mark.parametrize("on", On, ids=lambda on: on.name)
-def test_every_table_cell_has_transition_or_known_refusal(state: State, on: On) -> None:
+def test_every_state_and_event_has_transition_or_known_refusal(state: State, on: On) -> None:
     if on in REFUSAL_REASONS[state]:
         assert [role for role in Role if (state, on, role) in TABLE] == [], (
             "a legal transition has a refusal reason"
@@ -136,7 +136,7 @@ def test_every_table_cell_has_transition_or_known_refusal(state: State, on: On) 
     assert refusal_reason_for(state, on) in {**REFUSALS, **CREATE_RESPONSES}
 
 
-def test_no_two_transitions_share_table_cell() -> None:
+def test_no_two_transitions_share_state_event_and_role() -> None:
     cells = [
         (transition.state, transition.event, role)
         for transition in TRANSITIONS
@@ -155,7 +155,7 @@ def test_preconditions_have_known_refusals_and_unique_names() -> None:
     assert all(len(checks) == 1 for checks in by_name.values())
 
 
-def test_non_target_incoming_copy_uses_replica_transition() -> None:
+def test_incoming_copy_that_is_not_move_target_uses_replica_transition() -> None:
     for on in (On.COPY_DONE, On.ENDED):
         case = oracle.make_default_case(
             TABLE[(State.MIGRATING_OUT, on, Role.REPLICA)], Role.REPLICA
@@ -205,7 +205,7 @@ def test_transition_functions_have_fixed_signature_and_no_loops() -> None:
     assert "DirectoryState" not in imported
 
 
-def test_ledger_raises_on_undeclared_next_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transition_to_undeclared_next_state_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     transition = TABLE[(State.WRITING, On.SEALED, Role.INCOMING)]
     wrong = Transition(
         transition.state,
@@ -220,7 +220,7 @@ def test_ledger_raises_on_undeclared_next_state(monkeypatch: pytest.MonkeyPatch)
         apply_event(oracle.make_default_case(transition, Role.INCOMING), On.SEALED)
 
 
-def test_ledger_agrees_with_oracle_on_every_transition() -> None:
+def test_every_transition_agrees_with_reference_model() -> None:
     """Try every combination of state, event, precondition results and next state.
 
     Each precondition must both pass and fail in every transition that has it, and every declared
@@ -306,7 +306,7 @@ def test_target_of_other_move_cannot_end_current_move() -> None:
             )
 
 
-def test_ledger_and_oracle_refuse_events_without_transition() -> None:
+def test_directory_and_reference_model_refuse_events_without_transition() -> None:
     reference = Oracle()
     tried = 0
     for state in State:
@@ -329,7 +329,7 @@ def test_ledger_and_oracle_refuse_events_without_transition() -> None:
     assert tried > 200
 
 
-def test_oracle_has_setter_for_exactly_each_precondition() -> None:
+def test_reference_model_covers_exactly_the_preconditions_in_use() -> None:
     used = {check.name for transition in TRANSITIONS for check in transition.checks}
     assert used == set(SETTERS)
 
@@ -341,7 +341,7 @@ def test_event_without_copy_finds_role_independent_transition() -> None:
             assert find_transition(group, on, NULL_COPY) is not None
 
 
-def test_oracle_detects_omitted_precondition(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reference_model_detects_omitted_precondition(monkeypatch: pytest.MonkeyPatch) -> None:
     transition = TABLE[(State.LOCAL, On.EVICT, Role.FREEING)]
     weak = Transition(
         transition.state,
@@ -355,7 +355,7 @@ def test_oracle_detects_omitted_precondition(monkeypatch: pytest.MonkeyPatch) ->
     for role in Role:
         monkeypatch.setitem(TABLE, (transition.state, transition.event, role), weak)
     with pytest.raises(AssertionError):
-        test_ledger_agrees_with_oracle_on_every_transition()
+        test_every_transition_agrees_with_reference_model()
 
 
 def test_lifecycle_spec_matches_transition_table() -> None:

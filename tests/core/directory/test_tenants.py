@@ -145,7 +145,7 @@ def test_session_names_are_scoped_to_tenant(world: TwoTenants) -> None:
     assert world.tenant_session in world.state.sessions, "the other tenant's session must survive"
 
 
-def test_tenant_cannot_drain_or_explain_for_other_session(world: TwoTenants) -> None:
+def test_tenant_cannot_drain_node_or_run_explain_as_other_session(world: TwoTenants) -> None:
     assert world.run_tenant_command(commands.Drain(N1)).refusal.reason == "Forbidden"
     assert not world.state.nodes[N1].draining
     ask = commands.Explain(TENANT_CLIENT, "q", world.session, commands.Ref(group_id_of("A")))
@@ -162,7 +162,7 @@ def test_status_hides_stuck_guards_from_tenants(world: TwoTenants) -> None:
     assert [line.stuck for line in world.send_request(ask).nodes] == [("guard 1 of client/a",), ()]
 
 
-def test_write_rate_limit_ignores_explain_and_refuses_creates() -> None:
+def test_write_rate_limit_refuses_creates_but_does_not_count_dry_runs() -> None:
     """An older client does not set `wait` in `Create`. It gets `NoSpace`, a refusal that it
     retries.
     """

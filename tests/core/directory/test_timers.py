@@ -30,15 +30,15 @@ def world() -> DirectoryHarness:
     return DirectoryHarness()
 
 
-def directory_clock(world: DirectoryHarness) -> int:
+def get_directory_clock(world: DirectoryHarness) -> int:
     return world.state.meta.clock_ms
 
 
 def test_clock_jump_is_capped_at_max_step_ms(world: DirectoryHarness) -> None:
     """An hour's pause must not expire every lease (see "Paused directory" in why.md)."""
-    before = directory_clock(world)
+    before = get_directory_clock(world)
     world.tick(3_600_000)
-    assert directory_clock(world) == before + world.config.max_step_ms
+    assert get_directory_clock(world) == before + world.config.max_step_ms
     assert len(world.state.sessions) == 1
     assert all(node.alive for node in world.state.nodes.values())
 
@@ -61,14 +61,14 @@ def test_clock_caps_pauses_and_ignores_downtime() -> None:
 
 def test_directory_clock_stops_while_host_clock_is_behind(world: DirectoryHarness) -> None:
     world.tick(500)
-    before = directory_clock(world)
+    before = get_directory_clock(world)
     world.now -= 400
     world.tick()
     world.now += 300
     world.tick()
-    assert directory_clock(world) == before
+    assert get_directory_clock(world) == before
     world.tick(200)
-    assert directory_clock(world) == before + 100
+    assert get_directory_clock(world) == before + 100
 
 
 def test_clock_is_persisted_by_commits_but_not_queries(world: DirectoryHarness) -> None:
@@ -76,7 +76,7 @@ def test_clock_is_persisted_by_commits_but_not_queries(world: DirectoryHarness) 
     world.run_query(commands.Locate(CLIENT, "l", (group_id_of("A"),)))
     assert world.ready.persist == ()
     world.put("A")
-    assert world.store.load()["meta"]["meta"].clock_ms == directory_clock(world)
+    assert world.store.load()["meta"]["meta"].clock_ms == get_directory_clock(world)
 
 
 def test_restart_gives_session_one_full_lease(world: DirectoryHarness) -> None:
@@ -102,7 +102,9 @@ def test_restart_keeps_grace_period_deadline(world: DirectoryHarness) -> None:
     assert world.role_of(copy) is Role.FREEING
 
 
-def test_alarm_is_next_deadline_and_earlier_tick_does_nothing(world: DirectoryHarness) -> None:
+def test_alarm_is_set_to_next_deadline_and_earlier_tick_does_nothing(
+    world: DirectoryHarness,
+) -> None:
     session = world.open_session(lease_ms=800)
     world.tick()
     assert world.ready.alarm == world.now + 800

@@ -89,25 +89,27 @@ class TransitionSetup:
         self._make_evicting()
         self.move = self.world.create("A", N2).copy
 
-    def copy_with_role(self, role: Role | None) -> CopyId:
+    def get_copy_with_role(self, role: Role | None) -> CopyId:
         return {
             Role.REPLICA: self.replica,
             Role.RETIRING: self.retiring,
             Role.FREEING: self.freeing,
         }.get(role, self.first)
 
-    def incoming_copy(self, role: Role | None) -> CopyId:
+    def get_incoming_copy(self, role: Role | None) -> CopyId:
         """Return the copy that a COPY_DONE or ENDED event concerns: the new replica or the move's
         target.
         """
         return self.incoming_replica if role is Role.REPLICA else self.move
 
     def expire_node_lease(self, transition: Transition) -> None:
-        self.world.expire_node_lease(self.world.get_copy(self.copy_with_role(transition.role)).node)
+        self.world.expire_node_lease(
+            self.world.get_copy(self.get_copy_with_role(transition.role)).node
+        )
 
     def rejoin_node(self, transition: Transition) -> None:
         self.expire_node_lease(transition)
-        self.world.register(self.world.get_copy(self.copy_with_role(transition.role)).node)
+        self.world.register(self.world.get_copy(self.get_copy_with_role(transition.role)).node)
 
     def recreate_group(self, transition: Transition) -> None:
         if transition.state in READABLE:
@@ -123,7 +125,7 @@ class TransitionSetup:
         self.world.advance(600)
 
     def report_copy_gone(self, transition: Transition) -> None:
-        copy = self.copy_with_role(transition.role)
+        copy = self.get_copy_with_role(transition.role)
         node = N1 if self.world.get_copy(copy).store else self.world.get_copy(copy).node
         fact = (
             reports.Freed(copy)
@@ -176,10 +178,10 @@ TRIGGERS: dict[On, Callable[[TransitionSetup, Transition], object]] = {
         commands.Move(group_id_of("A"), N3, allow_pinned=True)
     ),
     On.COPY_DONE: lambda setup, transition: setup.world.report_copy_done(
-        setup.incoming_copy(transition.role)
+        setup.get_incoming_copy(transition.role)
     ),
     On.ENDED: lambda setup, transition: setup.world.report_copy_failed(
-        setup.incoming_copy(transition.role)
+        setup.get_incoming_copy(transition.role)
     ),
     On.LEAVE: TransitionSetup.defer_eviction,
     On.EVICT: lambda setup, transition: setup.world.execute(commands.Evict(group_id_of("A"))),
@@ -200,7 +202,7 @@ TRIGGERS: dict[On, Callable[[TransitionSetup, Transition], object]] = {
 
 
 @pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
-def test_transition_is_reached_through_step(transition: Transition) -> None:
+def test_every_transition_can_be_triggered_by_real_events(transition: Transition) -> None:
     setup = TransitionSetup(transition.state)
     with record_coverage() as coverage:
         TRIGGERS[transition.event](setup, transition)

@@ -42,48 +42,48 @@ def test_burst_of_writes_waits_for_dram():
     burst = [make_copy_id(number) for number in (5, 6, 7)]
     for copy in burst:
         world.reserve(copy, "g")
-    world.complete_all()
+    world.complete_all_io()
     assert [instance.tier for copy in burst for instance in instances_of(world, copy)] == [
         Tier.DRAM
     ] * 3
 
 
-def test_parked_write_gets_one_response():
+def test_write_waiting_for_space_gets_one_response():
     world = make_node_with_full_dram()
     world.replies.clear()
     world.expect_no_change(start_put(world, NEW))
     assert not world.replies
-    world.complete_all()
+    world.complete_all_io()
     assert [type(response) for _, response in world.replies] == [requests.WriteEnded]
 
 
-def test_parked_writes_are_bounded():
+def test_number_of_writes_waiting_for_space_is_bounded():
     world = make_node_with_full_dram(writes_max=1)
     start_put(world, NEW)
     world.expect_refusal(make_write(NEW, "g", token="other"), "Overloaded", "writes_max")
 
 
 @pytest.mark.parametrize("reason", ["Freeing", "Cancelled"])
-def test_parked_write_is_refused_when_its_copy_ends(reason):
+def test_write_waiting_for_space_is_refused_if_freed_or_aborted(reason):
     world = make_node_with_full_dram()
     request = start_put(world, NEW)
     if reason == "Freeing":
         world.send_order(orders.Free(NEW))
     else:
         world.step(requests.AbortWrite(WRITER, "abort", NEW))
-    world.complete_all()
+    world.complete_all_io()
     assert [
         (response.token, response.refusal.reason)
         for response in world.sent_responses(requests.NodeRefused)
     ] == [(request.token, reason)]
 
 
-def test_failed_demotions_send_parked_write_to_ssd():
+def test_write_waiting_for_dram_goes_to_ssd_if_demotions_fail():
     world = make_node_with_full_dram()
     start_put(world, NEW)
     for clone in world.pending_operations(CloneInstance):
         world.fail_io(clone)
-    world.complete_all()
+    world.complete_all_io()
     assert world.read(NEW).tier is Tier.SSD
     assert reports.TierChanged(NEW, Tier.SSD) in world.reported_facts()
 
@@ -92,7 +92,7 @@ def test_fetch_starts_once_it_has_space():
     world = make_node_with_full_dram()
     world.send_order(make_fetch("g", NEW))
     assert not world.sent_messages(requests.Read)
-    world.complete_all()
+    world.complete_all_io()
     assert len(world.sent_messages(requests.Read)) == 1
 
 
@@ -102,7 +102,7 @@ def test_order_waits_for_slots_used_by_tier_moves():
     for number in range(1, 5):
         world.put(make_copy_id(number), "g")
     start_put(world, NEW, tier=Tier.SSD)
-    world.complete_all()
+    world.complete_all_io()
     assert reports.Sealed(NEW, manifest_of("g")) in world.reported_facts()
 
 
@@ -129,6 +129,6 @@ def test_every_order_within_capacity_succeeds(dram, ssd, actions):
             world.complete_io(list(world.operations.values())[pick % len(world.operations)])
         elif action == "free" and copies:
             world.send_order(orders.Free(list(copies)[pick % len(copies)]))
-    world.complete_all()
+    world.complete_all_io()
     assert not [fact for fact in world.reported_facts() if isinstance(fact, reports.CopyFailed)]
     assert all(copy.condition is reports.Condition.VERIFIED for copy in copies.values())

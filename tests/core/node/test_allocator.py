@@ -29,35 +29,35 @@ def make_bitmap(runs, capacity):
     return tuple(pages)
 
 
-def must_allocate(slots: SlotPool, count: int) -> tuple[SlotPool, Runs]:
+def allocate_or_fail(slots: SlotPool, count: int) -> tuple[SlotPool, Runs]:
     result = allocate_slots(slots, count)
     assert result is not None
     return result
 
 
-def test_allocator_returns_lowest_free_slots_as_runs() -> None:
-    slots, first = must_allocate(make_slot_pool(5), 2)
-    slots, second = must_allocate(slots, 2)
-    slots, third = must_allocate(release_slots(slots, first), 3)
+def test_allocator_returns_lowest_free_slots_as_ranges() -> None:
+    slots, first = allocate_or_fail(make_slot_pool(5), 2)
+    slots, second = allocate_or_fail(slots, 2)
+    slots, third = allocate_or_fail(release_slots(slots, first), 3)
     assert (first, second, third) == (((0, 2),), ((2, 2),), ((0, 2), (4, 1)))
 
 
 def test_allocation_is_all_or_nothing() -> None:
-    slots, _ = must_allocate(make_slot_pool(3), 2)
+    slots, _ = allocate_or_fail(make_slot_pool(3), 2)
     assert allocate_slots(slots, 2) is None
     assert slots.free_slots == 1
 
 
 def test_allocation_does_not_mutate_the_pool() -> None:
     before = make_slot_pool(4)
-    must_allocate(before, 4)
+    allocate_or_fail(before, 4)
     assert before == make_slot_pool(4)
 
 
-def test_slot_run_spans_bitmap_pages() -> None:
+def test_allocated_slot_range_can_span_bitmap_pages() -> None:
     size = 3 * PAGE_SLOTS + 5
-    slots, first = must_allocate(make_slot_pool(size), 10)
-    slots, second = must_allocate(slots, size - 10)
+    slots, first = allocate_or_fail(make_slot_pool(size), 10)
+    slots, second = allocate_or_fail(slots, size - 10)
     assert (first, second) == (((0, 10),), ((10, size - 10),))
     assert release_slots(release_slots(slots, second), first) == make_slot_pool(size)
 
@@ -82,7 +82,7 @@ def test_bitmap_page_count_is_bounded() -> None:
     ],
 )
 def test_releasing_unallocated_slots_raises(back: Runs) -> None:
-    slots, _ = must_allocate(make_slot_pool(4), 2)
+    slots, _ = allocate_or_fail(make_slot_pool(4), 2)
     with pytest.raises(InvariantViolation, match="USE-1"):
         release_slots(slots, back)
 
@@ -92,13 +92,13 @@ def test_releasing_unallocated_slots_raises(back: Runs) -> None:
 )
 def test_quarantining_unallocated_slots_raises(bad: Runs) -> None:
     """Otherwise a slot could be both free and quarantined, and later be released twice."""
-    slots, _ = must_allocate(make_slot_pool(4), 3)
+    slots, _ = allocate_or_fail(make_slot_pool(4), 3)
     with pytest.raises(InvariantViolation, match="USE-1"):
         quarantine_slots(slots, bad)
 
 
-def test_quarantined_slots_stay_used_until_lifted() -> None:
-    slots, runs = must_allocate(make_slot_pool(2), 2)
+def test_quarantined_slots_stay_used_until_quarantine_is_lifted() -> None:
+    slots, runs = allocate_or_fail(make_slot_pool(2), 2)
     slots = quarantine_slots(slots, runs)
     assert (slots.used, slots.quarantined, slots.free_slots) == (2, 2, 0)
     assert allocate_slots(slots, 1) is None

@@ -68,7 +68,7 @@ def test_fetch_reads_in_chunks_verifies_and_reports_done() -> None:
     assert world.sent_messages(requests.Read)[-1].blocks == (2,)
     world.step(make_fetch_response(world, "a"))
     world.expect_refusal(make_read(C1), "NotVerified")
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts() == [CopyDone(C1, manifest_of("a", 3))]
     assert world.read(C1, 0, 1, 2).data == tuple(block_content("a", block) for block in range(3))
     assert world.node.state.jobs == {}
@@ -89,7 +89,7 @@ def test_fetch_requests_are_pipelined_within_byte_limit() -> None:
     world.step(make_fetch_response(world, "a", 1, 2))
     reads = world.sent_messages(requests.Read)
     assert (reads[3].blocks, reads[3].token) == ((0,), world.node.state.jobs[C2].token)
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts() == [CopyDone(C1, manifest_of("a", 3))]
 
 
@@ -124,7 +124,7 @@ def test_fetch_drops_late_duplicate_and_foreign_blocks(world: NodeHarness) -> No
     all_blocks = make_fetch_response(world, "a", 0, 1)
     world.step(all_blocks)
     assert world.pending_operations(StoreBlocks)[-1].blocks == (1,)
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts() == [CopyDone(C1, manifest_of("a"))]
     world.expect_no_change(all_blocks)
 
@@ -180,21 +180,21 @@ def test_expired_fetch_keeps_slots_until_write_ends(world: NodeHarness) -> None:
     assert world.reported_facts() == [CopyFailed(C1, Reason.DEADLINE)]
     world.send_order(orders.Free(C1))
     assert not world.pending_operations(ReleaseInstance)
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts()[-1] == Freed(C1)
 
 
 def test_fetch_of_wrong_data_fails_as_corrupt(world: NodeHarness) -> None:
     world.send_order(make_fetch("a", C1))
     world.step(make_fetch_response(world, "b"))
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts() == [CopyFailed(C1, Reason.CORRUPT)]
 
 
 def test_fetch_from_shared_store_restores_copy(world: NodeHarness) -> None:
     world.put(C9, "a")
     world.send_order(orders.Spill(C2, make_spec("a"), manifest_of("a"), C9, STORE, 5_000))
-    world.complete_all()
+    world.complete_all_io()
     fetch = orders.Fetch(
         C1, make_spec("a"), manifest_of("a"), C2, STORE, Peer(""), Tier.DRAM, 5_000
     )
@@ -204,7 +204,7 @@ def test_fetch_from_shared_store_restores_copy(world: NodeHarness) -> None:
     world.step(make_read(C1, 1))
     # The block checksums are unknown, so all blocks are loaded to verify the manifest.
     assert world.oldest_operation(LoadBlocks).blocks == (0, 1)
-    world.complete_all()
+    world.complete_all_io()
     assert world.replies[-1][1].data == (block_content("a", 1),)
     world.step(make_read(C1, 1))
     assert world.oldest_operation(LoadBlocks).blocks == (1,)
@@ -212,10 +212,10 @@ def test_fetch_from_shared_store_restores_copy(world: NodeHarness) -> None:
     assert world.reported_facts()[-1] == CopyFailed(C3, Reason.FAILED)
 
 
-def test_first_read_is_partial_if_store_gave_checksums(world: NodeHarness) -> None:
+def test_first_read_loads_only_requested_blocks_if_checksums_are_known(world: NodeHarness) -> None:
     world.put(C9, "a")
     world.send_order(orders.Spill(C2, make_spec("a"), manifest_of("a"), C9, STORE, 5_000))
-    world.complete_all()
+    world.complete_all_io()
     world.send_order(
         orders.Fetch(C1, make_spec("a"), manifest_of("a"), C2, STORE, Peer(""), Tier.DRAM, 5_000)
     )
@@ -230,7 +230,7 @@ def make_spill_order(name: str = "a", source: Any = C1) -> orders.Spill:
     return orders.Spill(C2, make_spec(name), manifest_of(name), source, STORE, 5_000)
 
 
-def test_spill_guards_its_source_and_leaves_no_record(world: NodeHarness) -> None:
+def test_spill_keeps_source_until_done_and_leaves_no_state_on_node(world: NodeHarness) -> None:
     world.put(C1, "a")
     world.send_order(make_spill_order())
     world.send_order(orders.Free(C1))
@@ -238,7 +238,7 @@ def test_spill_guards_its_source_and_leaves_no_record(world: NodeHarness) -> Non
     world.complete_io(world.oldest_operation(CloneInstance))
     assert world.reported_facts()[-1] == CopyDone(C2, manifest_of("a"))
     assert C2 not in world.node.state.copies
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts()[-1] == Freed(C1)
 
 
@@ -255,7 +255,7 @@ def test_spill_without_valid_source_fails(
     assert world.reported_facts()[-1] == Freed(C2)
 
 
-def test_expired_spill_deletes_its_late_object(world: NodeHarness) -> None:
+def test_timed_out_spill_deletes_object_that_is_written_late(world: NodeHarness) -> None:
     world.put(C1, "a")
     world.send_order(make_spill_order())
     clone = world.oldest_operation(CloneInstance)
@@ -265,7 +265,7 @@ def test_expired_spill_deletes_its_late_object(world: NodeHarness) -> None:
     assert world.reported_facts()[-1] == CopyFailed(C2, Reason.DEADLINE)
     world.complete_io(clone)
     assert world.oldest_operation(ReleaseInstance).instance == clone.target
-    world.complete_all()
+    world.complete_all_io()
     assert C2 not in world.node.state.copies
     assert [key for key in world.bytes if key[0] is Tier.REMOTE_SSD] == []
     world.send_order(make_spill_order())
@@ -285,12 +285,12 @@ def test_spill_of_corrupt_source_reports_source_lost(world: NodeHarness) -> None
     ]
 
 
-def test_freed_spill_is_reported_after_object_deletion(world: NodeHarness) -> None:
+def test_spill_freed_midway_is_reported_only_after_object_is_deleted(world: NodeHarness) -> None:
     world.put(C1, "a")
     world.send_order(make_spill_order())
     world.send_order(orders.FreeObject(C2, STORE))
     assert Freed(C2) not in world.reported_facts()
     world.expect_refusal(make_read(C2), "StaleCopy")
     world.expect_refusal(requests.AbortWrite(WRITER, "t", C2), "StaleCopy")
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts()[-1] == Freed(C2)

@@ -37,19 +37,19 @@ def world() -> NodeHarness:
     return world
 
 
-def make_acquire(
+def make_guard_request(
     owner: str = ENGINE, token: str = "g", write: bool = False, stay: bool = False
 ) -> requests.Acquire:
     return requests.Acquire(READER, token, owner, C1, write, stay)
 
 
-def last_guard(world: NodeHarness) -> requests.Guarded:
+def get_last_granted_guard(world: NodeHarness) -> requests.Guarded:
     return world.sent_responses(requests.Guarded)[-1]
 
 
-def test_guard_response_locates_the_data(world: NodeHarness) -> None:
-    world.step(make_acquire())
-    guard = last_guard(world)
+def test_guard_response_gives_tier_and_slots_of_data(world: NodeHarness) -> None:
+    world.step(make_guard_request())
+    guard = get_last_granted_guard(world)
     assert (guard.tier, guard.slots) == (Tier.DRAM, ((0, 2),))
     assert [world.bytes[guard.tier, slot] for slot in slot_numbers(guard.slots)] == [
         block_content("a", 0),
@@ -57,27 +57,29 @@ def test_guard_response_locates_the_data(world: NodeHarness) -> None:
     ]
 
 
-def test_invalid_guard_requests_are_refused_by_name(world: NodeHarness) -> None:
-    world.expect_refusal(make_acquire(owner="somebody"), "BadRequest", "owner_is_known")
+def test_invalid_guard_requests_are_refused_with_specific_reason(world: NodeHarness) -> None:
+    world.expect_refusal(make_guard_request(owner="somebody"), "BadRequest", "owner_is_known")
     world.expect_refusal(requests.Acquire(READER, "t", ENGINE, C2), "StaleCopy", "copy_known")
-    world.expect_refusal(make_acquire(write=True), "BadRequest", "write_not_ended")
+    world.expect_refusal(make_guard_request(write=True), "BadRequest", "write_not_ended")
     world.reserve(C2, "b")
     world.expect_refusal(requests.Acquire(READER, "t", ENGINE, C2), "NotVerified", "verified")
     world.expect_refusal(
         requests.Acquire(READER, "t", ENGINE, C2, write=True), "BadRequest", "is_the_writer"
     )
     world.expect_refusal(requests.Let(READER, "t", 77), "UnknownGuard", "guard_known")
-    world.step(make_acquire(token="1"))
+    world.step(make_guard_request(token="1"))
     world.expect_refusal(
-        make_acquire(token="1", owner="process:18/1"), "BadRequest", "token_unused"
+        make_guard_request(token="1", owner="process:18/1"), "BadRequest", "token_unused"
     )
-    world.step(make_acquire(token="2"))
-    world.expect_refusal(make_acquire(token="3"), "Overloaded", "guards_max")
+    world.step(make_guard_request(token="2"))
+    world.expect_refusal(make_guard_request(token="3"), "Overloaded", "guards_max")
     world.expect_refusal(
-        requests.Let(WRITER, "t", last_guard(world).guard), "UnknownGuard", "guard_known"
+        requests.Let(WRITER, "t", get_last_granted_guard(world).guard),
+        "UnknownGuard",
+        "guard_known",
     )
     world.send_order(orders.Free(C1))
-    world.expect_refusal(make_acquire(token="4"), "Freeing", "not_freeing")
+    world.expect_refusal(make_guard_request(token="4"), "Freeing", "not_freeing")
     world.expect_refusal(make_write(C1, "a", token="late"), "Freeing", "not_freeing")
 
 
@@ -87,13 +89,13 @@ def test_default_node_settings_grant_no_guards() -> None:
     world.register()
     world.put(C1, "a")
     for owner in (ENGINE, "peer:n2/1"):
-        world.expect_refusal(make_acquire(owner), "BadRequest", "owner_is_known")
+        world.expect_refusal(make_guard_request(owner), "BadRequest", "owner_is_known")
 
 
 def test_write_guard_is_refused_during_sealing(world: NodeHarness) -> None:
     """The data must not change while it is verified against the manifest."""
     world.reserve(C2, "b")
-    world.step_and_complete(make_write(C2, "b", range(2), "w"))
+    world.step_and_complete_io(make_write(C2, "b", range(2), "w"))
     world.step(requests.EndWrite(WRITER, "end", C2, manifest_of("b")))
     world.expect_refusal(
         requests.Acquire(WRITER, "late", ENGINE, C2, write=True), "Overloaded", "write_not_ending"
@@ -104,37 +106,37 @@ def test_guard_on_another_copy_does_not_delay_sealing(world: NodeHarness) -> Non
     world.reserve(C2, "b")
     world.reserve(C3, "c")
     world.step(requests.Acquire(WRITER, "w", ENGINE, C3, write=True))
-    world.step_and_complete(make_write(C2, "b", range(2), "fill"))
-    world.step_and_complete(requests.EndWrite(WRITER, "end", C2, manifest_of("b")))
+    world.step_and_complete_io(make_write(C2, "b", range(2), "fill"))
+    world.step_and_complete_io(requests.EndWrite(WRITER, "end", C2, manifest_of("b")))
     assert world.reported_facts()[-1] == Sealed(C2, manifest_of("b"))
 
 
 def test_repeated_acquire_returns_same_guard(world: NodeHarness) -> None:
-    world.step(make_acquire())
-    world.expect_no_change(make_acquire())
+    world.step(make_guard_request())
+    world.expect_no_change(make_guard_request())
     first, second = world.sent_responses(requests.Guarded)
     assert first == second
 
 
 def test_guarded_slot_is_not_reused(world: NodeHarness) -> None:
     """The pin has ended and the copy is freed, but a process still reads the data in place."""
-    world.step(make_acquire())
-    slots = slot_numbers(last_guard(world).slots)
+    world.step(make_guard_request())
+    slots = slot_numbers(get_last_granted_guard(world).slots)
     world.send_order(orders.Free(C1))
-    world.expect_refusal(make_acquire(token="new"), "Freeing")
+    world.expect_refusal(make_guard_request(token="new"), "Freeing")
     for number in range(2, 6):
         world.put(make_copy_id(number), f"other{number}")
-        world.complete_all()
+        world.complete_all_io()
         assert [world.bytes[Tier.DRAM, slot] for slot in slots] == [
             block_content("a", 0),
             block_content("a", 1),
         ]
     world.tick(10_000_000)
     assert not world.pending_operations(ReleaseInstance)
-    world.step_and_complete(requests.Let(READER, "let", last_guard(world).guard))
+    world.step_and_complete_io(requests.Let(READER, "let", get_last_granted_guard(world).guard))
     assert Freed(C1) in world.reported_facts()
     world.reserve(C2, "b")
-    assert world.sent_responses(requests.LetGo)[-1].guard == last_guard(world).guard
+    assert world.sent_responses(requests.LetGo)[-1].guard == get_last_granted_guard(world).guard
 
 
 @pytest.mark.parametrize(
@@ -145,10 +147,10 @@ def test_guarded_slot_is_not_reused(world: NodeHarness) -> None:
         ("peer:n2/5", orders.PeerGone(0, 1, NodeName("n2"), 5)),
     ],
 )
-def test_guard_ends_on_process_exit_or_peer_withdrawal(
+def test_guard_ends_when_its_process_exits_or_its_peer_node_is_gone(
     world: NodeHarness, owner: str, ending: object
 ) -> None:
-    world.step(make_acquire(owner))
+    world.step(make_guard_request(owner))
     world.send_order(orders.Free(C1))
     for other in (
         events.ProcessExited("process:18/1"),
@@ -162,7 +164,7 @@ def test_guard_ends_on_process_exit_or_peer_withdrawal(
     assert world.reported_facts()[-1] == Freed(C1)
 
 
-def test_heartbeat_lists_peers_that_hold_guards() -> None:
+def test_heartbeat_lists_peer_nodes_that_have_guards() -> None:
     world = NodeHarness()
     world.register()
     world.put(C1, "a")
@@ -178,38 +180,38 @@ def test_heartbeat_lists_peers_that_hold_guards() -> None:
 
 
 def test_heartbeat_reports_stuck_guard(world: NodeHarness) -> None:
-    world.step(make_acquire())
+    world.step(make_guard_request())
     world.tick(29_999)
     assert world.sent_messages(reports.Heartbeat)[-1].stuck == ()
     world.tick(1)
-    named = f"guard {last_guard(world).guard} on c0.1.0 by {ENGINE}"
+    named = f"guard {get_last_granted_guard(world).guard} on c0.1.0 by {ENGINE}"
     assert format_stuck_items(world.node.state, world.now, 30_000, 8) == (f"{named} for 30000 ms",)
     world.tick(1_000)
     name = f"{named} for 31000 ms"
     assert world.sent_messages(reports.Heartbeat)[-1].stuck == (name,)
 
 
-def test_mapped_write_seals_only_after_guard_release(world: NodeHarness) -> None:
+def test_shared_memory_write_can_end_only_after_its_guard_is_released(world: NodeHarness) -> None:
     world.reserve(C2, "b")
     world.step(requests.Acquire(WRITER, "w", ENGINE, C2, write=True))
     end = requests.EndWrite(WRITER, "end", C2, manifest_of("b"))
     assert world.expect_refusal(end, "Incomplete").refusal.holder == ENGINE
-    for block, slot in enumerate(slot_numbers(last_guard(world).slots)):
+    for block, slot in enumerate(slot_numbers(get_last_granted_guard(world).slots)):
         world.bytes[Tier.DRAM, slot] = block_content("b", block)
-    world.step(requests.Let(WRITER, "let", last_guard(world).guard))
-    world.step_and_complete(end)
+    world.step(requests.Let(WRITER, "let", get_last_granted_guard(world).guard))
+    world.step_and_complete_io(end)
     assert world.reported_facts()[-1] == Sealed(C2, manifest_of("b"))
     assert world.read(C2).data == (block_content("b", 0), block_content("b", 1))
 
 
-def test_uncertain_writer_slots_are_quarantined(world: NodeHarness) -> None:
+def test_slots_that_delayed_write_could_still_reach_are_quarantined(world: NodeHarness) -> None:
     world.reserve(C2, "b")
     world.step(make_write(C2, "b"))
     world.step(events.WriterUncertain(C2))
     world.expect_no_change(events.WriterUncertain(C2))
     world.expect_no_change(events.WriterUncertain(C3))
     world.send_order(orders.Free(C2))
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts()[-1] == Freed(C2)
     fill = world.node.state.slots[Tier.DRAM]
     assert (fill.used, fill.quarantined) == (4, 2)
@@ -240,7 +242,7 @@ def test_quarantine_can_be_lifted_before_copy_is_freed(world: NodeHarness) -> No
     world.step(events.WriterUncertain(C1))
     world.step(events.QuarantineLifted(C1))
     world.send_order(orders.Free(C1))
-    world.complete_all()
+    world.complete_all_io()
     assert world.used_slots() == 0
 
 
@@ -253,7 +255,7 @@ def test_fenced_node_refuses_requests_and_sends_nothing(world: NodeHarness) -> N
     for request in (
         make_read(C1),
         make_write(C1, "a"),
-        make_acquire(),
+        make_guard_request(),
         requests.Let(READER, "t", 1),
         requests.NodeStat(READER, "t"),
         requests.EndWrite(WRITER, "t", C1, b""),
@@ -261,7 +263,7 @@ def test_fenced_node_refuses_requests_and_sends_nothing(world: NodeHarness) -> N
     ):
         world.expect_refusal(request, "Fenced")
     world.expect_no_change(orders.Order(0, 1, 1, 99, orders.Free(C1)))
-    world.complete_all()
+    world.complete_all_io()
     assert world.replies[-1][1].refusal.reason == "Fenced"
     world.tick(100_000)
     assert world.sent == []

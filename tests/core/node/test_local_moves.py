@@ -40,7 +40,7 @@ def make_node_under_pressure(**config) -> NodeHarness:
     return world
 
 
-def tiers_of_copy(world: NodeHarness, copy: object) -> list[Tier]:
+def list_tiers_of_copy(world: NodeHarness, copy: object) -> list[Tier]:
     return [place.instance.tier for place in world.node.state.copies[copy].places]  # type: ignore[index]
 
 
@@ -48,8 +48,8 @@ def test_coldest_copies_are_demoted_to_low_watermark() -> None:
     world = make_node_under_pressure()
     assert world.oldest_operation(CloneInstance).source.copy == C1
     assert len(world.operations) == 2
-    world.complete_all()
-    assert [tiers_of_copy(world, copy) for copy in (C1, C2, C3, C4)] == [[Tier.SSD]] * 2 + [
+    world.complete_all_io()
+    assert [list_tiers_of_copy(world, copy) for copy in (C1, C2, C3, C4)] == [[Tier.SSD]] * 2 + [
         [Tier.DRAM]
     ] * 2
     assert [fact for fact in world.reported_facts() if isinstance(fact, TierChanged)] == [
@@ -87,7 +87,7 @@ def test_demotion_keeps_old_instance_until_read_ends() -> None:
     load = world.oldest_operation(LoadBlocks)
     assert load.instance.tier is Tier.DRAM
     world.complete_io(clone)
-    assert tiers_of_copy(world, C1) == [Tier.DRAM, Tier.SSD]
+    assert list_tiers_of_copy(world, C1) == [Tier.DRAM, Tier.SSD]
     assert not world.pending_operations(ReleaseInstance)
     world.step(make_read(C1, token="second"))
     # Reads and guards that start after the demotion use the new instance on SSD.
@@ -98,8 +98,8 @@ def test_demotion_keeps_old_instance_until_read_ends() -> None:
     world.step(requests.Let(READER, "let", guard.guard))
     world.complete_io(load)
     world.complete_io(world.oldest_operation(ReleaseInstance))
-    assert tiers_of_copy(world, C1) == [Tier.SSD]
-    world.complete_all()
+    assert list_tiers_of_copy(world, C1) == [Tier.SSD]
+    world.complete_all_io()
     assert [response.data for response in world.sent_responses(requests.Blocks)] == [
         (block_content("1", 0), block_content("1", 1))
     ] * 2
@@ -111,18 +111,18 @@ def test_failed_read_of_old_instance_retries_new_one() -> None:
     world.step(make_read(C1))
     world.complete_io(clone)
     world.fail_io(world.oldest_operation(LoadBlocks), Reason.CORRUPT)
-    world.complete_all()
+    world.complete_all_io()
     assert world.sent_responses(requests.Blocks)[-1].tier is Tier.SSD
     assert not [fact for fact in world.reported_facts() if isinstance(fact, CopyLost)]
 
 
-def test_stay_guard_keeps_copy_in_its_tier() -> None:
+def test_guard_with_stay_option_keeps_copy_in_its_tier() -> None:
     world = make_node_under_pressure()
     clone = world.oldest_operation(CloneInstance)
     world.step(requests.Acquire(READER, "g", "process:1/1", C1, stay=True))
     world.complete_io(clone)
     world.complete_io(world.oldest_operation(ReleaseInstance))
-    assert tiers_of_copy(world, C1) == [Tier.DRAM]
+    assert list_tiers_of_copy(world, C1) == [Tier.DRAM]
 
 
 def test_free_during_tier_move_releases_both_instances() -> None:
@@ -140,7 +140,7 @@ def test_free_during_tier_move_releases_both_instances() -> None:
         )
         == 2
     )
-    world.complete_all()
+    world.complete_all_io()
     assert Freed(C1) in world.reported_facts()
     assert world.node.state.moves == {}
 
@@ -149,7 +149,7 @@ def test_failed_tier_move_leaks_nothing_and_is_retried() -> None:
     world = make_node_under_pressure(local_moves_max=1)
     world.fail_io(world.oldest_operation(CloneInstance), Reason.FAILED)
     world.complete_io(world.oldest_operation(ReleaseInstance))
-    assert tiers_of_copy(world, C1) == [Tier.DRAM]
+    assert list_tiers_of_copy(world, C1) == [Tier.DRAM]
     assert world.used_slots(Tier.SSD) == 0
     assert not world.operations
     world.tick(1_000)
@@ -161,19 +161,19 @@ def test_tier_move_of_corrupt_source_reports_copy_lost() -> None:
     world.corrupt_blocks(world.oldest_operation(CloneInstance).source)
     world.complete_io(world.oldest_operation(CloneInstance))
     assert world.reported_facts()[-1] == CopyLost(C1, Reason.CORRUPT)
-    world.complete_all()
+    world.complete_all_io()
     assert C1 not in world.node.state.copies
 
 
 def test_read_promotes_copy_when_dram_has_space() -> None:
     world = make_node_under_pressure()
-    world.complete_all()
+    world.complete_all_io()
     world.send_order(orders.Free(C4))
-    world.complete_all()
+    world.complete_all_io()
     world.read(C1)
     clone = world.oldest_operation(CloneInstance)
     assert (clone.source.tier, clone.target.tier) == (Tier.SSD, Tier.DRAM)
-    world.complete_all()
+    world.complete_all_io()
     assert world.read(C1).tier is Tier.DRAM
 
 
@@ -183,7 +183,7 @@ def test_read_promotes_copy_when_dram_has_space() -> None:
 def test_tier_moves_in_flight_are_bounded(limit):
     world = make_node_under_pressure(**limit)
     assert len(world.operations) == 1
-    world.complete_all()
+    world.complete_all_io()
     assert world.used_slots(Tier.DRAM) == 4
 
 
@@ -199,16 +199,16 @@ def test_hot_copies_are_promoted_on_a_full_node(high):
     for copy in copies:
         world.reserve(copy, "g")
         world.step(evolve(make_write(copy, "g"), manifest=manifest_of("g")))
-        world.complete_all()
+        world.complete_all_io()
     assert {world.read(copy).tier for copy in copies[:12]} == {Tier.SSD}
-    world.complete_all()
+    world.complete_all_io()
     assert {world.read(copy).tier for copy in copies[:12]} == {Tier.DRAM}
 
 
 def test_fetch_by_another_node_does_not_promote():
     world = make_node_under_pressure()
-    world.complete_all()
-    world.step_and_complete(evolve(make_read(C1), patient=True))
+    world.complete_all_io()
+    world.step_and_complete_io(evolve(make_read(C1), patient=True))
     assert not world.operations
 
 
@@ -221,21 +221,23 @@ def test_file_headers_count_toward_the_tier_limit():
     world.register()
     for number in range(1, 8):
         world.put(make_copy_id(number), "g", 1)
-    world.complete_all()
+    world.complete_all_io()
     world.tick(1_000)
     disk = world.sent_messages(reports.Heartbeat)[-1].tiers[1]
     assert (disk.used, disk.overhead) == (4, 4)
 
 
 @pytest.mark.parametrize(("tenant", "there"), [("t", [Tier.DRAM]), ("another", [Tier.SSD])])
-def test_tenant_dram_never_holds_other_tenants_groups(tenant: str, there: list[Tier]) -> None:
+def test_dram_reserved_for_tenant_never_stores_other_tenants_groups(
+    tenant: str, there: list[Tier]
+) -> None:
     world = NodeHarness(make_config(tenant=tenant))
     world.register()
     world.put(C1, "1")
     for _ in range(3):
         assert world.read(C1).data[0] == block_content("1", 0)
-        world.complete_all()
-    assert tiers_of_copy(world, C1) == there
+        world.complete_all_io()
+    assert list_tiers_of_copy(world, C1) == there
 
 
 def make_node_with_spares(*copies: CopyId, ssd: int = 8) -> NodeHarness:
@@ -245,11 +247,11 @@ def make_node_with_spares(*copies: CopyId, ssd: int = 8) -> NodeHarness:
     for copy in copies:
         world.put(copy, str(copy.revision), tier=Tier.SSD)
         world.read(copy)
-        world.complete_all()
+        world.complete_all_io()
     return world
 
 
-def stages_by_tier(world: NodeHarness, copy: CopyId) -> dict[Tier, Stage]:
+def get_stages_by_tier(world: NodeHarness, copy: CopyId) -> dict[Tier, Stage]:
     return {place.instance.tier: place.stage for place in world.node.state.copies[copy].places}
 
 
@@ -258,7 +260,7 @@ WITH_SPARE = {Tier.SSD: Stage.SPARE, Tier.DRAM: Stage.VERIFIED}
 
 def test_promoted_copy_survives_crash_in_its_spare() -> None:
     world = make_node_with_spares(C1)
-    assert stages_by_tier(world, C1) == WITH_SPARE
+    assert get_stages_by_tier(world, C1) == WITH_SPARE
     assert world.read(C1).tier is Tier.DRAM
     # The spare file on SSD does not count as used space.
     assert (world.used_slots(Tier.DRAM), world.used_slots(Tier.SSD)) == (2, 0)
@@ -272,15 +274,15 @@ def test_promoted_copy_survives_crash_in_its_spare() -> None:
 def test_oldest_spare_is_released_when_space_is_needed() -> None:
     world = make_node_with_spares(C1, C2, ssd=6)
     world.reserve(C3, "3", tier=Tier.SSD)
-    assert [stages_by_tier(world, copy) for copy in (C1, C2)] == [WITH_SPARE, WITH_SPARE]
+    assert [get_stages_by_tier(world, copy) for copy in (C1, C2)] == [WITH_SPARE, WITH_SPARE]
     world.reserve(C4, "4", tier=Tier.SSD)
     # The new copy is placed as if the spares did not exist.
     assert world.node.state.copies[C4].places[0].instance.tier is Tier.SSD
     assert [operation.instance for operation in world.pending_operations(ReleaseInstance)] == [
         Instance(C1, Tier.SSD)
     ]
-    world.complete_all()
-    assert [stages_by_tier(world, copy) for copy in (C1, C2)] == [
+    world.complete_all_io()
+    assert [get_stages_by_tier(world, copy) for copy in (C1, C2)] == [
         {Tier.DRAM: Stage.VERIFIED},
         WITH_SPARE,
     ]
@@ -291,8 +293,8 @@ def test_spare_is_released_when_disk_is_full() -> None:
     world.reserve(C2, "2", tier=Tier.SSD)
     world.step(make_write(C2, "2"))
     world.fail_io(world.oldest_operation(StoreBlocks), Reason.NO_SPACE)
-    world.complete_all()
-    assert stages_by_tier(world, C1) == {Tier.DRAM: Stage.VERIFIED}
+    world.complete_all_io()
+    assert get_stages_by_tier(world, C1) == {Tier.DRAM: Stage.VERIFIED}
 
 
 def test_demotion_reuses_spare_without_writing() -> None:
@@ -300,8 +302,8 @@ def test_demotion_reuses_spare_without_writing() -> None:
     for number in range(2, 5):
         world.put(make_copy_id(number), str(number))
     assert [operation.source.copy for operation in world.pending_operations(CloneInstance)] == [C2]
-    world.complete_all()
-    assert stages_by_tier(world, C1) == {Tier.SSD: Stage.VERIFIED}
+    world.complete_all_io()
+    assert get_stages_by_tier(world, C1) == {Tier.SSD: Stage.VERIFIED}
     assert TierChanged(C1, Tier.SSD) in world.reported_facts()
     assert world.used_slots(Tier.SSD) == 4  # the next copy was demoted as usual
 
@@ -327,7 +329,7 @@ def test_spare_is_freed_with_its_copy() -> None:
     world = make_node_with_spares(C1)
     world.send_order(orders.Free(C1))
     assert len(world.pending_operations(ReleaseInstance)) == 2
-    world.complete_all()
+    world.complete_all_io()
     assert Freed(C1) in world.reported_facts()
     assert not world.bytes
 
@@ -353,9 +355,9 @@ def test_shutdown_flushes_hottest_copies_that_fit() -> None:
     ]
     assert world.read(C1).tier is Tier.DRAM  # the node serves reads during the flush
     assert not is_flush_complete(world.node.state)
-    world.complete_all()
+    world.complete_all_io()
     assert is_flush_complete(world.node.state)
-    assert [stages_by_tier(world, copy) for copy in (C1, C2, C3)] == [
+    assert [get_stages_by_tier(world, copy) for copy in (C1, C2, C3)] == [
         WITH_SPARE,
         {Tier.DRAM: Stage.VERIFIED},
         WITH_SPARE,
@@ -368,7 +370,7 @@ def test_shutdown_flush_uses_space_freed_meanwhile() -> None:
     world = make_node_with_dram_copies(ssd=5)
     world.step(events.EndAsked())
     world.send_order(orders.Free(C3))
-    world.complete_all()
+    world.complete_all_io()
     assert is_flush_complete(world.node.state)
     assert list_memory_only_copies(world.node.state) == []
 
@@ -377,16 +379,16 @@ def test_shutdown_flush_includes_newly_sealed_copies() -> None:
     world = make_node_with_dram_copies(ssd=8)
     world.step(events.EndAsked())
     world.put(C4, "4")
-    world.complete_all()
+    world.complete_all_io()
     assert list_memory_only_copies(world.node.state) == []
 
 
-def test_stay_guard_does_not_block_shutdown_flush() -> None:
+def test_guard_with_stay_option_does_not_block_shutdown_flush() -> None:
     world = make_node_with_dram_copies(ssd=8)
     world.step(requests.Acquire(READER, "g", "process:1/1", C1, stay=True))
     world.step(events.EndAsked())
-    world.complete_all()
-    assert stages_by_tier(world, C1) == WITH_SPARE
+    world.complete_all_io()
+    assert get_stages_by_tier(world, C1) == WITH_SPARE
 
 
 def test_shutdown_flush_skips_copies_with_spares() -> None:
@@ -400,7 +402,7 @@ def test_failed_flush_write_affects_only_its_copy() -> None:
     world = make_node_with_dram_copies(ssd=8)
     world.step(events.EndAsked())
     world.fail_io(world.oldest_operation(CloneInstance))
-    world.complete_all()
+    world.complete_all_io()
     assert is_flush_complete(world.node.state)
     assert list_memory_only_copies(world.node.state) == [C1]
 
@@ -421,7 +423,7 @@ def test_failed_release_keeps_old_instance_counted() -> None:
     assert world.used_slots(Tier.DRAM) == 8
     assert world.read(C1).tier is Tier.SSD
     world.tick(200)
-    world.complete_all()
+    world.complete_all_io()
     assert world.used_slots(Tier.DRAM) == 4
 
 
@@ -447,7 +449,7 @@ def test_demotion_starts_when_blocking_guards_end(guards: int, owner: str, endin
     assert world.sent_messages(reports.Report)
 
 
-def test_requested_tier_demotes_to_fit_a_new_copy() -> None:
+def test_full_tier_demotes_older_copy_to_fit_new_one() -> None:
     """Two groups of this size leave no space for a third, yet stay within the high watermark.
 
     Unless a new copy triggers a demotion, all further groups would bypass DRAM forever.
@@ -458,8 +460,8 @@ def test_requested_tier_demotes_to_fit_a_new_copy() -> None:
         world.put(make_copy_id(number), str(number), 3)
     assert world.used_slots(Tier.DRAM) == 6
     world.reserve(C3, "3", 3)
-    world.complete_all()
-    assert tiers_of_copy(world, C3) == [Tier.DRAM]
+    world.complete_all_io()
+    assert list_tiers_of_copy(world, C3) == [Tier.DRAM]
 
 
 def test_prefetch_uses_at_most_half_of_dram():
@@ -474,7 +476,7 @@ def test_prefetch_uses_at_most_half_of_dram():
     ]
 
 
-def test_withdrawn_tier_loses_copies_and_gets_no_more():
+def test_removed_tier_loses_its_copies_and_gets_no_new_ones():
     world = NodeHarness(make_config(ssd=32))
     world.register()
     world.put(make_copy_id(1), "g")
@@ -483,5 +485,5 @@ def test_withdrawn_tier_loses_copies_and_gets_no_more():
     assert reports.CopyLost(make_copy_id(1), Reason.LOST) in world.reported_facts()
     world.put(make_copy_id(2), "g")
     assert world.read(make_copy_id(2)).tier is Tier.SSD
-    world.complete_all()
+    world.complete_all_io()
     assert world.read(make_copy_id(2)).tier is Tier.SSD

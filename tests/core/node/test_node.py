@@ -46,9 +46,9 @@ def make_end_write(name: str, copy: Any = C1, token: str = "end") -> requests.En
 def test_copy_is_readable_only_after_sealing(world: NodeHarness) -> None:
     world.reserve(C1, "a")
     world.expect_refusal(make_read(C1), "NotVerified")
-    world.step_and_complete(make_write(C1, "a"))
+    world.step_and_complete_io(make_write(C1, "a"))
     world.expect_refusal(make_read(C1), "NotVerified")
-    world.step_and_complete(make_end_write("a"))
+    world.step_and_complete_io(make_end_write("a"))
     assert world.reported_facts() == [Sealed(C1, manifest_of("a"))]
     assert world.sent_responses(requests.WriteEnded) == [
         requests.WriteEnded(NodeName("n1"), "end", C1, manifest_of("a"))
@@ -73,7 +73,7 @@ def test_order_before_registration_has_no_effect() -> None:
     world.expect_no_change(orders.Order(7, 1, 1, 1, orders.Free(C1)))
 
 
-def test_new_term_resets_order_numbers_and_gets_inventory(world: NodeHarness) -> None:
+def test_node_resets_order_numbers_and_sends_inventory_in_new_term(world: NodeHarness) -> None:
     world.put(C1, "a")
     world.sent.clear()
     world.step(orders.Order(0, 2, 1, 1, orders.Free(C3)))
@@ -103,7 +103,7 @@ def test_reservation_without_space_fails_permanently(world: NodeHarness) -> None
     world.reserve(C9, "late", 4)
     assert world.reported_facts() == [CopyFailed(C9, Reason.NO_SPACE)]
     world.send_order(orders.Free(C1))
-    world.complete_all()
+    world.complete_all_io()
     world.reserve(C9, "late", 4)
     assert world.reported_facts() == [
         CopyFailed(C9, Reason.NO_SPACE),
@@ -121,7 +121,7 @@ def test_write_to_copy_without_space_is_refused(world: NodeHarness) -> None:
     world.expect_refusal(make_end_write("large", copy=C9), "StaleCopy", "not_failed")
 
 
-def test_unplaced_copy_is_not_listed_as_unreadable_file() -> None:
+def test_copy_that_got_no_space_is_not_listed_as_unreadable_file() -> None:
     """An inventory lists a copy that got no space under HBM, to distinguish it from an unreadable
     SSD file.
     """
@@ -149,11 +149,11 @@ def test_reservations_within_capacity_always_fit() -> None:
         world.register()
         for number, size in enumerate(sizes, 1):
             world.reserve(make_copy_id(number), "g", size)
-            world.step_and_complete(make_write(make_copy_id(number), "g", range(size)))
-            world.step_and_complete(
+            world.step_and_complete_io(make_write(make_copy_id(number), "g", range(size)))
+            world.step_and_complete_io(
                 requests.EndWrite(WRITER, "end", make_copy_id(number), manifest_of("g", size))
             )
-        world.complete_all()
+        world.complete_all_io()
         assert world.used_slots(Tier.DRAM) + world.used_slots(Tier.SSD) == config.capacity
         assert sum(sizes) == config.capacity
         assert not [fact for fact in world.reported_facts() if isinstance(fact, CopyFailed)]
@@ -181,7 +181,7 @@ def test_writes_to_one_block_never_overlap(world: NodeHarness) -> None:
     world.step(make_write(C1, "a", (0,), token="first"))
     world.expect_refusal(make_write(C1, "b", (0,), token="second"), "Overloaded")
     assert not world.expect_no_change(make_write(C1, "a", (0,), token="first")).reply
-    world.complete_all()
+    world.complete_all_io()
     assert [response.token for response in world.sent_responses(requests.Written)] == ["first"]
 
 
@@ -207,22 +207,22 @@ def test_sealing_waits_for_running_writes(world: NodeHarness) -> None:
     assert not world.expect_no_change(make_end_write("a")).reply
     world.complete_io(world.pending_operations(StoreBlocks)[1])
     assert not world.pending_operations(VerifyInstance)
-    world.complete_all()
+    world.complete_all_io()
     assert len(world.sent_responses(requests.WriteEnded)) == 1
 
 
 def test_wrong_manifest_is_refused_and_rewrite_is_allowed(world: NodeHarness) -> None:
     world.reserve(C1, "a")
-    world.step_and_complete(make_write(C1, "b"))
+    world.step_and_complete_io(make_write(C1, "b"))
     world.expect_refusal(make_end_write("a"), "ManifestMismatch")
-    world.step_and_complete(make_write(C1, "a", token="again"))
-    world.step_and_complete(make_end_write("a"))
+    world.step_and_complete_io(make_write(C1, "a", token="again"))
+    world.step_and_complete_io(make_end_write("a"))
     assert world.read(C1).data[0] == block_content("a", 0)
 
 
 def test_sealing_detects_corrupt_stored_data(world: NodeHarness) -> None:
     world.reserve(C1, "a")
-    world.step_and_complete(make_write(C1, "a"))
+    world.step_and_complete_io(make_write(C1, "a"))
     world.corrupt_blocks(next(instances_of(world, C1)))
     world.step(make_end_write("a"))
     world.complete_io(world.oldest_operation(VerifyInstance))
@@ -250,7 +250,7 @@ def test_failed_block_write_is_refused_and_not_counted(world: NodeHarness) -> No
 
 def test_failed_rewrite_invalidates_the_stored_block(world: NodeHarness) -> None:
     world.reserve(C1, "a")
-    world.step_and_complete(make_write(C1, "a"))
+    world.step_and_complete_io(make_write(C1, "a"))
     world.step(make_write(C1, "a", (0,), token="again"))
     world.fail_io(world.oldest_operation(StoreBlocks))
     world.expect_refusal(make_end_write("a"), "Incomplete")
@@ -262,7 +262,7 @@ def test_aborted_write_keeps_its_slots_until_freed(world: NodeHarness) -> None:
     world.step(make_end_write("a"))
     world.step(requests.AbortWrite(WRITER, "abort", C1))
     assert world.reported_facts() == [CopyFailed(C1, Reason.CANCELLED)]
-    world.complete_all()
+    world.complete_all_io()
     reasons = [response.refusal.reason for response in world.sent_responses(requests.NodeRefused)]
     assert reasons == ["Cancelled", "Cancelled"]  # the pending `EndWrite` and the write in flight
     world.expect_refusal(make_write(C1, "a", token="late"), "StaleCopy")
@@ -271,7 +271,7 @@ def test_aborted_write_keeps_its_slots_until_freed(world: NodeHarness) -> None:
     assert len(world.sent_responses(requests.WriteAborted)) == 2
     assert world.used_slots() == 2
     world.send_order(orders.Free(C1))
-    world.complete_all()
+    world.complete_all_io()
     assert world.used_slots() == 0
 
 
@@ -293,9 +293,9 @@ def test_same_events_give_same_node_outputs() -> None:
         world.register()
         for number in range(1, 5):
             world.put(make_copy_id(number), str(number))
-        world.complete_all()
+        world.complete_all_io()
         world.send_order(orders.Free(C1))
-        world.complete_all()
+        world.complete_all_io()
         return [world.sent, world.replies, world.node.state]
 
     assert run_scenario() == run_scenario()

@@ -64,7 +64,7 @@ def test_node_refuses_work_beyond_its_load_limits() -> None:
     world.put(C1, "a")
     world.step(make_read(C1))
     world.expect_refusal(make_read(C1, token="second"), "Overloaded")
-    world.complete_all()
+    world.complete_all_io()
     world.reserve(C2, "b")
     world.step(make_write(C2, "b", (0,)))
     world.expect_refusal(make_write(C2, "b", (1,)), "Overloaded")
@@ -80,7 +80,7 @@ def test_corrupt_read_is_refused_and_copy_is_lost(world: NodeHarness) -> None:
     assert world.sent_responses(requests.Blocks) == []
     assert world.replies[-1][1].refusal.reason == "Corrupt"
     assert world.reported_facts()[-1] == CopyLost(C1, Reason.CORRUPT)
-    world.complete_all()
+    world.complete_all_io()
     assert world.used_slots() == 0
     # No `Free` was ordered, so `CopyLost` is the only report.
     assert Freed(C1) not in world.reported_facts()
@@ -111,7 +111,7 @@ def test_persistently_unreadable_copy_is_reported_lost(world: NodeHarness) -> No
     for copy, name in ((C1, "a"), (C2, "b"), (C3, "c")):
         world.put(copy, name)
 
-    def survives_read(copy: CopyId, *, fails: bool) -> bool:
+    def read_and_check_copy_is_kept(copy: CopyId, *, fails: bool) -> bool:
         """Read the copy, and return whether the node still has it as verified."""
         world.step(make_read(copy))
         operation = world.oldest_operation(LoadBlocks)
@@ -122,22 +122,22 @@ def test_persistently_unreadable_copy_is_reported_lost(world: NodeHarness) -> No
         found = world.node.state.copies.get(copy)
         return found is not None and found.condition is Condition.VERIFIED
 
-    assert survives_read(C1, fails=True)
+    assert read_and_check_copy_is_kept(C1, fails=True)
     world.tick(limit_ms - 1)
     assert world.sent_messages(reports.Heartbeat)[-1].stuck == (
         f"reads of DRAM fail, and none has succeeded for {limit_ms - 1} ms",
     )
-    assert survives_read(C2, fails=True)
-    assert survives_read(C3, fails=False), "a successful read must keep the copy"
+    assert read_and_check_copy_is_kept(C2, fails=True)
+    assert read_and_check_copy_is_kept(C3, fails=False), "a successful read must keep the copy"
     world.tick(1)
     assert format_stuck_items(world.node.state, world.now, 30_000, 8) == ()
-    assert survives_read(C2, fails=True)
-    assert not survives_read(C1, fails=True), (
+    assert read_and_check_copy_is_kept(C2, fails=True)
+    assert not read_and_check_copy_is_kept(C1, fails=True), (
         "a copy that stays unreadable on a working tier must be dropped"
     )
     assert world.reported_facts()[-1] == CopyLost(C1, Reason.LOST)
     world.tick(limit_ms)
-    assert not survives_read(C3, fails=True), (
+    assert not read_and_check_copy_is_kept(C3, fails=True), (
         "a copy must be dropped once no read of its tier has succeeded within the limit"
     )
 
@@ -202,7 +202,7 @@ def test_unknown_copy_is_reported_freed_immediately(world: NodeHarness) -> None:
     assert world.reported_facts() == [Freed(C1)]
 
 
-def test_free_waits_for_reader_then_for_release(world: NodeHarness) -> None:
+def test_copy_is_reported_freed_only_after_read_and_storage_release_end(world: NodeHarness) -> None:
     world.put(C1, "a")
     world.step(make_read(C1))
     world.send_order(orders.Free(C1))
@@ -223,7 +223,7 @@ def test_free_during_write_refuses_the_writer(world: NodeHarness) -> None:
     world.step(make_end_write("a"))
     world.send_order(orders.Free(C1))
     world.expect_refusal(make_write(C1, "a", token="new"), "Freeing")
-    world.complete_all()
+    world.complete_all_io()
     reasons = [answer.refusal.reason for answer in world.sent_responses(requests.NodeRefused)]
     assert reasons == ["Freeing", "Freeing", "Freeing"]
     assert world.reported_facts() == [Freed(C1)]
@@ -258,7 +258,7 @@ def test_failed_release_keeps_slots_and_is_retried(world: NodeHarness) -> None:
         "release of c0.1.0 in DRAM failed 2 times"
         in world.sent_messages(reports.Heartbeat)[-1].stuck
     )
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts()[-1] == Freed(C1)
     assert world.used_slots() == 0
 
@@ -266,12 +266,12 @@ def test_failed_release_keeps_slots_and_is_retried(world: NodeHarness) -> None:
 def test_steward_lists_and_deletes_store_objects(world: NodeHarness) -> None:
     world.put(C1, "a")
     world.send_order(orders.Spill(C2, make_spec("a"), manifest_of("a"), C1, STORE, 5_000))
-    world.complete_all()
+    world.complete_all_io()
     world.send_order(orders.Scan(STORE))
     world.complete_io(world.oldest_operation(ListStore))
     assert world.reported_facts()[-1] == StoreScanned(STORE, world.term, world.order_number, (C2,))
     world.send_order(orders.FreeObject(C2, STORE))
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts()[-1] == Freed(C2)
     assert C2 not in world.node.state.copies
     world.send_order(orders.Scan(STORE))
@@ -279,7 +279,7 @@ def test_steward_lists_and_deletes_store_objects(world: NodeHarness) -> None:
     assert world.reported_facts()[-1] == StoreScanned(STORE, world.term, world.order_number, ())
 
 
-def test_large_store_listing_is_sent_in_parts(world: NodeHarness) -> None:
+def test_large_store_listing_is_split_into_several_messages(world: NodeHarness) -> None:
     world.send_order(orders.Scan(STORE))
     listing = world.oldest_operation(ListStore)
     del world.operations[listing.job]
@@ -295,7 +295,7 @@ def test_large_store_listing_is_sent_in_parts(world: NodeHarness) -> None:
     assert {message.facts[0].parts for message in scan_reports} == {len(scan_reports)}
 
 
-def test_large_store_object_specs_are_sent_in_parts(world: NodeHarness) -> None:
+def test_large_store_object_specs_are_split_into_several_messages(world: NodeHarness) -> None:
     world.send_order(orders.Scan(STORE))
     listing = world.oldest_operation(ListStore)
     del world.operations[listing.job]
@@ -346,7 +346,7 @@ def test_fetch_by_node_does_not_count_as_access() -> None:
     world.put(C1, "a")
     for patient in (False, True):
         world.step(requests.Read(READER, str(patient), C1, (0,), patient=patient))
-        world.complete_all()
+        world.complete_all_io()
     assert world.node.state.reads == {C1: 1}
 
 

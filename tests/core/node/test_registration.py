@@ -33,7 +33,7 @@ C1, C2, C3 = make_copy_id(1), make_copy_id(2), make_copy_id(3)
 N1 = NodeName("n1")
 
 
-def make_registered(
+def make_registered_response(
     incarnation: int = 1, term: int = 1, boot: str = "b1", shard: int = 0
 ) -> orders.Registered:
     return orders.Registered(shard, term, N1, boot, incarnation, 10_000)
@@ -44,7 +44,14 @@ def test_registration_is_retried_with_backoff() -> None:
     world.tick()
     assert world.sent_messages(Register) == [
         Register(
-            N1, "b1", "node/n1", 12, world.tier_fills(), (NodeName("s1"),), 4, copies_max=1_000_000
+            N1,
+            "b1",
+            "node/n1",
+            12,
+            world.usage_by_tier(),
+            (NodeName("s1"),),
+            4,
+            copies_max=1_000_000,
         )
     ]
     alarms = []
@@ -56,7 +63,7 @@ def test_registration_is_retried_with_backoff() -> None:
         world.tick(alarm - world.now)
     assert alarms == [200, 400, 800, 1_600, 3_200, 5_000, 5_000]
     assert len(world.sent_messages(Register)) == 8
-    world.step(make_registered())
+    world.step(make_registered_response())
     assert world.sent_messages(Inventory) == [Inventory(N1, 1, 1, 0, 1, 0, 1, ())]
     assert world.ready.alarm == world.now + 1_000
 
@@ -64,12 +71,12 @@ def test_registration_is_retried_with_backoff() -> None:
 def test_stale_registration_response_is_dropped() -> None:
     world = NodeHarness()
     world.tick()
-    world.expect_no_change(make_registered(boot="b0"))
-    world.expect_no_change(make_registered(shard=3))
-    world.step(make_registered(incarnation=5, term=2))
-    world.expect_no_change(make_registered(incarnation=5, term=2))
-    world.expect_no_change(make_registered(incarnation=4, term=3))
-    world.expect_no_change(make_registered(incarnation=6, term=1))
+    world.expect_no_change(make_registered_response(boot="b0"))
+    world.expect_no_change(make_registered_response(shard=3))
+    world.step(make_registered_response(incarnation=5, term=2))
+    world.expect_no_change(make_registered_response(incarnation=5, term=2))
+    world.expect_no_change(make_registered_response(incarnation=4, term=3))
+    world.expect_no_change(make_registered_response(incarnation=6, term=1))
 
 
 def test_heartbeats_and_inventories_are_periodic() -> None:
@@ -86,7 +93,7 @@ def test_heartbeats_and_inventories_are_periodic() -> None:
     assert len(world.sent_messages(Inventory)) == 1
 
 
-def test_inventory_is_sent_in_parts_and_repeats_failures() -> None:
+def test_inventory_is_split_into_messages_and_failures_are_reported_again() -> None:
     world = NodeHarness(make_config(inventory_part=2))
     world.register()
     world.put(C1, "a")
@@ -108,7 +115,9 @@ def test_inventory_is_sent_in_parts_and_repeats_failures() -> None:
     world.expect_no_change(orders.HeartbeatSeen(0, 0, 1, inventory=True))
 
 
-def test_identify_returns_specs_up_to_message_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_describes_requested_copies_up_to_message_size_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     world = NodeHarness()
     world.register()
     for copy, name in (C1, "a"), (C2, "b"), (C3, "c"):
@@ -139,7 +148,7 @@ def test_heartbeats_repeat_fact_until_acknowledged() -> None:
     world.expect_no_change(orders.HeartbeatSeen(0, 1, 1, False))
     world.expect_no_change(orders.HeartbeatSeen(0, 0, 1, False, (sealed,)))
     world.send_order(orders.Free(C1))
-    world.complete_all()
+    world.complete_all_io()
     # A late acknowledgment of the `Sealed` fact does not cover the newer `Freed` fact.
     world.step(orders.HeartbeatSeen(0, 1, 1, False, (sealed,)))
     world.tick(1_000)
@@ -178,7 +187,7 @@ def test_node_rejoins_after_lease_expiry_with_its_copies() -> None:
     assert world.sent_messages(Register)[0].boot == "b1"
     world.expect_no_change(orders.RegisterAgain(0, 1, 1))
     world.incarnation, world.order_number = 2, 0
-    world.step(make_registered(incarnation=2))
+    world.step(make_registered_response(incarnation=2))
     inventory = world.sent_messages(Inventory)[-1]
     assert (inventory.incarnation, inventory.number) == (2, 0)
     assert [(entry.copy, entry.condition, entry.manifest) for entry in inventory.entries] == [
@@ -186,7 +195,7 @@ def test_node_rejoins_after_lease_expiry_with_its_copies() -> None:
     ]
     world.expect_no_change(orders.Order(0, 1, 1, 50, orders.Free(C1)))
     world.send_order(orders.Free(C1))
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts() == [Freed(C1)]
 
 
@@ -212,7 +221,7 @@ def test_first_read_detects_corrupt_recovered_copy() -> None:
     world = NodeHarness()
     world.step(events.InstanceFound(C1, make_spec("a"), manifest_of("a"), Tier.SSD))
     world.register()
-    world.step_and_complete(make_read(C1, 0))
+    world.step_and_complete_io(make_read(C1, 0))
     assert world.replies[-1][1].refusal.reason == "Corrupt"
     assert world.reported_facts()[-1] == CopyLost(C1, Reason.CORRUPT)
 
@@ -242,11 +251,11 @@ def test_recovered_copies_are_scrubbed_one_at_a_time() -> None:
     assert [load.instance.copy for load in world.pending_operations(LoadBlocks)] == [C1]
     world.tick(100)
     assert len(world.pending_operations(LoadBlocks)) == 1, "only one copy may be scrubbed at a time"
-    world.complete_all()
+    world.complete_all_io()
     assert world.read(C2).data, "a copy must be readable before its scrub; the read verifies it"
     world.tick(100)
     assert [load.instance.copy for load in world.pending_operations(LoadBlocks)] == [C3]
-    world.complete_all()
+    world.complete_all_io()
     world.tick(100)
     assert world.pending_operations(LoadBlocks) == []
     assert world.reported_facts() == []
@@ -270,7 +279,7 @@ def test_scrub_finds_corruption_without_a_read() -> None:
     world = NodeHarness()
     world.step(make_header_scan_event(C1, "a"))
     world.register()
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts()[-1] == CopyLost(C1, Reason.CORRUPT)
     assert world.replies == []
 
@@ -290,7 +299,7 @@ def test_periodic_scrub_verifies_all_ssd_copies() -> None:
     assert [load.instance.copy for load in world.pending_operations(LoadBlocks)] == [C1], (
         "copies in memory must not be scrubbed"
     )
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts()[-1] == CopyLost(C1, Reason.CORRUPT)
 
 
@@ -317,7 +326,7 @@ def test_unreadable_file_can_be_freed() -> None:
     world.register()
     world.send_order(orders.Free(C1))
     world.expect_no_change(make_header_scan_event(C1, "a"))
-    world.complete_all()
+    world.complete_all_io()
     assert world.reported_facts()[-1] == Freed(C1)
     world.expect_no_change(make_header_scan_event(C1, "a"))
 
@@ -329,7 +338,7 @@ def test_recovered_copy_without_space_is_released() -> None:
     assert world.oldest_operation(ReleaseInstance).instance.copy == C2
     world.step(events.InstanceFound(C1, make_spec("a"), manifest_of("a"), Tier.DRAM))
     assert len(world.pending_operations(ReleaseInstance)) == 2
-    world.complete_all()
+    world.complete_all_io()
     assert list(world.node.state.copies) == [C1]
     assert len(world.node.state.copies[C1].places) == 1
 
@@ -337,8 +346,8 @@ def test_recovered_copy_without_space_is_released() -> None:
 def test_node_registers_with_each_shard_separately() -> None:
     world = NodeHarness(make_config(directories=(Peer("directory/0"), Peer("directory/1"))))
     world.tick()
-    world.step(make_registered(incarnation=3))
-    world.step(make_registered(incarnation=8, term=4, shard=1))
+    world.step(make_registered_response(incarnation=3))
+    world.step(make_registered_response(incarnation=8, term=4, shard=1))
     other = make_copy_id(1, shard=1)
     world.step(orders.Order(1, 4, 8, 1, orders.Free(other)))
     target, report = world.sent[-1]
@@ -346,7 +355,7 @@ def test_node_registers_with_each_shard_separately() -> None:
     world.expect_no_change(orders.Order(1, 4, 3, 2, orders.Free(other)))
 
 
-def registered_cluster_ids(world: NodeHarness) -> list[str]:
+def list_sent_cluster_ids(world: NodeHarness) -> list[str]:
     """Return the cluster ID in each `Register` of the last step."""
     return [send.message.cluster for send in world.ready.send if isinstance(send.message, Register)]
 
@@ -354,12 +363,12 @@ def registered_cluster_ids(world: NodeHarness) -> list[str]:
 def test_node_reregisters_with_the_cluster_id() -> None:
     world = NodeHarness()
     world.tick()
-    assert registered_cluster_ids(world) == [""]
+    assert list_sent_cluster_ids(world) == [""]
     notice = orders.OtherCluster(0, 1, N1, "b1", "c1")
     world.expect_no_change(evolve(notice, boot="b0"))
     world.expect_no_change(evolve(notice, node=NodeName("n9")))
     world.step(notice)
-    assert registered_cluster_ids(world) == ["c1"]
+    assert list_sent_cluster_ids(world) == ["c1"]
     world.expect_no_change(notice)
     world.step(orders.Registered(0, 1, N1, "b1", 1, 3_000))
     world.expect_no_change(evolve(notice, cluster="c2"))
@@ -373,4 +382,4 @@ def test_node_fences_itself_on_meeting_another_cluster() -> None:
     world.step(orders.OtherCluster(0, 1, N1, "b1", "c1"))
     world.step(orders.OtherCluster(0, 1, N1, "b1", "c2"))
     assert world.node.state.fenced
-    assert registered_cluster_ids(world) == []
+    assert list_sent_cluster_ids(world) == []
