@@ -181,8 +181,7 @@ class FilledCluster(ChaosCluster):
         return [
             sys.executable,
             "-c",
-            "from benchmarks.failover import run_node_with_synthetic_groups as run; "
-            f"run({first}, {share})",
+            f"import benchmarks.failover as m; m.run_node_with_synthetic_groups({first}, {share})",
         ]
 
     def wait_ready(self, names=(), timeout_ms=0):
