@@ -73,10 +73,10 @@ def test_nodes_are_contacted_before_the_first_load(make_engine, cache, monkeypat
 def test_hits_stay_pinned_up_to_the_limit_until_request_end(make_engine, cache, monkeypatch):
     chunks = make_engine(keep=f"{5 * SIZE}B")
     chunks.store(random_chunks())
-    for request in ("r1", "r2"):
+    for request, holds in (("r1", 4), ("r2", 5)):  # only the first chunk of r2 still fits
         chunks.begin(request)
         assert chunks.find(KEYS, 4 * SIZE, request) == [True] * 4
-        assert cache.status().holds == 4
+        assert cache.status().holds == holds
     with monkeypatch.context() as patch:
         patch.setattr(cache, "release_request", raise_deadline_reached)
         chunks.end("r1")
