@@ -12,7 +12,7 @@ import sys
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from hashlib import sha256
 from itertools import pairwise
 from threading import Lock
@@ -62,9 +62,9 @@ class Chunks:
 
     `endpoint` is the directory's address. `tier` receives new chunks: "dram" or "ssd". `keep`
     limits the bytes pinned for waiting requests; an unpinned chunk may be evicted before it is
-    loaded. `threads` is the number of concurrent transfers. `label` is a model name under which
-    `--model` finds the stored chunks, in addition to `Key.model`. `log` receives outage warnings.
-    If `endpoint` is a cell list, `cell` names the home cell.
+    loaded. `threads` is the number of concurrent loads, and of concurrent stores. `label` is a
+    model name under which `--model` finds the stored chunks, in addition to `Key.model`. `log`
+    receives outage warnings. If `endpoint` is a cell list, `cell` names the home cell.
     """
 
     def __init__(
@@ -95,6 +95,7 @@ class Chunks:
         """When each node's connection was last warmed up, by address."""
         self._cache = connect(endpoint, timeout_ms=parse_duration_ms(timeout), home=str(cell))
         self._threads = ThreadPoolExecutor(threads, "pinfold")
+        self._load_threads = ThreadPoolExecutor(threads, "pinfold-load")
         self._lock = Lock()  # guards the attributes below
         self._parents: OrderedDict[GroupId, GroupId] = OrderedDict()
         self._pinned_bytes: dict[str, int] = {}
@@ -108,6 +109,10 @@ class Chunks:
         """Run `work` in a transfer thread, so that the engine's threads do not block."""
         return self._threads.submit(work, *given)
 
+    def submit_load(self, work: Callable[..., T], *given: Any) -> Future[T]:
+        """Like `submit`, in threads that never store, because a request waits for `work`."""
+        return self._load_threads.submit(work, *given)
+
     def begin(self, request: str) -> None:
         """Register a request, so that `find` pins its chunks until `end`."""
         with self._lock:
@@ -118,27 +123,30 @@ class Chunks:
     ) -> list[bool]:
         """Return which chunks are readable.
 
-        If `request` was passed to `begin`, the chunks stay pinned until `end`, within the limit
-        `keep`. `size_bytes` is their total size.
+        If `request` was passed to `begin`, the first chunks stay pinned until `end`: as many as fit
+        into the limit `keep`. `size_bytes` is the total size of all chunks.
 
         The chunks are one request's chain, and `store` links them in this order. Pass `chain=False`
         if the caller reports the chain through `use` instead.
         """
         with self._lock:
-            should_pin = (
-                request in self._pinned_bytes
-                and sum(self._pinned_bytes.values()) + size_bytes <= self._keep_bytes
-            )
-            if should_pin:
-                # Count at least one byte, so that `end` releases chunks of unknown size.
-                self._pinned_bytes[request] += size_bytes or 1
+            free_bytes = max(0, self._keep_bytes - sum(self._pinned_bytes.values()))
+            # Count at least one byte, so that `end` releases chunks of unknown size.
+            chunk_bytes = max(1, size_bytes // max(1, len(groups)))
+            to_pin = min(len(groups), free_bytes // chunk_bytes) * (request in self._pinned_bytes)
+            if to_pin:
+                self._pinned_bytes[request] += to_pin * chunk_bytes
         with self._measure_time("lookup"):
-            found = self._locate_chunks(groups, request if should_pin else "", chain=chain)
+            is_whole = to_pin == len(groups)
+            found = self._locate_chunks(groups, request if is_whole else "", chain=chain)
+            if not is_whole and any(found[:to_pin]):
+                found[:to_pin] = self._locate_chunks(groups[:to_pin], request, chain=False)
         with self._lock:
             # Missing chunks do not count against the pin limit.
-            if should_pin and request in self._pinned_bytes:
-                self._pinned_bytes[request] -= size_bytes * found.count(False) // max(1, len(found))
-        self._count_outcomes("hit" if is_cached else "miss" for is_cached in found)
+            if to_pin and self._pinned_bytes.get(request):
+                missing_bytes = chunk_bytes * found[:to_pin].count(False)
+                self._pinned_bytes[request] = max(0, self._pinned_bytes[request] - missing_bytes)
+        self.count_outcomes("hit" if is_cached else "miss" for is_cached in found)
         return found
 
     def use(self, chain: Sequence[Key]) -> list[bool]:
@@ -168,7 +176,7 @@ class Chunks:
                 ids, request=request, new_request=chain, timeout_ms=LOOKUP_MS
             )
         except CallFailed as failed:
-            self._count_outcomes([reason(failed)])
+            self.count_outcomes([reason(failed)])
             self._health.note([failed])
             return [False] * len(groups)
         finally:
@@ -220,6 +228,12 @@ class Chunks:
         if pinned_bytes:
             self.submit(self._release_pins, request)
 
+    def release(self, request: str) -> None:
+        """Release the pins of a request that goes on, in the background."""
+        if self._pinned_bytes.get(request):
+            self.end(request)
+            self.begin(request)
+
     def _release_pins(self, request: str) -> None:
         """Release a finished request's pins. A failed release is retried when the next request
         ends.
@@ -231,7 +245,7 @@ class Chunks:
             try:
                 self._cache.release_request(finished)
             except CallFailed as failed:
-                self._count_outcomes([reason(failed)])
+                self.count_outcomes([reason(failed)])
                 return
             with self._lock:
                 self._unreleased.discard(finished)
@@ -259,7 +273,7 @@ class Chunks:
         # The same tokens computed in another batch differ in their low-order bits, so the existing
         # chunk is equally valid.
         outcomes = ["existed" if outcome == "ManifestMismatch" else outcome for outcome in outcomes]
-        self._count_outcomes(outcomes)
+        self.count_outcomes(outcomes)
         return [outcome in ("stored", "existed") for outcome in outcomes]
 
     def store_missing(self, chunks: Sequence[tuple[Key, Sequence[Any]]]) -> list[bool]:
@@ -269,25 +283,26 @@ class Chunks:
         chunks.
         """
         present = self.peek([group_id(key) for key, _ in chunks]) or [False] * len(chunks)
-        self._count_outcomes(["existed"] * sum(present))
+        self.count_outcomes(["existed"] * sum(present))
         stored = iter(
             self.store([chunk for chunk, found in zip(chunks, present, strict=True) if not found])
         )
         return [found or next(stored) for found in present]
 
-    def load(self, chunks: Iterable[tuple[Key, Any]]) -> list[bool]:
+    def load(self, chunks: Iterable[tuple[Key, Any]], timeout_ms: int = 0) -> list[bool]:
         """Load each chunk into a buffer or a list of buffers, and return which were verified.
 
-        No buffer is written after this method returns.
+        No buffer is written after this method returns. `timeout_ms` overrides the option `timeout`.
         """
         with self._measure_time("load"):
             results = self._cache.get_into_many(
                 [
                     (key, split(key, target) if isinstance(target, list) else target)
                     for key, target in chunks
-                ]
+                ],
+                timeout_ms=timeout_ms,
             )
-        self._count_outcomes(
+        self.count_outcomes(
             reason(each) if isinstance(each, CallFailed) else "loaded" for each in results
         )
         return [not isinstance(each, CallFailed) for each in results]
@@ -300,7 +315,7 @@ class Chunks:
             try:
                 responses = self._cache.batch(bodies)
             except CallFailed as failed:
-                self._count_outcomes([reason(failed)])
+                self.count_outcomes([reason(failed)])
                 return gone + [False] * (len(groups) - first)
             gone += [
                 not isinstance(response, Refused) or response.refusal.reason in GONE
@@ -308,7 +323,20 @@ class Chunks:
             ]
         return gone
 
-    def _count_outcomes(self, outcomes: Iterable[str]) -> None:
+    def has_local_node(self) -> bool | None:
+        """Return whether a node shares its memory with this process, or None during an outage."""
+        try:
+            nodes = [node for node in self._cache.status(timeout_ms=LOOKUP_MS).nodes if node.alive]
+        except CallFailed:
+            return None
+        for node in nodes:
+            if not node.store and not self._cache._loop.shared_memory:
+                with suppress(CallFailed):  # the handshake passes the memory
+                    self._cache.stat(node.address, timeout_ms=LOOKUP_MS)
+        return bool(self._cache._loop.shared_memory) if nodes else None
+
+    def count_outcomes(self, outcomes: Iterable[str]) -> None:
+        """Count one chunk for each of `outcomes`."""
         with self._lock:
             self._counts.update(outcomes)
 
@@ -336,6 +364,7 @@ class Chunks:
 
         The engine's memory is not accessed afterwards.
         """
+        self._load_threads.shutdown(wait=True, cancel_futures=True)
         self._threads.shutdown(wait=True, cancel_futures=True)
         self._cache.close()
 

@@ -107,7 +107,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         self._job_ids = count()
         self._store_jobs = Jobs(self._chunks.submit, self._job_ids)
         self._lookup_jobs = Jobs(self._lookup_executor.submit, self._job_ids)
-        self._load_jobs = Jobs(self._chunks.submit, self._job_ids)
+        self._load_jobs = Jobs(self._chunks.submit_load, self._job_ids)
         self._counts: Counter[str] = Counter()
         self._lock = Lock()  # guards the two attributes below
         self._lookups_by_chunk: dict[Any, list[str]] = {}
