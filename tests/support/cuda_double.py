@@ -16,6 +16,7 @@ import threading
 from collections import deque
 from contextlib import contextmanager
 from functools import partial
+from types import SimpleNamespace
 
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
@@ -37,6 +38,7 @@ METADATA = {
     "__len__",
     "numel",
     "stride",
+    "storage_offset",
     "dim",
     "size",
     "is_contiguous",
@@ -44,7 +46,7 @@ METADATA = {
     "is_neg",
 }
 KERNELS = {"mul", "sum", "cat"}
-IN_PLACE = {"zero_", "fill_", "add_"}
+IN_PLACE = {"zero_", "fill_", "add_", "index_copy_", "index_select"}
 LOCK = threading.RLock()
 
 
@@ -69,7 +71,11 @@ class DeviceTensor(torch.Tensor):
         name, kwargs, gpu = function.__name__, kwargs or {}, cls.gpu
         tensors = [each for each in tree_leaves(args) if isinstance(each, torch.Tensor)]
         device = next(each.device for each in tensors if each.is_cuda)
-        run = partial(function, *tree_map_only(cls, lambda each: each.memory, args), **kwargs)
+        run = partial(
+            function,
+            *tree_map_only(cls, lambda each: each.memory, args),
+            **tree_map_only(cls, lambda each: each.memory, kwargs),
+        )
         stream = gpu.current_stream(device)
         if name in VIEWS | METADATA | {"__repr__"}:
             return tree_map_only(torch.Tensor, lambda each: make_device_tensor(each, device), run())
@@ -112,6 +118,9 @@ class Stream:
                 self.work.popleft()()
                 self.done += 1
 
+    def wait_event(self, event):
+        self.add(partial(event.stream.run_until, event.position))
+
     def synchronize(self):
         self.run_until(self.added)
 
@@ -147,12 +156,17 @@ class FakeGpu:
             "current_stream": self.current_stream,
             "is_available": lambda: True,
             "device_count": lambda: 2,
+            "cudart": lambda: SimpleNamespace(cudaHostRegister=self._register_host_memory),
         }.items():
             monkeypatch.setattr(torch.cuda, name, value)
         monkeypatch.setattr(torch, "empty", partial(self.empty, torch.empty))
         monkeypatch.setattr(
             torch, "zeros", lambda *args, **options: torch.empty(*args, **options).zero_()
         )
+
+    def _register_host_memory(self, address, size, flags):
+        self._pinned[address] = size
+        return 0
 
     def resolve_device(self, device):
         index = device if device is None or isinstance(device, int) else torch.device(device).index

@@ -1,0 +1,124 @@
+"""Copies between a paged KV cache and a window, on the CPU and on the CUDA test double."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+pytest.importorskip("torch", reason="needs torch: make torch")
+
+import torch
+
+from pinfold.engines.paged import BlockCopier, Piece, Window, find_copy_error
+from tests.support.cuda_double import make_gpu
+
+BLOCKS, PER_CHUNK = 12, 4
+
+
+@pytest.fixture
+def gpu(monkeypatch):
+    return make_gpu(monkeypatch)
+
+
+def make_layers(device, widths=(64, 128)):
+    return [torch.zeros(BLOCKS, width, dtype=torch.int8, device=device) for width in widths]
+
+
+def take_row(copier):
+    [row] = Window(1, copier.row_bytes, pinned=copier.is_cuda).take(1, lambda: False)
+    return row
+
+
+def in_thread(function, *args):
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(function, *args).result()
+
+
+@pytest.mark.parametrize("widths", [(64, 128), (5, 8)], ids=["aligned", "unaligned"])
+def test_part_of_a_chunk_loads_into_other_blocks(widths):
+    layers = make_layers("cpu", widths)
+    for layer in layers:
+        layer.random_(100)
+    expected = [layer.clone() for layer in layers]
+    copier = BlockCopier([[], layers], PER_CHUNK)
+    row = take_row(copier)
+    copier.download(Piece(1, 0, [7, 2, 9, 4]), row, None)
+    copier.upload(Piece(1, 1, [11, 1]), row, None)
+    for layer, before in zip(layers, expected, strict=True):
+        before[[11, 1]] = before[[2, 9]]
+        assert torch.equal(layer, before)
+
+
+def test_group_without_layers_stores_no_stale_bytes():
+    copier = BlockCopier([[], make_layers("cpu")], PER_CHUNK)
+    row = take_row(copier).fill_(7)
+    copier.download(Piece(0, 0, [1, 2, 3, 4]), row, None)
+    assert not row[: copier.chunk_bytes[0]].any()
+
+
+def test_download_waits_for_the_engines_stream(gpu):
+    engine_stream = torch.cuda.Stream("cuda:1")
+    with torch.cuda.stream(engine_stream):
+        layers = make_layers("cuda:1")
+        copier = BlockCopier([layers], PER_CHUNK)
+        gpu.delay()
+        for layer in layers:
+            layer.fill_(3)
+        after = copier.record_event()
+    row = take_row(copier)
+    in_thread(copier.download, Piece(0, 0, [1, 2, 3, 4]), row, after)
+    assert (row[: copier.chunk_bytes[0]] == 3).all()
+
+
+def test_upload_follows_the_engines_earlier_writes(gpu):
+    layers = make_layers("cuda:0")
+    copier = BlockCopier([layers], PER_CHUNK)
+    gpu.delay()
+    for layer in layers:
+        layer.fill_(3)  # the previous owner of the blocks
+    row = take_row(copier).fill_(5)
+    in_thread(copier.upload, Piece(0, 0, [1, 2, 3, 4]), row, copier.record_event())
+    row.fill_(9)  # the row is free again
+    for layer in layers:
+        assert layer.cpu()[:6, 0].tolist() == [3, 5, 5, 5, 5, 3]
+
+
+def test_chunk_crosses_the_bus_once_from_pinned_memory(gpu):
+    copier = BlockCopier([make_layers("cuda:0")], PER_CHUNK)
+    copier.download(Piece(0, 0, [1, 2, 3, 4]), take_row(copier), copier.record_event())
+    index_bytes = 8 * PER_CHUNK
+    assert (gpu.bus_bytes, gpu.pageable_bytes) == (copier.chunk_bytes[0] + index_bytes, index_bytes)
+
+
+def test_window_hands_out_each_row_once():
+    window = Window(3, 4_096, pinned=False)
+    first, second = window.take(2, lambda: False), window.take(2, lambda: False)
+    assert (len(first), len({row.data_ptr() for row in first + second})) == (2, 3)
+    assert window.take(1, iter([False, True]).__next__) == []
+    window.release(second)
+    assert window.take(2, lambda: False)[0].data_ptr() == second[0].data_ptr()
+
+
+@pytest.mark.parametrize(
+    ("select_views", "wrong"),
+    [
+        (lambda a, b: [a, b], ""),
+        (lambda a, b: [a], "b"),
+        (lambda a, b: [a[:, :32], b], "a"),
+        (lambda a, b: [a, b.view(-1, 64)], "b"),
+    ],
+    ids=["correct", "missing layer", "half a page", "wrong stride"],
+)
+def test_self_test_names_the_layer_that_is_copied_wrongly(select_views, wrong):
+    layers = {"a": torch.rand(BLOCKS, 2, 8), "b": torch.rand(BLOCKS, 2, 16)}
+    before = {name: layer.clone() for name, layer in layers.items()}
+    views = select_views(*(layer.view(BLOCKS, -1).view(torch.int8) for layer in layers.values()))
+    copier = BlockCopier([views], PER_CHUNK)
+    row = take_row(copier)
+    found = find_copy_error(
+        layers,
+        PER_CHUNK,
+        lambda blocks: copier.download(Piece(0, 0, blocks), row, None),
+        lambda blocks: copier.upload(Piece(0, 0, blocks), row, None),
+    )
+    assert found == wrong
+    assert all(torch.equal(layers[name], before[name]) for name in layers)
