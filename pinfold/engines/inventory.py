@@ -23,6 +23,8 @@ Listener = Callable[[list[Any], list[int]], None]
 class Entry(NamedTuple):
     group: GroupId
     size_bytes: int
+    other_shards: tuple[GroupId, ...] = ()
+    """Further groups without which the chunk cannot be loaded."""
 
 
 class Inventory:
@@ -53,7 +55,9 @@ class Inventory:
                 if name not in self._entries
             }
             for name, entry in entries.items():
-                self._entries[name] = Entry(entry.group, self._entries.pop(name, entry).size_bytes)
+                self._entries[name] = entry._replace(
+                    size_bytes=self._entries.pop(name, entry).size_bytes
+                )
             if new:
                 self._stored(list(new), list(new.values()))
             self.remove(
@@ -86,15 +90,15 @@ class Inventory:
             self._unpolled = self._unpolled or list(reversed(self._entries))
             batch = self.select(self._unpolled[-POLL_CHUNKS:])
             del self._unpolled[-POLL_CHUNKS:]
-        present = self._chunks.peek([entry.group for entry in batch.values()])
+        shards = [
+            (name, group)
+            for name, entry in batch.items()
+            for group in (entry.group, *entry.other_shards)
+        ]
+        present = self._chunks.peek([group for _, group in shards])
         if present is not None:
-            self.remove(
-                {
-                    name: entry
-                    for (name, entry), found in zip(batch.items(), present, strict=True)
-                    if not found
-                }
-            )
+            results = zip(shards, present, strict=True)
+            self.remove({name: batch[name] for (name, _), found in results if not found})
 
     def _poll_until_closed(self) -> None:
         while not self._closed.wait(POLL_S):

@@ -3,14 +3,22 @@
 `forked.py` imports this module once and forks a process for each engine.
 """
 
+import ctypes
+import multiprocessing
 import os
+import socket
 import time
 import traceback
+from itertools import count
 
 import vllm.v1.worker.cpu_worker  # noqa: F401  imported before the fork, to save time
-from vllm import LLM, SamplingParams
+from vllm import LLM, EngineArgs, SamplingParams
 from vllm.lora.request import LoRARequest
+from vllm.sampling_params import RequestOutputKind
+from vllm.v1.executor import multiproc_executor
 
+FORK = multiprocessing.get_context("fork")
+multiproc_executor.get_mp_context = lambda: FORK  # saves importing vLLM in each worker
 SMALL = {
     "skip_tokenizer_init": True,
     "dtype": "float32",
@@ -24,45 +32,118 @@ SMALL = {
 }
 
 
+def run_second_host(model, options):
+    """Run the other half of an engine, like `vllm serve --headless`, with its own /dev/shm."""
+    libc = ctypes.CDLL(None)
+    new_mount_namespace, recursively_private = 0x20000, 0x44000
+    if not libc.unshare(new_mount_namespace):  # needs root; otherwise /dev/shm stays shared
+        assert not libc.mount(b"none", b"/", None, recursively_private, None)
+        assert not libc.mount(b"none", b"/dev/shm", b"tmpfs", 0, None)
+    config = EngineArgs(model, **options, node_rank=1).create_engine_config(headless=True)
+    executor = multiproc_executor.MultiprocExecutor(config, monitor_workers=False)
+    executor.start_worker_monitor(inline=True)
+
+
+def make_sampling(tokens, params=None, top=0):
+    return SamplingParams(
+        temperature=0,
+        max_tokens=tokens,
+        ignore_eos=True,
+        logprobs=top,
+        detokenize=False,
+        extra_args=params and {"kv_transfer_params": params},
+        output_kind=RequestOutputKind.FINAL_ONLY,
+    )
+
+
+def describe_output(output):
+    [answer] = output.outputs
+    top = [{token: each.logprob for token, each in place.items()} for place in answer.logprobs]
+    return {
+        "cached": output.num_cached_tokens,
+        "tokens": list(answer.token_ids),
+        "params": output.kv_transfer_params,
+        "logprobs": [place[token] for token, place in zip(answer.token_ids, top, strict=True)],
+        "top": top,
+    }
+
+
 class Engine:
     """A vLLM engine whose public methods `forked.Remote` calls by name, through a pipe."""
 
     def start(self, model, **options):
-        self.llm = LLM(str(model), **SMALL | options)
+        options = SMALL | options
+        if options.get("nnodes") == 2:
+            with socket.create_server(("127.0.0.1", 0)) as free:
+                options |= {"master_addr": "127.0.0.1", "master_port": free.getsockname()[1]}
+            FORK.Process(target=run_second_host, args=(str(model), options)).start()
+        self.llm = LLM(str(model), **options)
         self.core = self.llm.llm_engine.engine_core.engine_core
+        if options.get("pipeline_parallel_size", 1) > 1:
+            # In eager mode on a CPU, nothing else allocates the buffers between the stages.
+            self.llm.collective_rpc("execute_dummy_batch")
+        self._request_ids, self._requests = count(), []
 
-    def warm_up(self):
-        """Allocate the buffers between pipeline stages, which vLLM omits in eager mode on a CPU."""
-        self.llm.collective_rpc("execute_dummy_batch")
-
-    def ask(self, prompt, lora=None, salt=None, params=None, tokens=8, settle=True):
+    def ask(self, prompt, lora=None, salt=None, params=None, tokens=8, settle=True, top=0):
         """Generate greedily from `prompt`. Return the cached token count and the output."""
-        extra = params and {"kv_transfer_params": params}
-        sampling = SamplingParams(
-            temperature=0,
-            max_tokens=tokens,
-            ignore_eos=True,
-            logprobs=0,
-            detokenize=False,
-            extra_args=extra,
-        )
         request = {"prompt_token_ids": prompt} | ({"cache_salt": salt} if salt else {})
         [output] = self.llm.generate(
             [request],
-            sampling,
+            make_sampling(tokens, params, top),
             use_tqdm=False,
             lora_request=lora and LoRARequest("adapter", 1, str(lora)),
         )
         if settle:
             self.settle()
+        return describe_output(output)
+
+    def submit(self, prompts, tokens):
+        """Add requests without running them, and return their IDs."""
+        names = [f"submitted-{next(self._request_ids)}" for _ in prompts]
+        for name, prompt in zip(names, prompts, strict=True):
+            request = {"prompt_token_ids": prompt}
+            self.llm.llm_engine.add_request(name, request, make_sampling(tokens))
+        self._requests += self.core.scheduler.requests.values()
+        return names
+
+    def step(self, steps):
+        """Run some steps, or with None until all requests have ended. Return the ended ones."""
+        answers = {}
+        for _ in count() if steps is None else range(steps):
+            if not self.llm.llm_engine.has_unfinished_requests():
+                break
+            outputs = self.llm.llm_engine.step()
+            answers |= {output.request_id: describe_output(output) for output in outputs}
+            if not self.core.scheduler.running:
+                time.sleep(0.002)
+        return answers
+
+    def ask_together(self, prompts, tokens=1):
+        names = self.submit(prompts, tokens)
+        answers = self.step(None)
+        return [answers[name] for name in names]
+
+    def abort(self, request):
+        self.llm.llm_engine.abort_request([request])
+
+    def count_preemptions(self):
+        """Count those of the requests passed to `submit`."""
+        return sum(request.num_preemptions for request in set(self._requests))
+
+    def chunk_tokens(self):
+        return self.core.scheduler.connector.scheduler.config.kv_group_configs[0].tokens_per_chunk
+
+    def read_metrics(self):
+        """Return pinfold's counters by name and label. Needs `disable_log_stats=False`."""
         return {
-            "cached": output.num_cached_tokens,
-            "tokens": list(output.outputs[0].token_ids),
-            "params": output.kv_transfer_params,
-            "logprobs": [
-                next(iter(position.values())).logprob for position in output.outputs[0].logprobs
-            ],
+            (metric.name.removeprefix("vllm:pinfold_"), metric.labels["outcome"]): metric.value
+            for metric in self.llm.get_metrics()
+            if metric.name.startswith("vllm:pinfold_") and "outcome" in metric.labels
         }
+
+    def run(self, function, *args):
+        """Call a module-level function in the engine's process, for example to inject a fault."""
+        return function(self, *args)
 
     def check(self, prompt, **options):
         """Return the number of cached tokens, after comparing the output with an uncached run."""

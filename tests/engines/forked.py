@@ -64,7 +64,10 @@ def start_engine(model, endpoint, extra=None, environment=None, **options):
         process = context.Process(
             target=_run_engine_process, args=(child_end, output.name, environment or {})
         )
-        with child_end, patch.dict(os.environ, VLLM_ENABLE_V1_MULTIPROCESSING="0"):
+        with (
+            child_end,
+            patch.dict(os.environ, VLLM_ENABLE_V1_MULTIPROCESSING="0", TORCHDYNAMO_DISABLE="1"),
+        ):
             del os.environ["VLLM_CPU_KVCACHE_SPACE"]  # it would override kv_cache_memory_bytes
             process.start()
         remote = Remote(process, parent_end, output)

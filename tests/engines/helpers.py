@@ -51,6 +51,21 @@ FAMILIES = {
         "num_experts_per_tok": 2,
         "initializer_range": 0.05,
     },
+    "Qwen3Next": {
+        "num_hidden_layers": 4,
+        "layer_types": ["linear_attention", "full_attention"] * 2,
+        "head_dim": 64,
+        "linear_key_head_dim": 64,
+        "linear_value_head_dim": 64,
+        "linear_num_key_heads": 2,
+        "linear_num_value_heads": 4,
+        "mlp_only_layers": [0, 2],
+        "num_experts": 2,  # all are active, so rounding cannot change the routing
+        "num_experts_per_tok": 2,
+        "moe_intermediate_size": 64,
+        "shared_expert_intermediate_size": 64,
+        "initializer_range": 0.1,
+    },
 }
 
 
@@ -126,9 +141,24 @@ def transfer_config(endpoint: str, **extra: Any) -> dict[str, Any]:
     return transfer
 
 
+def make_tier_config(**tier):
+    """Return a transfer configuration that has `tier` in `secondary_tiers`."""
+    extra = {
+        "spec_name": "CpuTiering",
+        "spec_module_path": "pinfold.engines.vllm.cpu",
+        "cpu_bytes_to_use": 64 << 20,
+    }
+    extra["secondary_tiers"] = [tier]
+    return {
+        "kv_connector": "OffloadingConnector",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": extra,
+    }
+
+
 @contextmanager
-def run_vllm_servers(model, endpoint, *flags):
-    """Start two servers with the documented command, and yield the URL and process of each."""
+def run_vllm_servers(model, endpoint, *flags, count=2):
+    """Start servers with the documented command, and yield the URL and process of each."""
     program, *args = [
         str(model) if arg == "MODEL" else arg for arg in documented_command("vllm.md", endpoint)
     ]
@@ -159,7 +189,7 @@ def run_vllm_servers(model, endpoint, *flags):
 
     with ExitStack() as stack:
         servers = []
-        for port in (find_free_port(), find_free_port()):
+        for port in [find_free_port() for _ in range(count)]:
             process = stack.enter_context(
                 subprocess.Popen([*command, f"--port={port}"], process_group=0)
             )

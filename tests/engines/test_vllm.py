@@ -17,7 +17,7 @@ from pinfold import CallFailed, Connection, Key, Layout, connect
 from pinfold.backends.tiers.runfiles import parse_link_name
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import make_prompt, start_engine
-from tests.engines.helpers import SLOW, require_engine, run_upstream_tests
+from tests.engines.helpers import SLOW, make_tier_config, require_engine, run_upstream_tests
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("vllm")
@@ -59,21 +59,6 @@ def expected(model):
 def ask_new_engine(model, endpoint, **options):
     with start_engine(model, endpoint, **options) as llm:
         return llm.ask(PROMPT)
-
-
-def make_tier_config(**tier):
-    """Return a transfer configuration that has `tier` in `secondary_tiers`."""
-    extra = {
-        "spec_name": "CpuTiering",
-        "spec_module_path": "pinfold.engines.vllm.cpu",
-        "cpu_bytes_to_use": 64 << 20,
-    }
-    extra["secondary_tiers"] = [tier]
-    return {
-        "kv_connector": "OffloadingConnector",
-        "kv_role": "kv_both",
-        "kv_connector_extra_config": extra,
-    }
 
 
 def corrupt_files(folder: Path, pattern: str) -> int:

@@ -1,4 +1,4 @@
-"""`PinfoldConnector` never stores incomplete chunks.
+"""Chunk sizes, and the configurations that use vLLM's staging pool.
 
 `test_newest.py` repeats the fast tests on the newest vLLM.
 """
@@ -8,20 +8,18 @@ from types import SimpleNamespace
 import pytest
 
 from tests.engines.forked import make_prompt, start_engine
-from tests.engines.helpers import SLOW, make_model, require_engine
+from tests.engines.helpers import SLOW, make_model, make_tier_config, require_engine
 
 pytestmark = require_engine("vllm")
-PIPELINE = {
-    "pipeline_parallel_size": 2,
-    "distributed_executor_backend": "mp",
-    "environment": {"TORCHDYNAMO_DISABLE": "1"},
-}
+PIPELINE = {"pipeline_parallel_size": 2, "distributed_executor_backend": "mp"}
+POOL = {"eviction_policy": "lru"}
+"""An option that selects the staging pool."""
 
 
 @pytest.mark.parametrize(
     ("workers", "message"),
     [
-        ([("a", 0, 64), ("b", 0, 64)], "run on 2 hosts, .*: a, b; run each engine on one host"),
+        ([("a", 0, 64), ("b", 0, 64)], "run on 2 hosts, .*: a, b; remove the options"),
         ([("a", 0, 64), ("a", 0, 64), ("a", 1, 64), ("b", 1, 64)], "run on 2 hosts"),
         (
             [("a", 0, 64), ("a", 0, 64), ("a", 1, 32), ("a", 1, 32)],
@@ -67,77 +65,76 @@ def make_kv_group(kind):
     return interface.KVCacheGroupSpec(["layer"], spec)
 
 
-def chunk_options(kinds, options, blocks_per_chunk):
-    """Return the chunk size options that the connector passes to vLLM.
-
-    `blocks_per_chunk` is the value that vLLM derives from the user's `options`.
-    """
-    from pinfold.engines.vllm.connector import _set_chunk_and_pool_sizes
+def complete_chunk_options(kinds, options, uses_pool):
+    """Return the chunk size options that the connector passes to vLLM."""
+    from pinfold.engines.vllm.config import set_chunk_size
 
     extra = dict(options)
-    config = SimpleNamespace(
-        kv_transfer_config=SimpleNamespace(kv_connector_extra_config=extra),
-        model_config=SimpleNamespace(max_model_len=1_024),
-    )
-    offloading = SimpleNamespace(
-        groups=[
-            SimpleNamespace(group_id=number, tokens_per_block=32) for number in range(len(kinds))
-        ],
-        cache=SimpleNamespace(blocks_per_chunk=blocks_per_chunk),
-        parallel=SimpleNamespace(world_size=1),
-        worker_kv_bytes_per_block=1 << 16,
-    )
-    _set_chunk_and_pool_sizes(
-        config, offloading, SimpleNamespace(kv_cache_groups=[make_kv_group(kind) for kind in kinds])
-    )
-    del extra["cpu_bytes_to_use"]
+    set_chunk_size(extra, [make_kv_group(kind) for kind in kinds], 32, uses_pool=uses_pool)
     return extra
 
 
-@pytest.mark.parametrize(
-    ("options", "blocks"),
-    [({}, 1), ({"blocks_per_chunk": 4}, 4), ({"block_size": 128}, 4)],
-    ids=str,
-)
-def test_only_full_attention_has_chunks_of_several_blocks(options, blocks):
-    assert chunk_options(["FullAttention"], options, blocks) == (options or {"blocks_per_chunk": 8})
+@pytest.mark.parametrize("uses_pool", [False, True])
+@pytest.mark.parametrize("options", [{}, {"blocks_per_chunk": 4}, {"block_size": 128}], ids=str)
+def test_chunks_have_one_block_if_they_could_be_stored_partly_filled(options, uses_pool):
+    several_blocks = options or {"blocks_per_chunk": 8}
+    assert complete_chunk_options(["FullAttention"], options, uses_pool) == several_blocks
     for kind in ("SlidingWindow", "ChunkedLocalAttention", "RSWA", "Mamba"):
+        expected = {"blocks_per_chunk": 1} if uses_pool or kind == "Mamba" else several_blocks
         for kinds in ([kind], ["FullAttention", kind]):
-            assert chunk_options(kinds, options, blocks) == {"blocks_per_chunk": 1}, kinds
+            assert complete_chunk_options(kinds, options, uses_pool) == expected, kinds
 
 
 @SLOW
 @pytest.mark.parametrize(("family", "layers", "cached"), [("Llama", 2, 512), ("Gemma2", 4, 576)])
-def test_engines_with_equal_pipeline_stages_share_kv(shared, tmp_path, family, layers, cached):
+def test_pool_serves_equal_pipeline_stages(shared, tmp_path, family, layers, cached):
     model = make_model(tmp_path / "model", family=family, num_hidden_layers=layers)
+    extra = POOL | {"tenant": shared["tenant"]}
     for expected in (0, cached):
-        with start_engine(
-            model, shared["endpoint"], {"tenant": shared["tenant"]}, **PIPELINE
-        ) as llm:
-            llm.warm_up()
+        with start_engine(model, shared["endpoint"], extra, **PIPELINE) as llm:
             assert llm.check(make_prompt(5)) == expected
 
 
 @SLOW
-def test_engine_with_unequal_pipeline_stages_does_not_start(shared, tmp_path):
+def test_pool_refuses_unequal_pipeline_stages(shared, tmp_path):
     model = make_model(tmp_path / "model", num_hidden_layers=3)
     refusal = pytest.raises(
         AssertionError, match="pinfold: the pipeline stages have unequal KV bytes per block"
     )
-    with refusal, start_engine(model, shared["endpoint"], **PIPELINE):
+    with refusal, start_engine(model, shared["endpoint"], POOL, **PIPELINE):
         pass
 
 
 @SLOW
-@pytest.mark.parametrize("options", [{}, {"blocks_per_chunk": 8}, {"block_size": 256}], ids=str)
-def test_sliding_window_from_device_hit_is_stored_fully(shared, tmp_path, options):
+def test_secondary_tier_serves_tensor_parallel_workers_on_one_host(cluster, model):
+    config = make_tier_config(
+        type="PinfoldTier", module_path="pinfold.engines.vllm", endpoint=cluster.endpoint
+    )
+    config["kv_connector_extra_config"]["blocks_per_chunk"] = 8
+    layout = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
+    for expected in (0, 512):
+        with start_engine(model, "", kv_transfer_config=config, **layout) as llm:
+            assert llm.check(make_prompt(5)) == expected
+
+
+@SLOW
+@pytest.mark.parametrize(
+    ("options", "cached"),
+    [
+        ({}, 0),
+        (POOL, 288),
+        (POOL | {"blocks_per_chunk": 8}, 288),
+        (POOL | {"block_size": 256}, 288),
+    ],
+    ids=str,
+)
+def test_partly_filled_window_chunk_is_not_stored(shared, tmp_path, options, cached):
+    """A hit on the device lacks the blocks before the sliding window."""
     model, prompt = make_model(tmp_path / "model", family="Gemma2"), make_prompt(1, 300)
     extra = {"tenant": shared["tenant"]} | options
     with start_engine(model, shared["endpoint"], extra) as first:
         first.ask(prompt, params={"max_offload_tokens": 0})
-        assert first.ask(prompt)["cached"] == 288, (
-            "the device's hit lacks the blocks before the window"
-        )
-        assert ("using chunks of 1 block instead of 8" in first.log()) == bool(options)
+        assert first.ask(prompt)["cached"] == 288
+        assert ("using chunks of 1 block" in first.log()) == (len(options) > 1)
     with start_engine(model, shared["endpoint"], extra) as second:
-        assert second.check(prompt) == 288
+        assert second.check(prompt) == cached

@@ -218,8 +218,8 @@ def test_evicted_chunk_is_announced_and_stored_again(engine, shared):
         "all chunks are found",
     )
     with connect(shared["endpoint"]) as cache:
-        cache.evict_cache(first.tier._make_key(KEYS[3]))
-        cache.await_gone(first.tier._make_key(KEYS[3]))
+        cache.evict_cache(first.tier._make_template("").make_key(KEYS[3]))
+        cache.await_gone(first.tier._make_template("").make_key(KEYS[3]))
     assert second.load(request) == content[:3]
     assert wait_until(first.events, "the removal is announced") == [(True, KEYS[3:])]
     first.store()

@@ -51,8 +51,8 @@ class Judged(PinfoldTier):
         self.file_mapper = Names(root_dir)
         self._standalone = False  # upstream tests call drain_jobs() to wait, not to reset
 
-    def _store_and_announce(self, keys: list[Any], chunks: list[Any]) -> list[bool]:
-        stored = super()._store_and_announce(keys, chunks)
+    def _store_and_announce(self, keys: list[Any], chunks: list[Any], template: Any) -> list[bool]:
+        stored = super()._store_and_announce(keys, chunks, template)
         for key, is_there in zip(keys, stored, strict=True):
             if is_there:
                 Path(self.file_mapper.get_file_name(key)).touch()

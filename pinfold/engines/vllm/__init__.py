@@ -5,8 +5,9 @@
     "kv_connector_extra_config": {"endpoint": "tcp://HOST:7400"}}'
 """
 
+from pinfold.engines.vllm.catalog import METRIC, TIMES
 from pinfold.engines.vllm.connector import PinfoldConnector
-from pinfold.engines.vllm.tier import ANSWERS, METRIC, TIMES, Finder, Job, PinfoldTier, identity
+from pinfold.engines.vllm.tier import ANSWERS, Finder, Job, PinfoldTier, identity
 
 __all__ = [
     "ANSWERS",

@@ -1,48 +1,27 @@
-"""`PinfoldConnector`: vLLM's offloading connector with a pinfold tier.
+"""`PinfoldConnector`: vLLM's offloading connector, backed by a pinfold cluster.
 
-It adds a complete model identity and prefill/decode hand-off.
+Normally each worker transfers its own KV (`manager.py`, `worker.py`). Options that need vLLM's
+staging pool make the scheduler transfer it instead, as a secondary tier (`tier.py`).
 """
 
 from __future__ import annotations
 
-from copy import copy
-from difflib import get_close_matches
 from functools import partial
 from typing import Any, Final
 
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
-from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
-from vllm.platforms import current_platform
+from vllm.v1.kv_cache_interface import group_kernel_blocks
 from vllm.v1.kv_offload.base import make_offload_key
 
-from pinfold.engines.vllm.guards import check_workers, gather_workers, may_skip_blocks
+from pinfold.engines.vllm.admission import Admission
+from pinfold.engines.vllm.catalog import Catalog
+from pinfold.engines.vllm.config import complete_config, select_spec
+from pinfold.engines.vllm.guards import find_callers_arguments
+from pinfold.engines.vllm.manager import WorkerManager
 from pinfold.engines.vllm.model import Adapters, log
-from pinfold.engines.vllm.tier import PinfoldTier
+from pinfold.engines.vllm.worker import TransferWorker
 
-OPTIONS: Final = (
-    "endpoint",
-    "cell",
-    "tenant",
-    "tier",
-    "keep",
-    "timeout",
-    "threads",
-    "enable_kv_events",
-    "locality",
-    "model",
-    "revision",
-    "revision_file",
-    "handoff_wait",
-)
-"""The entries of `kv_connector_extra_config` that go to the tier. All others are vLLM's."""
-CHUNK_TOKENS: Final = 256
-POOL_PROMPTS: Final = 4
-"""The default size of the staging pool, in prompts of maximum length. The size in bytes is clamped
-to `POOL_BYTES_MIN` and `POOL_BYTES_MAX`.
-"""
-POOL_BYTES_MIN: Final = 64 * 2**20
-POOL_BYTES_MAX: Final = 8 * 2**30
 TICKET: Final = "pinfold_handoff"
 """The `kv_transfer_params` entry with the identity under which a prefill engine stores a prompt."""
 
@@ -51,35 +30,126 @@ class PinfoldConnector(OffloadingConnector):
     """Shares KV through a pinfold cluster. `kv_connector_extra_config` needs only `endpoint`."""
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
-        config = _add_pinfold_tier(vllm_config)
-        offloading = build_offloading_config(config, kv_cache_config)
-        if role == KVConnectorRole.WORKER:
-            check_workers(gather_workers(offloading.worker_kv_bytes_per_block))
-        _set_chunk_and_pool_sizes(config, offloading, kv_cache_config)
+        config = select_spec(vllm_config)
+        complete_config(config, kv_cache_config, is_worker=role == KVConnectorRole.WORKER)
         super().__init__(config, role, kv_cache_config)
         self._adapters = Adapters(config)
+        self._loading_tokens: dict[str, int] = {}
+        self._admission: Admission | None = None
+        self._manager: WorkerManager | None = None
+        if role != KVConnectorRole.SCHEDULER:
+            return
+        manager = self.scheduler.manager
+        if isinstance(manager, WorkerManager):
+            self._manager, manager.scheduler = manager, self.scheduler
+            # By default, vLLM fails a request whose load has failed.
+            for original in find_callers_arguments("vllm_config"):
+                original.kv_transfer_config.kv_load_failure_policy = "recompute"
+        else:
+            groups = self.scheduler.config.kv_group_configs
+            self._admission = Admission(manager.primary_tier._num_chunks, groups)
 
     @classmethod
     def build_prom_metrics(cls, vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
-        return super().build_prom_metrics(_add_pinfold_tier(vllm_config), *args, **kwargs)
+        return super().build_prom_metrics(select_spec(vllm_config), *args, **kwargs)
 
     @property
-    def _tier(self) -> PinfoldTier:
-        tier: PinfoldTier = self.scheduler.manager.secondary_tiers[-1]
-        return tier
+    def _catalog(self) -> Catalog:
+        catalog: Catalog = self._manager or self.scheduler.manager.secondary_tiers[-1]
+        return catalog
+
+    @property
+    def _worker(self) -> TransferWorker | None:
+        worker = self.connector_worker and self.connector_worker.worker
+        return worker if isinstance(worker, TransferWorker) else None
+
+    def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
+        """Start the worker, and test its copies on the model's own tensors."""
+        super().register_kv_caches(kv_caches)
+        if self._worker is not None:
+            blocks = self._kv_cache_config.num_blocks
+            for index, group in enumerate(self.connector_worker.spec.config.groups):
+                layers = {n: group_kernel_blocks(kv_caches[n], blocks) for n in group.layer_names}
+                self._worker.test_copies(index, layers)
+            log.info("pinfold: the self-test passed")
+
+    def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
+        results = super().get_transfer_results(finished_req_ids)
+        if (worker := self._worker) is not None:
+            results.failed_recving = results.failed_recving | worker.failed_requests
+            worker.failed_requests = set()
+        return results
+
+    def get_kv_connector_stats(self) -> Any:
+        if self._worker is None:
+            return super().get_kv_connector_stats()
+        stats = self._worker.take_stats()
+        return None if stats.is_empty() else stats
+
+    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> Any:
+        request_id = request.request_id
+        if self._manager is not None and self._manager.is_waiting(request_id):
+            return None, False
+        if self._admission is not None and not self._admission.try_admit(
+            request, num_computed_tokens, self._catalog.prompt_of(request_id)
+        ):
+            return None, False
+        return super().get_num_new_matched_tokens(request, num_computed_tokens)
+
+    def _max_loadable_tokens(self, request: Any, num_computed_tokens: int) -> int | None:
+        limit: int | None = super()._max_loadable_tokens(request, num_computed_tokens)
+        if self._admission is None:
+            return limit
+        chunk_tokens = self.scheduler.config.kv_group_configs[0].tokens_per_chunk
+        pool_limit: int = self._admission.tokens_max - num_computed_tokens % chunk_tokens
+        return pool_limit if limit is None else min(limit, pool_limit)
+
+    def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
+        """vLLM calls this before a load, and with 0 tokens when the request starts to run."""
+        super().update_state_after_alloc(request, blocks, num_external_tokens)
+        self._count_loaded_tokens(request.request_id, "used")
+        if num_external_tokens:
+            self._loading_tokens[request.request_id] = num_external_tokens
+        else:
+            self._catalog.release_pins(request.request_id)
+
+    def _count_loaded_tokens(self, request_id: str, outcome: str) -> None:
+        if tokens := self._loading_tokens.pop(request_id, 0):
+            self._catalog.token_counts[outcome] += tokens
+
+    def build_connector_meta(self, scheduler_output: Any) -> Any:
+        meta = super().build_connector_meta(scheduler_output)
+        if self._admission is not None:
+            self._admission.end_step(scheduler_output)
+            return meta
+        # vLLM 0.35 would give the workers only addresses.
+        for job in meta.load_jobs.values():
+            job.src_spec.assign_blocks(job.dst_spec, self.scheduler.config.blocks_per_chunk)
+        for job in meta.store_jobs.values():
+            job.dst_spec.assign_blocks(job.src_spec, self.scheduler.config.blocks_per_chunk)
+        return meta
+
+    def update_connector_output(self, connector_output: Any) -> None:
+        super().update_connector_output(connector_output)
+        for request_id in connector_output.failed_recving:
+            self._count_loaded_tokens(request_id, "failed")
+            if self._manager is not None:
+                self._manager.note_failed_load(request_id)
 
     def on_new_request(self, request: Any) -> None:
         super().on_new_request(request)
+        if self._manager is not None and request.block_hashes:
+            self._manager.prompt_of(request.request_id).root = request.block_hashes[0].hex()
         if request.lora_request is not None:
-            self._tier.set_adapter(
+            self._catalog.set_adapter(
                 request.request_id, partial(self._adapters.fingerprint, request.lora_request)
             )
         chains = self._list_prompt_chains(request)
         for chain in chains:
-            self._tier.use(request.request_id, chain)
+            self._catalog.use(request.request_id, chain)
         ticket = (request.kv_transfer_params or {}).get(TICKET)
-        if ticket == "@".join(self._tier.identity.name):
-            self._tier.expect(request.request_id, [key for chain in chains for key in chain])
+        if ticket == "@".join(self._catalog.identity.name):
+            self._catalog.expect(request.request_id, [key for chain in chains for key in chain])
         elif ticket is not None:
             log.warning_once(
                 "pinfold: ignoring a hand-off from an engine with another identity; compare "
@@ -100,16 +170,18 @@ class PinfoldConnector(OffloadingConnector):
         return chains
 
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, Any]:
-        return self._add_handoff_ticket(request, *super().request_finished(request, block_ids))
+        return self._finish_request(request, *super().request_finished(request, block_ids))
 
     def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, Any]:
-        return self._add_handoff_ticket(
+        return self._finish_request(
             request, *super().request_finished_all_groups(request, block_ids)
         )
 
-    def _add_handoff_ticket(self, request: Any, keep_blocks: bool, params: Any) -> tuple[bool, Any]:
+    def _finish_request(self, request: Any, keep_blocks: bool, params: Any) -> tuple[bool, Any]:
+        """Add a hand-off ticket to the result, if the request asked for one."""
+        self._count_loaded_tokens(request.request_id, "aborted")
         if (request.kv_transfer_params or {}).get("do_remote_decode"):
-            params = (params or {}) | {TICKET: "@".join(self._tier.identity.name)}
+            params = (params or {}) | {TICKET: "@".join(self._catalog.identity.name)}
         return keep_blocks, params
 
     def reset_cache(self) -> Any:
@@ -117,75 +189,10 @@ class PinfoldConnector(OffloadingConnector):
         result = super().reset_cache()
         # vLLM kept the old KV of running requests, and will offer it for storing again.
         if self._kv_cache_manager.usage > 0:
-            self._tier.identity.make_private(
+            self._catalog.identity.make_private(
                 "the cache was reset while requests were running; reset it again"
             )
         else:
-            self._tier.identity.reset()
-        self._tier.retract_events()
+            self._catalog.identity.reset()
+        self._catalog.retract_events()
         return result
-
-
-def _add_pinfold_tier(vllm_config: Any) -> Any:
-    """Return a copy of the configuration with pinfold added as a secondary tier of vLLM."""
-    extra = dict(vllm_config.kv_transfer_config.kv_connector_extra_config)
-    options = {name: extra.pop(name) for name in OPTIONS if name in extra}
-    for name in extra:
-        if similar := get_close_matches(name, OPTIONS, 1, 0.8):
-            raise ValueError(
-                f"pinfold: unknown option {name!r} in kv_connector_extra_config; did you mean "
-                f"{similar[0]!r}?"
-            )
-    if not options.get("endpoint"):
-        raise ValueError(
-            'pinfold: kv_connector_extra_config needs an endpoint, such as {"endpoint": '
-            '"tcp://HOST:7400"}'
-        )
-    tier = {
-        "type": "PinfoldTier",
-        "module_path": __package__,
-        "enable_kv_events": True,
-        "vllm_config": vllm_config,
-    } | options
-    extra["secondary_tiers"] = [*extra.get("secondary_tiers", []), tier]
-    defaults: dict[str, Any] = {
-        "spec_name": "TieringOffloadingSpec",
-        "self_describing_kv_events": True,
-    }
-    if current_platform.is_cpu():
-        defaults |= {"spec_name": "CpuTiering", "spec_module_path": f"{__package__}.cpu"}
-    config = copy(vllm_config)
-    config.kv_transfer_config = copy(config.kv_transfer_config)
-    config.kv_transfer_config.kv_connector_extra_config = defaults | extra
-    return config
-
-
-def _set_chunk_and_pool_sizes(config: Any, offloading: Any, kv_cache_config: Any) -> None:
-    """Set the sizes of a chunk and of the staging pool.
-
-    The scheduler and every worker compute the same values.
-    """
-    extra = config.kv_transfer_config.kv_connector_extra_config
-    block_tokens = [group.tokens_per_block for group in offloading.groups]
-    if any(
-        may_skip_blocks(kv_cache_config.kv_cache_groups[group.group_id])
-        for group in offloading.groups
-    ):
-        # vLLM stores a chunk even if some of its blocks are missing. A chunk of one block is either
-        # complete or not stored.
-        if offloading.cache.blocks_per_chunk > 1:
-            log.warning_once(
-                "pinfold: using chunks of 1 block instead of %d, because this model's KV cache "
-                "skips blocks; remove blocks_per_chunk and block_size from "
-                "kv_connector_extra_config",
-                offloading.cache.blocks_per_chunk,
-            )
-        extra.pop("block_size", None)
-        extra["blocks_per_chunk"] = 1
-    elif "block_size" not in extra:
-        extra.setdefault("blocks_per_chunk", max(1, CHUNK_TOKENS // max(block_tokens)))
-    blocks = sum(-(-config.model_config.max_model_len // tokens) for tokens in block_tokens)
-    prompt_bytes = blocks * offloading.worker_kv_bytes_per_block * offloading.parallel.world_size
-    extra.setdefault(
-        "cpu_bytes_to_use", min(POOL_BYTES_MAX, max(POOL_BYTES_MIN, POOL_PROMPTS * prompt_bytes))
-    )

@@ -7,12 +7,14 @@ in every engine that loads it.
 
 from __future__ import annotations
 
+import inspect
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from torch.distributed import all_gather_object
+from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorBase_V1
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 
@@ -56,8 +58,7 @@ def check_workers(workers: Sequence[Worker]) -> None:
     if len(hosts) > 1:
         raise ValueError(
             f"pinfold: this engine's workers run on {len(hosts)} hosts, but must share one "
-            f"/dev/shm: {', '.join(hosts)}; run each engine on one host, or remove "
-            "PinfoldConnector"
+            f"/dev/shm: {', '.join(hosts)}; remove the options that need vLLM's staging pool"
         )
     if len({worker.bytes_per_block for worker in workers}) > 1:
         sizes = ", ".join(
@@ -71,7 +72,7 @@ def check_workers(workers: Sequence[Worker]) -> None:
 
 
 def check_scheduler(spec: Any) -> None:
-    """Raise ValueError if the scheduler had to create the staging pool.
+    """Raise ValueError if the scheduler had to create the staging pool. Otherwise, unlink it.
 
     The workers start first, so a missing pool means that they run on another host.
     """
@@ -82,21 +83,46 @@ def check_scheduler(spec: Any) -> None:
             f"host {socket.gethostname()}; run the scheduler and its workers on one host, with "
             "one /dev/shm"
         )
+    # Everyone has mapped the pool now. Without a name, it does not outlive a killed engine.
+    Path(pool.mmap_path).unlink(missing_ok=True)
 
 
 def check_standalone_tier(spec: Any) -> None:
     """Raise ValueError for configurations that a tier cannot verify without `PinfoldConnector`."""
-    if (workers := spec.config.parallel.world_size) > 1:
+    config = next(find_callers_arguments("vllm_config"), None)
+    parallel = config and config.parallel_config
+    is_one_stage_on_one_host = parallel and (
+        parallel.distributed_executor_backend,
+        parallel.nnodes_within_dp,
+        parallel.pipeline_parallel_size,
+    ) == ("mp", 1, 1)
+    if (workers := spec.config.parallel.world_size) > 1 and not is_one_stage_on_one_host:
         raise ValueError(
             f"pinfold: a secondary tier cannot verify that this engine's {workers} workers share "
             "one host and have equal pipeline stages; use PinfoldConnector"
         )
-    if spec.blocks_per_chunk > 1:
+    caches = next(find_callers_arguments("kv_cache_config"), None)
+    if spec.blocks_per_chunk > 1 and (
+        caches is None or any(map(may_skip_blocks, caches.kv_cache_groups))
+    ):
         raise ValueError(
             f"pinfold: a secondary tier cannot verify that chunks of {spec.blocks_per_chunk} "
             "blocks are completely filled; remove blocks_per_chunk and block_size from "
             "kv_connector_extra_config, or use PinfoldConnector"
         )
+
+
+def find_callers_arguments(name: str) -> Iterator[Any]:
+    """Yield the argument `name` of each vLLM connector that is being constructed, innermost first.
+
+    vLLM gives a tier no configuration, and a child of `MultiConnector` only a copy of it.
+    """
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_name == "__init__" and name in frame.f_locals:
+            if isinstance(frame.f_locals.get("self"), KVConnectorBase_V1):
+                yield frame.f_locals[name]
+        frame = frame.f_back
 
 
 def may_skip_blocks(group: Any) -> bool:

@@ -130,9 +130,11 @@ def name_of(model_config: Any) -> str:
 def _engine_start_ns(config: Any) -> int:
     """Return the time at which vLLM built its configuration, which is its instance ID.
 
-    If the ID is not a number, return 1, so that every file counts as changed since the start.
+    Ray appends `_dp0`, `_dp1` and so on for data-parallel replicas. If the rest is not a number,
+    return 1, so that every file counts as changed since the start.
     """
-    return int(config.instance_id) if config.instance_id.isdigit() else 1
+    digits = config.instance_id.partition("_")[0]
+    return int(digits) if digits.isdigit() else 1
 
 
 def _identify_weights(config: Any, model: Any, load: Any) -> Weights:

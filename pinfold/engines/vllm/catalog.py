@@ -1,0 +1,294 @@
+"""The scheduler's view of the cluster: cache keys, lookups, hand-offs, KV events and metrics."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from typing import Any, Final
+
+from attrs import define, field, frozen
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
+from vllm.v1.kv_offload.base import Locality, Medium, OffloadingCounterMetadata, OffloadingEvent
+
+from pinfold.core.ids import Key, Layout, group_id
+from pinfold.engines.chunks import Chunks, block_count
+from pinfold.engines.identity import Identity, check_names
+from pinfold.engines.inventory import Entry, Inventory
+from pinfold.engines.vllm.model import engine_identity, log, name_of, tier_identity
+from pinfold.settings.units import parse_duration_ms
+
+METRIC: Final = "vllm:pinfold_chunks"
+TIMES: Final = "vllm:pinfold_seconds"
+TOKENS: Final = "vllm:pinfold_tokens"
+METRICS: Final = {
+    METRIC: OffloadingCounterMetadata(
+        "Chunks looked up, stored and loaded through pinfold, by outcome or refusal reason.",
+        ("outcome",),
+    ),
+    TIMES: OffloadingCounterMetadata(
+        "Total time of pinfold lookups, stores and loads, in seconds.", ("work",)
+    ),
+    TOKENS: OffloadingCounterMetadata(
+        "Prompt tokens that the engine began to load, by whether it used them.", ("outcome",)
+    ),
+}
+ANNOUNCED_MAX: Final = 32_768
+"""The maximum number of chunks announced in KV events.
+
+vLLM keeps the token IDs of each until its removal is announced.
+"""
+HANDOFF_POLL_S: Final = 0.005
+
+
+@frozen(kw_only=True)
+class Options:
+    """pinfold's entries of `kv_connector_extra_config` (see `docs/engines/vllm.md`)."""
+
+    endpoint: str | list[str]
+    cell: str = ""
+    tenant: str = "default"
+    tier: str = "dram"
+    keep: str = "1GiB"
+    timeout: str | None = None
+    threads: int = 4
+    enable_kv_events: bool = True
+    locality: str | None = None
+    model: str = ""
+    revision: str = ""
+    revision_file: str = ""
+    handoff_wait: str = "2s"
+
+    def connect(self, path: str) -> Chunks:
+        """Connect to the cluster for the model at `path`."""
+        return Chunks(
+            self.endpoint,
+            tier=self.tier,
+            keep=self.keep,
+            timeout="10s" if self.timeout is None else self.timeout,
+            threads=self.threads,
+            label=self.model or path,
+            log=log,
+            cell=self.cell,
+        )
+
+
+@frozen
+class KeyTemplate:
+    """What the cache keys of one request's chunks have in common."""
+
+    tenant: str
+    identity: tuple[str, str]
+    adapter: str
+    root: str
+    blocks: int
+
+    def make_key(self, chunk: bytes, shard: int = 0) -> Key:
+        prefix = chunk.hex() + self.adapter + (f"/{shard}" if shard else "")
+        return Key(self.tenant, *self.identity, Layout(), prefix, self.blocks, root=self.root)
+
+
+class Handoff:
+    """A bounded, non-blocking wait for chunks that another engine is storing."""
+
+    def __init__(self, poll: Callable[[], Future[list[bool] | None]], wait_s: float) -> None:
+        self._poll, self._reply = poll, poll()
+        self._last_poll_s = time.monotonic()
+        self._deadline = self._last_poll_s + wait_s
+
+    def is_over(self) -> bool:
+        """Return whether all chunks are readable, the cluster is unreachable, or time is up."""
+        now = time.monotonic()
+        if now >= self._deadline:
+            return True
+        if self._reply.done():
+            if all(self._reply.result() or ()):
+                return True
+            if now - self._last_poll_s >= HANDOFF_POLL_S:
+                self._reply, self._last_poll_s = self._poll(), now
+        return False
+
+
+@define
+class Prompt:
+    """What the connector knows about a request beyond its chunks."""
+
+    root: str = ""
+    """The same in all of its keys, so that all workers' chunks go to one cell."""
+    fingerprint: Callable[[], str | None] | None = None
+    """Identifies its LoRA adapter. Called for every transfer, because the files can change."""
+    handoff: Handoff | None = None
+    cached: list[Future[list[bool]]] = field(factory=list)
+    """For each chain passed to `use`, which of its chunks were readable then."""
+
+
+class Catalog:
+    """A base class of the managers that vLLM's scheduler calls. No method blocks on the cluster.
+
+    A chunk is stored as `shards` groups of at most `shard_bytes` each, and needs all of them.
+    """
+
+    medium = Medium.STORAGE
+    identity: Identity
+
+    def _open(
+        self,
+        spec: Any,
+        options: Options,
+        vllm_config: Any,
+        layout: dict[str, Any],
+        shard_bytes: int,
+        shards: int = 1,
+    ) -> None:
+        """Identify the model and connect. Without `vllm_config`, only the model's path is known."""
+        check_names(tenant=options.tenant, handoff_wait=options.handoff_wait)
+        self.locality = None if options.locality is None else Locality(options.locality)
+        self._tenant, self._shard_bytes, self._shards = options.tenant, shard_bytes, shards
+        self._handoff_s = parse_duration_ms(options.handoff_wait) / 1_000
+        path = spec.config.model.name if vllm_config is None else name_of(vllm_config.model_config)
+        identify = (
+            partial(tier_identity, path)
+            if vllm_config is None
+            else partial(engine_identity, vllm_config)
+        )
+        self.identity = identify(
+            layout,
+            model=options.model,
+            revision=options.revision,
+            revision_file=options.revision_file,
+        )
+        self._chunks = options.connect(path)
+        self._prompts: dict[str, Prompt] = {}
+        self.token_counts = Counter[str]()
+        # Lookups must not queue behind transfers.
+        self._poller = ThreadPoolExecutor(options.threads, "pinfold-lookup")
+        self._events = deque[Any]()
+        self._announced: Inventory | None = None
+        if options.enable_kv_events and spec.kv_events_config.enable_kv_cache_events:
+            self._announced = Inventory(
+                self._chunks,
+                ANNOUNCED_MAX,
+                partial(self._queue_kv_event, False),
+                partial(self._queue_kv_event, True),
+            )
+
+    def _close(self) -> None:
+        self._poller.shutdown(cancel_futures=True)
+        if self._announced is not None:
+            self._announced.close()
+        self._chunks.close()
+
+    def prompt_of(self, request: str) -> Prompt:
+        """Return the record of a request. It lasts until the request finishes."""
+        return self._prompts.setdefault(request, Prompt())
+
+    def _end_request(self, request: str) -> None:
+        self._chunks.end(request)
+        self._prompts.pop(request, None)
+
+    def release_pins(self, request: str) -> None:
+        """Release the chunks that a request has looked up, once it has loaded what it needs."""
+        self._chunks.release(request)
+
+    def _make_template(self, request: str) -> KeyTemplate | None:
+        """Return None if the request bypasses pinfold."""
+        prompt = self._prompts.get(request) or Prompt()
+        adapter = "" if prompt.fingerprint is None else prompt.fingerprint()
+        if adapter is None:
+            return None
+        blocks = block_count(self._shard_bytes)
+        return KeyTemplate(self._tenant, self.identity.name, adapter, prompt.root, blocks)
+
+    def _make_keys(self, template: KeyTemplate, chunks: Iterable[bytes]) -> list[Key]:
+        """Return the keys of all shards, chunk by chunk."""
+        shards = range(self._shards)
+        return [template.make_key(chunk, shard) for chunk in chunks for shard in shards]
+
+    def _combine_shards(self, found: Sequence[bool]) -> list[bool]:
+        """Reduce results in the order of `_make_keys` to one per chunk."""
+        return [all(found[i : i + self._shards]) for i in range(0, len(found), self._shards)]
+
+    def set_adapter(self, request: str, fingerprint: Callable[[], str | None]) -> None:
+        """Register a request's LoRA adapter."""
+        self.prompt_of(request).fingerprint = fingerprint
+
+    def use(self, request: str, keys: Sequence[Any]) -> None:
+        """Mark a prompt's whole chain as used, in every shard.
+
+        vLLM never looks up the chunks that it has itself, so they would otherwise be evicted as
+        unused.
+        """
+
+        def use_chains(template: KeyTemplate) -> list[bool]:
+            chains = [[template.make_key(key, n) for key in keys] for n in range(self._shards)]
+            return list(map(all, zip(*map(self._chunks.use, chains), strict=True)))
+
+        if keys and (template := self._make_template(request)):
+            self.prompt_of(request).cached.append(self._poller.submit(use_chains, template))
+
+    def expect(self, request: str, keys: Sequence[Any]) -> None:
+        """Defer a request's lookups until these chunks are stored, for at most `handoff_wait`."""
+        if template := self._make_template(request):
+            groups = list(map(group_id, self._make_keys(template, keys)))
+            self.prompt_of(request).handoff = Handoff(
+                lambda: self._poller.submit(self._chunks.peek, groups), self._handoff_s
+            )
+
+    def is_awaiting_handoff(self, request: str) -> bool:
+        prompt = self._prompts.get(request)
+        return prompt is not None and prompt.handoff is not None and not prompt.handoff.is_over()
+
+    def _find_chunks(
+        self, template: KeyTemplate | None, chunks: Sequence[bytes], request: str, *, chain: bool
+    ) -> list[bool]:
+        """Return which chunks are readable, and pin the first ones. Blocks, so use a thread."""
+        if template is None:
+            return [False] * len(chunks)
+        keys = self._make_keys(template, chunks)
+        found = self._chunks.find(keys, len(keys) * self._shard_bytes, request, chain=chain)
+        return self._combine_shards(found)
+
+    def _announce(self, template: KeyTemplate, chunks: Iterable[bytes]) -> None:
+        """Publish stored chunks in KV events, if those are on."""
+        if self._announced is not None and template.identity == self.identity.name:
+            entries = {}
+            for chunk in chunks:
+                first, *others = map(group_id, self._make_keys(template, [chunk]))
+                entries[chunk] = Entry(first, self._shard_bytes, tuple(others))
+            self._announced.add(entries)
+
+    def _queue_kv_event(self, removed: bool, keys: list[Any], _sizes: list[int]) -> None:
+        self._events.append(
+            OffloadingEvent(keys, self.medium, removed, self.locality, removal_expected=not removed)
+        )
+
+    def retract_events(self) -> None:
+        """Announce the removal of all chunks, which a new identity makes unloadable."""
+        if self._announced is not None:
+            self._announced.clear()
+
+    def take_events(self) -> Iterable[OffloadingEvent]:
+        return [self._events.popleft() for _ in range(len(self._events))]
+
+    @classmethod
+    def build_metric_definitions(cls, extra_config: dict[str, Any]) -> dict[str, Any]:
+        return dict(METRICS)
+
+    def get_stats(self) -> OffloadingConnectorStats | None:
+        stats = take_stats(self._chunks)
+        while self.token_counts:
+            outcome, count = self.token_counts.popitem()
+            stats.increase_counter(TOKENS, count, (outcome,))
+        return stats
+
+
+def take_stats(chunks: Chunks) -> OffloadingConnectorStats:
+    """Return and reset a connection's counts and times, as vLLM's metrics."""
+    stats = OffloadingConnectorStats()
+    for outcome, count in chunks.take_counts().items():
+        stats.increase_counter(METRIC, count, (outcome,))
+    for operation, us in chunks.take_times_us().items():
+        stats.increase_counter(TIMES, us / 1_000_000, (operation,))
+    return stats

@@ -1,0 +1,119 @@
+"""Translates the options of `PinfoldConnector` into a configuration of vLLM's offloading."""
+
+from __future__ import annotations
+
+from copy import copy
+from difflib import get_close_matches
+from typing import Any, Final
+
+from attrs import fields_dict
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
+from vllm.platforms import current_platform
+from vllm.v1.kv_cache_interface import MambaSpec
+
+from pinfold.engines.vllm.catalog import Options
+from pinfold.engines.vllm.guards import check_workers, gather_workers, may_skip_blocks
+from pinfold.engines.vllm.model import log
+
+OPTIONS: Final = tuple(fields_dict(Options))
+"""pinfold's entries of `kv_connector_extra_config`. All others are vLLM's."""
+POOL_OPTIONS: Final = (
+    "secondary_tiers",
+    "spec_name",
+    "canonical_layout",
+    "eviction_policy",
+    "store_threshold",
+    "max_tracker_size",
+    "sync_load_budget_bytes",
+    "access_mode",
+)
+"""vLLM's options that need its staging pool."""
+CHUNK_TOKENS: Final = 256
+POOL_PROMPTS: Final = 4
+"""The default size of the pool or the windows, in prompts of maximum length."""
+POOL_BYTES_MIN: Final = 64 * 2**20
+POOL_BYTES_MAX: Final = 8 * 2**30
+
+
+def select_spec(vllm_config: Any) -> Any:
+    """Return a copy of the configuration that names `WorkerSpec`, or adds a `PinfoldTier`."""
+    extra = dict(vllm_config.kv_transfer_config.kv_connector_extra_config)
+    options = {name: extra.pop(name) for name in OPTIONS if name in extra}
+    for name in extra:
+        if similar := get_close_matches(name, OPTIONS, 1, 0.8):
+            raise ValueError(
+                f"pinfold: unknown option {name!r} in kv_connector_extra_config; did you mean "
+                f"{similar[0]!r}?"
+            )
+    if not options.get("endpoint"):
+        raise ValueError(
+            'pinfold: kv_connector_extra_config needs an endpoint, such as {"endpoint": '
+            '"tcp://HOST:7400"}'
+        )
+    defaults: dict[str, Any] = {"self_describing_kv_events": True}
+    can_copy = current_platform.is_cpu() or current_platform.is_cuda_alike()
+    if can_copy and not any(map(extra.get, POOL_OPTIONS)):
+        extra |= {"spec_name": "WorkerSpec", "spec_module_path": f"{__package__}.spec"}
+        extra["pinfold"] = Options(**options), vllm_config
+    else:
+        tier = {"type": "PinfoldTier", "module_path": __package__, "vllm_config": vllm_config}
+        tier |= {"enable_kv_events": True} | options
+        extra["secondary_tiers"] = [*extra.get("secondary_tiers", []), tier]
+        defaults["spec_name"] = "TieringOffloadingSpec"
+        if current_platform.is_cpu():
+            defaults |= {"spec_name": "CpuTiering", "spec_module_path": f"{__package__}.cpu"}
+    config = copy(vllm_config)
+    config.kv_transfer_config = copy(config.kv_transfer_config)
+    config.kv_transfer_config.kv_connector_extra_config = defaults | extra
+    return config
+
+
+def complete_config(config: Any, kv_cache_config: Any, *, is_worker: bool) -> None:
+    """Add the sizes that depend on the KV cache. Refuse layouts that the pool cannot serve."""
+    extra = config.kv_transfer_config.kv_connector_extra_config
+    offloading = build_offloading_config(config, kv_cache_config)
+    groups = [kv_cache_config.kv_cache_groups[group.group_id] for group in offloading.groups]
+    block_tokens = [group.tokens_per_block for group in offloading.groups]
+    uses_pool = "pinfold" not in extra
+    set_chunk_size(extra, groups, max(block_tokens), uses_pool=uses_pool)
+    blocks = sum(-(-config.model_config.max_model_len // tokens) for tokens in block_tokens)
+    worker_bytes = POOL_PROMPTS * blocks * offloading.worker_kv_bytes_per_block
+    parallel = offloading.parallel
+    if uses_pool:
+        if is_worker:
+            check_workers(gather_workers(offloading.worker_kv_bytes_per_block))
+        pool_bytes = min(POOL_BYTES_MAX, max(POOL_BYTES_MIN, worker_bytes * parallel.world_size))
+        extra.setdefault("cpu_bytes_to_use", pool_bytes)
+    else:
+        # Each pipeline stage has its own count, and the scheduler knows only the first.
+        is_tensor_parallel = parallel.world_size == parallel.tp_size
+        extra["pinfold_replicas"] = kv_cache_config.kv_tp_replicas if is_tensor_parallel else 1
+        extra["pinfold_window_bytes"] = max(POOL_BYTES_MIN, worker_bytes)
+
+
+def set_chunk_size(
+    extra: dict[str, Any], groups: list[Any], block_tokens: int, *, uses_pool: bool
+) -> None:
+    """Set `blocks_per_chunk`. The scheduler and every worker must compute the same value.
+
+    A chunk has one block if vLLM could otherwise store it partly filled: of a recurrent state it
+    stores only the last block, and the pool cannot tell which blocks a window has skipped.
+    """
+    if any(map(may_skip_blocks if uses_pool else _is_recurrent, groups)):
+        if extra.pop("block_size", block_tokens) != block_tokens or (
+            int(extra.get("blocks_per_chunk", 1)) > 1
+        ):
+            log.warning_once(
+                "pinfold: using chunks of 1 block, because this model's KV cache skips blocks; "
+                "remove blocks_per_chunk and block_size from kv_connector_extra_config"
+            )
+        extra["blocks_per_chunk"] = 1
+    elif "block_size" not in extra:
+        extra.setdefault("blocks_per_chunk", max(1, CHUNK_TOKENS // block_tokens))
+
+
+def _is_recurrent(group: Any) -> bool:
+    if hasattr(group, "kv_cache_specs"):  # vLLM 0.35
+        return bool(group.manager_cls.__name__ == "MambaManager")
+    specs = getattr(group.kv_cache_spec, "kv_cache_specs", {"": group.kv_cache_spec})
+    return any(isinstance(spec, MambaSpec) for spec in specs.values())

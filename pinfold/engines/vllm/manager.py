@@ -1,0 +1,226 @@
+"""The scheduler's half of `PinfoldConnector`: it looks chunks up and pins them, and moves no bytes.
+
+Each worker stores its own KV as one shard of a chunk. A chunk is a hit only if every shard is.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterator, Sequence
+from concurrent.futures import Future
+from threading import Event, Thread
+from typing import Any, Final
+
+from attrs import define, field
+from vllm.v1.kv_offload.base import (
+    LookupResult,
+    OffloadingManager,
+    OffloadPolicy,
+    PrepareStoreOutput,
+    RequestOffloadingContext,
+    get_offload_group_idx,
+)
+
+from pinfold.core.ids import group_id
+from pinfold.engines.paged import Piece
+from pinfold.engines.vllm.catalog import Catalog, KeyTemplate, Options
+from pinfold.engines.vllm.model import layout_parts, log
+
+LOOKUP_WAIT_S: Final = 1.5
+"""The longest time that a request waits for a lookup, including its time in the queue."""
+RETRY_S: Final = 5.0
+
+
+@define
+class Transfer:
+    """The chunks of one load or store, as the scheduler sends them to every worker."""
+
+    request: str
+    template: KeyTemplate | None
+    """None if the request bypasses pinfold, which fails the transfer."""
+    chunks: list[bytes]
+    parents: dict[bytes, bytes] = field(factory=dict)
+    """For a store, the predecessor of each chunk that has one."""
+    pieces: list[Piece] = field(factory=list)
+    """The device blocks of each chunk."""
+
+    def assign_blocks(self, blocks: Any, blocks_per_chunk: int) -> None:
+        """Divide the blocks of vLLM's `GPULoadStoreSpec` among the chunks."""
+        ids = blocks.block_ids.tolist()
+        start = 0
+        for group, count in enumerate(blocks.group_sizes):
+            # A load can begin or end in the middle of a chunk.
+            first, end = blocks.block_indices[group] % blocks_per_chunk, start + count
+            while start < end:
+                taken = min(end - start, blocks_per_chunk - first)
+                self.pieces.append(Piece(group, first, ids[start : start + taken]))
+                start, first = start + taken, 0
+
+
+@define
+class Lookups:
+    """The lookups of one request."""
+
+    answers: dict[bytes, LookupResult] = field(factory=dict)
+    wanted: list[bytes] = field(factory=list)
+    """Chunks that vLLM has asked about, and that the next batch will look up."""
+    running: tuple[list[bytes], Future[list[bool]], float] | None = None
+    """The batch in flight: its chunks, its result and its deadline."""
+    has_failed: bool = False
+    """A load failed. Further lookups miss, or vLLM would try again forever."""
+
+
+class WorkerManager(Catalog, OffloadingManager):
+    """Answers vLLM's lookups, and tells the workers which chunks to transfer."""
+
+    def __init__(self, spec: Any, options: Options, vllm_config: Any) -> None:
+        shard_bytes = spec.config.worker_kv_bytes_per_block * spec.blocks_per_chunk
+        layout = layout_parts(spec, shard_bytes) | {"shards": spec.shards}
+        self._open(spec, options, vllm_config, layout, shard_bytes, spec.shards)
+        self._blocks_per_chunk = spec.blocks_per_chunk
+        self._lookups: dict[str, Lookups] = {}
+        self._asking: dict[str, Any] = {}
+        """The contexts of the requests with wanted chunks."""
+        self._storing: dict[bytes, KeyTemplate] = {}
+        self.scheduler: Any = None
+        """vLLM's `OffloadingConnectorScheduler`, which knows each request's blocks."""
+        self._closed = Event()
+        self._reporter = Thread(target=self._report_local_node, name="pinfold-host", daemon=True)
+        self._reporter.start()
+
+    def _report_local_node(self) -> None:
+        while (is_local := self._chunks.has_local_node()) is None:
+            if self._closed.wait(RETRY_S):
+                return
+        if is_local:
+            log.info("pinfold: a node runs on this host, so loads from it use shared memory")
+        else:
+            log.warning(
+                "pinfold: no node runs on this host, so every load crosses the network; run one "
+                "as the same user to cache KV in this host's memory"
+            )
+
+    def on_new_request(self, req_context: Any) -> Any:
+        """Ask vLLM to offer all of a request's chunks: the cluster may have lost old ones."""
+        self._chunks.begin(req_context.req_id)
+        self._lookups[req_context.req_id] = Lookups()
+        return RequestOffloadingContext(policy=OffloadPolicy.REQUEST_LEVEL)
+
+    def on_request_finished(self, req_context: Any) -> None:
+        self._end_request(req_context.req_id)
+        self._lookups.pop(req_context.req_id, None)
+        self._asking.pop(req_context.req_id, None)
+
+    def is_waiting(self, request: str) -> bool:
+        """Return whether a request waits for a hand-off or a lookup. Collect a finished lookup."""
+        lookups = self._lookups[request]
+        if lookups.running is None:
+            return self.is_awaiting_handoff(request)
+        chunks, result, deadline = lookups.running
+        if not result.done() and time.monotonic() < deadline:
+            return True
+        found = result.result() if result.done() else [False] * len(chunks)
+        result.cancel()
+        for chunk, is_hit in zip(chunks, found, strict=True):
+            lookups.answers[chunk] = LookupResult.HIT if is_hit else LookupResult.MISS
+        lookups.running = None
+        return False
+
+    def lookup(self, key: Any, req_context: Any) -> LookupResult:
+        lookups = self._lookups[req_context.req_id]
+        answer = lookups.answers.get(key)
+        if answer is None:
+            answer = LookupResult.MISS
+            is_allowed = req_context.load_tier_filter.allows(self.medium, self.locality)
+            if is_allowed and not lookups.has_failed:
+                answer = LookupResult.RETRY
+                lookups.wanted.append(key)
+                self._asking[req_context.req_id] = req_context
+            lookups.answers[key] = answer
+        return answer
+
+    def on_schedule_end(self, context: Any) -> None:
+        """Start one batched lookup for each request that has asked about new chunks."""
+        for request, req_context in self._asking.items():
+            lookups = self._lookups[request]
+            # In prompt order, because only a prefix may fit into the pin limit.
+            chunks = sorted(lookups.wanted, key=req_context.get_offload_key_position)
+            template = self._make_template(request)
+            result = self._poller.submit(self._find_chunks, template, chunks, request, chain=False)
+            lookups.wanted, lookups.running = [], (chunks, result, time.monotonic() + LOOKUP_WAIT_S)
+        self._asking.clear()
+
+    def release_pins(self, request: str) -> None:
+        """Also forget the answers, so that a preempted request asks again."""
+        super().release_pins(request)
+        if lookups := self._lookups.get(request):
+            self._lookups[request] = Lookups(has_failed=lookups.has_failed)
+            self._asking.pop(request, None)
+
+    def note_failed_load(self, request: str) -> None:
+        if request in self._lookups:
+            self._lookups[request] = Lookups(has_failed=True)
+
+    def prepare_load(self, keys: Collection[Any], req_context: Any) -> Any:
+        return Transfer(req_context.req_id, self._make_template(req_context.req_id), list(keys))
+
+    def complete_load(self, keys: Collection[Any], req_context: Any) -> None:
+        self.release_pins(req_context.req_id)
+
+    def prepare_store(self, keys: Collection[Any], req_context: Any, **newer: Any) -> Any:
+        request = req_context.req_id
+        store = Transfer(request, self._make_template(request), [])
+        if store.template is not None:
+            new = [key for key in keys if key not in self._storing]
+            for chunk, parent in self._select_filled(new, req_context):
+                store.chunks.append(chunk)
+                self._storing[chunk] = store.template
+                if parent is not None:
+                    store.parents[chunk] = parent
+        return PrepareStoreOutput(store.chunks, store, [])
+
+    def _select_filled(
+        self, chunks: Sequence[bytes], req_context: Any
+    ) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield the chunks that have all their blocks, each with its predecessor.
+
+        A sliding window skips blocks, and a recurrent model offers a prompt's unfinished tail.
+        Chunks of a window or a recurrent state do not need their predecessor, so they get none.
+        """
+        states = self.scheduler._req_status[req_context.req_id].group_states
+        configs = self.scheduler.config.kv_group_configs
+        groups = {c.group_idx: (c, state) for c, state in zip(configs, states, strict=True)}
+        for chunk in chunks:
+            config, state = groups[get_offload_group_idx(chunk)]
+            end, rest = divmod(req_context.get_offload_key_position(chunk), config.tokens_per_chunk)
+            size = self._blocks_per_chunk
+            block_ids = state.block_ids[(end - 1) * size : end * size]
+            # A recurrent state comes in a block of its own. Block 0 stands for a skipped one.
+            if not rest and (config.requires_cow_source or all(block_ids)):
+                is_linked = end > 1 and config.sliding_window_size_in_chunks is None
+                yield chunk, state.offload_keys[end - 2] if is_linked else None
+
+    def complete_store(self, keys: Collection[Any], req_context: Any, **newer: Any) -> None:
+        templates = [self._storing.pop(key) for key in keys]
+        if self._announced is not None and templates:
+            self._poller.submit(self._announce_stored, templates[0], list(keys), req_context)
+
+    def _announce_stored(self, template: KeyTemplate, chunks: list[Any], req_context: Any) -> None:
+        """Announce the chunks that every worker has stored."""
+        chunks.sort(key=req_context.get_offload_key_position)
+        groups = list(map(group_id, self._make_keys(template, chunks)))
+        found = self._combine_shards(self._chunks.peek(groups) or [False] * len(groups))
+        stored = dict(zip(chunks, found, strict=True))
+        self._announce(template, [chunk for chunk in chunks if stored[chunk]])
+        if failed := [chunk for chunk in chunks if not stored[chunk]]:
+            self._queue_kv_event(True, failed, [])  # or vLLM keeps their token IDs forever
+
+    def reset_cache(self) -> None:
+        self._storing.clear()  # vLLM forgets the jobs in flight
+        for request in self._lookups:
+            self.release_pins(request)
+
+    def shutdown(self) -> None:
+        self._closed.set()
+        self._reporter.join()
+        self._close()

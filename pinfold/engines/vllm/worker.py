@@ -1,0 +1,249 @@
+"""A worker's half of `PinfoldConnector`: it stores and loads its own KV, through two windows."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from threading import Event, Lock
+from typing import Any, Final
+
+from attrs import define, field
+from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
+
+from pinfold.core.ids import Key, group_id
+from pinfold.engines.paged import BlockCopier, Piece, Window, find_copy_error
+from pinfold.engines.vllm.catalog import Options, take_stats
+from pinfold.engines.vllm.manager import Transfer
+from pinfold.engines.vllm.model import log
+from pinfold.settings.units import parse_duration_ms
+
+FLUSH_WAIT_S: Final = 0.2
+"""How long a step waits for stores whose device blocks it needs. Then their rest is dropped."""
+BATCH_BYTES: Final = 64 * 2**20
+LOAD_TIMEOUT_MS: Final = 2_000
+"""The timeout for one batch of a load, unless the option `timeout` is set."""
+
+
+@define(eq=False)
+class Job:
+    transfer: Transfer
+    is_load: bool
+    after: Any
+    """The event behind the engine's last use of the blocks, or None on a CPU."""
+    started_s: float = field(factory=time.monotonic)
+    size_bytes: int = 0
+    is_dropped: bool = False
+    """The engine has taken its blocks back, so they must not be accessed any more."""
+    block_lock: Lock = field(factory=Lock)
+    blocks_done: Event = field(factory=Event)
+    steps: list[Future[Any]] = field(factory=list)
+    """The first copies blocks. For a store, it appends one for each batch that it sends."""
+
+
+class TransferWorker(OffloadingWorker):
+    """Transfers shard number `shard` of each chunk. No method blocks on the cluster.
+
+    Ranks with equal KV load the same shard, and only the one with `is_writer` stores it.
+    """
+
+    def __init__(self, spec: Any, caches: Any, options: Options, path: str) -> None:
+        groups = [
+            [caches.tensors[ref.tensor_idx].tensor[:, : ref.page_size_bytes] for ref in refs]
+            for refs in caches.group_data_refs
+        ]
+        self._shard, self._is_writer = spec.shard, spec.is_writer
+        self._blocks_per_chunk = spec.blocks_per_chunk
+        self._downloader = BlockCopier(groups, spec.blocks_per_chunk)
+        self._uploader = BlockCopier(groups, spec.blocks_per_chunk)
+        row_bytes, is_cuda = self._uploader.row_bytes, self._uploader.is_cuda
+        rows = spec.count_window_rows(row_bytes)
+        self._batch_rows = max(1, BATCH_BYTES // row_bytes)
+        # Stores get most rows, because a store without a row keeps the engine's blocks busy.
+        load_rows = max(1, min(rows // 4, options.threads * self._batch_rows))
+        self._load_window = Window(load_rows, row_bytes, pinned=is_cuda)
+        self._store_window = Window(rows - load_rows, row_bytes, pinned=is_cuda)
+        self._timeout_ms = 0 if options.timeout is None else parse_duration_ms(options.timeout)
+        self._chunks = options.connect(path)
+        self._store_thread = ThreadPoolExecutor(1, "pinfold-copy")
+        self._jobs: dict[int, Job] = {}
+        self._stalled_until_s = 0.0
+        self.failed_requests: set[str] = set()
+        log.info(
+            "pinfold: shard %d transfers through %d chunks of %d bytes", spec.shard, rows, row_bytes
+        )
+
+    def test_copies(self, group: int, layers: Mapping[str, Any]) -> None:
+        """Raise RuntimeError unless a group's blocks survive a store and a load, without a cluster.
+
+        `layers` are the model's own KV tensors, by name and indexed by block.
+        """
+        blocks = min([self._blocks_per_chunk, *(len(layer) - 2 for layer in layers.values())])
+        [stored] = self._store_window.take(1, lambda: False)
+        [loaded] = self._load_window.take(1, lambda: False)
+
+        def store(block_ids: list[int]) -> None:
+            self._downloader.download(
+                Piece(group, 0, block_ids), stored, self._downloader.record_event()
+            )
+
+        def load(block_ids: list[int]) -> None:
+            self._view_chunk(group, loaded)[0][:] = self._view_chunk(group, stored)[0]
+            self._uploader.upload(Piece(group, 0, block_ids), loaded, self._uploader.record_event())
+
+        if blocks > 0 and (wrong := find_copy_error(layers, blocks, store, load)):
+            raise RuntimeError(
+                f"pinfold: the self-test failed: the KV of layer {wrong} changed in a store and a "
+                "load, so cached prompts would get wrong tokens; this model, attention backend or "
+                "vLLM version is not supported"
+            )
+        self._store_window.release([stored])
+        self._load_window.release([loaded])
+
+    def _view_chunk(self, group: int, row: Any) -> list[memoryview]:
+        return [memoryview(row[: self._uploader.chunk_bytes[group]].numpy()).cast("B")]
+
+    def submit_store(self, job_id: int, src_spec: Any, dst_spec: Any) -> bool:
+        job = self._jobs[job_id] = Job(dst_spec, False, self._downloader.record_event())
+        job.steps.insert(0, self._store_thread.submit(self._run, self._store, job))
+        return True
+
+    def submit_load(self, job_id: int, src_spec: Any, dst_spec: Any, **newer: Any) -> bool:
+        job = self._jobs[job_id] = Job(src_spec, True, self._uploader.record_event())
+        job.steps.insert(0, self._chunks.submit_load(self._run, self._load, job))
+        return True
+
+    def _run(self, transfer: Callable[[Job, list[tuple[Key, Piece]]], bool], job: Job) -> bool:
+        try:
+            template = job.transfer.template
+            if template is None:
+                return False
+            keys = [template.make_key(chunk, self._shard) for chunk in job.transfer.chunks]
+            for chunk, parent in job.transfer.parents.items():
+                self._chunks.link([template.make_key(c, self._shard) for c in (parent, chunk)])
+            return transfer(job, list(zip(keys, job.transfer.pieces, strict=True)))
+        finally:
+            job.blocks_done.set()
+
+    def _store(self, job: Job, chunks: list[tuple[Key, Piece]]) -> bool:
+        """Copy the chunks that the cluster lacks into the window, and start sending them."""
+        if not self._is_writer:
+            return True
+        if any(len(piece.block_ids) != self._blocks_per_chunk for _, piece in chunks):
+            raise ValueError("vLLM asked to store a partly filled chunk")
+        timeout_s = (self._timeout_ms or 10_000) / 1_000
+
+        def is_cancelled() -> bool:
+            return job.is_dropped or time.monotonic() > job.started_s + timeout_s
+
+        present = None if is_cancelled() else self._chunks.peek([group_id(k) for k, _ in chunks])
+        if present is not None:
+            self._chunks.count_outcomes(["existed"] * sum(present))
+            chunks = [chunk for chunk, found in zip(chunks, present, strict=True) if not found]
+        while present is not None and chunks:
+            rows = self._store_window.take(min(len(chunks), self._batch_rows), is_cancelled)
+            batch = chunks[: len(rows)]
+            if not self._copy_batch(job, batch, rows, self._downloader.download):
+                self._store_window.release(rows)
+                break
+            job.steps.append(self._chunks.submit(self._send, batch, rows))
+            chunks = chunks[len(rows) :]
+        self._chunks.count_outcomes(["dropped"] * len(chunks))
+        return not chunks
+
+    def _send(self, batch: Sequence[tuple[Key, Piece]], rows: Sequence[Any]) -> bool:
+        try:
+            return all(self._chunks.store(self._pair_with_rows(batch, rows)))
+        finally:
+            self._store_window.release(rows)
+
+    def _load(self, job: Job, chunks: list[tuple[Key, Piece]]) -> bool:
+        """Load all chunks into their blocks. Stop at the first failure: vLLM then uses none."""
+        timeout_ms = self._timeout_ms or LOAD_TIMEOUT_MS
+
+        def is_cancelled() -> bool:
+            return job.is_dropped or time.monotonic() < self._stalled_until_s
+
+        while chunks:
+            rows = self._load_window.take(min(len(chunks), self._batch_rows), is_cancelled)
+            batch, chunks = chunks[: len(rows)], chunks[len(rows) :]
+            deadline_s = time.monotonic() + timeout_ms / 1_000
+            try:
+                if not all(self._chunks.load(self._pair_with_rows(batch, rows), timeout_ms)):
+                    # A node has stopped responding. Until its lease expires, lookups still find its
+                    # chunks, and each queued request would wait for a timeout of its own.
+                    if time.monotonic() > deadline_s - 0.1:
+                        self._stalled_until_s = deadline_s + LOAD_TIMEOUT_MS / 1_000
+                    return False
+                if not self._copy_batch(job, batch, rows, self._uploader.upload):
+                    return False
+            finally:
+                self._load_window.release(rows)
+        return True
+
+    def _pair_with_rows(
+        self, batch: Sequence[tuple[Key, Piece]], rows: Sequence[Any]
+    ) -> list[tuple[Key, list[memoryview]]]:
+        pairs = zip(batch, rows, strict=True)
+        return [(key, self._view_chunk(piece.group, row)) for (key, piece), row in pairs]
+
+    def _copy_batch(
+        self,
+        job: Job,
+        batch: Sequence[tuple[Key, Piece]],
+        rows: Sequence[Any],
+        copy: Callable[[Piece, Any, Any], None],
+    ) -> bool:
+        """Copy between blocks and rows. Return False if there are no rows or the job is dropped."""
+        for (_, piece), row in zip(batch, rows, strict=True):
+            with job.block_lock:
+                if job.is_dropped:
+                    return False
+                copy(piece, row, job.after)
+            job.size_bytes += self._uploader.chunk_bytes[piece.group]
+        return bool(rows)
+
+    def get_finished(self) -> list[Any]:
+        """Report finished jobs as successes, because vLLM 0.32 exits on a failure.
+
+        A failed load is added to `failed_requests` instead.
+        """
+        results = []
+        for job_id, job in list(self._jobs.items()):
+            # A preempted request waits for its stores, so do not make it wait for the cluster.
+            if job.is_dropped or all(step.done() for step in job.steps):
+                del self._jobs[job_id]
+                if not self._has_succeeded(job) and job.is_load:
+                    self.failed_requests.add(job.transfer.request)
+                elapsed_s = time.monotonic() - job.started_s
+                results.append(TransferResult(job_id, True, job.size_bytes or None, elapsed_s))
+        return results
+
+    def _has_succeeded(self, job: Job) -> bool:
+        finished = [step for step in job.steps if step.done()]
+        for error in filter(None, [step.exception() for step in finished]):
+            log.error("pinfold: a transfer failed", exc_info=error)
+            return False
+        return len(finished) == len(job.steps) and all(step.result() for step in finished)
+
+    def wait(self, job_ids: set[int]) -> None:
+        """Return once these jobs no longer access their blocks, which vLLM is about to reuse."""
+        jobs = [self._jobs[job_id] for job_id in job_ids if job_id in self._jobs]
+        deadline_s = time.monotonic() + FLUSH_WAIT_S
+        for job in jobs:
+            job.blocks_done.wait(max(0.0, deadline_s - time.monotonic()))
+        for job in jobs:
+            job.is_dropped = True
+        for job in jobs:
+            with job.block_lock:  # waits for one device copy at most
+                pass
+
+    def take_stats(self) -> Any:
+        return take_stats(self._chunks)
+
+    def shutdown(self) -> None:
+        self.wait(set(self._jobs))
+        self._store_thread.shutdown()
+        self._chunks.close()
+        self._load_window.close()
+        self._store_window.close()
