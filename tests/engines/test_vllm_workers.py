@@ -1,0 +1,134 @@
+"""Transfers in vLLM's workers: concurrency, long prompts, failures, metrics and the self-test."""
+
+import time
+
+import pytest
+
+from pinfold import connect
+from tests.engines.differential import ENGINE_OPTIONS, LAYOUTS
+from tests.engines.forked import make_prompt, start_engine
+from tests.engines.helpers import SLOW, make_model, require_engine
+from tests.support.processes import wait_until
+
+pytestmark = require_engine("vllm")
+CHUNK_BYTES = 512 << 10
+"""256 tokens of the default model."""
+METRICS = {"disable_log_stats": False}
+FAULTS = {"worker_extension_cls": "tests.engines.faults.WorkerFaults"}
+
+
+def store_prompts(model, endpoint, prompts, extra=None, **options):
+    """Return the answers of an engine that computes and stores the prompts one by one."""
+    with start_engine(model, endpoint, extra, **options) as llm:
+        return [llm.ask(prompt, tokens=1) for prompt in prompts]
+
+
+def list_tokens(answers):
+    return [answer["tokens"] for answer in answers]
+
+
+@pytest.mark.parametrize(
+    "extra",
+    [
+        {"cpu_bytes_to_use": 8 * CHUNK_BYTES},
+        pytest.param({"cpu_bytes_to_use": 8 * CHUNK_BYTES, "eviction_policy": "lru"}, marks=SLOW),
+    ],
+    ids=["window", "staging pool"],
+)
+def test_prompts_that_arrive_together_use_all_stored_tokens(cluster, model, extra):
+    prompts = [make_prompt(seed) for seed in range(34)]
+    expected = store_prompts(model, cluster.endpoint, prompts, extra)
+    with start_engine(model, cluster.endpoint, extra, **METRICS) as llm:
+        answers = llm.ask_together(prompts[:10]) + llm.ask_together(prompts[10:])
+        assert [answer["cached"] for answer in answers] == [512] * 34
+        assert list_tokens(answers) == list_tokens(expected)
+        llm.ask([5])  # metrics are published with the next step
+        assert llm.read_metrics()["tokens", "used"] == 34 * 512
+    with connect(cluster.endpoint) as cache:
+        wait_until(lambda: not cache.status().holds, "all pins are released")
+
+
+def test_prompt_of_twenty_windows_loads_all_whole_chunks(cluster, model):
+    extra = {"blocks_per_chunk": 1, "cpu_bytes_to_use": 4 * CHUNK_BYTES // 8}
+    prompt = make_prompt(1, 20 * 4 * 32 + 5)
+    [expected] = store_prompts(model, cluster.endpoint, [prompt], extra, max_model_len=4_096)
+    with start_engine(model, cluster.endpoint, extra, max_model_len=4_096) as llm:
+        answer = llm.ask(prompt, tokens=1)
+        assert (answer["cached"], answer["tokens"]) == (20 * 4 * 32, expected["tokens"])
+        assert "transfers through 4 chunks" in llm.log()
+        assert llm.log().count("a node runs on this host") == 1
+
+
+@SLOW
+def test_load_that_fails_in_one_rank_is_recomputed_and_counted(cluster, model):
+    from tests.engines.faults import call_workers
+
+    layout, prompts = LAYOUTS["tensor parallel"], [make_prompt(1), make_prompt(2)]
+    store_prompts(model, cluster.endpoint, prompts, **layout)
+    with start_engine(model, cluster.endpoint, **layout | METRICS | FAULTS) as llm:
+        assert llm.check(prompts[0]) == 512
+        llm.run(call_workers, "fail_loads", 1)
+        llm.check(prompts[1])
+        metrics = llm.read_metrics()
+        assert (metrics["tokens", "used"], metrics["tokens", "failed"]) == (512, 512)
+
+
+@SLOW
+@pytest.mark.parametrize(("family", "shards"), [("Llama", 2), ("DeepseekV2", 1)])
+def test_replicated_kv_is_stored_once(cluster, tmp_path, family, shards):
+    model = make_model(tmp_path / "model", family=family)
+    options = LAYOUTS["tensor parallel"] | (ENGINE_OPTIONS["mla"] if shards == 1 else {})
+    store_prompts(model, cluster.endpoint, [make_prompt(1)], **options)
+    with connect(cluster.endpoint) as cache:
+        assert len(cache.list_groups().groups) == 2 * shards
+
+
+@SLOW
+@pytest.mark.parametrize("frozen", [("n1", "n2"), ("directory",)], ids=["nodes", "directory"])
+def test_frozen_cluster_fails_no_request(cluster, model, frozen):
+    prompts = [make_prompt(seed) for seed in range(12)]
+    expected = store_prompts(model, cluster.endpoint, prompts[:6])
+    with start_engine(model, cluster.endpoint, **METRICS) as llm:
+        llm.ask(make_prompt(99))
+        started = time.monotonic()
+        llm.ask_together(prompts[6:])
+        healthy_s = time.monotonic() - started
+        llm.settle()
+        for name in frozen:
+            cluster.pause(name)
+        try:
+            started = time.monotonic()
+            answers = llm.ask_together(prompts[:6])
+            print(f"six prompts took {time.monotonic() - started - healthy_s:.2f} s longer")
+        finally:
+            for name in frozen:
+                cluster.resume(name)
+        assert list_tokens(answers) == list_tokens(expected)
+
+
+def test_stores_to_a_frozen_cluster_are_dropped_and_counted(cluster, model):
+    """The device cache is so small that each prompt needs the blocks of the previous one."""
+    extra, options = {"cpu_bytes_to_use": 2 * CHUNK_BYTES}, {"num_gpu_blocks_override": 40}
+    with start_engine(model, cluster.endpoint, extra, **options | METRICS) as llm:
+        llm.ask(make_prompt(99))
+        for node in cluster.nodes:
+            cluster.pause(node)
+        try:
+            for seed in range(4):
+                assert len(llm.ask(make_prompt(seed), settle=False)["tokens"]) == 8
+        finally:
+            for node in cluster.nodes:
+                cluster.resume(node)
+        wait_until(
+            lambda: llm.ask([5]) and llm.read_metrics().get(("chunks", "dropped")),
+            "dropped stores are counted",
+        )
+
+
+def test_engine_with_a_wrong_copy_path_does_not_start(model, unreachable):
+    with start_engine(model, unreachable) as llm:
+        assert "the self-test passed" in llm.log(), "the self-test needs no cluster"
+    broken = {"PINFOLD_TEST_SKIP_LAST_TENSOR": "1"}
+    refusal = pytest.raises(AssertionError, match="the self-test failed: the KV of layer model")
+    with refusal, start_engine(model, unreachable, environment=broken, **FAULTS):
+        pass
