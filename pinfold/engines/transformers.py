@@ -14,9 +14,10 @@ import json
 import logging
 import mmap
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from math import prod
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 try:
     import torch
@@ -97,6 +98,8 @@ class PrefixCache:
     It loads the prompt's longest cached prefix from `cache`, and stores the rest. `cache` is a
     `LocalCache` or a connection to a cluster. Prompts are cached in chunks of `chunk_tokens`, under
     `tenant`. The constructor hashes the weights, so create one object per model and keep it.
+
+    For `transformers.pipeline`, assign `model.generate = cached.generate` and pass the model.
     """
 
     def __init__(
@@ -120,6 +123,11 @@ class PrefixCache:
             chunk_tokens,
             tenant,
         )
+        # Keep the model's own method, because the caller may replace it with `self.generate`.
+        owner = getattr(model.generate, "__self__", None)
+        self._generate_uncached: Callable[..., Any] = (
+            owner._generate_uncached if isinstance(owner, PrefixCache) else model.generate
+        )
         self.cached_tokens = 0
         """Prompt tokens that the latest `generate` call loaded from the cache."""
         self._warned: set[str] = set()
@@ -129,6 +137,14 @@ class PrefixCache:
             "cache" if "cache" in inspect.signature(base.forward).parameters else "past_key_values"
         )
         self.refresh()
+
+    if not TYPE_CHECKING:  # a type checker would accept every attribute name
+
+        def __getattr__(self, name: str) -> Any:
+            raise AttributeError(
+                f"PrefixCache is not a model and has no attribute {name!r}; for pipeline(), set "
+                "model.generate = cached.generate and pass the model"
+            )
 
     @property
     def identity(self) -> Identity | None:
@@ -167,7 +183,7 @@ class PrefixCache:
             self._warn_once(f"running uncached: {reason}")
             model_state, tokens = None, []
         if model_state is None or len(tokens) < self._chunk_tokens:
-            return self.model.generate(**arguments)
+            return self._generate_uncached(**arguments)
         chain = chain_keys(
             tokens,
             model_state.identity,
@@ -183,7 +199,7 @@ class PrefixCache:
             self._warn_cache_failure(error)
             stored = len(chain)  # skip the store, which would wait for the same outage
         arguments.pop("past_key_values", None)
-        output = self.model.generate(**arguments | {self._cache_argument: past})
+        output = self._generate_uncached(**arguments | {self._cache_argument: past})
         if stored < len(chain):
             self._store_suffix(chain, stored, past)
         return output
