@@ -38,8 +38,20 @@ from pinfold.engines.identity import (
 )
 
 log = logging.getLogger(__name__)
-THEIRS: Final = frozenset({"backend_name", "module_path", "class_name", "interface_v1"})
-"""The options that SGLang itself reads."""
+THEIRS: Final = frozenset(
+    {
+        "backend_name",
+        "module_path",
+        "class_name",
+        "interface_v1",
+        "file_storage_path",
+        "hicache_storage_pass_prefix_keys",
+        "prefetch_threshold",
+        "prefetch_timeout_base",
+        "prefetch_timeout_per_ki_token",
+    }
+)
+"""The options that SGLang itself reads or adds."""
 TESTED: Final = ("0.5.23", "1.0.1")
 POOLS: Final = ("kv", "swa", "mamba", "draft", "draft_swa")
 """The supported host pools."""
@@ -79,11 +91,8 @@ class PinfoldStorage(HiCacheStorage):
             else [pool.get_dummy_flat_data_page().nbytes]
         )
         self._buffers_per_page, self._blocks_per_page = len(sizes), block_count(*sizes)
-        heads = (
-            ()
-            if getattr(config, "is_rank_replicated", config.is_mla_model)
-            else ("tp_rank", "tp_size")
-        )
+        is_replicated = getattr(config, "is_rank_replicated", config.is_mla_model)
+        heads = () if is_replicated else ("tp_rank", "tp_size")
         ranks = settings_of(
             config,
             *heads,
@@ -95,7 +104,11 @@ class PinfoldStorage(HiCacheStorage):
             "dcp_size",
         )
         layout = {"parallel": ranks, "pool": _pool_identity_parts(pool), "interface_v1": direct}
-        self.identity = _build_identity(layout, self._label, **self._identity_options)
+        server_id = uuid4().hex
+        if is_replicated and config.tp_size > 1 and torch.distributed.is_initialized():
+            # All ranks attach the backend together, so none waits here for long.
+            server_id = runtime_context.get_parallel().attn_tp_group.broadcast_object(server_id)
+        self.identity = _build_identity(layout, self._label, server_id, **self._identity_options)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
         """Register an extra pool of a hybrid model.
@@ -273,6 +286,26 @@ class PinfoldStorage(HiCacheStorage):
         self._chunks.close()
 
 
+class _ServerIdentity(Identity):
+    """An identity whose private names are equal on all ranks that have the same `server_id`.
+
+    With MLA, every rank loads the pages that rank 0 stores. SGLang sends each reset to all ranks,
+    so their reset counts are equal.
+    """
+
+    def __init__(self, server_id: str, *args: Any, **options: Any) -> None:
+        self._server_id, self._resets = server_id, 0
+        super().__init__(*args, **options)
+
+    def reset(self) -> None:
+        self._resets += 1
+        super().reset()
+
+    def make_private(self, reason: str) -> None:
+        log.warning("pinfold: not sharing KV with other engines: %s", reason)
+        self._set_name(Weights(self._model, f"private-{digest([self._server_id, self._resets])}"))
+
+
 def _get_prefix_keys(extra_info: Any) -> list[str]:
     """Return the keys of the pages that precede those of a call.
 
@@ -305,10 +338,17 @@ def _is_in_server() -> bool:
 
 
 def _build_identity(
-    layout: dict[str, Any], alias: str, *, model: str, revision: str, revision_file: str
+    layout: dict[str, Any],
+    alias: str,
+    server_id: str,
+    *,
+    model: str,
+    revision: str,
+    revision_file: str,
 ) -> Identity:
     if not _is_in_server():
-        return Identity(
+        return _ServerIdentity(
+            server_id,
             alias,
             layout,
             lambda: find_weights(""),
@@ -376,12 +416,13 @@ def _build_identity(
             "adapter: %s",
             error,
         )
-        parts["private"] = uuid4().hex
+        parts["private"] = server_id
     log.info(
         "pinfold: PYTHONHASHSEED=%s (SGLang's page hashes do not depend on it)",
         os.environ.get("PYTHONHASHSEED"),
     )
-    identity = Identity(
+    identity = _ServerIdentity(
+        server_id,
         model or args.model_path.rstrip("/"),
         parts,
         lambda: identify_weights(args.model_path, args.revision, args.load_format),
