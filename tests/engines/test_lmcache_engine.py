@@ -1,0 +1,120 @@
+"""Whole vLLM engines behind LMCache servers on the CPU, and the adapter's load threads."""
+
+import json
+import os
+import re
+import select
+import shlex
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from threading import Event
+from urllib.request import urlopen
+
+from pinfold.processes.probe import find_free_port
+from tests.engines.helpers import ROOT, SLOW, documented_command, request_completion, require_engine
+from tests.engines.sharing import BATCH, CACHED_TOKENS, check_sharing, run_process
+from tests.support.processes import wait_until
+
+pytestmark = require_engine("lmcache")
+CHUNK_TOKENS = 256
+CPU_FLAGS = [
+    "--dtype=float32",
+    "--enforce-eager",
+    "--skip-tokenizer-init",
+    "--max-model-len=1024",
+    f"--max-num-seqs={BATCH}",
+    "--enable-prompt-tokens-details",
+]
+
+
+@contextmanager
+def run_server(words, *flags):
+    """Start a program of the engines' environment on loopback, and yield its process."""
+    command = [Path(sys.executable).with_name(words[0]), *words[1:], "--host=127.0.0.1", *flags]
+    with run_process(command, env=os.environ | {"TORCHDYNAMO_DISABLE": "1"}) as process:
+        yield process
+
+
+def fetch_when_up(process, url):
+    def fetch():
+        assert process.poll() is None, f"{process.args[0]} has exited"
+        with suppress(OSError), urlopen(url, timeout=5) as response:
+            return response.read() or b"{}"
+
+    return json.loads(wait_until(fetch, f"{url} responds", wait_s=900))
+
+
+def read_vllm_command(model, lmcache_port):
+    page = (ROOT / "docs" / "engines" / "lmcache.md").read_text(encoding="utf-8")
+    [command] = re.findall(r"^\$ (vllm serve .*?)^```", page, re.DOTALL | re.MULTILINE)
+    command = command.replace("LMCACHE_HOST", "127.0.0.1").replace("5555", str(lmcache_port))
+    return [str(model) if word == "MODEL" else word for word in shlex.split(command)]
+
+
+class Engine:
+    """`vllm serve` and its own LMCache server, both started with the documented commands."""
+
+    def __init__(self, model, endpoint):
+        self.model, self.endpoint = model, endpoint
+
+    @contextmanager
+    def run(self):
+        port, status_port, vllm_port = (find_free_port() for _ in range(3))
+        self.status_url = f"http://127.0.0.1:{status_port}/status"
+        self.url = f"http://127.0.0.1:{vllm_port}"
+        flags = [f"--port={port}", f"--http-port={status_port}", "--supported-transfer-mode=auto"]
+        flags += ["--l1-size-gb=0.1", "--no-l1-use-lazy"]
+        vllm = read_vllm_command(self.model, port)
+        with (
+            run_server(documented_command("lmcache.md", self.endpoint), *flags) as self.lmcache,
+            run_server(vllm, f"--port={vllm_port}", *CPU_FLAGS) as self.vllm,
+        ):
+            yield self
+
+    def generate(self, prompts):
+        fetch_when_up(self.vllm, f"{self.url}/health")
+        with ThreadPoolExecutor(len(prompts)) as threads:
+            answers = list(
+                threads.map(lambda each: request_completion(self.url, self.model, each, 8), prompts)
+            )
+        return [
+            (
+                (each["usage"]["prompt_tokens_details"] or {}).get("cached_tokens", 0),
+                each["choices"][0]["token_ids"],
+            )
+            for each in answers
+        ]
+
+    def count_loaded_chunks(self):
+        [adapter] = fetch_when_up(self.lmcache, self.status_url)["storage_manager"]["l2_adapters"]
+        return adapter["chunks"]["loaded"]
+
+
+@SLOW
+def test_engines_share_batches_across_a_node_restart(cluster, model):
+    with (
+        Engine(model, cluster.endpoint).run() as first,
+        Engine(model, cluster.endpoint).run() as second,
+    ):
+        check_sharing(cluster, first.generate, second.generate, CHUNK_TOKENS)
+        per_batch = BATCH * CACHED_TOKENS // CHUNK_TOKENS
+        assert first.count_loaded_chunks() == per_batch
+        assert second.count_loaded_chunks() == 2 * per_batch
+
+
+def test_load_overtakes_blocked_stores(shared, monkeypatch):
+    from pinfold.engines.lmcache import PinfoldL2Adapter
+
+    resume = Event()
+    with closing(PinfoldL2Adapter(shared | {"threads": 1})) as adapter:
+        monkeypatch.setattr(adapter, "_store_chunks", lambda *_: resume.wait())
+        try:
+            adapter.submit_store_task([], [])
+            job_id = adapter.submit_load_task([], [])
+            assert select.select([adapter.get_load_event_fd()], [], [], 10)[0]
+            assert adapter.query_load_result(job_id) is not None
+            assert adapter.pop_completed_store_tasks() == {}
+        finally:
+            resume.set()

@@ -1,0 +1,154 @@
+"""Whole SGLang engines on the CPU, and the backend's behavior across ranks and threads."""
+
+import json
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from subprocess import PIPE
+from threading import Event, Semaphore
+from types import SimpleNamespace
+
+import pytest
+
+from tests.engines.helpers import SLOW, documented_command, require_engine
+from tests.engines.sharing import check_sharing, run_process
+from tests.engines.test_sglang import stand_ins_fixture, start  # noqa: F401  fixtures
+
+# ruff: noqa: F811  the imported fixture `start` is an argument of the tests
+
+pytestmark = require_engine("sglang")
+KEYS = ["a" * 64, "b" * 64]
+CPU_FLAGS = [
+    "--device=cpu",
+    "--attention-backend=torch_native",
+    "--dtype=float32",
+    "--skip-tokenizer-init",
+    "--max-total-tokens=8192",
+    "--context-length=2048",
+    "--disable-overlap-schedule",
+    "--grammar-backend=none",
+    "--hicache-ratio=2",
+]
+
+
+@contextmanager
+def run_engine(model, endpoint, folder):
+    """Start an engine with the documented flags, and yield its `Generate` function."""
+    flags = [
+        model if word == "MODEL" else word for word in documented_command("sglang.md", endpoint)[3:]
+    ]
+    command = [
+        *(sys.executable, "-m", "tests.engines.sglang_process", *flags, *CPU_FLAGS),
+        "--hicache-storage-prefetch-policy=wait_complete",
+        f"--file-storage-path={folder}",
+    ]
+    environment = os.environ | {
+        "TORCHDYNAMO_DISABLE": "1",
+        # PyTorch's default TCP rendezvous would listen on every interface.
+        "SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE": f"file://{folder}.rendezvous",
+    }
+    with run_process(command, stdin=PIPE, stdout=PIPE, text=True, env=environment) as process:
+
+        def generate(prompts):
+            print(json.dumps(prompts), file=process.stdin, flush=True)
+            line = process.stdout.readline()
+            assert line, "the engine has exited"
+            return list(map(tuple, json.loads(line)))
+
+        yield generate
+
+
+@SLOW
+def test_engines_share_batches_across_a_node_restart(cluster, model, tmp_path):
+    with (
+        run_engine(model, cluster.endpoint, tmp_path / "first") as first,
+        run_engine(model, cluster.endpoint, tmp_path / "second") as second,
+    ):
+        check_sharing(cluster, first, second, chunk_tokens=64)
+
+
+def transfer_pages(method, storage):
+    import torch
+
+    return method(KEYS, torch.arange(storage.mem_pool_host.page_size * len(KEYS)))
+
+
+def store_pages(storage):
+    assert all(transfer_pages(storage.batch_set_v1, storage))
+
+
+def test_sglang_options_are_ignored(start):
+    """SGLang adds `file_storage_path`, and its decode offload leaves the others in place."""
+    store_pages(
+        start(
+            file_storage_path="unused",
+            hicache_storage_pass_prefix_keys=True,
+            prefetch_threshold=256,
+            prefetch_timeout_base=1,
+            prefetch_timeout_per_ki_token=0.25,
+        )
+    )
+    assert start().batch_exists(KEYS) == len(KEYS)
+    with pytest.raises(TypeError, match="misspelled"):
+        start(misspelled=1)
+
+
+@pytest.fixture
+def start_mla_ranks(start, monkeypatch):
+    """Starts both ranks of an MLA server, one after the other, with a simulated broadcast."""
+    from sglang.srt.runtime_context import ParallelContext
+
+    def start_ranks(**options):
+        sent = {}
+        group = SimpleNamespace(broadcast_object=lambda value: sent.setdefault("rank 0", value))
+        with monkeypatch.context() as patch:
+            patch.setattr("torch.distributed.is_initialized", lambda: True)
+            patch.setattr(ParallelContext, "attn_tp_group", group)
+            return [
+                start(place={"is_mla_model": True, "tp_size": 2, "tp_rank": rank}, **options)
+                for rank in range(2)
+            ]
+
+    return start_ranks
+
+
+def test_mla_ranks_share_pages_after_each_clear(start_mla_ranks):
+    """Only rank 0 stores, and a page is a hit only if every rank finds it."""
+    ranks, other_server = start_mla_ranks(), start_mla_ranks()
+    for _ in range(2):
+        for storage in ranks + other_server:
+            storage.clear()
+        assert [each.batch_exists(KEYS) for each in ranks] == [0, 0]
+        store_pages(ranks[0])
+        assert [each.batch_exists(KEYS) for each in ranks + other_server] == [2, 2, 0, 0]
+
+
+@pytest.mark.parametrize(
+    "resolved",
+    [{"load_format": "dummy"}, {"weight_version": "2"}, {"quantization_param_path": "/absent"}],
+)
+def test_mla_ranks_share_an_initially_private_identity(start_mla_ranks, resolved):
+    ranks, other_server = start_mla_ranks(resolved=resolved), start_mla_ranks(resolved=resolved)
+    store_pages(ranks[0])
+    assert [each.batch_exists(KEYS) for each in ranks + other_server] == [2, 2, 0, 0]
+
+
+def test_load_overtakes_a_blocked_store(start, monkeypatch):
+    """SGLang has one thread for each direction, and the backend adds no queue between them."""
+    storage, entered, resume = start(threads=1), Semaphore(0), Event()
+    store_pages(storage)
+
+    def block_store(groups, **_):
+        entered.release()
+        resume.wait()
+        return [SimpleNamespace(created=True) for _ in groups]
+
+    monkeypatch.setattr(storage._chunks._cache, "put_many", block_store)
+    with ThreadPoolExecutor(2) as threads:
+        try:
+            threads.submit(store_pages, storage)
+            assert entered.acquire(timeout=30)
+            assert all(threads.submit(transfer_pages, storage.batch_get_v1, storage).result(30))
+        finally:
+            resume.set()
