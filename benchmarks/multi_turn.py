@@ -1,0 +1,143 @@
+"""Multi-turn conversations against `vllm serve`: pinfold compared with vLLM's own CPU offloading.
+
+    build/engines/bin/python -m benchmarks.multi_turn [--conversations 40] [--turns 5]
+
+`make engines` builds the environment. The model is a tiny random one, because the results are
+counts of cached tokens and the scheduler's CPU time, which do not depend on its weights.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import random
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from vllm.v1.core.sched.scheduler import Scheduler
+
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from tests.engines.helpers import (
+    ON_CPU,
+    PATHS,
+    make_model,
+    request_completion,
+    run_vllm_servers,
+    transfer_config,
+)
+
+CONCURRENCY = 8
+FIRST_TOKENS, TURN_TOKENS, ANSWER_TOKENS = 600, 280, 8
+DEVICE_BLOCKS = 512
+"""Blocks of 32 tokens: the 8 running requests fit, but not the 40 conversations."""
+HOST_BYTES = 160 << 20
+"""Host memory per engine: vLLM's pool, or a node's DRAM together with the workers' windows."""
+WINDOW_BYTES = 16 << 20
+
+
+class TimedScheduler(Scheduler):
+    """Writes its thread's CPU time in steps that run the model, and their number, to a file."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._cpu_s, self._steps = 0.0, 0
+        self._file = (Path(os.environ["SCHEDULER_TIMES"]) / str(os.getpid())).open("w")
+
+    def schedule(self, *args: Any, **kwargs: Any) -> Any:
+        started_s = time.thread_time()
+        output = super().schedule(*args, **kwargs)
+        self._cpu_s += time.thread_time() - started_s
+        self._steps += bool(output.total_num_scheduled_tokens)
+        return output
+
+    def update_from_output(self, *args: Any, **kwargs: Any) -> Any:
+        started_s = time.thread_time()
+        output = super().update_from_output(*args, **kwargs)
+        self._cpu_s += time.thread_time() - started_s
+        os.pwrite(self._file.fileno(), f"{self._cpu_s:20} {self._steps:10}".encode(), 0)
+        return output
+
+
+def run_conversations(urls: list[str], model: Path, args: argparse.Namespace, seed: int) -> int:
+    """Send all first turns, then all second turns and so on. Return the cached prompt tokens."""
+    rng = random.Random(seed)
+    histories: list[list[int]] = [[] for _ in range(args.conversations)]
+    cached = 0
+    with ThreadPoolExecutor(CONCURRENCY) as clients:
+        for turn in range(args.turns):
+            for history in histories:
+                length = TURN_TOKENS if turn else FIRST_TOKENS
+                history.extend(rng.choices(range(3, 1_000), k=length))
+            rng.shuffle(histories)
+            requests = [
+                clients.submit(request_completion, urls[n % len(urls)], model, text, ANSWER_TOKENS)
+                for n, text in enumerate(histories)
+            ]
+            for request in requests:
+                cached += request.result()["usage"]["prompt_tokens_details"]["cached_tokens"] or 0
+    return cached
+
+
+def measure(system: str, engines: int, model: Path, args: argparse.Namespace) -> tuple[int, float]:
+    """Return the cached prompt tokens, and the schedulers' CPU seconds per step."""
+    with TemporaryDirectory() as folder:
+        times = Path(folder, "times")
+        times.mkdir()
+        os.environ["SCHEDULER_TIMES"] = str(times)
+        settings = {"node.dram": f"{HOST_BYTES - WINDOW_BYTES}B", "node.ssd": "0B"}
+        nodes = tuple(f"n{number}" for number in range(engines))
+        with LocalCluster(
+            ClusterOptions(nodes, Path(folder, "cluster"), settings, stores=())
+        ) as cluster:
+            transfer = transfer_config(cluster.endpoint, cpu_bytes_to_use=WINDOW_BYTES)
+            if system == "vLLM":
+                # vLLM copies to its pool only from accelerators, so `CpuTiering` adds CPU copies.
+                extra = {"spec_name": "CpuTiering", "spec_module_path": "pinfold.engines.vllm.cpu"}
+                transfer = {
+                    "kv_connector": "OffloadingConnector",
+                    "kv_role": "kv_both",
+                    "kv_connector_extra_config": extra
+                    | {"cpu_bytes_to_use": HOST_BYTES, "blocks_per_chunk": 8},
+                }
+            flags = [
+                f"--kv-transfer-config={json.dumps(transfer)}",
+                f"--max-num-seqs={CONCURRENCY}",
+                f"--num-gpu-blocks-override={DEVICE_BLOCKS}",
+                "--block-size=32",
+                "--skip-tokenizer-init",
+                "--scheduler-cls=benchmarks.multi_turn.TimedScheduler",
+            ]
+            with run_vllm_servers(model, cluster.endpoint, *flags, count=engines) as servers:
+                cached = run_conversations([url for url, _ in servers], model, args, seed=0)
+        cpu_s, steps = zip(*(path.read_text().split() for path in times.iterdir()), strict=True)
+    return cached, sum(map(float, cpu_s)) / sum(map(int, steps))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--conversations", type=int, default=40)
+    parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--engines", type=int, nargs="+", default=[1, 2])
+    args = parser.parse_args()
+    os.environ.update(ON_CPU, PYTHONPATH=PATHS, VLLM_LOGGING_LEVEL="WARNING")
+    rows = []
+    with TemporaryDirectory() as folder:
+        model = make_model(Path(folder, "model"))
+        for engines in args.engines:
+            (theirs, their_s), (ours, our_s) = (
+                measure(system, engines, model, args) for system in ("vLLM", "pinfold")
+            )
+            rows.append(
+                f"| {engines} | {ours:,} | {theirs:,} | {ours / theirs:.2f} | {our_s * 1e6:.0f} | "
+                f"{their_s * 1e6:.0f} | {our_s / their_s:.2f} |"
+            )
+    print("| Engines | Cached tokens | vLLM's | Ratio | Scheduler us per step | vLLM's | Ratio |")
+    print("|---|---|---|---|---|---|---|", *rows, sep="\n")
+
+
+if __name__ == "__main__":
+    main()
