@@ -324,7 +324,7 @@ def test_replicated_group_can_be_read_and_evicted(cluster: LocalCluster, cache: 
 
 @pytest.fixture
 def standalone_cli(capfd: pytest.CaptureFixture[str]) -> Cli:
-    """The CLI without a cluster. A server that fails to start exits by itself."""
+    """The CLI without a cluster, for server commands that must fail at startup."""
     return make_cli_runner(capfd)
 
 

@@ -1,4 +1,4 @@
-"""Without Linux, the core imports, and other entry points fail with a one-line error.
+"""On other systems than Linux, the core is usable and all else fails with a one-line error.
 
 The other operating systems are simulated.
 """

@@ -69,7 +69,7 @@ def collect_citations() -> set[str]:
     return {name for mutant in load_mutants().values() for name in mutant.breaks.split("; ")}
 
 
-def test_each_mutant_family_protocol_rule_and_invariant_has_a_mutant() -> None:
+def test_mutants_cover_all_families_and_rules_and_invariants() -> None:
     listed = list(load_mutants().values())
     assert len(listed) >= 60
     assert {each.family for each in listed} == set(FAMILIES)
@@ -169,7 +169,7 @@ def test_model_checker_violation_has_its_own_oracle() -> None:
     assert kill.oracle == "pinfold/verify/checker/properties.py"
 
 
-def test_paths_that_classify_oracles_exist() -> None:
+def test_path_prefixes_in_kill_classification_exist() -> None:
     prefixes = (
         *kills.PRODUCT,
         *kills.OWN_ORACLES,

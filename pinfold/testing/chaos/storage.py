@@ -96,7 +96,7 @@ class StorageFaults:
             if rule.kind in ("slow", "hang", "full")
         ]
         if rules:
-            with suppress(OSError, TypeError):  # the real call reports a bad argument
+            with suppress(OSError, TypeError):  # the wrapped call will raise the same error
                 path = (
                     os.readlink(f"/proc/self/fd/{file}")
                     if isinstance(file, int)
