@@ -63,7 +63,7 @@ fixed, odd, pseudorandom weights and summed modulo 2**64. The host hashes these 
 """
 
 
-def make_dot63_weights() -> bytearray:
+def make_dot63_checksum_weights() -> bytearray:
     """Return the multipliers of the GPU checksum `dot63`.
 
     There is one little-endian int64 for each int32 word of a slot.
@@ -73,11 +73,11 @@ def make_dot63_weights() -> bytearray:
     return weights
 
 
-def hash_slot_sums(sums: bytes) -> int:
+def hash_per_slot_checksums(sums: bytes) -> int:
     return int.from_bytes(blake2b(sums, digest_size=8).digest(), "little") & MASK_63
 
 
-def _make_dot63() -> Checksum:
+def _make_dot63_checksum() -> Checksum:
     try:
         import numpy
     except ImportError:
@@ -85,7 +85,7 @@ def _make_dot63() -> Checksum:
             f"the checksum {DEVICE_CHECKSUM!r} needs the package numpy: pip install "
             "'pinfold[tiers]'"
         ) from None
-    weights = numpy.frombuffer(make_dot63_weights(), "<i8")
+    weights = numpy.frombuffer(make_dot63_checksum_weights(), "<i8")
 
     def compute_slot_sums(slots: Any) -> bytes:
         return bytes(
@@ -94,7 +94,7 @@ def _make_dot63() -> Checksum:
             ).data
         )
 
-    def compute_dot63(buffer: Any) -> int:
+    def compute_dot63_checksum(buffer: Any) -> int:
         view = memoryview(buffer)
         aligned_bytes = len(view) - len(view) % SLOT_BYTES
         tail = (
@@ -102,15 +102,15 @@ def _make_dot63() -> Checksum:
             if aligned_bytes < len(view)
             else b""
         )
-        return hash_slot_sums(compute_slot_sums(view[:aligned_bytes]) + tail)
+        return hash_per_slot_checksums(compute_slot_sums(view[:aligned_bytes]) + tail)
 
-    return compute_dot63
+    return compute_dot63_checksum
 
 
 _FACTORIES: Final[dict[str, Callable[[], Checksum]]] = {
     "crc32": _make_crc32,
     "xxh3": _make_xxh3,
-    DEVICE_CHECKSUM: _make_dot63,
+    DEVICE_CHECKSUM: _make_dot63_checksum,
 }
 _functions: dict[str, Checksum] = {}
 

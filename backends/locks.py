@@ -30,7 +30,7 @@ class WriterLock:
         """Acquire the lock without waiting. Raises LockHeld or OSError."""
         self._path = path
         self._descriptor = -1
-        while not self.is_still_at_path():
+        while not self.is_lock_file_still_in_place():
             self.release()
             self.created_file = not path.exists()
             """Whether this lock created the lock file."""
@@ -44,7 +44,7 @@ class WriterLock:
             os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
         _locks.add(self)
 
-    def is_still_at_path(self) -> bool:
+    def is_lock_file_still_in_place(self) -> bool:
         """Return whether the path still names the locked file.
 
         If the file was deleted or its folder replaced, other writers would lock a different file.

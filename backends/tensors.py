@@ -37,7 +37,7 @@ class Streams:
                 )
 
     @contextmanager
-    def use_and_synchronize(self) -> Iterator[None]:
+    def make_current_and_sync_on_exit(self) -> Iterator[None]:
         """Make the caller's streams current, and synchronize them on exit."""
         with torch.inference_mode(), ExitStack() as stack:
             for stream in self.by_device.values():
@@ -78,13 +78,13 @@ def _view_as_bytes(tensor: Any) -> Any:
     return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
-def _view_like(flat: Any, like: Any) -> Any:
-    return flat.view(like.dtype).view(like.shape)
+def _view_with_dtype_and_shape_of(flat: Any, template: Any) -> Any:
+    return flat.view(template.dtype).view(template.shape)
 
 
 def pack_tensor(flat: Any, tensor: Any) -> None:
     """Start copying `tensor` into the byte tensor `flat`, in C order."""
-    _view_like(flat, tensor).copy_(tensor, non_blocking=tensor.is_cuda)
+    _view_with_dtype_and_shape_of(flat, tensor).copy_(tensor, non_blocking=tensor.is_cuda)
 
 
 def unpack_tensor(flat: Any, tensor: Any) -> None:
@@ -94,7 +94,7 @@ def unpack_tensor(flat: Any, tensor: Any) -> None:
     """
     if flat.nbytes < tensor.nbytes:
         tensor = _view_as_bytes(tensor)[: flat.nbytes]
-    tensor.copy_(_view_like(flat, tensor), non_blocking=tensor.is_cuda)
+    tensor.copy_(_view_with_dtype_and_shape_of(flat, tensor), non_blocking=tensor.is_cuda)
 
 
 def split_bytes_by_tensor_sizes(flat: Any, parts: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
@@ -125,7 +125,7 @@ def download_blocks(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
     Synchronizes once for all copies.
     """
     streams = Streams(part for parts in blocks for part in parts)
-    with streams.use_and_synchronize():
+    with streams.make_current_and_sync_on_exit():
         staged = make_staging_buffers(
             streams, [sum(part.nbytes for part in parts) for parts in blocks]
         )

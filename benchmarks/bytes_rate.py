@@ -142,7 +142,7 @@ class GroupBenchmark:
             self.local_client.evict_cache(key)
         return timing
 
-    def view_group(self) -> None:
+    def read_group_zero_copy(self) -> None:
         with self.local_client.view(self.stored_key) as view:
             assert len(view.data) == len(self.blocks)
 
@@ -161,14 +161,14 @@ class GroupBenchmark:
         return TimedInterval(groups, elapsed_s)
 
     def compare_with_raw_tcp(
-        self, raw_address: Any, size: RunSize, tcp_bar: float, local_bar: float
+        self, raw_address: Any, size: RunSize, tcp_target_ratio: float, local_target_ratio: float
     ) -> list[Comparison]:
         groups = max(2, size.transfers * 16 * MIB // sum(map(len, self.blocks)) // 2)
 
         def compare_operation(
             name: str,
             call: Callable[[], object],
-            bar: float,
+            target_ratio: float,
             work: Callable[[], TimedInterval] | None = None,
         ) -> Comparison:
             peer = MeasuredSystem(
@@ -177,26 +177,33 @@ class GroupBenchmark:
             ours = MeasuredSystem(
                 "pinfold", VERIFIED, work or partial(time_repeated_calls, call, groups)
             )
-            return compare_systems(f"{self.name}: {name}", ours, peer, size.rounds, bar)
+            return compare_systems(f"{self.name}: {name}", ours, peer, size.rounds, target_ratio)
 
         return [
             compare_operation(
-                "get over TCP", lambda: self.remote_client.get_cache(self.stored_key), tcp_bar
+                "get over TCP",
+                lambda: self.remote_client.get_cache(self.stored_key),
+                tcp_target_ratio,
             ),
             compare_operation(
-                "put over TCP", int, tcp_bar, partial(self.time_puts, self.remote_client, groups)
+                "put over TCP",
+                int,
+                tcp_target_ratio,
+                partial(self.time_puts, self.remote_client, groups),
             ),
             compare_operation(
                 "get_into, shared memory",
                 lambda: self.local_client.get_into(self.stored_key, self.buffer),
-                local_bar,
+                local_target_ratio,
             ),
-            compare_operation("view, shared memory", self.view_group, 2.0 if local_bar else 0.0),
+            compare_operation(
+                "view, shared memory", self.read_group_zero_copy, 2.0 if local_target_ratio else 0.0
+            ),
             compare_operation(
                 "put, Unix socket", int, 0.0, partial(self.time_puts, self.local_client, groups)
             ),
             compare_operation(
-                "move from node to node", int, tcp_bar, partial(self.time_moves, groups)
+                "move from node to node", int, tcp_target_ratio, partial(self.time_moves, groups)
             ),
         ]
 
@@ -209,8 +216,8 @@ def compare_with_mooncake(
 
     def compare_operation(
         name: str,
-        bar: float,
-        ours: Callable[[], TimedInterval],
+        target_ratio: float,
+        time_pinfold: Callable[[], TimedInterval],
         mooncake_call: Callable[[peers.MooncakeGroupClient], None],
     ) -> Comparison:
         peer = (
@@ -224,10 +231,10 @@ def compare_with_mooncake(
         )
         return compare_systems(
             f"{benchmark.name}: {name}",
-            MeasuredSystem("pinfold", VERIFIED, ours),
+            MeasuredSystem("pinfold", VERIFIED, time_pinfold),
             peer,
             size.rounds,
-            bar,
+            target_ratio,
         )
 
     if mooncake:
@@ -312,7 +319,7 @@ def run(size: RunSize) -> SectionResult:
             benchmark = GroupBenchmark(cluster, stack, blocks, block_size)
             result.lines += benchmark.compare_with_raw_tcp(raw_address, size, tcp_bar, local_bar)
             if local_bar:
-                mooncake = peers.enter_if_installed(
+                mooncake = peers.start_peer_if_installed(
                     stack, peers.start_mooncake(blocks, block_size, MOONCAKE_BYTES), result.missing
                 )
                 result.lines += compare_with_mooncake(benchmark, mooncake, size)

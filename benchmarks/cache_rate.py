@@ -76,32 +76,36 @@ class RedisComparison:
     def compare_operation(
         self,
         name: str,
-        bar: float,
-        ours: Callable[[], object],
-        promise: str,
+        target_ratio: float,
+        pinfold_call: Callable[[], object],
+        pinfold_guarantee: str,
         redis_call: Callable[[], object],
-        redis_promise: str,
+        redis_guarantee: str,
         operations_per_call: int = 1,
     ) -> Comparison:
         seconds = self.size.slice_s
         peer = (
             MeasuredSystem(
-                "Redis", redis_promise, make_timed_loop(redis_call, seconds, operations_per_call)
+                "Redis", redis_guarantee, make_timed_loop(redis_call, seconds, operations_per_call)
             )
             if self.redis
             else None
         )
         comparison = compare_systems(
             name,
-            MeasuredSystem("pinfold", promise, make_timed_loop(ours, seconds, operations_per_call)),
+            MeasuredSystem(
+                "pinfold",
+                pinfold_guarantee,
+                make_timed_loop(pinfold_call, seconds, operations_per_call),
+            ),
             peer,
             self.size.rounds,
-            bar,
+            target_ratio,
         )
         comparison.tail_bar = TAIL_BAR
         return comparison
 
-    def compare_durable(self) -> list[Comparison]:
+    def compare_with_durable_metadata(self) -> list[Comparison]:
         keys, names, redis = (
             cycle(self.preloaded),
             cycle(map(str, range(PRELOADED_KEYS))),
@@ -115,10 +119,12 @@ class RedisComparison:
         )
         redis_promise = "key and bytes synced to disk"
 
-        def compare_get(name: str, bar: float, connection: pinfold.Connection) -> Comparison:
+        def compare_get(
+            name: str, target_ratio: float, connection: pinfold.Connection
+        ) -> Comparison:
             return self.compare_operation(
                 f"get, {name}",
-                bar,
+                target_ratio,
                 lambda: connection.get_cache(next(keys)),
                 VERIFIED,
                 lambda: redis.get(next(names)),
@@ -126,11 +132,11 @@ class RedisComparison:
             )
 
         def compare_batched_get(
-            name: str, bar: float, connection: pinfold.Connection
+            name: str, target_ratio: float, connection: pinfold.Connection
         ) -> Comparison:
             return self.compare_operation(
                 f"get, batch of {BATCH_SIZE}, {name}",
-                bar,
+                target_ratio,
                 lambda: self.get_many(connection, next(batches)),
                 VERIFIED,
                 lambda: redis.mget(list(islice(names, BATCH_SIZE))),
@@ -165,7 +171,7 @@ class RedisComparison:
             ),
         ]
 
-    def compare_in_memory(self) -> list[Comparison]:
+    def compare_with_in_memory_metadata(self) -> list[Comparison]:
         redis_promise = "no persistence"
         return [
             self.compare_operation(
@@ -185,11 +191,11 @@ def run(size: RunSize) -> SectionResult:
         "MSET."
     )
     for store, durable, run_comparisons in (
-        ("lmdb", True, RedisComparison.compare_durable),
-        ("memory", False, RedisComparison.compare_in_memory),
+        ("lmdb", True, RedisComparison.compare_with_durable_metadata),
+        ("memory", False, RedisComparison.compare_with_in_memory_metadata),
     ):
         with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
-            redis = peers.enter_if_installed(
+            redis = peers.start_peer_if_installed(
                 stack, peers.start_redis(Path(folder, "redis"), durable=durable), result.missing
             )
             options = ClusterOptions(

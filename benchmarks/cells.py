@@ -50,7 +50,7 @@ def serve_conversations(engines: list[pinfold.Connection]) -> None:
             assert all(isinstance(each, pinfold.PutDone) for each in stored)
 
 
-def estimate_cells(gpus: int, request_us: float, probe_us: float) -> tuple[str, ...]:
+def estimate_cells_needed(gpus: int, request_us: float, probe_us: float) -> tuple[str, ...]:
     """Return a table row with the fewest cells that serve `gpus` within the CPU budget."""
     rate = gpus * REQUESTS_PER_GPU_S
     loads = (
@@ -126,7 +126,7 @@ def run(size: RunSize) -> SectionResult:
         Table(
             "Model, not a measurement",
             head,
-            [estimate_cells(gpus, single, probe_us) for gpus in (64, 1_000, 10_000)],
+            [estimate_cells_needed(gpus, single, probe_us) for gpus in (64, 1_000, 10_000)],
         )
     )
     return result

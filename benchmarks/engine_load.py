@@ -24,7 +24,7 @@ import pinfold
 from benchmarks import peers
 from benchmarks.bytes_rate import RemoteClientWire
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.transport.buffers import buffer_address, keep_frames_on_heap
+from pinfold.transport.buffers import buffer_address, configure_malloc_to_reuse_frames
 
 REDIS, MOONCAKE = "Redis, TCP", "Mooncake Store, TCP"
 TCP, HOST, SHARED, SSD = (
@@ -173,7 +173,8 @@ class MooncakeClient:
 def _run_engine(
     system: str, address: Any, size: int, chains: list[list[int]], cursor: Any, pipe: Connection
 ) -> None:
-    keep_frames_on_heap()  # reuse heap memory, or redis-py would page-fault on every value
+    # Reuse heap memory, or redis-py would page-fault on every value.
+    configure_malloc_to_reuse_frames()
     total, content = size * max(map(len, chains)), bytes(range(256)) * (size // 256)
     memory = pinfold.shared_buffer(total) if system == SHARED else memoryview(bytearray(total))
     buffers = [memory[index : index + size] for index in range(0, total, size)]
@@ -264,7 +265,7 @@ def read_cpu_us(pid: int) -> int:
 
 
 @define
-class Phase:
+class PhaseMeasurements:
     """The measurements of one phase of a replay.
 
     `counts` has chunks by outcome, the directory's counters, and the CPU time and disk writes of
@@ -278,28 +279,28 @@ class Phase:
     node_peak: int
 
     @property
-    def gigabytes(self) -> float:
+    def gigabytes_transferred(self) -> float:
         return (self.counts["stored"] + self.counts["loaded"]) * self.size / 1e9
 
     @property
     def throughput(self) -> float:
-        return self.gigabytes / self.seconds
+        return self.gigabytes_transferred / self.seconds
 
     @property
     def cpu_per_gb(self) -> float:
         return (
             sum(value for name, value in self.counts.items() if name.startswith("cpu "))
             / 1e6
-            / self.gigabytes
+            / self.gigabytes_transferred
         )
 
-    def per_stored_chunk(self, *names: str) -> float:
+    def count_per_stored_chunk(self, *names: str) -> float:
         return sum(self.counts[name] for name in names) / self.counts["stored"]
 
 
 def replay_chains(
     system: str, size: int, capacity: int, chains: list[list[int]], engines: int, limit_s: float
-) -> tuple[Phase, Phase]:
+) -> tuple[PhaseMeasurements, PhaseMeasurements]:
     """Replay `chains` with `engines` processes. Return the measurements on the filling cache and on
     the full cache.
 
@@ -332,7 +333,7 @@ def replay_chains(
             pipes.append(parent_pipe)
             pids.append(("engines", process.pid or 0))
 
-        def read_totals() -> Counter[str]:
+        def read_counters_and_resource_usage() -> Counter[str]:
             counts = running.counters()
             for role, pid in pids:
                 counts.update(
@@ -346,16 +347,18 @@ def replay_chains(
         for pipe in pipes:
             pipe.recv()
         for end, seconds in zip(phase_ends, (60, 60, limit_s), strict=True):
-            before, started = read_totals(), time.monotonic()
+            before, started = read_counters_and_resource_usage(), time.monotonic()
             for pipe in pipes:
                 pipe.send((end, started + seconds))
             results = [pipe.recv() for pipe in pipes]
             elapsed_s, counts = (
                 time.monotonic() - started,
-                sum((counts for _, counts in results), read_totals() - before),
+                sum((counts for _, counts in results), read_counters_and_resource_usage() - before),
             )
             peak = read_proc_field(running.pids["node"], "status", "VmHWM") << 10
             phases.append(
-                Phase(size, elapsed_s, counts, [ms for times, _ in results for ms in times], peak)
+                PhaseMeasurements(
+                    size, elapsed_s, counts, [ms for times, _ in results for ms in times], peak
+                )
             )
     return phases[0], phases[2]

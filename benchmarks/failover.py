@@ -56,7 +56,7 @@ class BackgroundLoad:
     def __init__(self, cluster):
         self.cluster, self.recorder, self.stop = cluster, Recorder(time.monotonic_ns), Event()
         self.writer, self.reader = (cluster.connect(name) for name in ("writer", "reader"))
-        self.recorder.watch("writer", self.writer._loop.driver)
+        self.recorder.start_recording_client("writer", self.writer._loop.driver)
         self.puts, self.pinned, self.reads, self.failed_reads = [], [], 0, 0
 
     def __enter__(self):
@@ -168,7 +168,7 @@ def fail_etcd_member(cluster, load, fault, member):
     return max(b - a for a, b in pairwise(ends)), load.writer._loop.machine.state.term != term
 
 
-class FilledCluster(ChaosCluster):
+class PrepopulatedCluster(ChaosCluster):
     """A cluster whose nodes report `groups` synthetic groups in total when they start."""
 
     groups = 0
@@ -276,7 +276,7 @@ def measure_failovers(options):
     settings = {"node.dram": "256MiB", "node.ssd": "16GiB", "node.scrub": "0"} | dict(
         each.split("=") for each in options.set
     )
-    cluster = FilledCluster(
+    cluster = PrepopulatedCluster(
         ClusterOptions(
             ("n1", "n2"),
             options.data,

@@ -25,7 +25,7 @@ from benchmarks.engine_load import (
     SHARED,
     SSD,
     TCP,
-    Phase,
+    PhaseMeasurements,
     make_key,
     read_cpu_us,
     replay_chains,
@@ -82,7 +82,7 @@ SMALL = Workload("256 KiB", 256 * KIB, 1_024, 16, 240, (REDIS, HOST, TCP, MOONCA
 MEDIUM = Workload("2 MiB", 2 * MIB, 512, 32, 390, (REDIS, HOST, TCP, SHARED, SSD, MOONCAKE))
 LARGE = Workload("32 MiB", 32 * MIB, 64, 64, 40, (REDIS, HOST))
 WORKLOADS = SMALL, MEDIUM, LARGE
-Runs = dict[tuple[Workload, str], list[Phase]]
+Runs = dict[tuple[Workload, str], list[PhaseMeasurements]]
 
 
 def measure_store_chain_scaling(chunks: int) -> float:
@@ -107,12 +107,16 @@ def measure_store_chain_scaling(chunks: int) -> float:
     return costs[2] / costs[1]
 
 
-def store_latency_percentile_ms(phases: list[Phase], percentile: int) -> float:
+def store_latency_percentile_ms(phases: list[PhaseMeasurements], percentile: int) -> float:
     times = sorted(ms for phase in phases for ms in phase.store_ms)
     return times[len(times) * percentile // 100]
 
 
-def format_ratio(metric: Callable[[Phase], float], ours: list[Phase], baseline: list[Phase]) -> str:
+def format_ratio(
+    metric: Callable[[PhaseMeasurements], float],
+    ours: list[PhaseMeasurements],
+    baseline: list[PhaseMeasurements],
+) -> str:
     return (
         f"{median(metric(a) / metric(b) for a, b in zip(ours, baseline, strict=True)):.2f}"
         if ours and baseline
@@ -122,7 +126,7 @@ def format_ratio(metric: Callable[[Phase], float], ours: list[Phase], baseline: 
 
 def build_summary_tables(full: Runs, empty: Runs) -> list[Table]:
     def build_ratio_to_redis_row(
-        name: str, metric: Callable[[Phase], float], system: str
+        name: str, metric: Callable[[PhaseMeasurements], float], system: str
     ) -> tuple[str, ...]:
         return name, *[
             format_ratio(metric, full[workload, system], full[workload, REDIS])
@@ -130,10 +134,11 @@ def build_summary_tables(full: Runs, empty: Runs) -> list[Table]:
         ]
 
     def build_per_chunk_row(name: str, counters: list[str], unit: int = 1) -> tuple[str, ...]:
-        return name, *[
-            f"{median(run.per_stored_chunk(*counters) for run in full[workload, HOST]) / unit:.2f}"
+        medians = [
+            median(run.count_per_stored_chunk(*counters) for run in full[workload, HOST])
             for workload in WORKLOADS
         ]
+        return name, *[f"{value / unit:.2f}" for value in medians]
 
     ours, redis = full[MEDIUM, HOST], full[MEDIUM, REDIS]
     tail = (

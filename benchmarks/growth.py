@@ -65,11 +65,11 @@ class GrowthHarness(DirectoryHarness):
         super().__init__(0)
         self.now, self.longest_s, self.churn = 0, 0.0, churn
         self.directory.state.nodes[NODE].capacity = 2 * groups + SLICE
-        self.step = self.step_and_run_follow_ups
+        self.step = self.step_until_idle
         self.spec_count = 0
         self.put_new_groups(groups, 256)
 
-    def step_and_run_follow_ups(self, event: Any, _now: int = 0) -> Any:
+    def step_until_idle(self, event: Any, _now: int = 0) -> Any:
         ready = first_ready = self.time_step(event)
         while True:
             freed = [
@@ -131,7 +131,7 @@ class GrowthHarness(DirectoryHarness):
                 started = thread_time()
                 getattr(self, kind)(BATCH, specs)
                 samples_us[kind].append((thread_time() - started) / len(specs) * 1e6)
-            self.step = self.step_and_run_follow_ups
+            self.step = self.step_until_idle
             self.release_holds()
             for start in range(0, len(specs), 256):
                 self.send_command(

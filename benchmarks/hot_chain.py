@@ -25,7 +25,7 @@ def read_with_cached_routes(
     return [cache.get_cache(key) for key in chain]
 
 
-def read_like_engine(
+def find_and_load_prefix(
     cache: pinfold.Connection, chain: Sequence[pinfold.Key]
 ) -> list[pinfold.GotGroup]:
     loaded = cache.load_prefix(chain[: cache.find_prefix(chain, request="request")])
@@ -63,7 +63,7 @@ def run(_size: RunSize) -> SectionResult:
     )
     readers = {
         "`get_cache` with cached routes": read_with_cached_routes,
-        "`find_prefix` with pins, then `load_prefix`": read_like_engine,
+        "`find_prefix` with pins, then `load_prefix`": find_and_load_prefix,
     }
     rows = [(name, f"{measure_busiest_node_share(read):.0%}") for name, read in readers.items()]
     result.tables.append(

@@ -103,7 +103,7 @@ class Comparison:
     tail_bar: float = 0.0
 
     @property
-    def ratios(self) -> list[float]:
+    def rate_ratios_to_peer(self) -> list[float]:
         """The ratio of pinfold's rate to the peer's in each round, in ascending order."""
         return (
             sorted(ours / peer for ours, peer in zip(self.ours.rates, self.peer.rates, strict=True))
@@ -117,7 +117,7 @@ class Comparison:
 
         None without a target or a baseline.
         """
-        return median(self.ratios) >= self.bar if self.bar and self.peer else None
+        return median(self.rate_ratios_to_peer) >= self.bar if self.bar and self.peer else None
 
     @property
     def meets_tail_latency_target(self) -> bool | None:
@@ -137,7 +137,7 @@ class Comparison:
             "ours": self.ours.to_json(),
             "peer": self.peer and self.peer.to_json(),
         }
-        if ratios := self.ratios:
+        if ratios := self.rate_ratios_to_peer:
             fields["ratio"] = {
                 "min": round(ratios[0], 4),
                 "median": round(median(ratios), 4),
@@ -201,7 +201,11 @@ def log_progress(message: str) -> None:
 
 
 def compare_systems(
-    name: str, ours: MeasuredSystem, peer: MeasuredSystem | None, rounds: int, bar: float = 0.0
+    name: str,
+    ours: MeasuredSystem,
+    peer: MeasuredSystem | None,
+    rounds: int,
+    target_ratio: float = 0.0,
 ) -> Comparison:
     """Time both systems in `rounds` interleaved intervals each, alternating which goes first.
 
@@ -215,7 +219,7 @@ def compare_systems(
     for number in range(rounds):
         for side in sides if number % 2 else reversed(sides):
             side.measure_interval()
-    return Comparison(name, ours, peer, bar)
+    return Comparison(name, ours, peer, target_ratio)
 
 
 def make_timed_loop(

@@ -139,7 +139,7 @@ def run(size: RunSize) -> SectionResult:
         "One client process; pinfold without the client library, etcd (one member) through aetcd."
     )
     with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
-        etcd = peers.enter_if_installed(
+        etcd = peers.start_peer_if_installed(
             stack, peers.start_etcd(Path(folder, "etcd")), result.missing
         )
         cluster = stack.enter_context(

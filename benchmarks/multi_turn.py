@@ -24,10 +24,10 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.helpers import (
     ON_CPU,
     PATHS,
+    make_kv_transfer_config,
     make_model,
     request_completion,
     run_vllm_servers,
-    transfer_config,
 )
 
 CONCURRENCY = 8
@@ -82,7 +82,9 @@ def run_conversations(urls: list[str], model: Path, args: argparse.Namespace, se
     return cached
 
 
-def measure(system: str, engines: int, model: Path, args: argparse.Namespace) -> tuple[int, float]:
+def measure_cached_tokens_and_scheduler_cpu(
+    system: str, engines: int, model: Path, args: argparse.Namespace
+) -> tuple[int, float]:
     """Return the cached prompt tokens, and the schedulers' CPU seconds per step."""
     with TemporaryDirectory() as folder:
         times = Path(folder, "times")
@@ -93,7 +95,7 @@ def measure(system: str, engines: int, model: Path, args: argparse.Namespace) ->
         with LocalCluster(
             ClusterOptions(nodes, Path(folder, "cluster"), settings, stores=())
         ) as cluster:
-            transfer = transfer_config(cluster.endpoint, cpu_bytes_to_use=WINDOW_BYTES)
+            transfer = make_kv_transfer_config(cluster.endpoint, cpu_bytes_to_use=WINDOW_BYTES)
             if system == "vLLM":
                 # vLLM copies to its pool only from accelerators, so `CpuTiering` adds CPU copies.
                 extra = {"spec_name": "CpuTiering", "spec_module_path": "pinfold.engines.vllm.cpu"}
@@ -129,7 +131,8 @@ def main() -> None:
         model = make_model(Path(folder, "model"))
         for engines in args.engines:
             (theirs, their_s), (ours, our_s) = (
-                measure(system, engines, model, args) for system in ("vLLM", "pinfold")
+                measure_cached_tokens_and_scheduler_cpu(system, engines, model, args)
+                for system in ("vLLM", "pinfold")
             )
             rows.append(
                 f"| {engines} | {ours:,} | {theirs:,} | {ours / theirs:.2f} | {our_s * 1e6:.0f} | "

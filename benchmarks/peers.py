@@ -37,7 +37,7 @@ class NotInstalledError(Exception):
     """A dependency is missing. The message says how to get it."""
 
 
-def enter_if_installed(
+def start_peer_if_installed(
     stack: ExitStack, peer: AbstractContextManager[T], missing: list[str]
 ) -> T | None:
     """Enter `peer` on `stack`. If it is not installed, add a hint to `missing` and return None."""

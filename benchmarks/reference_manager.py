@@ -46,7 +46,7 @@ class ReferenceManager:
             slots.append(slot)
         return slots
 
-    def seal(self, keys: Sequence[bytes]) -> None:
+    def mark_written(self, keys: Sequence[bytes]) -> None:
         """Mark the groups as written, so that they can be read and evicted."""
         groups = self.groups
         for key in keys:
@@ -98,7 +98,7 @@ class VllmManager:
     def put(self, keys: Sequence[bytes]) -> Any:
         return self.manager.prepare_store(keys, self.request)
 
-    def seal(self, keys: Sequence[bytes]) -> None:
+    def mark_written(self, keys: Sequence[bytes]) -> None:
         self.manager.complete_store(keys, self.request)
 
     def get(self, keys: Sequence[bytes]) -> Any:
@@ -143,10 +143,10 @@ def time_baseline_operations(
         # Build the keys outside the timed section, as the pinfold side does.
         manager, keys = make_manager(slots), [next(names).to_bytes(16, "big") for _ in range(slots)]
         batches = [keys[start : start + batch] for start in range(0, slots, batch)]
-        begin_cycle, end_cycle = manager.put, manager.seal
+        begin_cycle, end_cycle = manager.put, manager.mark_written
         if kind == "get":
             manager.put(keys)
-            manager.seal(keys)
+            manager.mark_written(keys)
             begin_cycle, end_cycle = manager.get, manager.unref
         started = perf_counter()
         for part in batches:

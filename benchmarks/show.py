@@ -36,7 +36,7 @@ def format_markdown(name: str, result: SectionResult) -> Iterator[str]:
     for table in result.tables:
         yield f"\n**{table.title}**"
         yield from _format_table(
-            [tuple(map(_format_cell, row)) for row in (table.head, *table.rows)]
+            [tuple(map(_format_table_value, row)) for row in (table.head, *table.rows)]
         )
 
 
@@ -92,7 +92,7 @@ def _format_guarantees(comparison: Comparison) -> list[str]:
 
 
 def _format_comparison(comparison: Comparison) -> tuple[str, ...]:
-    ratios = comparison.ratios
+    ratios = comparison.rate_ratios_to_peer
     rates = [
         _format_rate(median(side.rates)) if side else "-"
         for side in (comparison.ours, comparison.peer)
@@ -111,8 +111,8 @@ def _format_rate(per_s: float) -> str:
     return f"{per_s:,.0f}" if per_s >= 100 else f"{per_s:.3g}"
 
 
-def _format_cell(cell: float | str) -> str:
-    return cell if isinstance(cell, str) else f"{cell:,}"
+def _format_table_value(value: float | str) -> str:
+    return value if isinstance(value, str) else f"{value:,}"
 
 
 def render_html(sections: Mapping[str, SectionResult], raw: str) -> str:
@@ -131,7 +131,9 @@ def render_html(sections: Mapping[str, SectionResult], raw: str) -> str:
         ]
         tables += [
             plot.render_table(
-                table.title, table.head, [tuple(map(_format_cell, row)) for row in table.rows]
+                table.title,
+                table.head,
+                [tuple(map(_format_table_value, row)) for row in table.rows],
             )
             for table in result.tables
         ]
@@ -163,7 +165,9 @@ def _render_charts(comparisons: list[Comparison]) -> Iterator[str]:
 def render_ratio_chart(comparisons: list[Comparison]) -> str:
     """Draw one row per comparison: the range of ratios, a dot at the median, a target line."""
     all_ratios = [
-        ratio for comparison in comparisons for ratio in (*comparison.ratios, comparison.bar or 1.0)
+        ratio
+        for comparison in comparisons
+        for ratio in (*comparison.rate_ratios_to_peer, comparison.bar or 1.0)
     ]
     left = 24 + 7 * max(len(comparison.name) for comparison in comparisons)
     axis = plot.make_log_axis(min(all_ratios), max(all_ratios), left, plot.WIDTH - 60)
@@ -176,7 +180,7 @@ def render_ratio_chart(comparisons: list[Comparison]) -> str:
         )
         parts.append(f'<text x="{x:.1f}" y="{bottom + 16}" text-anchor="middle">{tick:g}</text>')
     for row, comparison in enumerate(comparisons):
-        y, ratios = plot.TOP + ROW_HEIGHT * row + ROW_HEIGHT / 2, comparison.ratios
+        y, ratios = plot.TOP + ROW_HEIGHT * row + ROW_HEIGHT / 2, comparison.rate_ratios_to_peer
         low, middle, high = (
             axis.position_of(ratios[0]),
             axis.position_of(median(ratios)),

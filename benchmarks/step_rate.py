@@ -105,7 +105,7 @@ def time_directory_operations(kind: str, batch: int, groups: int) -> TimedInterv
         gc.enable()
 
 
-def warm_heap(megabytes: int) -> list[list[int]]:
+def preallocate_heap(megabytes: int) -> list[list[int]]:
     """Grow the heap in advance, as in a long-running server.
 
     Otherwise page faults, which cost more than a directory step, would distort the timing. The
@@ -116,7 +116,7 @@ def warm_heap(megabytes: int) -> list[list[int]]:
 
 
 def run(size: RunSize) -> SectionResult:
-    ballast = warm_heap(WARM_MEGABYTES)
+    ballast = preallocate_heap(WARM_MEGABYTES)
     make_manager, name, missing = reference_manager.choose_baseline_manager()
     result = SectionResult("One process, no network or disk; one-block groups.", missing=missing)
     for kind, bar in TARGET_RATIOS.items():

@@ -11,7 +11,11 @@ from benchmarks import peers, workloads
 from benchmarks.measure import RunSize, SectionResult, Table, log_progress
 from pinfold.core.client.calls import Do
 from pinfold.core.commands import Drain
-from pinfold.workloads.cache_model import make_group_ids, simulate_ideal_lru, simulate_usable_hits
+from pinfold.workloads.cache_model import (
+    make_group_ids,
+    simulate_ideal_lru,
+    simulate_prefix_hit_lengths,
+)
 from pinfold.workloads.hit_rate import ENGINE, EngineCluster
 
 CAPACITIES = (1_000, 2_000, 5_000, 10_000, 20_000, 50_000)
@@ -75,13 +79,11 @@ def measure_blocks_surviving_faults(chains: workloads.Chains) -> tuple[float, fl
 
 def compare_with_lru(name: str, chains: workloads.Chains) -> tuple[str, ...]:
     ids = list(map(make_group_ids, chains))
-    return (
-        name,
-        *(
-            f"{sum(simulate_usable_hits(ids, size)) / sum(simulate_ideal_lru(ids, size)):.2f}"
-            for size in CAPACITIES
-        ),
-    )
+    ratios = [
+        sum(simulate_prefix_hit_lengths(ids, size)) / sum(simulate_ideal_lru(ids, size))
+        for size in CAPACITIES
+    ]
+    return name, *(f"{ratio:.2f}" for ratio in ratios)
 
 
 def run(_size: RunSize) -> SectionResult:
@@ -125,7 +127,7 @@ def run(_size: RunSize) -> SectionResult:
         "Conversation": conversation,
         "Synthetic": synthetic,
         "Zipf": workloads.make_zipf_chains(),
-        "Shifting": workloads.make_shifting_chains(),
+        "Shifting": workloads.make_chains_with_changing_working_set(),
     }
     title, head = (
         "Hits relative to exact LRU, in the model of `pinfold plan`",

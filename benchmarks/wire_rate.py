@@ -2,8 +2,8 @@
 
 The transport and raw TCP both send the same 16 blocks of 1 MiB into the same buffer, with two
 groups in flight and one response per group. The receiver reuses freed heap memory to avoid page
-faults (`keep_frames_on_heap`). No checksums are computed, because storage tiers do that, not the
-transport.
+faults (`configure_malloc_to_reuse_frames`). No checksums are computed, because storage tiers do
+that, not the transport.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from benchmarks.measure import (
 )
 from pinfold.core.ids import CopyId, NodeName, Peer
 from pinfold.core.requests import LetGo, NodeStat, Write, Written
-from pinfold.transport.buffers import copy_blocks, keep_frames_on_heap
+from pinfold.transport.buffers import configure_malloc_to_reuse_frames, copy_blocks
 from pinfold.transport.keys import Allowlist, KeyPair
 from pinfold.transport.zmq import ClientWire, ServerWire
 
@@ -68,7 +68,7 @@ def run_server(
 
     `keys` is the server's key pair and the public key of the allowed client.
     """
-    keep_frames_on_heap()
+    configure_malloc_to_reuse_frames()
     target = allocate_prefaulted(BLOCKS * MIB)
     server_key, client_key = keys or (None, "")
     allowlist = Allowlist(lambda: {client_key: "client:bench"})

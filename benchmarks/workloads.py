@@ -22,7 +22,7 @@ def load_public_trace(path: Path) -> Chains:
     ]
 
 
-def _document_chain(number: int) -> list[int]:
+def _make_document_chain(number: int) -> list[int]:
     """Return a document's chain of 4 to 28 blocks, 16 on average."""
     return [number * 32 + index for index in range(4 + number * 7 % 25)]
 
@@ -34,12 +34,13 @@ def make_zipf_chains(
     weights = list(accumulate((rank + 1) ** -exponent for rank in range(documents)))
     return list(
         map(
-            _document_chain, Random(seed).choices(range(documents), cum_weights=weights, k=requests)
+            _make_document_chain,
+            Random(seed).choices(range(documents), cum_weights=weights, k=requests),
         )
     )
 
 
-def make_shifting_chains(
+def make_chains_with_changing_working_set(
     requests: int = 12_000,
     documents: int = 1_000,
     phases: int = 8,

@@ -49,7 +49,7 @@ def _build_invariants() -> dict[str, Invariant]:
         ),
         "COPY-1": Invariant(
             "readable only after verification",
-            (directory.check_readable_is_sealed, *NODE_INVARIANTS.get("COPY-1", ())),
+            (directory.check_readable_copy_has_manifest, *NODE_INVARIANTS.get("COPY-1", ())),
             "every step",
         ),
         "COPY-2": Invariant(

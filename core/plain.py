@@ -89,7 +89,7 @@ def added_field(default: T) -> T:
     return attrs.field(default=default, metadata={"added": True})
 
 
-def added_field_defaults(kind: type) -> dict[str, Any]:
+def get_defaults_of_added_fields(kind: type) -> dict[str, Any]:
     """Return the default of each field declared with `added_field`, in order."""
     defaults = {
         field.name: field.default for field in attrs.fields(kind) if field.metadata.get("added")
@@ -115,7 +115,10 @@ def pack_added_field_defaults(kind: type) -> tuple[Any, ...]:
     """Return the plain form of the defaults of the fields declared with `added_field`."""
     hints = dict(serialized_fields(kind))
     return tuple(
-        [get_packer(hints[name])(default) for name, default in added_field_defaults(kind).items()]
+        [
+            get_packer(hints[name])(default)
+            for name, default in get_defaults_of_added_fields(kind).items()
+        ]
     )
 
 
@@ -343,7 +346,7 @@ def _make_union_unpacker(members: list[Any]) -> Convert:
 
 def _make_class_unpacker(kind: Any) -> Convert:
     plan = [(name, get_unpacker(hint)) for name, hint in serialized_fields(kind)]
-    required = len(plan) - len(added_field_defaults(kind))
+    required = len(plan) - len(get_defaults_of_added_fields(kind))
 
     def unpack_class(plain: Any) -> Any:
         if not required <= len(_check_sequence(plain)) <= len(plan):

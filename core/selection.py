@@ -14,7 +14,7 @@ groups by path.
 """
 
 
-def matching_models(spec: Spec) -> tuple[str, ...]:
+def model_filters_matching_spec(spec: Spec) -> tuple[str, ...]:
     """Return the model filters that match a group. The empty filter matches every group."""
     labels = (
         (spec.request.removeprefix(MODEL_LABEL),) if spec.request.startswith(MODEL_LABEL) else ()
@@ -22,7 +22,7 @@ def matching_models(spec: Spec) -> tuple[str, ...]:
     return "", spec.key.model, *labels
 
 
-def matching_revisions(spec: Spec) -> tuple[str, ...]:
+def revision_filters_matching_spec(spec: Spec) -> tuple[str, ...]:
     """Return the model revision filters that match a group.
 
     A group with the model revision `NAME#VARIANT` is also matched by the filter NAME.
@@ -32,6 +32,6 @@ def matching_revisions(spec: Spec) -> tuple[str, ...]:
 
 def matches_filters(spec: Spec, model: str, revision: str) -> bool:
     """Return whether a group passes the model and revision filters. An empty filter passes all."""
-    return (not model or model in matching_models(spec)) and (
-        not revision or revision in matching_revisions(spec)
+    return (not model or model in model_filters_matching_spec(spec)) and (
+        not revision or revision in revision_filters_matching_spec(spec)
     )

@@ -31,7 +31,7 @@ from pinfold.settings import (
     SettingKind,
     SettingSpec,
 )
-from pinfold.settings.docstrings import field_docs
+from pinfold.settings.docstrings import read_field_docstrings
 from pinfold.settings.sources import format_setting
 from pinfold.settings.units import format_duration, format_size
 from pinfold.transport.base import Limits
@@ -136,7 +136,9 @@ def format_fields(cls: type) -> str:
             if not name.startswith("_"):
                 lines += [
                     f"# {line}"
-                    for line in textwrap.wrap(field_docs(cls).get(name, ""), CODE_COLUMNS - 2)
+                    for line in textwrap.wrap(
+                        read_field_docstrings(cls).get(name, ""), CODE_COLUMNS - 2
+                    )
                 ]
                 lines.append(unparse_unqualified(node))
     return "\n".join(["```python", *lines, "```"]) if lines else ""
@@ -163,7 +165,11 @@ def format_api_entry(name: str, value: Any) -> Blocks:
             if each.name in PROCESS_FIELDS and isinstance(each.default, str | int)
         ]
         rows = [
-            (format_code(each.name), format_code(repr(each.default)), field_docs(value)[each.name])
+            (
+                format_code(each.name),
+                format_code(repr(each.default)),
+                read_field_docstrings(value)[each.name],
+            )
             for each in python_only
         ]
         yield format_table(("Field", "Default", "Description"), rows)
@@ -430,7 +436,11 @@ def format_limits_table(cls: type[attrs.AttrsInstance]) -> str:
             format_duration if "_ms" in each.name else format_size if "bytes" in each.name else str
         )
         rows.append(
-            (format_code(each.name), unit(each.default), field_docs(cls).get(each.name, ""))
+            (
+                format_code(each.name),
+                unit(each.default),
+                read_field_docstrings(cls).get(each.name, ""),
+            )
         )
     return format_table(("Limit", "Value", "Description"), rows)
 

@@ -56,7 +56,7 @@ class DictStore:
         return {name: dict(rows) for name, rows in self.tables.items()}
 
 
-class DictBytes:
+class DictStorage:
     """The storage I/O port: runs a node's operations on a dict and queues their completions."""
 
     def __init__(self) -> None:
@@ -111,13 +111,13 @@ class Engine:
         self.drivers: dict[str, Driver] = {
             DIRECTORY: Driver(directory, store=self.store, wire=self)
         }
-        self.bytes: dict[str, DictBytes] = {}
+        self.bytes: dict[str, DictStorage] = {}
         self.drivers[DIRECTORY].hold(directory.start(self.now))
         for name in ("n1", "n2"):
             config = NodeConfig(
                 NodeName(name), Peer(f"node/{name}"), (DIRECTORY,), (TierRoom(Tier.DRAM, 64),)
             )
-            memory = self.bytes[f"node/{name}"] = DictBytes()
+            memory = self.bytes[f"node/{name}"] = DictStorage()
             self.drivers[f"node/{name}"] = Driver(
                 Node(config, boot=f"{name}-1"), wire=self, bytework=memory
             )

@@ -47,9 +47,9 @@ class Engine:
         self.busy_ms = 0.0
         self.avoid_until = 0.0
 
-    def remember_prefixes(self, pieces: list[GroupId]) -> None:
+    def remember_prefixes(self, prefix_hashes: list[GroupId]) -> None:
         """Record that the engine has used these prompt pieces, and forget the oldest ones."""
-        for piece in pieces:
+        for piece in prefix_hashes:
             self.seen[piece] = None
             self.seen.move_to_end(piece)
         while len(self.seen) > PIECES_PER_ENGINE_MAX:
@@ -77,7 +77,7 @@ class Router:
         self._lock = Lock()
         self._number = 0
 
-    def rank_engines(self, pieces: list[GroupId]) -> list[tuple[Engine, float]]:
+    def rank_engines(self, prefix_hashes: list[GroupId]) -> list[tuple[Engine, float]]:
         """Return the engines, best first, each with the request's estimated time on it in ms.
 
         Engines that failed recently come last.
@@ -86,7 +86,7 @@ class Router:
             self._number += 1
             locations = {
                 piece: ("", Tier.DRAM)
-                for piece in pieces
+                for piece in prefix_hashes
                 if any(piece in engine.seen for engine in self.engines.values())
             }
             workers = [
@@ -94,7 +94,12 @@ class Router:
                 for each in self.engines.values()
             ]
             advice = pinfold.advise(
-                pieces, workers, locations, policy=self.policy, costs=COSTS, number=self._number
+                prefix_hashes,
+                workers,
+                locations,
+                policy=self.policy,
+                costs=COSTS,
+                number=self._number,
             )
             ranked = [
                 (self.engines[each.worker], each.compute_ms + each.move_ms + COSTS.compute)
@@ -102,11 +107,13 @@ class Router:
             ]
             return sorted(ranked, key=lambda each: each[0].avoid_until > monotonic())
 
-    def record_request_start(self, engine: Engine, pieces: list[GroupId], busy_ms: float) -> None:
+    def record_request_start(
+        self, engine: Engine, prefix_hashes: list[GroupId], busy_ms: float
+    ) -> None:
         """Record that a request has started on `engine`, adding its load and its prefix."""
         with self._lock:
             engine.busy_ms += busy_ms
-            engine.remember_prefixes(pieces)
+            engine.remember_prefixes(prefix_hashes)
 
     def record_request_end(self, engine: Engine, busy_ms: float, *, failed: bool) -> None:
         """Remove a finished request's load. After a failure, avoid the engine for
@@ -131,14 +138,14 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        pieces = list[GroupId]()
+        prefix_hashes = list[GroupId]()
         with suppress(ValueError, AttributeError):  # The engine reports malformed requests.
-            pieces = hash_prompt_prefixes(json.loads(body))
-        if pieces and self.prefill.engines and self.path.endswith("/completions"):
-            body = self._run_prefill(json.loads(body), pieces) or body
-        self._forward_request(body, pieces)
+            prefix_hashes = hash_prompt_prefixes(json.loads(body))
+        if prefix_hashes and self.prefill.engines and self.path.endswith("/completions"):
+            body = self._run_prefill(json.loads(body), prefix_hashes) or body
+        self._forward_request(body, prefix_hashes)
 
-    def _run_prefill(self, request: dict[str, Any], pieces: list[GroupId]) -> bytes | None:
+    def _run_prefill(self, request: dict[str, Any], prefix_hashes: list[GroupId]) -> bytes | None:
         """Run the prefill, and return the request body for the decode engine.
 
         The body's `kv_transfer_params` make the decode engine wait until the prompt's KV is in
@@ -147,8 +154,8 @@ class Handler(BaseHTTPRequestHandler):
         dropped = "stream", "stream_options", "max_completion_tokens", "min_tokens", "n"
         prefill_request = {name: value for name, value in request.items() if name not in dropped}
         prefill_request |= {"max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
-        for engine, busy_ms in self.prefill.rank_engines(pieces):
-            self.prefill.record_request_start(engine, pieces, busy_ms)
+        for engine, busy_ms in self.prefill.rank_engines(prefix_hashes):
+            self.prefill.record_request_start(engine, prefix_hashes, busy_ms)
             connection, reply = (
                 HTTPConnection(urlsplit(engine.url).netloc, timeout=RESPONSE_TIMEOUT_S),
                 None,
@@ -163,10 +170,10 @@ class Handler(BaseHTTPRequestHandler):
                 ).encode()
         return None  # the decode engine computes the prompt itself
 
-    def _forward_request(self, body: bytes, pieces: list[GroupId]) -> None:
+    def _forward_request(self, body: bytes, prefix_hashes: list[GroupId]) -> None:
         """Try the engines in rank order, and relay the first response."""
-        for engine, busy_ms in self.router.rank_engines(pieces):
-            self.router.record_request_start(engine, pieces, busy_ms)
+        for engine, busy_ms in self.router.rank_engines(prefix_hashes):
+            self.router.record_request_start(engine, prefix_hashes, busy_ms)
             connection, response = (
                 HTTPConnection(urlsplit(engine.url).netloc, timeout=RESPONSE_TIMEOUT_S),
                 None,

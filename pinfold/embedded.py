@@ -215,10 +215,10 @@ class EmbeddedCluster(VirtualTime):
                     self._step_state_machine(member, unreachable)
             alarm = member.driver.alarm
             if alarm is not None and alarm <= self.now:
-                busy |= self._fire_alarm(member)
+                busy |= self._deliver_timer_tick(member)
         return busy
 
-    def _fire_alarm(self, member: Member) -> bool:
+    def _deliver_timer_tick(self, member: Member) -> bool:
         """Deliver a `Tick` to a state machine whose timer is due. Return whether it made
         progress.
         """

@@ -128,10 +128,10 @@ def _stage_conversions(paths: list[Path]) -> tuple[list[Path], list[Path]]:
     specs += [
         record[0][1] for _, tables in stores.values() for record in tables[effects.GROUPS].values()
     ]
-    ids = _map_group_ids([_convert_spec(spec) for spec in specs])
+    ids = _map_group_ids([_convert_group_spec(spec) for spec in specs])
     converted = dict([_convert_file(path, header, ids) for path, header in headers.items()])
     for path, (identity, tables) in stores.items():
-        _convert_store(path, identity, tables, converted)
+        _convert_metadata_store(path, identity, tables, converted)
     for path in (*headers, *stores):
         shutil.copymode(path, _staging_path(path))
         if os.geteuid() == 0:
@@ -139,7 +139,7 @@ def _stage_conversions(paths: list[Path]) -> tuple[list[Path], list[Path]]:
     return list(headers), list(stores)
 
 
-def _convert_spec(old: Any) -> Spec:
+def _convert_group_spec(old: Any) -> Spec:
     """Convert a group's spec to the current format, which adds `key.root` and `checksum`."""
     return unpack(Spec, [old[0], [*old[1], ""], *old[2:], fastest_checksum_name()])
 
@@ -190,7 +190,7 @@ def _convert_file(
     The checksums are recomputed as a put now computes them, so that putting the same data again
     succeeds.
     """
-    copy, old = CopyId(*header["copy"]), _convert_spec(header["spec"])
+    copy, old = CopyId(*header["copy"]), _convert_group_spec(header["spec"])
     spec = evolve(old, group=ids[old.group], parent=ids.get(old.parent))
     _staging_path(path).parent.mkdir(mode=0o700, exist_ok=True)
     with path.open("rb") as source, _staging_path(path).open("wb") as target:
@@ -225,7 +225,7 @@ def _read_old_records(folder: Path) -> tuple[StoreIdentity, Tables] | None:
         return None
 
 
-def _convert_store(
+def _convert_metadata_store(
     path: Path, identity: StoreIdentity, old: Tables, files: dict[CopyId, tuple[Spec, bytes]]
 ) -> None:
     """Stage a metadata store in the current format, as if it had been restored from a backup.
@@ -244,7 +244,7 @@ def _convert_store(
     groups = tables[effects.GROUPS] = {}
     for (old_id, old_spec, *other_fields), copies in old[effects.GROUPS].values():
         record = unpack(
-            GroupRecord, [[old_id, pack(_convert_spec(old_spec)), *other_fields], copies]
+            GroupRecord, [[old_id, pack(_convert_group_spec(old_spec)), *other_fields], copies]
         )
         for copy in [
             copy
@@ -257,7 +257,7 @@ def _convert_store(
             groups[spec.group] = GroupRecord(group, (evolve(copy, slots=spec.slots),))
     directory = Directory(DirectoryConfig(), Directory.load(tables))
     writes = directory.restore(
-        0, restoration.revision_bound_at(int(time.time())), cluster=identity.store_id
+        0, restoration.revision_upper_bound_for_time(int(time.time())), cluster=identity.store_id
     ).persist
     folder = _staging_path(path).parent
     with LmdbStore(

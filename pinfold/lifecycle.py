@@ -125,7 +125,7 @@ A transition maps a state, an event and a copy's role to the possible next state
 """
 
 
-def format_page() -> str:
+def format_lifecycle_page() -> str:
     """Return the whole page as Markdown."""
     parts = [
         PAGE_INTRO,
@@ -295,4 +295,4 @@ def _format_refusals() -> str:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(format_page())
+    sys.stdout.write(format_lifecycle_page())

@@ -31,7 +31,7 @@ from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import open_node_disk
 from pinfold.client import Connection, start_client_loop
 from pinfold.client.device import LocalDevice
-from pinfold.core.directory.recovery.restoration import revision_floor_at
+from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
 from pinfold.core.errors import PeerError, WorldError
@@ -142,7 +142,7 @@ class _Host:
         pass
 
 
-class _Port:
+class _InMemoryTransport:
     """An in-memory transport between state machines in one thread, with immediate delivery.
 
     If `copies` is true, the payload of each write is duplicated. That is needed if a tier may still
@@ -151,7 +151,9 @@ class _Port:
 
     ready_fds = ()
 
-    def __init__(self, name: Peer, ports: dict[str, _Port], *, copies: bool = False) -> None:
+    def __init__(
+        self, name: Peer, ports: dict[str, _InMemoryTransport], *, copies: bool = False
+    ) -> None:
         self.counters = Counters()
         self.inbox: deque[tuple[Peer, Any]] = deque()
         self._name = name
@@ -184,7 +186,7 @@ class _Port:
         return []
 
 
-class _LocalWire(_Port):
+class _LocalWire(_InMemoryTransport):
     """The client's transport, which runs the directory and node loops while it polls."""
 
     def __init__(
@@ -195,7 +197,7 @@ class _LocalWire(_Port):
         open_disk: Callable[[Path], FolderTier],
         hbm: HbmTier | None,
     ) -> None:
-        ports: dict[str, _Port] = {}
+        ports: dict[str, _InMemoryTransport] = {}
         super().__init__(identity, ports, copies=path is not None or settings.node.hbm_bytes > 0)
         self.shared = SharedMappings()
         self.device = (
@@ -223,7 +225,7 @@ class _LocalWire(_Port):
             self._stack = stack.pop_all()
 
     def _make_directory(
-        self, settings: Settings, path: Path | None, ports: dict[str, _Port], log: Log
+        self, settings: Settings, path: Path | None, ports: dict[str, _InMemoryTransport], log: Log
     ) -> DirectoryLoop:
         def open_store() -> MetadataStore:
             """Open a metadata store that persists no group records, only the revision ceiling.
@@ -233,7 +235,7 @@ class _LocalWire(_Port):
             backing_store = (
                 MemoryStore(RECORD_TYPES, check=False)
                 if path is None
-                else _open_ceiling_store(path / "directory")
+                else _open_revision_ceiling_store(path / "directory")
             )
             return CeilingStore(
                 backing_store,
@@ -242,11 +244,11 @@ class _LocalWire(_Port):
                 ),
             )
 
-        port: Any = _Port(DIRECTORY, ports)
+        port: Any = _InMemoryTransport(DIRECTORY, ports)
         store = open_store()
         # Start from a revision derived from the current time. The data folder may be a duplicate
         # whose disk tier is newer than its metadata.
-        floor = revision_floor_at(time.time_ns()) if store.term else 0
+        floor = starting_revision_for_time(time.time_ns()) if store.term else 0
         identity = ShardIdentity(cluster=store.identity.store_id, floor=lambda: floor)
         loop = DirectoryLoop(
             settings.directory_config(), self._host, port, open_store, log, identity=identity
@@ -262,7 +264,7 @@ class _LocalWire(_Port):
         self,
         settings: Settings,
         path: Path | None,
-        ports: dict[str, _Port],
+        ports: dict[str, _InMemoryTransport],
         log: Log,
         stack: ExitStack,
     ) -> NodeLoop:
@@ -289,7 +291,7 @@ class _LocalWire(_Port):
         self._storage_executor = executor
         self._poller.register(executor.fileno(), select.POLLIN)
         boot = f"local-{time.time_ns():x}-{os.urandom(8).hex()}"
-        port: Any = _Port(NODE, ports)
+        port: Any = _InMemoryTransport(NODE, ports)
         loop = NodeLoop(
             Node(config, boot),
             self._host,
@@ -299,7 +301,7 @@ class _LocalWire(_Port):
             folders=folders,
             found=deque(),
             retry_unreadable=lambda _: None,
-            limits=settings.node_loop(),
+            limits=settings.build_node_loop_limits(),
         )
         loop.start()
         return loop
@@ -438,7 +440,7 @@ class _LocalWire(_Port):
                 self._wait_for_event(10)
 
 
-def _open_ceiling_store(path: Path) -> MetadataStore:
+def _open_revision_ceiling_store(path: Path) -> MetadataStore:
     from pinfold.backends.metadata.lmdb import LmdbStore
 
     try:

@@ -23,10 +23,10 @@ from proofs.view import (
     CopyBefore,
     Named,
     View,
-    has_target,
+    do_authority_successor_and_target_copies_exist,
+    has_write_or_move_target,
     is_copy_in_record,
     is_moving,
-    named_copies_exist,
     role_before_transition,
 )
 
@@ -69,7 +69,7 @@ def precondition(transition: Transition, view: View) -> bool:
         )
     if isinstance(view, Any):
         return all_of(common, implies(view.others >= 1, is_other_copy_valid(transition, view)))
-    return all_of(common, are_named_copies_valid(transition, view))
+    return all_of(common, are_authority_successor_and_target_copies_valid(transition, view))
 
 
 def is_group_valid(state: State, view: BaseView) -> bool:
@@ -84,7 +84,7 @@ def is_group_valid(state: State, view: BaseView) -> bool:
         view.version >= (0 if state is State.EVICTED else 1),
         view.created >= 0,
         view.created <= view.epoch,
-        view.target >= 0 if has_target(state) else view.target == NONE,
+        view.target >= 0 if has_write_or_move_target(state) else view.target == NONE,
         view.source == (view.authority if move else NONE),
         view.authority >= NONE
         if move
@@ -144,7 +144,7 @@ def are_facts_consistent(transition: Transition, view: BaseView) -> bool:
         if listed
         else False
     )
-    authority, promote, target = named_copies_exist(transition, view)
+    authority, promote, target = do_authority_successor_and_target_copies_exist(transition, view)
     authority_readable = all_of(authority, negate(view.authority_absent))
     known_readable = copy_readable + authority_readable
     unnamed = view.others - authority - target
@@ -195,7 +195,7 @@ def is_other_copy_valid(transition: Transition, view: Any) -> bool:
     """
     other = view.other
     listed = is_copy_in_record(transition)
-    authority, promote, target = named_copies_exist(transition, view)
+    authority, promote, target = do_authority_successor_and_target_copies_exist(transition, view)
     copy_readable = (
         is_readable_copy(role_before_transition(transition, view.copy), view.copy.absent)
         if listed
@@ -237,12 +237,12 @@ def is_other_copy_valid(transition: Transition, view: Any) -> bool:
     )
 
 
-def are_named_copies_valid(transition: Transition, view: Named) -> bool:
+def are_authority_successor_and_target_copies_valid(transition: Transition, view: Named) -> bool:
     """Return whether the authoritative copy, the copy to promote and the target are valid.
 
     The copy that the event applies to is checked separately.
     """
-    authority, promote, target = named_copies_exist(transition, view)
+    authority, promote, target = do_authority_successor_and_target_copies_exist(transition, view)
     state = transition.state
     return all_of(
         implies(

@@ -85,9 +85,9 @@ def all_contracts() -> tuple[Contract, ...]:
     )
 
 
-def _make_mutant_contract(index: int, canary: Canary) -> Contract:
-    name = f"canary_{contract_function_name(canary.transition.name, canary.name)}"
-    return Contract(name, canary.transition.name, canary.view, canary.breaks, index)
+def _make_mutant_contract(index: int, mutant: Canary) -> Contract:
+    name = f"canary_{contract_function_name(mutant.transition.name, mutant.name)}"
+    return Contract(name, mutant.transition.name, mutant.view, mutant.breaks, index)
 
 
 def main(arguments: list[str]) -> int:

@@ -35,9 +35,9 @@ from proofs.view import (
     Named,
     RecordAfter,
     View,
-    has_target,
+    do_authority_successor_and_target_copies_exist,
+    has_write_or_move_target,
     is_copy_in_record,
-    named_copies_exist,
     role_before_transition,
 )
 
@@ -90,7 +90,7 @@ def ends_in_declared_state(transition: Transition, view: View, after: RecordAfte
     return after.group.state in transition.next_states
 
 
-def adopts_found_content(transition: Transition) -> bool:
+def adopts_unrecorded_copy_as_authoritative(transition: Transition) -> bool:
     """Return whether the transition replaces the group's content with a copy adopted after a
     restore.
     """
@@ -113,7 +113,7 @@ def readable_implies_sealed(transition: Transition, view: View, after: RecordAft
     manifest = cast(int, group.manifest)
     wanted = (
         view.reported_manifest
-        if transition.event is On.SEALED or adopts_found_content(transition)
+        if transition.event is On.SEALED or adopts_unrecorded_copy_as_authoritative(transition)
         else view.manifest
     )
     return all_of(*copies, manifest == wanted, manifest != 0 if readable else True)
@@ -210,7 +210,7 @@ def move_fields_match_state(transition: Transition, view: View, after: RecordAft
     state = group.state
     target, source = group.target.revision, group.source.revision
     parts = [
-        target >= 0 if has_target(state) else target == NONE,
+        target >= 0 if has_write_or_move_target(state) else target == NONE,
         True if state in MOVING else source == NONE,
     ]
     assert isinstance(view, Any)
@@ -226,7 +226,7 @@ def move_fields_match_state(transition: Transition, view: View, after: RecordAft
         parts += [
             implies(
                 all_of(copy_after.listed, copy_after.id == target),
-                all_of(copy_after.role == INCOMING, has_target(state)),
+                all_of(copy_after.role == INCOMING, has_write_or_move_target(state)),
             ),
             implies(
                 all_of(copy_after.listed, copy_after.id == source), copy_after.role == AUTHORITATIVE
@@ -333,7 +333,7 @@ def copies_have_current_content(transition: Transition, view: View, after: Recor
         view.revision
         if transition.event is On.CREATE
         else view.newest + 1
-        if adopts_found_content(transition)
+        if adopts_unrecorded_copy_as_authoritative(transition)
         else view.created
     )
     copies_after = [copy_after for _, _, _, copy_after in _copies_in_view(transition, view, after)]
@@ -408,7 +408,7 @@ def has_one_authoritative_copy(transition: Transition, view: View, after: Record
     return all_of(at_most_one(*copies_after), any_of(*copies_after) == wanted)
 
 
-def move_copies_exist(transition: Transition, view: View, after: RecordAfter) -> bool:
+def move_source_and_target_exist(transition: Transition, view: View, after: RecordAfter) -> bool:
     """MOVE-1: a move's target and source are in the record, with their proper roles.
 
     An aborted move restores the previous state, promotes another copy, or declares the group lost.
@@ -429,7 +429,10 @@ def move_copies_exist(transition: Transition, view: View, after: RecordAfter) ->
             for copy_after in copies_after
         ]
     )
-    parts = [target if has_target(state) else True, implies(group.source.revision >= 0, source)]
+    parts = [
+        target if has_write_or_move_target(state) else True,
+        implies(group.source.revision >= 0, source),
+    ]
     if (
         transition.event is On.ENDED
         and transition.state in MOVING
@@ -463,7 +466,7 @@ def last_readable_copy_is_kept(transition: Transition, view: View, after: Record
     assert isinstance(view, Named)
     if transition.event in (On.GONE, On.LAPSE):
         return True
-    exists = named_copies_exist(transition, view)
+    exists = do_authority_successor_and_target_copies_exist(transition, view)
     was_readable = [
         all_of(exists[0], negate(view.authority_copy.absent)),
         all_of(exists[1], negate(view.spare)),
@@ -497,7 +500,7 @@ UNIVERSAL: Final[dict[str, Property]] = {
 
 EXISTENTIAL: Final[dict[str, Property]] = {
     "COPY-2": has_one_authoritative_copy,
-    "MOVE-1": move_copies_exist,
+    "MOVE-1": move_source_and_target_exist,
     "HOLD-1": last_readable_copy_is_kept,
 }
 """By invariant ID, the properties that require a certain copy to exist."""

@@ -1,8 +1,8 @@
 """Views: fixed-size abstractions of a record with any number of copies, for symbolic execution.
 
 A transition never sees the list of copies. It receives the group, the affected copy, and the
-`Facts` that `ledger.gather_facts` derives from the list. Its `others` rule is then applied to each
-other copy. So two views suffice:
+`Facts` that `ledger.gather_transition_inputs` derives from the list. Its `others` rule is then
+applied to each other copy. So two views suffice:
 
 - `Any`: a property holds for *every* copy if it holds for the affected copy and for one other copy,
   which is constrained only by the invariants and `Facts`.
@@ -227,7 +227,7 @@ def role_before_transition(transition: Transition, copy: CopyBefore) -> int:
     return copy.role if transition.role is None else int(transition.role)
 
 
-def concretize_role(number: int) -> Role:
+def role_from_symbolic_int(number: int) -> Role:
     """Convert an integer to its `Role`, which forks one symbolic path per possible role."""
     for role in ROLES[:-1]:
         if number == role:
@@ -273,7 +273,9 @@ def build_affected_copy(transition: Transition, view: View) -> Copy:
     """Build the affected copy, or return `NULL_COPY` if the event has none."""
     if transition.event in NO_COPY_EVENTS:
         return NULL_COPY
-    return build_copy(view.copy, concretize_role(role_before_transition(transition, view.copy)))
+    return build_copy(
+        view.copy, role_from_symbolic_int(role_before_transition(transition, view.copy))
+    )
 
 
 def build_facts(transition: Transition, view: View) -> Facts:
@@ -338,7 +340,7 @@ def apply_transition(transition: Transition, view: View) -> RecordAfter:
     if transition.event in NO_COPY_EVENTS:
         affected = CopyAfter(NONE, FREEING, 0, 0, 0, False, False, False)
     else:
-        affected = _build_copy_after(
+        affected = _build_copy_after_transition(
             view.copy, new_copy, role_before_transition(transition, view.copy), new_pins
         )
     if isinstance(view, Any):
@@ -351,7 +353,7 @@ def apply_transition(transition: Transition, view: View) -> RecordAfter:
                 ),
             ),
         )
-    exists = named_copies_exist(transition, view)
+    exists = do_authority_successor_and_target_copies_exist(transition, view)
     roles = (Role.AUTHORITATIVE, None, Role.INCOMING)
     others_after = [
         _update_other_copy(transition, group, copy, before, role, present, facts)
@@ -362,7 +364,9 @@ def apply_transition(transition: Transition, view: View) -> RecordAfter:
     return RecordAfter(after, affected, tuple(others_after))
 
 
-def named_copies_exist(transition: Transition, view: BaseView) -> tuple[bool, bool, bool]:
+def do_authority_successor_and_target_copies_exist(
+    transition: Transition, view: BaseView
+) -> tuple[bool, bool, bool]:
     """Return whether each of the authoritative copy, the copy to promote and the target exists.
 
     The copy that the event applies to does not count.
@@ -396,8 +400,8 @@ def _update_other_copy(
             before.absent,
             exists,
         )
-    concrete_role = concretize_role(before.role) if role is None else role
-    return _build_copy_after(
+    concrete_role = role_from_symbolic_int(before.role) if role is None else role
+    return _build_copy_after_transition(
         before,
         transition.others(group, copy, build_copy(before, concrete_role), before.pins > 0, facts),
         int(concrete_role),
@@ -405,7 +409,9 @@ def _update_other_copy(
     )
 
 
-def _build_copy_after(before: CopyBefore, kept: Copy | None, role: int, new_pins: int) -> CopyAfter:
+def _build_copy_after_transition(
+    before: CopyBefore, kept: Copy | None, role: int, new_pins: int
+) -> CopyAfter:
     """Return a copy's state after the transition.
 
     As in the ledger, its pins end as LOST when it becomes FREEING or is removed.
@@ -432,6 +438,6 @@ def is_moving(state: State) -> bool:
     return state in MOVING
 
 
-def has_target(state: State) -> bool:
+def has_write_or_move_target(state: State) -> bool:
     """Return whether a write or a move is in progress, so that the record has a target."""
     return state is State.WRITING or state in MOVING

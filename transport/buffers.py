@@ -161,7 +161,7 @@ POOLED_BYTES_MIN: Final = 32 * KIB
 """The smallest buffer size worth pooling. For smaller buffers, allocating is cheaper."""
 
 
-def keep_frames_on_heap(keep_bytes: int = 512 * MIB) -> bool:
+def configure_malloc_to_reuse_frames(keep_bytes: int = 512 * MIB) -> bool:
     """Make malloc retain up to `keep_bytes` of freed frames for reuse.
 
     The setting is permanent and affects the whole process. Without it, each 1 MiB frame is mapped,

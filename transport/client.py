@@ -14,7 +14,7 @@ from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import WriteRun
 from pinfold.transport.keys import KeyPair
 from pinfold.transport.links import Link, LinkState
-from pinfold.transport.runs import RUN_WRITES_MAX, RunSender
+from pinfold.transport.runs import RUN_WRITES_MAX, WriteBatchSender
 
 
 class ClientWire(Dialer):
@@ -39,7 +39,7 @@ class ClientWire(Dialer):
         self._has_fixed_store = bool(store_id)
         self._borrowed_writes: dict[str, dict[str, tuple[Write, list[Block]]]] = {}
         """Zero-copy writes that wait to be sent in the next batch, by node and request token."""
-        self._senders: dict[str, RunSender] = {}
+        self._senders: dict[str, WriteBatchSender] = {}
 
     def leave_cluster(self) -> bool:
         """Drop all connections and unsent messages, so that the client can join another cluster.
@@ -78,7 +78,7 @@ class ClientWire(Dialer):
         """
         self._borrowed_writes.get(target, {}).pop(token, None)
         if target in self._senders:
-            self._senders[target].reclaim(token)
+            self._senders[target].stop_using_caller_buffers(token)
 
     def _flush_outboxes(self) -> bool:
         super()._flush_outboxes()
@@ -119,7 +119,7 @@ class ClientWire(Dialer):
         def encode_header(run: WriteRun) -> bytes:
             return bytes(encode_message(run, self.name, store=self.store_id, limits=self.limits)[0])
 
-        sender = self._senders.setdefault(link.endpoint, RunSender(pipe))
+        sender = self._senders.setdefault(link.endpoint, WriteBatchSender(pipe))
         # Share this client's memory only with a node that has shared its own memory, which proves
         # that both run as the same user.
         try:

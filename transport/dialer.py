@@ -74,7 +74,7 @@ class Dialer(Reactor):
             return 0
         self._send_posted_messages()
         until_ms = monotonic_ms() + self.limits.linger_ms
-        while self._has_unsent() and monotonic_ms() < until_ms:
+        while self._has_unsent_messages() and monotonic_ms() < until_ms:
             self._inbox.clear()
             # Clear these flags, or `_run_once` would return at once and this loop would spin.
             self._has_events = self._woken = False
@@ -83,7 +83,7 @@ class Dialer(Reactor):
         for link, _ in list(self._links.values()):
             unsent += link.outbox.clear()
             self._drop_link(link)
-        unsent += self._close_inbound()
+        unsent += self._close_inbound_connections()
         self.counters.abandoned += unsent
         return unsent
 
@@ -128,7 +128,7 @@ class Dialer(Reactor):
         self._next_timers_ms = 0
         self.wake()
 
-    def _has_unsent(self) -> bool:
+    def _has_unsent_messages(self) -> bool:
         """Return whether any queued message could still be sent."""
         return any(link.outbox.messages for link, _ in self._links.values())
 
@@ -138,7 +138,7 @@ class Dialer(Reactor):
     def protocol_version_of(self, target: str) -> int:
         return VERSION
 
-    def _close_inbound(self) -> int:
+    def _close_inbound_connections(self) -> int:
         """Close the incoming connections, if any, and return the number of unsent messages."""
         return 0
 
@@ -178,7 +178,7 @@ class Dialer(Reactor):
         if problem:
             self._record_problem(endpoint, UnknownKey.__name__, problem)
             return None, None
-        resolve = Resolver.current.make_lookup(strip_public_key(endpoint))
+        resolve = Resolver.current.make_dns_lookup(strip_public_key(endpoint))
         try:
             dealer = Dealer(
                 endpoint,
@@ -331,7 +331,7 @@ class Dialer(Reactor):
         self._send_hello(link, dealer, monotonic_ms())
 
     def _send_hello(self, link: Link, dealer: Dealer, now_ms: int) -> None:
-        hello = link.take_due_hello(self.name, now_ms)
+        hello = link.take_hello_message_if_due(self.name, now_ms)
         if hello is not None:
             dealer.send(bytes(encode_message(hello, self.name, store=self.store_id)[0]))
 

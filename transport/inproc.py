@@ -121,7 +121,7 @@ class Port:
         return [PeerUnreachable(peer) for peer in peers]
 
     @property
-    def has_unreachable(self) -> bool:
+    def has_unreachable_peers(self) -> bool:
         """Whether `unreachable` would return any peer."""
         return bool(self._unreachable)
 
@@ -158,7 +158,7 @@ class InprocWire:
         self._heap: list[tuple[int, int, Delivery]] = []
         self._sequence = 0
         self._transcode: Callable[[str, Any], Any] = (
-            _make_codec_round_trip(limits) if through_codec else _return_unchanged
+            _make_codec_round_trip(limits) if through_codec else _return_message_unchanged
         )
 
     def port(self, name: str, handler: Handler | None = None) -> Port:
@@ -343,7 +343,7 @@ class InprocWire:
         return count
 
 
-def _return_unchanged(source: str, message: Any) -> Any:
+def _return_message_unchanged(source: str, message: Any) -> Any:
     return message
 
 

@@ -77,7 +77,7 @@ class Link:
         self._deadline_ms = now_ms + self._limits.connect_ms
         self.state = LinkState.HANDSHAKING
 
-    def take_due_hello(self, identity: str, now_ms: int) -> Hello | None:
+    def take_hello_message_if_due(self, identity: str, now_ms: int) -> Hello | None:
         """Return a `Hello` if a handshake or liveness probe is due, otherwise None."""
         if not self._nonce or now_ms < self._next_hello_ms:
             return None

@@ -166,15 +166,15 @@ class Listener(Dialer):
             self._flush_inbound_link(inbound)
         return bool(self._backlog)
 
-    def _has_unsent(self) -> bool:
-        return bool(self._backlog) or super()._has_unsent()
+    def _has_unsent_messages(self) -> bool:
+        return bool(self._backlog) or super()._has_unsent_messages()
 
     def _list_outboxes(self) -> list[tuple[str, Outbox]]:
         return super()._list_outboxes() + [
             (inbound.identity, inbound.outbox) for inbound in self._inbound.list_links()
         ]
 
-    def _close_inbound(self) -> int:
+    def _close_inbound_connections(self) -> int:
         unsent = sum(inbound.outbox.clear() for inbound in self._inbound.list_links())
         for pipe in (
             *[inbound.direct for inbound in self._inbound.list_links()],
@@ -437,13 +437,15 @@ class Listener(Dialer):
                 if inbound.direct is not None and inbound.nonce != nonce:
                     self._detach_direct_socket(inbound, inbound.direct)
                 inbound.nonce = nonce
-            self._send_control(routing_id, Welcome(nonce, self._direct_offer))
+            self._send_control_message(routing_id, Welcome(nonce, self._direct_offer))
             return False
         if isinstance(message, KeysAsked):
             if message.version != self._allowlist.version and self._allowlist.role_of(
                 source
             ).startswith("node:"):
-                self._send_control(routing_id, KeysTold(tuple(self._allowlist.roles.items())))
+                self._send_control_message(
+                    routing_id, KeysTold(tuple(self._allowlist.roles.items()))
+                )
             return False
         return True
 
@@ -461,13 +463,13 @@ class Listener(Dialer):
             self._send_reject(connection, Reject("", type(error).__name__, str(error)))
 
     def _is_connected(self, routing_id: bytes) -> bool:
-        return self._send_control(routing_id, Probe())
+        return self._send_control_message(routing_id, Probe())
 
     def _send_reject(self, routing_id: bytes, reject: Reject) -> None:
         self.counters.rejections += 1
-        self._send_control(routing_id, reject)
+        self._send_control_message(routing_id, reject)
 
-    def _send_control(self, routing_id: bytes, control: Control) -> bool:
+    def _send_control_message(self, routing_id: bytes, control: Control) -> bool:
         """Send a control message on one connection. Return False if the connection is gone.
 
         The message is dropped if the socket is full, which is safe because handshakes are retried.

@@ -26,7 +26,7 @@ class Resolver:
 
     current: Resolver
 
-    def make_lookup(self, address: str) -> Callable[[], str] | None:
+    def make_dns_lookup(self, address: str) -> Callable[[], str] | None:
         """Return a blocking function that resolves `address` to numeric form or raises OSError.
 
         Return None if the address needs no lookup.

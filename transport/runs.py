@@ -66,7 +66,7 @@ def allocate_private_buffers(
     return Destination(views, tuple(views))
 
 
-class RunSender:
+class WriteBatchSender:
     """Sends batches of writes (`WriteRun`) on the client's end of one direct socket."""
 
     def __init__(self, pipe: Pipe) -> None:
@@ -87,7 +87,7 @@ class RunSender:
     def is_sending_write(self, token: str) -> bool:
         return token in self._bytes_after and self.pipe.unsent > self._bytes_after[token]
 
-    def reclaim(self, token: str) -> None:
+    def stop_using_caller_buffers(self, token: str) -> None:
         """Stop using the caller's buffers for the write with this token."""
         if self.is_sending_write(token):
             self.pipe.copy_unsent_bytes()
@@ -140,7 +140,7 @@ class RunSender:
         return len(header) + total
 
 
-class RunReceiver:
+class WriteBatchReceiver:
     """Receives batches of writes (`WriteRun`) on the node's end of one direct socket.
 
     `memory` is any memfd of the node. `map_region` needs it to validate a client's shared memory.
@@ -175,7 +175,8 @@ class RunReceiver:
                 f"a run is limited to {RUN_WRITES_MAX} writes and {REGIONS_MAX} shared regions"
             )
         self._regions = {
-            number: self._regions.get(number) or self._map_next_region() for number in run.regions
+            number: self._regions.get(number) or self._map_next_shared_memory_region()
+            for number in run.regions
         }
         for item in run.items:
             if (
@@ -201,7 +202,7 @@ class RunReceiver:
         self.items.extend(run.items)
         self.active_ms = self._delivered_ms = self._started_ms = now_ms
 
-    def _map_next_region(self) -> memoryview:
+    def _map_next_shared_memory_region(self) -> memoryview:
         if not self.pipe.descriptors:
             raise BadBytes("a shared region arrived without its descriptor")
         return map_region(self.pipe.descriptors.pop(0), self._memory)

@@ -13,7 +13,7 @@ from pinfold.transport.listener import Listener
 from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import InboundLink
 from pinfold.transport.reactor import ConnectionKey
-from pinfold.transport.runs import RunReceiver, Sink, allocate_private_buffers
+from pinfold.transport.runs import Sink, WriteBatchReceiver, allocate_private_buffers
 
 STALL_MS = 2_000
 """A client that stalls mid-write for this long is disconnected if others are waiting for a
@@ -32,7 +32,7 @@ class ServerWire(Listener):
     """Whether `poll` also returns after responses were sent, so that the loop can produce more."""
 
     @cached_property
-    def _receivers(self) -> dict[Pipe, RunReceiver]:
+    def _write_receivers_by_pipe(self) -> dict[Pipe, WriteBatchReceiver]:
         return {}
 
     @cached_property
@@ -57,7 +57,7 @@ class ServerWire(Listener):
         """Return the token of the write that each client is currently sending."""
         return {
             receiver.source: receiver.items[0].write.token
-            for receiver in self._receivers.values()
+            for receiver in self._write_receivers_by_pipe.values()
             if receiver.items
         }
 
@@ -88,10 +88,12 @@ class ServerWire(Listener):
         if inbound is None or inbound.direct is None:
             raise BadBytes("a run of writes needs a direct socket")
         pipe = inbound.direct
-        if pipe not in self._receivers:
-            self._receivers[pipe] = RunReceiver(pipe, source, self.limits, self._memory)
+        if pipe not in self._write_receivers_by_pipe:
+            self._write_receivers_by_pipe[pipe] = WriteBatchReceiver(
+                pipe, source, self.limits, self._memory
+            )
         try:
-            self._receivers[pipe].begin_write_batch(envelope.message, self._now_ms)
+            self._write_receivers_by_pipe[pipe].begin_write_batch(envelope.message, self._now_ms)
         except PeerError:
             self._detach_direct_socket(inbound, pipe)
             raise
@@ -102,7 +104,7 @@ class ServerWire(Listener):
         return None
 
     def _receive_write_batch(self, inbound: InboundLink, pipe: Pipe) -> None:
-        receiver = self._receivers[pipe]
+        receiver = self._write_receivers_by_pipe[pipe]
         self._inbox += [
             (receiver.source, write)
             for write in receiver.receive(self.sink or allocate_private_buffers, monotonic_ms())
@@ -121,16 +123,19 @@ class ServerWire(Listener):
 
     def _flush_outboxes(self) -> bool:
         for pipe, inbound in list(self._paused_pipes.items()):
-            remaining = len(self._receivers[pipe].items)
+            remaining = len(self._write_receivers_by_pipe[pipe].items)
             self._read_inbound_pipe(inbound, pipe)
-            if pipe in self._paused_pipes and len(self._receivers[pipe].items) != remaining:
+            if (
+                pipe in self._paused_pipes
+                and len(self._write_receivers_by_pipe[pipe].items) != remaining
+            ):
                 # This sender has made progress, so move it to the end of the round-robin order.
                 self._paused_pipes[pipe] = self._paused_pipes.pop(pipe)
         return super()._flush_outboxes()
 
     def _run_timers(self, now_ms: int) -> None:
         super()._run_timers(now_ms)
-        for pipe, receiver in list(self._receivers.items()):
+        for pipe, receiver in list(self._write_receivers_by_pipe.items()):
             if receiver.items:
                 # Force another read of the socket. If the sender has stalled mid-batch, that read
                 # delivers the writes that have already arrived completely.
@@ -142,11 +147,11 @@ class ServerWire(Listener):
 
     def _close_pipe(self, pipe: Pipe) -> None:
         self.counters.incomplete += pipe.is_raw
-        self._receivers.pop(pipe, None)
+        self._write_receivers_by_pipe.pop(pipe, None)
         self._paused_pipes.pop(pipe, None)
         super()._close_pipe(pipe)
 
-    def _close_inbound(self) -> int:
+    def _close_inbound_connections(self) -> int:
         self.sink = None
-        self._receivers.clear()
-        return super()._close_inbound()
+        self._write_receivers_by_pipe.clear()
+        return super()._close_inbound_connections()

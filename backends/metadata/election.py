@@ -21,7 +21,7 @@ RENEWALS_PER_LEASE: Final = 6
 """The number of times that the leader renews its lease per lease period."""
 
 
-def boot_time_s() -> float:
+def seconds_since_host_boot() -> float:
     """Return monotonic time in seconds, including time during which the host was suspended."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
@@ -47,7 +47,7 @@ class Election:
     def has_valid_lease(self, term_revision: int) -> bool:
         """Return whether this term's lease is so recent that no standby can have taken over."""
         revision, until_s = self._valid_lease
-        return revision == term_revision and boot_time_s() < until_s
+        return revision == term_revision and seconds_since_host_boot() < until_s
 
     def step(self, *, candidate: bool, lag_ms: int | None = None) -> None:
         """Renew the lease, take over as leader, or resign.
@@ -59,7 +59,7 @@ class Election:
         # cleared, so that an etcd outage does not count toward lease expiry.
         previously_seen, self._first_seen = self._first_seen, {}
         view = etcd.read_prefix_snapshot(CONTROL, timeout_s)
-        now, leader = boot_time_s(), view[LEADER]
+        now, leader = seconds_since_host_boot(), view[LEADER]
         seen = {key: (each.mod_revision, now) for key, each in view.items()}
         seen |= {
             key: first
@@ -117,8 +117,8 @@ def is_store_in_use(etcd: EtcdClient, lease_s: float) -> bool:
         }
 
     first_view = etcd.read_prefix_snapshot(CONTROL)
-    deadline = boot_time_s() + max(lease_s, first_view.get_int(LEADER) / 1_000)
-    while get_heartbeat_revisions(first_view) and boot_time_s() < deadline:
+    deadline = seconds_since_host_boot() + max(lease_s, first_view.get_int(LEADER) / 1_000)
+    while get_heartbeat_revisions(first_view) and seconds_since_host_boot() < deadline:
         time.sleep(lease_s / RENEWALS_PER_LEASE)
         if get_heartbeat_revisions(etcd.read_prefix_snapshot(CONTROL)) != get_heartbeat_revisions(
             first_view

@@ -242,14 +242,20 @@ class EtcdClient:
             time.sleep(0.05)
 
     def run_transaction(
-        self, conditions: Sequence[Operation], operations: Sequence[Operation], once_s: float = 0
+        self,
+        conditions: Sequence[Operation],
+        operations: Sequence[Operation],
+        single_attempt_timeout_s: float = 0,
     ) -> int:
         """Run a transaction, and return its revision, or 0 if a condition failed.
 
-        A nonzero `once_s` makes a single attempt with that timeout.
+        A nonzero `single_attempt_timeout_s` makes a single attempt with that timeout.
         """
-        reply = (self.call_once if once_s else self.call_with_retry)(
-            "Txn", once_s or REQUEST_TIMEOUT_S, compare=conditions, success=operations
+        reply = (self.call_once if single_attempt_timeout_s else self.call_with_retry)(
+            "Txn",
+            single_attempt_timeout_s or REQUEST_TIMEOUT_S,
+            compare=conditions,
+            success=operations,
         )
         return int(reply.header.revision) if reply.succeeded else 0
 
@@ -266,13 +272,15 @@ class EtcdClient:
     def make_delete(self, key: bytes, end: bytes = b"") -> Operation:
         return {"delete": {"key": self._prefix + key, "range_end": end and self._prefix + end}}
 
-    def read_prefix_snapshot(self, prefix: bytes, once_s: float = 0, **options: int) -> EtcdView:
+    def read_prefix_snapshot(
+        self, prefix: bytes, single_attempt_timeout_s: float = 0, **options: int
+    ) -> EtcdView:
         """Read the few keys under `prefix` in one linearizable request."""
         start, last_revision = self._prefix + prefix, self._revision
-        send = self.call_once if once_s else self.call_with_retry
+        send = self.call_once if single_attempt_timeout_s else self.call_with_retry
         reply = send(
             "Range",
-            once_s or REQUEST_TIMEOUT_S,
+            single_attempt_timeout_s or REQUEST_TIMEOUT_S,
             key=start,
             range_end=prefix_range_end(start),
             **options,

@@ -54,7 +54,7 @@ from pinfold.backends.metadata.lmdb_folder import (
     sync_folder,
     translate_os_error,
 )
-from pinfold.backends.metadata.lmdb_journal import Journal, overlay_journal
+from pinfold.backends.metadata.lmdb_journal import Journal, iter_entries_with_journal_applied
 from pinfold.backends.metadata.lmdb_pages import LMDB_FORMAT
 from pinfold.backends.metadata.records import Migration, RecordCodec, add_checksum, verify_checksum
 from pinfold.backends.metadata.validation import Schema
@@ -244,7 +244,7 @@ class LmdbStore(MetadataStore):
             return Outcome.DONE
         outcome = Outcome.NOT_DONE
         for transaction in (
-            self._journal.iter_candidate_transactions(batch)
+            self._journal.iter_alternative_transactions(batch)
             if self._uses_journal
             else [self._journal.make_merge_transaction(batch)]
         ):
@@ -344,7 +344,7 @@ class LmdbStore(MetadataStore):
             shutil.rmtree(partial, ignore_errors=True)
 
     def _scan_entries(self) -> Iterator[tuple[bytes, bytes]]:
-        return overlay_journal(chain.from_iterable(self._database.batches()))
+        return iter_entries_with_journal_applied(chain.from_iterable(self._database.batches()))
 
     def _encode_writes(self, writes: Sequence[Write]) -> Batch:
         """Encode the last write to each key as a batch."""

@@ -36,7 +36,7 @@ from pinfold.backends.metadata.lmdb_folder import (
     DENIED_ERRNOS,
     NO_SPACE_ERRNOS,
     READERS_NAME,
-    free_bytes,
+    get_available_disk_bytes,
     is_unchanged_since_close,
     record_clean_close,
     sync_folder,
@@ -157,7 +157,7 @@ def translate_error(error: Exception, folder: Path, action: str, size: int = 0) 
     if (
         code in NO_SPACE_ERRNOS
         or isinstance(error, lmdb.MapFullError)
-        or free_bytes(folder) < size + FREE_BYTES_MIN
+        or get_available_disk_bytes(folder) < size + FREE_BYTES_MIN
     ):
         return StoreFull(f"the disk is full: {message}")
     return StoreError(message)
@@ -194,7 +194,7 @@ class Database:
             if (
                 not (folder / READERS_NAME).exists()
                 and not readonly
-                and free_bytes(folder) < READER_TABLE_BYTES
+                and get_available_disk_bytes(folder) < READER_TABLE_BYTES
             ):
                 raise StoreFull(f"the disk is full: cannot create {folder / READERS_NAME}")
             self._env = lmdb.open(

@@ -141,7 +141,7 @@ def _file_mode(path: Path) -> int:
         return 0
 
 
-def free_bytes(folder: Path) -> int:
+def get_available_disk_bytes(folder: Path) -> int:
     """Return the free bytes on the file system of `folder`, or a huge number if unknown."""
     try:
         stats = os.statvfs(folder)

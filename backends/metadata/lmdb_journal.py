@@ -50,7 +50,7 @@ class Journal:
         while (value := database.get(_entry_key(self._count))) is not None:
             self._add_entry(_decode_entry(self._count, value), value)
 
-    def iter_candidate_transactions(self, batch: Batch) -> Iterator[Batch]:
+    def iter_alternative_transactions(self, batch: Batch) -> Iterator[Batch]:
         """Yield alternative transactions that each commit `batch`, the cheapest first.
 
         One appends to the journal, and the other merges the journal into the tables. On a nearly
@@ -92,7 +92,7 @@ class Journal:
         )
 
 
-def overlay_journal(snapshot: Iterable[KeyValue]) -> Iterator[KeyValue]:
+def iter_entries_with_journal_applied(snapshot: Iterable[KeyValue]) -> Iterator[KeyValue]:
     """Yield the entries of all tables in key order, with the journal applied.
 
     The store's internal keys, which include the journal, sort first in `snapshot`.

@@ -116,7 +116,7 @@ def read_meta_pages(path: Path) -> MetaPage:
                 transaction,
             ) in enumerate(metas):
                 newest = (
-                    _read_last_freeing_transaction(file, free_root, depth, page_bytes)
+                    _read_last_free_list_transaction_id(file, free_root, depth, page_bytes)
                     if free_root != _NO_ROOT
                     else int(entry_root != _NO_ROOT)
                 )
@@ -131,7 +131,7 @@ def read_meta_pages(path: Path) -> MetaPage:
     return MetaPage(page_bytes, (newer[7], newer[10]), newer[11] + 1, newer[12])
 
 
-def _read_last_freeing_transaction(
+def _read_last_free_list_transaction_id(
     file: BinaryIO, root: int, depth: int, page_bytes: int
 ) -> int | None:
     """Return the last key of the free-page tree, or None if it cannot be read.

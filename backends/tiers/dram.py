@@ -197,7 +197,7 @@ class DramTier(VolatileTier):
         )
 
     def _free_blocks(self, instance: Instance, spec: Spec) -> None:
-        self._shared_slab.withdraw_instance(instance)
+        self._shared_slab.unpublish_instance(instance)
         del self._block_pieces[instance.copy, instance.slots]
 
     def close(self) -> None:

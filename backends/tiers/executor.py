@@ -25,7 +25,7 @@ from pinfold.backends.tier import ByteTier, TierRefused
 from pinfold.backends.tiers.memory_tier import PhantomTier
 from pinfold.backends.tiers.tierset import TierSet as TierSet
 from pinfold.backends.tiers.tierset import copies_used_by as copies_used_by
-from pinfold.backends.tiers.tierset import reported_copy_of as reported_copy_of
+from pinfold.backends.tiers.tierset import get_copy_id_for_completion as get_copy_id_for_completion
 from pinfold.core.effects import (
     CloneInstance,
     Instance,
@@ -239,7 +239,7 @@ class ThreadedExecutor:
                 self._add_completion(
                     WorkFailed(
                         work.job,
-                        reported_copy_of(work),
+                        get_copy_id_for_completion(work),
                         Reason.FAILED,
                         f"the I/O queue is full ({self._limit} jobs)",
                     )

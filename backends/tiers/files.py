@@ -119,7 +119,7 @@ class Files:
                 "its contents are not needed"
             )
         with translate_os_errors(f"checking the lock of {self.directory}"):
-            is_same_folder = self._lock is None or self._lock.is_still_at_path()
+            is_same_folder = self._lock is None or self._lock.is_lock_file_still_in_place()
         if not is_same_folder:
             raise TierIo(
                 f"{self.directory} changed after it was opened: a disk was mounted there. Restart "

@@ -20,7 +20,11 @@ from itertools import accumulate, pairwise
 from threading import Lock
 from typing import Any, Final, Protocol
 
-from pinfold.backends.checksums import DEVICE_CHECKSUM, hash_slot_sums, make_dot63_weights
+from pinfold.backends.checksums import (
+    DEVICE_CHECKSUM,
+    hash_per_slot_checksums,
+    make_dot63_checksum_weights,
+)
 from pinfold.backends.tier import (
     DeviceBuffer,
     TierFull,
@@ -79,11 +83,11 @@ class CudaCopyEngine:
     def __init__(self, device: torch.device) -> None:
         self._stream = _cuda.Stream(device)
 
-    def make_current(self) -> Any:
+    def make_stream_current(self) -> Any:
         return _cuda.stream(self._stream)
 
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        with self.make_current():
+        with self.make_stream_current():
             target.copy_(source, non_blocking=True)
 
     def event(self) -> CopyEvent:
@@ -154,7 +158,8 @@ class HbmTier(VolatileTier):
             self.device = self._slab.device
             self._weights = torch.empty(SLOT_BYTES // 4, dtype=torch.int64, device=self.device)
             self._weights.copy_(
-                torch.frombuffer(make_dot63_weights(), dtype=torch.int64), non_blocking=True
+                torch.frombuffer(make_dot63_checksum_weights(), dtype=torch.int64),
+                non_blocking=True,
             )
             if on_device:
                 # Wait until the slab is zeroed, because the upload and download streams do not wait
@@ -196,7 +201,7 @@ class HbmTier(VolatileTier):
         ):
             return None
         try:
-            with Streams(tensors).use_and_synchronize():
+            with Streams(tensors).make_current_and_sync_on_exit():
                 scratch = torch.empty(
                     sum(map(_round_up_to_slot, sizes)), dtype=torch.uint8, device=self.device
                 )
@@ -228,7 +233,7 @@ class HbmTier(VolatileTier):
         if expected is None:
             return False
         try:
-            with streams.use_and_synchronize():
+            with streams.make_current_and_sync_on_exit():
                 scratch = torch.cat(_get_slot_range_views(slab, stored.instance))
                 flats = _get_block_views(scratch, sizes)
                 if _hash_block_sums(self._compute_slot_sums(scratch).cpu(), sizes) != expected:
@@ -335,7 +340,7 @@ class HbmTier(VolatileTier):
     def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
         offset = 0
         with self._upload.lock:
-            for part in _split_for_staging(
+            for part in _split_to_fit_staging_buffer(
                 self._block_pieces[instance.copy, instance.slots][block]
             ):
                 size = sum([end - start for start, end in part])
@@ -352,7 +357,7 @@ class HbmTier(VolatileTier):
         block_pieces = self._block_pieces[instance.copy, instance.slots]
         buffer = bytearray()
         with self._download.lock:
-            for part in _split_for_staging(
+            for part in _split_to_fit_staging_buffer(
                 merge_adjacent_ranges([piece for block in blocks for piece in block_pieces[block]])
             ):
                 self._copy_byte_ranges(self._download, part, to_device=False)
@@ -390,7 +395,7 @@ class HbmTier(VolatileTier):
         try:
             with (
                 torch.inference_mode(),
-                direction.engine.make_current()
+                direction.engine.make_stream_current()
                 if isinstance(direction.engine, CudaCopyEngine)
                 else nullcontext(),
             ):
@@ -406,14 +411,14 @@ class HbmTier(VolatileTier):
                 raise TierIo(
                     f"the device is temporarily unavailable: {_first_error_line(error)}"
                 ) from None
-            self._fail_device(f"the device has failed: {_first_error_line(error)}")
+            self._declare_device_lost(f"the device has failed: {_first_error_line(error)}")
 
     def _wait_for_event(self, event: CopyEvent) -> None:
         deadline, pause_s = time.monotonic() + self._timeout_s, 2e-5
         while not event.query():
             # Query again, because this thread may have stalled rather than the device.
             if time.monotonic() >= deadline and not event.query():
-                self._fail_device(f"a device copy timed out after {self._timeout_s} s")
+                self._declare_device_lost(f"a device copy timed out after {self._timeout_s} s")
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, 1e-3)
 
@@ -421,7 +426,7 @@ class HbmTier(VolatileTier):
         if self._loss_reason:
             raise TierLost(self._loss_reason)
 
-    def _fail_device(self, reason: str) -> None:
+    def _declare_device_lost(self, reason: str) -> None:
         """Declare the device and its contents lost, and raise TierLost.
 
         Memory that a late copy may still access is never reused.
@@ -456,10 +461,12 @@ def _hash_block_sums(slot_sums: Any, sizes: Sequence[int]) -> tuple[int, ...]:
         slot_sums.numpy(),
         accumulate([_round_up_to_slot(size) // SLOT_BYTES for size in sizes], initial=0),
     )
-    return tuple([hash_slot_sums(sums[start:end].tobytes()) for start, end in pairwise(ends)])
+    return tuple(
+        [hash_per_slot_checksums(sums[start:end].tobytes()) for start, end in pairwise(ends)]
+    )
 
 
-def _split_for_staging(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
+def _split_to_fit_staging_buffer(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
     """Split the byte ranges `pieces` into batches that fit in the staging buffer."""
     part: list[Piece] = []
     free_bytes = STAGING_BYTES

@@ -40,7 +40,7 @@ class Extent:
     length: int
 
 
-def parse_link_name(name: str) -> tuple[str, Extent] | None:
+def parse_hard_link_name(name: str) -> tuple[str, Extent] | None:
     """Parse a link name into the block file's name and extent, or return None for another name."""
     match = _LINK.fullmatch(name)
     return (
@@ -67,7 +67,7 @@ class _Batch(threading.local):
     file = ""
 
 
-class RunFiles(Files):
+class PackedFiles(Files):
     """A `Files` implementation that packs the block files of each batch into one file on disk.
 
     On a file system without hard links or hole punching, each block file remains a separate file.
@@ -106,7 +106,7 @@ class RunFiles(Files):
     def lock(self, name: str) -> None:
         super().lock(name)
         for entry in super().names():
-            if link := parse_link_name(entry):
+            if link := parse_hard_link_name(entry):
                 self._extents[link[0]] = link[1]
             elif _OPEN_RUN.fullmatch(entry):
                 with suppress(TierError):
@@ -114,7 +114,7 @@ class RunFiles(Files):
 
     def names(self) -> list[str]:
         published = {
-            link[0] if (link := parse_link_name(name)) else name
+            link[0] if (link := parse_hard_link_name(name)) else name
             for name in super().names()
             if not _OPEN_RUN.fullmatch(name)
         }

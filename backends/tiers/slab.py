@@ -2,7 +2,7 @@
 
 A read needs no message and no guard, and copies the data once.
 
-- The node calls `publish_instance` when an instance is sealed, and `withdraw_instance` before its
+- The node calls `publish_instance` when an instance is sealed, and `unpublish_instance` before its
   slots are reused.
 - A reader calls `find_entry`, copies the bytes out of `Slab.data`, and then calls `is_still_valid`
   to confirm that they did not change meanwhile.
@@ -133,7 +133,7 @@ class Slab:
                 pieces, [*[True] * (len(pieces) - 1), False], strict=True
             )
         ]
-        rows = [self._allocate_row() for _ in piece_fields]
+        rows = [self._allocate_metadata_row() for _ in piece_fields]
         for row, next_row, piece in zip(rows, [*rows[1:], 0], piece_fields, strict=True):
             _PIECE_FIELDS.pack_into(self._rows, row * _ROW_BYTES + _PIECE_OFFSET, *piece, next_row)
         first = rows[0]
@@ -151,23 +151,23 @@ class Slab:
         self._stamps[first * _ROW_BYTES // 8] = self._next_stamp
         self._next_stamp += 1
         self._instance_rows[instance.copy, instance.slots] = spec.group, rows
-        for position in self._index_positions(spec.group):
+        for position in self._hash_probe_positions(spec.group):
             if not self._index[position]:
                 self._index[position] = first + 1
                 return
 
-    def withdraw_instance(self, instance: Instance) -> None:
+    def unpublish_instance(self, instance: Instance) -> None:
         """Hide an instance from readers, and invalidate the entries that they already hold."""
         group, rows = self._instance_rows.pop((instance.copy, instance.slots), (GroupId(b""), []))
         if not rows:
             return
         self._stamps[rows[0] * _ROW_BYTES // 8] = 0
         self._free_rows += rows
-        for position in self._index_positions(group):
+        for position in self._hash_probe_positions(group):
             if self._index[position] == rows[0] + 1:
                 self._index[position] = 0
 
-    def _allocate_row(self) -> int:
+    def _allocate_metadata_row(self) -> int:
         if self._free_rows:
             return self._free_rows.pop()
         self._used_rows += 1
@@ -176,7 +176,7 @@ class Slab:
     def find_entry(self, group: GroupId) -> SlabEntry | None:
         """Return the newest published copy of `group`, or None."""
         newest: SlabEntry | None = None
-        positions = self._index_positions(group)
+        positions = self._hash_probe_positions(group)
         for first in self._index[positions.start : positions.stop].tolist():
             entry = self._read_entry(first - 1, group) if first else None
             if entry is not None and (newest is None or entry.copy > newest.copy):
@@ -223,7 +223,7 @@ class Slab:
             tuple(blocks),
         )
 
-    def _index_positions(self, group: GroupId) -> range:
+    def _hash_probe_positions(self, group: GroupId) -> range:
         start = int.from_bytes(group[-8:], "little") & self._mask
         return range(start, start + _PROBES)
 

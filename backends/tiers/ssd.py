@@ -16,7 +16,7 @@ from pinfold.backends.tier import ScanReport, TierError, TierFull, TierIo, TierR
 from pinfold.backends.tiers.blockfile import BlockFileHeader
 from pinfold.backends.tiers.files import Files
 from pinfold.backends.tiers.filetier import FileTier, parse_file_name
-from pinfold.backends.tiers.runfiles import RunFiles
+from pinfold.backends.tiers.runfiles import PackedFiles
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Tier
 
@@ -47,7 +47,7 @@ class SsdTier(FileTier):
         files: Files | None = None,
         claimed: bool = True,
     ) -> None:
-        super().__init__(RunFiles(directory) if files is None else files)
+        super().__init__(PackedFiles(directory) if files is None else files)
         self._claimed = claimed
         self.capacity_bytes = capacity_bytes
         self.used_bytes = 0
@@ -90,7 +90,7 @@ class SsdTier(FileTier):
         try:
             with (
                 self._files.batch_writes(renames)
-                if isinstance(self._files, RunFiles)
+                if isinstance(self._files, PackedFiles)
                 else nullcontext()
             ):
                 yield

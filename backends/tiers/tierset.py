@@ -81,7 +81,9 @@ class TierSet:
         try:
             return self._dispatch_transfer(transfer)
         except TierError as error:
-            return WorkFailed(transfer.job, reported_copy_of(transfer), error.reason, str(error))
+            return WorkFailed(
+                transfer.job, get_copy_id_for_completion(transfer), error.reason, str(error)
+            )
 
     def run_batch(self, transfers: Sequence[Transfer]) -> list[Completion]:
         """Run several transfers and return their completions.
@@ -96,7 +98,7 @@ class TierSet:
             return [
                 WorkFailed(
                     transfer.job,
-                    reported_copy_of(transfer),
+                    get_copy_id_for_completion(transfer),
                     _convert_target_error(error).reason,
                     str(error),
                 )
@@ -251,7 +253,7 @@ def _convert_target_error(error: TierError) -> TierError:
     return error
 
 
-def reported_copy_of(transfer: Transfer) -> CopyId:
+def get_copy_id_for_completion(transfer: Transfer) -> CopyId:
     """Return the copy that the transfer's completion names. For a clone, that is the target."""
     if isinstance(transfer, ListStore):
         return NO_COPY

@@ -11,7 +11,11 @@ from pinfold.core.client.calls import CallId, Done, Failed, GetGroup, ReadRoute
 from pinfold.core.client.holds import abort_write, release_hold
 from pinfold.core.client.routes import apply_degradation_mode
 from pinfold.core.client.rpc import DIRECTORY, StepContext
-from pinfold.core.client.sequencing import detach_call, may_take_effect, unqueue_commands
+from pinfold.core.client.sequencing import (
+    detach_call_from_command,
+    may_call_take_effect,
+    unqueue_commands,
+)
 from pinfold.core.client.state import CallRecord
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import CopyId, GroupId, Peer, State, why_unreadable
@@ -36,7 +40,7 @@ def release_call_resources(ctx: StepContext, record: CallRecord) -> CallRecord:
     if record.stalled:
         record = remove_from_window_queue(ctx, record)
     if record.sequence:
-        detach_call(ctx, record.sequence, record.call)
+        detach_call_from_command(ctx, record.sequence, record.call)
     if record.writing is not None and record.copy is not None:
         abort_write(ctx, record.writing, record.copy)
     if record.hold is not None:
@@ -89,14 +93,16 @@ def expire_call(ctx: StepContext, record: CallRecord) -> None:
     if (
         (record.step == "pause" or was_throttled)
         and record.put_off is not None
-        and not may_take_effect(ctx, record)
+        and not may_call_take_effect(ctx, record)
     ):
         fail_call(ctx, record, record.put_off, definite=True)
         return
     detail = f"timed out in step {record.step}"
     if not ctx.state.term:
         detail = f"no response was ever received from {', '.join(ctx.config.directories)}"
-    fail_call(ctx, record, Refusal("DeadlineReached", detail), not may_take_effect(ctx, record))
+    fail_call(
+        ctx, record, Refusal("DeadlineReached", detail), not may_call_take_effect(ctx, record)
+    )
 
 
 def cancel_call(ctx: StepContext, call: CallId) -> None:
@@ -107,7 +113,7 @@ def cancel_call(ctx: StepContext, call: CallId) -> None:
     record = ctx.state.calls.get(call)
     if record is None:
         return  # the call has already been answered
-    if may_take_effect(ctx, record):
+    if may_call_take_effect(ctx, record):
         refusal = Refusal(
             "DeadlineReached",
             f"cancelled by the caller in step {record.step}; it may have taken effect",
@@ -128,7 +134,7 @@ def pause_call(
     ctx.update_call(
         record, step="pause", waits=record.waits + 1, sleep_until=until, put_off=refusal
     )
-    ctx.wake_at(until)
+    ctx.schedule_wakeup(until)
 
 
 def send_long_poll(

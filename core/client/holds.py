@@ -172,7 +172,7 @@ def release_hold(ctx: StepContext, hold: HoldId) -> None:
         )
 
 
-def undo_orphaned_response(
+def release_grants_of_ended_call(
     ctx: StepContext, answer: answers.ItemAnswer | answers.BatchAnswer
 ) -> None:
     """Release the holds and abort the writes that a response grants, because its call has ended."""

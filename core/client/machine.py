@@ -118,7 +118,7 @@ class Client:
         if ctx.pending_lookups:
             routes.send_lookups(ctx)
         if fired:
-            self.state.alarm = next_alarm(ctx)
+            self.state.alarm = earliest_timer_deadline(ctx)
         elif not (
             self.state.calls
             or self.state.exchanges
@@ -141,14 +141,14 @@ def on_call(ctx: StepContext, event: Call) -> None:
     if refusal is not None:
         if isinstance(event.op, PutGroup) and event.op.begun is not None:
             # Abort the write that `BeginGroup` started, because no other call will end it.
-            holds.undo_orphaned_response(ctx, event.op.begun)
+            holds.release_grants_of_ended_call(ctx, event.op.begun)
         ctx.reply(event.call, make_failure(ctx, event.op, refusal, refusal.info.definite))
         ctx.count_event(f"failed.{refusal.reason}")
         return
     deadline = ctx.now + (event.timeout_ms or config.timeout_ms)
-    ctx.wake_at(deadline)
+    ctx.schedule_wakeup(deadline)
     if state.session.phase is SessionPhase.OPEN:
-        ctx.wake_at(state.session.renew_at)
+        ctx.schedule_wakeup(state.session.renew_at)
     state.calls[event.call] = record = CallRecord(event.call, event.op, ctx.now, deadline)
     if isinstance(event.op, GetGroup | ReadRoute):
         get.start_get(ctx, record)
@@ -213,7 +213,7 @@ def _find_breaker_refusal(ctx: StepContext, op: Any) -> Refusal | None:
             )
     elif isinstance(op, AskNode):
         target = op.target
-    until = rpc.get_breaker_block_end(ctx, target)
+    until = rpc.get_breaker_retry_time(ctx, target)
     if not until:
         return None
     return Refusal(
@@ -239,7 +239,7 @@ def deliver_completions(ctx: StepContext) -> None:
             _dispatch_completion(ctx, record, completion)
         elif isinstance(completion.answer, answers.ItemAnswer | answers.BatchAnswer):
             # The call ended earlier in this step, so release what this response grants.
-            holds.undo_orphaned_response(ctx, completion.answer)
+            holds.release_grants_of_ended_call(ctx, completion.answer)
 
 
 def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
@@ -424,7 +424,7 @@ def _on_request_timer(ctx: StepContext, exchange: Exchange) -> None:
         rpc.on_request_timer(ctx, exchange)
 
 
-def next_alarm(ctx: StepContext) -> int | None:
+def earliest_timer_deadline(ctx: StepContext) -> int | None:
     """Return the time of the earliest timer, or None if no timer is set."""
     state = ctx.state
     instants = [pending.timer.due for pending in state.numbers.values()]
@@ -437,7 +437,7 @@ def next_alarm(ctx: StepContext) -> int | None:
         if session.needs_session(ctx):
             instants.append(state.session.renew_at)
         if state.queue or state.releases:
-            blocked_until = rpc.get_breaker_block_end(ctx, DIRECTORY)
+            blocked_until = rpc.get_breaker_retry_time(ctx, DIRECTORY)
             if blocked_until:
                 instants.append(blocked_until)
     return min(instants, default=None)

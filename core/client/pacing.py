@@ -18,7 +18,7 @@ class TokenBucket:
     at_ms: int = 0
 
 
-def make_full_bucket(burst: int) -> TokenBucket:
+def make_full_token_bucket(burst: int) -> TokenBucket:
     return TokenBucket(burst * 1000)
 
 
@@ -108,7 +108,7 @@ def breaker_blocked_until(breaker: Breaker, now: int) -> int:
     return until if until > now else 0
 
 
-def breaker_after_send(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
+def update_breaker_after_send(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
     """Return the breaker after a request was sent. When half-open, that request is the probe."""
     if breaker.open_until_ms == 0:
         return breaker
@@ -121,7 +121,7 @@ def breaker_after_send(breaker: Breaker, now: int, limits: BreakerLimits) -> Bre
     )
 
 
-def breaker_after_failure(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
+def update_breaker_after_failure(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
     """Return the breaker after a timeout or a transport failure.
 
     Late timeouts do not affect a breaker that is already open.

@@ -153,7 +153,7 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
         _on_refusal(ctx, record, completion, extract_refusal(answer))
 
 
-def find_write_request_end(
+def find_write_request_end_index(
     sizes: tuple[int, ...], start: int, bytes_max: int, blocks_max: int
 ) -> int:
     """Return the end index of the write request that begins at block `start`.
@@ -251,7 +251,7 @@ def send_write_requests(ctx: StepContext, record: CallRecord) -> None:
             return
         start, end = (
             record.cursor,
-            find_write_request_end(
+            find_write_request_end_index(
                 sizes, record.cursor, config.write_chunk_bytes, config.chunk_blocks_max
             ),
         )
@@ -396,7 +396,8 @@ def _on_refusal(
             fail_call(
                 ctx,
                 ctx.update_call(
-                    record, unsure=record.unsure and not _proves_write_failed(refusal, completion)
+                    record,
+                    unsure=record.unsure and not _is_definite_write_failure(refusal, completion),
                 ),
                 refusal,
             )
@@ -438,7 +439,7 @@ def _restart_put(
     (`Joined`), and the put waits. The new `Create` asks to avoid the failed node, which may be
     unreachable from this client or may not have received the reservation yet.
     """
-    unsure = record.unsure and not _proves_write_failed(refusal, completion)
+    unsure = record.unsure and not _is_definite_write_failure(refusal, completion)
     avoid = (
         record.route.node
         if record.route is not None and record.step in ("write", "end")
@@ -458,7 +459,7 @@ def _restart_put(
         pause_call(ctx, ctx.update_call(record, attempt=record.attempt + 1))
 
 
-def _proves_write_failed(refusal: Refusal, completion: Completion | None) -> bool:
+def _is_definite_write_failure(refusal: Refusal, completion: Completion | None) -> bool:
     """Whether `refusal` proves that the write did not become readable.
 
     A timeout proves nothing. Neither does the refusal of a resent request, because the original may

@@ -90,7 +90,7 @@ def count_route_read(ctx: StepContext, cached: CachedRoute) -> None:
     state.routes[cached.route.group] = CachedRoute(
         cached.route, cached.near, cached.term, cached.revision, reads
     )
-    if 0 < state.refresh_at <= ctx.now and not rpc.get_breaker_block_end(ctx, DIRECTORY):
+    if 0 < state.refresh_at <= ctx.now and not rpc.get_breaker_retry_time(ctx, DIRECTORY):
         lookup = Locate(
             config.client,
             ctx.new_token(),

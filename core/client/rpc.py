@@ -100,10 +100,10 @@ class StepContext:
         )
         return pause
 
-    def wake_at(self, at: int) -> None:
-        """Make sure that the next alarm is no later than `at`."""
-        if self.state.alarm is None or at < self.state.alarm:
-            self.state.alarm = at
+    def schedule_wakeup(self, time_ms: int) -> None:
+        """Make sure that the next alarm is no later than `time_ms`."""
+        if self.state.alarm is None or time_ms < self.state.alarm:
+            self.state.alarm = time_ms
 
     def update_call(self, record: CallRecord, **changes: Any) -> CallRecord:
         """Set fields of a call's record in place, and return the record.
@@ -127,7 +127,7 @@ class StepContext:
         self.sends.append(Send(self.resolve_peer(target), message))
 
 
-def get_breaker_block_end(ctx: StepContext, target: Peer) -> int:
+def get_breaker_retry_time(ctx: StepContext, target: Peer) -> int:
     """Return the time until which the circuit breaker blocks `target`, or 0 if it does not."""
     breaker = ctx.state.breakers.get(ctx.resolve_peer(target))
     return 0 if breaker is None else pacing.breaker_blocked_until(breaker, ctx.now)
@@ -143,7 +143,9 @@ def record_send(ctx: StepContext, target: Peer) -> None:
     peer = ctx.resolve_peer(target)
     breaker = ctx.state.breakers.get(peer)
     if breaker is not None:
-        ctx.state.breakers[peer] = pacing.breaker_after_send(breaker, ctx.now, ctx.config.breaker)
+        ctx.state.breakers[peer] = pacing.update_breaker_after_send(
+            breaker, ctx.now, ctx.config.breaker
+        )
 
 
 def record_peer_response(ctx: StepContext, target: Peer) -> None:
@@ -165,7 +167,7 @@ def record_failure(ctx: StepContext, target: Peer) -> None:
     peer = ctx.resolve_peer(target)
     breakers = ctx.state.breakers
     before = breakers.get(peer, pacing.CLOSED)
-    after = pacing.breaker_after_failure(before, ctx.now, ctx.config.breaker)
+    after = pacing.update_breaker_after_failure(before, ctx.now, ctx.config.breaker)
     if peer not in breakers and len(breakers) >= ctx.config.peers_max:
         breakers.pop(next(iter(breakers)))
     breakers[peer] = after
@@ -185,7 +187,7 @@ def fire_retry_timer(
     if timer.waiting:
         record_failure(ctx, target)
         return make_retry_timer(ctx, timer), False
-    until = get_breaker_block_end(ctx, target)
+    until = get_breaker_retry_time(ctx, target)
     if until:
         return Timer(until, timer.attempts), False
     if timer.attempts:
@@ -251,7 +253,7 @@ def send_request(
     )
     ctx.state.exchanges[exchange.token] = exchange
     if after_ms:
-        ctx.wake_at(timer.due)
+        ctx.schedule_wakeup(timer.due)
     if size:
         ctx.state.flights[target] = ctx.state.flights.get(target, 0) + size
     if owner != BACKGROUND:
@@ -316,7 +318,7 @@ def _fire_request_timer(ctx: StepContext, exchange: Exchange) -> None:
 
 def _set_request_timer(ctx: StepContext, exchange: Exchange, timer: Timer) -> None:
     exchange.timer = timer
-    ctx.wake_at(timer.due)
+    ctx.schedule_wakeup(timer.due)
 
 
 def reschedule_request(ctx: StepContext, token: str, after_ms: int) -> None:
@@ -413,7 +415,7 @@ def on_peer_unreachable(ctx: StepContext, peer: Peer) -> None:
                 ctx.state.numbers[sequence] = evolve(
                     pending, timer=make_retry_timer(ctx, pending.timer)
                 )
-                ctx.wake_at(ctx.state.numbers[sequence].timer.due)
+                ctx.schedule_wakeup(ctx.state.numbers[sequence].timer.due)
 
 
 def on_peer_returned(ctx: StepContext, peer: Peer) -> None:
@@ -432,4 +434,4 @@ def on_peer_returned(ctx: StepContext, peer: Peer) -> None:
     for sequence, pending in state.numbers.items() if peer in directories else ():
         if not pending.timer.waiting:
             state.numbers[sequence] = evolve(pending, timer=Timer(ctx.now, pending.timer.attempts))
-            ctx.wake_at(ctx.now)
+            ctx.schedule_wakeup(ctx.now)

@@ -20,7 +20,7 @@ from pinfold.core.client.calls import CallId, Do, SendApart
 from pinfold.core.client.holds import (
     apply_command_response,
     is_valid_response,
-    undo_orphaned_response,
+    release_grants_of_ended_call,
 )
 from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
 from pinfold.core.client.session import (
@@ -79,9 +79,9 @@ def send_queued_commands(ctx: StepContext) -> None:
         open_session(ctx)
         return
     while state.releases or state.queue:
-        blocked_until = rpc.get_breaker_block_end(ctx, DIRECTORY)
+        blocked_until = rpc.get_breaker_retry_time(ctx, DIRECTORY)
         if blocked_until:
-            ctx.wake_at(blocked_until)
+            ctx.schedule_wakeup(blocked_until)
         if blocked_until or state.next_sequence >= state.low + ctx.config.window:
             return
         sequence = state.next_sequence
@@ -126,7 +126,7 @@ def _take_next_batch(ctx: StepContext) -> tuple[QueuedCommand, ...]:
 
 def _set_command_timer(ctx: StepContext, pending: PendingCommand, timer: Timer) -> None:
     ctx.state.numbers[pending.sequence] = evolve(pending, timer=timer)
-    ctx.wake_at(timer.due)
+    ctx.schedule_wakeup(timer.due)
 
 
 def on_command_timer(ctx: StepContext, pending: PendingCommand) -> None:
@@ -149,7 +149,7 @@ def _send_command(ctx: StepContext, pending: PendingCommand) -> None:
     ctx.send(DIRECTORY, message)
 
 
-def detach_call(ctx: StepContext, sequence: int, owner: CallId) -> None:
+def detach_call_from_command(ctx: StepContext, sequence: int, call_id: CallId) -> None:
     """Detach a call from the pending command that it was waiting for.
 
     If no other call waits for that command, send a `Cancel`, which either prevents the command or
@@ -158,21 +158,26 @@ def detach_call(ctx: StepContext, sequence: int, owner: CallId) -> None:
     """
     pending = ctx.state.numbers[sequence]
     items = tuple(
-        [evolve(item, owner=BACKGROUND) if item.owner == owner else item for item in pending.items]
+        [
+            evolve(item, owner=BACKGROUND) if item.owner == call_id else item
+            for item in pending.items
+        ]
     )
     ctx.state.numbers[sequence] = pending = evolve(pending, items=items)
     if not pending.owners:
-        _continue_in_background(ctx, pending, cancelled=not is_release_command(pending.body))
+        _keep_resending_in_background(ctx, pending, cancelled=not is_release_command(pending.body))
 
 
-def _continue_in_background(ctx: StepContext, pending: PendingCommand, *, cancelled: bool) -> None:
+def _keep_resending_in_background(
+    ctx: StepContext, pending: PendingCommand, *, cancelled: bool
+) -> None:
     """Keep resending a command that has no waiting calls, as a `Cancel` if `cancelled`."""
     items = tuple([evolve(item, owner=BACKGROUND) for item in pending.items])
     pending = evolve(
         pending, items=items, cancelled=cancelled, give_up_at=ctx.now + ctx.config.background_ms
     )
     ctx.state.numbers[pending.sequence] = pending
-    if cancelled and not rpc.get_breaker_block_end(ctx, DIRECTORY):
+    if cancelled and not rpc.get_breaker_retry_time(ctx, DIRECTORY):
         # The first `Cancel` is not a retry: it is sent immediately and does not use the retry
         # budget.
         _set_command_timer(
@@ -198,13 +203,13 @@ def on_unsendable_batch(ctx: StepContext, event: SendApart) -> None:
             if should_requeue:
                 ctx.state.queue.appendleft(evolve(item, alone=True))
             ctx.update_call(ctx.state.calls[item.owner], queued=should_requeue, sequence=0)
-    _continue_in_background(ctx, pending, cancelled=True)
+    _keep_resending_in_background(ctx, pending, cancelled=True)
 
 
-def unqueue_commands(ctx: StepContext, owner: CallId) -> None:
+def unqueue_commands(ctx: StepContext, call_id: CallId) -> None:
     """Remove a call's queued commands. Releases stay in the queue as background work."""
     queue = ctx.state.queue
-    for index in [index for index, item in enumerate(queue) if item.owner == owner]:
+    for index in [index for index, item in enumerate(queue) if item.owner == call_id]:
         item = queue[index]
         if is_release_command(item.body):
             queue[index] = evolve(item, owner=BACKGROUND)
@@ -212,7 +217,7 @@ def unqueue_commands(ctx: StepContext, owner: CallId) -> None:
             del queue[index]
 
 
-def may_take_effect(ctx: StepContext, record: CallRecord) -> bool:
+def may_call_take_effect(ctx: StepContext, record: CallRecord) -> bool:
     """Whether the call may have taken effect, or still may, if it is abandoned now."""
     is_queued_release = (
         record.queued and isinstance(record.op, Do) and is_release_command(record.op.body)
@@ -259,7 +264,7 @@ def on_command_response(ctx: StepContext, event: answers.Answered) -> None:
             return
         if reason in MAYBE_UNCONSUMED_REASONS and not pending.cancelled:
             _deliver_response(ctx, pending, event)
-            _continue_in_background(ctx, pending, cancelled=True)
+            _keep_resending_in_background(ctx, pending, cancelled=True)
             return
     elif not is_valid_response(pending, answer):
         refusal = Refusal(
@@ -286,7 +291,7 @@ def _deliver_response(ctx: StepContext, pending: PendingCommand, event: answers.
         parts = answer.items
     for item, part in zip(pending.items, parts, strict=True):
         if item.owner == BACKGROUND:
-            undo_orphaned_response(ctx, part)
+            release_grants_of_ended_call(ctx, part)
         else:
             ctx.update_call(ctx.state.calls[item.owner], sequence=0)
             ctx.completions.append(
@@ -300,7 +305,7 @@ def _resend_out_of_order_command(ctx: StepContext) -> None:
     Its predecessors have all been answered, so the directory can now apply it.
     """
     pending = ctx.state.numbers.get(ctx.state.low)
-    if pending is not None and pending.early and not rpc.get_breaker_block_end(ctx, DIRECTORY):
+    if pending is not None and pending.early and not rpc.get_breaker_retry_time(ctx, DIRECTORY):
         _set_command_timer(
             ctx,
             evolve(pending, early=False),

@@ -102,7 +102,7 @@ def on_open_session_response(
             state.holds.update(
                 {line.hold: HoldInfo(line.kind, line.request) for line in answer.holds}
             )
-        ctx.wake_at(state.session.renew_at)
+        ctx.schedule_wakeup(state.session.renew_at)
         state.next_sequence, state.has_resumed = 1, True
         state.lost_holds = tuple([hold for hold in state.lost_holds if hold not in state.holds])
         ctx.count_event("sessions_opened")
@@ -128,7 +128,7 @@ def renew_session(ctx: StepContext) -> None:
     state = ctx.state
     lease = state.session.lease_ms
     state.session = evolve(state.session, renew_at=ctx.now + max(1, lease // 3))
-    ctx.wake_at(state.session.renew_at)
+    ctx.schedule_wakeup(state.session.renew_at)
     if not any(exchange.slot == "keep" for exchange in state.exchanges.values()):
         message = commands.KeepAlive(ctx.config.client, ctx.new_token(), state.session.id)
         rpc.send_request(
@@ -154,7 +154,7 @@ def on_keepalive_response(
             renewed_at=exchange.started,
             renew_at=exchange.started + renew_after_ms,
         )
-        ctx.wake_at(state.session.renew_at)
+        ctx.schedule_wakeup(state.session.renew_at)
         # Release each lost hold, even one from an earlier session, because the directory keeps its
         # record until then.
         for hold in answer.lost:

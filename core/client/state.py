@@ -17,7 +17,7 @@ from attrs import define, field
 
 from pinfold.core.answers import HoldLine, Route
 from pinfold.core.client.calls import CallId, Done, Op
-from pinfold.core.client.pacing import Breaker, BreakerLimits, TokenBucket, make_full_bucket
+from pinfold.core.client.pacing import Breaker, BreakerLimits, TokenBucket, make_full_token_bucket
 from pinfold.core.commands import Batch, Body, Unpin, Unref
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
@@ -501,7 +501,9 @@ _SCALARS = (
 
 def make_initial_state(config: ClientConfig) -> ClientState:
     return ClientState(
-        config.seed, make_full_bucket(config.calls_burst), make_full_bucket(config.retries_burst)
+        config.seed,
+        make_full_token_bucket(config.calls_burst),
+        make_full_token_bucket(config.retries_burst),
     )
 
 

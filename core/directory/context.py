@@ -45,7 +45,7 @@ class StepContext:
     tenant: str = ""
     """The only tenant whose groups the caller may see, or "" if the caller may see all."""
 
-    def visible_group(self, group_id: GroupId) -> Group | None:
+    def find_group_visible_to_tenant(self, group_id: GroupId) -> Group | None:
         """Return a group's record, or None if it is unknown or belongs to another tenant."""
         group = self.state.groups.get(group_id)
         if group is None or not self.tenant or self.tenant == group.spec.key.tenant:
@@ -102,27 +102,29 @@ class StepContext:
         )
         return number
 
-    def holds_on(self, target: CopyId | GroupId) -> tuple[HoldId, ...]:
+    def list_hold_ids(self, target: CopyId | GroupId) -> tuple[HoldId, ...]:
         """Return the sorted IDs of the live pins on a copy, or of the live refs on a group."""
         if target not in self.state.holders:
             return ()
         holds = (
             hold
             for record in self.state.holders[target]
-            for hold in self._hold_ids_on(record, target)
+            for hold in self._list_hold_ids_in_record(record, target)
         )
         return tuple(sorted(holds))
 
-    def pick_hold_on(self, target: CopyId | GroupId) -> HoldId:
+    def pick_example_hold_id(self, target: CopyId | GroupId) -> HoldId:
         """Return the ID of one hold on a copy or group, which a refusal can cite as the cause.
 
         The result is the lowest ID among the first `HOLD_SAMPLE_MAX` hold records.
         """
         return min(
-            self._hold_ids_on(min(islice(self.state.holders[target], HOLD_SAMPLE_MAX)), target)
+            self._list_hold_ids_in_record(
+                min(islice(self.state.holders[target], HOLD_SAMPLE_MAX)), target
+            )
         )
 
-    def _hold_ids_on(self, record: HoldId, target: CopyId | GroupId) -> list[HoldId]:
+    def _list_hold_ids_in_record(self, record: HoldId, target: CopyId | GroupId) -> list[HoldId]:
         """Return the IDs of the holds on `target` that one hold record contains.
 
         The record of a `PinPrefix` has a negative ordinal and contains several pins.

@@ -17,7 +17,11 @@ from typing import Any, Final
 from pinfold.core.answers import Refused
 from pinfold.core.directory.policy.ranking import compute_ranks
 from pinfold.core.directory.records.holds import expand_hold_record
-from pinfold.core.directory.records.indexes import compute_pending_work, is_offloaded, make_route
+from pinfold.core.directory.records.indexes import (
+    compute_pending_work,
+    is_in_shared_store_or_absent,
+    make_route,
+)
 from pinfold.core.directory.records.ledger import NO_COPIES, find_authoritative_copy, find_copy
 from pinfold.core.directory.records.quotas import count_charged_copies, is_live_group, quota_of
 from pinfold.core.directory.records.table import MOVING, READABLE, On, find_transition
@@ -124,7 +128,9 @@ def check_move_roles(state: DirectoryState, group: Group, copies: tuple[Copy, ..
         _raise_violation("MOVE-1", "EVICTED with copies", state, group.id)
 
 
-def check_readable_is_sealed(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
+def check_readable_copy_has_manifest(
+    state: DirectoryState, group: Group, copies: tuple[Copy, ...]
+) -> None:
     """COPY-1: a readable copy's record has the manifest hash that the copy's node verified."""
     if any(is_readable(copy) for copy in copies) and (
         group.state not in READABLE or not group.manifest
@@ -175,7 +181,7 @@ RECORD_CHECKS: Final = (
     check_one_authoritative_copy,
     check_single_owner,
     check_move_roles,
-    check_readable_is_sealed,
+    check_readable_copy_has_manifest,
     check_unique_copy_ids,
     check_pinned_not_freed,
     check_epoch_and_version,
@@ -303,7 +309,7 @@ def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
         pending = compute_pending_work(state, group, copies)
         if pending is not None:
             unsettled[group_id] = pending
-        elif len(copies) == 1 and _can_pin_only_copy(group, copies[0]):
+        elif len(copies) == 1 and _can_pin_sole_copy(group, copies[0]):
             routes[group_id] = make_route(state, group, copies[0])
     with_parent = [
         group
@@ -343,7 +349,7 @@ def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
                 [
                     group.spec.parent
                     for group in with_parent
-                    if is_offloaded(group, state.copies[group.id])
+                    if is_in_shared_store_or_absent(group, state.copies[group.id])
                 ]
             ),
             state.offloaded,
@@ -465,7 +471,7 @@ def _check_eviction_order(state: DirectoryState, config: DirectoryConfig) -> Non
                 _raise_violation("DUR-1", "index ranks differs from the records", state, group.id)
 
 
-def _can_pin_only_copy(group: Group, copy: Copy) -> bool:
+def _can_pin_sole_copy(group: Group, copy: Copy) -> bool:
     """Return whether the transition table allows a pin on the only copy of a group."""
     transition, facts = (
         find_transition(group, On.PIN, copy),

@@ -149,7 +149,8 @@ class Directory:
           exceeds the recorded term if a process crashed before its first commit.
         - `cluster`: the cluster ID to set, if there is none yet.
         - `floor`: revisions continue from this number, if it is higher. Derive it from the wall
-          clock with `restoration.revision_floor_at`, so that a rolled-back store can be detected.
+          clock with `restoration.starting_revision_for_time`, so that a rolled-back store can be
+          detected.
         """
         state = self.state
         meta = state.meta
@@ -174,7 +175,7 @@ class Directory:
         balancing.rebuild_hot_groups(state)
         ranking.rebuild_ranks(state, self.config)
         state.expiring_nodes = membership.find_expiring_nodes(state)
-        state.orphaned_owners = holds.find_orphaned_holders(state)
+        state.orphaned_owners = holds.find_ended_sessions_with_holds(state)
         state.purge_passes = purging.restart_purge_passes(state)
         state.alarm_at = meta.clock_ms
         if cluster and SELF_KEY not in state.marks:
@@ -187,8 +188,8 @@ class Directory:
         """Like `start`, for a metadata store that was restored from a backup or is blank.
 
         Fences all earlier sessions and registrations. `beyond` must exceed every revision issued so
-        far (see `restoration.revision_bound_at`). With `adopt`, unrecorded data on nodes and shared
-        stores is recovered; otherwise it is freed.
+        far (see `restoration.revision_upper_bound_for_time`). With `adopt`, unrecorded data on
+        nodes and shared stores is recovered; otherwise it is freed.
         """
         cleared = rollback.clear_skipped_ranges(self.state)
         started = self.start(now, beyond, cluster)
@@ -288,7 +289,7 @@ def _on_command(ctx: StepContext, command: Command, *, may_wait: bool = True) ->
     admitted = sessions.check_sequence(ctx, command)
     is_next = admitted is None or (isinstance(admitted, Refusal) and admitted.reason == "Early")
     if is_next and command.session in ctx.state.deferred:
-        admission.enqueue_behind_deferred(ctx, command)
+        admission.enqueue_behind_deferred_command(ctx, command)
         return
     if admitted is not None:
         if isinstance(admitted, Refusal):

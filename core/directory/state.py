@@ -402,7 +402,7 @@ class NodeLink:
     """The numbers of two orders sent to the node: the last order of any type except `Identify`, and
     the last `Identify` order.
 
-    See `adoption.last_mutating_order`.
+    See `adoption.last_mutating_order_number`.
     """
     has_unknown_copies: bool = False
     """The node's last full inventory had unrecorded copies, which are to be freed."""

@@ -22,7 +22,11 @@ from pinfold.core.directory.policy import (
 )
 from pinfold.core.directory.records import holds, ledger, migration, quotas
 from pinfold.core.directory.records.indexes import must_keep_retiring_copy
-from pinfold.core.directory.records.ledger import find_copy, gather_facts, try_transition
+from pinfold.core.directory.records.ledger import (
+    find_copy,
+    gather_transition_inputs,
+    try_transition,
+)
 from pinfold.core.directory.records.table import On
 from pinfold.core.directory.recovery import reconcile
 from pinfold.core.directory.state import SELF_KEY
@@ -62,7 +66,7 @@ def on_tick(ctx: StepContext) -> None:
     shared_prefixes.replicate_shared_prefix(ctx)
     balancing.advance_balancing(ctx)
     prefetch.advance_prefetches(ctx)
-    usage.persist_last_uses(ctx)
+    usage.persist_last_access_times(ctx)
     if is_repair_due:
         _maintain_stores(ctx)
         _track_unreachable_stores(ctx)
@@ -112,7 +116,7 @@ def _expire_copy(ctx: StepContext, copy_id: CopyId, group_id: GroupId) -> None:
         and not ctx.state.expiring_nodes
         and not must_keep_retiring_copy(ctx.state, group, copy)
     ):
-        try_transition(ctx, group, On.DUE, copy, gather_facts(ctx, group, copy))
+        try_transition(ctx, group, On.DUE, copy, gather_transition_inputs(ctx, group, copy))
 
 
 def _finish_evictions(ctx: StepContext) -> None:

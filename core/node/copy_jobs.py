@@ -128,11 +128,11 @@ def report_if_duplicate(ctx: StepContext, copy_id: CopyId) -> bool:
     if failed is not None:
         ctx.report_fact(CopyFailed(copy_id, failed), copy_id.shard)
     elif copy is not None:
-        report_result_again(ctx, copy)
+        resend_copy_result(ctx, copy)
     return failed is not None or copy is not None
 
 
-def report_result_again(ctx: StepContext, copy: Copy) -> None:
+def resend_copy_result(ctx: StepContext, copy: Copy) -> None:
     """Report a copy's result again, if it has one, in case the first report was lost.
 
     A completed write is reported as `Sealed`, and a completed copy job as `CopyDone`.

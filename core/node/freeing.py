@@ -70,7 +70,7 @@ def on_free_order(ctx: StepContext, order: Order, body: Free) -> None:
         start_freeing(ctx, copy, free_ordered=True)
 
 
-def on_free_object(ctx: StepContext, order: Order, body: FreeObject) -> None:
+def on_free_object_order(ctx: StepContext, order: Order, body: FreeObject) -> None:
     """Handle a `FreeObject` order, which deletes an object from a shared store.
 
     If this node is still spilling to that object, the spill ends first.
@@ -262,7 +262,7 @@ def retry_releases(ctx: StepContext) -> None:
                 submit_release(ctx, key[0], place.instance)
 
 
-def on_delayed_write_possible(ctx: StepContext, event: WriterUncertain) -> None:
+def mark_copy_for_quarantine(ctx: StepContext, event: WriterUncertain) -> None:
     """Mark a copy's slots for quarantine on release, because a delayed write may reach them."""
     copy = ctx.state.copies.get(event.copy)
     if copy is None or copy.needs_quarantine:

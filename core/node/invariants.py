@@ -52,7 +52,7 @@ def check_guard_counts(state: NodeState, _config: NodeConfig) -> None:
     )
 
 
-def check_releases_unguarded(state: NodeState, _config: NodeConfig) -> None:
+def check_no_guarded_instance_is_released(state: NodeState, _config: NodeConfig) -> None:
     """USE-1: check that no guarded instance is being released.
 
     Exactly the RELEASING instances must have a running or scheduled release, and a RETIRING
@@ -250,7 +250,7 @@ def check_checksums_match_manifest(state: NodeState, _config: NodeConfig) -> Non
             )
 
 
-def check_orders_need_incarnation(state: NodeState, _config: NodeConfig) -> None:
+def check_no_order_before_registration(state: NodeState, _config: NodeConfig) -> None:
     """FENCE-1: check that no order was accepted before the node had an incarnation."""
     for link in state.links.values():
         _require(
@@ -328,13 +328,13 @@ def check_fencing_tokens_monotonic(before: NodeState, after: NodeState) -> None:
 
 
 NODE_INVARIANTS: Final[dict[str, tuple[NodeCheck, ...]]] = {
-    "USE-1": (check_guard_counts, check_releases_unguarded, check_slot_ownership),
+    "USE-1": (check_guard_counts, check_no_guarded_instance_is_released, check_slot_ownership),
     "CAP-1": (check_slot_counters, check_local_moves, check_spare_accounting),
     "COPY-1": (check_readable_is_verified,),
     "COPY-2": (check_verified_instances,),
     "COPY-3": (check_freeing_is_final,),
     "BYTES-1": (check_checksums_match_manifest,),
-    "FENCE-1": (check_orders_need_incarnation,),
+    "FENCE-1": (check_no_order_before_registration,),
     "ANSWER-1": (check_pending_work, check_admission_queue),
 }
 

@@ -189,7 +189,7 @@ def on_write_stored(ctx: StepContext, op: StorageOp) -> None:
             )
         else:
             ctx.reply(op.client, Written(ctx.config.name, op.token, copy.id, op.blocks), copy.id)
-        continue_ending_write(ctx, copy)
+        verify_write_once_blocks_stored(ctx, copy)
     release_unguarded_instances(ctx, op.copy)
 
 
@@ -205,7 +205,7 @@ def on_write_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
         copy = ctx.set_copy_record(
             evolve(copy, stored_mask=copy.stored_mask & ~make_block_mask(op.blocks))
         )
-        continue_ending_write(ctx, copy)
+        verify_write_once_blocks_stored(ctx, copy)
     release_unguarded_instances(ctx, op.copy)
 
 
@@ -257,7 +257,9 @@ def on_end_write(ctx: StepContext, request: EndWrite | Write) -> None:
         )
     else:
         pending_seal = PendingSeal(request.client, request.token, request.manifest)
-        continue_ending_write(ctx, ctx.set_copy_record(evolve(copy, pending_seal=pending_seal)))
+        verify_write_once_blocks_stored(
+            ctx, ctx.set_copy_record(evolve(copy, pending_seal=pending_seal))
+        )
 
 
 def _find_end_write_refusal(copy: Copy, manifest: bytes) -> str:
@@ -276,7 +278,7 @@ def _find_end_write_refusal(copy: Copy, manifest: bytes) -> str:
     return ""
 
 
-def continue_ending_write(ctx: StepContext, copy: Copy) -> None:
+def verify_write_once_blocks_stored(ctx: StepContext, copy: Copy) -> None:
     """Verify a copy whose writer has asked to finish, once no blocks are still being stored."""
     pending_seal = copy.pending_seal
     if pending_seal is None or list_running_writes(ctx.state, copy.id):
@@ -467,7 +469,9 @@ def on_blocks_loaded(ctx: StepContext, op: StorageOp, event: BlocksLoaded) -> No
         if intact:
             copy = ctx.set_copy_record(evolve(copy, checksums=event.checksums))
     if not intact:
-        _read_other_instance(ctx, op, Reason.CORRUPT, "the bytes do not match their checksums")
+        _discard_instance_and_retry_read(
+            ctx, op, Reason.CORRUPT, "the bytes do not match their checksums"
+        )
         return
     ctx.state.unreadable_since.pop(copy.id, None)
     position_of = {block: index for index, block in enumerate(op.loaded)}
@@ -527,11 +531,11 @@ def on_load_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
     """
     reason = (
         Reason.LOST
-        if event.reason is Reason.FAILED and _is_outage_too_long(ctx, op)
+        if event.reason is Reason.FAILED and _record_read_failure_and_check_timeout(ctx, op)
         else event.reason
     )
     if reason in (Reason.LOST, Reason.CORRUPT):
-        _read_other_instance(ctx, op, reason, event.detail)
+        _discard_instance_and_retry_read(ctx, op, reason, event.detail)
     else:
         retry = ctx.config.fetch_retry_ms
         ctx.send_refusal(
@@ -540,7 +544,7 @@ def on_load_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
         release_unguarded_instances(ctx, op.copy)
 
 
-def _is_outage_too_long(ctx: StepContext, op: StorageOp) -> bool:
+def _record_read_failure_and_check_timeout(ctx: StepContext, op: StorageOp) -> bool:
     """Record a failed client read, and return whether the outage exceeds `unreadable_limit_ms`.
 
     After that limit, a copy whose read fails is declared lost. Otherwise the groups on a dead disk
@@ -583,7 +587,9 @@ def scrub_next_copy(ctx: StepContext) -> None:
             return
 
 
-def _read_other_instance(ctx: StepContext, op: StorageOp, reason: Reason, detail: str) -> None:
+def _discard_instance_and_retry_read(
+    ctx: StepContext, op: StorageOp, reason: Reason, detail: str
+) -> None:
     discard_bad_instance(ctx, op.copy, op.tier, reason)
     copy = ctx.state.copies.get(op.copy)
     if copy is not None and copy.condition is Condition.VERIFIED:

@@ -77,7 +77,7 @@ class Node:
             admission.admit_queued_orders(ctx)
             tiering.rebalance_tiers(ctx)
             registration.flush_reports(ctx)
-        return ctx.build_outputs(next_alarm(self.state))
+        return ctx.build_outputs(earliest_timer_deadline(self.state))
 
     def end(self, now: int) -> Ready:
         """Return the final messages of a graceful shutdown.
@@ -90,7 +90,7 @@ class Node:
         return ctx.build_outputs(None)
 
 
-def next_alarm(state: NodeState) -> int | None:
+def earliest_timer_deadline(state: NodeState) -> int | None:
     """Return the time of the node's earliest timer, or None if it has none or is fenced."""
     if state.fenced:
         return None
@@ -189,7 +189,7 @@ ORDER_HANDLERS: Final[dict[type, Callable[[StepContext, orders.Order, Any], None
     orders.Fetch: admission.on_reserve_or_fetch,
     orders.Spill: copy_jobs.on_spill,
     orders.Free: freeing.on_free_order,
-    orders.FreeObject: freeing.on_free_object,
+    orders.FreeObject: freeing.on_free_object_order,
     orders.Scan: freeing.on_scan_order,
     orders.Identify: registration.on_copy_specs_requested,
 }
@@ -352,7 +352,7 @@ HANDLERS: Final[dict[type, Handler]] = {
     events.WorkFailed: on_op_failed,
     events.ProcessExited: guards.on_guard_holder_gone,
     events.RegistrationWithdrawn: guards.on_guard_holder_gone,
-    events.WriterUncertain: freeing.on_delayed_write_possible,
+    events.WriterUncertain: freeing.mark_copy_for_quarantine,
     events.QuarantineLifted: freeing.on_quarantine_lifted,
     events.InstanceFound: on_instance_found,
     events.TierWithdrawn: tiering.on_tier_lost,

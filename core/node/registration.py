@@ -12,7 +12,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, Tier
 from pinfold.core.node.allocator import count_slots
 from pinfold.core.node.context import StepContext
-from pinfold.core.node.copy_jobs import report_result_again
+from pinfold.core.node.copy_jobs import resend_copy_result
 from pinfold.core.node.guards import format_guards, format_stuck_items, list_guarding_peers
 from pinfold.core.node.state import (
     SPEC_CHARS_MAX,
@@ -300,7 +300,7 @@ def flush_reports(ctx: StepContext) -> None:
                 if copy.id.shard == link.shard and copy.failed:
                     # Report failed copies separately, because an inventory entry cannot express
                     # failure.
-                    report_result_again(ctx, copy)
+                    resend_copy_result(ctx, copy)
         if ctx.heartbeat_due and link.registered:
             _send_heartbeat(ctx, link)
         ctx.flush_facts(link)
@@ -322,7 +322,7 @@ def _send_inventory(ctx: StepContext, link: DirectoryLink) -> None:
     size = config.inventory_part
     parts = max(1, -(-len(entries) // size))
     for part in range(parts):
-        piece = _attach_specs(ctx, entries[part * size : (part + 1) * size])
+        piece = _add_requested_specs_to_inventory(ctx, entries[part * size : (part + 1) * size])
         ctx.send(
             link.peer,
             Inventory(
@@ -339,7 +339,7 @@ def on_copy_specs_requested(ctx: StepContext, order: Order, body: Identify) -> N
         link = state.links[order.shard] = evolve(
             state.links[order.shard], inventory_at=ctx.now + config.inventory_ms
         )
-        entries = _attach_specs(
+        entries = _add_requested_specs_to_inventory(
             ctx,
             [
                 _make_inventory_entry(config, state.copies[copy])
@@ -357,7 +357,9 @@ def on_copy_specs_requested(ctx: StepContext, order: Order, body: Identify) -> N
         ctx.inventories_due[order.shard] = None
 
 
-def _attach_specs(ctx: StepContext, entries: list[InventoryEntry]) -> tuple[InventoryEntry, ...]:
+def _add_requested_specs_to_inventory(
+    ctx: StepContext, entries: list[InventoryEntry]
+) -> tuple[InventoryEntry, ...]:
     """Add the `Spec` to the entries of verified copies that the directory has asked about.
 
     Specs that exceed the message size limit are omitted, and the directory asks for them again.

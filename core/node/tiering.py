@@ -66,7 +66,7 @@ def rebalance_tiers(ctx: StepContext) -> None:
     """
     state = ctx.state
     for tier in state.spares:
-        _release_displaced_spares(ctx, tier)
+        _release_spares_exceeding_free_space(ctx, tier)
     if state.fenced:
         return
     if state.flush_queue is not None:
@@ -275,7 +275,7 @@ def _demote_coldest_copy(
     return False
 
 
-def _release_displaced_spares(ctx: StepContext, tier: Tier) -> None:
+def _release_spares_exceeding_free_space(ctx: StepContext, tier: Tier) -> None:
     """Release the oldest spares of `tier` until the rest fit in its usable free space."""
     state = ctx.state
     spares, short = state.spares.get(tier), state.shortfall.get(tier, 0)
@@ -349,7 +349,7 @@ def _start_local_move(
     target = ctx.allocate_instance(copy.id, copy.spec, tier)
     if target is None:
         return False
-    _release_displaced_spares(ctx, tier)
+    _release_spares_exceeding_free_space(ctx, tier)
     copy_id, source_tier = copy.id, source.instance.tier
     ctx.set_copy_record(evolve(copy, places=(*copy.places, target)))
     ctx.state.moves[copy_id] = LocalMove(copy_id, source_tier, tier, exempt, copy.spec.slots)

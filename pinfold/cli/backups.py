@@ -156,8 +156,8 @@ def restore(
             else Directory.load(store.load())
         )
         revision_floor = max(
-            restoration.revision_floor_at(time.time_ns()),
-            after and after + restoration.revision_bound_at(MARGIN_S),
+            restoration.starting_revision_for_time(time.time_ns()),
+            after and after + restoration.revision_upper_bound_for_time(MARGIN_S),
         )
         if revision_floor <= (last_revision := max(state.meta.revision, store.term)):
             raise StoreError(
@@ -329,7 +329,7 @@ def _check_records_on_disk(settings: Settings, consequence: str) -> None:
         )
 
 
-def _read_cluster_id_of_other_format(settings: Settings) -> list[str]:
+def _read_cluster_id_from_incompatible_store(settings: Settings) -> list[str]:
     """Return the cluster ID of a metadata store that another pinfold version wrote, in a list.
 
     Return an empty list if there is no such store. A store in another format cannot have been
@@ -358,7 +358,7 @@ def _read_cluster_id_from_marks(settings: Settings) -> str:
     texts = [mark.read_text("utf-8", "replace") for mark in marks if mark.is_file()]
     texts += [open_shared_store(url).check(30) for url in folders if isinstance(url, str)]
     cluster_ids = sorted({text.split()[0] for text in texts if text.strip()})
-    cluster_ids = cluster_ids or _read_cluster_id_of_other_format(settings)
+    cluster_ids = cluster_ids or _read_cluster_id_from_incompatible_store(settings)
     if len(cluster_ids) == 1:
         return cluster_ids[0]
     problem = (

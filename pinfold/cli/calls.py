@@ -70,7 +70,7 @@ class CliConnection:
             )
         except ValueError as error:
             raise ConfigError(str(error)) from None
-        self.collect = self._loop.collect_state
+        self.collect = self._loop.collect_from_client_states
         self._previous_handler: Any = None
 
     def __enter__(self) -> Self:

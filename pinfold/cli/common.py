@@ -22,7 +22,7 @@ from pinfold.core.errors import PinfoldError, Refusal
 from pinfold.core.ids import CopyId, GroupId, HoldId, in_cell
 from pinfold.loops.logs import Log, escape_unprintable, make_log
 from pinfold.settings import SCHEMA
-from pinfold.settings.cells import find_cell, read_cells
+from pinfold.settings.cells import find_cell, parse_cell_endpoints
 from pinfold.settings.sources import (
     NAME_PATTERN,
     Config,
@@ -73,7 +73,7 @@ class CliContext:
         if not self.cell:
             return config
         try:
-            cells = read_cells(config.settings.client.endpoints)
+            cells = parse_cell_endpoints(config.settings.client.endpoints)
             addresses = cells[find_cell(cells, self.cell)]
         except ValueError as error:
             raise ConfigError(f"--cell: {error}") from None

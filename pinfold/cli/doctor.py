@@ -30,9 +30,9 @@ from pinfold.core.directory.state import FORMAT
 from pinfold.core.effects import META
 from pinfold.core.errors import WorldError
 from pinfold.settings import Settings
-from pinfold.settings.cells import is_cell_list, read_cells
+from pinfold.settings.cells import is_cell_list, parse_cell_endpoints
 from pinfold.settings.keys import load_client_key
-from pinfold.settings.memory import describe_memory_excess
+from pinfold.settings.memory import describe_memory_overcommit
 from pinfold.settings.sources import Config, ConfigError
 from pinfold.settings.stores import open_shared_store
 from pinfold.settings.units import format_rounded_size, format_size
@@ -68,7 +68,7 @@ def run_diagnostics(
     findings = [
         _report_format_versions(),
         _diagnose_python(),
-        *_diagnose_extras(),
+        *_diagnose_optional_dependencies(),
         _diagnose_clock(),
         _diagnose_shared_memory(),
     ]
@@ -126,7 +126,7 @@ def _diagnose_python() -> Finding:
     return Finding("python", OK, f"Python {python_version}")
 
 
-def _diagnose_extras() -> list[Finding]:
+def _diagnose_optional_dependencies() -> list[Finding]:
     findings = []
     for library, extra in EXTRAS.items():
         try:
@@ -319,7 +319,7 @@ def _diagnose_bucket(subject: str, url: str) -> Finding:
 
 
 def _diagnose_memory(settings: Settings) -> Finding:
-    if problem := describe_memory_excess(settings.node.dram_bytes):
+    if problem := describe_memory_overcommit(settings.node.dram_bytes):
         return Finding("memory", FAIL, problem)
     try:
         lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
@@ -363,7 +363,7 @@ def _diagnose_cluster(
 
     if is_cell_list(settings.client.endpoints):
         try:
-            cells = read_cells(settings.client.endpoints)
+            cells = parse_cell_endpoints(settings.client.endpoints)
         except ValueError as error:
             return [Finding("cells", FAIL, str(error))], False
         cell_settings = {

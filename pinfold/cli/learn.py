@@ -47,11 +47,11 @@ def learn(cli: CliContext, number: int | None, broken: bool, check: bool) -> int
         cli.print_result([_describe_lesson(lesson) for lesson in LESSONS], _format_lesson_list)
         return 0
     lesson = LESSONS[number]
-    code_status, line = lessons.detect_edit_status(lesson)
+    code_status, line = lessons.detect_lesson_edit_status(lesson)
     results = (
         lessons.check_lesson_in_temp_package(lesson)
         if broken
-        else [lessons.check_lesson_world(world) for world in lesson.worlds]
+        else [lessons.model_check_lesson_world(world) for world in lesson.worlds]
     )
     document = _describe_lesson(lesson) | {
         "standing": code_status,
@@ -170,7 +170,7 @@ def _verify_lessons(cli: CliContext, chosen: tuple[Lesson, ...]) -> int:
     results = []
     for lesson in chosen:
         original, (broken, *others) = (
-            lessons.check_lesson_world(lesson.worlds[0]),
+            lessons.model_check_lesson_world(lesson.worlds[0]),
             lessons.check_lesson_in_temp_package(lesson),
         )
         is_short = len(broken.story) <= STEPS_MAX and broken.seconds <= SECONDS_MAX

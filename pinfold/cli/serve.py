@@ -22,7 +22,7 @@ from pinfold.cli.common import (
     setting_option,
 )
 from pinfold.processes.serving import ProcessHost, run_server
-from pinfold.settings.memory import describe_memory_excess
+from pinfold.settings.memory import describe_memory_overcommit
 from pinfold.settings.sources import ConfigError
 
 if TYPE_CHECKING:
@@ -173,7 +173,7 @@ def up(
     from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
     config = cli.config
-    if problem := describe_memory_excess(
+    if problem := describe_memory_overcommit(
         config.settings.node.dram_bytes, len(nodes) * (cells or 1)
     ):
         raise click.UsageError(problem)

@@ -119,7 +119,7 @@ def status(cli: CliContext, node: str, during: int) -> None:
                 "steps": latencies,
             }
             summary["reserve_bytes"] = {
-                line.node: _count_reserve_slots(line) * SLOT_BYTES
+                line.node: _count_node_reserve_slots(line) * SLOT_BYTES
                 for line in report.nodes
                 if not line.store
             }
@@ -222,7 +222,7 @@ def _format_status(report: answers.StatusReport, performance_lines: list[str]) -
             for fill in line.tiers
         )
         fill = f"{_format_usage(line.used, line.capacity)} in {line.copies} copies"
-        reserve = _count_reserve_slots(line)
+        reserve = _count_node_reserve_slots(line)
         tiers += f" ({format_rounded_size(reserve * SLOT_BYTES)} reserve)" if reserve > 0 else ""
         lines.append(f"{line.node:12} {node_state:9} {fill}  {tiers}  {line.address}".rstrip())
         shortfalls = [
@@ -278,7 +278,7 @@ def _format_failover_status(counters: ProcessCounters) -> list[str]:
     return lines
 
 
-def _count_reserve_slots(line: answers.NodeLine) -> int:
+def _count_node_reserve_slots(line: answers.NodeLine) -> int:
     return max(0, sum(fill.capacity for fill in line.tiers) - line.capacity)
 
 
@@ -402,9 +402,11 @@ def watch(
                 )
 
 
-def _sample_cluster(conn: CliConnection, wanted: frozenset[GroupId], node: str) -> dict[Any, Any]:
+def _sample_cluster(
+    conn: CliConnection, group_ids: frozenset[GroupId], node: str
+) -> dict[Any, Any]:
     sample: dict[Any, Any] = {}
-    if not wanted:
+    if not group_ids:
         for line in _fetch_status(conn).nodes:
             if not line.store:
                 sample[line.node] = (
@@ -415,7 +417,7 @@ def _sample_cluster(conn: CliConnection, wanted: frozenset[GroupId], node: str) 
                     line.address,
                 )
     for group in islice(iter_groups(conn, 0, node=NodeName(node)), WATCHED_MAX):
-        if not wanted or group.group in wanted:
+        if not group_ids or group.group in group_ids:
             sample[group.group] = group
     return sample
 
@@ -461,7 +463,7 @@ def explain() -> None:
     """
 
 
-def _explain_command(cli: CliContext, session: str, body: commands.Body) -> None:
+def _print_command_explanation(cli: CliContext, session: str, body: commands.Body) -> None:
     with CliConnection(cli, session=session) as conn:
         if session:
             # A hold can be released only in the session that owns it. Join that session first, by
@@ -488,13 +490,13 @@ SESSION_OPTION = click.option(
 )
 
 
-def _add_explain_command(
+def _register_explain_subcommand(
     name: str, make_body: Callable[..., commands.Body], *arguments: Any
 ) -> None:
     @add_global_options
     @pass_cli
     def run_explain(cli: CliContext, /, session: str, **values: Any) -> None:
-        _explain_command(cli, session, make_body(**values))
+        _print_command_explanation(cli, session, make_body(**values))
 
     run_explain = SESSION_OPTION(run_explain)
     for argument in reversed(arguments):
@@ -536,7 +538,7 @@ def _make_unref_command(hold: HoldId) -> commands.Body:
     return commands.Unref(hold)
 
 
-_add_explain_command(
+_register_explain_subcommand(
     "move",
     _make_move_command,
     _GROUP_ARGUMENT,
@@ -544,22 +546,24 @@ _add_explain_command(
     click.option("--allow-pinned", is_flag=True, help="As for `pinfold move`."),
     _EPOCH_OPTION,
 )
-_add_explain_command("replicate", _make_replicate_command, _GROUP_ARGUMENT, _TARGET_ARGUMENT)
-_add_explain_command(
+_register_explain_subcommand(
+    "replicate", _make_replicate_command, _GROUP_ARGUMENT, _TARGET_ARGUMENT
+)
+_register_explain_subcommand(
     "evict",
     _make_evict_command,
     _GROUP_ARGUMENT,
     _EPOCH_OPTION,
     click.option("--defer", is_flag=True, help="As for `pinfold evict`."),
 )
-_add_explain_command(
+_register_explain_subcommand(
     "pin",
     _make_pin_command,
     _GROUP_ARGUMENT,
     click.option("--copy", "copy_id", default=None, type=COPY, help="As for `pinfold pin`."),
 )
-_add_explain_command("ref", commands.Ref, _GROUP_ARGUMENT)
-_add_explain_command("unpin", _make_unpin_command, click.argument("hold", type=HOLD))
-_add_explain_command("unref", _make_unref_command, click.argument("hold", type=HOLD))
+_register_explain_subcommand("ref", commands.Ref, _GROUP_ARGUMENT)
+_register_explain_subcommand("unpin", _make_unpin_command, click.argument("hold", type=HOLD))
+_register_explain_subcommand("unref", _make_unref_command, click.argument("hold", type=HOLD))
 
 COMMANDS = (status, top, watch, explain)

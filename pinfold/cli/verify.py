@@ -147,7 +147,7 @@ def check_command(
         return _run_mutants(cli, names, jobs, print_lines)
     if deep and not mutant:
         files = [load_world(name) for name in names]
-        results = full_run.check_with_resume(
+        results = full_run.check_worlds_reusing_saved_results(
             files,
             states_max=max_states,
             jobs=jobs,
@@ -379,7 +379,7 @@ def simulate(
         seconds=60 * (minutes or inf),
         stop_at_first=stop_at_first,
     )
-    if scenario is not None and not any(outcome.wrong for outcome in outcomes):
+    if scenario is not None and not any(outcome.has_failed for outcome in outcomes):
         click.echo(f"no run failed, so {scenario} was not written", err=True)
     cli.print_result(
         simulator.build_json_report(outcomes), lambda: simulator.format_summary(outcomes)

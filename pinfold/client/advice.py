@@ -170,11 +170,11 @@ def advise(
     return sorted(ranked, key=lambda advice: (advice.action == "refuse", advice.short_bytes))
 
 
-def _estimate_load_ms(worker: Worker, place: Place, costs: Costs) -> float:
-    cell, _, node = place[0].rpartition("/")
+def _estimate_load_ms(worker: Worker, copy_location: Place, costs: Costs) -> float:
+    cell, _, node = copy_location[0].rpartition("/")
     worker_cell, _, worker_node = worker.node.rpartition("/")
     is_foreign = bool(cell) and (worker.cell or worker_cell or cell).lower() != cell
-    if place[1] not in (Tier.HBM, Tier.DRAM):
+    if copy_location[1] not in (Tier.HBM, Tier.DRAM):
         return costs.disk + is_foreign * costs.other_cell
     return (
         costs.near

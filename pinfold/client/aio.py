@@ -23,7 +23,7 @@ from pinfold.client import calls, chains
 from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, collect_group_locations
 from pinfold.client.calls import Group, Request
 from pinfold.client.connection import CLOSE_MS, Connection, ConnectionBase, start_client_loop
-from pinfold.client.streams import bind_caller_streams
+from pinfold.client.streams import bind_caller_cuda_streams
 from pinfold.client.writer import WRITE_WINDOW, Writer
 from pinfold.core import answers, commands
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op, PutDone
@@ -107,7 +107,7 @@ class AsyncWriter:
         """Whether this writer creates the group."""
         return self._writer.created
 
-    @bind_caller_streams
+    @bind_caller_cuda_streams
     async def write(self, index: int, block: Any) -> None:
         """Send one block. Do not modify it until `seal` returns."""
         await _run_in_thread(partial(self._writer._send_block, index, block))
@@ -196,11 +196,11 @@ class AsyncConnection(ConnectionBase):
     ) -> list[T | CallFailed]:
         local = await self._read_locally(requests)
         misses = [request for request, got in zip(requests, local, strict=True) if got is None]
-        fetched = await self._run_remotely(misses, timeout_ms) if misses else []
+        fetched = await self._run_requests_remotely(misses, timeout_ms) if misses else []
         remote = iter(fetched)
         return [next(remote) if got is None else got for got in local]
 
-    async def _run_remotely(
+    async def _run_requests_remotely(
         self, requests: Sequence[Request[T]], timeout_ms: int
     ) -> list[T | CallFailed]:
         async def wait_for_result(request: Request[T], answer: CallFuture) -> T | CallFailed:
@@ -225,7 +225,7 @@ class AsyncConnection(ConnectionBase):
             raise
         return results
 
-    @bind_caller_streams
+    @bind_caller_cuda_streams
     async def put_cache(
         self,
         key: Key,
@@ -330,7 +330,7 @@ class AsyncConnection(ConnectionBase):
     async def unpin_cache(self, hold: HoldId, *, timeout_ms: int = 0) -> answers.Released:
         return await self._run_request(calls.make_release_request(hold, commands.Unpin), timeout_ms)
 
-    @bind_caller_streams
+    @bind_caller_cuda_streams
     async def put_many(
         self,
         groups: Iterable[tuple[Key, Sequence[Any]]],
@@ -393,14 +393,14 @@ class AsyncConnection(ConnectionBase):
             ]
         )
 
-    @bind_caller_streams
+    @bind_caller_cuda_streams
     async def load_prefix(
         self, chain: Sequence[Group], buffers: Sequence[Any] | None = None, *, timeout_ms: int = 0
     ) -> list[GotGroup]:
         results = await self._run_requests(chains.make_load_requests(chain, buffers), timeout_ms)
         return chains.take_loaded_prefix(results)
 
-    @bind_caller_streams
+    @bind_caller_cuda_streams
     async def store_chain(
         self,
         chain: Sequence[Key],
@@ -420,13 +420,13 @@ class AsyncConnection(ConnectionBase):
             [calls.make_get_request(group, near=near) for group in groups], timeout_ms
         )
 
-    @bind_caller_streams
+    @bind_caller_cuda_streams
     async def get_into(
         self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0
     ) -> GotGroup:
         return await self._run_request(calls.make_get_into_request(group, buffer, near), timeout_ms)
 
-    @bind_caller_streams
+    @bind_caller_cuda_streams
     async def get_into_many(
         self, groups: Iterable[tuple[Group, Any]], *, near: str = "", timeout_ms: int = 0
     ) -> list[GotGroup | CallFailed]:
@@ -551,7 +551,7 @@ class AsyncConnection(ConnectionBase):
     ) -> list[Advice]:
         ids = [calls.to_group_id(group) for group in groups]
         stored = collect_group_locations(
-            await self._run_request(self._make_lookup_for_advise(ids), timeout_ms)
+            await self._run_request(self._make_locate_request_for_advice(ids), timeout_ms)
         )
         return advise(
             ids,

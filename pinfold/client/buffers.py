@@ -26,7 +26,7 @@ def is_tensor(block: Any) -> bool:
     return kind is not None and isinstance(block, kind)
 
 
-def _import_tensors() -> Any:
+def _import_tensor_backend() -> Any:
     from pinfold.backends import tensors
 
     return tensors
@@ -53,7 +53,7 @@ class Block:
         self.is_torch = is_tensor(first)
         self.view: memoryview | None = None
         if self.is_torch:
-            tensors = _import_tensors()
+            tensors = _import_tensor_backend()
             if not all(map(tensors.is_dense, self.parts)):
                 raise ValueError(
                     f"{self.name} is a sparse, nested, quantized or meta tensor: pass a dense one"
@@ -152,7 +152,7 @@ def to_host_buffers(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]
             buffers[index] = b"".join([memoryview(part).tobytes() for part in block.parts])
     for index, view in zip(
         staged,
-        _import_tensors().download_blocks(list(staged.values())) if staged else (),
+        _import_tensor_backend().download_blocks(list(staged.values())) if staged else (),
         strict=True,
     ):
         buffers[index] = view
@@ -183,7 +183,7 @@ class ReadTarget:
             block for block in self.blocks if block.is_torch and block.view is None
         ]
         staged_parts = [part for block in self._staged_tensors for part in block.parts]
-        self.streams: Any = _import_tensors().Streams(staged_parts) if staged_parts else None
+        self.streams: Any = _import_tensor_backend().Streams(staged_parts) if staged_parts else None
         self.is_staged = bool(staged_parts)
         """Whether the read fills tensors through staging memory.
 
@@ -229,7 +229,7 @@ class ReadTarget:
             self._staged = dict(
                 zip(
                     self._staged_tensors,
-                    _import_tensors().make_staging_buffers(self.streams, wanted),
+                    _import_tensor_backend().make_staging_buffers(self.streams, wanted),
                     strict=True,
                 )
             )
@@ -253,8 +253,8 @@ class ReadTarget:
         staged, self._staged = self._staged, {}
         if self._staged_tensors:
             sources = [staged.pop(block) for block in self._staged_tensors]
-            with self.streams.use_and_synchronize():
-                _import_tensors().scatter_blocks(
+            with self.streams.make_current_and_sync_on_exit():
+                _import_tensor_backend().scatter_blocks(
                     sources, [block.parts for block in self._staged_tensors]
                 )
         for block, data in staged.items():

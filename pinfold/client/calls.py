@@ -89,27 +89,27 @@ def to_group_id(group: Group) -> GroupId:
     return GroupId(bytes(group))
 
 
-def _expect_type(kind: type[T]) -> Callable[[Any], T]:
+def _make_result_type_check(kind: type[T]) -> Callable[[Any], T]:
     """Return a function that narrows a result to the type `kind`.
 
     This is for the type checker: the directory and the client state machine have already checked
     that the response matches the request.
     """
 
-    def narrow_result(value: Any) -> T:
+    def check_result_type(value: Any) -> T:
         if not isinstance(value, kind):
             raise TypeError(f"expected {kind.__name__}, got {type(value).__name__}")
         return value
 
-    return narrow_result
+    return check_result_type
 
 
 def make_command_request(body: commands.Body, kind: type[T]) -> Request[T]:
-    return Request(Do(body), _expect_type(kind))
+    return Request(Do(body), _make_result_type_check(kind))
 
 
 def make_query_request(query: commands.Query, kind: type[T]) -> Request[T]:
-    return Request(Ask(query), _expect_type(kind))
+    return Request(Ask(query), _make_result_type_check(kind))
 
 
 def make_put_request(
@@ -155,7 +155,7 @@ def make_put_request(
     )
     return Request(
         PutGroup(spec, sums, data, NodeName(node), tier, request, keep_pin, copies=index(copies)),
-        _expect_type(PutDone),
+        _make_result_type_check(PutDone),
     )
 
 
@@ -256,7 +256,7 @@ def verify_checksums(value: Any) -> GotGroup:
     hash (BYTES-1). Raises CallFailed (`Corrupt`) on a mismatch, and TierRefused for a checksum
     algorithm that is not available here.
     """
-    got = _expect_type(GotGroup)(value)
+    got = _make_result_type_check(GotGroup)(value)
     # A read may return no block data.
     sums = compute_checksums(got.checksum, got.data) if got.data else ()
     for block, actual, expected in zip(got.blocks, sums, got.checksums, strict=False):
@@ -289,7 +289,7 @@ def make_locate_many_request(
     ids = tuple(map(to_group_id, groups))
 
     def arrange_in_request_order(value: Any) -> list[answers.Route | answers.Missing]:
-        located = _expect_type(answers.Located)(value)
+        located = _make_result_type_check(answers.Located)(value)
         by_group: dict[GroupId, answers.Route | answers.Missing] = {
             route.group: route for route in located.routes
         }
@@ -360,14 +360,15 @@ def make_node_status_request(address: str) -> Request[NodeStatus]:
             f"expected a node address from `status`, got {address!r}; for a group, use `describe`"
         )
     return Request(
-        AskNode(Peer(address), NodeStat(CLIENT_PLACEHOLDER, "")), _expect_type(NodeStatus)
+        AskNode(Peer(address), NodeStat(CLIENT_PLACEHOLDER, "")),
+        _make_result_type_check(NodeStatus),
     )
 
 
 def make_batch_request(bodies: Sequence[commands.Body]) -> Request[tuple[answers.ItemAnswer, ...]]:
     return Request(
         Do(commands.Batch(tuple(bodies))),
-        lambda value: _expect_type(answers.BatchAnswer)(value).items,
+        lambda value: _make_result_type_check(answers.BatchAnswer)(value).items,
     )
 
 

@@ -43,8 +43,8 @@ from pinfold.core.requests import NodeStatus
 from pinfold.loops.client import CallFailed, CallFuture, LoopWire
 from pinfold.settings import SCHEMA, ClientSettings
 from pinfold.settings.addresses import normalize_address
-from pinfold.settings.cells import is_cell_list, read_cells, split_endpoints
-from pinfold.settings.host import host_label
+from pinfold.settings.cells import is_cell_list, parse_cell_endpoints, split_endpoints
+from pinfold.settings.host import read_host_identifier
 from pinfold.settings.keys import load_client_key
 from pinfold.transport.base import LIMITS as TRANSPORT_LIMITS
 from pinfold.transport.keys import KeyPair, make_client_identity, public_key_of
@@ -113,7 +113,9 @@ def start_client_loop(
             raise ValueError(
                 f"invalid endpoint: {error}; expected tcp://HOST:PORT, as printed by `pinfold up`"
             ) from None
-    directories = sum(read_cells(addresses).values(), ()) if is_cell_list(addresses) else addresses
+    directories = (
+        sum(parse_cell_endpoints(addresses).values(), ()) if is_cell_list(addresses) else addresses
+    )
     key_pair = load_client_key(key) if key or any(map(public_key_of, directories)) else None
     identity = make_client_identity(token, key_pair)
     settings = build_client_config(addresses, identity, token, config)
@@ -140,13 +142,13 @@ def open_loop(
     Raises ValueError for an invalid cell list or routing options.
     """
 
-    def open_single_loop(config: ClientConfig) -> Loop:
+    def open_single_cell_loop(config: ClientConfig) -> Loop:
         return Loop(config, partial(make_wire, config.client))
 
     return (
-        CellLoop(config, config.directories, options, open_single_loop)
+        CellLoop(config, config.directories, options, open_single_cell_loop)
         if is_cell_list(config.directories)
-        else open_single_loop(config)
+        else open_single_cell_loop(config)
     )
 
 
@@ -207,7 +209,7 @@ def build_client_config(
     values = {
         "seed": int.from_bytes(os.urandom(8), "big"),
         **values,
-        "host": values.get("host") or host_label(),
+        "host": values.get("host") or read_host_identifier(),
     }
     if isinstance(values.get("degradation"), str):
         values["degradation"] = Degradation[values["degradation"].upper()]
@@ -243,7 +245,7 @@ class ConnectionBase:
         They may come from a previous process, and this client should release them. The first
         command opens the session; `release_request("")` opens it without other effects.
         """
-        return self._loop.collect_state(lambda state: state.session.found)
+        return self._loop.collect_from_client_states(lambda state: state.session.found)
 
     @property
     def lost_holds(self) -> tuple[HoldId, ...]:
@@ -251,7 +253,7 @@ class ConnectionBase:
 
         The directory ends a hold if the held data or the session was lost.
         """
-        return self._loop.collect_state(lambda state: state.lost_holds)
+        return self._loop.collect_from_client_states(lambda state: state.lost_holds)
 
     @property
     def counters(self) -> dict[str, int]:
@@ -259,7 +261,7 @@ class ConnectionBase:
 
         Examples are `retries`, `stale_routes`, `breakers_opened` and `failed.<reason>`.
         """
-        per_cell = self._loop.collect_state(lambda state: (dict(state.counters),))
+        per_cell = self._loop.collect_from_client_states(lambda state: (dict(state.counters),))
         return {
             name: sum(cell_counters.get(name, 0) for cell_counters in per_cell)
             for counters in per_cell
@@ -284,7 +286,7 @@ class ConnectionBase:
             raise ValueError("this connection has no cell list: connect with NAME=tcp://HOST:PORT")
         self._loop.set_cells(split_endpoints(endpoints))
 
-    def _make_lookup_for_advise(self, groups: Sequence[Group]) -> Request[answers.Located]:
+    def _make_locate_request_for_advice(self, groups: Sequence[Group]) -> Request[answers.Located]:
         request = calls.make_locate_request(groups, False, False, "")
         if isinstance(self._loop, CellLoop) and isinstance(request.op, Ask):
             request.op = calls.AskEveryCell(request.op.query)
@@ -400,11 +402,11 @@ class Connection(ConnectionBase):
         """Return a result or a `CallFailed` for each request. An interrupt cancels them all."""
         local = list(map(self._local_reader.read, requests))
         misses = [request for request, got in zip(requests, local, strict=True) if got is None]
-        fetched = self._run_remotely(misses, timeout_ms) if misses else []
+        fetched = self._run_requests_remotely(misses, timeout_ms) if misses else []
         remote = iter(fetched)
         return [next(remote) if got is None else got for got in local]
 
-    def _run_remotely(
+    def _run_requests_remotely(
         self, requests: Sequence[Request[T]], timeout_ms: int
     ) -> list[T | CallFailed]:
         pending, results = self._submit_requests(requests, timeout_ms), list[T | CallFailed]()
@@ -793,13 +795,13 @@ class Connection(ConnectionBase):
         def read_locally_or_submit_request() -> GotGroup | None:
             got = self._local_reader.read(request)
             if got is None:
-                future.complete_from(self._submit_requests([request], timeout_ms)[0])
+                future.complete_from_remote_read(self._submit_requests([request], timeout_ms)[0])
             return got
 
         if self._loop.shared_memory or self._loop.device is not None:
             future.submit_read(read_locally_or_submit_request)
         else:
-            future.complete_from(self._submit_requests([request], timeout_ms)[0])
+            future.complete_from_remote_read(self._submit_requests([request], timeout_ms)[0])
         return self._loop.track_completion(future)
 
     def fileno(self) -> int:
@@ -814,7 +816,7 @@ class Connection(ConnectionBase):
 
         Completions are tracked only after the first call of `fileno`.
         """
-        return self._loop.take_completed()
+        return self._loop.take_completed_calls()
 
     def pin_prefix(
         self, groups: Sequence[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
@@ -902,7 +904,7 @@ class Connection(ConnectionBase):
         """
         ids = [calls.to_group_id(group) for group in groups]
         stored = collect_group_locations(
-            self._run_request(self._make_lookup_for_advise(ids), timeout_ms)
+            self._run_request(self._make_locate_request_for_advice(ids), timeout_ms)
         )
         return advise(
             ids,

@@ -32,7 +32,7 @@ class BufferFuture(CallFuture):
         super().__init__(cancel_pending_calls)
         self._workers = workers
 
-    def complete_from(self, answer: CallFuture) -> None:
+    def complete_from_remote_read(self, answer: CallFuture) -> None:
         """Complete this future with the result of the remote read `answer`.
 
         `answer.result` copies the data to the caller's buffer, so it runs in a background thread.
@@ -45,8 +45,8 @@ class BufferFuture(CallFuture):
     def submit_read(self, read: Callable[[], Any]) -> None:
         """Run `read` in a background thread, and complete this future with its result.
 
-        If `read` returns None, it has started a remote read with `complete_from`, which completes
-        this future later.
+        If `read` returns None, it has started a remote read with `complete_from_remote_read`, which
+        completes this future later.
         """
         try:
             self._workers.submit(self._run_read, read)

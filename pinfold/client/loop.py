@@ -71,7 +71,9 @@ class Loop(ClientLoop):
     def _is_in_io_thread(self) -> bool:
         return threading.current_thread() is self._thread
 
-    def collect_state(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
+    def collect_from_client_states(
+        self, read: Callable[[ClientState], tuple[T, ...]]
+    ) -> tuple[T, ...]:
         """Apply `read` to each of the connection's state machines, and concatenate the results."""
         return read(self.machine.state)
 
@@ -101,7 +103,7 @@ class Loop(ClientLoop):
         return getattr(self._wire, "device", None)
 
     def track_completion(self, answer: CallFuture) -> CallFuture:
-        """Make `take_completed` return `answer` once it is done.
+        """Make `take_completed_calls` return `answer` once it is done.
 
         Does nothing unless `fileno` has been called.
         """
@@ -110,7 +112,7 @@ class Loop(ClientLoop):
         return answer
 
     def fileno(self) -> int:
-        """Return a file descriptor that is readable when `take_completed` has results.
+        """Return a file descriptor that is readable when `take_completed_calls` has results.
 
         Completed calls are tracked only after the first call of this method.
         """
@@ -119,7 +121,7 @@ class Loop(ClientLoop):
             weakref.finalize(self, os.close, self._completion_fd)
         return self._completion_fd
 
-    def take_completed(self) -> list[futures.Future[Any]]:
+    def take_completed_calls(self) -> list[futures.Future[Any]]:
         with suppress(BlockingIOError):
             os.eventfd_read(self.fileno())
         return [self._completed_calls.popleft() for _ in range(len(self._completed_calls))]

@@ -18,10 +18,10 @@ from pinfold.client.buffers import is_tensor
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def bind_caller_streams(method: F) -> F:
+def bind_caller_cuda_streams(method: F) -> F:
     """Bind a coroutine function to the caller's CUDA streams if its arguments contain tensors."""
 
-    def capture_streams(*args: Any, **options: Any) -> Any:
+    def capture_cuda_streams(*args: Any, **options: Any) -> Any:
         tensors: list[Any] = []
         if "torch" in sys.modules:
             args, options = (
@@ -34,24 +34,24 @@ def bind_caller_streams(method: F) -> F:
 
         streams = Streams(tensors)
 
-        async def run_on_streams() -> Any:
+        async def run_on_caller_cuda_streams() -> Any:
             token = CALLER_STREAMS.set(streams)
             try:
                 return await method(*args, **options)
             finally:
                 CALLER_STREAMS.reset(token)
 
-        return run_on_streams()
+        return run_on_caller_cuda_streams()
 
     if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(capture_streams)
+        inspect.markcoroutinefunction(capture_cuda_streams)
     else:
         # Python 3.11 lacks `markcoroutinefunction`. Set the code flag that `inspect` uses to
         # recognize a coroutine function. The flag does not change how the function runs.
-        capture_streams.__code__ = capture_streams.__code__.replace(
-            co_flags=capture_streams.__code__.co_flags | inspect.CO_COROUTINE
+        capture_cuda_streams.__code__ = capture_cuda_streams.__code__.replace(
+            co_flags=capture_cuda_streams.__code__.co_flags | inspect.CO_COROUTINE
         )
-    return cast(F, wraps(method)(capture_streams))
+    return cast(F, wraps(method)(capture_cuda_streams))
 
 
 def _collect_tensors(value: Any, tensors: list[Any]) -> Any:

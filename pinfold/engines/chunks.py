@@ -409,7 +409,7 @@ class Health:
         return True
 
 
-def block_count(*sizes_bytes: int) -> int:
+def count_chunk_blocks(*sizes_bytes: int) -> int:
     """Return `Key.blocks` for a chunk that consists of buffers of these sizes."""
     return len(sizes_bytes) * max(1, -(-max(sizes_bytes) // BLOCK_BYTES))
 
@@ -427,12 +427,12 @@ def split(key: Key, buffers: Sequence[Any]) -> Sequence[Any]:
     ]
 
 
-def meaning(*fields: Any) -> str:
+def hash_identity_fields(*fields: Any) -> str:
     """Return a hash of JSON-serializable fields, for use in `Key.model_revision`."""
     return sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()
 
 
-def memory_at(address: int, size_bytes: int) -> memoryview:
+def view_memory_at_address(address: int, size_bytes: int) -> memoryview:
     """Return a writable view of the engine's memory at an address.
 
     The memory must outlive the view.

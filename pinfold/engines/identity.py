@@ -1,7 +1,7 @@
 """Model identity: everything besides the tokens that determines the bytes of a KV chunk.
 
-    parts = {"engine": ..., "config": config_fields(config)}
-    identity = Identity(path, parts, lambda: find_weights(path))
+    parts = {"engine": ..., "config": extract_model_config_fields(config)}
+    identity = Identity(path, parts, lambda: identify_model_weights(path))
     key = Key(tenant, *identity.name, Layout(), prefix_hash, blocks)
 
 Engines share chunks only if their identities are equal. See `docs/engines/identity.md`.
@@ -99,7 +99,7 @@ class Identity:
         dummy: bool = False,
         log: logging.Logger = LOG,
     ) -> None:
-        check_names(model=model, revision=revision, revision_file=revision_file)
+        check_options_are_strings(model=model, revision=revision, revision_file=revision_file)
         if revision and revision_file:
             raise ValueError("pinfold: set either revision or revision_file, not both")
         self._model, self._digest, self._file, self._log = model, digest(parts), revision_file, log
@@ -109,18 +109,20 @@ class Identity:
             "pinfold: identity parts: %s", json.dumps(parts, sort_keys=True, default=_to_json_value)
         )
         if dummy:
-            self.make_private("the weights are random (load format dummy)")
+            self.switch_to_private_name("the weights are random (load format dummy)")
         elif 0 < loaded_ns < written_ns:
-            self.make_private(f"{revision_file} changed while the engine was starting")
+            self.switch_to_private_name(f"{revision_file} changed while the engine was starting")
         else:
             try:
-                self._set_name(
+                self._set_name_from_weights(
                     Weights(model, revision or file_revision)
                     if revision or file_revision
                     else find()
                 )
             except Unidentified as error:
-                self.make_private(f"cannot identify the weights: {error}; set the option revision")
+                self.switch_to_private_name(
+                    f"cannot identify the weights: {error}; set the option revision"
+                )
 
     def reset(self) -> None:
         """Choose a new name, because the weights may have changed.
@@ -130,21 +132,23 @@ class Identity:
         """
         before, self._last_read = self._last_read, self._read_revision_file()
         if self._last_read[0] and self._last_read != before:
-            self._set_name(Weights(self._model, self._last_read[0]))
+            self._set_name_from_weights(Weights(self._model, self._last_read[0]))
         else:
             remedy = (
                 f"write it to {self._file} before each reset"
                 if self._file
                 else "set the option revision_file"
             )
-            self.make_private(f"the cache was reset and the weights' version is unknown; {remedy}")
+            self.switch_to_private_name(
+                f"the cache was reset and the weights' version is unknown; {remedy}"
+            )
 
-    def make_private(self, reason: str) -> None:
+    def switch_to_private_name(self, reason: str) -> None:
         """Switch to a unique name, so that no other engine shares this engine's chunks."""
         self._log.warning("pinfold: not sharing KV with other engines: %s", reason)
-        self._set_name(Weights(self._model, f"private-{uuid4().hex}"))
+        self._set_name_from_weights(Weights(self._model, f"private-{uuid4().hex}"))
 
-    def _set_name(self, weights: Weights) -> None:
+    def _set_name_from_weights(self, weights: Weights) -> None:
         self.name = weights.model, f"{weights.revision}#{self._digest}"
         self._log.info("pinfold: identity: model=%s revision=%s", *self.name)
 
@@ -158,7 +162,7 @@ class Identity:
         return "", 0
 
 
-def find_weights(
+def identify_model_weights(
     model: str, commit: str | None = None, *, load_format: str = "auto", loaded_ns: int = 0
 ) -> Weights:
     """Identify a checkpoint by its content, or a hub repository by its resolved `commit`.
@@ -199,7 +203,7 @@ def find_weights(
     return Weights(LOCAL, fingerprint)
 
 
-def cached_commit(
+def find_cached_hub_commit(
     model: str, revision: str | None = None, cache_dir: str | None = None, file: str = "config.json"
 ) -> str | None:
     """Return a repository's commit in the local Hugging Face cache, or None. Uses no network."""
@@ -245,7 +249,7 @@ def _stat_files(files: Mapping[str, Path]) -> Stamps:
     )
 
 
-def _hash_files(stamps: Stamps) -> str:
+def _hash_files(file_stats: Stamps) -> str:
     def hash_file(path: Path) -> str:
         with path.open("rb") as file:
             return file_digest(file, "sha256").hexdigest()
@@ -253,31 +257,31 @@ def _hash_files(stamps: Stamps) -> str:
     with ThreadPoolExecutor(8) as threads:
         return digest(
             [
-                [each[0] for each in stamps],
-                list(threads.map(hash_file, [each[1] for each in stamps])),
+                [each[0] for each in file_stats],
+                list(threads.map(hash_file, [each[1] for each in file_stats])),
             ]
         )
 
 
 @lru_cache(1_024)
-def _hash_files_cached(stamps: Stamps) -> str:
+def _hash_files_cached(file_stats: Stamps) -> str:
     entry = Path(
         os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache",
         "pinfold",
         "fingerprints",
-        digest(stamps),
+        digest(file_stats),
     )
     with suppress(OSError, UnicodeError):
         if re.fullmatch("[0-9a-f]{32}", cached := entry.read_text(encoding="ascii")):
             return cached
-    fingerprint = _hash_files(stamps)
+    fingerprint = _hash_files(file_stats)
     with suppress(OSError):  # the cache is optional: a read-only home folder only costs time
         entry.parent.mkdir(parents=True, exist_ok=True)
         entry.write_text(fingerprint, encoding="ascii")
     return fingerprint
 
 
-def config_fields(config: Any) -> Any:
+def extract_model_config_fields(config: Any) -> Any:
     """Return a transformers configuration as plain data, without the fields about its origin."""
     origin = "_name_or_path", "_commit_hash", "transformers_version"
     text = json.dumps(config.to_dict(), default=_to_json_value)
@@ -289,7 +293,7 @@ def config_fields(config: Any) -> Any:
     )
 
 
-def settings_of(source: Any, *names: str) -> dict[str, Any]:
+def read_present_attributes(source: Any, *names: str) -> dict[str, Any]:
     """Return those of the named attributes that `source` has and that are not None.
 
     The available attributes differ between engine versions.
@@ -310,7 +314,7 @@ def _to_json_value(value: Any) -> Any:
     return value.to_dict() if hasattr(value, "to_dict") else str(value)
 
 
-def check_names(**options: object) -> None:
+def check_options_are_strings(**options: object) -> None:
     """Raise ValueError for an option that is not a string."""
     for option, value in options.items():
         if not isinstance(value, str):

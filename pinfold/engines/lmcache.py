@@ -29,8 +29,8 @@ from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.platform import create_event_notifier
 
 from pinfold.core.ids import Key, Layout, group_id
-from pinfold.engines.chunks import Chunks, block_count, memory_at
-from pinfold.engines.identity import check_names, check_version, digest
+from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
+from pinfold.engines.identity import check_options_are_strings, check_version, digest
 from pinfold.engines.inventory import Entry, Inventory
 
 TESTED: Final = ("0.5.7.post1",)
@@ -46,7 +46,7 @@ not know the chunk's size.
 log = init_logger("lmcache.pinfold")
 
 
-class Jobs:
+class BackgroundJobs:
     """Jobs of one kind. Each runs in a thread and signals its completion through `event`."""
 
     def __init__(self, submit: Callable[..., Future[Any]], numbers: Iterator[int]) -> None:
@@ -54,12 +54,14 @@ class Jobs:
         self.results: dict[int, Any] = {}
         self._submit, self._job_ids = submit, numbers
 
-    def begin(self, failed: Any, work: Callable[..., Any], *args: Any) -> int:
-        """Start a job and return its ID. `failed` is the result if `work` raises or is
+    def begin(self, failure_result: Any, work: Callable[..., Any], *args: Any) -> int:
+        """Start a job and return its ID. `failure_result` is the result if `work` raises or is
         cancelled.
         """
         job_id = next(self._job_ids)
-        self._submit(work, *args).add_done_callback(partial(self._on_job_done, job_id, failed))
+        self._submit(work, *args).add_done_callback(
+            partial(self._on_job_done, job_id, failure_result)
+        )
         return job_id
 
     def _on_job_done(self, job_id: int, failure_result: Any, future: Future[Any]) -> None:
@@ -84,7 +86,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         self._tenant = options.pop("tenant", "default")
         self._layout = options.pop("layout", "")
         revision = options.pop("revision", "")
-        check_names(tenant=self._tenant, revision=revision)
+        check_options_are_strings(tenant=self._tenant, revision=revision)
         if not revision:
             log.warning(
                 "pinfold: LMCache cannot identify the weights, so models with equal names load "
@@ -105,9 +107,9 @@ class PinfoldL2Adapter(L2AdapterInterface):
         # Lookups have their own thread, so that they do not queue behind transfers.
         self._lookup_executor = ThreadPoolExecutor(1, "pinfold-lookup")
         self._job_ids = count()
-        self._store_jobs = Jobs(self._chunks.submit, self._job_ids)
-        self._lookup_jobs = Jobs(self._lookup_executor.submit, self._job_ids)
-        self._load_jobs = Jobs(self._chunks.submit_load, self._job_ids)
+        self._store_jobs = BackgroundJobs(self._chunks.submit, self._job_ids)
+        self._lookup_jobs = BackgroundJobs(self._lookup_executor.submit, self._job_ids)
+        self._load_jobs = BackgroundJobs(self._chunks.submit_load, self._job_ids)
         self._counts: Counter[str] = Counter()
         self._lock = Lock()  # guards the two attributes below
         self._lookups_by_chunk: dict[Any, list[str]] = {}
@@ -130,7 +132,9 @@ class PinfoldL2Adapter(L2AdapterInterface):
         variant = digest(
             [self._engine, chunk.kv_rank, chunk.object_group_id, chunk.cache_salt, layout]
         )
-        blocks = SERDE_BLOCKS if self._layout else block_count(get_size_bytes(shapes, dtypes))
+        blocks = (
+            SERDE_BLOCKS if self._layout else count_chunk_blocks(get_size_bytes(shapes, dtypes))
+        )
         return Key(
             self._tenant,
             chunk.model_name,
@@ -151,7 +155,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
             self._make_key(chunk, *layout) for chunk, layout in zip(chunks, layouts, strict=True)
         ]
         return [
-            (key, [memory_at(each.data_ptr, each.get_size())])
+            (key, [view_memory_at_address(each.data_ptr, each.get_size())])
             for key, each in zip(keys, objects, strict=True)
         ]
 
@@ -200,7 +204,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
                         self._lookups_by_chunk.setdefault(chunk, []).append(request)
         else:
             self._chunks.end(request)
-        return bitmap(found)
+        return make_bitmap(found)
 
     def query_lookup_and_lock_result(self, task_id: int) -> Bitmap | None:
         return self._lookup_jobs.results.pop(task_id, None)
@@ -235,7 +239,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
             self._notify_keys_accessed(
                 [chunk for chunk, is_loaded in zip(chunks, loaded, strict=True) if is_loaded]
             )
-        return bitmap(loaded)
+        return make_bitmap(loaded)
 
     def query_load_result(self, task_id: int) -> Bitmap | None:
         return self._load_jobs.results.pop(task_id, None)
@@ -284,7 +288,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
             jobs.event.close()
 
 
-def bitmap(flags: list[bool]) -> Bitmap:
+def make_bitmap(flags: list[bool]) -> Bitmap:
     """Convert a list of booleans to an LMCache bitmap."""
     bits = Bitmap(len(flags))
     for index, is_set in enumerate(flags):

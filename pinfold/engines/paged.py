@@ -25,7 +25,7 @@ class Piece(NamedTuple):
     block_ids: Sequence[int]
 
 
-class Window:
+class TransferWindow:
     """Host memory for chunks in transit, in rows of one chunk.
 
     A node on this host maps it, and stores from it with one copy.
@@ -44,13 +44,13 @@ class Window:
                     f"{int(error)}); lower cpu_bytes_to_use"
                 )
 
-    def take(self, wanted: int, is_cancelled: Callable[[], bool]) -> list[Any]:
-        """Wait for a free row, and return up to `wanted` rows. Return none once cancelled."""
+    def take(self, max_rows: int, is_cancelled: Callable[[], bool]) -> list[Any]:
+        """Wait for a free row, and return up to `max_rows` rows. Return none once cancelled."""
         with self._changed:
             while not is_cancelled():
                 if self._free:
                     # The most recently used rows first, so that unneeded ones are never touched.
-                    return [self._free.pop() for _ in range(min(wanted, len(self._free)))]
+                    return [self._free.pop() for _ in range(min(max_rows, len(self._free)))]
                 self._changed.wait(0.05)
         return []
 
@@ -66,7 +66,7 @@ class Window:
 
 
 class BlockCopier:
-    """Copies chunks between KV blocks and rows of a `Window`, from any thread.
+    """Copies chunks between KV blocks and rows of a `TransferWindow`, from any thread.
 
     `groups` has, for each KV cache group, its byte tensors of shape `(blocks, bytes)`. A chunk
     holds `blocks_per_chunk` blocks of the first tensor, then those of the second, and so on.
@@ -97,7 +97,7 @@ class BlockCopier:
             self._gathered = torch.empty(self.row_bytes, dtype=torch.int8, device=self._device)
             self._index = torch.empty(blocks_per_chunk, dtype=torch.int64, device=self._device)
 
-    def record_event(self) -> Any:
+    def record_cuda_event(self) -> Any:
         """Mark the work that the calling thread has queued. Call it in the engine's thread."""
         if not self.is_cuda:
             return None
@@ -105,49 +105,56 @@ class BlockCopier:
         event.record(_cuda.current_stream(self._device))
         return event
 
-    def download(self, piece: Piece, row: Any, after: Any) -> None:
-        """Copy blocks into `row`, once the work before the event `after` has written them."""
-        with self._copying(piece, row, after) as (index, chunk):
-            if not self._groups[piece.group]:
+    def copy_blocks_to_host(self, chunk_blocks: Piece, host_row: Any, after_event: Any) -> None:
+        """Copy blocks into `host_row`, once the work before the event `after` has written them."""
+        with self._open_copy_context(chunk_blocks, host_row, after_event) as (index, chunk):
+            if not self._groups[chunk_blocks.group]:
                 chunk.zero_()
-            for tensor, part in self._split_chunk(piece, chunk):
+            for tensor, part in self._split_chunk_by_tensor(chunk_blocks, chunk):
                 torch.index_select(tensor, 0, index, out=part)
             if self.is_cuda:
-                row[: len(chunk)].copy_(chunk, non_blocking=True)
+                host_row[: len(chunk)].copy_(chunk, non_blocking=True)
 
-    def upload(self, piece: Piece, row: Any, after: Any) -> None:
-        """Copy `row` into blocks, once the work before the event `after` no longer uses them."""
-        with self._copying(piece, row, after) as (index, chunk):
+    def copy_blocks_from_host(self, chunk_blocks: Piece, host_row: Any, after_event: Any) -> None:
+        """Copy `host_row` into blocks, once the work before the event `after` no longer uses
+        them.
+        """
+        with self._open_copy_context(chunk_blocks, host_row, after_event) as (index, chunk):
             if self.is_cuda:
-                chunk.copy_(row[: len(chunk)], non_blocking=True)
-            for tensor, part in self._split_chunk(piece, chunk):
+                chunk.copy_(host_row[: len(chunk)], non_blocking=True)
+            for tensor, part in self._split_chunk_by_tensor(chunk_blocks, chunk):
                 tensor.index_copy_(0, index, part)
 
     @contextmanager
-    def _copying(self, piece: Piece, row: Any, after: Any) -> Iterator[tuple[Any, Any]]:
+    def _open_copy_context(
+        self, chunk_blocks: Piece, host_row: Any, after_event: Any
+    ) -> Iterator[tuple[Any, Any]]:
         """Yield the block IDs and the chunk as tensors on the device. Wait for the copy on exit."""
-        index, size = torch.tensor(piece.block_ids, device="cpu"), self.chunk_bytes[piece.group]
+        index, size = (
+            torch.tensor(chunk_blocks.block_ids, device="cpu"),
+            self.chunk_bytes[chunk_blocks.group],
+        )
         with torch.inference_mode(), self._lock if self.is_cuda else nullcontext():
             if self._stream is None:
-                yield index, row[:size]
+                yield index, host_row[:size]
                 return
             with _cuda.stream(self._stream):
-                self._stream.wait_event(after)
+                self._stream.wait_event(after_event)
                 yield self._index[: len(index)].copy_(index), self._gathered[:size]
                 self._stream.synchronize()
 
-    def _split_chunk(self, piece: Piece, chunk: Any) -> Iterator[tuple[Any, Any]]:
+    def _split_chunk_by_tensor(self, chunk_blocks: Piece, chunk: Any) -> Iterator[tuple[Any, Any]]:
         """Yield each tensor of the piece's group, with the piece's part of `chunk` for it."""
         chunk, start = chunk.view(self._dtype), 0
-        for tensor in self._groups[piece.group]:
+        for tensor in self._groups[chunk_blocks.group]:
             width = tensor.shape[1]
-            first = start + piece.first * width
-            yield tensor, chunk[first : first + len(piece.block_ids) * width].view(-1, width)
+            first = start + chunk_blocks.first * width
+            yield tensor, chunk[first : first + len(chunk_blocks.block_ids) * width].view(-1, width)
             start += self._blocks_per_chunk * width
 
 
 @torch.inference_mode()
-def find_copy_error(
+def find_round_trip_copy_error(
     layers: Mapping[str, Any],
     blocks: int,
     store: Callable[[list[int]], None],

@@ -24,17 +24,17 @@ from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolHitPolicy, 
 from sglang.version import __version__
 
 from pinfold.core.ids import Key, Layout
-from pinfold.engines.chunks import Chunks, block_count, memory_at
+from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
 from pinfold.engines.identity import (
     Identity,
     Unidentified,
     Weights,
-    cached_commit,
     check_version,
-    config_fields,
     digest,
-    find_weights,
-    settings_of,
+    extract_model_config_fields,
+    find_cached_hub_commit,
+    identify_model_weights,
+    read_present_attributes,
 )
 
 log = logging.getLogger(__name__)
@@ -71,7 +71,7 @@ class PinfoldStorage(HiCacheStorage):
         self._config = storage_config
         served = (
             runtime_context.get_serving().served_model_name
-            if _is_in_server()
+            if _is_running_in_sglang_server()
             else storage_config.model_name
         )
         self._label = self._identity_options["model"] or served or ""
@@ -90,10 +90,10 @@ class PinfoldStorage(HiCacheStorage):
             if direct
             else [pool.get_dummy_flat_data_page().nbytes]
         )
-        self._buffers_per_page, self._blocks_per_page = len(sizes), block_count(*sizes)
+        self._buffers_per_page, self._blocks_per_page = len(sizes), count_chunk_blocks(*sizes)
         is_replicated = getattr(config, "is_rank_replicated", config.is_mla_model)
         heads = () if is_replicated else ("tp_rank", "tp_size")
-        ranks = settings_of(
+        ranks = read_present_attributes(
             config,
             *heads,
             "pp_rank",
@@ -103,7 +103,11 @@ class PinfoldStorage(HiCacheStorage):
             "dcp_rank",
             "dcp_size",
         )
-        layout = {"parallel": ranks, "pool": _pool_identity_parts(pool), "interface_v1": direct}
+        layout = {
+            "parallel": ranks,
+            "pool": _collect_pool_identity_fields(pool),
+            "interface_v1": direct,
+        }
         server_id = uuid4().hex
         if is_replicated and config.tp_size > 1 and torch.distributed.is_initialized():
             # All ranks attach the backend together, so none waits here for long.
@@ -128,10 +132,10 @@ class PinfoldStorage(HiCacheStorage):
                 if type(host_pool).__name__.startswith("MLA")
                 else (self._config.tp_rank, self._config.tp_size)
             )
-            layout = digest([_pool_identity_parts(host_pool), rank])
+            layout = digest([_collect_pool_identity_fields(host_pool), rank])
             self._pools[name] = (
                 f".{name}.{layout}",
-                block_count(host_pool.get_dummy_flat_data_page().nbytes),
+                count_chunk_blocks(host_pool.get_dummy_flat_data_page().nbytes),
             )
 
     def clear(self) -> None:
@@ -207,7 +211,7 @@ class PinfoldStorage(HiCacheStorage):
             for start in starts
         ]
         chunks = [
-            (self._make_key(key, transfer.name), [flat(page)])
+            (self._make_key(key, transfer.name), [view_page_as_bytes(page)])
             for key, page in zip(keys, pages, strict=True)
         ]
         if store:
@@ -222,7 +226,7 @@ class PinfoldStorage(HiCacheStorage):
     ) -> list[tuple[Key, list[memoryview]]]:
         """Return each page's cache key and its memory in the host pool, for zero-copy transfers."""
         memory = [
-            memory_at(*part)
+            view_memory_at_address(*part)
             for part in zip(*self.mem_pool_host.get_page_buffer_meta(host_indices), strict=True)
         ]
         return [
@@ -255,7 +259,10 @@ class PinfoldStorage(HiCacheStorage):
         pages = [page.contiguous() for page in values]
         return all(
             self._chunks.store(
-                [(self._make_key(key), [flat(page)]) for key, page in zip(keys, pages, strict=True)]
+                [
+                    (self._make_key(key), [view_page_as_bytes(page)])
+                    for key, page in zip(keys, pages, strict=True)
+                ]
             )
         )
 
@@ -264,7 +271,7 @@ class PinfoldStorage(HiCacheStorage):
     ) -> list[Any]:
         loaded = self._chunks.load(
             [
-                (self._make_key(key), [flat(page)])
+                (self._make_key(key), [view_page_as_bytes(page)])
                 for key, page in zip(keys, target_locations, strict=True)
             ]
         )
@@ -301,9 +308,11 @@ class _ServerIdentity(Identity):
         self._resets += 1
         super().reset()
 
-    def make_private(self, reason: str) -> None:
+    def switch_to_private_name(self, reason: str) -> None:
         log.warning("pinfold: not sharing KV with other engines: %s", reason)
-        self._set_name(Weights(self._model, f"private-{digest([self._server_id, self._resets])}"))
+        self._set_name_from_weights(
+            Weights(self._model, f"private-{digest([self._server_id, self._resets])}")
+        )
 
 
 def _get_prefix_keys(extra_info: Any) -> list[str]:
@@ -314,7 +323,7 @@ def _get_prefix_keys(extra_info: Any) -> list[str]:
     return list(getattr(extra_info, "prefix_keys", None) or ())
 
 
-def _pool_identity_parts(pool: Any) -> dict[str, Any]:
+def _collect_pool_identity_fields(pool: Any) -> dict[str, Any]:
     names = (
         "dtype",
         "temporal_dtype",
@@ -325,10 +334,10 @@ def _pool_identity_parts(pool: Any) -> dict[str, Any]:
         "end_layer",
         "storage_format_tag",
     )
-    return {"type": type(pool).__name__} | settings_of(pool, *names)
+    return {"type": type(pool).__name__} | read_present_attributes(pool, *names)
 
 
-def _is_in_server() -> bool:
+def _is_running_in_sglang_server() -> bool:
     """Return whether this is an SGLang server, and not library use without server arguments."""
     try:
         runtime_context.get_model()
@@ -346,12 +355,12 @@ def _build_identity(
     revision: str,
     revision_file: str,
 ) -> Identity:
-    if not _is_in_server():
+    if not _is_running_in_sglang_server():
         return _ServerIdentity(
             server_id,
             alias,
             layout,
-            lambda: find_weights(""),
+            lambda: identify_model_weights(""),
             revision=revision,
             revision_file=revision_file,
             log=log,
@@ -365,13 +374,13 @@ def _build_identity(
     def identify_weights(
         path: str, version: str | None, load_format: str, file: str = "config.json"
     ) -> Weights:
-        commit = cached_commit(path, version, args.download_dir, file)
-        return find_weights(path, commit, load_format=load_format, loaded_ns=started_ns)
+        commit = find_cached_hub_commit(path, version, args.download_dir, file)
+        return identify_model_weights(path, commit, load_format=load_format, loaded_ns=started_ns)
 
     parts = layout | {
         "engine": check_version("SGLang", __version__, TESTED, log),
-        "config": config_fields(runtime_context.process_model_config().hf_config),
-        "model": settings_of(
+        "config": extract_model_config_fields(runtime_context.process_model_config().hf_config),
+        "model": read_present_attributes(
             args,
             "load_format",
             "model_loader_extra_config",
@@ -386,7 +395,7 @@ def _build_identity(
             "is_embedding",
         ),
         "attention": runtime_context.attention_backends(),
-        "draft": settings_of(
+        "draft": read_present_attributes(
             draft,
             "speculative_algorithm",
             "speculative_draft_model_quantization",
@@ -436,7 +445,9 @@ def _build_identity(
         {"weight_version", "model_path"} & fields.keys()
         for _, fields in runtime_context.get_context().overrides_log()
     ):
-        identity.make_private("the weights were updated before the storage backend was attached")
+        identity.switch_to_private_name(
+            "the weights were updated before the storage backend was attached"
+        )
     return identity
 
 
@@ -450,6 +461,6 @@ def _process_start_ns() -> int:
     )
 
 
-def flat(page: Any) -> memoryview:
+def view_page_as_bytes(page: Any) -> memoryview:
     """Return a flat byte view of a contiguous tensor."""
-    return memory_at(page.data_ptr(), page.nbytes)
+    return view_memory_at_address(page.data_ptr(), page.nbytes)

@@ -37,9 +37,9 @@ from pinfold.engines.identity import (
     Identity,
     Unidentified,
     Weights,
-    check_names,
-    config_fields,
+    check_options_are_strings,
     digest,
+    extract_model_config_fields,
 )
 from pinfold.engines.live_weights import LiveWeights
 
@@ -116,7 +116,7 @@ class PrefixCache:
             )
         if type(chunk_tokens) is not int or chunk_tokens < 1:
             raise ValueError(f"chunk_tokens must be a positive integer, got {chunk_tokens!r}")
-        check_names(tenant=tenant)
+        check_options_are_strings(tenant=tenant)
         self.model, self._cache, self._chunk_tokens, self._tenant = (
             model,
             cache,
@@ -206,7 +206,7 @@ class PrefixCache:
 
     def _identify_model(self) -> _ModelState:
         model, config = self.model, self.model.config
-        fields, device = config_fields(config), model.device.type
+        fields, device = extract_model_config_fields(config), model.device.type
         adapters = getattr(model, "peft_config", {})
         if config.is_encoder_decoder or config.get_text_config(decoder=True) is not config:
             raise _Uncacheable("only decoder-only text models are supported")
@@ -302,7 +302,7 @@ class PrefixCache:
         return tokens
 
     def _load_prefix(
-        self, chain: list[Key], prompt_tokens: int, model_state: _ModelState, past: Any
+        self, chain: list[Key], prompt_tokens: int, model_state: _ModelState, past_key_values: Any
     ) -> int:
         """Fill `past` with the cached prefix, and return its length in chunks."""
         count = self._cache.find_prefix(chain)
@@ -313,7 +313,7 @@ class PrefixCache:
         # Leave at least the last prompt token to compute, because it yields the first logits.
         self.cached_tokens = length = min(count * self._chunk_tokens, prompt_tokens - 1)
         for layer, empty, (keys, values) in zip(
-            past.layers, model_state.layers, layers, strict=True
+            past_key_values.layers, model_state.layers, layers, strict=True
         ):
             layer.update(*empty)  # initializes the layer; passing the data would copy it
             layer.keys, layer.values = keys[:, :, :length], values[:, :, :length]
@@ -345,8 +345,10 @@ class PrefixCache:
         ]
         return layers, self._split_into_chunks(layers)
 
-    def _store_suffix(self, chain: list[Key], start: int, past: Any) -> None:
-        layers = [[layer.keys.contiguous(), layer.values.contiguous()] for layer in past.layers]
+    def _store_suffix(self, chain: list[Key], start: int, past_key_values: Any) -> None:
+        layers = [
+            [layer.keys.contiguous(), layer.values.contiguous()] for layer in past_key_values.layers
+        ]
         local = self._cache._loop.device
         tier = (
             Tier.HBM

@@ -54,7 +54,7 @@ from pinfold.core.requests import HaveRead, Write
 from pinfold.loops.future import CallFailed as CallFailed
 from pinfold.loops.future import CallFuture as CallFuture
 from pinfold.loops.future import ConnectionEnded as ConnectionEnded
-from pinfold.loops.future import explain_timeout_detail
+from pinfold.loops.future import make_timeout_message_readable
 from pinfold.loops.host import POLL_MS_MAX
 from pinfold.loops.traces import Span, Tracer, attach_trace, strip_trace
 from pinfold.loops.windows import BatchWindows, LongBatch, is_long_batch
@@ -281,7 +281,7 @@ class ClientLoop:
         ]
         return (
             0
-            if self._inbox or self._windows.needs_refill or self._should_exit()
+            if self._inbox or self._windows.can_start_more_calls or self._should_exit()
             else min(deadlines, default=None)
         )
 
@@ -525,7 +525,7 @@ class ClientLoop:
     def _explain_failure(self, failed: Failed) -> Failed:
         """Add detail to a failure: what a timed-out call waited for, or a version mismatch."""
         if failed.refusal.reason == "DeadlineReached":
-            detail = explain_timeout_detail(failed.refusal.detail)
+            detail = make_timeout_message_readable(failed.refusal.detail)
             failed = evolve(failed, refusal=evolve(failed.refusal, detail=detail))
         if not self._version_mismatches or failed.refusal.reason not in (
             "DeadlineReached",

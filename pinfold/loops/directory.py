@@ -302,7 +302,7 @@ class DirectoryLoop:
                     "commits keep failing", reason=str(error), restarts=self._failed_terms - 1
                 )
                 return 3
-            self._restart_term(error)
+            self._reopen_store_and_start_term(error)
         if self.machine.state.halted:
             self.log.error("stopped after a fatal error", reason=self.machine.state.halted)
             return 5
@@ -347,7 +347,7 @@ class DirectoryLoop:
             UNSTORED_PAUSE_MS, UNSTORED_PAUSE_FACTOR * (now - started_ms)
         )
 
-    def _restart_term(self, error: Exception) -> None:
+    def _reopen_store_and_start_term(self, error: Exception) -> None:
         """Reopen the metadata store and start a new term in this process.
 
         Queued requests are dropped, so callers will retry them.
@@ -366,7 +366,7 @@ class DirectoryLoop:
             ):
                 raise
             self._failed_terms += 1
-            self._restart_term(next_error)
+            self._reopen_store_and_start_term(next_error)
 
     @property
     def queued_messages(self) -> Iterator[tuple[Peer, Any]]:

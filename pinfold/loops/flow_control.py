@@ -162,7 +162,7 @@ class FlowControl:
         if len(reads) < QUEUE_MAX:
             reads[read.token] = read
         else:
-            self._send_overloaded(source, read.token, "reads_max")
+            self._send_overloaded_refusal(source, read.token, "reads_max")
 
     def admit_reads(self, now_ms: int) -> Iterator[tuple[Peer, Read]]:
         """Yield the queued reads that may start now, serving clients round-robin."""
@@ -240,9 +240,9 @@ class FlowControl:
         } | self._wire.incoming_writes()
         for client, token in tokens.items():
             if self._wire.protocol_version_of(client) == VERSION:
-                self._send_overloaded(client, token, QUEUED)
+                self._send_overloaded_refusal(client, token, QUEUED)
 
-    def _send_overloaded(self, client: Peer, token: str, check: str) -> None:
+    def _send_overloaded_refusal(self, client: Peer, token: str, check: str) -> None:
         self._wire.send(
             client,
             NodeRefused(

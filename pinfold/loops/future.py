@@ -31,7 +31,7 @@ WAIT_DESCRIPTIONS: Final = {
 """For each stage of a client call, what the call is waiting for. Used in timeout messages."""
 
 
-def explain_timeout_detail(detail: str) -> str:
+def make_timeout_message_readable(detail: str) -> str:
     """Rewrite "in step X" in a timeout message as "while waiting for", with a description of X."""
     head, found, tail = detail.partition(" in step ")
     step, separator, rest = tail.partition(";")

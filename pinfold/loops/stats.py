@@ -19,7 +19,7 @@ from heapq import nlargest
 from itertools import islice
 from typing import Any, Final
 
-from pinfold.backends.tiers.executor import reported_copy_of
+from pinfold.backends.tiers.executor import get_copy_id_for_completion
 from pinfold.core.answers import Holder, Located
 from pinfold.core.commands import Command, Locate
 from pinfold.core.directory.records.quotas import quota_of, record_limit_of
@@ -375,8 +375,8 @@ class NodeStats(Stats):
             self._fetches[event.body.copy] = now_us
         for operation in ready.transfer:
             trace = extract_trace(event) or (
-                derive_move_trace(reported_copy_of(operation))
-                if reported_copy_of(operation) in self._fetches
+                derive_move_trace(get_copy_id_for_completion(operation))
+                if get_copy_id_for_completion(operation) in self._fetches
                 else ""
             )
             if trace:

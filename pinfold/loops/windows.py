@@ -42,7 +42,7 @@ class LongBatch:
     running_weight: int = 0
 
     @property
-    def needs_refill(self) -> bool:
+    def can_start_more_calls(self) -> bool:
         """Whether the calls in flight have fallen to half of the limit, so that more should start.
 
         Starting many calls together lets them share messages and commits.
@@ -58,14 +58,14 @@ class BatchWindows:
         self._running: dict[CallId, tuple[LongBatch, int]] = {}
 
     @property
-    def needs_refill(self) -> bool:
-        return any(batch.needs_refill for batch in self.batches)
+    def can_start_more_calls(self) -> bool:
+        return any(batch.can_start_more_calls for batch in self.batches)
 
     def take_ready_calls(self, now: int) -> tuple[list[Call], list[CallId]]:
         """Return the calls to start now, and the calls that expired before they could start."""
         started: list[Call] = []
         expired: list[CallId] = []
-        for batch in [batch for batch in self.batches if batch.needs_refill]:
+        for batch in [batch for batch in self.batches if batch.can_start_more_calls]:
             if now >= batch.deadline:
                 expired += batch.waiting
                 batch.waiting.clear()

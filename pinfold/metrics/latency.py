@@ -109,7 +109,7 @@ def compute_stage_latencies(samples: Mapping[str, ProcessCounters]) -> list[Stag
         if name in directory_histograms
     ]
     return [
-        _subtract_stages(each, directory_stages) if each.step == "network" else each
+        _subtract_nested_stage_latency(each, directory_stages) if each.step == "network" else each
         for each in stages
     ]
 
@@ -144,7 +144,9 @@ def _summarize_histogram(stage: str, process: str, histogram: Mapping[str, int])
     )
 
 
-def _subtract_stages(stage: StageLatency, nested: Iterable[StageLatency]) -> StageLatency:
+def _subtract_nested_stage_latency(
+    stage: StageLatency, nested: Iterable[StageLatency]
+) -> StageLatency:
     """Subtract the percentiles of nested stages from those of an enclosing stage.
 
     The result is a lower bound, because the nested stages' slow samples need not coincide.

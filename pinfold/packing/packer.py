@@ -122,7 +122,7 @@ class _FunctionBuilder:
         self.lines: list[str] = []
         self._globals: dict[str, Any] = {}
 
-    def bind_global(self, constant: Any) -> str:
+    def bind_global_constant(self, constant: Any) -> str:
         """Bind an object in the generated function's globals, and return its name."""
         name = f"known_{len(self._globals)}"
         self._globals[name] = constant
@@ -138,10 +138,10 @@ class _FunctionBuilder:
     def emit_type_check(self, value: str, kind: type) -> str:
         """Emit a check that an expression has the type `kind`, and return a name for its value."""
         value = self.assign_local(value)
-        type_name = self.bind_global(kind)
+        type_name = self.bind_global_constant(kind)
         self.lines.append(
-            f"if type({value}) is not {type_name}: {self.bind_global(_check_type)}({value}, "
-            f"{type_name})"
+            f"if type({value}) is not {type_name}: "
+            f"{self.bind_global_constant(_check_type)}({value}, {type_name})"
         )
         return value
 
@@ -171,7 +171,7 @@ def _emit_identity(builder: _FunctionBuilder, value: str) -> str:
 
 
 def _make_call_emitter(convert: Convert) -> Emitter:
-    return lambda builder, value: f"{builder.bind_global(convert)}({value})"
+    return lambda builder, value: f"{builder.bind_global_constant(convert)}({value})"
 
 
 def _compile_emitter(emit: Emitter) -> Convert:
@@ -265,7 +265,7 @@ def _build_schema(hint: Any, dialect: Dialect) -> _Schema:
 
 def _make_named_tuple_emitter(kind: type, build: Emitter) -> Emitter:
     return lambda builder, value: (
-        f"{builder.bind_global(tuple.__new__)}({builder.bind_global(kind)}, "
+        f"{builder.bind_global_constant(tuple.__new__)}({builder.bind_global_constant(kind)}, "
         f"{build(builder, value)})"
     )
 
@@ -280,7 +280,7 @@ def _build_sequence_schema(item: _Schema) -> _Schema:
     def make_loop_emitter(emit: Emitter) -> Emitter:
         convert = _compile_emitter(emit)
         return lambda builder, value: (
-            f"tuple([{builder.bind_global(convert)}(item) for item in {value}])"
+            f"tuple([{builder.bind_global_constant(convert)}(item) for item in {value}])"
         )
 
     pack = _emit_identity if item.pack is _emit_identity else make_loop_emitter(item.pack)
@@ -346,8 +346,8 @@ def _build_class_schema(
             packed
             if len(encoded) == len(required)
             else (
-                f"{builder.bind_global(plain.trim_defaults)}({packed}, "
-                f"{builder.bind_global(defaults)})"
+                f"{builder.bind_global_constant(plain.trim_defaults)}({packed}, "
+                f"{builder.bind_global_constant(defaults)})"
             )
         )
 
@@ -359,20 +359,20 @@ def _build_class_schema(
         ]
         for index, (name, schema) in enumerate(fields):
             if name in _INTERNED_FIELDS and plain.unwrap_newtype(schema.raw_type) is str:
-                values[index] = f"{builder.bind_global(intern)}({values[index]})"
+                values[index] = f"{builder.bind_global_constant(intern)}({values[index]})"
             if name in tuple_defaults:
-                default_name = builder.bind_global(tuple_defaults[name])
+                default_name = builder.bind_global_constant(tuple_defaults[name])
                 values[index] = (
                     f"{default_name} if {parts[index]} == {default_name} else {values[index]}"
                 )
         if plain.payload_fields(kind):  # the payload field may be at any position
             keywords = [f"{name}={value}" for value, (name, _) in zip(values, fields, strict=True)]
-            return f"{builder.bind_global(kind)}({_format_items(keywords)})"
+            return f"{builder.bind_global_constant(kind)}({_format_items(keywords)})"
         if kind in _CACHED_CLASSES or "__setattr__" in vars(kind):
             constructor = lru_cache(1_024)(kind) if kind in _CACHED_CLASSES else kind
-            return f"{builder.bind_global(constructor)}({_format_items(values)})"
+            return f"{builder.bind_global_constant(constructor)}({_format_items(values)})"
         instance = builder.assign_local(
-            f"{builder.bind_global(object.__new__)}({builder.bind_global(kind)})"
+            f"{builder.bind_global_constant(object.__new__)}({builder.bind_global_constant(kind)})"
         )
         builder.lines += [
             f"{instance}.{name} = {value}" for value, (name, _) in zip(values, fields, strict=True)
@@ -459,7 +459,7 @@ def _make_dispatch_emitter(emitters: dict[type, Emitter]) -> Emitter:
 
     def emit_dispatch(builder: _FunctionBuilder, value: str) -> str:
         value = builder.assign_local(value)
-        return f"{builder.bind_global(converters)}[type({value})]({value})"
+        return f"{builder.bind_global_constant(converters)}[type({value})]({value})"
 
     return emit_dispatch
 
@@ -471,6 +471,6 @@ def _make_optional_emitter(emit: Emitter) -> Emitter:
 
     def emit_optional(builder: _FunctionBuilder, value: str) -> str:
         value = builder.assign_local(value)
-        return f"None if {value} is None else {builder.bind_global(convert)}({value})"
+        return f"None if {value} is None else {builder.bind_global_constant(convert)}({value})"
 
     return emit_optional

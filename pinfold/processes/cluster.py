@@ -382,16 +382,16 @@ class LocalCluster:
     def _build_base_command(self, member: ClusterProcess) -> list[str]:
         return [sys.executable, "-P", "-m", "pinfold"]
 
-    def _is_current_incarnation(self, line: NodeLine) -> bool:
+    def _is_current_incarnation(self, node_status: NodeLine) -> bool:
         """Return whether the running node has the incarnation that the directory lists.
 
         Raises NoAnswer.
         """
-        member = self.nodes.get(line.node)
+        member = self.nodes.get(node_status.node)
         return (
             member is not None
             and probe.fetch_node_status(member.endpoint, 1_000, self._key).incarnation
-            == line.incarnation
+            == node_status.incarnation
         )
 
     def _prepare_cluster(self) -> None:

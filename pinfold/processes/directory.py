@@ -20,7 +20,7 @@ from typing import Any
 
 from pinfold.backends.base import MetadataStore, StoreError
 from pinfold.backends.metadata.ceiling import CeilingStore
-from pinfold.core.directory.recovery.restoration import revision_floor_at
+from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
@@ -32,7 +32,7 @@ from pinfold.processes.serving import (
     ProcessHost,
     announce_ready,
     exit_code_of,
-    is_beyond_loopback,
+    is_reachable_from_other_hosts,
     open_metrics_endpoint,
 )
 from pinfold.settings import Settings, make_transport_limits
@@ -93,7 +93,7 @@ class DirectoryProcess:
             clock.
             """
             return (
-                revision_floor_at(time.time_ns())
+                starting_revision_for_time(time.time_ns())
                 if directory_settings.cluster or loop.store.term
                 else 0
             )
@@ -105,7 +105,7 @@ class DirectoryProcess:
                 wire,
                 self._open_store,
                 self.log,
-                limits=self.settings.directory_loop(),
+                limits=self.settings.build_directory_loop_limits(),
                 identity=ShardIdentity(
                     directory_settings.shard,
                     directory_settings.shards,
@@ -115,7 +115,7 @@ class DirectoryProcess:
                 roles=None if self._allowlist is None else Roles(self._allowlist),
             )
             loop.stats.tracer, loop.store = make_tracer(), store
-            if self._allowlist is None and is_beyond_loopback(directory_settings.bind):
+            if self._allowlist is None and is_reachable_from_other_hosts(directory_settings.bind):
                 self.log.warning(NO_AUTH_WARNING, peer=directory_settings.bind)
                 loop.stats.count_event("without_keys")
             try:
@@ -151,10 +151,10 @@ class DirectoryProcess:
         return (
             store
             if directory_settings.store == "lmdb"
-            else CeilingStore(store, on_error=self._log_ceiling_failure)
+            else CeilingStore(store, on_error=self._log_ceiling_write_failure)
         )
 
-    def _log_ceiling_failure(self, reason: str) -> None:
+    def _log_ceiling_write_failure(self, reason: str) -> None:
         self.log.warn_rate_limited(
             "ceiling",
             "failed to persist the next revision range; changes will be refused when the current "

@@ -48,16 +48,16 @@ from pinfold.processes.serving import (
     ProcessHost,
     announce_ready,
     clock_ms,
-    is_beyond_loopback,
+    is_reachable_from_other_hosts,
     open_metrics_endpoint,
 )
 from pinfold.settings import Settings, StoreSettings, make_transport_limits
 from pinfold.settings.cells import is_cell_list
 from pinfold.settings.keys import KeyFileError, load_server_key
-from pinfold.settings.memory import describe_memory_excess
+from pinfold.settings.memory import describe_memory_overcommit
 from pinfold.settings.sources import ConfigError
 from pinfold.settings.stores import open_shared_store
-from pinfold.transport.buffers import keep_frames_on_heap
+from pinfold.transport.buffers import configure_malloc_to_reuse_frames
 from pinfold.transport.keys import Allowlist, public_key_of
 from pinfold.transport.zmq import ServerWire
 
@@ -107,7 +107,7 @@ class NodeProcess:
         Raises ConfigError, TierError or CannotBind.
         """
         node_settings = self.settings.node
-        if problem := describe_memory_excess(node_settings.dram_bytes):
+        if problem := describe_memory_overcommit(node_settings.dram_bytes):
             raise ConfigError(problem)
         if len(node_settings.directories) > 1 or is_cell_list(node_settings.directories):
             raise ConfigError(
@@ -115,7 +115,7 @@ class NodeProcess:
                 "shard, run cells with their own nodes (docs/operations/cells.md); --cell "
                 "selects one from a cell list. For failover, pass --standbys"
             )
-        keep_frames_on_heap()
+        configure_malloc_to_reuse_frames()
         with ExitStack() as stack:
             tiers, stores = self._open_tiers(stack)
             dram = tiers.get(Tier.DRAM)
@@ -175,7 +175,7 @@ class NodeProcess:
         node_settings = self.settings.node
         key = load_server_key(self.settings.keys, f"{NODE}:{node_settings.name}")
         if key is None:
-            if is_beyond_loopback(node_settings.bind):
+            if is_reachable_from_other_hosts(node_settings.bind):
                 self.log.warning(NO_AUTH_WARNING, peer=node_settings.bind)
             return ServerWire(
                 node_settings.bind,
@@ -224,7 +224,7 @@ class NodeProcess:
             self.log,
             folders=self._folders,
             found=found,
-            limits=self.settings.node_loop(),
+            limits=self.settings.build_node_loop_limits(),
             roles=self._roles,
             flow_control=FlowControl(machine, wire, self._dram),
             retry_unreadable=lambda unread: Thread(
@@ -300,19 +300,21 @@ class NodeProcess:
                 raise
         return store
 
-    def _retry_unreadable_copies(self, unread: list[CopyId], found: deque[Found]) -> None:
+    def _retry_unreadable_copies(
+        self, unreadable_copies: list[CopyId], recovered_copies: deque[Found]
+    ) -> None:
         """Retry reading each copy until it is readable or is known to be invalid or gone.
 
         Runs in a separate thread, because a failing disk may also hang.
         """
         ssd = self._folders[NodeName(self.settings.node.name)]
-        while unread:
+        while unreadable_copies:
             time.sleep(READ_RETRY_S)
-            for copy in tuple(unread):
+            for copy in tuple(unreadable_copies):
                 with suppress(TierIo):
                     with suppress(TierCorrupt, TierLost, TierRefused):
-                        found.append(ssd.find(copy, verify_bytes=False))
-                    unread.remove(copy)
+                        recovered_copies.append(ssd.find(copy, verify_bytes=False))
+                    unreadable_copies.remove(copy)
 
     def _close_executor(self, executor: ThreadedExecutor) -> None:
         self._io_is_running = not executor.close()

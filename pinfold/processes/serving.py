@@ -178,10 +178,10 @@ NO_AUTH_WARNING: Final = (
 """The warning of a process that listens beyond loopback without authentication."""
 
 
-def is_beyond_loopback(bind: str) -> bool:
+def is_reachable_from_other_hosts(bind_address: str) -> bool:
     """Return whether other hosts can reach a server that binds this address."""
-    host = bind.removeprefix("tcp://").rpartition(":")[0]
-    return bind.startswith("tcp://") and not (
+    host = bind_address.removeprefix("tcp://").rpartition(":")[0]
+    return bind_address.startswith("tcp://") and not (
         host.startswith("127.") or host in ("localhost", "[::1]")
     )
 

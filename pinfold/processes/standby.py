@@ -27,10 +27,10 @@ from pinfold.backends.base import (
     StoreMissing,
     StoreVersion,
 )
-from pinfold.backends.metadata.election import Election, boot_time_s
+from pinfold.backends.metadata.election import Election, seconds_since_host_boot
 from pinfold.backends.metadata.etcd import EtcdStore
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
-from pinfold.core.directory.recovery.restoration import revision_floor_at
+from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.driver import TermEnded
 from pinfold.core.errors import WorldError
 from pinfold.loops import POLL_MS_MAX
@@ -42,7 +42,7 @@ from pinfold.processes.serving import (
     NO_AUTH_WARNING,
     ProcessHost,
     announce_ready,
-    is_beyond_loopback,
+    is_reachable_from_other_hosts,
     open_metrics_endpoint,
 )
 from pinfold.settings import Settings, etcd, make_transport_limits
@@ -96,7 +96,7 @@ class ElectedDirectory:
         self._store: EtcdStore | None = None
         self._loop: DirectoryLoop | None = None
         self._is_warm = self._announced = False
-        self._synced_s = self._last_iteration_s = self._eligible_s = boot_time_s()
+        self._synced_s = self._last_iteration_s = self._eligible_s = seconds_since_host_boot()
         self._usage: dict[str, int] = {}
         self._fatal: Exception | None = None
 
@@ -138,7 +138,7 @@ class ElectedDirectory:
         follower = self._start_periodic_thread(self._replicate_from_etcd, 2 * POLL_S, stop)
         try:
             while not host.stop_reason:
-                self._record_iteration()
+                self._record_loop_iteration()
                 store = self._store
                 if self._is_warm and store is not None and not self._announced:
                     self._announced = True
@@ -175,17 +175,17 @@ class ElectedDirectory:
                 wire,
                 lambda: store,
                 self.log,
-                limits=evolve(settings.directory_loop(), restarts_max=0),
+                limits=evolve(settings.build_directory_loop_limits(), restarts_max=0),
                 roles=None if allowlist is None else Roles(allowlist),
                 identity=ShardIdentity(
                     directory_settings.shard,
                     directory_settings.shards,
                     cluster,
-                    lambda: revision_floor_at(time.time_ns()),
+                    lambda: starting_revision_for_time(time.time_ns()),
                 ),
             )
             loop.stats.tracer, loop.extra_counters = make_tracer(), self._collect_etcd_stats
-            if allowlist is None and is_beyond_loopback(directory_settings.bind):
+            if allowlist is None and is_reachable_from_other_hosts(directory_settings.bind):
                 self.log.warning(NO_AUTH_WARNING, peer=directory_settings.bind)
                 loop.stats.count_event("without_keys")
             try:
@@ -210,8 +210,10 @@ class ElectedDirectory:
         while (code := loop.run_once()) is None:
             # Cap the elapsed time, so that a stall of this process does not count as time without
             # input.
-            idle_budget_ms -= min(POLL_MS_MAX, 1_000 * (boot_time_s() - self._last_iteration_s))
-            self._record_iteration()
+            idle_budget_ms -= min(
+                POLL_MS_MAX, 1_000 * (seconds_since_host_boot() - self._last_iteration_s)
+            )
+            self._record_loop_iteration()
             if not self._election.leading:
                 raise StoreFenced("another directory was elected")
             if inputs != (inputs := loop.stats.counts.get("inputs", 0)):
@@ -220,7 +222,7 @@ class ElectedDirectory:
                 )
             elif idle_budget_ms < 0 and self._election.lags_ms:
                 # Stay out of the election for one lease, so that a standby wins it.
-                self._eligible_s = boot_time_s() + self.settings.etcd.lease_ms / 1_000
+                self._eligible_s = seconds_since_host_boot() + self.settings.etcd.lease_ms / 1_000
                 raise StoreFenced("no node or client reaches this directory")
         if code == 3:
             raise StoreError(str(loop.store.failure or "etcd is not responding"))
@@ -238,8 +240,8 @@ class ElectedDirectory:
             limits=make_transport_limits(directory_settings),
         )
 
-    def _record_iteration(self) -> None:
-        self._last_iteration_s = boot_time_s()
+    def _record_loop_iteration(self) -> None:
+        self._last_iteration_s = seconds_since_host_boot()
         if self._fatal is not None:
             raise self._fatal
 
@@ -275,15 +277,17 @@ class ElectedDirectory:
         This directory is a candidate only if its records are up to date and its main loop is not
         stuck.
         """
-        is_eligible = self._is_warm and boot_time_s() - self._last_iteration_s < STUCK_S
+        is_eligible = self._is_warm and seconds_since_host_boot() - self._last_iteration_s < STUCK_S
         self._election.step(
             candidate=is_eligible,
-            lag_ms=round(1_000 * (boot_time_s() - self._synced_s)) if is_eligible else None,
+            lag_ms=round(1_000 * (seconds_since_host_boot() - self._synced_s))
+            if is_eligible
+            else None,
         )
 
     def _replicate_from_etcd(self) -> None:
         """Bring the standby's copy of the records up to date with etcd."""
-        started_s, data = boot_time_s(), self.settings.directory.data
+        started_s, data = seconds_since_host_boot(), self.settings.directory.data
         try:
             self._store = self._store or etcd.open_etcd_store(
                 self.settings,

@@ -31,7 +31,7 @@ def is_cell_list(entries: Iterable[str]) -> bool:
     return any(entry.startswith("@") or CELL_PREFIX.match(entry) for entry in entries)
 
 
-def read_cells(endpoints: str | Iterable[str]) -> Cells:
+def parse_cell_endpoints(endpoints: str | Iterable[str]) -> Cells:
     """Parse a cell list, reading its file if it is given as `@FILE`. Raises ValueError."""
     entries = split_endpoints(endpoints)
     if len(entries) == 1 and entries[0].startswith("@"):

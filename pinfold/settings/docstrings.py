@@ -9,7 +9,7 @@ from itertools import pairwise
 
 
 @cache
-def field_docs(cls: type) -> dict[str, str]:
+def read_field_docstrings(cls: type) -> dict[str, str]:
     """Return the docstring of each field or enum member that has one, as a single line.
 
     The result is empty if the source code is unavailable.

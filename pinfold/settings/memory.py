@@ -39,7 +39,7 @@ def read_cgroup_limit() -> int | None:
     return min(limits, default=None)
 
 
-def describe_memory_excess(dram_bytes: int, nodes: int = 1) -> str:
+def describe_memory_overcommit(dram_bytes: int, nodes: int = 1) -> str:
     """Return an error message if these nodes would exceed the cgroup's memory limit, else "".
 
     The kernel would kill such nodes.

@@ -34,8 +34,8 @@ from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.loops import directory as directory_loop
 from pinfold.loops import node as node_loop
 from pinfold.settings.cells import ROUTE_BY, ROUTINGS
-from pinfold.settings.docstrings import field_docs
-from pinfold.settings.host import host_label
+from pinfold.settings.docstrings import read_field_docstrings
+from pinfold.settings.host import read_host_identifier
 from pinfold.settings.units import parse_size_bytes
 from pinfold.transport.base import LIMITS as TRANSPORT_LIMITS
 from pinfold.transport.base import Limits
@@ -86,7 +86,7 @@ class SettingSpec:
         For a state machine's setting, this is the field's docstring, read from the source on first
         use.
         """
-        return self._help or field_docs(CORE_CONFIGS[self.section]).get(
+        return self._help or read_field_docstrings(CORE_CONFIGS[self.section]).get(
             self.field, ""
         ).removesuffix(".")
 
@@ -506,17 +506,17 @@ class Settings:
             "tenant": node.tenant,
             **self.node_limits,
         }
-        limits["host"] = limits.get("host") or host_label()
+        limits["host"] = limits.get("host") or read_host_identifier()
         return NodeConfig(NodeName(node.name), address, directories, tiers, stores, **limits)
 
-    def directory_loop(self) -> directory_loop.Limits:
+    def build_directory_loop_limits(self) -> build_directory_loop_limits.Limits:
         """Return the limits of the directory's event loop."""
         directory = self.directory
         return directory_loop.Limits(
             directory.inbox_max, directory.batch_max, directory.restarts_max
         )
 
-    def node_loop(self) -> node_loop.Limits:
+    def build_node_loop_limits(self) -> build_node_loop_limits.Limits:
         """Return the limits of the node's event loop."""
         return node_loop.Limits(self.node.stop_limit_ms, self.node.ephemeral)
 
@@ -533,7 +533,7 @@ class Settings:
             **self.client_limits,
             **overrides,
         }
-        values["host"] = values.get("host") or host_label()
+        values["host"] = values.get("host") or read_host_identifier()
         return ClientConfig(**values)
 
 

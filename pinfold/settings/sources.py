@@ -122,7 +122,9 @@ class Config:
         entries = []
         for path, value in self.values.items():
             entries.append(
-                SettingEntry(path, format_setting(setting_spec_at(path), value), self.origins[path])
+                SettingEntry(
+                    path, format_setting(get_setting_spec(path), value), self.origins[path]
+                )
             )
         return entries
 
@@ -141,7 +143,7 @@ class Config:
         }
 
 
-def setting_spec_at(path: str) -> SettingSpec:
+def get_setting_spec(path: str) -> SettingSpec:
     """Return the definition of the setting at a path of `Config.values`."""
     section, _, name = path.rpartition(".")
     return STORE_SCHEMA[name] if section.startswith("stores.") else SCHEMA[section][name]
@@ -447,7 +449,7 @@ def _check_consistency(values: Mapping[str, Any], origins: Mapping[str, str]) ->
     for low, high in _ORDERED_PAIRS:
         if values[low] >= values[high]:
             origin = origins[low] if origins[low] != "default" else origins[high]
-            texts = [format_setting(setting_spec_at(path), values[path]) for path in (low, high)]
+            texts = [format_setting(get_setting_spec(path), values[path]) for path in (low, high)]
             raise ConfigError(f"{origin}: {low} ({texts[0]}) must be less than {high} ({texts[1]})")
     try:
         parse_quotas(values["directory.quotas"])
@@ -463,7 +465,7 @@ def _check_consistency(values: Mapping[str, Any], origins: Mapping[str, str]) ->
         raise ConfigError("a node needs a tier: set node.dram or node.ssd above 0")
     for path in ("node.hbm", "node.dram", "node.ssd"):
         if 0 < values[path] < SLOT_BYTES:
-            text = format_setting(setting_spec_at(path), values[path])
+            text = format_setting(get_setting_spec(path), values[path])
             raise ConfigError(
                 f"{origins[path]}: {path} ({text}) is below the minimum of one slot ({SLOT_BYTES} "
                 "bytes)"
@@ -516,7 +518,7 @@ def format_toml(values: Mapping[str, Any]) -> str:
             )
             lines.append(f"[{table}]")
             previous_section = section
-        spec = setting_spec_at(path)
+        spec = get_setting_spec(path)
         if spec.kind in (SettingKind.COUNT, SettingKind.FLAG):
             text = format_setting(spec, value)
         elif spec.kind is SettingKind.LIST:

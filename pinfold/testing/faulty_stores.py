@@ -66,7 +66,7 @@ class MemoryStoreKit(StoreConformance):
         return store
 
 
-class TurnsTuplesIntoLists(BadStore):
+class StoreReturningTuplesAsLists(BadStore):
     """Returns tuple records as lists, as a MessagePack or JSON decoder would."""
 
     seen_by = ("test_tuples_and_plain_types_come_back_exactly",)
@@ -76,7 +76,7 @@ class TurnsTuplesIntoLists(BadStore):
             yield table, key, list(record) if isinstance(record, tuple) else record
 
 
-class LosesNone(BadStore):
+class StoreReplacingNoneWithBytes(BadStore):
     """Stores None as an empty value, so that a record's `parent=None` is read back as `b""`."""
 
     seen_by = ("test_records_come_back_exactly",)
@@ -88,7 +88,7 @@ class LosesNone(BadStore):
             yield table, key, record
 
 
-class RoundsIntegers(BadStore):
+class StoreRoundingLargeIntegers(BadStore):
     """Stores integers as 64-bit floats."""
 
     seen_by = ("test_integers_of_63_bits_come_back",)
@@ -100,7 +100,7 @@ class RoundsIntegers(BadStore):
             yield table, key, record
 
 
-class CutsLargeRecords(BadStore):
+class StoreTruncatingLargeRecords(BadStore):
     """Silently truncates text to 64 KiB, as a fixed-size column would."""
 
     seen_by = ("test_large_records_come_back",)
@@ -112,7 +112,7 @@ class CutsLargeRecords(BadStore):
             yield table, key, record
 
 
-class TurnsKeysIntoText(BadStore):
+class StoreReturningKeysAsStrings(BadStore):
     """Returns bytes keys as strings."""
 
     seen_by = ("test_keys_of_every_kind_come_back_with_their_types",)
@@ -122,7 +122,7 @@ class TurnsKeysIntoText(BadStore):
             yield table, key.decode("latin-1") if isinstance(key, bytes) else key, record
 
 
-class JoinsKeys(BadStore):
+class StoreWithCollidingTupleKeys(BadStore):
     """Concatenates the numbers of a tuple key, so that (1, 23) and (12, 3) collide."""
 
     seen_by = ("test_keys_that_look_alike_stay_apart",)
@@ -137,7 +137,7 @@ class JoinsKeys(BadStore):
         return tuple(batch)
 
 
-class ForgetsTheTable(BadStore):
+class StoreDeletingFromAllTables(BadStore):
     """Deletes a key from every table instead of only the given one."""
 
     seen_by = ("test_tables_stay_apart",)
@@ -154,7 +154,7 @@ class ForgetsTheTable(BadStore):
         }
 
 
-class LeavesEmptyTablesOut(BadStore):
+class StoreOmittingEmptyTables(BadStore):
     """Omits empty tables from `load`, as if a table were created with its first record."""
 
     seen_by = ("test_a_load_has_every_table",)
@@ -163,7 +163,7 @@ class LeavesEmptyTablesOut(BadStore):
         return {table: records for table, records in super().load().items() if records}
 
 
-class ScansInOrderOfArrival(BadStore):
+class StoreScanningInInsertionOrder(BadStore):
     """Scans records in insertion order instead of key order."""
 
     seen_by = ("test_a_scan_is_in_the_stated_order",)
@@ -178,7 +178,7 @@ class ScansInOrderOfArrival(BadStore):
         )
 
 
-class LosesATableOnReopening(BadStore):
+class StoreLosingTableOnReopen(BadStore):
     """Loses one table when reopened, as if the table existed only in the handle's cache."""
 
     seen_by = ("test_everything_is_there_after_reopening",)
@@ -188,7 +188,7 @@ class LosesATableOnReopening(BadStore):
         super().reopen()
 
 
-class KeepsReferences(BadStore):
+class StoreRetainingCallerRecords(BadStore):
     """Caches the committed record objects and returns them from `load`."""
 
     seen_by = ("test_committed_records_are_not_kept", "test_loaded_records_belong_to_the_caller")
@@ -216,7 +216,7 @@ class KeepsReferences(BadStore):
         }
 
 
-class SharesLoadedRecords(BadStore):
+class StoreReturningSharedRecords(BadStore):
     """Returns the same cached objects from every `load` until the next commit."""
 
     seen_by = ("test_loaded_records_belong_to_the_caller",)
@@ -237,7 +237,7 @@ class SharesLoadedRecords(BadStore):
         return self.cache
 
 
-class ScansWhatIsThereNow(BadStore):
+class StoreScanningWithoutSnapshot(BadStore):
     """Looks up each record lazily during a scan, so that the scan sees later commits."""
 
     seen_by = ("test_a_scan_is_one_snapshot",)
@@ -255,7 +255,7 @@ class ScansWhatIsThereNow(BadStore):
                 yield table, decode_key(key), self._validator.decode_record(table, frozen)
 
 
-class LoadsEverythingToScan(BadStore):
+class StoreBufferingEntireScan(BadStore):
     """Reads the whole store into memory before a scan yields its first record."""
 
     seen_by = ("test_a_scan_holds_a_bounded_part",)
@@ -269,7 +269,7 @@ class LoadsEverythingToScan(BadStore):
         return iter(records)
 
 
-class TakesAnything(BadStore):
+class StoreSkippingValidation(BadStore):
     """Stores records without validating them."""
 
     seen_by = ("test_what_could_not_come_back_is_refused",)
@@ -278,7 +278,7 @@ class TakesAnything(BadStore):
         super().__init__(schema, check=False)
 
 
-class TurnsNamedKeysAway(BadStore):
+class StoreDroppingNamedTupleKeys(BadStore):
     """Silently drops writes whose key is a named tuple or an enum."""
 
     seen_by = ("test_named_tuples_and_enums_as_keys_find_their_records",)
@@ -289,7 +289,7 @@ class TurnsNamedKeysAway(BadStore):
         )
 
 
-class ServesAfterClose(BadStore):
+class StoreServingAfterClose(BadStore):
     """Keeps serving calls after `close`."""
 
     seen_by = ("test_a_closed_store_refuses",)
@@ -298,7 +298,7 @@ class ServesAfterClose(BadStore):
         pass
 
 
-class ChangesItsIdentity(BadStore):
+class StoreChangingIdOnReopen(BadStore):
     """Generates a new store ID each time it is opened."""
 
     seen_by = ("test_the_identity_stays",)
@@ -308,7 +308,7 @@ class ChangesItsIdentity(BadStore):
         self._medium.identity = MemoryStore({}).identity
 
 
-class HasEverybodysIdentity(BadStore):
+class StoreWithConstantId(BadStore):
     """Gives every store the same store ID."""
 
     seen_by = ("test_no_two_stores_have_one_identity",)
@@ -317,7 +317,7 @@ class HasEverybodysIdentity(BadStore):
         super().__init__(schema, store_id="0" * 32)
 
 
-class AppliesTheFirstWrite(BadStore):
+class StoreKeepingFirstWritePerKey(BadStore):
     """Keeps the first write to each key in a commit instead of the last."""
 
     seen_by = (
@@ -332,7 +332,7 @@ class AppliesTheFirstWrite(BadStore):
         return tuple((table, key, frozen) for (table, key), frozen in first_writes.items())
 
 
-class DeletesLast(BadStore):
+class StoreApplyingDeletesAfterPuts(BadStore):
     """Applies all puts of a commit before its deletes."""
 
     seen_by = ("test_deletes_and_puts_of_one_commit_keep_their_order",)
@@ -341,7 +341,7 @@ class DeletesLast(BadStore):
         return tuple(sorted(super()._encode_writes(writes), key=lambda write: write[2] is None))
 
 
-class ForgetsDeletes(BadStore):
+class StoreIgnoringDeletes(BadStore):
     """Ignores deletes."""
 
     seen_by = (
@@ -354,7 +354,7 @@ class ForgetsDeletes(BadStore):
         return tuple(write for write in super()._encode_writes(writes) if write[2] is not None)
 
 
-class DeletesUntilReopened(BadStore):
+class StoreWithNonDurableDeletes(BadStore):
     """Deletes records only in memory, so that they return when the store is reopened."""
 
     seen_by = ("test_deleted_records_stay_gone",)
@@ -372,7 +372,7 @@ class DeletesUntilReopened(BadStore):
         super()._apply_batch(batch)
 
 
-class RefusesEmptyCommits(BadStore):
+class StoreRefusingEmptyCommits(BadStore):
     """Returns NOT_DONE for an empty commit."""
 
     seen_by = ("test_an_empty_commit_is_done",)
@@ -381,7 +381,7 @@ class RefusesEmptyCommits(BadStore):
         return super().commit(writes) if writes else Outcome.NOT_DONE
 
 
-class CutsLargeCommits(BadStore):
+class StoreSplittingLargeCommits(BadStore):
     """Splits a commit into separate transactions of at most 128 writes."""
 
     seen_by = ("test_a_large_commit_is_one_commit",)
@@ -393,7 +393,7 @@ class CutsLargeCommits(BadStore):
         return outcome
 
 
-class AppliesUntilItFails(BadStore):
+class StorePartlyApplyingInvalidCommits(BadStore):
     """Applies writes one by one, so that an invalid write leaves the earlier ones applied."""
 
     seen_by = (
@@ -412,7 +412,7 @@ class AppliesUntilItFails(BadStore):
         return tuple(batch)
 
 
-class _Unsynced(BadStore):
+class _StoreWithUnsyncedCommits(BadStore):
     """Base class of the faulty stores that return DONE before a commit is durable.
 
     A crash can then lose an acknowledged commit.
@@ -426,7 +426,7 @@ class _Unsynced(BadStore):
         super().reopen()
 
 
-class LosesWhatItNeverSynced(_Unsynced):
+class StoreSyncingOnlyOnClose(_StoreWithUnsyncedCommits):
     """Syncs only on a clean close."""
 
     seen_by = (
@@ -435,7 +435,7 @@ class LosesWhatItNeverSynced(_Unsynced):
     )
 
 
-class SaysDoneBeforeItIsDurable(_Unsynced):
+class StoreAcknowledgingBeforeSync(_StoreWithUnsyncedCommits):
     """Syncs each commit only when the next commit starts."""
 
     seen_by = ("test_each_commit_is_durable_when_it_is_answered",)
@@ -445,7 +445,7 @@ class SaysDoneBeforeItIsDurable(_Unsynced):
         return super().commit(writes)
 
 
-class TearsCommits(BadStore):
+class StoreWithNonAtomicCommits(BadStore):
     """Writes records in place, so that a crash leaves the last commit half applied."""
 
     seen_by = ("test_a_commit_is_whole_after_a_crash",)
@@ -465,7 +465,7 @@ class TearsCommits(BadStore):
         super().crash(lost)
 
 
-class ForgetsItsTerm(BadStore):
+class StoreLosingTermOnCrash(BadStore):
     """Persists the term only on a clean close, so that a crash resets it."""
 
     seen_by = ("test_a_term_survives_a_crash",)
@@ -475,7 +475,7 @@ class ForgetsItsTerm(BadStore):
         self._medium.term = 0
 
 
-class LeavesHalfOfWhatFailed(BadStore):
+class StorePartlyApplyingFailedCommits(BadStore):
     """Leaves half of a failed commit applied instead of rolling it back."""
 
     seen_by = ("test_a_commit_that_did_not_happen_has_left_nothing",)
@@ -487,7 +487,7 @@ class LeavesHalfOfWhatFailed(BadStore):
         return outcome
 
 
-class SwallowsErrors(BadStore):
+class StoreReportingFailureAsSuccess(BadStore):
     """Returns DONE for a commit that failed."""
 
     seen_by = ("test_a_failure_is_not_answered_done",)
@@ -497,7 +497,7 @@ class SwallowsErrors(BadStore):
         return Outcome.DONE if outcome is Outcome.NOT_DONE else outcome
 
 
-class KeepsItsOldFailure(BadStore):
+class StoreKeepingStaleError(BadStore):
     """Does not clear `failure` after a successful commit."""
 
     seen_by = ("test_after_a_commit_that_did_not_happen_the_same_writes_may_be_tried_again",)
@@ -509,7 +509,7 @@ class KeepsItsOldFailure(BadStore):
         return outcome
 
 
-class CallsUnknownNotDone(BadStore):
+class StoreReportingUnknownOutcomeAsFailure(BadStore):
     """Reports an unknown commit outcome as NOT_DONE."""
 
     seen_by = ("test_not_done_is_never_said_of_what_has_happened",)
@@ -519,7 +519,7 @@ class CallsUnknownNotDone(BadStore):
         return Outcome.NOT_DONE if outcome is Outcome.UNKNOWN else outcome
 
 
-class CallsUnknownDone(BadStore):
+class StoreReportingUnknownOutcomeAsSuccess(BadStore):
     """Reports an unknown commit outcome as DONE."""
 
     seen_by = ("test_done_is_never_said_of_what_may_not_have_happened",)
@@ -529,7 +529,7 @@ class CallsUnknownDone(BadStore):
         return Outcome.DONE if outcome is Outcome.UNKNOWN else outcome
 
 
-class TearsWhatIsUnknown(BadStore):
+class StoreWithPartialCommitOnUnknownOutcome(BadStore):
     """Applies half of a commit whose outcome is unknown."""
 
     seen_by = ("test_a_commit_of_unknown_outcome_is_whole",)
@@ -542,7 +542,7 @@ class TearsWhatIsUnknown(BadStore):
         return outcome
 
 
-class GoesOnAfterUnknown(BadStore):
+class StoreServingAfterUnknownOutcome(BadStore):
     """Keeps accepting calls after a commit with an unknown outcome."""
 
     seen_by = ("test_after_an_unknown_outcome_nothing_is_served_until_the_store_is_opened_again",)
@@ -553,7 +553,7 @@ class GoesOnAfterUnknown(BadStore):
         return outcome
 
 
-class IgnoresTheTerm(BadStore):
+class StoreIgnoringFencing(BadStore):
     """Commits without checking whether a newer term has fenced this handle."""
 
     seen_by = (
@@ -566,7 +566,7 @@ class IgnoresTheTerm(BadStore):
         return super().commit(writes)
 
 
-class TakesAnyTerm(BadStore):
+class StoreAcceptingStaleTerms(BadStore):
     """Lets `fence` claim any term, even one that is not higher than the current term."""
 
     seen_by = ("test_terms_only_rise",)

@@ -58,7 +58,7 @@ class MemoryTierKit(TierConformance):
         tier.corrupt(sample.copy, block)
 
 
-class SealsEarly(MemoryTier):
+class TierPublishingIncompleteCopies(MemoryTier):
     """Makes an instance readable (seals it) before all its blocks have been written."""
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
@@ -69,7 +69,7 @@ class SealsEarly(MemoryTier):
         return super().verify(instance, spec, manifest)
 
 
-class SealsAnyManifest(MemoryTier):
+class TierSkippingManifestCheck(MemoryTier):
     """Verifies the data against the writer's checksums, but not against the manifest."""
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
@@ -81,14 +81,14 @@ class SealsAnyManifest(MemoryTier):
         return manifest
 
 
-class TrustsTheWriter(MemoryTier):
+class TierTrustingWriterChecksums(MemoryTier):
     """Verifies the writer's checksums without reading the stored data."""
 
     def _compute_checksums(self, stored: StoredInstance) -> tuple[int, ...]:
         return tuple([announced for announced in stored.checksums if announced is not None])
 
 
-class ReadsUnsealed(MemoryTier):
+class TierServingUnverifiedCopies(MemoryTier):
     """Lets blocks be read before the instance is verified and published, which exposes partial
     writes.
     """
@@ -104,7 +104,7 @@ class ReadsUnsealed(MemoryTier):
         return super()._find_verified_instance(instance, spec, blocks)
 
 
-class OverwritesSealed(MemoryTier):
+class TierOverwritingPublishedCopies(MemoryTier):
     """Accepts writes to an instance that is already verified and published."""
 
     def _get_or_create_instance(self, instance: Instance, spec: Spec) -> StoredInstance:
@@ -112,7 +112,7 @@ class OverwritesSealed(MemoryTier):
         return super()._get_or_create_instance(instance, spec) if stored is None else stored
 
 
-class IgnoresChecksums(MemoryTier):
+class TierIgnoringChecksums(MemoryTier):
     """Computes the checksums of loaded blocks, but does not compare them with the stored
     checksums.
     """
@@ -123,7 +123,7 @@ class IgnoresChecksums(MemoryTier):
         return compute_checksums(stored.spec.checksum, data)
 
 
-class KeepsTheFirstWrite(MemoryTier):
+class TierIgnoringBlockRewrites(MemoryTier):
     """Keeps a block's first data when the block is rewritten."""
 
     def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
@@ -131,7 +131,7 @@ class KeepsTheFirstWrite(MemoryTier):
             super()._write_block(instance, block, view)
 
 
-class TakesAnySize(MemoryTier):
+class TierAcceptingWrongBlockSizes(MemoryTier):
     """Truncates or pads a buffer of the wrong size instead of refusing it."""
 
     def write(
@@ -150,14 +150,14 @@ class TakesAnySize(MemoryTier):
         super().write(instance, spec, blocks, checksums, data)
 
 
-class ReturnsInItsOwnOrder(MemoryTier):
+class TierIgnoringRequestedBlockOrder(MemoryTier):
     """Returns blocks in ascending order instead of the requested order."""
 
     def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> LoadResult:
         return super().load(instance, spec, sorted(blocks))
 
 
-class BoundToItsThread(MemoryTier):
+class TierUsableFromOneThreadOnly(MemoryTier):
     """Works only in the thread that created it."""
 
     def __init__(self, **options: Any) -> None:
@@ -170,7 +170,7 @@ class BoundToItsThread(MemoryTier):
             raise TierRefused("this tier belongs to another thread")
 
 
-class ReadsAnotherCopy(MemoryTier):
+class TierReturningWrongCopy(MemoryTier):
     """Looks up data by block sizes instead of copy ID, so a read can return an older copy's
     data.
     """
@@ -186,7 +186,7 @@ class ReadsAnotherCopy(MemoryTier):
         return super().load(instance, spec, blocks)
 
 
-class KeepsGivenBuffers(MemoryTier):
+class TierRetainingCallerBuffers(MemoryTier):
     """Retains the caller's buffer instead of copying it."""
 
     def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
@@ -197,7 +197,7 @@ class KeepsGivenBuffers(MemoryTier):
         super().corrupt(copy, block)
 
 
-class ReturnsViews(MemoryTier):
+class TierExposingInternalBuffers(MemoryTier):
     """Returns views of its internal memory, which a later copy in the same slots overwrites."""
 
     def __init__(self, **options: Any) -> None:
@@ -227,7 +227,7 @@ class ReturnsViews(MemoryTier):
                 self._slab[slots[0][0], block][0] ^= 1
 
 
-class ReadsReleased(MemoryTier):
+class TierServingReleasedCopies(MemoryTier):
     """Keeps serving the data of a released instance."""
 
     def __init__(self, **options: Any) -> None:
@@ -252,7 +252,7 @@ class ReadsReleased(MemoryTier):
         return super().load(instance, spec, blocks)
 
 
-class ReleasesOnce(MemoryTier):
+class TierRejectingRepeatedRelease(MemoryTier):
     """Raises an error when an instance is released twice."""
 
     def release(self, instance: Instance) -> None:
@@ -261,7 +261,7 @@ class ReleasesOnce(MemoryTier):
         super().release(instance)
 
 
-class ReleasesByCopy(MemoryTier):
+class TierReleasingAllInstancesOfCopy(MemoryTier):
     """Releases by copy ID alone, so a delayed release of an old instance also frees the copy's new
     instance.
     """
@@ -276,7 +276,7 @@ class ReleasesByCopy(MemoryTier):
         super().release(instance)
 
 
-class ReleasesNeighbours(MemoryTier):
+class TierReleasingUnrelatedInstances(MemoryTier):
     """On every release, also releases all other instances that are still being written."""
 
     def release(self, instance: Instance) -> None:
@@ -287,7 +287,7 @@ class ReleasesNeighbours(MemoryTier):
             super().release(held)
 
 
-class ScanTellsUnsealed(MemoryTier):
+class TierReportingUnverifiedCopies(MemoryTier):
     """Reports fully written but unsealed copies in a scan."""
 
     def scan(self) -> ScanReport:
@@ -304,7 +304,7 @@ class ScanTellsUnsealed(MemoryTier):
         return ScanReport((*super().scan().found, *extra))
 
 
-class ListsSealedOnly(MemoryTier):
+class TierListingOnlyPublishedCopies(MemoryTier):
     """Omits unsealed copies from `copies`, so that a crashed writer's data is never collected."""
 
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
@@ -312,7 +312,7 @@ class ListsSealedOnly(MemoryTier):
         return tuple(copy for copy in super().copies() if copy in sealed)
 
 
-class LeaksRoom(MemoryTier):
+class TierLeakingCapacity(MemoryTier):
     """Counts a write that failed for lack of space toward its used capacity."""
 
     def _reserve_space(self, instance: Instance, spec: Spec) -> None:
@@ -321,7 +321,7 @@ class LeaksRoom(MemoryTier):
             raise TierFull(f"no space for {instance.copy}")
 
 
-class AnswersWhenClosed(MemoryTier):
+class TierServingAfterClose(MemoryTier):
     """Keeps serving calls after `close`."""
 
     def close(self) -> None:
@@ -355,7 +355,7 @@ class SsdTierKit(FileTierConformance):
         return type(self).make(self.folder / "small", capacity_bytes=6000)
 
 
-class PublishesInOrder(SsdTier):
+class TierWithCustomPublishSteps(SsdTier):
     """Base class of the faulty tiers that reorder or omit the write, sync and rename of a copy's
     file.
     """
@@ -379,19 +379,19 @@ class PublishesInOrder(SsdTier):
         self._on_published(header)
 
 
-class NeverSyncs(PublishesInOrder):
+class TierSkippingFileSync(TierWithCustomPublishSteps):
     """Renames a file without syncing its data."""
 
     steps = ("write", "rename", "sync_directory")
 
 
-class SyncsBeforeHeader(PublishesInOrder):
+class TierSyncingBeforeHeaderWrite(TierWithCustomPublishSteps):
     """Writes the header after the file's last sync."""
 
     steps = ("sync", "write", "rename", "sync_directory")
 
 
-class ForgetsTheDirectory(PublishesInOrder):
+class TierSkippingFolderSync(TierWithCustomPublishSteps):
     """Reports a copy as durable without syncing its folder, so that a power loss can undo the
     file's rename.
     """
@@ -399,7 +399,7 @@ class ForgetsTheDirectory(PublishesInOrder):
     steps = ("write", "sync", "rename")
 
 
-class WritesInPlace(SsdTier):
+class TierWritingWithoutTemporaryFile(SsdTier):
     """Creates a copy's file under its final name before writing the data, so that a crash can leave
     a partial file.
     """
@@ -418,7 +418,7 @@ class WritesInPlace(SsdTier):
         self._on_published(header)
 
 
-class LetsEverybodyRead(SsdTier):
+class TierWithWorldReadableFiles(SsdTier):
     """Makes published files readable by all users of the host."""
 
     def _on_published(self, header: BlockFileHeader) -> None:
@@ -426,7 +426,7 @@ class LetsEverybodyRead(SsdTier):
         (self._files.directory / published_file_name(header.copy)).chmod(0o644)
 
 
-class TakesAbsenceForLoss(SsdTier):
+class TierTreatingUnmountedDiskAsEmpty(SsdTier):
     """Checks the folder's mark file only in `claim`, so that a disk that is unmounted later looks
     empty.
     """
@@ -436,7 +436,7 @@ class TakesAbsenceForLoss(SsdTier):
         self._files.vouch = lambda: None  # type: ignore[method-assign]
 
 
-class TakesAnyFolder(SsdTier):
+class TierIgnoringFolderOwnership(SsdTier):
     """Overwrites a folder's mark even if it identifies another cluster or node."""
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
@@ -445,7 +445,7 @@ class TakesAnyFolder(SsdTier):
         super().claim(mark, marked=marked, used=used)
 
 
-class MarksMountPoints(SsdTier):
+class TierClaimingEmptyMountPoints(SsdTier):
     """Writes a mark into the empty mount point of an unmounted disk, as if it were a new data
     folder.
     """
@@ -454,7 +454,7 @@ class MarksMountPoints(SsdTier):
         super().claim(mark, marked=False, used=used)
 
 
-class ResurrectsUnpublished(SsdTier):
+class TierRecoveringUnverifiedFiles(SsdTier):
     """Publishes every complete file when it is opened, even one that was never verified."""
 
     def write(
@@ -493,14 +493,14 @@ class ResurrectsUnpublished(SsdTier):
         super()._recover_files()
 
 
-class TrustsHeaders(SsdTier):
+class TierScanningWithoutChecksums(SsdTier):
     """Scans without verifying the blocks."""
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         return super().scan(verify_bytes=False)
 
 
-class TakesFailuresForDamage(SsdTier):
+class TierTreatingReadErrorsAsCorruption(SsdTier):
     """Reports a copy as corrupt after a single read error."""
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
@@ -508,7 +508,7 @@ class TakesFailuresForDamage(SsdTier):
         return evolve(report, damaged=(*report.damaged, *report.unread), unread=())
 
 
-class TakesNamesForFiles(SsdTier):
+class TierDeletingFoldersAtStartup(SsdTier):
     """At startup, deletes anything that is named like a partially written file, even a folder."""
 
     def _recover_files(self) -> None:
@@ -517,7 +517,7 @@ class TakesNamesForFiles(SsdTier):
         super()._recover_files()
 
 
-class SharesItsDirectory(SsdTier):
+class TierSkippingFolderLock(SsdTier):
     """Opens a folder that another tier has open."""
 
     def __init__(
@@ -528,7 +528,7 @@ class SharesItsDirectory(SsdTier):
         super().__init__(directory, capacity_bytes=capacity_bytes, files=files)
 
 
-class EmptiesOnClose(SsdTier):
+class TierDeletingFilesOnClose(SsdTier):
     """Deletes its published files when it is closed."""
 
     def close(self) -> None:
@@ -538,7 +538,7 @@ class EmptiesOnClose(SsdTier):
         super().close()
 
 
-class DeletesStrangers(SsdTier):
+class TierDeletingForeignFiles(SsdTier):
     """During a scan, deletes files that pinfold did not create."""
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
@@ -552,54 +552,104 @@ _POWER_LOSS_TEST: Final = "test_a_power_loss_at_any_point_leaves_whole_copies_or
 _DAMAGE_TEST: Final = "test_scan_reports_damage_by_name_and_leaves_strangers_alone"
 
 BAD_TIERS: Final = (
-    BadTier(ReturnsInItsOwnOrder, MemoryTierKit, "test_what_was_written_is_what_is_loaded"),
     BadTier(
-        KeepsTheFirstWrite, MemoryTierKit, "test_a_block_written_again_before_sealing_is_replaced"
+        TierIgnoringRequestedBlockOrder, MemoryTierKit, "test_what_was_written_is_what_is_loaded"
     ),
-    BadTier(ReadsAnotherCopy, MemoryTierKit, "test_copies_never_see_each_others_bytes"),
-    BadTier(KeepsGivenBuffers, MemoryTierKit, "test_given_buffers_are_not_kept"),
-    BadTier(ReturnsViews, MemoryTierKit, "test_returned_buffers_belong_to_the_caller"),
     BadTier(
-        BoundToItsThread, MemoryTierKit, "test_different_copies_may_be_used_from_different_threads"
+        TierIgnoringBlockRewrites,
+        MemoryTierKit,
+        "test_a_block_written_again_before_sealing_is_replaced",
     ),
-    BadTier(ReadsUnsealed, MemoryTierKit, "test_an_unsealed_copy_cannot_be_read"),
-    BadTier(SealsEarly, MemoryTierKit, "test_a_copy_with_a_missing_block_is_not_sealed"),
-    BadTier(SealsAnyManifest, MemoryTierKit, "test_bytes_of_another_manifest_are_not_sealed"),
-    BadTier(TrustsTheWriter, MemoryTierKit, "test_verification_reads_what_is_there"),
-    BadTier(IgnoresChecksums, MemoryTierKit, "test_a_turned_bit_is_never_returned"),
-    BadTier(OverwritesSealed, MemoryTierKit, "test_a_sealed_copy_is_never_written_again"),
-    BadTier(TakesAnySize, MemoryTierKit, "test_a_malformed_request_is_refused_and_changes_nothing"),
-    BadTier(ReadsReleased, MemoryTierKit, "test_a_released_copy_is_gone"),
-    BadTier(ReleasesOnce, MemoryTierKit, "test_release_of_what_is_not_there_succeeds"),
-    BadTier(ReleasesNeighbours, MemoryTierKit, "test_release_leaves_other_copies_alone"),
-    BadTier(ReleasesByCopy, MemoryTierKit, "test_a_late_release_leaves_a_newer_instance_alone"),
-    BadTier(ScanTellsUnsealed, MemoryTierKit, "test_scan_tells_every_sealed_copy_and_nothing_else"),
-    BadTier(ListsSealedOnly, MemoryTierKit, "test_copies_names_all_that_takes_room"),
-    BadTier(LeaksRoom, MemoryTierKit, "test_a_full_tier_says_so_and_has_room_again_after_release"),
-    BadTier(AnswersWhenClosed, MemoryTierKit, "test_a_closed_tier_refuses_and_closes_twice"),
-    BadTier(EmptiesOnClose, SsdTierKit, "test_sealed_copies_survive_reopening"),
-    BadTier(LetsEverybodyRead, SsdTierKit, "test_no_other_user_may_read_the_bytes"),
-    BadTier(TakesAbsenceForLoss, SsdTierKit, "test_a_folder_that_is_away_is_not_an_empty_one"),
-    BadTier(TakesAnyFolder, SsdTierKit, "test_a_folder_of_somebody_else_is_refused_and_left_alone"),
+    BadTier(TierReturningWrongCopy, MemoryTierKit, "test_copies_never_see_each_others_bytes"),
+    BadTier(TierRetainingCallerBuffers, MemoryTierKit, "test_given_buffers_are_not_kept"),
     BadTier(
-        MarksMountPoints,
+        TierExposingInternalBuffers, MemoryTierKit, "test_returned_buffers_belong_to_the_caller"
+    ),
+    BadTier(
+        TierUsableFromOneThreadOnly,
+        MemoryTierKit,
+        "test_different_copies_may_be_used_from_different_threads",
+    ),
+    BadTier(TierServingUnverifiedCopies, MemoryTierKit, "test_an_unsealed_copy_cannot_be_read"),
+    BadTier(
+        TierPublishingIncompleteCopies,
+        MemoryTierKit,
+        "test_a_copy_with_a_missing_block_is_not_sealed",
+    ),
+    BadTier(
+        TierSkippingManifestCheck, MemoryTierKit, "test_bytes_of_another_manifest_are_not_sealed"
+    ),
+    BadTier(TierTrustingWriterChecksums, MemoryTierKit, "test_verification_reads_what_is_there"),
+    BadTier(TierIgnoringChecksums, MemoryTierKit, "test_a_turned_bit_is_never_returned"),
+    BadTier(
+        TierOverwritingPublishedCopies, MemoryTierKit, "test_a_sealed_copy_is_never_written_again"
+    ),
+    BadTier(
+        TierAcceptingWrongBlockSizes,
+        MemoryTierKit,
+        "test_a_malformed_request_is_refused_and_changes_nothing",
+    ),
+    BadTier(TierServingReleasedCopies, MemoryTierKit, "test_a_released_copy_is_gone"),
+    BadTier(
+        TierRejectingRepeatedRelease, MemoryTierKit, "test_release_of_what_is_not_there_succeeds"
+    ),
+    BadTier(
+        TierReleasingUnrelatedInstances, MemoryTierKit, "test_release_leaves_other_copies_alone"
+    ),
+    BadTier(
+        TierReleasingAllInstancesOfCopy,
+        MemoryTierKit,
+        "test_a_late_release_leaves_a_newer_instance_alone",
+    ),
+    BadTier(
+        TierReportingUnverifiedCopies,
+        MemoryTierKit,
+        "test_scan_tells_every_sealed_copy_and_nothing_else",
+    ),
+    BadTier(TierListingOnlyPublishedCopies, MemoryTierKit, "test_copies_names_all_that_takes_room"),
+    BadTier(
+        TierLeakingCapacity,
+        MemoryTierKit,
+        "test_a_full_tier_says_so_and_has_room_again_after_release",
+    ),
+    BadTier(TierServingAfterClose, MemoryTierKit, "test_a_closed_tier_refuses_and_closes_twice"),
+    BadTier(TierDeletingFilesOnClose, SsdTierKit, "test_sealed_copies_survive_reopening"),
+    BadTier(TierWithWorldReadableFiles, SsdTierKit, "test_no_other_user_may_read_the_bytes"),
+    BadTier(
+        TierTreatingUnmountedDiskAsEmpty,
+        SsdTierKit,
+        "test_a_folder_that_is_away_is_not_an_empty_one",
+    ),
+    BadTier(
+        TierIgnoringFolderOwnership,
+        SsdTierKit,
+        "test_a_folder_of_somebody_else_is_refused_and_left_alone",
+    ),
+    BadTier(
+        TierClaimingEmptyMountPoints,
         SsdTierKit,
         "test_only_a_folder_that_is_new_or_from_before_marks_is_marked",
     ),
     BadTier(
-        ResurrectsUnpublished, SsdTierKit, "test_unsealed_copies_are_not_readable_after_reopening"
+        TierRecoveringUnverifiedFiles,
+        SsdTierKit,
+        "test_unsealed_copies_are_not_readable_after_reopening",
     ),
-    BadTier(NeverSyncs, SsdTierKit, _POWER_LOSS_TEST),
-    BadTier(SyncsBeforeHeader, SsdTierKit, _POWER_LOSS_TEST),
-    BadTier(ForgetsTheDirectory, SsdTierKit, _POWER_LOSS_TEST),
-    BadTier(WritesInPlace, SsdTierKit, _POWER_LOSS_TEST),
-    BadTier(TrustsHeaders, SsdTierKit, _DAMAGE_TEST),
-    BadTier(DeletesStrangers, SsdTierKit, _DAMAGE_TEST),
+    BadTier(TierSkippingFileSync, SsdTierKit, _POWER_LOSS_TEST),
+    BadTier(TierSyncingBeforeHeaderWrite, SsdTierKit, _POWER_LOSS_TEST),
+    BadTier(TierSkippingFolderSync, SsdTierKit, _POWER_LOSS_TEST),
+    BadTier(TierWritingWithoutTemporaryFile, SsdTierKit, _POWER_LOSS_TEST),
+    BadTier(TierScanningWithoutChecksums, SsdTierKit, _DAMAGE_TEST),
+    BadTier(TierDeletingForeignFiles, SsdTierKit, _DAMAGE_TEST),
     BadTier(
-        TakesFailuresForDamage,
+        TierTreatingReadErrorsAsCorruption,
         SsdTierKit,
         "test_a_scan_does_not_take_what_cannot_be_read_for_damaged",
     ),
-    BadTier(TakesNamesForFiles, SsdTierKit, "test_a_folder_in_the_place_of_a_copy_is_left_alone"),
-    BadTier(SharesItsDirectory, SsdTierKit, "test_a_directory_of_ones_own_is_not_shared"),
+    BadTier(
+        TierDeletingFoldersAtStartup,
+        SsdTierKit,
+        "test_a_folder_in_the_place_of_a_copy_is_left_alone",
+    ),
+    BadTier(TierSkippingFolderLock, SsdTierKit, "test_a_directory_of_ones_own_is_not_shared"),
 )

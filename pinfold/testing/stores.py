@@ -63,25 +63,28 @@ def assert_identical(actual: Any, expected: Any, label: str) -> None:
     For example, 1, 1.0 and True are equal but not identical.
     """
     assert_true(
-        actual == expected and type_structure(actual) == type_structure(expected),
+        actual == expected and describe_nested_types(actual) == describe_nested_types(expected),
         f"{label}: {str(actual)[:200]} instead of {str(expected)[:200]}",
     )
 
 
-def type_structure(value: Any) -> Any:
+def describe_nested_types(value: Any) -> Any:
     """Return the structure of `value` with each leaf replaced by the name of its type.
 
     Named tuples and enums inside records keep their own type names.
     """
     if isinstance(value, dict):
-        return {(type_structure(key), key): type_structure(item) for key, item in value.items()}
+        return {
+            (describe_nested_types(key), key): describe_nested_types(item)
+            for key, item in value.items()
+        }
     if isinstance(value, tuple | list):
-        return (type(value).__name__, tuple(type_structure(item) for item in value))
+        return (type(value).__name__, tuple(describe_nested_types(item) for item in value))
     fields = getattr(type(value), "__attrs_attrs__", None)
     if fields is not None:
         return (
             type(value).__name__,
-            tuple(type_structure(getattr(value, field.name)) for field in fields),
+            tuple(describe_nested_types(getattr(value, field.name)) for field in fields),
         )
     return type(value).__name__
 
@@ -210,9 +213,10 @@ class StoreContents(StoreKit):
         with self.new() as store:
             keys: tuple[Any, ...] = ("a", b"a", 5, (5, 6))
             self.put(store, *(("small", key, Small(1)) for key in keys))
-            actual = {type_structure(key) for _, key, _ in store.scan()}
+            actual = {describe_nested_types(key) for _, key, _ in store.scan()}
             assert_true(
-                actual == {type_structure(key) for key in keys}, f"keys came back as {actual}"
+                actual == {describe_nested_types(key) for key in keys},
+                f"keys came back as {actual}",
             )
 
     def test_named_tuples_and_enums_as_keys_find_their_records(self) -> None:

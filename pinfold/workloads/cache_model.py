@@ -42,7 +42,7 @@ def simulate_ideal_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> I
             order.popitem(last=False)
 
 
-def simulate_usable_hits(
+def simulate_prefix_hit_lengths(
     chains: Iterable[Sequence[GroupId]], capacity: int, policy: str = ADAPTIVE
 ) -> Iterator[int]:
     """Yield each request's usable prefix length in a cache of `capacity` chunks.
@@ -69,7 +69,7 @@ def simulate_usable_hits(
     for now, chain in enumerate(chains):
         counts = [cached[group].accesses if group in cached else 0 for group in chain]
         yield counts.index(0) if 0 in counts else len(chain)
-        model.advance_period(clock, capacity)
+        model.advance_observation_period(clock, capacity)
         values = (
             model.observe_request(chain, counts)
             if policy == ADAPTIVE

@@ -82,7 +82,7 @@ class Caller:
         self._history = history
         self._recorder = Recorder(time.monotonic_ns)
         if history:
-            self._recorder.watch(session, self._loop.driver)
+            self._recorder.start_recording_client(session, self._loop.driver)
 
     def __enter__(self) -> Self:
         return self
@@ -103,7 +103,7 @@ class Caller:
         interleave.
         """
         # Skip the header line, which the file already has.
-        lines = islice(History(self._recorder.take_completed()).format_lines(), 1, None)
+        lines = islice(History(self._recorder.take_completed_ops()).format_lines(), 1, None)
         if self._history:
             with history_file(Path(self._history), time.monotonic_ns()).open(
                 "ab", buffering=0

@@ -143,9 +143,9 @@ class ReplayingClient:
             setattr(tally, counter, getattr(tally, counter) + current - before)
             self._last_counters[counter] = current
 
-    def _pin_prefix(self, chain: Sequence[generator.PromptGroup], name: str) -> list[Route]:
+    def _pin_prefix(self, chain: Sequence[generator.PromptGroup], request_id: str) -> list[Route]:
         prefix = generator.find_prefix(
-            chain, name, lambda op: self._call_and_record("pin", op, CALL_MS).value
+            chain, request_id, lambda op: self._call_and_record("pin", op, CALL_MS).value
         )
         for route in prefix:
             self.tally.hit_blocks += route.blocks
@@ -190,7 +190,9 @@ class ReplayingClient:
                 self.problems.append(f"BYTES-1: wrong bytes: {location}")
         return True
 
-    def _put_groups(self, missing: Sequence[generator.PromptGroup], name: str) -> list[GroupId]:
+    def _put_groups(
+        self, missing: Sequence[generator.PromptGroup], request_id: str
+    ) -> list[GroupId]:
         """Put and pin groups in order, and return the IDs of those that were stored.
 
         Stop after a batch with a failure, because groups after a gap in the chain would be
@@ -199,7 +201,7 @@ class ReplayingClient:
         written: list[GroupId] = []
         for batch in split_batches(missing):
             outcomes = self._call_all_and_record(
-                "put", generator.make_puts(batch, request=name, keep_pin=True), CALL_MS
+                "put", generator.make_puts(batch, request=request_id, keep_pin=True), CALL_MS
             )
             written += [
                 outcome.value.group for outcome in outcomes if isinstance(outcome.value, PutDone)
@@ -213,7 +215,7 @@ class ReplayingClient:
         and reset them.
         """
         self.caller.flush_history()
-        report = {"tally": self.tally.to_plain(), "problems": self.problems}
+        report = {"tally": self.tally.to_json_value(), "problems": self.problems}
         self.tally, self.problems = Tally(), []
         return report
 

@@ -39,7 +39,7 @@ from pinfold.workloads.audit import list_quiescence_blockers, load_stored_state
 from pinfold.workloads.client import WorkerOptions
 from pinfold.workloads.faults import FaultInjector, FaultSchedule, PinHolder, Progress
 from pinfold.workloads.report import Report, Sample, Tally
-from pinfold.workloads.resource_usage import read_usage
+from pinfold.workloads.resource_usage import read_process_resource_usage
 from pinfold.workloads.status_poller import StatusPoller
 from pinfold.workloads.workers import Worker, WorkerPool, count_distinct_blocks, load_requests
 
@@ -231,7 +231,7 @@ class WorkloadRun:
             self._started_at = self._last_progress_at = time.monotonic()
             if options.faults:
                 injector.start()
-            while self._fraction_done() < 1 or not injector.finished:
+            while self._fraction_done() < 1 or not injector.is_finished:
                 self._assign_requests(pool, injector)
                 self._handle_messages(pool, pool.poll(0.1), cluster, poller)
                 injector.raise_if_failed()
@@ -314,7 +314,7 @@ class WorkloadRun:
         from the current fault.
         """
         limit = (
-            injector.schedule.max_requests_after_faults(injector.completed)
+            injector.schedule.request_limit_until_next_fault(injector.completed)
             if self.options.faults
             else None
         )
@@ -346,9 +346,9 @@ class WorkloadRun:
             elif "done" in message:
                 self._done += 1
                 self._last_progress_at = time.monotonic()
-                self._progress.advance_to(self._done)
+                self._progress.set_completed_requests(self._done)
                 for helper in (each for each in pool.workers if each.task):
-                    helper.queue_helper_work()
+                    helper.queue_work_for_helper_process()
                 self._sample_progress(cluster, pool, poller)
 
     def _sample_progress(
@@ -364,7 +364,11 @@ class WorkloadRun:
         pids |= {worker.name.partition(".")[0]: worker.process.pid for worker in pool.workers}
         samples.append(
             Sample(
-                self._done, tally.blocks, tally.hit_blocks, poller.tier_usage(), read_usage(pids)
+                self._done,
+                tally.blocks,
+                tally.hit_blocks,
+                poller.tier_usage(),
+                read_process_resource_usage(pids),
             )
         )
         if len(samples) % (SAMPLES // 10) == 0:
@@ -381,7 +385,7 @@ class WorkloadRun:
             return
         worker.ready = True
         if "tally" in message:
-            self.report.tally.merge(Tally.from_plain(message["tally"]))
+            self.report.tally.merge(Tally.from_json_value(message["tally"]))
             self.report.problems += message["problems"]
             worker.serving = None
 

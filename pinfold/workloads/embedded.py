@@ -148,9 +148,9 @@ class EmbeddedRun:
             else:
                 self.report.tally.wrong_bytes += self.options.block_bytes
 
-    def _put_group(self, group: generator.PromptGroup, name: str) -> bool:
+    def _put_group(self, group: generator.PromptGroup, request_id: str) -> bool:
         [put] = generator.make_puts(
-            [group], with_bytes=self.options.with_bytes, request=name, keep_pin=True
+            [group], with_bytes=self.options.with_bytes, request=request_id, keep_pin=True
         )
         return isinstance(self._call_and_record_latency("put", put, PUT_TIMEOUT_MS), PutDone)
 

@@ -27,7 +27,7 @@ from pinfold.workloads.calls import Caller
 from pinfold.workloads.demo import NODES, STORE, WorkloadOptions
 from pinfold.workloads.faults import RECOVER_S
 from pinfold.workloads.report import FaultRecord, Sample
-from pinfold.workloads.resource_usage import read_usage
+from pinfold.workloads.resource_usage import read_process_resource_usage
 from pinfold.workloads.soak import LOSS_NODE_KILLED, SoakRun, scan_disk_copies
 from pinfold.workloads.status_poller import StatusPoller
 
@@ -57,7 +57,7 @@ class FaultScenario(NamedTuple):
     """Whether `pinfold status` must report the faulty component as unhealthy."""
 
 
-def _kill_with_slow_dns(cluster: ChaosCluster, node: str, _other: str) -> None:
+def _slow_dns_and_kill_node(cluster: ChaosCluster, node: str, _other: str) -> None:
     cluster.slow_dns(node, ms=5_000)
     cluster.kill(node)  # the node's peers now resolve its address repeatedly
 
@@ -107,7 +107,7 @@ SCENARIOS: Final[dict[str, list[FaultScenario]]] = {
     ],
     "hung-store": [FaultScenario(STORE, lambda cluster, *_: cluster.hang_disk(STORE), STORE)],
     "full-store": [FaultScenario(STORE, lambda cluster, *_: cluster.fill_disk(STORE), STORE)],
-    "slow-dns": [FaultScenario("{a}, killed", _kill_with_slow_dns)],
+    "slow-dns": [FaultScenario("{a}, killed", _slow_dns_and_kill_node)],
 }
 
 
@@ -188,7 +188,7 @@ class FaultSoak(SoakRun):
                         tally.blocks,
                         tally.hit_blocks,
                         poller.tier_usage(),
-                        read_usage(pids),
+                        read_process_resource_usage(pids),
                     )
                 )
                 self._run_scenario(cluster, load, kind, scenario)

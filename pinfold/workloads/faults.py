@@ -2,7 +2,7 @@
 
 The seed selects the request count at which each fault starts, so a run can be repeated. During a
 fault, requests continue up to the start of the next one (see
-`FaultSchedule.max_requests_after_faults`).
+`FaultSchedule.request_limit_until_next_fault`).
 
     Fault       Injection                               Recovered when
     node        SIGKILL, restart some requests later    the node is registered and ready
@@ -77,7 +77,7 @@ class FaultSchedule:
         second = (first + 1 + rng.random_below(len(nodes) - 1)) % len(nodes)
         return cls(start_counts, (nodes[first], nodes[second]))
 
-    def max_requests_after_faults(self, completed: int) -> int | None:
+    def request_limit_until_next_fault(self, completed: int) -> int | None:
         """Return how many requests may be started once `completed` faults are over.
 
         None means that there is no limit.
@@ -94,7 +94,7 @@ class Progress:
     stopped: bool = False
     condition: threading.Condition = field(factory=threading.Condition)
 
-    def advance_to(self, done: int) -> None:
+    def set_completed_requests(self, done: int) -> None:
         with self.condition:
             self.done = done
             self.condition.notify_all()
@@ -105,7 +105,7 @@ class Progress:
             self.stopped = True
             self.condition.notify_all()
 
-    def wait_for(self, done: int) -> bool:
+    def wait_for_completed_requests(self, done: int) -> bool:
         """Wait until `done` requests have finished. Return False if the run ends first."""
         with self.condition:
             self.condition.wait_for(lambda: self.done >= done or self.stopped)
@@ -160,7 +160,7 @@ class FaultInjector:
         self._executor.shutdown()
 
     @property
-    def finished(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether no further fault will be injected."""
         return self._future is None or self._future.done()
 
@@ -175,7 +175,7 @@ class FaultInjector:
             lambda: self._pause_node(second),
         )
         for start_count, name, step in zip(start_counts, FAULT_NAMES, steps, strict=True):
-            if not self.progress.wait_for(start_count):
+            if not self.progress.wait_for_completed_requests(start_count):
                 return
             yield name, step
 
@@ -195,7 +195,7 @@ class FaultInjector:
         before = self._last_incarnation(name)
         started = time.monotonic()
         self._kill_server(name)
-        if not self.progress.wait_for(self.progress.done + down_requests):
+        if not self.progress.wait_for_completed_requests(self.progress.done + down_requests):
             raise WorldError("the run ended while a node was down")
         self._restart_server(name)
         self._await_node_ready(name, incarnation_after=before)

@@ -39,7 +39,7 @@ class RandomStream:
         """Return a random integer from `low` to `high`, inclusive."""
         return low + self.random_below(high - low + 1)
 
-    def random_skewed_low(self, low: int, high: int) -> int:
+    def random_between_favoring_low(self, low: int, high: int) -> int:
         """Return the smaller of two draws from `random_between`, which favors low values."""
         return min(self.random_between(low, high), self.random_between(low, high))
 
@@ -102,13 +102,15 @@ def generate_requests(
         index = rng.random_below(shape.sessions)
         session = open_sessions[index]
         if session is None:
-            tokens, prompt_ids = prompts[rng.random_skewed_low(0, shape.system_prompts - 1)]
+            tokens, prompt_ids = prompts[
+                rng.random_between_favoring_low(0, shape.system_prompts - 1)
+            ]
             ids.assign_ids_to_full_blocks(prompt_ids, tokens)
             session = _Conversation(
                 list(prompt_ids), tokens, rng.random_between(1, shape.turns_max)
             )
-        user = rng.random_skewed_low(1, shape.user_tokens_max)
-        output = rng.random_skewed_low(1, shape.output_tokens_max)
+        user = rng.random_between_favoring_low(1, shape.user_tokens_max)
+        output = rng.random_between_favoring_low(1, shape.output_tokens_max)
         session.tokens += user
         ids.assign_ids_to_full_blocks(session.ids, session.tokens)
         tail = [ids.next_id()] if session.tokens % BLOCK_TOKENS else []

@@ -92,13 +92,13 @@ class EngineCluster(EmbeddedCluster):
         ]
         return [{copy.node for copy in each if is_readable(copy)} for each in copies]
 
-    def usable_prefix_length(self, chain: Chain, without: str = "") -> int:
-        """Return the length of the readable prefix, assuming that the node `without` is lost."""
+    def usable_prefix_length(self, chain: Chain, lost_node: str = "") -> int:
+        """Return the length of the readable prefix, assuming that the node `lost_node` is lost."""
         return next(
             (
                 at
                 for at, nodes in enumerate(self.nodes_storing_chunks(chain))
-                if not nodes - {without}
+                if not nodes - {lost_node}
             ),
             len(chain),
         )

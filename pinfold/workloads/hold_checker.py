@@ -33,7 +33,7 @@ PUTS_PER_REQUEST: Final = 16
 At this rate, the caches fill within minutes.
 """
 CALLS_IN_FLIGHT_MAX: Final = 256
-"""The limit on concurrent calls, and on the puts in one `put_and_hold`.
+"""The limit on concurrent calls, and on the puts in one `put_and_hold_new_groups`.
 
 It is high so that the directory can apply many calls in one commit.
 """
@@ -66,7 +66,7 @@ class HoldChecker(ReplayingClient):
         self.lost: list[str] = []
         self._blocks = 0
 
-    def put_and_hold(self, count: int) -> int:
+    def put_and_hold_new_groups(self, count: int) -> int:
         """Put `count` new groups, reread some older ones, and return the acknowledged put count."""
         puts = [
             generator.make_puts(
@@ -180,10 +180,10 @@ class HoldChecker(ReplayingClient):
         return report
 
 
-def _is_group_gone(described: CallResult) -> bool:
-    if isinstance(described.value, Described):
-        return described.value.state in (State.EVICTING, State.EVICTED)
-    return described.reason == "UnknownGroup"
+def _is_group_gone(describe_result: CallResult) -> bool:
+    if isinstance(describe_result.value, Described):
+        return describe_result.value.state in (State.EVICTING, State.EVICTED)
+    return describe_result.reason == "UnknownGroup"
 
 
 def main() -> int:
@@ -196,7 +196,7 @@ def main() -> int:
         for message in messages:
             send_to_parent(
                 {
-                    "kept": checker.put_and_hold(
+                    "kept": checker.put_and_hold_new_groups(
                         min(PUTS_PER_REQUEST * message["keep"], CALLS_IN_FLIGHT_MAX)
                     )
                 }

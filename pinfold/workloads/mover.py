@@ -116,7 +116,7 @@ def main() -> int:
             send_to_parent(
                 {
                     "moved": message["moves"],
-                    "tally": mover.tally.to_plain(),
+                    "tally": mover.tally.to_json_value(),
                     "problems": mover.problems,
                 }
             )

@@ -15,7 +15,11 @@ from attrs import frozen
 from pinfold.core.ids import SLOT_BYTES, GroupId, slots_of
 from pinfold.settings.units import format_rounded_size
 from pinfold.workloads import plot
-from pinfold.workloads.cache_model import make_group_ids, simulate_ideal_lru, simulate_usable_hits
+from pinfold.workloads.cache_model import (
+    make_group_ids,
+    simulate_ideal_lru,
+    simulate_prefix_hit_lengths,
+)
 from pinfold.workloads.trace import TraceRequest
 
 DEFAULT_ROWS: Final = 8
@@ -115,7 +119,7 @@ def _simulate_hit_rates_at_capacity(
     return CapacityResult(
         size,
         count,
-        {name: sum(simulate_usable_hits(chains, count, name)) / chunks for name in policies},
+        {name: sum(simulate_prefix_hit_lengths(chains, count, name)) / chunks for name in policies},
     )
 
 

@@ -77,7 +77,7 @@ def make_log_axis(low: float, high: float, start: float, end: float) -> Axis:
     return Axis(ticks[0], ticks[-1], start, end, True, ticks)
 
 
-def make_tight_log_axis(low: float, high: float, start: float, end: float) -> Axis:
+def make_log_axis_with_exact_bounds(low: float, high: float, start: float, end: float) -> Axis:
     """Build a log axis from exactly `low` to `high`, both positive, with 1-2-5 ticks per decade."""
     high = max(high, low * 1.01)
     decades = range(floor(log10(low)), ceil(log10(high)) + 1)
@@ -168,7 +168,7 @@ def render_line_chart(
     bottom, right = height - BOTTOM, WIDTH - RIGHT
     xs = [x for x, _ in points]
     if log_x:
-        x_axis = make_tight_log_axis(min(xs), max(xs), LEFT, right)
+        x_axis = make_log_axis_with_exact_bounds(min(xs), max(xs), LEFT, right)
     else:
         x_axis = make_linear_axis(max(xs), LEFT, right, 8)
         # End the axis at the last sample. Trailing space would suggest that the run stopped early.
@@ -361,7 +361,7 @@ font-size: 12.5px; }
 """
 
 
-def render_tiles(stats: Sequence[tuple[str, str]]) -> str:
+def render_headline_stats(stats: Sequence[tuple[str, str]]) -> str:
     """Render headline `(name, value)` pairs as tiles."""
     cells = "".join(
         f'<div class="tile"><b>{escape(value)}</b><span>{escape(name)}</span></div>'

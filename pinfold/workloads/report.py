@@ -16,7 +16,7 @@ from attrs import asdict, define, field
 
 from pinfold.workloads import plot
 from pinfold.workloads.resource_usage import (
-    Growth,
+    ResourceUsageGrowth,
     Usage,
     compute_usage_growth,
     render_usage_charts,
@@ -81,13 +81,13 @@ class LatencyHistogram:
         self.min_ns = min(self.min_ns, other.min_ns)
         self.max_ns = max(self.max_ns, other.max_ns)
 
-    def to_plain(self) -> list[Any]:
+    def to_json_value(self) -> list[Any]:
         return [self.count, self.sum_ns, self.min_ns, self.max_ns, sorted(self._buckets.items())]
 
     @classmethod
-    def from_plain(cls, plain: list[Any]) -> LatencyHistogram:
+    def from_json_value(cls, json_value: list[Any]) -> LatencyHistogram:
         histogram = cls()
-        histogram.count, histogram.sum_ns, histogram.min_ns, histogram.max_ns, buckets = plain
+        histogram.count, histogram.sum_ns, histogram.min_ns, histogram.max_ns, buckets = json_value
         histogram._buckets = dict(map(tuple, buckets))
         return histogram
 
@@ -172,32 +172,32 @@ class Tally:
         for operation, latency in other.latency.items():
             self.latency.setdefault(operation, LatencyHistogram()).merge(latency)
 
-    def to_plain(self) -> dict[str, Any]:
+    def to_json_value(self) -> dict[str, Any]:
         """Return the tally as JSON-compatible data."""
         return {
             **{name: getattr(self, name) for name in _COUNTS},
             "hit_blocks_by_tier": dict(self.hit_blocks_by_tier),
             "refusals": dict(self.refusals),
             "latency": {
-                operation: latency.to_plain() for operation, latency in self.latency.items()
+                operation: latency.to_json_value() for operation, latency in self.latency.items()
             },
         }
 
     @classmethod
-    def from_plain(cls, plain: Mapping[str, Any]) -> Tally:
-        """Rebuild a tally from the output of `to_plain`, also after a JSON round trip.
+    def from_json_value(cls, json_value: Mapping[str, Any]) -> Tally:
+        """Rebuild a tally from the output of `to_json_value`, also after a JSON round trip.
 
         Raises `KeyError`, `TypeError` or `ValueError` for any other input.
         """
         latency = {
-            name: LatencyHistogram.from_plain(histogram)
-            for name, histogram in plain["latency"].items()
+            name: LatencyHistogram.from_json_value(histogram)
+            for name, histogram in json_value["latency"].items()
         }
-        counts = {name: int(plain[name]) for name in _COUNTS}
+        counts = {name: int(json_value[name]) for name in _COUNTS}
         return cls(
             **counts,
-            hit_blocks_by_tier=dict(plain["hit_blocks_by_tier"]),
-            refusals=dict(plain["refusals"]),
+            hit_blocks_by_tier=dict(json_value["hit_blocks_by_tier"]),
+            refusals=dict(json_value["refusals"]),
             latency=latency,
         )
 
@@ -275,7 +275,7 @@ class Report:
         return longest
 
     @property
-    def growth(self) -> dict[str, Growth]:
+    def growth(self) -> dict[str, ResourceUsageGrowth]:
         """Each process's resource usage in the second and the last quarter of the run."""
         return compute_usage_growth([sample.usage for sample in self.samples])
 
@@ -332,7 +332,7 @@ class Report:
         seed = "" if self.seed is None else f"seed {self.seed}; "
         parts = [
             plot.render_verdict(self.ok, self._format_summary(), self.problems),
-            plot.render_tiles(self._headline_stats()),
+            plot.render_headline_stats(self._headline_stats()),
             "<h2>Over the run</h2>",
             plot.render_chart_grid(
                 [

@@ -31,7 +31,7 @@ class Usage:
     files: int
 
 
-def read_usage(pids: Mapping[str, int]) -> dict[str, Usage]:
+def read_process_resource_usage(pids: Mapping[str, int]) -> dict[str, Usage]:
     """Return each process's usage by name, omitting processes that no longer exist."""
     by_name = {}
     for name, pid in pids.items():
@@ -42,7 +42,7 @@ def read_usage(pids: Mapping[str, int]) -> dict[str, Usage]:
 
 
 @define(frozen=True)
-class Growth:
+class ResourceUsageGrowth:
     """A process's median memory and open files in the second and in the last quarter of a run.
 
     A restarted process counts as the same process.
@@ -67,7 +67,7 @@ class Growth:
         return memory and self.after.files <= GROWTH_FACTOR_MAX * self.before.files + FILES_SLACK
 
 
-def compute_usage_growth(samples: Sequence[Mapping[str, Usage]]) -> dict[str, Growth]:
+def compute_usage_growth(samples: Sequence[Mapping[str, Usage]]) -> dict[str, ResourceUsageGrowth]:
     """Return the usage growth of each process that ran in both the second and the last quarter.
 
     The first quarter is ignored because caches are still filling.
@@ -78,7 +78,10 @@ def compute_usage_growth(samples: Sequence[Mapping[str, Usage]]) -> dict[str, Gr
         {name for sample in before for name in sample}
         & {name for sample in after for name in sample}
     )
-    return {name: Growth(_median_usage(name, before), _median_usage(name, after)) for name in names}
+    return {
+        name: ResourceUsageGrowth(_median_usage(name, before), _median_usage(name, after))
+        for name in names
+    }
 
 
 def _median_usage(name: str, samples: Sequence[Mapping[str, Usage]]) -> Usage:

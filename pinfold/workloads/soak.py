@@ -25,7 +25,7 @@ from typing import Any, Final
 from attrs import asdict, evolve
 
 from pinfold.backends.tiers.filetier import parse_file_name
-from pinfold.backends.tiers.runfiles import parse_link_name
+from pinfold.backends.tiers.runfiles import parse_hard_link_name
 from pinfold.core.answers import StatusReport
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.directory.state import Copy, DirectoryState, Group
@@ -106,7 +106,7 @@ def scan_disk_copies(folder: Path) -> dict[CopyId, int]:
     files += [
         (parse_file_name(link[0]), link[1].length)
         for path in folder.rglob("*")
-        if (link := parse_link_name(path.name))
+        if (link := parse_hard_link_name(path.name))
     ]
     return {
         parsed[0]: size // SLOT_BYTES - 1
@@ -180,7 +180,7 @@ class SoakFaultInjector(FaultInjector):
         while True:
             remaining = self._list_faults()
             while remaining:
-                if not self.progress.wait_for(
+                if not self.progress.wait_for_completed_requests(
                     self.progress.done + self._rng.random_between(*FAULT_GAP_REQUESTS)
                 ):
                     return
@@ -272,7 +272,7 @@ class SoakFaultInjector(FaultInjector):
         client.process.send_signal(signal.SIGSTOP)
         time.sleep(ClientConfig(Peer(""), (), "").lease_ms / 1_000 + 1)
         client.process.send_signal(signal.SIGCONT)
-        self.progress.wait_for(self.progress.done + len(clients))
+        self.progress.wait_for_completed_requests(self.progress.done + len(clients))
         return time.monotonic() - started
 
     def _fill_disks(self, names: tuple[str, ...]) -> float:

@@ -117,7 +117,7 @@ def check_model_mutants(report: RunReport, folder: Path, small: bool) -> None:
             )
 
 
-def check_state_equality(report: RunReport, folder: Path, small: bool) -> None:
+def check_model_and_code_reach_same_states(report: RunReport, folder: Path, small: bool) -> None:
     """Check that TLC and the code reach the same states in each model configuration."""
     total = 0
     for model_slice in SLICES.values():
@@ -182,7 +182,7 @@ PARTS = {
     "safety": check_safety,
     "liveness": check_liveness,
     "spoilt": check_model_mutants,
-    "equality": check_state_equality,
+    "equality": check_model_and_code_reach_same_states,
     "traces": check_recorded_traces,
     "walks": check_random_walks,
 }

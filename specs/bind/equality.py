@@ -1,9 +1,9 @@
 """State-space equality: TLC and the real state machines must reach exactly the same states.
 
-If a model configuration (`Slice`) sets `edges`, labeled edges are compared too. The implementation
-is enumerated breadth first, and worlds that map to the same model state are merged. To test that
-merging loses nothing, a sample of the revisited worlds is expanded again, and their edges are
-compared with those of the first visit.
+If a model configuration (`ModelConfiguration`) sets `edges`, labeled edges are compared too. The
+implementation is enumerated breadth first, and worlds that map to the same model state are merged.
+To test that merging loses nothing, a sample of the revisited worlds is expanded again, and their
+edges are compared with those of the first visit.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 import tlc
 from attrs import define, field
-from slices import Slice
+from slices import ModelConfiguration
 from steps import StepGenerator
 from values import StatePool
 from world import Projection, View, World, make_initial_world
@@ -39,8 +39,8 @@ class StateGraph:
     differences: list[str] = field(factory=list)
 
 
-def enumerate_implementation(
-    model_slice: Slice, states: StatePool, sample_every: int = 50
+def enumerate_implementation_states(
+    model_slice: ModelConfiguration, states: StatePool, sample_every: int = 50
 ) -> StateGraph:
     """Enumerate the TLA+ model states that the real state machines can reach.
 
@@ -113,7 +113,7 @@ class SliceComparison:
     differences: list[str]
 
 
-def compare_state_spaces(model_slice: Slice, folder: Path) -> SliceComparison:
+def compare_state_spaces(model_slice: ModelConfiguration, folder: Path) -> SliceComparison:
     """Compare the states that TLC and the code reach in one bounded model configuration.
 
     The two enumerations run in parallel.
@@ -122,8 +122,8 @@ def compare_state_spaces(model_slice: Slice, folder: Path) -> SliceComparison:
     tlc.write_model_files(
         folder,
         **{
-            f"{model_slice.name}__tla": model_slice.format_module(),
-            f"{model_slice.name}__cfg": model_slice.format_config(
+            f"{model_slice.name}__tla": model_slice.format_tla_module(),
+            f"{model_slice.name}__cfg": model_slice.format_tlc_config(
                 "INVARIANT Safe", ACTION_PROPERTIES
             ),
         },
@@ -131,7 +131,7 @@ def compare_state_spaces(model_slice: Slice, folder: Path) -> SliceComparison:
     dump = ("-dump", "dot,actionlabels", "graph") if model_slice.edges else ("-dump", "states")
     with ThreadPoolExecutor(1) as executor:
         running = executor.submit(tlc.run_tlc, folder, model_slice.name, *dump)
-        graph = enumerate_implementation(model_slice, states)
+        graph = enumerate_implementation_states(model_slice, states)
         verdict = running.result()
     differences = list(graph.differences)
     if verdict.violated:
@@ -175,7 +175,7 @@ def parse_model_state(states: StatePool, text: dict[str, str]) -> View:
 
 
 def describe_differences(
-    states: StatePool, noun: str, implementation: dict[Any, None], model: dict[Any, None]
+    states: StatePool, item_kind: str, implementation: dict[Any, None], model: dict[Any, None]
 ) -> list[str]:
     """Describe the first state or edge that only the code reaches, and likewise for the model."""
     lines = []
@@ -186,7 +186,7 @@ def describe_differences(
         missing = [item for item in reached if item not in other_side]
         if missing:
             lines.append(
-                f"{len(missing)} {noun}s reached only by {side}; the first:\n"
+                f"{len(missing)} {item_kind}s reached only by {side}; the first:\n"
                 f"{format_state_or_edge(states, missing[0])}"
             )
     return lines

@@ -5,7 +5,8 @@ new message. If the model needs several actions for the step, only the last one 
 resulting state. A step without a matching action raises `UnmappedStep`. The trace ends before the
 first step that exceeds the model's bounds, such as a session opened later or one copy too many.
 
-As in the model, `n`, `s` and `c` are the numbers of a node, a session and a copy, from 1.
+As in the model, `n`, `session_number` and `c` are the numbers of a node, a session and a copy, from
+1.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ import random
 from typing import Any
 
 from attrs import define, field
-from slices import Slice
-from values import StatePool, make_record
+from slices import ModelConfiguration
+from values import StatePool, make_tla_record
 from world import (
     FACT_NAMES,
     SPEC,
@@ -121,21 +122,21 @@ class DelayedStorage:
 class RecordedCluster(EmbeddedCluster):
     """An embedded cluster that records its steps as model actions after `start_recording`."""
 
-    def __init__(self, config: EmbeddedConfig, model_slice: Slice, seed: int) -> None:
+    def __init__(self, config: EmbeddedConfig, model_slice: ModelConfiguration, seed: int) -> None:
         self.trace = Trace(seed)
         self._world: World | None = None
         self._projection = Projection(model_slice, StatePool())
         self._rng = random.Random(seed)
         super().__init__(config, store=MemoryStore(RECORD_TYPES, store_id="spec"))
 
-    def has_sent_register(self, name: str) -> bool:
+    def has_sent_register_message(self, name: str) -> bool:
         """Return whether the node's current process has sent `Register` since recording began.
 
         Only then does the TLA+ model allow a duplicate `Register` to arrive.
         """
         assert self._world is not None
         sent = {"k": "register", "n": int(name[1:]), "boot": self.boots[name], "over": 0}
-        number = self._projection.states.messages.number.get(make_record(**sent))
+        number = self._projection.states.messages.number.get(make_tla_record(**sent))
         return number in self._world.msgs
 
     def inject_message(self, message: Any, to: str = DIRECTORY) -> None:
@@ -171,12 +172,12 @@ class RecordedCluster(EmbeddedCluster):
             return
         if member.port.name == DIRECTORY:
             causes = self._find_expiring_timers() if isinstance(event, Tick) else None
-            before, world_before = self._project_directory(world), world
+            before, world_before = self._directory_model_state(world), world
             ready = self._step_and_flush(member, event)
             self._record_directory_step(world_before, event, before, causes, ready)
         else:
             n = int(member.port.name[6:])
-            before = self._project_node(world, n)
+            before = self._node_model_state(world, n)
             ready = self._step_and_flush(member, event)
             self._record_node_step(world, n, event, before, ready)
 
@@ -186,11 +187,11 @@ class RecordedCluster(EmbeddedCluster):
         member.driver.flush()
         return ready
 
-    def _project_directory(self, world: World) -> dict[str, Any]:
+    def _directory_model_state(self, world: World) -> dict[str, Any]:
         return dict(self._projection._project_directory(world))
 
-    def _project_node(self, world: World, n: int) -> dict[str, Any]:
-        return dict(self._projection._project_node(world, n))
+    def _node_model_state(self, world: World, node_number: int) -> dict[str, Any]:
+        return dict(self._projection._project_node(world, node_number))
 
     def _append_actions(self, actions: list[Action], observed: tuple[Any, ...]) -> None:
         for name, arguments in actions[:-1]:
@@ -210,7 +211,7 @@ class RecordedCluster(EmbeddedCluster):
         last = self.now if state.last_now is None else state.last_now
         clock = state.meta.clock_ms + min(max(0, self.now - last), config.max_step_ms)
         sessions = [
-            self._session_number(number)
+            self._model_session_index(number)
             for number, due in state.session_due.items()
             if due <= clock
         ]
@@ -222,7 +223,7 @@ class RecordedCluster(EmbeddedCluster):
         ]
         return tuple(sorted(sessions)), tuple(sorted(nodes)), tuple(sorted(copies))
 
-    def _session_number(self, number: int) -> int:
+    def _model_session_index(self, number: int) -> int:
         assert self._world is not None
         if number not in self._world.sessions:
             self.trace.end_reason = "a new session"
@@ -239,7 +240,7 @@ class RecordedCluster(EmbeddedCluster):
         if len(world.copy_ids) > self._projection.slice.copies:
             self.trace.end_reason = "the model's copy limit was reached"
             return
-        after = self._project_directory(world)
+        after = self._directory_model_state(world)
         self._world, fresh = self._add_sent_messages(world, ready)
         if self.trace.end_reason or (before == after and not fresh):
             return
@@ -248,7 +249,7 @@ class RecordedCluster(EmbeddedCluster):
             return
         if not actions:
             raise UnmappedStep(f"the directory at {event}: {before} -> {after}")
-        self._append_actions(actions, observe_directory(after))
+        self._append_actions(actions, summarize_directory_state(after))
 
     def _infer_directory_actions(
         self, event: Any, before: dict[str, Any], after: dict[str, Any], causes: Any, ready: Ready
@@ -300,8 +301,8 @@ class RecordedCluster(EmbeddedCluster):
 
     def _infer_heartbeat_actions(
         self,
-        n: int,
-        inc: int,
+        node_number: int,
+        incarnation_number: int,
         heartbeat: reports.Heartbeat,
         before: dict[str, Any],
         after: dict[str, Any],
@@ -323,22 +324,29 @@ class RecordedCluster(EmbeddedCluster):
             c = self._world.copy_ids.index(fact.copy) + 1
             if before["list"][c - 1] == after["list"][c - 1] and fact.copy not in freed:
                 continue
-            message = make_record(k="fact", n=n, inc=inc, f=FACT_NAMES[type(fact)], c=c)
+            message = make_tla_record(
+                k="fact", n=node_number, inc=incarnation_number, f=FACT_NAMES[type(fact)], c=c
+            )
             if self._projection.states.messages.number.get(message) not in self._world.msgs:
                 self.trace.end_reason = (
                     "a fact is resent in a later registration; the model's nodes leave that "
                     "to the inventory"
                 )
-            actions.append(("HearFact", (n, inc, FACT_NAMES[type(fact)], c)))
+            actions.append(
+                ("HearFact", (node_number, incarnation_number, FACT_NAMES[type(fact)], c))
+            )
         return actions
 
     def _infer_command_actions(
-        self, s: int, body: Any, before: dict[str, Any], after: dict[str, Any]
+        self, session_number: int, body: Any, before: dict[str, Any], after: dict[str, Any]
     ) -> list[Action]:
         pins = [
-            new - old for old, new in zip(before["pins"][s - 1], after["pins"][s - 1], strict=True)
+            new - old
+            for old, new in zip(
+                before["pins"][session_number - 1], after["pins"][session_number - 1], strict=True
+            )
         ]
-        refs = after["refs"][s - 1] - before["refs"][s - 1]
+        refs = after["refs"][session_number - 1] - before["refs"][session_number - 1]
         if (
             isinstance(body, commands.Create)
             and body.avoid
@@ -350,7 +358,7 @@ class RecordedCluster(EmbeddedCluster):
         if after["born"] > before["born"]:
             node = dict(after["list"][after["born"] - 1])["node"]
             if isinstance(body, commands.Create):
-                return [("Create", (s, node, int(body.pin)))]
+                return [("Create", (session_number, node, int(body.pin)))]
             if isinstance(body, commands.Replicate):
                 return [("Replicate", (node,))]
             return [("Move", (node, body.allow_pinned))]
@@ -365,72 +373,99 @@ class RecordedCluster(EmbeddedCluster):
             return [("DropReplica", (self._world.copy_ids.index(body.copy) + 1,))]
         actions: list[Action] = []
         for c, change in enumerate(pins, 1):
-            actions += [("Pin" if change > 0 else "Unpin", (s, c))] * abs(change)
-        return actions + [("Ref" if refs > 0 else "Unref", (s,))] * abs(refs)
+            actions += [("Pin" if change > 0 else "Unpin", (session_number, c))] * abs(change)
+        return actions + [("Ref" if refs > 0 else "Unref", (session_number,))] * abs(refs)
 
     def _record_node_step(
-        self, world: World, n: int, event: Any, before: dict[str, Any], ready: Ready
+        self, world: World, node_number: int, event: Any, before: dict[str, Any], ready: Ready
     ) -> None:
-        world = track_fetch_tokens(world, self.node(str(node_name(n))))
-        after = self._project_node(world, n)
+        world = track_fetch_tokens(world, self.node(str(node_name(node_number))))
+        after = self._node_model_state(world, node_number)
         self._world, fresh = self._add_sent_messages(world, ready)
         if before == after and not fresh:
             return
-        actions = self._infer_node_actions(n, event, before, after, ready)
+        actions = self._infer_node_actions(node_number, event, before, after, ready)
         if not actions:
-            raise UnmappedStep(f"{node_name(n)} at {event}: {before} -> {after}")
-        self._append_actions(actions, observe_node(after))
+            raise UnmappedStep(f"{node_name(node_number)} at {event}: {before} -> {after}")
+        self._append_actions(actions, summarize_node_state(after))
 
     def _infer_node_actions(
-        self, n: int, event: Any, before: dict[str, Any], after: dict[str, Any], ready: Ready
+        self,
+        node_number: int,
+        event: Any,
+        before: dict[str, Any],
+        after: dict[str, Any],
+        ready: Ready,
     ) -> list[Action]:
         world = self._world
         assert world is not None
         if isinstance(event, orders.Order):
-            inc = world.incarnations[n - 1].index(event.incarnation) + 1
-            return [("TakeOrder", (n, inc, event.term, event.number))]
+            inc = world.incarnations[node_number - 1].index(event.incarnation) + 1
+            return [("TakeOrder", (node_number, inc, event.term, event.number))]
         if type(event) in NOTICE_ACTIONS:
-            inc = world.incarnations[n - 1].index(event.incarnation) + 1
-            return [(NOTICE_ACTIONS[type(event)], (n, inc, event.term))]
+            inc = world.incarnations[node_number - 1].index(event.incarnation) + 1
+            return [(NOTICE_ACTIONS[type(event)], (node_number, inc, event.term))]
         if isinstance(event, requests.Read) and event.token in dict(world.tokens):
-            return [("ServeRead", (n, dict(world.tokens)[event.token]))]
+            return [("ServeRead", (node_number, dict(world.tokens)[event.token]))]
         actions: list[Action] = []
         for c, (before_copy, after_copy) in enumerate(
             zip(before["has"], after["has"], strict=True), 1
         ):
-            actions += self._infer_copy_actions(n, c, event, dict(before_copy), dict(after_copy))
+            actions += self._infer_copy_actions(
+                node_number, c, event, dict(before_copy), dict(after_copy)
+            )
         if any(isinstance(send.message, reports.Inventory) for send in ready.send):
-            actions.append(("TellInventory", (n,)))
+            actions.append(("TellInventory", (node_number,)))
         if not actions and isinstance(event, requests.EndWrite):
-            actions.append(("EndWriteAgain", (n, world.copy_ids.index(event.copy) + 1)))
+            actions.append(("EndWriteAgain", (node_number, world.copy_ids.index(event.copy) + 1)))
         return actions
 
     def _infer_copy_actions(
-        self, n: int, c: int, event: Any, before_copy: dict[str, Any], after_copy: dict[str, Any]
+        self,
+        node_number: int,
+        copy_number: int,
+        event: Any,
+        before_copy: dict[str, Any],
+        after_copy: dict[str, Any],
     ) -> list[Action]:
         """Infer the model actions from the change in one copy's state on a node."""
-        ended = [("Served", (n, c, t)) for t in sorted(before_copy["serve"] - after_copy["serve"])]
+        ended = [
+            ("Served", (node_number, copy_number, t))
+            for t in sorted(before_copy["serve"] - after_copy["serve"])
+        ]
         if (before_copy["ph"], after_copy["ph"]) in PHASE_ACTIONS:
-            return [(name, (n, c)) for name in PHASE_ACTIONS[(before_copy["ph"], after_copy["ph"])]]
+            return [
+                (name, (node_number, copy_number))
+                for name in PHASE_ACTIONS[(before_copy["ph"], after_copy["ph"])]
+            ]
         if before_copy["ph"] == "freeing" and after_copy["ph"] == "none":
-            return [("Released", (n, c))]
+            return [("Released", (node_number, copy_number))]
         if after_copy["ph"] == "failed" and before_copy["ph"] != "failed":
             if isinstance(event, requests.AbortWrite):
-                return [("AbortWrite", (n, c))]
+                return [("AbortWrite", (node_number, copy_number))]
             return [
                 (
                     "SourceRefused" if isinstance(event, requests.NodeRefused) else "JobDeadline",
-                    (n, c),
+                    (node_number, copy_number),
                 )
             ]
         if before_copy["ph"] != after_copy["ph"]:
-            raise UnmappedStep(f"{node_name(n)} at {event}: copy {c} {before_copy} -> {after_copy}")
+            raise UnmappedStep(
+                f"{node_name(node_number)} at {event}: copy {copy_number} {before_copy} -> "
+                f"{after_copy}"
+            )
         change = after_copy["touch"] - before_copy["touch"]
         if change > 0:
-            return [*ended, *[("ReaderComes", (n, c))] * change]
+            return [*ended, *[("ReaderComes", (node_number, copy_number))] * change]
         return [
             *ended,
-            *[("ReaderGoes" if after_copy["ph"] == "verified" else "TouchEnds", (n, c))] * -change,
+            *[
+                (
+                    "ReaderGoes" if after_copy["ph"] == "verified" else "TouchEnds",
+                    (node_number, copy_number),
+                )
+            ]
+            * -change,
         ]
 
     def start_directory(self) -> None:
@@ -438,7 +473,8 @@ class RecordedCluster(EmbeddedCluster):
         if self._world is not None and not self.trace.end_reason:
             self._world = evolve(self._world, directory=self.directory)
             self._append_actions(
-                [("Restart", ())], observe_directory(self._project_directory(self._world))
+                [("Restart", ())],
+                summarize_directory_state(self._directory_model_state(self._world)),
             )
 
     def start_node(self, name: str) -> None:
@@ -456,10 +492,12 @@ class RecordedCluster(EmbeddedCluster):
         boots = (*world.boots[: n - 1], self.boots[name], *world.boots[n:])
         world = evolve(world, nodes=(*world.nodes[: n - 1], machine, *world.nodes[n:]), boots=boots)
         register = self._projection.states.messages.intern_value(
-            make_record(k="register", n=n, boot=self.boots[name], over=0)
+            make_tla_record(k="register", n=n, boot=self.boots[name], over=0)
         )
         self._world = evolve(world, msgs={**world.msgs, register: (DIRECTORY, None)})
-        self._append_actions([("Crash", (n,))], observe_node(self._project_node(self._world, n)))
+        self._append_actions(
+            [("Crash", (n,))], summarize_node_state(self._node_model_state(self._world, n))
+        )
 
 
 NOTICE_ACTIONS: dict[type, str] = {
@@ -475,24 +513,30 @@ def encode_base12(digits: list[int]) -> int:
     return sum(digit * 12**position for position, digit in enumerate(digits))
 
 
-def observe_directory(part: dict[str, Any]) -> tuple[Any, ...]:
+def summarize_directory_state(model_state: dict[str, Any]) -> tuple[Any, ...]:
     """Return the observed directory state, as `SeenDirectory` in specs/pinfold_trace.tla does."""
-    listed = [dict(copy) for copy in part["list"]]
+    listed = [dict(copy) for copy in model_state["list"]]
     roles = [ROLES.index(copy["role"]) + (6 if copy["absent"] else 0) for copy in listed]
-    held = [sum(1 for pins in part["pins"] if pins[c] > 0) for c in range(len(listed))]
+    held = [sum(1 for pins in model_state["pins"] if pins[c] > 0) for c in range(len(listed))]
     return (
-        part["state"],
-        part["term"],
-        part["epoch"],
-        part["born"],
+        model_state["state"],
+        model_state["term"],
+        model_state["epoch"],
+        model_state["born"],
         encode_base12(roles),
         encode_base12(held),
-        part["leaving"],
+        model_state["leaving"],
     )
 
 
-def observe_node(part: dict[str, Any]) -> tuple[Any, ...]:
+def summarize_node_state(model_state: dict[str, Any]) -> tuple[Any, ...]:
     """Return the observed node state, as `SeenNode` in specs/pinfold_trace.tla does."""
-    has = [dict(copy) for copy in part["has"]]
+    has = [dict(copy) for copy in model_state["has"]]
     phases = encode_base12([PHASES.index(copy["ph"]) for copy in has])
-    return part["term"], part["inc"], part["num"], phases, sum(copy["touch"] for copy in has)
+    return (
+        model_state["term"],
+        model_state["inc"],
+        model_state["num"],
+        phases,
+        sum(copy["touch"] for copy in has),
+    )

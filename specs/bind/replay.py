@@ -14,7 +14,7 @@ from pathlib import Path
 import tlc
 from attrs import define, field
 from equality import format_changes, format_state_or_edge
-from slices import Slice
+from slices import ModelConfiguration
 from steps import StepGenerator
 from values import StatePool
 from world import Projection, View, make_initial_world
@@ -32,15 +32,15 @@ class ReplayResult:
 
 
 def replay_random_walks(
-    model_slice: Slice, folder: Path, walks: int, depth: int, seed: int
+    model_slice: ModelConfiguration, folder: Path, walks: int, depth: int, seed: int
 ) -> ReplayResult:
     """Generate random walks with TLC, and replay each on the real state machines."""
     started = time.monotonic()
     tlc.write_model_files(
         folder,
         **{
-            f"{model_slice.name}__tla": model_slice.format_module(),
-            f"{model_slice.name}__cfg": model_slice.format_config("INVARIANT Safe"),
+            f"{model_slice.name}__tla": model_slice.format_tla_module(),
+            f"{model_slice.name}__cfg": model_slice.format_tlc_config("INVARIANT Safe"),
         },
     )
     tlc.run_tlc(
@@ -61,7 +61,7 @@ def replay_random_walks(
     return result
 
 
-def replay_walk(model_slice: Slice, path: Path, result: ReplayResult) -> None:
+def replay_walk(model_slice: ModelConfiguration, path: Path, result: ReplayResult) -> None:
     """Replay the walk in the file `path`, and add its steps or first mismatch to `result`."""
     states = StatePool()
     projection = Projection(model_slice, states)
@@ -94,5 +94,5 @@ def replay_walk(model_slice: Slice, path: Path, result: ReplayResult) -> None:
 def read_walk(states: StatePool, path: Path) -> Iterator[View]:
     """Yield the states of the TLC walk in the file `path`."""
     for text in re.split(r"^STATE_\d+ == *$", path.read_text(), flags=re.MULTILINE)[1:]:
-        texts = tlc.split_variables(text.split("\n====")[0].strip())
+        texts = tlc.split_state_into_variables(text.split("\n====")[0].strip())
         yield states.parse_state(texts["dir"], texts["node"], texts["msgs"], texts["left"])

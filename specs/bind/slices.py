@@ -32,7 +32,7 @@ They are the fields of the TLA+ model's variable "left". Four of the names need 
 
 
 @define(frozen=True)
-class Slice:
+class ModelConfiguration:
     """A bounded configuration of the TLA+ model.
 
     If `edges` is set, labeled edges are compared as well as states. `ci` means that the
@@ -53,7 +53,7 @@ class Slice:
     def initial_budgets(self) -> tuple[int, ...]:
         return tuple([self.budget.get(name, 0) for name in BUDGETS])
 
-    def format_module(self) -> str:
+    def format_tla_module(self) -> str:
         """Return the TLA+ module that defines the constants of this model configuration."""
         budget = ", ".join(
             f"{name} |-> {count}"
@@ -65,7 +65,7 @@ class Slice:
             f"SliceBudget == [{budget}]\n====\n"
         )
 
-    def format_config(self, *checks: str) -> str:
+    def format_tlc_config(self, *checks: str) -> str:
         """Return the text of TLC's configuration file, with the lines in `checks` appended."""
         constants = (
             "CONSTANTS Node <- SliceNode Session <- SliceSession Budget <- SliceBudget None = "
@@ -78,7 +78,7 @@ class Slice:
 SLICES = {
     each.name: each
     for each in (
-        Slice(
+        ModelConfiguration(
             "tiny",
             "one node, one session, one copy: create, write, seal, pin, ref, evict, free",
             1,
@@ -88,7 +88,7 @@ SLICES = {
             edges=True,
             ci=True,
         ),
-        Slice(
+        ModelConfiguration(
             "write",
             "the same with a second copy, and the session may end",
             1,
@@ -97,7 +97,7 @@ SLICES = {
             {"create": 2, "close": 1, "twist": 1},
             edges=True,
         ),
-        Slice(
+        ModelConfiguration(
             "share",
             "one node, two sessions: both take pins and refs, and either may end",
             1,
@@ -106,7 +106,7 @@ SLICES = {
             {"create": 1, "close": 2, "twist": 1},
             pins=2,
         ),
-        Slice(
+        ModelConfiguration(
             "move",
             "two nodes: a move with commit, abort and cancel, under pins and readers",
             2,
@@ -115,7 +115,7 @@ SLICES = {
             {"create": 1, "move": 1, "twist": 2},
             edges=True,
         ),
-        Slice(
+        ModelConfiguration(
             "back",
             "two nodes: a move, and a move back onto the retiring copy",
             2,
@@ -124,7 +124,7 @@ SLICES = {
             {"create": 1, "move": 2},
             touch=0,
         ),
-        Slice(
+        ModelConfiguration(
             "restart",
             "two nodes: a move, and the directory restarts at any point of it",
             2,
@@ -134,7 +134,7 @@ SLICES = {
             pins=0,
             touch=0,
         ),
-        Slice(
+        ModelConfiguration(
             "repair",
             "one node: the directory restarts, inventories are delayed",
             1,
@@ -143,7 +143,7 @@ SLICES = {
             {"create": 1, "restart": 1, "twist": 1, "tell": 1, "hear": 2},
             edges=True,
         ),
-        Slice(
+        ModelConfiguration(
             "lapse",
             "one node: its lease ends, it returns in the same boot",
             1,
@@ -151,7 +151,7 @@ SLICES = {
             1,
             {"create": 1, "lapse": 1, "register": 1, "twist": 1, "tell": 1, "hear": 2},
         ),
-        Slice(
+        ModelConfiguration(
             "boots",
             "one node: its process dies, and a late registration of the old boot arrives",
             1,
@@ -160,7 +160,7 @@ SLICES = {
             {"create": 1, "crash": 1, "lapse": 1, "register": 2, "hear": 1},
             touch=0,
         ),
-        Slice(
+        ModelConfiguration(
             "heirs",
             "two nodes: a replica, and the owner is permanently unreachable",
             2,
@@ -170,7 +170,7 @@ SLICES = {
             pins=0,
             touch=0,
         ),
-        Slice(
+        ModelConfiguration(
             "spares",
             "two nodes: a move, and the new owner is lost while the old copy retires",
             2,
@@ -184,7 +184,7 @@ SLICES = {
 }
 
 WALKS = (
-    Slice(
+    ModelConfiguration(
         "quiet_walks",
         "two nodes, two sessions: moves and replicas, no crashes",
         2,
@@ -193,7 +193,7 @@ WALKS = (
         {"create": 2, "move": 3, "replicate": 1, "close": 1, "twist": 2, "tell": 1, "hear": 2},
         touch=2,
     ),
-    Slice(
+    ModelConfiguration(
         "wild_walks",
         "three nodes, two sessions, all kinds of events",
         3,

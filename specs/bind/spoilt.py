@@ -10,7 +10,7 @@ from pathlib import Path
 import tlc
 from attrs import define
 from equality import ACTION_PROPERTIES
-from slices import SLICES, Slice
+from slices import SLICES, ModelConfiguration
 
 
 @define(frozen=True)
@@ -25,11 +25,13 @@ class ModelMutant:
     file: str
     old: str
     new: str
-    slice: Slice
+    slice: ModelConfiguration
     expected: tuple[str, ...]
 
 
-LATE_INVENTORY = Slice("late", "late inventories", 1, 1, 1, {"create": 1, "tell": 1, "hear": 1})
+LATE_INVENTORY = ModelConfiguration(
+    "late", "late inventories", 1, 1, 1, {"create": 1, "tell": 1, "hear": 1}
+)
 MOVE_BACK = SLICES["back"]
 
 MODEL_MUTANTS = (
@@ -113,11 +115,11 @@ MODEL_MUTANTS = (
 def check_model_mutant(mutant: ModelMutant, folder: Path) -> tuple[str, float]:
     """Run TLC on a mutant, and return the violated property ("" if none) and the seconds taken."""
     model_slice = mutant.slice
-    settings = model_slice.format_config("INVARIANT Safe", ACTION_PROPERTIES)
+    settings = model_slice.format_tlc_config("INVARIANT Safe", ACTION_PROPERTIES)
     tlc.write_model_files(
         folder,
         **{
-            f"{model_slice.name}__tla": model_slice.format_module(),
+            f"{model_slice.name}__tla": model_slice.format_tla_module(),
             f"{model_slice.name}__cfg": settings,
         },
     )

@@ -25,8 +25,8 @@ from world import (
     apply_writes,
     client_name,
     make_node_config,
+    model_phase_of_copy,
     node_name,
-    phase_of_copy,
     track_directory_ids,
     track_fetch_tokens,
 )
@@ -69,7 +69,7 @@ class StepGenerator:
         world: World,
         event: Any,
         prepare: Callable[[DirectoryState], None] | None = None,
-        spend: str = "",
+        budget_name: str = "",
     ) -> World:
         """Return the world after a directory step, including its commit and messages."""
         directory = world.directory.copy()
@@ -81,7 +81,7 @@ class StepGenerator:
             world,
             directory=directory,
             tables=tables,
-            left=spend_budget(world.left, spend),
+            left=decrement_action_budget(world.left, budget_name),
             parts=[-1, world.parts[1]],
         )
         return self._add_sent_messages(track_directory_ids(after, ready), ready)
@@ -89,20 +89,20 @@ class StepGenerator:
     def _step_node(
         self,
         world: World,
-        n: int,
+        node_number: int,
         event: Any,
         prepare: Callable[[NodeState], None] | None = None,
-        spend: str = "",
+        budget_name: str = "",
     ) -> World:
         """Return the world after node `n` handles `event`."""
-        node = world.nodes[n - 1].copy()
+        node = world.nodes[node_number - 1].copy()
         if prepare is not None:
             prepare(node.state)
         ready = node.step(event, NOW)
         after = evolve(
             world,
-            nodes=replace_node(world.nodes, n, node),
-            left=spend_budget(world.left, spend),
+            nodes=replace_node(world.nodes, node_number, node),
+            left=decrement_action_budget(world.left, budget_name),
             parts=[world.parts[0], -1],
         )
         return self._add_sent_messages(track_fetch_tokens(after, node), ready)
@@ -113,11 +113,13 @@ class StepGenerator:
             return world
         return evolve(world, msgs={**sent, **world.msgs})
 
-    def _apply_command(self, world: World, s: int, body: Body, spend: str = "") -> World:
-        number = world.sessions[s - 1]
+    def _apply_command(
+        self, world: World, session_number: int, body: Body, budget_name: str = ""
+    ) -> World:
+        number = world.sessions[session_number - 1]
         applied, _ = world.directory.state.progress[number]
-        command = Command(client_name(s), number, applied + 1, applied + 1, body)
-        return self._step_directory(world, command, spend=spend)
+        command = Command(client_name(session_number), number, applied + 1, applied + 1, body)
+        return self._step_directory(world, command, budget_name=budget_name)
 
     def _list_open_sessions(self, world: World) -> list[int]:
         state = world.directory.state
@@ -128,7 +130,7 @@ class StepGenerator:
         for s in sessions:
             yield from self._iter_pin_and_ref_steps(world, s)
             for n in range(1, self.slice.nodes + 1):
-                for pin in (True, False) if has_budget(world, "create") else ():
+                for pin in (True, False) if has_action_budget(world, "create") else ():
                     after = self._apply_command(
                         world, s, commands.Create(SPEC, node_name(n), pin=pin), "create"
                     )
@@ -143,60 +145,68 @@ class StepGenerator:
         yield ("EvictWaiting" if group is not None and group.leaving else "Evict"), waiting
         yield from self._iter_move_steps(world, s)
 
-    def _iter_pin_and_ref_steps(self, world: World, s: int) -> Iterator[Step]:
-        state, number = world.directory.state, world.sessions[s - 1]
+    def _iter_pin_and_ref_steps(self, world: World, session_number: int) -> Iterator[Step]:
+        state, number = world.directory.state, world.sessions[session_number - 1]
         session_holds = [
             hold for hold in state.holds.values() if hold.id.session == number and not hold.lost
         ]
         for copy in world.copy_ids:
             pins = [hold for hold in session_holds if hold.copy == copy]
             if len(pins) < self.slice.pins:
-                yield "Pin", self._apply_command(world, s, commands.Pin(SPEC.group, copy))
+                yield (
+                    "Pin",
+                    self._apply_command(world, session_number, commands.Pin(SPEC.group, copy)),
+                )
             if pins:
-                yield "Unpin", self._apply_command(world, s, commands.Unpin(pins[0].id))
+                yield (
+                    "Unpin",
+                    self._apply_command(world, session_number, commands.Unpin(pins[0].id)),
+                )
         refs = [hold for hold in session_holds if hold.copy == NO_COPY]
         if len(refs) < self.slice.pins:
-            yield "Ref", self._apply_command(world, s, commands.Ref(SPEC.group))
+            yield "Ref", self._apply_command(world, session_number, commands.Ref(SPEC.group))
         if refs:
-            yield "Unref", self._apply_command(world, s, commands.Unref(refs[0].id))
-        if has_budget(world, "close"):
-            closing = commands.CloseSession(client_name(s), "close", number)
-            yield "CloseSession", self._step_directory(world, closing, spend="close")
+            yield "Unref", self._apply_command(world, session_number, commands.Unref(refs[0].id))
+        if has_action_budget(world, "close"):
+            closing = commands.CloseSession(client_name(session_number), "close", number)
+            yield "CloseSession", self._step_directory(world, closing, budget_name="close")
 
-    def _iter_move_steps(self, world: World, s: int) -> Iterator[Step]:
+    def _iter_move_steps(self, world: World, session_number: int) -> Iterator[Step]:
         group = world.directory.state.groups.get(SPEC.group)
         for n in range(1, self.slice.nodes + 1):
             for allow in (False, True):
-                if has_budget(world, "move"):
+                if has_action_budget(world, "move"):
                     after = self._apply_command(
                         world,
-                        s,
+                        session_number,
                         commands.Move(SPEC.group, node_name(n), allow_pinned=allow),
                         "move",
                     )
-                    if self._is_accepted(world, after):
+                    if self._is_command_accepted(world, after):
                         yield (
                             ("Move" if len(after.copy_ids) > len(world.copy_ids) else "Adopt"),
                             after,
                         )
-            if has_budget(world, "replicate"):
+            if has_action_budget(world, "replicate"):
                 after = self._apply_command(
-                    world, s, commands.Replicate(SPEC.group, node_name(n)), "replicate"
+                    world, session_number, commands.Replicate(SPEC.group, node_name(n)), "replicate"
                 )
-                if self._is_accepted(world, after):
+                if self._is_command_accepted(world, after):
                     yield "Replicate", after
         if group is not None and group.target != NO_COPY:
             yield (
                 "CancelMove",
-                self._apply_command(world, s, commands.CancelMove(SPEC.group, group.target)),
+                self._apply_command(
+                    world, session_number, commands.CancelMove(SPEC.group, group.target)
+                ),
             )
         for copy in world.copy_ids:
             yield (
                 "DropReplica",
-                self._apply_command(world, s, commands.DropReplica(SPEC.group, copy)),
+                self._apply_command(world, session_number, commands.DropReplica(SPEC.group, copy)),
             )
 
-    def _is_accepted(self, world: World, after: World) -> bool:
+    def _is_command_accepted(self, world: World, after: World) -> bool:
         """Return whether a command changed the directory within the model's limit on copies.
 
         A refused command is not a step, so it consumes no budget.
@@ -210,7 +220,7 @@ class StepGenerator:
         state = world.directory.state
         yield "Tick", self._step_directory(world, Tick())
         for s in self._list_open_sessions(world):
-            if has_budget(world, "close"):
+            if has_action_budget(world, "close"):
                 number = world.sessions[s - 1]
                 yield (
                     "Expire",
@@ -228,14 +238,14 @@ class StepGenerator:
                     ),
                 )
         for node in state.nodes.values():
-            if node.alive and has_budget(world, "lapse"):
+            if node.alive and has_action_budget(world, "lapse"):
                 yield (
                     "Lapse",
                     self._step_directory(
                         world, Tick(), lambda d, i=node.name: d.node_due.update({i: NOW}), "lapse"
                     ),
                 )
-        if has_budget(world, "restart"):
+        if has_action_budget(world, "restart"):
             yield "Restart", self._restart_directory(world)
 
     def _restart_directory(self, world: World) -> World:
@@ -247,7 +257,7 @@ class StepGenerator:
             world,
             directory=restarted,
             tables=tables,
-            left=spend_budget(world.left, "restart"),
+            left=decrement_action_budget(world.left, "restart"),
             parts=[-1, world.parts[1]],
         )
 
@@ -264,12 +274,12 @@ class StepGenerator:
         if isinstance(message, requests.Read):
             copy = state.copies.get(message.copy)
             serving = any(op.token == message.token for op in state.ops.values())
-            if not serving or (copy is not None and phase_of_copy(state, copy) != "verified"):
+            if not serving or (copy is not None and model_phase_of_copy(state, copy) != "verified"):
                 yield "DoServeRead", self._step_node(world, n, message)
             return
         if isinstance(message, orders.HeartbeatSeen):
-            if has_budget(world, "tell") and is_inventory_request_current(state, message):
-                yield "DoTakeAsk", self._step_node(world, n, message, spend="tell")
+            if has_action_budget(world, "tell") and is_inventory_request_current(state, message):
+                yield "DoTakeAsk", self._step_node(world, n, message, budget_name="tell")
             return
         yield NODE_MESSAGE_LABELS[type(message)], self._step_node(world, n, message)
 
@@ -280,46 +290,54 @@ class StepGenerator:
             needs_no_budget = node.alive or (
                 node.boot != message.boot and node.incarnation != message.over
             )
-            if needs_no_budget or has_budget(world, "register"):
+            if needs_no_budget or has_action_budget(world, "register"):
                 yield (
                     "DoHearRegister",
                     self._step_directory(
-                        world, message, spend="" if needs_no_budget else "register"
+                        world, message, budget_name="" if needs_no_budget else "register"
                     ),
                 )
             return
         if not node.alive or node.incarnation != message.incarnation:
             yield "DoStaleReport", self._step_directory(world, message)
         elif isinstance(message, reports.Inventory):
-            if has_budget(world, "hear"):
-                yield "DoHearInventory", self._step_directory(world, message, spend="hear")
+            if has_action_budget(world, "hear"):
+                yield "DoHearInventory", self._step_directory(world, message, budget_name="hear")
         else:
             fact = message.facts[0]
             is_unrecorded = fact.copy not in state.group_of and isinstance(
                 fact, reports.Sealed | reports.CopyDone
             )
-            if not is_unrecorded or has_budget(world, "hear"):
+            if not is_unrecorded or has_action_budget(world, "hear"):
                 yield (
                     "DoHearFact",
-                    self._step_directory(world, message, spend="hear" if is_unrecorded else ""),
+                    self._step_directory(
+                        world, message, budget_name="hear" if is_unrecorded else ""
+                    ),
                 )
 
-    def _iter_node_steps(self, world: World, n: int) -> Iterator[Step]:
-        state = world.nodes[n - 1].state
+    def _iter_node_steps(self, world: World, node_number: int) -> Iterator[Step]:
+        state = world.nodes[node_number - 1].state
         for op in state.ops.values():
-            yield self._complete_op(world, n, op)
+            yield self._complete_op(world, node_number, op)
         for copy in state.copies.values():
-            copy_phase = phase_of_copy(state, copy)
+            copy_phase = model_phase_of_copy(state, copy)
             if copy_phase in WRITE_PHASES:
-                yield from self._iter_writer_steps(world, n, copy.id, copy_phase, copy.writer)
-            elif copy_phase == "verified" and has_budget(world, "twist"):
+                yield from self._iter_writer_steps(
+                    world, node_number, copy.id, copy_phase, copy.writer
+                )
+            elif copy_phase == "verified" and has_action_budget(world, "twist"):
                 end = requests.EndWrite(client_name(1), "again", copy.id, MANIFEST)
-                yield "EndWriteAgain", self._step_node(world, n, end, spend="twist")
-            elif copy_phase in FETCH_PHASES and has_budget(world, "twist"):
+                yield "EndWriteAgain", self._step_node(world, node_number, end, budget_name="twist")
+            elif copy_phase in FETCH_PHASES and has_action_budget(world, "twist"):
                 yield (
                     "JobDeadline",
                     self._step_node(
-                        world, n, Tick(), lambda x, i=copy.id: expire_copy_job(x, i), "twist"
+                        world,
+                        node_number,
+                        Tick(),
+                        lambda x, i=copy.id: expire_copy_job(x, i),
+                        "twist",
                     ),
                 )
             guards = [guard for guard in state.guards.values() if guard.copy == copy.id]
@@ -327,34 +345,36 @@ class StepGenerator:
                 acquire = requests.Acquire(
                     client_name(1), f"r{copy.id}.{len(guards)}", "process:reader", copy.id
                 )
-                yield "ReaderComes", self._step_node(world, n, acquire)
+                yield "ReaderComes", self._step_node(world, node_number, acquire)
             if guards:
                 label = "ReaderGoes" if copy_phase == "verified" else "TouchEnds"
                 yield (
                     label,
                     self._step_node(
-                        world, n, requests.Let(client_name(1), "let", guards[-1].guard)
+                        world, node_number, requests.Let(client_name(1), "let", guards[-1].guard)
                     ),
                 )
         link = state.links[0]
         if link.registered:
-            node = world.directory.state.nodes[node_name(n)]
+            node = world.directory.state.nodes[node_name(node_number)]
             current = node.alive and node.incarnation == link.incarnation
-            if not current or has_budget(world, "tell"):
-                yield "Heartbeat", self._deliver_heartbeat(world, n)
-            if has_budget(world, "tell"):
+            if not current or has_action_budget(world, "tell"):
+                yield "Heartbeat", self._deliver_heartbeat(world, node_number)
+            if has_action_budget(world, "tell"):
                 due = evolve(link, inventory_at=NOW)
                 yield (
                     "TellInventory",
-                    self._step_node(world, n, Tick(), lambda x: x.links.update({0: due}), "tell"),
+                    self._step_node(
+                        world, node_number, Tick(), lambda x: x.links.update({0: due}), "tell"
+                    ),
                 )
 
-    def _deliver_heartbeat(self, world: World, n: int) -> World:
+    def _deliver_heartbeat(self, world: World, node_number: int) -> World:
         """Make a node send a heartbeat, and deliver it to the directory at once.
 
         Delayed heartbeats are omitted, because they carry nothing that a current one does not.
         """
-        node = world.nodes[n - 1].copy()
+        node = world.nodes[node_number - 1].copy()
         node.state.links[0] = evolve(node.state.links[0], heartbeat_at=NOW)
         heartbeats = [
             send.message
@@ -365,57 +385,66 @@ class StepGenerator:
         # instead arrive at any time.
         heartbeat = evolve(heartbeats[0], facts=())
         return self._step_directory(
-            evolve(world, nodes=replace_node(world.nodes, n, node)), heartbeat
+            evolve(world, nodes=replace_node(world.nodes, node_number, node)), heartbeat
         )
 
     def _iter_writer_steps(
-        self, world: World, n: int, copy: CopyId, copy_phase: str, writer: Any
+        self, world: World, node_number: int, copy: CopyId, copy_phase: str, writer: Any
     ) -> Iterator[Step]:
         write = requests.Write(writer, f"w{copy}", copy, (0,), CHECKSUMS)
         if copy_phase == "reserved":
-            yield "Write", self._step_node(world, n, write)
+            yield "Write", self._step_node(world, node_number, write)
         if copy_phase == "stored":
             yield (
                 "EndWrite",
-                self._step_node(world, n, requests.EndWrite(writer, f"e{copy}", copy, MANIFEST)),
+                self._step_node(
+                    world, node_number, requests.EndWrite(writer, f"e{copy}", copy, MANIFEST)
+                ),
             )
-        if copy_phase == "stored" and has_budget(world, "twist"):
-            yield "WriteAgain", self._step_node(world, n, write, spend="twist")
-        if has_budget(world, "twist"):
+        if copy_phase == "stored" and has_action_budget(world, "twist"):
+            yield "WriteAgain", self._step_node(world, node_number, write, budget_name="twist")
+        if has_action_budget(world, "twist"):
             yield (
                 "AbortWrite",
                 self._step_node(
-                    world, n, requests.AbortWrite(writer, f"a{copy}", copy), spend="twist"
+                    world,
+                    node_number,
+                    requests.AbortWrite(writer, f"a{copy}", copy),
+                    budget_name="twist",
                 ),
             )
 
-    def _complete_op(self, world: World, n: int, op: StorageOp) -> Step:
+    def _complete_op(self, world: World, node_number: int, op: StorageOp) -> Step:
         """Return the step in which a storage operation on node `n` completes."""
-        state = world.nodes[n - 1].state
-        copy_phase = phase_of_copy(state, state.copies[op.copy])
+        state = world.nodes[node_number - 1].state
+        copy_phase = model_phase_of_copy(state, state.copies[op.copy])
         if op.kind is OpKind.RELEASE:
-            return "Released", self._step_node(world, n, events.InstanceReleased(op.job, op.copy))
+            return "Released", self._step_node(
+                world, node_number, events.InstanceReleased(op.job, op.copy)
+            )
         if op.kind is OpKind.LOAD:
             return "DoServed", self._step_node(
-                world, n, events.BlocksLoaded(op.job, op.copy, CHECKSUMS)
+                world, node_number, events.BlocksLoaded(op.job, op.copy, CHECKSUMS)
             )
         label = COMPLETION_LABELS.get(copy_phase, "TouchEnds")
         if op.kind is OpKind.STORE:
-            return label, self._step_node(world, n, events.BlocksStored(op.job, op.copy))
-        return label, self._step_node(world, n, events.InstanceVerified(op.job, op.copy, MANIFEST))
+            return label, self._step_node(world, node_number, events.BlocksStored(op.job, op.copy))
+        return label, self._step_node(
+            world, node_number, events.InstanceVerified(op.job, op.copy, MANIFEST)
+        )
 
-    def _iter_crash_steps(self, world: World, n: int) -> Iterator[Step]:
+    def _iter_crash_steps(self, world: World, node_number: int) -> Iterator[Step]:
         """Yield the step in which node `n` crashes, restarts empty and sends `Register`."""
-        if not has_budget(world, "crash"):
+        if not has_action_budget(world, "crash"):
             return
-        boot = world.boots[n - 1] + 1
-        node = Node(make_node_config(n), f"{node_name(n)}-{boot}")
+        boot = world.boots[node_number - 1] + 1
+        node = Node(make_node_config(node_number), f"{node_name(node_number)}-{boot}")
         ready = node.step(Tick(), NOW)
-        boots = (*world.boots[: n - 1], boot, *world.boots[n:])
-        left = spend_budget(world.left, "crash")
+        boots = (*world.boots[: node_number - 1], boot, *world.boots[node_number:])
+        left = decrement_action_budget(world.left, "crash")
         after = evolve(
             world,
-            nodes=replace_node(world.nodes, n, node),
+            nodes=replace_node(world.nodes, node_number, node),
             boots=boots,
             left=left,
             parts=[world.parts[0], -1],
@@ -440,19 +469,19 @@ NODE_MESSAGE_LABELS: dict[type, str] = {
 }
 
 
-def has_budget(world: World, budget: str) -> bool:
+def has_action_budget(world: World, budget: str) -> bool:
     return world.left[BUDGETS.index(budget)] > 0
 
 
-def spend_budget(left: tuple[int, ...], budget: str) -> tuple[int, ...]:
+def decrement_action_budget(remaining: tuple[int, ...], budget: str) -> tuple[int, ...]:
     if not budget:
-        return left
+        return remaining
     index = BUDGETS.index(budget)
-    return (*left[:index], left[index] - 1, *left[index + 1 :])
+    return (*remaining[:index], remaining[index] - 1, *remaining[index + 1 :])
 
 
-def replace_node(nodes: tuple[Node, ...], n: int, node: Node) -> tuple[Node, ...]:
-    return (*nodes[: n - 1], node, *nodes[n:])
+def replace_node(nodes: tuple[Node, ...], node_number: int, node: Node) -> tuple[Node, ...]:
+    return (*nodes[: node_number - 1], node, *nodes[node_number:])
 
 
 def is_inventory_request_current(state: NodeState, request: orders.HeartbeatSeen) -> bool:

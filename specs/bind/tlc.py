@@ -169,7 +169,7 @@ def write_model_files(folder: Path, **files: str) -> None:
 _VARIABLE = re.compile(r"/\\ (\w+) = (.*?)(?=\n/\\ |\Z)", re.DOTALL)
 
 
-def split_variables(text: str) -> dict[str, str]:
+def split_state_into_variables(text: str) -> dict[str, str]:
     """Split a state as printed by TLC into the text of each variable."""
     return dict(_VARIABLE.findall(text))
 
@@ -184,10 +184,10 @@ def read_state_dump(path: Path) -> Iterator[dict[str, str]]:
             elif line.strip():
                 lines.append(line)
             elif lines:
-                yield split_variables("".join(lines))
+                yield split_state_into_variables("".join(lines))
                 lines = []
     if lines:
-        yield split_variables("".join(lines))
+        yield split_state_into_variables("".join(lines))
 
 
 _NODE = re.compile(r'^(-?\d+) \[label="((?:[^"\\]|\\.)*)"')
@@ -206,7 +206,7 @@ def read_graph_dump(path: Path) -> tuple[dict[str, dict[str, str]], list[tuple[s
                 continue
             node = _NODE.match(line)
             if node and node[1] not in states:
-                states[node[1]] = split_variables(
+                states[node[1]] = split_state_into_variables(
                     re.sub(r"\\(.)", lambda m: "\n" if m[1] == "n" else m[1], node[2])
                 )
     return states, edges

@@ -15,8 +15,8 @@ from typing import Any
 import tlc
 from attrs import define, field
 from recorder import RecordedCluster, Trace, TraceEvent
-from slices import BUDGETS, Slice
-from world import CHECKSUMS, MANIFEST, NEVER_MS, SPEC, client_name, phase_of_copy
+from slices import BUDGETS, ModelConfiguration
+from world import CHECKSUMS, MANIFEST, NEVER_MS, SPEC, client_name, model_phase_of_copy
 
 from pinfold.core import commands
 from pinfold.core.client.calls import Call, CloseSessionOp, Do, GetGroup, PutGroup
@@ -29,7 +29,7 @@ from pinfold.core.requests import EndWrite, Write
 from pinfold.embedded import DIRECTORY, EmbeddedConfig
 from pinfold.transport.inproc import Faults
 
-TRACE_SLICE = Slice(
+TRACE_SLICE = ModelConfiguration(
     "traced",
     "what is recorded",
     2,
@@ -167,7 +167,7 @@ class RandomWorkload:
         """
         cluster = self.cluster
         wire, config = cluster.wire, cluster.node(name).config
-        if not cluster.has_sent_register(name):
+        if not cluster.has_sent_register_message(name):
             return
         wire.partition_peers(config.address, DIRECTORY)
         cluster.advance(2_500)
@@ -195,7 +195,7 @@ class RandomWorkload:
         verified = sorted(
             (copy.writer != "", copy.id)
             for copy in state.copies.values()
-            if phase_of_copy(state, copy) == "verified"
+            if model_phase_of_copy(state, copy) == "verified"
         )
         if verified:
             end = EndWrite(client_name(1), "again", verified[0][1], MANIFEST)
@@ -208,7 +208,7 @@ class RandomWorkload:
         """
         state = self.cluster.node(name).state
         for copy in [
-            copy for copy in state.copies.values() if phase_of_copy(state, copy) == "reserved"
+            copy for copy in state.copies.values() if model_phase_of_copy(state, copy) == "reserved"
         ]:
             for token in ("first", "second"):
                 self.cluster.inject_message(
@@ -282,14 +282,14 @@ def format_traces_module(traces: list[list[TraceEvent]]) -> str:
     )
 
 
-TRACE_CONFIG = TRACE_SLICE.format_config("INVARIANT Safe").replace(
+TRACE_CONFIG = TRACE_SLICE.format_tlc_config("INVARIANT Safe").replace(
     "SPECIFICATION Spec", "SPECIFICATION TSpec"
 )
 
 
 def check_traces(traces: list[list[TraceEvent]], folder: Path) -> tuple[set[int], tlc.TlcResult]:
     """Run TLC on the traces, and return the indices of the accepted ones and TLC's result."""
-    root = TRACE_SLICE.format_module().replace("EXTENDS pinfold", "EXTENDS pinfold_trace")
+    root = TRACE_SLICE.format_tla_module().replace("EXTENDS pinfold", "EXTENDS pinfold_trace")
     tlc.write_model_files(
         folder,
         traced__tla=root,

@@ -13,7 +13,7 @@ from typing import Any
 _TOKEN = re.compile(r'\s*("[^"]*"|\|->|<<|>>|[A-Za-z_]\w*|-?\d+|[\[\]{},])')
 
 
-def make_record(**fields: Any) -> tuple[tuple[str, Any], ...]:
+def make_tla_record(**fields: Any) -> tuple[tuple[str, Any], ...]:
     return tuple(sorted(fields.items()))
 
 
@@ -85,14 +85,14 @@ class StatePool:
         self._sets: dict[str, frozenset[int]] = {}
 
     def parse_state(
-        self, dir_: str, node: str, msgs: str, left: str
+        self, dir_: str, node: str, msgs: str, budgets_left: str
     ) -> tuple[int, int, frozenset[int], int]:
         """Parse and intern a state, given the text of its four variables."""
         return (
             self._parse_state_variable(dir_),
             self._parse_state_variable(node),
             self._parse_messages(msgs),
-            self._parse_state_variable(left),
+            self._parse_state_variable(budgets_left),
         )
 
     def _parse_state_variable(self, text: str) -> int:

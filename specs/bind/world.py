@@ -19,8 +19,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from attrs import define, field
-from slices import BUDGETS, Slice
-from values import StatePool, make_record
+from slices import BUDGETS, ModelConfiguration
+from values import StatePool, make_tla_record
 
 from pinfold.core import effects, orders, reports, requests
 from pinfold.core.commands import OpenSession, Spec
@@ -67,8 +67,8 @@ CONFIG: Final = DirectoryConfig(
     absent_limit_ms=NEVER_MS,
     check_all_every=1,
 )
-GONE: Final = make_record(role="GONE", node=None, absent=False)
-NO_NODE_COPY: Final = make_record(ph="none", touch=0, serve=frozenset(), bad=False)
+GONE: Final = make_tla_record(role="GONE", node=None, absent=False)
+NO_NODE_COPY: Final = make_tla_record(ph="none", touch=0, serve=frozenset(), bad=False)
 CONDITION_NAMES: Final = {
     Condition.RESERVED: "reserved",
     Condition.VERIFIED: "verified",
@@ -92,12 +92,12 @@ ORDER_NAMES: Final = {orders.Reserve: "reserve", orders.Fetch: "fetch", orders.F
 View = tuple[int, int, frozenset[int], int]
 
 
-def node_name(n: int) -> NodeName:
-    return NodeName(f"n{n}")
+def node_name(node_number: int) -> NodeName:
+    return NodeName(f"n{node_number}")
 
 
-def client_name(s: int) -> Peer:
-    return Peer(f"client/s{s}")
+def client_name(session_number: int) -> Peer:
+    return Peer(f"client/s{session_number}")
 
 
 def make_node_config(n: int) -> NodeConfig:
@@ -142,7 +142,7 @@ class AssumptionViolated(Exception):
 class Projection:
     """The refinement mapping from worlds to interned model states."""
 
-    def __init__(self, model_slice: Slice, states: StatePool) -> None:
+    def __init__(self, model_slice: ModelConfiguration, states: StatePool) -> None:
         self.slice = model_slice
         self.states = states
         self.copies = range(1, model_slice.copies + 1)
@@ -159,7 +159,7 @@ class Projection:
             parts[0],
             parts[1],
             frozenset(world.msgs),
-            put(make_record(**dict(zip(BUDGETS, world.left, strict=True)))),
+            put(make_tla_record(**dict(zip(BUDGETS, world.left, strict=True)))),
         )
 
     def _project_directory(self, world: World) -> Any:
@@ -177,7 +177,7 @@ class Projection:
         names = [node_name(n) for n in range(1, self.slice.nodes + 1)]
         nodes = [state.nodes[name] for name in names]
         writing = group is not None and group.state.name == "WRITING"
-        return make_record(
+        return make_tla_record(
             term=state.meta.term,
             state="NONE" if group is None else group.state.name,
             reason="NONE" if group is None else group.reason.name,
@@ -209,21 +209,21 @@ class Projection:
         )
 
     def _project_directory_copy(self, copy: Any) -> Any:
-        return make_record(role=copy.role.name, node=int(copy.node[1:]), absent=copy.absent)
+        return make_tla_record(role=copy.role.name, node=int(copy.node[1:]), absent=copy.absent)
 
     def copy_number(self, world: World, copy: CopyId) -> int:
         return 0 if copy == NO_COPY else world.copy_ids.index(copy) + 1
 
-    def _project_node(self, world: World, n: int) -> Any:
-        state = world.nodes[n - 1].state
+    def _project_node(self, world: World, node_number: int) -> Any:
+        state = world.nodes[node_number - 1].state
         link = state.links[0]
-        incarnations = world.incarnations[n - 1]
+        incarnations = world.incarnations[node_number - 1]
         held = [
             state.copies.get(world.copy_ids[c - 1]) if c <= len(world.copy_ids) else None
             for c in self.copies
         ]
-        return make_record(
-            boot=world.boots[n - 1],
+        return make_tla_record(
+            boot=world.boots[node_number - 1],
             inc=incarnations.index(link.incarnation) + 1 if link.incarnation else 0,
             term=link.term,
             num=link.number,
@@ -249,8 +249,8 @@ class Projection:
         touch = sum(
             [state.guard_counts.get((copy.id, place.instance.tier), 0) for place in copy.places]
         ) - len(loads)
-        return make_record(
-            ph=phase_of_copy(state, copy), touch=touch, serve=serve, bad=bool(copy.failed)
+        return make_tla_record(
+            ph=model_phase_of_copy(state, copy), touch=touch, serve=serve, bad=bool(copy.failed)
         )
 
     def project_messages(self, world: World, ready: Ready) -> dict[int, tuple[str, Any]]:
@@ -261,7 +261,7 @@ class Projection:
         """
         messages: dict[int, tuple[str, Any]] = {}
         for output in (*ready.send, *ready.reply):
-            for target, message in split_report(output.target, output.message):
+            for target, message in split_report_by_fact(output.target, output.message):
                 projected = self._project_message(world, target, message)
                 if projected is not None:
                     messages[self.states.messages.intern_value(projected)] = (target, message)
@@ -275,26 +275,26 @@ class Projection:
             return self._project_registration_message(world, n, message)
         if isinstance(message, requests.Read):
             c = dict(world.tokens)[message.token]
-            return make_record(k="read", n=n, src=self.copy_number(world, message.copy), c=c)
+            return make_tla_record(k="read", n=n, src=self.copy_number(world, message.copy), c=c)
         if n and isinstance(message, requests.Blocks | requests.NodeRefused):
             if (
                 isinstance(message, requests.NodeRefused)
                 and message.refusal.reason == "NotVerified"
             ):
                 return None
-            return make_record(
+            return make_tla_record(
                 k="blocks" if isinstance(message, requests.Blocks) else "refused",
                 c=dict(world.tokens)[message.token],
             )
         if isinstance(message, reports.Register):
             n = int(message.node[1:])
             over = self._incarnation_number(world, n, message.over) if message.over else 0
-            return make_record(
+            return make_tla_record(
                 k="register", n=n, boot=int(message.boot.rpartition("-")[2]), over=over
             )
         if isinstance(message, reports.Report):
             fact = message.facts[0]
-            return make_record(
+            return make_tla_record(
                 k="fact",
                 n=int(message.node[1:]),
                 inc=self._incarnation_number(world, int(message.node[1:]), message.incarnation),
@@ -305,18 +305,18 @@ class Projection:
             return self._project_inventory(world, message)
         return None
 
-    def _incarnation_number(self, world: World, n: int, incarnation: int) -> int:
-        return world.incarnations[n - 1].index(incarnation) + 1
+    def _incarnation_number(self, world: World, node_number: int, incarnation: int) -> int:
+        return world.incarnations[node_number - 1].index(incarnation) + 1
 
-    def _project_order(self, world: World, n: int, order: orders.Order) -> Any:
+    def _project_order(self, world: World, node_number: int, order: orders.Order) -> Any:
         body = order.body
         src = self.copy_number(world, body.source_copy) if isinstance(body, orders.Fetch) else 0
         at = int(body.source[1:]) if isinstance(body, orders.Fetch) else None
-        return make_record(
+        return make_tla_record(
             k="order",
-            n=n,
+            n=node_number,
             term=order.term,
-            inc=self._incarnation_number(world, n, order.incarnation),
+            inc=self._incarnation_number(world, node_number, order.incarnation),
             num=order.number,
             op=ORDER_NAMES[type(body)],
             c=self.copy_number(world, body.copy),
@@ -324,27 +324,39 @@ class Projection:
             at=at,
         )
 
-    def _project_registration_message(self, world: World, n: int, notice: Any) -> Any:
-        inc = self._incarnation_number(world, n, notice.incarnation)
+    def _project_registration_message(self, world: World, node_number: int, notice: Any) -> Any:
+        inc = self._incarnation_number(world, node_number, notice.incarnation)
         if isinstance(notice, orders.Registered):
-            return make_record(
+            return make_tla_record(
                 k="registered",
-                n=n,
+                n=node_number,
                 term=notice.term,
                 boot=int(notice.boot.rpartition("-")[2]),
                 inc=inc,
             )
         if isinstance(notice, orders.NameTaken):
-            return make_record(
-                k="taken", n=n, term=notice.term, boot=int(notice.boot.rpartition("-")[2]), inc=inc
+            return make_tla_record(
+                k="taken",
+                n=node_number,
+                term=notice.term,
+                boot=int(notice.boot.rpartition("-")[2]),
+                inc=inc,
             )
         if isinstance(notice, orders.RegisterAgain):
-            return make_record(k="again", n=n, term=notice.term, inc=inc)
+            return make_tla_record(k="again", n=node_number, term=notice.term, inc=inc)
         if isinstance(notice, orders.FencedOff):
-            return make_record(
-                k="fenced", n=n, term=notice.term, inc=inc, boot=int(notice.boot.rpartition("-")[2])
+            return make_tla_record(
+                k="fenced",
+                n=node_number,
+                term=notice.term,
+                inc=inc,
+                boot=int(notice.boot.rpartition("-")[2]),
             )
-        return make_record(k="ask", n=n, term=notice.term, inc=inc) if notice.inventory else None
+        return (
+            make_tla_record(k="ask", n=node_number, term=notice.term, inc=inc)
+            if notice.inventory
+            else None
+        )
 
     def _project_inventory(self, world: World, message: reports.Inventory) -> Any:
         n = int(message.node[1:])
@@ -354,12 +366,12 @@ class Projection:
             for c in self.copies
         ]
         inc = self._incarnation_number(world, n, message.incarnation)
-        return make_record(
+        return make_tla_record(
             k="inventory", n=n, inc=inc, term=message.term, num=message.number, has=tuple(has)
         )
 
 
-def split_report(target: str, message: Any) -> list[tuple[str, Any]]:
+def split_report_by_fact(target: str, message: Any) -> list[tuple[str, Any]]:
     """Split a report into one report per fact.
 
     This allows more delivery orders than any real transport produces.
@@ -372,7 +384,7 @@ def split_report(target: str, message: Any) -> list[tuple[str, Any]]:
     return [(target, message)]
 
 
-def phase_of_copy(state: NodeState, copy: NodeCopy) -> str:
+def model_phase_of_copy(state: NodeState, copy: NodeCopy) -> str:
     """Return the model's phase (`ph`) for a copy on a node."""
     if copy.condition is Condition.VERIFIED:
         return "verified"
@@ -396,7 +408,7 @@ def phase_of_copy(state: NodeState, copy: NodeCopy) -> str:
     return "stored" if copy.stored_mask else "reserved"
 
 
-def make_initial_world(model_slice: Slice) -> World:
+def make_initial_world(model_slice: ModelConfiguration) -> World:
     """Return the initial world of a model configuration.
 
     Every node is registered and has sent its first inventory, every session is open, and nothing is
@@ -408,7 +420,7 @@ def make_initial_world(model_slice: Slice) -> World:
     for n in range(1, model_slice.nodes + 1):
         node = Node(make_node_config(n), f"n{n}-1")
         nodes.append(node)
-        outputs += exchange_until_idle(directory, node, Tick())
+        outputs += exchange_messages_until_idle(directory, node, Tick())
         incarnations.append((directory.state.nodes[node_name(n)].incarnation,))
     for s in range(1, model_slice.sessions + 1):
         outputs.append(directory.step(OpenSession(client_name(s), f"token{s}", "", 100_000), NOW))
@@ -428,7 +440,7 @@ def make_initial_world(model_slice: Slice) -> World:
     )
 
 
-def exchange_until_idle(directory: Directory, node: Node, event: Any) -> list[Ready]:
+def exchange_messages_until_idle(directory: Directory, node: Node, event: Any) -> list[Ready]:
     """Give a node an event, and exchange messages with the directory until none is left.
 
     Return the outputs of the directory's steps.

@@ -29,7 +29,7 @@ from tests.support.executor_harness import (
 put, assert_readable = TierConformance.put, TierConformance.assert_readable
 
 
-class GatedTier(MemoryTier):
+class BlockableTier(MemoryTier):
     """A memory tier whose writes block until `open` is set."""
 
     def __init__(self) -> None:
@@ -57,8 +57,8 @@ class GatedTier(MemoryTier):
 
 
 @pytest.fixture
-def gated_tier() -> Iterator[GatedTier]:
-    tier = GatedTier()
+def gated_tier() -> Iterator[BlockableTier]:
+    tier = BlockableTier()
     yield tier
     tier.open.set()
 
@@ -77,7 +77,7 @@ def make_executor() -> Iterator[Callable[..., ThreadedExecutor]]:
 
 
 def test_slow_disk_does_not_delay_dram_writes(
-    make_executor: Callable[..., ThreadedExecutor], gated_tier: GatedTier
+    make_executor: Callable[..., ThreadedExecutor], gated_tier: BlockableTier
 ) -> None:
     memory, sample = MemoryTier(), make_dram_sample(9)
     executor = make_executor({Tier.DRAM: memory, Tier.SSD: gated_tier})
@@ -93,7 +93,7 @@ def test_slow_disk_does_not_delay_dram_writes(
 
 
 def test_operations_on_one_copy_keep_order_across_tiers(
-    make_executor: Callable[..., ThreadedExecutor], gated_tier: GatedTier
+    make_executor: Callable[..., ThreadedExecutor], gated_tier: BlockableTier
 ) -> None:
     memory, sample = MemoryTier(), make_dram_sample(1)
     put(memory, sample)
@@ -140,7 +140,7 @@ def test_many_copies_complete_on_few_workers(
 
 
 def test_full_io_queue_refuses_writes_but_not_releases(
-    make_executor: Callable[..., ThreadedExecutor], gated_tier: GatedTier
+    make_executor: Callable[..., ThreadedExecutor], gated_tier: BlockableTier
 ) -> None:
     executor = make_executor({Tier.SSD: gated_tier}, workers=1, limit=2)
     for number in (1, 2, 3):
@@ -158,7 +158,7 @@ def test_full_io_queue_refuses_writes_but_not_releases(
 
 
 def test_executor_wakes_poll_loop_once_per_batch(
-    make_executor: Callable[..., ThreadedExecutor], gated_tier: GatedTier
+    make_executor: Callable[..., ThreadedExecutor], gated_tier: BlockableTier
 ) -> None:
     woken: list[int] = []
     executor = make_executor({Tier.SSD: gated_tier}, workers=1, wake=lambda: woken.append(1))
@@ -175,7 +175,7 @@ def test_executor_wakes_poll_loop_once_per_batch(
 
 
 def test_buffers_are_released_before_completion(
-    make_executor: Callable[..., ThreadedExecutor], gated_tier: GatedTier
+    make_executor: Callable[..., ThreadedExecutor], gated_tier: BlockableTier
 ) -> None:
     sample = make_sample(1)
     memory = [bytearray(block) for block in sample.data]
@@ -214,7 +214,7 @@ def test_worker_exception_wakes_loop_and_is_raised(
         executor.poll()
 
 
-def test_close_skips_stuck_worker_and_drops_queue(gated_tier: GatedTier) -> None:
+def test_close_skips_stuck_worker_and_drops_queue(gated_tier: BlockableTier) -> None:
     executor = ThreadedExecutor({Tier.SSD: gated_tier}, workers=1)
     executor.submit(make_ssd_write(1, 1))
     executor.submit(make_ssd_write(2, 2))

@@ -144,13 +144,13 @@ class AlwaysEqualChecksums(tuple[int, ...]):
 
 
 def run_interleaved(
-    reader: Callable[[], Any], steps: list[Callable[[], None]], at: tuple[int, ...]
+    reader: Callable[[], Any], steps: list[Callable[[], None]], line_counts: tuple[int, ...]
 ) -> tuple[Any, int]:
     """Run `reader`, and interrupt it with `steps[i]` after it has executed `at[i]` source lines.
 
     Return the reader's result and the number of lines that it executed.
     """
-    lines, pending = 0, list(zip(at, steps, strict=True))
+    lines, pending = 0, list(zip(line_counts, steps, strict=True))
     watched = {slab_module.__file__, shared_memory.__file__}
 
     def trace_line(frame: FrameType, event: str, _: Any) -> Any:
@@ -220,10 +220,10 @@ def test_concurrent_changes_never_tear_a_slab_read(
     assert not list(find_torn_reads(dram_tier, old, new))
 
 
-WITHDRAW = Slab.withdraw_instance
+WITHDRAW = Slab.unpublish_instance
 
 
-def withdraw_keeping_stamps(slab: Slab, instance: Instance) -> None:
+def withdraw_instance_without_clearing_stamps(slab: Slab, instance: Instance) -> None:
     """Withdraw an instance, but leave its stamps and index entries visible to readers."""
     rows, index = bytes(slab._rows), slab._index.tolist()
     WITHDRAW(slab, instance)
@@ -233,7 +233,10 @@ def withdraw_keeping_stamps(slab: Slab, instance: Instance) -> None:
 
 @pytest.mark.parametrize(
     ("name", "fault"),
-    [("is_still_valid", lambda *_: True), ("withdraw_instance", withdraw_keeping_stamps)],
+    [
+        ("is_still_valid", lambda *_: True),
+        ("unpublish_instance", withdraw_instance_without_clearing_stamps),
+    ],
 )
 def test_slab_read_tears_without_stamp_check(
     dram_tier: DramTier, name: str, fault: Any, monkeypatch: pytest.MonkeyPatch

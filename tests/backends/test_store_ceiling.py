@@ -57,7 +57,7 @@ class CeilingHarness:
         return self.store.commit([*writes, (META, META, Meta("s", 0, 1, 1, revision, 7))])
 
     @property
-    def ceiling(self) -> int:
+    def persisted_revision_ceiling(self) -> int:
         found: int = self.inner.load()[META][META].revision
         return found
 
@@ -68,12 +68,12 @@ def harness() -> CeilingHarness:
 
 
 def test_only_first_commit_of_term_waits_for_ceiling(harness: CeilingHarness) -> None:
-    assert harness.ceiling == HEADROOM
+    assert harness.persisted_revision_ceiling == HEADROOM
     for revision in range(1, HEADROOM + 1):
         assert harness.commit(revision, (NODES, NodeName("n"), None)) is Outcome.DONE
-    assert harness.ceiling == HEADROOM, "no commit waited for the next ceiling"
+    assert harness.persisted_revision_ceiling == HEADROOM, "no commit waited for the next ceiling"
     harness.run_background_writes()
-    assert harness.ceiling == HEADROOM // 2 + HEADROOM, (
+    assert harness.persisted_revision_ceiling == HEADROOM // 2 + HEADROOM, (
         "the next ceiling was requested halfway to the current one"
     )
 
@@ -95,7 +95,9 @@ def test_purge_is_durable_before_commit_returns(harness: CeilingHarness) -> None
 
 def test_commit_above_ceiling_waits_for_higher_ceiling(harness: CeilingHarness) -> None:
     assert harness.commit(10 * HEADROOM) is Outcome.DONE
-    assert harness.ceiling == 20 * HEADROOM, "the headroom equals the revisions used in this term"
+    assert harness.persisted_revision_ceiling == 20 * HEADROOM, (
+        "the headroom equals the revisions used in this term"
+    )
 
 
 def test_failing_disk_blocks_commits_only_at_ceiling(harness: CeilingHarness) -> None:

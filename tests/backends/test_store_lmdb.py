@@ -97,7 +97,7 @@ class FaultyEnvironment:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.env, name)
 
-    def panic(self) -> None:
+    def enter_fatal_error_state(self) -> None:
         self.panicked = True
 
     def begin(self, write: bool = False) -> Any:
@@ -106,7 +106,7 @@ class FaultyEnvironment:
         transaction = self.env.begin(write=write)
         if write and self.fault is not None:
             fault, self.fault = self.fault, None
-            return FaultyTransaction(transaction, fault, self.panic)
+            return FaultyTransaction(transaction, fault, self.enter_fatal_error_state)
         return transaction
 
 

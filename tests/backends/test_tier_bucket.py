@@ -204,7 +204,7 @@ def test_cluster_survives_frozen_bucket(bucket_url, s3_server, tmp_path, capfd, 
                 number
             ]
 
-    def are_only_in_bucket(numbers):
+    def are_groups_only_in_bucket(numbers):
         return all(
             [copy.node for copy in cache.describe(make_key(number)).copies] == ["cold"]
             for number in numbers
@@ -219,13 +219,13 @@ def test_cluster_survives_frozen_bucket(bucket_url, s3_server, tmp_path, capfd, 
             cache.put_cache(make_key(number), data[number], node="n1")
             if number < 4:
                 cache.move_cache(make_key(number), "cold")
-        wait_until(lambda: are_only_in_bucket(range(4)), "the groups are only in the bucket")
+        wait_until(lambda: are_groups_only_in_bucket(range(4)), "the groups are only in the bucket")
         with pause_server(s3_server):
             for number in (4, 11):
                 cache.move_cache(make_key(number), "cold")
             wait_until(is_hang_reported, "status names the bucket")
             check_reads(range(4, 12))
-        wait_until(lambda: are_only_in_bucket((0, 1, 2, 3, 4, 11)), "the moves complete")
+        wait_until(lambda: are_groups_only_in_bucket((0, 1, 2, 3, 4, 11)), "the moves complete")
         with pause_server(s3_server), pytest.raises(pinfold.CallFailed, match="DeadlineReached"):
             cache.get_cache(make_key(0), timeout_ms=700)
         check_reads(range(12))

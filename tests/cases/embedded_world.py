@@ -124,7 +124,7 @@ class Cluster(EmbeddedCluster):
         assert isinstance(found, MemoryTier)
         return found
 
-    def client_machine(self, client: str) -> Client:
+    def client_state_machine(self, client: str) -> Client:
         machine = self.members[client].machine
         assert isinstance(machine, Client)
         return machine

@@ -18,7 +18,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, State
 from pinfold.core.node import freeing
 from pinfold.core.node import registration as registration
-from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function
+from tests.cases.switches import declare_bug_case_mutant, replace_everywhere, wrap_function
 
 
 def wrap_create_handler(patch: pytest.MonkeyPatch, wrapper: Any) -> None:
@@ -28,19 +28,19 @@ def wrap_create_handler(patch: pytest.MonkeyPatch, wrapper: Any) -> None:
     )
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C62", "capacity", "Capacity; Aborted move; CAP-1", "only eviction releases capacity"
 )
 def only_eviction_releases_capacity(patch: pytest.MonkeyPatch) -> None:
-    def remove_without_releasing(original: Any, ctx: Any, copy: Any) -> None:
+    def remove_copy_without_releasing_capacity(original: Any, ctx: Any, copy: Any) -> None:
         original(ctx, copy)
         if copy.role is not ledger.FREEING:
             ctx.state.used[copy.node] = ctx.state.used.get(copy.node, 0) + copy.slots
 
-    wrap_function(patch, ledger._on_copy_removed, remove_without_releasing)
+    wrap_function(patch, ledger._on_copy_removed, remove_copy_without_releasing_capacity)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C63",
     "capacity",
     "Capacity; CAP-1",
@@ -57,23 +57,23 @@ def existing_group_reserves_capacity(patch: pytest.MonkeyPatch) -> None:
     wrap_create_handler(patch, reserve_then_create)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C65",
     "capacity",
     "Migration; CAP-1",
     "an abort does not cancel a copy job that is storing blocks",
 )
-def abort_skips_storing_job(patch: pytest.MonkeyPatch) -> None:
+def abort_does_not_cancel_job_with_pending_writes(patch: pytest.MonkeyPatch) -> None:
 
-    def cancel_unless_storing(original: Any, ctx: Any, copy: Any) -> None:
+    def cancel_job_unless_writes_pending(original: Any, ctx: Any, copy: Any) -> None:
         job = ctx.state.jobs.get(copy)
         if job is None or not job.storing_mask:
             original(ctx, copy)
 
-    wrap_function(patch, freeing.cancel_copy_job, cancel_unless_storing)
+    wrap_function(patch, freeing.cancel_copy_job, cancel_job_unless_writes_pending)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C66",
     "capacity",
     "Capacity; CAP-1",
@@ -81,19 +81,19 @@ def abort_skips_storing_job(patch: pytest.MonkeyPatch) -> None:
 )
 def inventory_counts_blocks_as_slots(patch: pytest.MonkeyPatch) -> None:
 
-    def make_entry_with_block_count(original: Any, config: Any, copy: Any) -> Any:
+    def make_inventory_entry_with_block_count(original: Any, config: Any, copy: Any) -> Any:
         return evolve(original(config, copy), slots=len(copy.spec.sizes))
 
-    wrap_function(patch, registration._make_inventory_entry, make_entry_with_block_count)
+    wrap_function(patch, registration._make_inventory_entry, make_inventory_entry_with_block_count)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C67",
     "capacity",
     "Tiering within a node; Bounded work; LIVE-1",
     "a node processes completed copies between tiers only when a Reserve order arrives",
 )
-def tier_copy_waits_for_reserve(patch: pytest.MonkeyPatch) -> None:
+def tier_copy_completes_only_on_next_reservation(patch: pytest.MonkeyPatch) -> None:
     pending_completions: list[Any] = []
     kind, original = node.COMPLETION_HANDLERS[events.InstanceCloned]
     reserve = node.ORDER_HANDLERS[orders.Reserve]
@@ -111,36 +111,38 @@ def tier_copy_waits_for_reserve(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(node.ORDER_HANDLERS, orders.Reserve, process_completions_then_reserve)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C68",
     "writing",
     "Writes; Crashed writer; LIVE-1",
     "timed-out copies are cleaned up only when a Create arrives",
 )
-def only_create_expires_copies(patch: pytest.MonkeyPatch) -> None:
+def copies_expire_only_on_create_command(patch: pytest.MonkeyPatch) -> None:
     sweep = timers._expire_due_copies
     patch.setattr(timers, "_expire_due_copies", lambda ctx: None)
 
-    def expire_then_create(original: Any, ctx: Any, session: Any, hold: Any, body: Any) -> Any:
+    def expire_copies_then_create_group(
+        original: Any, ctx: Any, session: Any, hold: Any, body: Any
+    ) -> Any:
         sweep(ctx)
         return original(ctx, session, hold, body)
 
-    wrap_create_handler(patch, expire_then_create)
+    wrap_create_handler(patch, expire_copies_then_create_group)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C69", "client", "Limits; Livelock", "a client retries a refused call without a pause"
 )
 def client_retries_without_backoff(patch: pytest.MonkeyPatch) -> None:
 
     def wake_immediately(ctx: Any, record: Any, *_: Any) -> None:
         ctx.update_call(record, step="pause", waits=record.waits + 1, sleep_until=ctx.now)
-        ctx.wake_at(ctx.now)
+        ctx.schedule_wakeup(ctx.now)
 
     replace_everywhere(patch, call_lifecycle.pause_call, wake_immediately)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C73",
     "capacity",
     "Capacity; Aborted move; CAP-1",
@@ -148,14 +150,16 @@ def client_retries_without_backoff(patch: pytest.MonkeyPatch) -> None:
 )
 def copy_forgotten_before_free(patch: pytest.MonkeyPatch) -> None:
 
-    def free_and_forget(original: Any, ctx: Any, copy: Any, *, free_ordered: bool) -> None:
+    def start_freeing_and_drop_copy_state(
+        original: Any, ctx: Any, copy: Any, *, free_ordered: bool
+    ) -> None:
         original(ctx, copy, free_ordered=free_ordered)
         ctx.state.copies.pop(copy.id, None)
 
-    wrap_function(patch, freeing.start_freeing, free_and_forget)
+    wrap_function(patch, freeing.start_freeing, start_freeing_and_drop_copy_state)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C83",
     "writing",
     "Writes; Crashed writer; OWN-1",
@@ -176,10 +180,10 @@ def second_writer_is_accepted(patch: pytest.MonkeyPatch) -> None:
     wrap_create_handler(patch, accept_second_writer)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C83", "writing", "Bounded work; ANSWER-1", "any write in progress blocks all waiters"
 )
-def any_write_blocks_waiters(patch: pytest.MonkeyPatch) -> None:
+def unrelated_write_delays_waiters(patch: pytest.MonkeyPatch) -> None:
 
     def wait_while_any_group_is_writing(original: Any, ctx: Any, waiter: Any) -> str:
         if any(group.state is State.WRITING for group in ctx.state.groups.values()):
@@ -190,19 +194,19 @@ def any_write_blocks_waiters(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, queries._evaluate_wait, wait_while_any_group_is_writing)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C86", "holds", "Limits; Livelock", "the directory busy-polls while a hold blocks eviction"
 )
 def blocked_eviction_busy_polls(patch: pytest.MonkeyPatch) -> None:
 
-    def tick_now_if_blocked(original: Any, ctx: Any) -> int:
+    def tick_immediately_if_eviction_blocked(original: Any, ctx: Any) -> int:
         due: int = original(ctx)
         return ctx.now if ctx.state.eviction_blocked else due
 
-    wrap_function(patch, timers.next_tick_time, tick_now_if_blocked)
+    wrap_function(patch, timers.next_tick_time, tick_immediately_if_eviction_blocked)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C105",
     "move",
     "Migration; Lost source; MOVE-1",

@@ -12,19 +12,19 @@ from pinfold.core.commands import Batch, Evict
 from pinfold.core.directory import machine as directory
 from pinfold.core.directory.handlers import creation
 from pinfold.core.directory.records import holds, ledger, table
-from pinfold.core.directory.records.ledger import apply_transition, gather_facts
+from pinfold.core.directory.records.ledger import apply_transition, gather_transition_inputs
 from pinfold.core.directory.records.table import On
 from pinfold.core.directory.records.transitions import NULL_COPY
 from pinfold.core.directory.state import Copy
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId
-from tests.cases.switches import declare_case_mutant, wrap_function
+from tests.cases.switches import declare_bug_case_mutant, wrap_function
 
 USES_AFTER_READ = 3
 """The directory's access count for a group that was put, pinned and then read once."""
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C01",
     "holds",
     "Holds; Overtaking release; HOLD-1",
@@ -46,11 +46,11 @@ def unread_groups_stay_pinned(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(holds, "handle_release_request", release_only_read_groups)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C03", "holds", "Holds; Double release; HOLD-1", "releasing an unknown hold succeeds silently"
 )
 def unknown_hold_release_succeeds(patch: pytest.MonkeyPatch) -> None:
-    def release_ignoring_unknown(
+    def release_and_ignore_unknown_hold(
         release: Any, ctx: Any, session: Any, hold_id: Any, *args: Any
     ) -> Any:
         response = release(ctx, session, hold_id, *args)
@@ -58,16 +58,16 @@ def unknown_hold_release_succeeds(patch: pytest.MonkeyPatch) -> None:
             return Released(GroupId(b""), hold_id, ctx.revision)
         return response
 
-    wrap_function(patch, holds.release_hold, release_ignoring_unknown)
+    wrap_function(patch, holds.release_hold, release_and_ignore_unknown_hold)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C05",
     "holds",
     "Holds; Double release; HOLD-1",
     "a second release decrements another pin count, clamped at zero",
 )
-def double_release_steals_pin(patch: pytest.MonkeyPatch) -> None:
+def double_release_removes_another_pin(patch: pytest.MonkeyPatch) -> None:
 
     def release_any_pin(release: Any, ctx: Any, session: Any, hold_id: Any, *args: Any) -> Any:
         if hold_id not in ctx.state.holds and ctx.state.pinned:
@@ -81,14 +81,14 @@ def double_release_steals_pin(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, holds.release_hold, release_any_pin)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C09", "move", "Migration; MOVE-1", "a move whose target is gone keeps its source and its state"
 )
-def lost_target_leaves_move_open(patch: pytest.MonkeyPatch) -> None:
+def move_never_ends_after_target_is_lost(patch: pytest.MonkeyPatch) -> None:
     for (state, event, role), transition in list(table.TABLE.items()):
         if event is On.ENDED and state in table.MOVING and role == 0:
 
-            def drop_target_only(
+            def drop_target_without_ending_move(
                 group: Any, copy: Any, facts: Any, original: Any = transition.body
             ) -> Any:
                 return (group, None) if facts.gone else original(group, copy, facts)
@@ -102,14 +102,14 @@ def lost_target_leaves_move_open(patch: pytest.MonkeyPatch) -> None:
                     transition.role,
                     (*transition.next_states, state),
                     transition.checks,
-                    drop_target_only,
+                    drop_target_without_ending_move,
                     transition.others,
                     transition.effects,
                 ),
             )
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C13",
     "move",
     "Migration; Fencing",
@@ -117,15 +117,17 @@ def lost_target_leaves_move_open(patch: pytest.MonkeyPatch) -> None:
 )
 def free_order_is_duplicated(patch: pytest.MonkeyPatch) -> None:
 
-    def resend_free_on_change(changed: Any, ctx: Any, previous: Copy, copy: Copy) -> None:
+    def resend_free_order_on_copy_change(
+        changed: Any, ctx: Any, previous: Copy, copy: Copy
+    ) -> None:
         changed(ctx, previous, copy)
         if copy.role is previous.role is ledger.FREEING:
             ledger.order_copy_deletion(ctx, copy)
 
-    wrap_function(patch, ledger._on_copy_changed, resend_free_on_change)
+    wrap_function(patch, ledger._on_copy_changed, resend_free_order_on_copy_change)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C16",
     "holds",
     "Holds; Pinned drain; HOLD-1",
@@ -138,7 +140,7 @@ def batch_evict_skips_preconditions(patch: pytest.MonkeyPatch) -> None:
         transition = None if group is None else table.find_transition(group, On.EVICT, NULL_COPY)
         if group is None or transition is None:
             return original(ctx, session, hold, body)
-        facts = gather_facts(ctx, group, NULL_COPY, others=1)
+        facts = gather_transition_inputs(ctx, group, NULL_COPY, others=1)
         ctx.next_revision()
         apply_transition(ctx, group, transition, NULL_COPY, facts)
         return EvictAccepted(group.id, False, ctx.revision, ctx.revision)
@@ -152,7 +154,7 @@ def batch_evict_skips_preconditions(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, directory.apply_batch, apply_batch_unchecked)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C19", "writing", "Holds; Crashed writer; HOLD-1", "a Create does not pin the new group"
 )
 def create_takes_no_pin(patch: pytest.MonkeyPatch) -> None:
@@ -165,13 +167,13 @@ def create_takes_no_pin(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, creation._reserve_copy, reserve_and_drop_hold)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C108",
     "client",
     "Holds; Overtaking release; HOLD-2",
     "a call releases its hold only if it ends while reading",
 )
-def only_reading_calls_release_holds(patch: pytest.MonkeyPatch) -> None:
+def holds_leak_unless_call_is_reading(patch: pytest.MonkeyPatch) -> None:
 
     def release_hold_only_if_reading(original: Any, ctx: Any, record: Any) -> Any:
         if record.hold is not None and record.step != "read":

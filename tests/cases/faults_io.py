@@ -30,10 +30,15 @@ from pinfold.core.node import tiering as tiers
 from pinfold.transport import codec, sockets
 from pinfold.transport.base import WireClosed
 from pinfold.transport.polled import PolledBase
-from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function, wrap_method
+from tests.cases.switches import (
+    declare_bug_case_mutant,
+    replace_everywhere,
+    wrap_function,
+    wrap_method,
+)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C74",
     "tier",
     "Guards; BYTES-1",
@@ -41,7 +46,7 @@ from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_f
 )
 def file_header_id_is_ignored(patch: pytest.MonkeyPatch) -> None:
 
-    def read_header_trusting_name(original: Any, tier: Any, copy: Any) -> Any:
+    def read_header_without_checking_copy_id(original: Any, tier: Any, copy: Any) -> Any:
         name = filetier.published_file_name(copy)
         length = tier._files.size(name)
         header_length = (
@@ -54,10 +59,10 @@ def file_header_id_is_ignored(patch: pytest.MonkeyPatch) -> None:
         header = filetier.decode_header(name, tier._files.read(name, 0, header_length), length)
         return attrs.evolve(header, copy=copy)
 
-    wrap_method(patch, filetier.FileTier, "_read_header", read_header_trusting_name)
+    wrap_method(patch, filetier.FileTier, "_read_header", read_header_without_checking_copy_id)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C79",
     "tier",
     "Bounded work",
@@ -72,7 +77,7 @@ def tier_error_crashes_node(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, executor.TierSet, "run", run_without_catching_errors)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C81",
     "client",
     "Bounded work; Livelock",
@@ -80,11 +85,11 @@ def tier_error_crashes_node(patch: pytest.MonkeyPatch) -> None:
 )
 def circuit_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(
-        patch, pacing.breaker_after_failure, lambda breaker, now, limits: pacing.CLOSED
+        patch, pacing.update_breaker_after_failure, lambda breaker, now, limits: pacing.CLOSED
     )
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C82",
     "tier",
     "Migration; COPY-1",
@@ -104,7 +109,7 @@ def full_device_write_succeeds(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, executor.TierSet, "_dispatch_transfer", dispatch_ignoring_full_tier)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C82",
     "tier",
     "Capacity; CAP-1",
@@ -119,18 +124,18 @@ def full_device_is_not_reported(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, tiers.reduce_capacity, skip_capacity_reduction)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C100",
     "capacity",
     "Capacity; BYTES-1",
     "a block takes one slot, regardless of its size",
     tests=("test_block_sizes_round_up_to_whole_slots",),
 )
-def block_takes_one_slot(patch: pytest.MonkeyPatch) -> None:
+def every_block_counts_as_one_slot(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, ids.slots_of, len)
 
 
-@declare_case_mutant("C87", "move", "Limits", "a fetch requests all missing blocks at once")
+@declare_bug_case_mutant("C87", "move", "Limits", "a fetch requests all missing blocks at once")
 def fetch_is_not_chunked(patch: pytest.MonkeyPatch) -> None:
 
     def request_all_blocks(original: Any, ctx: Any, job: Any) -> None:
@@ -141,7 +146,7 @@ def fetch_is_not_chunked(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, copy_jobs.request_missing_blocks, request_all_blocks)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C47",
     "transport",
     "Reconciliation; INV-1; LIVE-1",
@@ -158,7 +163,7 @@ def missed_orders_go_unnoticed(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(directory._EVENT_HANDLERS, reports.Heartbeat, assume_all_orders_received)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C48",
     "fencing",
     "Fencing; Superseded directory; LIVE-1",
@@ -171,7 +176,7 @@ def heartbeats_skip_resync(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(node.HANDLERS, orders.HeartbeatSeen, lambda ctx, event: ctx.ignore_event())
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C94",
     "transport",
     "Limits; ANSWER-1",
@@ -187,7 +192,9 @@ def router_drops_when_full(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, sockets.Router, "__init__", init_lossy_router)
 
 
-@declare_case_mutant("C96", "transport", "Bounded work", "a send to a full pipe blocks", slow=True)
+@declare_bug_case_mutant(
+    "C96", "transport", "Bounded work", "a send to a full pipe blocks", slow=True
+)
 def send_blocks_when_full(patch: pytest.MonkeyPatch) -> None:
 
     def send_after_sleeping(original: Any, socket: Any, *frame_args: Any) -> bool:
@@ -200,13 +207,13 @@ def send_blocks_when_full(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, sockets._ZmqSocket, "_send_frame", send_after_sleeping)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C97",
     "client",
     "Reads; BYTES-1",
     "a client matches each response to its oldest pending request instead of by token",
 )
-def responses_matched_by_order(patch: pytest.MonkeyPatch) -> None:
+def responses_matched_by_arrival_order(patch: pytest.MonkeyPatch) -> None:
 
     def match_oldest_request(original: Any, ctx: Any, event: Any) -> None:
         waiting = [token for token, exchange in ctx.state.exchanges.items() if exchange.target]
@@ -215,7 +222,7 @@ def responses_matched_by_order(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, client.on_node_answer, match_oldest_request)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C98", "transport", "Bounded work", "closing a socket waits for its unsent messages"
 )
 def sockets_linger_on_close(patch: pytest.MonkeyPatch) -> None:
@@ -226,7 +233,7 @@ def sockets_linger_on_close(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, sockets._configure_socket, configure_long_linger)
 
 
-@declare_case_mutant("C99", "transport", "Limits", "any thread can use a socket")
+@declare_bug_case_mutant("C99", "transport", "Limits", "any thread can use a socket")
 def socket_owner_is_not_checked(patch: pytest.MonkeyPatch) -> None:
 
     def skip_thread_check(self: Any) -> None:
@@ -236,7 +243,7 @@ def socket_owner_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(PolledBase, "_check_owner", skip_thread_check)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C71",
     "transport",
     "Bounded work; LIVE-1",
@@ -264,12 +271,12 @@ def polling_is_edge_triggered(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, sockets.Selector, "run_once", poll_edge_triggered)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C103", "transport", "Limits", "bytes from the network are unpickled", slow=True
 )
 def network_input_is_unpickled(patch: pytest.MonkeyPatch) -> None:
 
-    def unpickle_then_split(original: Any, frame: Any, **kwargs: Any) -> Any:
+    def unpickle_frame_before_parsing(original: Any, frame: Any, **kwargs: Any) -> Any:
         data = bytes(frame)
         if b"\x80" in data[:5]:
             try:
@@ -279,10 +286,10 @@ def network_input_is_unpickled(patch: pytest.MonkeyPatch) -> None:
                 return original(frame, **kwargs)
         return original(frame, **kwargs)
 
-    wrap_function(patch, codec.split_batch, unpickle_then_split)
+    wrap_function(patch, codec.split_batch, unpickle_frame_before_parsing)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C100",
     "transport",
     "BYTES-1",
@@ -296,7 +303,7 @@ def group_id_ignores_layout(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, ids.group_id, hash_partial_key)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C102",
     "transport",
     "DET-1",
@@ -309,13 +316,13 @@ def group_id_uses_builtin_hash(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, ids.group_id, hash_with_builtin)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C88",
     "store",
     "Directory restart and restore; Lost acknowledgment; DUR-1",
     "the LMDB map is resized while a transaction is open",
 )
-def map_grows_during_transaction(patch: pytest.MonkeyPatch) -> None:
+def lmdb_map_grows_during_transaction(patch: pytest.MonkeyPatch) -> None:
 
     def write_and_grow_in_transaction(
         original: Any, database: Any, batch: Any, only_if: Any
@@ -339,7 +346,7 @@ def map_grows_during_transaction(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, lmdb_database.Database, "_write_transaction", write_and_grow_in_transaction)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C89",
     "store",
     "Directory restart and restore; DUR-1",
@@ -347,7 +354,7 @@ def map_grows_during_transaction(patch: pytest.MonkeyPatch) -> None:
     tests=("test_store_handle_is_unusable_in_forked_child",),
     slow=True,
 )
-def handles_survive_a_fork(patch: pytest.MonkeyPatch) -> None:
+def database_handles_stay_usable_after_fork(patch: pytest.MonkeyPatch) -> None:
 
     def call_as_owning_process(original: Any, database: Any, *args: Any, **kwargs: Any) -> Any:
         database._pid = os.getpid()
@@ -357,18 +364,18 @@ def handles_survive_a_fork(patch: pytest.MonkeyPatch) -> None:
         wrap_method(patch, lmdb_database.Database, name, call_as_owning_process)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C90",
     "store",
     "Directory restart and restore; Superseded directory; OWN-1",
     "a second handle can open an LMDB path that is already open",
     slow=True,
 )
-def path_can_be_opened_twice(patch: pytest.MonkeyPatch) -> None:
+def database_can_be_opened_twice(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_try_flock", lambda descriptor, kind: True)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C92",
     "store",
     "Directory restart and restore; DUR-1",

@@ -16,10 +16,15 @@ from pinfold.core.directory.records import leases, ledger
 from pinfold.core.evolve import evolve
 from pinfold.core.node import guards
 from pinfold.core.node import io as node_io
-from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function, wrap_method
+from tests.cases.switches import (
+    declare_bug_case_mutant,
+    replace_everywhere,
+    wrap_function,
+    wrap_method,
+)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C52",
     "lease expiry",
     "Directory restart and restore; Paused directory; HOLD-2",
@@ -35,7 +40,7 @@ def restart_forgets_session_leases(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, Directory, "start", start_without_session_leases)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C52",
     "lease expiry",
     "Directory restart and restore; Paused directory; DUR-1",
@@ -51,7 +56,7 @@ def every_restart_renews_leases(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, leases.persist_lease_expiries, reset_lease_expiries)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C52",
     "durability order",
     "Directory restart and restore; Paused directory; DUR-1",
@@ -61,7 +66,7 @@ def lease_clock_is_not_saved(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, leases.needs_clock_save, lambda ctx: False)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C54",
     "tier",
     "Migration; BYTES-1",
@@ -85,7 +90,7 @@ def loaded_blocks_skip_checksums(patch: pytest.MonkeyPatch) -> None:
     assert original is node_io.on_blocks_loaded
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C55",
     "guards",
     "Guards; Paused reader; COPY-1",
@@ -99,7 +104,7 @@ def unreadable_copies_are_served(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C57",
     "client",
     "Reads; ROUTE-1",
@@ -115,7 +120,7 @@ def refused_read_reports_success(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, client_get.on_stale_route, finish_get_as_success)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C59",
     "move",
     "Fencing; Paused directory",
@@ -124,7 +129,7 @@ def refused_read_reports_success(patch: pytest.MonkeyPatch) -> None:
 )
 def deadline_is_absolute_time(patch: pytest.MonkeyPatch) -> None:
 
-    def order_with_absolute_deadline(original: Any, ctx: Any, group: Any, copy: Any) -> None:
+    def send_order_with_absolute_deadline(original: Any, ctx: Any, group: Any, copy: Any) -> None:
         before = len(ctx.send)
         original(ctx, group, copy)
         for number in range(before, len(ctx.send)):
@@ -133,10 +138,10 @@ def deadline_is_absolute_time(patch: pytest.MonkeyPatch) -> None:
                 body = evolve(send.message.body, deadline_ms=1_000_000 + copy.due)
                 ctx.send[number] = effects.Send(send.target, evolve(send.message, body=body))
 
-    wrap_function(patch, ledger.order_copy_creation, order_with_absolute_deadline)
+    wrap_function(patch, ledger.order_copy_creation, send_order_with_absolute_deadline)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C56",
     "durability order",
     "Directory restart and restore; DUR-1",
@@ -155,15 +160,15 @@ def restart_drops_unheld_groups(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Directory, "load", staticmethod(load_only_held_groups))
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C61",
     "fencing",
     "Node leases and rejoining; Brief outage; FENCE-1",
     "any registration takes over a node's name, even from a live node",
 )
-def any_boot_takes_node_name(patch: pytest.MonkeyPatch) -> None:
+def new_process_takes_name_of_live_node(patch: pytest.MonkeyPatch) -> None:
 
-    def register_over_live_node(ctx: Any, event: Any) -> None:
+    def register_and_replace_live_node(ctx: Any, event: Any) -> None:
         current = ctx.state.nodes.get(event.node)
         if current is not None and current.boot != event.boot:
             event = evolve(event, over=current.incarnation)
@@ -171,4 +176,4 @@ def any_boot_takes_node_name(patch: pytest.MonkeyPatch) -> None:
                 membership.expire_node_lease(ctx, current)
         membership.on_register(ctx, event)
 
-    patch.setitem(directory._EVENT_HANDLERS, reports.Register, register_over_live_node)
+    patch.setitem(directory._EVENT_HANDLERS, reports.Register, register_and_replace_live_node)

@@ -12,10 +12,10 @@ from pinfold.core.directory.handlers import pinning
 from pinfold.core.directory.records import ledger, migration
 from pinfold.core.directory.records.ledger import NO_COPIES, find_copy
 from pinfold.core.ids import NO_COPY, Role
-from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function
+from tests.cases.switches import declare_bug_case_mutant, replace_everywhere, wrap_function
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C35",
     "writing",
     "Reads; COPY-1",
@@ -36,21 +36,21 @@ def locate_returns_unreadable_copies(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C37",
     "move",
     "Migration; LIVE-1",
     "an earlier target that is still being freed blocks the next move",
 )
-def freeing_target_blocks_move(patch: pytest.MonkeyPatch) -> None:
+def copy_being_freed_at_target_blocks_move(patch: pytest.MonkeyPatch) -> None:
 
-    def list_all_copies_at(ctx: Any, group: Any, target: Any) -> Any:
+    def list_all_copies_at_target(ctx: Any, group: Any, target: Any) -> Any:
         return [copy for copy in ctx.state.copies.get(group.id, NO_COPIES) if copy.node == target]
 
-    replace_everywhere(patch, migration.current_copies_at, list_all_copies_at)
+    replace_everywhere(patch, migration.list_current_copies_at_target, list_all_copies_at_target)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C38",
     "lease expiry",
     "Node leases and rejoining; MOVE-1; COPY-2",
@@ -58,7 +58,7 @@ def freeing_target_blocks_move(patch: pytest.MonkeyPatch) -> None:
 )
 def old_source_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
 
-    def gather_without_retiring_candidate(
+    def gather_facts_without_promoting_retiring_copy(
         original: Any, ctx: Any, group: Any, *args: Any, **overrides: Any
     ) -> Any:
         facts = original(ctx, group, *args, **overrides)
@@ -67,10 +67,12 @@ def old_source_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
             facts.promote = NO_COPY
         return facts
 
-    wrap_function(patch, ledger.gather_facts, gather_without_retiring_candidate)
+    wrap_function(
+        patch, ledger.gather_transition_inputs, gather_facts_without_promoting_retiring_copy
+    )
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C38",
     "durability order",
     "Directory restart and restore; DUR-1",

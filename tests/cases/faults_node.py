@@ -15,7 +15,12 @@ from pinfold.core.node import io as node_io
 from pinfold.core.node.allocator import count_slots, release_slots
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.state import Stage, find_instance_in_tier
-from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function, wrap_method
+from tests.cases.switches import (
+    declare_bug_case_mutant,
+    replace_everywhere,
+    wrap_function,
+    wrap_method,
+)
 
 
 def wrap_completion_handler(
@@ -30,36 +35,38 @@ def wrap_completion_handler(
     )
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C07",
     "guards",
     "Tiering within a node; USE-1",
     "a move between tiers takes an extra guard and never releases it",
 )
 def tier_move_leaks_guard(patch: pytest.MonkeyPatch) -> None:
-    def start_with_extra_guard(original: Any, ctx: Any, copy: Any, source: Any, tier: Any) -> bool:
+    def start_tier_move_with_extra_guard(
+        original: Any, ctx: Any, copy: Any, source: Any, tier: Any
+    ) -> bool:
         started: bool = original(ctx, copy, source, tier)
         if started:
             ctx.adjust_guard_count(copy.id, source.instance.tier, 1)
         return started
 
-    wrap_function(patch, tiering._start_local_move, start_with_extra_guard)
+    wrap_function(patch, tiering._start_local_move, start_tier_move_with_extra_guard)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C08", "capacity", "Tiering within a node; CAP-1", "a failed demotion is not cleaned up"
 )
 def failed_demotion_skips_cleanup(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, tiering._abort_local_move, lambda ctx, copy, target: None)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C12",
     "capacity",
     "Capacity; CAP-1",
     "a repeated Free returns a freed copy's slots a second time",
 )
-def double_free_returns_slots(patch: pytest.MonkeyPatch) -> None:
+def double_free_releases_slots_twice(patch: pytest.MonkeyPatch) -> None:
     freed: dict[Any, Any] = {}
 
     def remember_released_slots(original: Any, ctx: Any, operation: Any, event: Any) -> None:
@@ -81,7 +88,7 @@ def double_free_returns_slots(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(node.ORDER_HANDLERS, orders.Free, free_slots_again)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C17",
     "guards",
     "Guards; Tiering within a node; USE-1",
@@ -89,7 +96,7 @@ def double_free_returns_slots(patch: pytest.MonkeyPatch) -> None:
 )
 def tier_move_source_is_unguarded(patch: pytest.MonkeyPatch) -> None:
 
-    def start_without_source_guard(
+    def start_tier_move_without_source_guard(
         original: Any, ctx: Any, copy: Any, source: Any, tier: Any
     ) -> bool:
         started: bool = original(ctx, copy, source, tier)
@@ -103,10 +110,10 @@ def tier_move_source_is_unguarded(patch: pytest.MonkeyPatch) -> None:
             ctx.adjust_guard_count(copy.id, tier, 1)
         return started
 
-    wrap_function(patch, tiering._start_local_move, start_without_source_guard)
+    wrap_function(patch, tiering._start_local_move, start_tier_move_without_source_guard)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C24", "guards", "Guards; Paused reader; USE-1", "a copy is freed while one guard remains"
 )
 def last_guard_is_ignored(patch: pytest.MonkeyPatch) -> None:
@@ -125,7 +132,7 @@ def last_guard_is_ignored(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, freeing.release_unguarded_instances, reclaim_with_one_guard_left)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C21",
     "guards",
     "Guards; Paused reader; LIVE-1",
@@ -141,7 +148,7 @@ def free_waits_for_missing_completion(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, freeing.start_freeing, free_without_reclaiming)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C22",
     "move",
     "Migration; Livelock; ANSWER-1",
@@ -157,7 +164,7 @@ def expired_job_is_not_reported(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, copy_jobs.run_copy_job_timers, drop_expired_jobs)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C41",
     "move",
     "Migration; Delayed failure; COPY-1",
@@ -173,7 +180,7 @@ def refused_fetch_reports_success(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(node.HANDLERS, requests.NodeRefused, complete_job_on_refusal)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C25",
     "capacity",
     "Capacity; Aborted move; CAP-1",
@@ -197,13 +204,13 @@ def aborted_write_frees_slots_early(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C26",
     "guards",
     "Guards; Freed source; USE-1",
     "PeerGone releases the guards of every incarnation of a node name",
 )
-def peer_gone_ignores_incarnation(patch: pytest.MonkeyPatch) -> None:
+def peer_loss_releases_guards_of_all_incarnations(patch: pytest.MonkeyPatch) -> None:
 
     def release_guards_by_node_name(ctx: Any, event: Any) -> None:
         owner = f"peer:{event.node}/"
@@ -215,7 +222,7 @@ def peer_gone_ignores_incarnation(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(node.HANDLERS, orders.PeerGone, release_guards_by_node_name)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C42",
     "tier",
     "Guards; USE-1; BYTES-1",
@@ -231,13 +238,13 @@ def staging_buffer_reused_early(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, ThreadedExecutor, "submit", submit_and_clear_buffers)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C31",
     "guards",
     "Guards; Tiering within a node; USE-1",
     "all guards of a copy are counted on its first instance, whichever tier they access",
 )
-def guards_count_on_first_tier(patch: pytest.MonkeyPatch) -> None:
+def guards_are_counted_on_wrong_tier(patch: pytest.MonkeyPatch) -> None:
 
     def count_guard_on_first_tier(
         original: Any, ctx: Any, copy_id: Any, tier: Any, change: int
@@ -247,7 +254,7 @@ def guards_count_on_first_tier(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, StepContext, "adjust_guard_count", count_guard_on_first_tier)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C36",
     "tier",
     "Capacity; CAP-1",
@@ -264,7 +271,7 @@ def disk_space_counted_late(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, SsdTier, "_on_published", count_space_on_publish)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C32",
     "move",
     "Migration; COPY-1",

@@ -16,10 +16,15 @@ from pinfold.core.ids import HoldId
 from pinfold.core.node import copy_jobs, guards
 from pinfold.core.node import registration as registration
 from pinfold.core.node.context import StepContext
-from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function, wrap_method
+from tests.cases.switches import (
+    declare_bug_case_mutant,
+    replace_everywhere,
+    wrap_function,
+    wrap_method,
+)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C40",
     "move",
     "Migration; Delayed failure",
@@ -29,7 +34,7 @@ def repeated_order_restarts_job(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, copy_jobs.report_if_duplicate, lambda ctx, copy_id: False)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C77",
     "move",
     "Migration; Lost source",
@@ -45,34 +50,34 @@ def duplicate_completion_crashes(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, migration.on_copy_done, assert_group_is_moving)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C43", "inventory", "Reconciliation; COPY-2", "a node does not report a lost copy"
 )
 def lost_copy_is_not_reported(patch: pytest.MonkeyPatch) -> None:
-    def report_all_but_losses(original: Any, ctx: Any, fact: Any, shard: int) -> None:
+    def report_facts_except_lost_copies(original: Any, ctx: Any, fact: Any, shard: int) -> None:
         if not isinstance(fact, reports.CopyLost):
             original(ctx, fact, shard)
 
-    wrap_method(patch, StepContext, "report_fact", report_all_but_losses)
+    wrap_method(patch, StepContext, "report_fact", report_facts_except_lost_copies)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C44",
     "inventory",
     "Reconciliation; Delayed inventory; INV-1",
     "an inventory's order number is derived from its count of entries",
 )
-def inventory_number_from_entries(patch: pytest.MonkeyPatch) -> None:
+def inventory_number_is_replaced_by_entry_count(patch: pytest.MonkeyPatch) -> None:
 
-    def compare_using_entry_count(original: Any, ctx: Any, name: Any) -> None:
+    def compare_inventory_using_entry_count(original: Any, ctx: Any, name: Any) -> None:
         comparison = ctx.state.comparing[name]
         ctx.state.comparing[name] = evolve(comparison, number=sum(map(len, comparison.parts)))
         original(ctx, name)
 
-    wrap_function(patch, reconcile.compare_inventory_batch, compare_using_entry_count)
+    wrap_function(patch, reconcile.compare_inventory_batch, compare_inventory_using_entry_count)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C45",
     "exactly-once",
     "Exactly-once, ordered commands; ANSWER-1",
@@ -95,7 +100,7 @@ def batch_stops_at_first_refusal(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, directory.apply_batch, apply_batch_until_refusal)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C49",
     "lease expiry",
     "Directory restart and restore; Paused directory; HOLD-2",
@@ -113,7 +118,7 @@ def waiter_sessions_never_expire(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, sessions.end_session, end_session_unless_waiters_exist)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C50",
     "fencing",
     "Fencing; Superseded directory; FENCE-1",
@@ -129,17 +134,17 @@ def node_rejects_newer_terms(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, registration.try_accept_order, accept_first_term_only)
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C60",
     "guards",
     "Guards; Reused mapping; Freed source; USE-1",
     "a possibly live writer's slots are reused",
 )
-def uncertain_writer_slots_reused(patch: pytest.MonkeyPatch) -> None:
+def slots_are_reused_while_writer_may_still_write(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(node.HANDLERS, events.WriterUncertain, lambda ctx, event: ctx.ignore_event())
 
 
-@declare_case_mutant(
+@declare_bug_case_mutant(
     "C60", "writing", "Writes; Crashed writer", "any client can end another client's write"
 )
 def any_client_can_end_write(patch: pytest.MonkeyPatch) -> None:

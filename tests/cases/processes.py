@@ -28,7 +28,7 @@ def make_records(number: int) -> list[tuple[str, Any, Any]]:
     return [("small", (number, part), Small(number, "x" * 2_000)) for part in range(BATCH)]
 
 
-def grow_map(folder: str, commits: int) -> None:
+def commit_until_lmdb_map_grows(folder: str, commits: int) -> None:
     """Commit into an LMDB map that is far too small, and print each commit's outcome."""
     with LmdbStore(folder, KIT_SCHEMA, map_bytes=65_536) as store:
         for number in range(commits):
@@ -36,7 +36,7 @@ def grow_map(folder: str, commits: int) -> None:
         print_result("map", store._database.map_bytes)
 
 
-def use_after_fork(folder: str) -> None:
+def use_store_after_fork(folder: str) -> None:
     """Fork with an open store: the child's calls must fail, and must not affect the parent."""
     store = LmdbStore(folder, KIT_SCHEMA)
     store.commit(make_records(1))
@@ -77,7 +77,10 @@ def fill_disk(folder: str, limit: int) -> None:
     file system reports, so `free_bytes` is patched too.
     """
     store = LmdbStore(folder, KIT_SCHEMA)
-    real_free_bytes, lmdb_database.free_bytes = lmdb_database.free_bytes, lambda folder: 0
+    real_free_bytes, lmdb_database.get_available_disk_bytes = (
+        lmdb_database.get_available_disk_bytes,
+        lambda folder: 0,
+    )
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))
     done = 0
     while (outcome := store.commit(make_records(done))) is Outcome.DONE:
@@ -89,7 +92,7 @@ def fill_disk(folder: str, limit: int) -> None:
     )
     print_result(store.commit(make_records(done)).name, len(store.load()["small"]) == BATCH * done)
     resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
-    lmdb_database.free_bytes = real_free_bytes
+    lmdb_database.get_available_disk_bytes = real_free_bytes
     print_result(
         store.commit(make_records(done)).name, len(store.load()["small"]) == BATCH * (done + 1)
     )
@@ -99,8 +102,8 @@ def fill_disk(folder: str, limit: int) -> None:
 
 
 COMMANDS: dict[str, Callable[..., None]] = {
-    "grow": grow_map,
-    "fork": use_after_fork,
+    "grow": commit_until_lmdb_map_grows,
+    "fork": use_store_after_fork,
     "hold": open_second_writer,
     "fill": fill_disk,
 }

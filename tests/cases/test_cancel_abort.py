@@ -220,15 +220,15 @@ PHASES = 30
 """An upper bound on the number of events that each tested put or get takes."""
 
 
-def abandon_call_and_check_leaks(phase: int, op: Any, how: str) -> None:
+def abandon_call_and_check_leaks(step_count: int, op: Any, abandon_method: str) -> None:
     """Start a call, then cancel it or kill its client after `phase` steps, and check for leaks."""
     cluster = Cluster("n1")
     cluster.put("old")
     cluster.connect_client("b", lease_ms=1_000)
     cluster.start_call("client/b", 1, op)
-    for _ in range(phase):
+    for _ in range(step_count):
         deliver_next_event(cluster)
-    if how == "dies":
+    if abandon_method == "dies":
         cluster.remove_client("client/b")
         cluster.advance(2_000)
     else:
@@ -246,7 +246,7 @@ def abandon_call_and_check_leaks(phase: int, op: Any, how: str) -> None:
             cluster.run_command(commands.Unpin(hold), "client/b")
             assert cluster.run_command(commands.Unpin(hold), "client/b") == "AlreadyDone"
         cluster.settle()
-        assert cluster.state.holds == {}, (phase, how)
+        assert cluster.state.holds == {}, (step_count, abandon_method)
     cluster.settle_and_audit()
     assert cluster.get("old") == ""
 

@@ -19,8 +19,8 @@ from tests.cases.helpers import (
     make_small_node,
     used_slots,
 )
-from tests.support.client_harness import ClientHarness, make_blocks, make_pinned
-from tests.support.client_harness import make_put as make_client_put
+from tests.support.client_harness import ClientHarness, make_blocks, make_pinned_response
+from tests.support.client_harness import make_put_op as make_client_put
 from tests.support.directory_harness import (
     N1,
     N2,
@@ -238,7 +238,7 @@ def test_c65_aborted_operation_stops_counting_against_in_flight_limit() -> None:
             script.open_session()
             pin = script.take_command(commands.Pin)
             if stage != "pinning":
-                script.answer_command(pin, make_pinned(pin, put))
+                script.answer_command(pin, make_pinned_response(pin, put))
                 if stage == "pausing":
                     script.refuse_node_request(script.take_message(Read), "TierFailed")
                 elif stage == "done":

@@ -12,7 +12,13 @@ from pinfold.core.ids import HoldId, MovePolicy, Role, Tier
 from pinfold.core.node.allocator import allocate_slots
 from pinfold.core.requests import Blocks, Read
 from tests.cases.helpers import count_free_orders, count_freed_reports, report_freeing_copies_freed
-from tests.support.client_harness import ClientHarness, hold_of, make_blocks, make_pinned, make_put
+from tests.support.client_harness import (
+    ClientHarness,
+    make_blocks,
+    make_hold_id,
+    make_pinned_response,
+    make_put_op,
+)
 from tests.support.directory_harness import MANIFEST, N2, DirectoryHarness, group_id_of
 from tests.support.node_harness import NodeHarness, make_copy_id, make_read, slot_numbers
 
@@ -50,15 +56,15 @@ def test_c05_second_release_leaves_other_pins_intact() -> None:
     assert world.state.referred == {}
 
     # A get releases its pin exactly once, even if it is cancelled just as its read completes.
-    script, put = ClientHarness(), make_put("g")
+    script, put = ClientHarness(), make_put_op("g")
     script.call(1, GetGroup(put.spec.group, MovePolicy.WAIT))
     script.open_session()
     pin = script.take_command(commands.Pin)
-    script.answer_command(pin, make_pinned(pin, put))
+    script.answer_command(pin, make_pinned_response(pin, put))
     script.step(make_blocks(script.take_message(Read), put))
     script.cancel(1)
     unpin = script.take_command(commands.Unpin)
-    assert unpin.body == commands.Unpin(hold_of(pin))
+    assert unpin.body == commands.Unpin(make_hold_id(pin))
     script.refuse_command(unpin, "AlreadyDone")
     script.advance(5_000)
     assert script.has_no_sent_message(commands.Unpin)

@@ -20,7 +20,7 @@ F, G, H = "F", "G", "H"
 C1, C2, C3, C4 = (make_copy_id(number) for number in range(1, 5))
 
 
-def put_three_pin_one(world: DirectoryHarness) -> None:
+def put_three_groups_and_pin_one(world: DirectoryHarness) -> None:
     """Put the groups F, G and H, and pin G."""
     for name in (F, G, H):
         world.put(name)
@@ -43,8 +43,8 @@ def test_c16_batched_eviction_skips_groups_in_use() -> None:
     the data stays until the read ends.
     """
     batched, single = DirectoryHarness(), DirectoryHarness()
-    put_three_pin_one(batched)
-    put_three_pin_one(single)
+    put_three_groups_and_pin_one(batched)
+    put_three_groups_and_pin_one(single)
     response = batched.execute(
         commands.Batch(tuple(commands.Evict(group_id_of(name)) for name in (F, G, H)))
     )

@@ -19,8 +19,8 @@ from tests.support.client_harness import (
     ClientHarness,
     make_blocks,
     make_config,
-    make_pinned,
-    make_put,
+    make_pinned_response,
+    make_put_op,
 )
 from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of
 from tests.support.node_harness import (
@@ -161,33 +161,33 @@ def test_c54_read_that_outlasts_its_lease_never_returns_wrong_data() -> None:
     second = cluster.put("G", node="n2").copy
     assert cluster.get("G", "client/b") == ""
     assert second > first
-    assert cluster.client_machine("client/b").state.counters["stale_routes"] == 1
+    assert cluster.client_state_machine("client/b").state.counters["stale_routes"] == 1
 
 
-def leave_copy_unknown(node: NodeHarness) -> None:
+def leave_copy_unknown_to_node(node: NodeHarness) -> None:
     """Do nothing, so that the node does not know the copy."""
 
 
-def leave_copy_reserved(node: NodeHarness) -> None:
+def put_copy_in_reserved_state(node: NodeHarness) -> None:
     node.reserve(C1, "G")
 
 
-def leave_copy_freeing(node: NodeHarness) -> None:
+def put_copy_in_freeing_state(node: NodeHarness) -> None:
     node.put(C1, "G")
     node.step(make_read(C1, token="holds it"))
     node.send_order(orders.Free(C1))
 
 
-def leave_copy_failed(node: NodeHarness) -> None:
+def put_copy_in_failed_state(node: NodeHarness) -> None:
     node.send_order(make_fetch("G", C1, deadline_ms=1))
     node.tick(1)
 
 
 CONDITIONS: dict[Callable[[NodeHarness], None], str] = {
-    leave_copy_unknown: "StaleCopy",
-    leave_copy_reserved: "NotVerified",
-    leave_copy_freeing: "Freeing",
-    leave_copy_failed: "StaleCopy",
+    leave_copy_unknown_to_node: "StaleCopy",
+    put_copy_in_reserved_state: "NotVerified",
+    put_copy_in_freeing_state: "Freeing",
+    put_copy_in_failed_state: "StaleCopy",
 }
 
 READ_PATHS: dict[str, Any] = {
@@ -224,13 +224,13 @@ def test_c55_all_read_paths_give_the_same_refusal() -> None:
 
     # The client fails a refused read in the same way, whether it got the route from a pin, from its
     # route cache or from its caller.
-    put = make_put("g")
+    put = make_put_op("g")
     for route_source in ("pinned", "known route", "own route"):
         script = ClientHarness(route_attempts=1)
         script.call(1, GetGroup(put.spec.group, keep_pin=True))
         script.open_session()
         pin = script.take_command(commands.Pin)
-        script.answer_command(pin, make_pinned(pin, put))
+        script.answer_command(pin, make_pinned_response(pin, put))
         if route_source != "pinned":
             script.step(make_blocks(script.take_message(requests.Read), put))
             route = script.client.state.routes[put.spec.group].route
@@ -349,7 +349,7 @@ def record_client_trace() -> tuple[Callable[[], Any], list[RecordedStep], int]:
         return ready
 
     script.step = record_step  # type: ignore[method-assign]
-    script.call(1, GetGroup(make_put("g").spec.group, keep_pin=True))
+    script.call(1, GetGroup(make_put_op("g").spec.group, keep_pin=True))
     script.open_session()
     script.advance(12_000)
     return base.copy, log, script.now

@@ -39,7 +39,7 @@ from tests.support.node_harness import make_spec as make_node_spec
 from tests.support.zmq_harness import (
     LONG_TIMEOUTS,
     make_guard_released_response,
-    make_node_stat,
+    make_node_stat_request,
     send_and_flush,
 )
 
@@ -246,7 +246,7 @@ def test_c69_put_without_space_fails_instead_of_hanging() -> None:
     assert node.reported_facts()[-1] == reports.CopyFailed(C5, Reason.NO_SPACE)
 
 
-def make_spilling_node() -> tuple[NodeHarness, list[CopyId]]:
+def make_node_copying_to_shared_store() -> tuple[NodeHarness, list[CopyId]]:
     """Return a node that is copying three groups to the shared store, and the new copies' IDs."""
     node = make_small_node(8, stores=(NODE_STORE,))
     targets = []
@@ -278,7 +278,7 @@ def test_c73_freed_copy_stays_recorded_until_its_io_completes() -> None:
     keeps a record until its last copy is gone. A report about an unknown copy is counted, and a
     worker's death ends its moves.
     """
-    node, _ = make_spilling_node()
+    node, _ = make_node_copying_to_shared_store()
     for number in (1, 2, 3):
         node.send_order(orders.Free(make_copy_id(number)))
     first, second, third = node.pending_operations(CloneInstance)
@@ -339,24 +339,45 @@ def test_c71_message_arriving_during_send_is_read() -> None:
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=LONG_TIMEOUTS))
         client = stack.enter_context(ClientWire("client/a", limits=LONG_TIMEOUTS))
-        client.send(server.address, make_node_stat(0))
-        zmq_world.poll_until(client, server, until=lambda received: received)
+        client.send(server.address, make_node_stat_request(0))
+        zmq_world.poll_transports_until_condition(client, server, until=lambda received: received)
         for number in range(50):
-            send_and_flush(client, server.address, make_node_stat(number))
+            send_and_flush(client, server.address, make_node_stat_request(number))
             send_and_flush(server, "client/a", make_guard_released_response(number))
         time.sleep(0.1)
         for _ in range(5):
             # Reading this option also resets the edge-triggered FD.
             server._router.socket.getsockopt(zmq.EVENTS)
-        assert len(zmq_world.poll_until(server, until=lambda received: len(received) == 50)) == 50
-        assert len(zmq_world.poll_until(client, until=lambda received: len(received) == 50)) == 50
+        assert (
+            len(
+                zmq_world.poll_transports_until_condition(
+                    server, until=lambda received: len(received) == 50
+                )
+            )
+            == 50
+        )
+        assert (
+            len(
+                zmq_world.poll_transports_until_condition(
+                    client, until=lambda received: len(received) == 50
+                )
+            )
+            == 50
+        )
         small_batches = attrs.evolve(LONG_TIMEOUTS, poll_batch=3)
         slow = stack.enter_context(ServerWire(limits=small_batches))
-        client.send(slow.address, make_node_stat(0))
-        zmq_world.poll_until(client, slow, until=lambda received: received)
+        client.send(slow.address, make_node_stat_request(0))
+        zmq_world.poll_transports_until_condition(client, slow, until=lambda received: received)
         for number in range(20):
-            send_and_flush(client, slow.address, make_node_stat(number))
+            send_and_flush(client, slow.address, make_node_stat_request(number))
         client.poll(50)
         # The server must read all 20 messages in batches of three, although no new traffic wakes
         # it.
-        assert len(zmq_world.poll_until(slow, until=lambda received: len(received) == 20)) == 20
+        assert (
+            len(
+                zmq_world.poll_transports_until_condition(
+                    slow, until=lambda received: len(received) == 20
+                )
+            )
+            == 20
+        )

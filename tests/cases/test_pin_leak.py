@@ -10,7 +10,7 @@ from tests.support.directory_harness import BLOCK, CLIENT, LAYOUT, DirectoryHarn
 PREFIX_GROUPS = ("G1", "G2", "G3", "G4")
 
 
-def pin_prefix_and_use_half() -> tuple[DirectoryHarness, PrefixPinned]:
+def pin_prefix_and_use_half_of_its_groups() -> tuple[DirectoryHarness, PrefixPinned]:
     """Pin four groups with one prefix lookup for request L1, then use only the last two."""
     world = DirectoryHarness()
     for name in PREFIX_GROUPS:
@@ -35,7 +35,7 @@ def test_c01_release_request_also_releases_pins_of_unread_groups() -> None:
     In pinfold, pins are recorded under their request. One `ReleaseRequest` ends them all, and
     otherwise they end with the session.
     """
-    world, pinned = pin_prefix_and_use_half()
+    world, pinned = pin_prefix_and_use_half_of_its_groups()
     released = world.execute(commands.ReleaseRequest("L1"))
     assert isinstance(released, RequestReleased)
     assert released.released == 4
@@ -44,14 +44,14 @@ def test_c01_release_request_also_releases_pins_of_unread_groups() -> None:
         assert isinstance(world.execute(commands.Evict(group_id_of(name))), EvictAccepted)
 
     # After the two used pins are released individually, `ReleaseRequest` finds the other two.
-    world, pinned = pin_prefix_and_use_half()
+    world, pinned = pin_prefix_and_use_half_of_its_groups()
     for hold in pinned.holds[2:]:
         assert isinstance(world.execute(commands.Unpin(hold)), Released)
     assert world.execute(commands.ReleaseRequest("L1")).released == 2
     assert world.state.pinned == {}
 
     # Without a release, the pins end with their session's lease. Other sessions keep their pins.
-    world, pinned = pin_prefix_and_use_half()
+    world, pinned = pin_prefix_and_use_half_of_its_groups()
     other = world.open_session()
     kept = world.pin("G1", other)
     expire_session(world, world.session, other)

@@ -142,7 +142,7 @@ def expire_target_lease(world: DirectoryHarness, move: CopyId) -> None:
     world.expire_node_lease(N2)
 
 
-def restart_target_empty(world: DirectoryHarness, move: CopyId) -> None:
+def restart_target_without_its_data(world: DirectoryHarness, move: CopyId) -> None:
     world.register(N2, boot="b2")
 
 
@@ -170,7 +170,7 @@ def test_c09_failed_move_leaves_no_hold_on_source() -> None:
     """
     for break_move in (
         expire_target_lease,
-        restart_target_empty,
+        restart_target_without_its_data,
         fail_move,
         cancel_move,
         exceed_move_deadline,

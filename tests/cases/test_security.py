@@ -19,7 +19,7 @@ from pinfold.transport.codec import decode_message, encode_message
 from pinfold.transport.envelope import Hello
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
-from tests.support.zmq_harness import LONG_TIMEOUTS, connect_raw_dealer, make_node_stat
+from tests.support.zmq_harness import LONG_TIMEOUTS, connect_raw_dealer, make_node_stat_request
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -69,7 +69,7 @@ def make_hostile_messages(marker: Path) -> list[list[bytes]]:
     write = encode_message(
         requests.Write(Peer("x"), "t", CopyId(0, 1, 0), (0,), (0,), (b"abc",)), "client/x"
     )
-    head = bytes(encode_message(make_node_stat(1), "client/x")[0])
+    head = bytes(encode_message(make_node_stat_request(1), "client/x")[0])
     return [
         [pickle.dumps(PickleProbe(marker))],
         [b"PF\x01\x00" + pickle.dumps(PickleProbe(marker))],
@@ -105,7 +105,7 @@ def test_c103_hostile_messages_are_dropped_unexecuted(tmp_path: Path) -> None:
         messages = make_hostile_messages(marker)
         for frames in messages:
             dealer.send_multipart(frames)
-        zmq_world.poll_until(
+        zmq_world.poll_transports_until_condition(
             server, until=lambda _: sum(server.counters.problems.values()) >= len(messages)
         )
         assert not marker.exists()
@@ -114,17 +114,19 @@ def test_c103_hostile_messages_are_dropped_unexecuted(tmp_path: Path) -> None:
         foreign_peer.send(
             encode_message(Hello("client/s", "1"), "client/s", store="another store")[0]
         )
-        zmq_world.poll_until(server, until=lambda _: server.counters.problems.get("WrongStore"))
+        zmq_world.poll_transports_until_condition(
+            server, until=lambda _: server.counters.problems.get("WrongStore")
+        )
         assert len(server._inbound.list_links()) == 0
         oversized_sender = connect_raw_dealer(stack, server.address)
         oversized_sender.send(bytes(3 * MIB))
         host, port = server.address.removeprefix("tcp://").split(":")
         http_client = stack.enter_context(socket.create_connection((host, int(port))))
         http_client.sendall(b"GET / HTTP/1.1\r\n\r\n" * 50)
-        client.send(server.address, make_node_stat(7))
-        assert zmq_world.poll_until(server, client, until=lambda received: received) == [
-            ("client/a", make_node_stat(7))
-        ]
+        client.send(server.address, make_node_stat_request(7))
+        assert zmq_world.poll_transports_until_condition(
+            server, client, until=lambda received: received
+        ) == [("client/a", make_node_stat_request(7))]
         assert server.counters.bytes_received < 2 * MIB
         assert server._assembler._partials == {}
         assert host == "127.0.0.1"

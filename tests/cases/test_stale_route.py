@@ -17,7 +17,7 @@ from tests.cases.helpers import (
     make_small_node,
     report_freeing_copies_freed,
 )
-from tests.support.client_harness import COPY, ClientHarness, hold_of, make_put, make_route
+from tests.support.client_harness import COPY, ClientHarness, make_hold_id, make_put_op, make_route
 from tests.support.directory_harness import MANIFEST, N1, N2, N3, DirectoryHarness, group_id_of
 from tests.support.node_harness import make_copy_id, make_read
 
@@ -124,17 +124,19 @@ def test_c44_stale_inventory_never_overrides_newer_state() -> None:
     assert world.send_heartbeat(N1) == orders.HeartbeatSeen(0, term, incarnation, False)
 
     # A client keeps the route from the newer response, even if an older response arrives later.
-    script, put = ClientHarness(batch_max=1), make_put("g")
+    script, put = ClientHarness(batch_max=1), make_put_op("g")
     for call in (1, 2):
         script.call(call, GetGroup(put.spec.group, keep_pin=True))
     script.open_session()
     pins = [script.take_command(commands.Pin), script.take_command(commands.Pin)]
     old, new = CopyId(0, 61, 0), CopyId(0, 100, 0)
     script.answer_command(
-        pins[1], answers.Pinned(put.spec.group, make_route(put, copy=new), hold_of(pins[1]), 100)
+        pins[1],
+        answers.Pinned(put.spec.group, make_route(put, copy=new), make_hold_id(pins[1]), 100),
     )
     script.answer_command(
-        pins[0], answers.Pinned(put.spec.group, make_route(put, copy=old), hold_of(pins[0]), 61)
+        pins[0],
+        answers.Pinned(put.spec.group, make_route(put, copy=old), make_hold_id(pins[0]), 61),
     )
     assert script.client.state.routes[put.spec.group].route.copy == new
     assert old != COPY != new

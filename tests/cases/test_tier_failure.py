@@ -17,8 +17,13 @@ from pinfold.core.ids import MovePolicy, Role, State, Tier
 from tests.cases.embedded_world import Cluster, make_put
 from tests.cases.embedded_world import group_id_of as cluster_group_id
 from tests.cases.helpers import advance_and_complete_frees, report_freeing_copies_freed
-from tests.support.client_harness import ClientHarness, make_blocks, make_pinned, make_route
-from tests.support.client_harness import make_put as make_client_put
+from tests.support.client_harness import (
+    ClientHarness,
+    make_blocks,
+    make_pinned_response,
+    make_route,
+)
+from tests.support.client_harness import make_put_op as make_client_put
 from tests.support.directory_harness import N1, STORE, DirectoryHarness, group_id_of
 
 TWO_TIERS = ((Tier.DRAM, 32), (Tier.SSD, 32))
@@ -112,7 +117,7 @@ def test_c81_failing_peer_is_retried_with_backoff() -> None:
     script.call("after", GetGroup(put.spec.group, MovePolicy.WAIT))
     script.open_session()
     pin = script.take_command(commands.Pin)
-    script.answer_command(pin, make_pinned(pin, put))
+    script.answer_command(pin, make_pinned_response(pin, put))
     script.step(make_blocks(script.take_message(requests.Read), put))
     assert not isinstance(script.replies["after"], Failed)
     unpin = script.take_command(commands.Unpin)

@@ -25,12 +25,18 @@ from pinfold.transport.base import MisuseError, WireBusy, WireClosed
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
 from tests.cases.embedded_world import make_put
-from tests.cases.zmq_world import Endpoint, make_store, run_until, start_directory, start_node
+from tests.cases.zmq_world import (
+    Endpoint,
+    make_store,
+    run_endpoints_until_condition,
+    start_directory,
+    start_node,
+)
 from tests.support.zmq_harness import (
     LONG_TIMEOUTS,
     make_blocks,
     make_guard_released_response,
-    make_node_stat,
+    make_node_stat_request,
 )
 
 pytestmark = pytest.mark.processes
@@ -56,7 +62,9 @@ def write_group(
     command = commands.Command(TEST_CLIENT, session, number, number, commands.Create(put.spec))  # type: ignore[arg-type]
     created = directory.run_command(command)
     assert isinstance(created, Created)
-    run_until(directory, node, until=lambda: created.copy in node.machine.state.copies)
+    run_endpoints_until_condition(
+        directory, node, until=lambda: created.copy in node.machine.state.copies
+    )
     block_numbers = tuple(range(len(put.checksums)))
     node.handle_event(
         requests.Write(
@@ -71,7 +79,7 @@ def write_group(
     return created.copy
 
 
-def is_group_local(directory: Endpoint, copy: CopyId) -> bool:
+def is_group_in_local_state(directory: Endpoint, copy: CopyId) -> bool:
     state = directory.machine.state
     group = state.groups.get(state.group_of.get(copy))
     return group is not None and group.state is State.LOCAL
@@ -93,11 +101,11 @@ def test_c47_messages_lost_before_connect_are_detected() -> None:
             address = f"tcp://127.0.0.1:{probe.getsockname()[1]}"
         early = stack.enter_context(ClientWire("client/early", limits=LONG_TIMEOUTS))
         for number in range(20):
-            early.send(address, make_node_stat(number))  # the server is not listening yet
+            early.send(address, make_node_stat_request(number))  # the server is not listening yet
         early.poll(20)
         server = stack.enter_context(zmq_world.bind_server(address))
         unreachable: list[PeerUnreachable] = []
-        received = zmq_world.poll_until(
+        received = zmq_world.poll_transports_until_condition(
             early,
             server,
             until=lambda received: (
@@ -112,7 +120,7 @@ def test_c47_messages_lost_before_connect_are_detected() -> None:
         stack.enter_context(directory.wire)
         node = start_node(directory.wire.address)
         stack.enter_context(node.wire)
-        run_until(directory, node, until=lambda: is_node_ready(directory))
+        run_endpoints_until_condition(directory, node, until=lambda: is_node_ready(directory))
         session = open_directory_session(directory)
         directory.should_drop = lambda message: (
             isinstance(message, orders.Order) and not directory.dropped
@@ -122,7 +130,9 @@ def test_c47_messages_lost_before_connect_are_detected() -> None:
         )  # type: ignore[arg-type]
         assert len(directory.dropped) == 1
         assert created.copy not in node.machine.state.copies
-        run_until(directory, node, until=lambda: created.copy in node.machine.state.copies)
+        run_endpoints_until_condition(
+            directory, node, until=lambda: created.copy in node.machine.state.copies
+        )
         assert node.machine.state.links[0].number > directory.dropped[0].number
 
 
@@ -148,7 +158,7 @@ def test_c48_inventory_repairs_state_after_lost_reports() -> None:
         stack.callback(directory.wire.close)
         node = start_node(directory.wire.address, inventory_ms=300)
         stack.enter_context(node.wire)
-        run_until(directory, node, until=lambda: is_node_ready(directory))
+        run_endpoints_until_condition(directory, node, until=lambda: is_node_ready(directory))
         session = open_directory_session(directory)
         copies = [
             write_group(directory, node, session, number, drop_reports=rng.random() < 0.7)
@@ -156,10 +166,12 @@ def test_c48_inventory_repairs_state_after_lost_reports() -> None:
         ]
         assert len(node.dropped) >= 4
         node.should_drop = lambda message: False
-        run_until(
-            directory, node, until=lambda: all(is_group_local(directory, copy) for copy in copies)
+        run_endpoints_until_condition(
+            directory,
+            node,
+            until=lambda: all(is_group_in_local_state(directory, copy) for copy in copies),
         )
-        assert audit_finding_kinds(directory, node) == []
+        assert run_audit_and_list_finding_kinds(directory, node) == []
 
         address = directory.wire.address
         directory.wire.close()
@@ -174,13 +186,17 @@ def test_c48_inventory_repairs_state_after_lost_reports() -> None:
         )
         restarted = start_directory(address, store)
         stack.enter_context(restarted.wire)
-        assert is_group_local(restarted, lost_copy)
-        run_until(restarted, node, until=lambda: not is_group_local(restarted, lost_copy))
-        run_until(restarted, node, until=lambda: audit_finding_kinds(restarted, node) == [])
-        assert all(is_group_local(restarted, copy) for copy in copies if copy != lost_copy)
+        assert is_group_in_local_state(restarted, lost_copy)
+        run_endpoints_until_condition(
+            restarted, node, until=lambda: not is_group_in_local_state(restarted, lost_copy)
+        )
+        run_endpoints_until_condition(
+            restarted, node, until=lambda: run_audit_and_list_finding_kinds(restarted, node) == []
+        )
+        assert all(is_group_in_local_state(restarted, copy) for copy in copies if copy != lost_copy)
 
 
-def audit_finding_kinds(directory: Endpoint, node: Endpoint) -> list[str]:
+def run_audit_and_list_finding_kinds(directory: Endpoint, node: Endpoint) -> list[str]:
     inventories = {NodeName("n1"): node.machine.inventory()}
     found = audit_cluster(
         directory.machine.state, inventories, directory.machine.config, holds_expected=True
@@ -203,8 +219,8 @@ def test_c94_send_to_full_pipe_is_reported() -> None:
         stack.enter_context(zmq_world.disable_direct_sockets())
         server = stack.enter_context(ServerWire(limits=limits))
         client = stack.enter_context(ClientWire("client/a", limits=limits))
-        client.send(server.address, make_node_stat(0))
-        zmq_world.poll_until(client, server, until=lambda received: received)
+        client.send(server.address, make_node_stat_request(0))
+        zmq_world.poll_transports_until_condition(client, server, until=lambda received: received)
         data = bytes(20_000)
         for number in range(1_000):
             server.send("client/a", make_blocks(number, data))
@@ -212,7 +228,7 @@ def test_c94_send_to_full_pipe_is_reported() -> None:
         assert counters.accepted + counters.refused_full == 1_000
         assert counters.refused_full > 0
         assert [event.peer for event in server.unreachable()] == ["client/a"]
-        received = zmq_world.poll_until(
+        received = zmq_world.poll_transports_until_condition(
             client,
             server,
             until=lambda received: len(received) == counters.accepted - counters.abandoned,
@@ -226,13 +242,17 @@ def test_c94_send_to_full_pipe_is_reported() -> None:
         for _ in range(2):
             client.send(directory.wire.address, open_request)
         responses: list[Any] = []
-        run_until(directory, until=lambda: responses.extend(client.poll(2)) or len(responses) == 2)
+        run_endpoints_until_condition(
+            directory, until=lambda: responses.extend(client.poll(2)) or len(responses) == 2
+        )
         assert len({message.answer.session for _, message in responses}) == 1
         session = responses[0][1].answer.session
         command = commands.Command(Peer("client/a"), session, 1, 1, commands.ReleaseRequest("r"))
         for _ in range(2):
             client.send(directory.wire.address, command)
-        run_until(directory, until=lambda: responses.extend(client.poll(2)) or len(responses) == 4)
+        run_endpoints_until_condition(
+            directory, until=lambda: responses.extend(client.poll(2)) or len(responses) == 4
+        )
         assert responses[2] == responses[3]
         assert isinstance(responses[2][1], Answered)
 
@@ -262,10 +282,12 @@ def test_c96_dead_peer_with_full_pipe_blocks_no_send() -> None:
         other = stack.enter_context(ServerWire(limits=limits))
         dying_peer = ServerWire(limits=limits)
         stack.callback(dying_peer.close)
-        sender.send(dying_peer.address, make_node_stat(0))
-        zmq_world.poll_until(sender, dying_peer, until=lambda received: received)
-        sender.send(other.address, make_node_stat(0))
-        zmq_world.poll_until(sender, other, until=lambda received: received)
+        sender.send(dying_peer.address, make_node_stat_request(0))
+        zmq_world.poll_transports_until_condition(
+            sender, dying_peer, until=lambda received: received
+        )
+        sender.send(other.address, make_node_stat_request(0))
+        zmq_world.poll_transports_until_condition(sender, other, until=lambda received: received)
         for number in range(400):
             began = time.monotonic()
             sender.send(dying_peer.address, make_blocks(number, bytes(200_000)))
@@ -275,21 +297,21 @@ def test_c96_dead_peer_with_full_pipe_blocks_no_send() -> None:
         assert sender.counters.refused_full
         assert [event.peer for event in sender.unreachable()] == [dying_peer.address]
         dying_peer.close()
-        sender.send(other.address, make_node_stat(1))
-        assert zmq_world.poll_until(sender, other, until=lambda received: received)[-1][
-            1
-        ] == make_node_stat(1)
+        sender.send(other.address, make_node_stat_request(1))
+        assert zmq_world.poll_transports_until_condition(
+            sender, other, until=lambda received: received
+        )[-1][1] == make_node_stat_request(1)
         unreachable: list[PeerUnreachable] = []
-        zmq_world.poll_until(
+        zmq_world.poll_transports_until_condition(
             sender, other, until=lambda _: unreachable.extend(sender.unreachable()) or unreachable
         )
         assert unreachable[0].peer == dying_peer.address
         restarted_peer = stack.enter_context(zmq_world.bind_server(dying_peer.address, limits))
         deadline = time.monotonic() + zmq_world.PATIENCE_S
         received: list[Any] = []
-        while not any(message == make_node_stat(9) for _, message in received):
+        while not any(message == make_node_stat_request(9) for _, message in received):
             assert time.monotonic() < deadline
-            sender.send(restarted_peer.address, make_node_stat(9))
+            sender.send(restarted_peer.address, make_node_stat_request(9))
             sender.poll(20)
             received += restarted_peer.poll(20)
 
@@ -320,7 +342,7 @@ def test_c97_late_response_matches_only_its_request() -> None:
                 wire.send(send.target, send.message)
         received_requests = [
             message
-            for _, message in zmq_world.poll_until(
+            for _, message in zmq_world.poll_transports_until_condition(
                 wire, server, until=lambda received: len(received) == 20
             )
         ]
@@ -340,7 +362,7 @@ def test_c97_late_response_matches_only_its_request() -> None:
         for response in responses:
             server.send("client/a", response)
         replies: dict[Any, Any] = {}
-        for _, message in zmq_world.poll_until(
+        for _, message in zmq_world.poll_transports_until_condition(
             server, wire, until=lambda received: len(received) == len(responses)
         ):
             for reply in client.step(message, 1_030).reply:
@@ -368,7 +390,7 @@ def test_c98_close_is_bounded_and_counts_unsent_messages() -> None:
     """
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=LONG_TIMEOUTS))
-        server.send(server.address, make_node_stat())
+        server.send(server.address, make_node_stat_request())
         ((_, dealer),) = server._links.values()
         for zmq_socket in (server._router.socket, dealer.socket):
             assert zmq_socket.getsockopt(zmq.LINGER) == LONG_TIMEOUTS.linger_ms
@@ -385,7 +407,8 @@ def test_c98_close_is_bounded_and_counts_unsent_messages() -> None:
                 ) as client:
                     for number in range(10):
                         client.send(
-                            f"tcp://127.0.0.1:{dead.getsockname()[1]}", make_node_stat(number)
+                            f"tcp://127.0.0.1:{dead.getsockname()[1]}",
+                            make_node_stat_request(number),
                         )
                     client.poll(20)
                     if fails:
@@ -396,7 +419,7 @@ def test_c98_close_is_bounded_and_counts_unsent_messages() -> None:
             assert time.monotonic() - began < 2.0
             assert unsent == client.counters.abandoned == 10
             with pytest.raises(WireClosed):
-                client.send("client/b", make_node_stat())
+                client.send("client/b", make_node_stat_request())
 
 
 def test_c99_socket_use_from_other_thread_is_refused() -> None:
@@ -416,7 +439,7 @@ def test_c99_socket_use_from_other_thread_is_refused() -> None:
 
         def call_from_other_thread() -> None:
             for call in (
-                lambda: client.send(server.address, make_node_stat()),
+                lambda: client.send(server.address, make_node_stat_request()),
                 lambda: client.poll(0),
             ):
                 try:
@@ -435,7 +458,9 @@ def test_c99_socket_use_from_other_thread_is_refused() -> None:
         posters = [threading.Thread(target=post_messages, args=(f"client/{n}",)) for n in range(4)]
         for thread in posters:
             thread.start()
-        received = zmq_world.poll_until(client, server, until=lambda received: len(received) == 800)
+        received = zmq_world.poll_transports_until_condition(
+            client, server, until=lambda received: len(received) == 800
+        )
         for thread in posters:
             thread.join()
         for n in range(4):
@@ -447,7 +472,7 @@ def test_c99_socket_use_from_other_thread_is_refused() -> None:
 
         def post_after_close() -> None:
             try:
-                client.post(server.address, make_node_stat())
+                client.post(server.address, make_node_stat_request())
             except (WireClosed, WireBusy) as error:
                 late.append(type(error))
 

@@ -46,7 +46,7 @@ def disable_direct_sockets() -> Iterator[None]:
         yield
 
 
-def poll_until(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
+def poll_transports_until_condition(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
     """Poll the transports until `until` is true, and return the `(source, message)` pairs.
 
     `until` receives the pairs that have arrived so far.
@@ -173,7 +173,7 @@ def start_node(directory: str, name: str = "n1", **overrides: Any) -> Endpoint:
     return endpoint
 
 
-def run_until(*endpoints: Endpoint, until: Callable[[], Any]) -> None:
+def run_endpoints_until_condition(*endpoints: Endpoint, until: Callable[[], Any]) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while not until():
         assert time.monotonic() < deadline, "timed out waiting for the condition"

@@ -193,7 +193,7 @@ def cli(cluster: LocalCluster, capfd: pytest.CaptureFixture[str]) -> Cli:
 
 
 @pytest.fixture
-def file(tmp_path: Path) -> Path:
+def input_file(tmp_path: Path) -> Path:
     path = tmp_path / "in.bin"
     path.write_bytes(os.urandom(20_000))
     return path
@@ -204,16 +204,18 @@ def put_file(cli: Cli, file: Path, *flags: str) -> str:
 
 
 @pytest.mark.processes
-def test_cli_put_can_be_listed_located_and_read_back(cli: Cli, file: Path, tmp_path: Path) -> None:
+def test_cli_put_can_be_listed_located_and_read_back(
+    cli: Cli, input_file: Path, tmp_path: Path
+) -> None:
     result = cli(
-        "put", str(file), "--group-blocks", "2", "--model", "m1", "--request", "r1", "--json"
+        "put", str(input_file), "--group-blocks", "2", "--model", "m1", "--request", "r1", "--json"
     ).data
     groups = [line["group"] for line in result["groups"]]
     assert result["bytes"] == 20_000
     assert [line["bytes"] for line in result["groups"]] == [8_192, 8_192, 3_616]
     out = tmp_path / "out.bin"
     got = cli("get", *groups, "--output", str(out), "--json").data
-    assert out.read_bytes() == file.read_bytes()
+    assert out.read_bytes() == input_file.read_bytes()
     assert got["bytes"] == 20_000
     assert list(tmp_path.glob(".*")) == []
     listed = cli("ls", "--model", "m1", "--json").data["groups"]
@@ -223,16 +225,16 @@ def test_cli_put_can_be_listed_located_and_read_back(cli: Cli, file: Path, tmp_p
     record = cli("stat", groups[1], "--json").data
     assert record["state"] == "LOCAL"
     assert record["spec"]["parent"] == groups[0]
-    again = cli("put", str(file), "--group-blocks", "2", "--model", "m1", "--json").data
+    again = cli("put", str(input_file), "--group-blocks", "2", "--model", "m1", "--json").data
     assert [(line["group"], line["created"]) for line in again["groups"]] == [
         (group, False) for group in groups
     ]
 
 
 @pytest.mark.processes
-def test_cli_put_and_get_work_through_pipes(cluster: LocalCluster, file: Path) -> None:
+def test_cli_put_and_get_work_through_pipes(cluster: LocalCluster, input_file: Path) -> None:
     command = [sys.executable, "-m", "pinfold", "--config", str(cluster.config_file)]
-    with file.open("rb") as source:
+    with input_file.open("rb") as source:
         stored = subprocess.run(
             [*command, "put", "--model", "piped"],
             stdin=source,
@@ -245,7 +247,7 @@ def test_cli_put_and_get_work_through_pipes(cluster: LocalCluster, file: Path) -
     got = subprocess.run(
         [*command, "get", *groups], capture_output=True, timeout=60, check=True, cwd=ROOT
     )
-    assert got.stdout == file.read_bytes()
+    assert got.stdout == input_file.read_bytes()
 
 
 @pytest.mark.processes
@@ -266,9 +268,9 @@ def test_missing_group_or_node_exits_with_code_6(cli: Cli, tmp_path: Path) -> No
 
 @pytest.mark.processes
 def test_cli_shares_holds_of_named_session_and_new_engine_inherits_them(
-    cluster: LocalCluster, cli: Cli, file: Path
+    cluster: LocalCluster, cli: Cli, input_file: Path
 ) -> None:
-    group = bytes.fromhex(put_file(cli, file, "--model", "engine"))
+    group = bytes.fromhex(put_file(cli, input_file, "--model", "engine"))
     with connect(cluster.endpoint, session_name="engine") as engine:
         first = str(engine.pin_cache(group).hold)
         cli_hold = cli("pin", group.hex(), "--session", "engine").out.strip()
@@ -284,8 +286,8 @@ def test_cli_shares_holds_of_named_session_and_new_engine_inherits_them(
 
 
 @pytest.mark.processes
-def test_named_session_keeps_pins_across_cli_commands(cli: Cli, file: Path) -> None:
-    group = put_file(cli, file, "--model", "pins", "--node", "n1")
+def test_named_session_keeps_pins_across_cli_commands(cli: Cli, input_file: Path) -> None:
+    group = put_file(cli, input_file, "--model", "pins", "--node", "n1")
     hold = cli("pin", group, "--session", "s1").out.strip()
     error = cli("move", group, "n2", code=1).err
     assert "Pinned" in error
@@ -310,7 +312,7 @@ def test_named_session_keeps_pins_across_cli_commands(cli: Cli, file: Path) -> N
     cli("stat", group, code=6)
 
 
-def retry_until_accepted(cli: Cli, *arguments: str) -> CliResult:
+def retry_command_until_accepted(cli: Cli, *arguments: str) -> CliResult:
     """Retry a command until it succeeds.
 
     Moves are rate-limited, and a copy that has just left a node may still be being freed there.
@@ -326,8 +328,8 @@ def retry_until_accepted(cli: Cli, *arguments: str) -> CliResult:
 
 
 @pytest.mark.processes
-def test_cli_moves_and_replicates_across_nodes_and_store(cli: Cli, file: Path) -> None:
-    group = put_file(cli, file, "--model", "moves", "--node", "n1")
+def test_cli_moves_and_replicates_across_nodes_and_store(cli: Cli, input_file: Path) -> None:
+    group = put_file(cli, input_file, "--model", "moves", "--node", "n1")
     first = cli("move", group, "n2", "--json").data
     assert first["outcome"] == "done"
     record = cli("stat", group, "--json").data
@@ -335,27 +337,27 @@ def test_cli_moves_and_replicates_across_nodes_and_store(cli: Cli, file: Path) -
         (copy["node"], copy["role"]) for copy in record["copies"] if copy["role"] != "RETIRING"
     ] == [("n2", "AUTHORITATIVE")]
     assert "StaleMove" in cli("move", group, "--cancel", first["move"], code=None).err
-    made = retry_until_accepted(cli, "replicate", group, "n1", "--json").data
+    made = retry_command_until_accepted(cli, "replicate", group, "n1", "--json").data
     assert made["outcome"] == "done"
     cli("replicate", group, "--drop", made["copy"])
-    retry_until_accepted(cli, "move", group, "shared")
+    retry_command_until_accepted(cli, "move", group, "shared")
     assert cli("stat", group, "--json").data["state"] == "REMOTE"
-    copy = file.with_name("copy")
+    copy = input_file.with_name("copy")
     assert cli("get", group, "--output", str(copy), "--json").data["groups"][0]["node"] in (
         "n1",
         "n2",
     )
-    assert copy.read_bytes() == file.read_bytes()
-    retry_until_accepted(cli, "move", group, "n1")
+    assert copy.read_bytes() == input_file.read_bytes()
+    retry_command_until_accepted(cli, "move", group, "n1")
     assert cli("get", group).code == 0
     cli("evict", group)
 
 
 @pytest.mark.processes
 def test_cli_drain_empties_a_node_and_shows_in_status(
-    cluster: LocalCluster, cli: Cli, file: Path
+    cluster: LocalCluster, cli: Cli, input_file: Path
 ) -> None:
-    group = put_file(cli, file, "--model", "drains", "--node", "n1")
+    group = put_file(cli, input_file, "--model", "drains", "--node", "n1")
     cli("pin", "--session", "stays", group)
     assert "n1 is still draining" in cli("drain", "n1", "--wait", "--timeout", "300ms", code=1).err
     release = [
@@ -387,9 +389,9 @@ def test_cli_drain_empties_a_node_and_shows_in_status(
 
 @pytest.mark.processes
 def test_watch_prints_initial_state_and_changes(
-    cluster: LocalCluster, cli: Cli, file: Path
+    cluster: LocalCluster, cli: Cli, input_file: Path
 ) -> None:
-    group = put_file(cli, file, "--model", "watched")
+    group = put_file(cli, input_file, "--model", "watched")
     lines = cli("watch", group, "--changes", "1", "--json").data
     assert lines["group"] == group
     command = [
@@ -417,9 +419,9 @@ def test_watch_prints_initial_state_and_changes(
 
 @pytest.mark.processes
 def test_cli_pin_without_a_session_lasts_until_ctrl_c(
-    cluster: LocalCluster, cli: Cli, file: Path
+    cluster: LocalCluster, cli: Cli, input_file: Path
 ) -> None:
-    group = put_file(cli, file, "--model", "foreground")
+    group = put_file(cli, input_file, "--model", "foreground")
     command = [
         sys.executable,
         "-m",

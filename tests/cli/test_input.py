@@ -6,7 +6,7 @@ import json
 import pytest
 
 import pinfold
-from pinfold.core.directory.records.capacity import are_valid_counts
+from pinfold.core.directory.records.capacity import are_counts_in_range
 from pinfold.core.node.allocator import make_slot_pool
 from pinfold.loops.logs import Log
 from pinfold.settings import memory
@@ -82,7 +82,7 @@ def test_toml_syntax_error_shows_invisible_characters(tmp_path):
 
 
 def test_directory_accepts_the_largest_node_capacity():
-    assert are_valid_counts(
+    assert are_counts_in_range(
         load({"node.ssd": "2Pi", "node.dram": "1Pi", "node.hbm": "1Pi"})
         .settings.node_config("")
         .capacity
@@ -148,7 +148,7 @@ def test_nodes_and_doctor_respect_the_cgroup_limit(tmp_path, monkeypatch, capfd,
         ("--endpoints", "ipc://none", "--set", "directory.bind=ipc://none", "--timeout", "10ms"),
     )
     expected = "cgroup memory limit of 256MiB"
-    assert memory.describe_memory_excess(2**27) == ""
+    assert memory.describe_memory_overcommit(2**27) == ""
     assert expected in cli("doctor", code=1).out
     assert expected in cli("node", "--name", "n1", "--dram", "200Mi", code=2).err
     assert expected in cli("up", "--dram", "100Mi", code=2).err

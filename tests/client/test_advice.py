@@ -145,7 +145,7 @@ def post_completion(url: str, prompt: str) -> bytes:
         return response.read()
 
 
-def count_cached_characters(policy: str) -> int:
+def count_prompt_characters_served_from_cache(policy: str) -> int:
     """Route 7 conversations of 6 requests each to two engines, and return how many prompt
     characters were cache hits.
     """
@@ -164,7 +164,9 @@ def count_cached_characters(policy: str) -> int:
 
 
 def test_router_keeps_a_conversation_on_one_engine() -> None:
-    assert count_cached_characters("cost") > 1.2 * count_cached_characters("round_robin")
+    assert count_prompt_characters_served_from_cache(
+        "cost"
+    ) > 1.2 * count_prompt_characters_served_from_cache("round_robin")
 
 
 def test_router_fails_over_when_an_engine_is_down() -> None:

@@ -18,7 +18,7 @@ def make_chain(name, length=6):
 
 
 @pytest.fixture(scope="module")
-def endpoint():
+def cluster_endpoint():
     with LocalCluster(
         ClusterOptions(stores=(), values={"node.dram": "16MiB", "node.ssd": "0"})
     ) as cluster:
@@ -41,11 +41,11 @@ def test_prefix_lookup_and_load_stop_at_the_first_gap():
 
 
 @pytest.mark.processes
-def test_asyncio_stores_and_loads_a_chain(endpoint):
+def test_asyncio_stores_and_loads_a_chain(cluster_endpoint):
     keys, buffers = make_chain("asyncio"), [bytearray(SIZE) for _ in DATA]
 
     async def store_and_load():
-        async with pinfold.connect_async(endpoint) as cache:
+        async with pinfold.connect_async(cluster_endpoint) as cache:
             await cache.store_chain(keys, DATA, priority=2)
             spec = (await cache.describe(keys[1])).spec
             return (
@@ -60,22 +60,22 @@ def test_asyncio_stores_and_loads_a_chain(endpoint):
 
 
 @pytest.mark.processes
-def test_put_many_places_a_batch_on_one_node(endpoint):
+def test_put_many_places_a_batch_on_one_node(cluster_endpoint):
     keys = make_chain("batch")
-    with pinfold.connect(endpoint) as cache:
+    with pinfold.connect(cluster_endpoint) as cache:
         cache.put_many(zip(keys, DATA, strict=True))
         assert len({route.node for route in cache.locate_many(keys)}) == 1
 
 
 @pytest.mark.processes
-def test_chunks_are_linked_in_lookup_order(endpoint):
-    keys, engine = make_chain("engine"), Chunks(endpoint)
+def test_chunks_are_linked_in_lookup_order(cluster_endpoint):
+    keys, engine = make_chain("engine"), Chunks(cluster_endpoint)
     try:
         engine.find(keys, 0)
         assert all(engine.store([pair]) == [True] for pair in zip(keys, DATA, strict=True))
     finally:
         engine.close()
-    with pinfold.connect(endpoint) as cache:
+    with pinfold.connect(cluster_endpoint) as cache:
         assert [cache.describe(key).spec.parent for key in keys] == [
             None,
             *map(group_id, keys[:-1]),

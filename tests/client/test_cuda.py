@@ -42,19 +42,19 @@ def make_key(name):
     return Key("t", "m", "1", Layout(KV.dtype, KV.shape[1:]), str(name), len(KV))
 
 
-def make_device_zeros():
+def make_zero_tensor_on_gpu():
     """Return a zeroed, non-contiguous device tensor with the shape of `KV`."""
     return torch.zeros((3, 2, 4, 80, 32), device="cuda")[:, :, :, :61]
 
 
-def make_pending_kv(gpu):
+def make_kv_tensor_with_pending_gpu_write(gpu):
     """Return KV tensors whose last kernel is still queued on the current stream."""
-    ready, kv = make_device_zeros().copy_(KV), make_device_zeros()
+    ready, kv = make_zero_tensor_on_gpu().copy_(KV), make_zero_tensor_on_gpu()
     gpu.delay()
     return [(layer[0], layer[1]) for layer in kv.copy_(ready)]
 
 
-def matches_kv(target):
+def equals_expected_kv_tensor(target):
     """Compare `target` with `KV` on a new stream, which does not wait for queued work."""
     with torch.cuda.stream(torch.cuda.Stream()):
         return torch.equal(target.cpu(), KV)
@@ -62,9 +62,9 @@ def matches_kv(target):
 
 def load_and_verify(cache, name):
     """Load a group, check its contents, and return the tier that served it."""
-    target = make_device_zeros()
+    target = make_zero_tensor_on_gpu()
     got = cache.get_into(make_key(name), target)
-    assert matches_kv(target)
+    assert equals_expected_kv_tensor(target)
     return got.tier
 
 
@@ -82,7 +82,10 @@ def test_only_dram_transfers_cross_the_gpu_bus(gpu, cache):
         assert gpu.pageable_bytes < KV.nbytes / 400
         return round(gpu.bus_bytes / KV.nbytes, 2)  # checksums take 8 bytes per slot
 
-    kv, targets = make_pending_kv(gpu), [make_device_zeros() for _ in range(3)]
+    kv, targets = (
+        make_kv_tensor_with_pending_gpu_write(gpu),
+        [make_zero_tensor_on_gpu() for _ in range(3)],
+    )
     assert count_bus_crossings(lambda: cache.put_cache(make_key("hbm"), kv, tier=Tier.HBM)) == 0
     assert (
         count_bus_crossings(lambda: cache.store_chain([make_key("chain")], [kv], tier=Tier.HBM))
@@ -103,20 +106,20 @@ def test_only_dram_transfers_cross_the_gpu_bus(gpu, cache):
         count_bus_crossings(lambda: wait([cache.submit_get_into(make_key("streamed"), targets[2])]))
         == 0
     )
-    assert all(map(matches_kv, targets))
+    assert all(map(equals_expected_kv_tensor, targets))
 
 
 @pytest.mark.parametrize("tier", [Tier.HBM, Tier.DRAM])
 def test_device_copies_follow_the_callers_stream(gpu, cache, tier):
     with torch.cuda.stream(stream := torch.cuda.Stream()), torch.inference_mode():
-        cache.put_cache(make_key(1), make_pending_kv(gpu), tier=tier)
+        cache.put_cache(make_key(1), make_kv_tensor_with_pending_gpu_write(gpu), tier=tier)
         gpu.delay()
-        target = make_device_zeros()
+        target = make_zero_tensor_on_gpu()
         future = cache.submit_get_into(make_key(1), target)
     wait([future])
-    assert matches_kv(target)
+    assert equals_expected_kv_tensor(target)
     stream.synchronize()
-    assert matches_kv(target), "the target's zeroing ran after the load"
+    assert equals_expected_kv_tensor(target), "the target's zeroing ran after the load"
     assert b"".join(cache.get_cache(make_key(1)).data) == KV.numpy().tobytes()
 
 
@@ -130,17 +133,25 @@ def test_async_calls_use_the_callers_cuda_stream(gpu, cache):
         stream.synchronize()
 
     async def run_scenario():
-        await call_on_new_stream(lambda: client.put_cache(make_key(0), make_pending_kv(gpu)))
         await call_on_new_stream(
-            lambda: client.put_many((make_key(1), make_pending_kv(gpu)) for _ in range(1))
+            lambda: client.put_cache(make_key(0), make_kv_tensor_with_pending_gpu_write(gpu))
         )
         await call_on_new_stream(
-            lambda: client.store_chain([make_key(2)], chunks=[make_pending_kv(gpu)])
+            lambda: client.put_many(
+                (make_key(1), make_kv_tensor_with_pending_gpu_write(gpu)) for _ in range(1)
+            )
+        )
+        await call_on_new_stream(
+            lambda: client.store_chain(
+                [make_key(2)], chunks=[make_kv_tensor_with_pending_gpu_write(gpu)]
+            )
         )
         async with await client.begin(make_key(3), KV[0].nbytes) as writer:
             for index in range(3):
                 await call_on_new_stream(
-                    lambda index=index: writer.write(index, make_pending_kv(gpu)[index])
+                    lambda index=index: writer.write(
+                        index, make_kv_tensor_with_pending_gpu_write(gpu)[index]
+                    )
                 )
             await writer.seal()
         await call_on_new_stream(lambda: client.get_into(make_key(0), make_target()))
@@ -151,19 +162,21 @@ def test_async_calls_use_the_callers_cuda_stream(gpu, cache):
 
     def make_target():
         gpu.delay()
-        targets.append(make_device_zeros())
+        targets.append(make_zero_tensor_on_gpu())
         return targets[-1]
 
     targets = []
     asyncio.run(run_scenario())
-    assert list(map(matches_kv, targets)) == [True] * 4
+    assert list(map(equals_expected_kv_tensor, targets)) == [True] * 4
 
 
 def test_hbm_slab_is_on_the_callers_device(gpu):
     last = torch.cuda.device_count() - 1
     with torch.cuda.device(last), torch.inference_mode(), LocalCache("8MiB", hbm="2MiB") as cache:
         assert cache._loop.device.tier.device == torch.device("cuda", last)
-        cache.put_cache(make_key(1), make_pending_kv(gpu), tier=Tier.HBM, timeout_ms=3_000)
+        cache.put_cache(
+            make_key(1), make_kv_tensor_with_pending_gpu_write(gpu), tier=Tier.HBM, timeout_ms=3_000
+        )
         assert load_and_verify(cache, 1) is Tier.HBM
 
 
@@ -177,7 +190,7 @@ def test_hbm_slab_is_zeroed_before_the_first_copy(gpu):
 
 def test_device_checksums_survive_demotion_and_restart(gpu, tmp_path):
     with LocalCache("1MiB", "64MiB", tmp_path, hbm="1MiB") as cache:
-        kv = make_pending_kv(gpu)
+        kv = make_kv_tensor_with_pending_gpu_write(gpu)
         assert all(cache.put_cache(make_key(n), kv, tier=Tier.HBM).created for n in range(16))
         assert {load_and_verify(cache, n) for n in reversed(range(16))} == {
             Tier.HBM,
@@ -190,19 +203,21 @@ def test_device_checksums_survive_demotion_and_restart(gpu, tmp_path):
 
 def test_group_larger_than_the_hbm_slab_goes_to_dram(gpu):
     with LocalCache("8MiB", hbm="64KiB") as cache:
-        cache.put_cache(make_key(1), make_pending_kv(gpu), tier=Tier.HBM)
+        cache.put_cache(make_key(1), make_kv_tensor_with_pending_gpu_write(gpu), tier=Tier.HBM)
         assert load_and_verify(cache, 1) is Tier.DRAM
 
 
 def test_repeated_put_for_another_tier_is_idempotent(gpu, cache):
     for first, second in ((Tier.HBM, Tier.DRAM), (Tier.DRAM, Tier.HBM)):
-        cache.put_cache(make_key(first), make_pending_kv(gpu), tier=first)
+        cache.put_cache(make_key(first), make_kv_tensor_with_pending_gpu_write(gpu), tier=first)
         assert not cache.put_cache(make_key(first), list(KV), tier=second).created
 
 
 @pytest.mark.parametrize("algorithm", ["", "xxh3"])
 def test_corrupt_device_memory_is_never_delivered(gpu, cache, algorithm):
-    cache.put_cache(make_key(1), make_pending_kv(gpu), tier=Tier.HBM, checksum=algorithm)
+    cache.put_cache(
+        make_key(1), make_kv_tensor_with_pending_gpu_write(gpu), tier=Tier.HBM, checksum=algorithm
+    )
     assert load_and_verify(cache, 1) is Tier.HBM
     cache._loop.device.tier._slab[70_000:70_001].add_(1)
     with pytest.raises(pinfold.CallFailed, match="Corrupt"):
@@ -246,9 +261,9 @@ def test_node_process_uses_hbm_as_a_tier_below_dram():
 
 
 def test_evicted_hbm_group_is_a_miss(gpu, cache):
-    cache.put_cache(make_key(1), make_pending_kv(gpu), tier=Tier.HBM)
+    cache.put_cache(make_key(1), make_kv_tensor_with_pending_gpu_write(gpu), tier=Tier.HBM)
     cache.evict_cache(make_key(1))
-    assert cache.load_prefix([make_key(1)], [make_device_zeros()]) == []
+    assert cache.load_prefix([make_key(1)], [make_zero_tensor_on_gpu()]) == []
 
 
 @injects_faults
@@ -269,7 +284,7 @@ def test_cuda_event_is_checked_once_more_before_timing_out(gpu):
 
 @injects_faults
 def test_put_goes_through_host_memory_if_gpu_memory_is_full(gpu, cache):
-    kv = make_pending_kv(gpu)
+    kv = make_kv_tensor_with_pending_gpu_write(gpu)
     gpu.is_full = True
     cache.put_cache(make_key(1), kv, tier=Tier.HBM)
     gpu.is_full = False

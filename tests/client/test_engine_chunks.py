@@ -8,10 +8,10 @@ import pytest
 
 from pinfold import Key, Layout
 from pinfold.core.ids import group_id
-from pinfold.engines.chunks import Chunks, block_count
+from pinfold.engines.chunks import Chunks, count_chunk_blocks
 from pinfold.engines.inventory import Entry, Inventory
 from pinfold.local import LocalCache
-from tests.support.engine_cluster import raise_deadline_reached, share_cache
+from tests.support.engine_cluster import make_engines_connect_to_cache, raise_deadline_reached
 from tests.support.processes import wait_until
 
 SIZE = 4_096
@@ -26,12 +26,12 @@ def cache():
 
 @pytest.fixture
 def make_engine(cache, monkeypatch):
-    share_cache(cache, monkeypatch)
+    make_engines_connect_to_cache(cache, monkeypatch)
     with ExitStack() as stack:
         yield lambda **options: stack.enter_context(closing(Chunks("the-endpoint", **options)))
 
 
-def random_chunks(keys=KEYS):
+def make_random_chunks(keys=KEYS):
     """Pair each key with one block of random bytes."""
     return [(key, [os.urandom(SIZE)]) for key in keys]
 
@@ -39,7 +39,7 @@ def random_chunks(keys=KEYS):
 def test_chunk_above_64_mib_round_trips(make_engine):
     data = os.urandom(2**20 + 1) * 65
     key, target, chunks = (
-        Key("t", "m", "r", Layout(), "p", block_count(len(data))),
+        Key("t", "m", "r", Layout(), "p", count_chunk_blocks(len(data))),
         bytearray(len(data)),
         make_engine(),
     )
@@ -48,12 +48,12 @@ def test_chunk_above_64_mib_round_trips(make_engine):
 
 
 def test_storing_a_chunk_again_with_other_bytes_succeeds(make_engine):
-    assert make_engine(label="a").store(random_chunks(KEYS[::2])) == [True] * 2
+    assert make_engine(label="a").store(make_random_chunks(KEYS[::2])) == [True] * 2
     second = make_engine(label="b")
     assert (
-        second.store_missing(random_chunks())
-        == second.store(random_chunks())
-        == second.store_missing(random_chunks())
+        second.store_missing(make_random_chunks())
+        == second.store(make_random_chunks())
+        == second.store_missing(make_random_chunks())
         == [True] * 4
     )
     assert second.take_counts() == {"stored": 2, "existed": 10}
@@ -63,7 +63,7 @@ def test_storing_a_chunk_again_with_other_bytes_succeeds(make_engine):
 def test_nodes_are_contacted_before_the_first_load(make_engine, cache, monkeypatch):
     contacted = []
     monkeypatch.setattr(cache, "stat", contacted.append)
-    make_engine().store(random_chunks())
+    make_engine().store(make_random_chunks())
     assert contacted == []
     for _ in range(2):
         assert make_engine().find(KEYS, 0) == [True] * 4
@@ -72,7 +72,7 @@ def test_nodes_are_contacted_before_the_first_load(make_engine, cache, monkeypat
 
 def test_hits_stay_pinned_up_to_the_limit_until_request_end(make_engine, cache, monkeypatch):
     chunks = make_engine(keep=f"{5 * SIZE}B")
-    chunks.store(random_chunks())
+    chunks.store(make_random_chunks())
     for request, holds in (("r1", 4), ("r2", 5)):  # only the first chunk of r2 still fits
         chunks.begin(request)
         assert chunks.find(KEYS, 4 * SIZE, request) == [True] * 4
@@ -92,7 +92,7 @@ def test_misses_do_not_count_against_the_pin_limit(make_engine, cache):
     for request in ("r1", "r2"):
         chunks.begin(request)
     assert chunks.find(KEYS, 4 * SIZE, "r1") == [False] * 4
-    chunks.store(random_chunks())
+    chunks.store(make_random_chunks())
     assert chunks.find(KEYS, 4 * SIZE, "r2") == [True] * 4
     assert cache.status().holds == 4
 
@@ -112,7 +112,7 @@ def test_outage_logs_one_warning_and_one_recovery(make_engine, cache, monkeypatc
 
 def test_engine_inventory_is_bounded_and_reports_removals(make_engine, cache, monkeypatch):
     chunks, stored, removed = make_engine(), [], []
-    chunks.store(random_chunks())
+    chunks.store(make_random_chunks())
     entries = {number: Entry(group_id(key), SIZE) for number, key in enumerate(KEYS)}
     with closing(
         Inventory(

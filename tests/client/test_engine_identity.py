@@ -6,7 +6,7 @@ import time
 import pytest
 
 from pinfold.engines import identity
-from pinfold.engines.identity import Identity, Unidentified, check_version, find_weights
+from pinfold.engines.identity import Identity, Unidentified, check_version, identify_model_weights
 
 TICK_S = 0.02
 """A delay in seconds that exceeds the granularity of file timestamps."""
@@ -24,50 +24,52 @@ def write_checkpoint(tmp_path, monkeypatch):
     return write_file
 
 
-def make_identity(commit="c", parts=None, **options):
-    return Identity("org/model", parts or {}, lambda: find_weights("org/model", commit), **options)
+def make_model_identity(commit="c", parts=None, **options):
+    return Identity(
+        "org/model", parts or {}, lambda: identify_model_weights("org/model", commit), **options
+    )
 
 
 def test_checkpoint_folder_is_identified_by_content(write_checkpoint):
-    first = find_weights(write_checkpoint("a"))
+    first = identify_model_weights(write_checkpoint("a"))
     assert (
-        find_weights(write_checkpoint("b") + "/")
-        == find_weights(write_checkpoint("b", file="README.md"))
+        identify_model_weights(write_checkpoint("b") + "/")
+        == identify_model_weights(write_checkpoint("b", file="README.md"))
         == first
     )
-    assert find_weights(write_checkpoint("b", file="modeling.py")) != first
-    assert find_weights(write_checkpoint("a", "Weights")) != first
+    assert identify_model_weights(write_checkpoint("b", file="modeling.py")) != first
+    assert identify_model_weights(write_checkpoint("a", "Weights")) != first
     write_checkpoint("c", '{"weight_map": {"w": "sub/1.bin"}}', "model.index.json")
-    assert find_weights(write_checkpoint("c", "1", "sub/1.bin")) != find_weights(
-        write_checkpoint("c", "2", "sub/1.bin")
-    )
+    assert identify_model_weights(
+        write_checkpoint("c", "1", "sub/1.bin")
+    ) != identify_model_weights(write_checkpoint("c", "2", "sub/1.bin"))
 
 
 def test_fingerprint_is_cached_until_a_file_changes(write_checkpoint, tmp_path, monkeypatch):
     monkeypatch.setattr(identity, "SETTLED_NS", 0)
     folder, file = write_checkpoint("a"), tmp_path / "a" / "model.safetensors"
-    first, before = find_weights(folder), file.stat()
+    first, before = identify_model_weights(folder), file.stat()
     identity._hash_files_cached.cache_clear()
     with monkeypatch.context() as patch:
         patch.delattr(identity, "file_digest")
-        assert find_weights(folder) == first
+        assert identify_model_weights(folder) == first
     time.sleep(TICK_S)
     write_checkpoint("a", "Weights")
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
-    assert find_weights(folder) != first
+    assert identify_model_weights(folder) != first
 
 
 def test_weights_changed_after_loading_are_unidentified(write_checkpoint, tmp_path):
     folder, other, loaded_ns = write_checkpoint("a"), write_checkpoint("b"), time.time_ns()
-    assert find_weights(folder, loaded_ns=loaded_ns) == find_weights(other)
+    assert identify_model_weights(folder, loaded_ns=loaded_ns) == identify_model_weights(other)
     time.sleep(TICK_S)
     (tmp_path / "latest").symlink_to(other)
     for path in (write_checkpoint("a", "new"), str(tmp_path / "latest")):
         with pytest.raises(Unidentified, match="changed after"):
-            find_weights(path, loaded_ns=loaded_ns)
+            identify_model_weights(path, loaded_ns=loaded_ns)
     (tmp_path / "revision").write_text("v2")
     assert (
-        make_identity(revision_file=str(tmp_path / "revision"), loaded_ns=loaded_ns)
+        make_model_identity(revision_file=str(tmp_path / "revision"), loaded_ns=loaded_ns)
         .name[1]
         .startswith("private-")
     )
@@ -78,43 +80,45 @@ def test_hub_snapshot_is_identified_by_its_commit(write_checkpoint, tmp_path):
     snapshot.mkdir(parents=True)
     (snapshot / "model.safetensors").symlink_to(write_checkpoint("blobs") + "/model.safetensors")
     assert (
-        find_weights(str(snapshot))
-        == find_weights("org/model", "a" * 40)
+        identify_model_weights(str(snapshot))
+        == identify_model_weights("org/model", "a" * 40)
         == ("org/model", "a" * 40)
     )
 
 
 def test_unidentified_weights_get_an_identity_that_no_other_engine_shares(write_checkpoint, caplog):
     assert (
-        make_identity().name == make_identity().name != make_identity(parts={"dtype": "fp8"}).name
+        make_model_identity().name
+        == make_model_identity().name
+        != make_model_identity(parts={"dtype": "fp8"}).name
     )
-    assert make_identity(None).name != make_identity(None).name
+    assert make_model_identity(None).name != make_model_identity(None).name
     assert "set the option revision" in caplog.text
     assert (
-        make_identity(None, revision="v1").name
-        == make_identity(revision="v1").name
-        != make_identity(revision="v1", dummy=True).name
+        make_model_identity(None, revision="v1").name
+        == make_model_identity(revision="v1").name
+        != make_model_identity(revision="v1", dummy=True).name
     )
     with pytest.raises(Unidentified, match="no weight files"):
-        find_weights(write_checkpoint("a", file="config.json"))
+        identify_model_weights(write_checkpoint("a", file="config.json"))
     with pytest.raises(Unidentified, match="load format"):
-        find_weights(write_checkpoint("a"), load_format="remote_instance")
+        identify_model_weights(write_checkpoint("a"), load_format="remote_instance")
 
 
 def test_reset_model_identity_is_unshared_until_revision_file_is_rewritten(tmp_path):
     file = tmp_path / "revision"
     one, other, fixed = (
-        make_identity(revision_file=str(file)),
-        make_identity(revision_file=str(file), dummy=True),
-        make_identity(revision="v2"),
+        make_model_identity(revision_file=str(file)),
+        make_model_identity(revision_file=str(file), dummy=True),
+        make_model_identity(revision="v2"),
     )
-    assert one.name == make_identity().name
+    assert one.name == make_model_identity().name
     file.write_text("v2\n")
     for each in (one, other, fixed):
         each.reset()
-    assert one.name == other.name == make_identity(revision_file=str(file)).name != fixed.name
+    assert one.name == other.name == make_model_identity(revision_file=str(file)).name != fixed.name
     one.reset()
-    assert one.name not in (other.name, fixed.name, make_identity().name)
+    assert one.name not in (other.name, fixed.name, make_model_identity().name)
     time.sleep(TICK_S)
     file.write_text("v2\n")
     one.reset()
@@ -126,7 +130,7 @@ def test_reset_model_identity_is_unshared_until_revision_file_is_rewritten(tmp_p
 )
 def test_invalid_revision_options_are_rejected(options):
     with pytest.raises(ValueError, match="revision"):
-        make_identity(**options)
+        make_model_identity(**options)
 
 
 def test_only_an_untested_engine_version_warns(caplog):

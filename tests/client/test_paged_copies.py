@@ -8,7 +8,7 @@ pytest.importorskip("torch", reason="needs torch: make torch")
 
 import torch
 
-from pinfold.engines.paged import BlockCopier, Piece, Window, find_copy_error
+from pinfold.engines.paged import BlockCopier, Piece, TransferWindow, find_round_trip_copy_error
 from tests.support.cuda_double import make_gpu
 
 BLOCKS, PER_CHUNK = 12, 4
@@ -23,12 +23,12 @@ def make_layers(device, widths=(64, 128)):
     return [torch.zeros(BLOCKS, width, dtype=torch.int8, device=device) for width in widths]
 
 
-def take_row(copier):
-    [row] = Window(1, copier.row_bytes, pinned=copier.is_cuda).take(1, lambda: False)
+def allocate_staging_buffer_row(copier):
+    [row] = TransferWindow(1, copier.row_bytes, pinned=copier.is_cuda).take(1, lambda: False)
     return row
 
 
-def in_thread(function, *args):
+def call_in_other_thread(function, *args):
     with ThreadPoolExecutor(1) as thread:
         thread.submit(function, *args).result()
 
@@ -40,9 +40,9 @@ def test_part_of_a_chunk_loads_into_other_blocks(widths):
         layer.random_(100)
     expected = [layer.clone() for layer in layers]
     copier = BlockCopier([[], layers], PER_CHUNK)
-    row = take_row(copier)
-    copier.download(Piece(1, 0, [7, 2, 9, 4]), row, None)
-    copier.upload(Piece(1, 1, [11, 1]), row, None)
+    row = allocate_staging_buffer_row(copier)
+    copier.copy_blocks_to_host(Piece(1, 0, [7, 2, 9, 4]), row, None)
+    copier.copy_blocks_from_host(Piece(1, 1, [11, 1]), row, None)
     for layer, before in zip(layers, expected, strict=True):
         before[[11, 1]] = before[[2, 9]]
         assert torch.equal(layer, before)
@@ -50,8 +50,8 @@ def test_part_of_a_chunk_loads_into_other_blocks(widths):
 
 def test_group_without_layers_stores_no_stale_bytes():
     copier = BlockCopier([[], make_layers("cpu")], PER_CHUNK)
-    row = take_row(copier).fill_(7)
-    copier.download(Piece(0, 0, [1, 2, 3, 4]), row, None)
+    row = allocate_staging_buffer_row(copier).fill_(7)
+    copier.copy_blocks_to_host(Piece(0, 0, [1, 2, 3, 4]), row, None)
     assert not row[: copier.chunk_bytes[0]].any()
 
 
@@ -63,9 +63,9 @@ def test_download_waits_for_the_engines_stream(gpu):
         gpu.delay()
         for layer in layers:
             layer.fill_(3)
-        after = copier.record_event()
-    row = take_row(copier)
-    in_thread(copier.download, Piece(0, 0, [1, 2, 3, 4]), row, after)
+        after = copier.record_cuda_event()
+    row = allocate_staging_buffer_row(copier)
+    call_in_other_thread(copier.copy_blocks_to_host, Piece(0, 0, [1, 2, 3, 4]), row, after)
     assert (row[: copier.chunk_bytes[0]] == 3).all()
 
 
@@ -75,8 +75,10 @@ def test_upload_follows_the_engines_earlier_writes(gpu):
     gpu.delay()
     for layer in layers:
         layer.fill_(3)  # the previous owner of the blocks
-    row = take_row(copier).fill_(5)
-    in_thread(copier.upload, Piece(0, 0, [1, 2, 3, 4]), row, copier.record_event())
+    row = allocate_staging_buffer_row(copier).fill_(5)
+    call_in_other_thread(
+        copier.copy_blocks_from_host, Piece(0, 0, [1, 2, 3, 4]), row, copier.record_cuda_event()
+    )
     row.fill_(9)  # the row is free again
     for layer in layers:
         assert layer.cpu()[:6, 0].tolist() == [3, 5, 5, 5, 5, 3]
@@ -84,13 +86,15 @@ def test_upload_follows_the_engines_earlier_writes(gpu):
 
 def test_chunk_crosses_the_bus_once_from_pinned_memory(gpu):
     copier = BlockCopier([make_layers("cuda:0")], PER_CHUNK)
-    copier.download(Piece(0, 0, [1, 2, 3, 4]), take_row(copier), copier.record_event())
+    copier.copy_blocks_to_host(
+        Piece(0, 0, [1, 2, 3, 4]), allocate_staging_buffer_row(copier), copier.record_cuda_event()
+    )
     index_bytes = 8 * PER_CHUNK
     assert (gpu.bus_bytes, gpu.pageable_bytes) == (copier.chunk_bytes[0] + index_bytes, index_bytes)
 
 
 def test_window_hands_out_each_row_once():
-    window = Window(3, 4_096, pinned=False)
+    window = TransferWindow(3, 4_096, pinned=False)
     first, second = window.take(2, lambda: False), window.take(2, lambda: False)
     assert (len(first), len({row.data_ptr() for row in first + second})) == (2, 3)
     assert window.take(1, iter([False, True]).__next__) == []
@@ -113,12 +117,12 @@ def test_self_test_names_the_layer_that_is_copied_wrongly(select_views, wrong):
     before = {name: layer.clone() for name, layer in layers.items()}
     views = select_views(*(layer.view(BLOCKS, -1).view(torch.int8) for layer in layers.values()))
     copier = BlockCopier([views], PER_CHUNK)
-    row = take_row(copier)
-    found = find_copy_error(
+    row = allocate_staging_buffer_row(copier)
+    found = find_round_trip_copy_error(
         layers,
         PER_CHUNK,
-        lambda blocks: copier.download(Piece(0, 0, blocks), row, None),
-        lambda blocks: copier.upload(Piece(0, 0, blocks), row, None),
+        lambda blocks: copier.copy_blocks_to_host(Piece(0, 0, blocks), row, None),
+        lambda blocks: copier.copy_blocks_from_host(Piece(0, 0, blocks), row, None),
     )
     assert found == wrong
     assert all(torch.equal(layers[name], before[name]) for name in layers)

@@ -57,7 +57,7 @@ def load_prefix(cache: Any) -> list[Tensor]:
     return past
 
 
-def is_in_tier(cache: Any, *tiers: Tier) -> bool:
+def is_prefix_served_from_tier(cache: Any, *tiers: Tier) -> bool:
     return cache.get_cache(KEY, blocks=[0]).tier in tiers
 
 
@@ -85,7 +85,7 @@ def test_logits_are_bit_identical_from_every_tier(
         cache.evict_cache(KEY)
         cache.await_gone(KEY)
         store_prefix(cache, toy_model, Tier.HBM)
-        assert is_in_tier(cache, Tier.HBM)
+        assert is_prefix_served_from_tier(cache, Tier.HBM)
         assert torch.equal(toy_model(SUFFIX, load_prefix(cache))[0], expected)
 
 

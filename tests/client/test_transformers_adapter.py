@@ -238,7 +238,7 @@ def test_unsupported_call_runs_uncached_with_one_warning(cache, options, caplog)
     assert len(list_engine_warnings(caplog)) == 1
 
 
-def make_hooked_model():
+def make_model_with_forward_hook():
     model = make_tiny_model()
     model.model.layers[0].mlp.register_forward_hook(lambda _module, _inputs, output: output + 1)
     return model
@@ -258,7 +258,7 @@ def make_hooked_model():
             lambda: make_tiny_model(rope_parameters={"rope_type": "dynamic", "factor": 2.0}),
             "rest of the prompt",
         ),
-        (make_hooked_model, "hooks"),
+        (make_model_with_forward_hook, "hooks"),
     ],
 )
 def test_unsupported_model_runs_uncached_with_one_warning(cache, make, reason, caplog):

@@ -32,7 +32,7 @@ def model():
 
 
 @pytest.fixture
-def wrap():
+def wrap_with_prefix_cache():
     with pinfold.LocalCache("16MiB") as cache:
         yield lambda model: import_module("pinfold.engines.transformers").PrefixCache(model, cache)
 
@@ -50,9 +50,9 @@ def make_pipeline(model):
     return transformers.pipeline("text-generation", model=model, tokenizer=tokenizer, device="cpu")
 
 
-def test_second_pipeline_call_loads_the_prompt(model, wrap):
+def test_second_pipeline_call_loads_the_prompt(model, wrap_with_prefix_cache):
     expected = make_pipeline(model)(TEXT, **OPTIONS)
-    cached = wrap(model)
+    cached = wrap_with_prefix_cache(model)
     model.generate = cached.generate
     generate = make_pipeline(model)
     for cached_tokens in (0, 128):
@@ -66,26 +66,26 @@ def test_second_pipeline_call_loads_the_prompt(model, wrap):
     [("w3 w4", {}), (TEXT, {"num_beams": 2}), ([TEXT, "w3 w4"], {"batch_size": 2})],
     ids=["short", "beams", "batch"],
 )
-def test_uncacheable_call_gives_the_models_result(model, wrap, prompts, options):
+def test_uncacheable_call_gives_the_models_result(model, wrap_with_prefix_cache, prompts, options):
     generate = make_pipeline(model)
     expected = generate(prompts, **OPTIONS | options)
-    model.generate = wrap(model).generate
+    model.generate = wrap_with_prefix_cache(model).generate
     assert generate(prompts, **OPTIONS | options) == expected
 
 
-def test_second_wrapper_bypasses_the_first(model, wrap):
+def test_second_wrapper_bypasses_the_first(model, wrap_with_prefix_cache):
     """A notebook cell that runs twice wraps a model whose method is already replaced."""
-    first = wrap(model)
+    first = wrap_with_prefix_cache(model)
     model.generate = first.generate
     generate = make_pipeline(model)
     expected = generate(TEXT, **OPTIONS)
-    second = wrap(model)
+    second = wrap_with_prefix_cache(model)
     model.generate = second.generate
     first.cached_tokens = -1
     assert generate(TEXT, **OPTIONS) == expected
     assert (first.cached_tokens, second.cached_tokens) == (-1, 128)
 
 
-def test_wrapper_as_the_model_raises_with_the_remedy(model, wrap):
+def test_wrapper_as_the_model_raises_with_the_remedy(model, wrap_with_prefix_cache):
     with pytest.raises(AttributeError, match=r"set model\.generate = cached\.generate"):
-        make_pipeline(wrap(model))
+        make_pipeline(wrap_with_prefix_cache(model))

@@ -87,10 +87,10 @@ def main(archive):
         with tarfile.open(archive, "w:gz") as tar:
             for path in sorted(data.iterdir()):
                 if path.name not in ("logs", "run") and path.suffix != ".toml":
-                    tar.add(path, path.name, filter=strip_user_and_group)
+                    tar.add(path, path.name, filter=strip_unix_owner_from_tar_member)
 
 
-def strip_user_and_group(member):
+def strip_unix_owner_from_tar_member(member):
     """Remove the Unix user and group from a tar archive member."""
     member.uid = member.gid = 0
     member.uname = member.gname = ""

@@ -13,7 +13,13 @@ from pinfold.core.ids import NO_COPY, HoldId, HoldKind, SessionId, State
 from pinfold.core.reports import Freed, Sealed
 from pinfold.core.requests import Read
 from pinfold.embedded import EmbeddedCluster, EmbeddedConfig
-from tests.support.client_harness import ClientHarness, hold_of, make_blocks, make_pinned, make_put
+from tests.support.client_harness import (
+    ClientHarness,
+    make_blocks,
+    make_hold_id,
+    make_pinned_response,
+    make_put_op,
+)
 from tests.support.directory_harness import (
     CLIENT,
     MANIFEST,
@@ -25,7 +31,7 @@ from tests.support.directory_harness import (
 )
 from tests.support.node_harness import NodeHarness, make_copy_id
 
-PUT = make_put("g")
+PUT = make_put_op("g")
 GROUP = PUT.spec.group
 
 
@@ -75,8 +81,8 @@ def acquire_pin(script: ClientHarness, *, call: str = "get") -> HoldId:
     """Pin the group through a client call, and return the hold that the caller receives."""
     script.call(call, Do(commands.Pin(GROUP, request="r")))
     command = script.take_command(commands.Pin)
-    script.answer_command(command, make_pinned(command, PUT))
-    return hold_of(command)
+    script.answer_command(command, make_pinned_response(command, PUT))
+    return make_hold_id(command)
 
 
 def answer_keep_alive(script: ClientHarness, *lost: HoldId) -> None:
@@ -114,9 +120,9 @@ def test_hold_reported_lost_before_its_grant_ends_with_session() -> None:
     script.call("pin", Do(commands.Pin(GROUP)), 60_000)
     command = script.take_command(commands.Pin)
     script.advance(3_500)
-    answer_keep_alive(script, hold_of(command))
-    script.answer_command(command, make_pinned(command, PUT))
-    assert hold_of(command) in script.client.state.holds
+    answer_keep_alive(script, make_hold_id(command))
+    script.answer_command(command, make_pinned_response(command, PUT))
+    assert make_hold_id(command) in script.client.state.holds
     script.call("end", Do(commands.Evict(GROUP)))
     script.refuse_command(script.take_command(commands.Evict), "SessionEnded")
     assert not script.client.state.holds
@@ -140,7 +146,7 @@ def test_get_returns_no_hold_if_its_request_was_released_meanwhile() -> None:
     script = make_client_with_session()
     script.call("get", GetGroup(GROUP, request="r", keep_pin=True))
     command = script.take_command(commands.Pin)
-    script.answer_command(command, make_pinned(command, PUT))
+    script.answer_command(command, make_pinned_response(command, PUT))
     read = script.take_message(Read)
     script.call("over", Do(commands.ReleaseRequest("r")))
     release = script.take_command(commands.ReleaseRequest)
@@ -156,12 +162,12 @@ def test_releasing_empty_request_name_keeps_holds() -> None:
     script = make_client_with_session()
     script.call("pin", Do(commands.Pin(GROUP)))
     command = script.take_command(commands.Pin)
-    script.answer_command(command, make_pinned(command, PUT))
+    script.answer_command(command, make_pinned_response(command, PUT))
     script.call("over", Do(commands.ReleaseRequest("")))
     script.answer_command(
         script.take_command(commands.ReleaseRequest), answers.RequestReleased("", 0, 8)
     )
-    assert hold_of(command) in script.client.state.holds
+    assert make_hold_id(command) in script.client.state.holds
 
 
 def test_late_pin_for_released_request_leaves_no_hold() -> None:
@@ -176,10 +182,10 @@ def test_late_pin_for_released_request_leaves_no_hold() -> None:
         script.take_command(commands.ReleaseRequest), answers.RequestReleased("r", 2, 8)
     )
     for pin in pins:
-        script.answer_command(pin, make_pinned(pin, PUT))
+        script.answer_command(pin, make_pinned_response(pin, PUT))
     script.step(make_blocks(script.take_message(Read), PUT))
     assert script.replies["get"].value.hold is None
-    assert list(script.client.state.holds) == [hold_of(pins[2])]
+    assert list(script.client.state.holds) == [make_hold_id(pins[2])]
 
 
 def test_release_request_also_ends_holds_of_previous_process() -> None:

@@ -74,6 +74,6 @@ def test_revision_cannot_overflow_into_shard_bits() -> None:
     assert shard_of_session(session_id(4_095, 2**51 - 1)) == 4_095
     with pytest.raises(InvariantViolation, match="EPOCH-1"):
         session_id(0, 2**51)
-    assert restoration.revision_bound_at(2**32 - 1) < 2**51
+    assert restoration.revision_upper_bound_for_time(2**32 - 1) < 2**51
     with pytest.raises(WorldError, match="clock"):
-        restoration.revision_bound_at(2**32)
+        restoration.revision_upper_bound_for_time(2**32)

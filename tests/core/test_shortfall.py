@@ -162,8 +162,8 @@ def test_shutdown_flush_tries_disk_that_was_reported_full() -> None:
     assert list_memory_only_copies(world.node.state) == []
 
 
-def report_shortfall(world: DirectoryHarness, short: int) -> None:
-    fill = reports.TierFill(Tier.SSD, 100, 0, 0, short)
+def report_capacity_shortfall(world: DirectoryHarness, missing_slots: int) -> None:
+    fill = reports.TierFill(Tier.SSD, 100, 0, 0, missing_slots)
     term, number = world.state.meta.term, world.state.numbers.get(N1, 0)
     world.step(reports.Heartbeat(N1, world.incarnation_of(N1), term, number, (fill,)))
 
@@ -172,7 +172,7 @@ def test_status_and_doctor_show_disk_smaller_than_configured(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = DirectoryHarness(N1, capacity=100)
-    report_shortfall(world, 50)
+    report_capacity_shortfall(world, 50)
     report = evolve(world.run_query(commands.Status(CLIENT, "")), trouble="the disk is full")
     assert (
         "             short     the SSD disk is 200KiB short of its configured capacity"
@@ -195,7 +195,7 @@ def test_reported_disk_shortage_lowers_capacity_and_starts_eviction() -> None:
     first = [world.put(f"g{number}") for number in range(50)]
     world.tick()
     assert all(world.role_of(copy) is Role.AUTHORITATIVE for copy in first)
-    report_shortfall(world, 50)
+    report_capacity_shortfall(world, 50)
     assert world.ready.alarm == world.now, "a shortfall must schedule eviction immediately"
     world.tick()
     evicted = [copy for copy in first if world.role_of(copy) is not Role.AUTHORITATIVE]
@@ -209,7 +209,7 @@ def test_placement_skips_node_whose_disk_has_less_space_than_configured(short: i
     world = DirectoryHarness(N1, N2, capacity=2, high=1000)
     world.put("A", N1)
     world.send_heartbeat(N2)
-    report_shortfall(world, short)
+    report_capacity_shortfall(world, short)
     assert world.create("B", N1).node == (N2 if short else N1)
 
 
@@ -230,10 +230,10 @@ def test_reduced_node_capacity_does_not_evict_pinned_copy() -> None:
     world = DirectoryHarness(N1, capacity=4, high=1000)
     copy = world.put("A")
     world.pin("A")
-    report_shortfall(world, 4)
+    report_capacity_shortfall(world, 4)
     world.tick()
     assert world.role_of(copy) is Role.AUTHORITATIVE
     world.expect_refusal(commands.Create(make_spec("B")), "NoSpace")
-    report_shortfall(world, 0)
+    report_capacity_shortfall(world, 0)
     world.create("B")
     assert group_id_of("B") in world.state.groups

@@ -51,7 +51,9 @@ STRATEGIES: dict[Property, dict[str, st.SearchStrategy[Any]]] = {}
 """The Hypothesis strategies for each property's arguments."""
 
 
-def for_all(**strategies: st.SearchStrategy[Any]) -> Callable[[Property], Property]:
+def declare_property_for_all(
+    **strategies: st.SearchStrategy[Any],
+) -> Callable[[Property], Property]:
     """Return a decorator that registers a property with the strategies for its arguments."""
 
     def register_property(prop: Property) -> Property:
@@ -61,7 +63,7 @@ def for_all(**strategies: st.SearchStrategy[Any]) -> Callable[[Property], Proper
     return register_property
 
 
-@for_all(
+@declare_property_for_all(
     level=st.integers(0, 10**8), at=MS, now=MS, later=MS, per_s=st.integers(0, 10**6), burst=BURST
 )
 def check_bucket_level_is_monotonic_and_bounded(
@@ -76,7 +78,9 @@ def check_bucket_level_is_monotonic_and_bounded(
     assert level <= full_now <= full_later <= burst * 1000
 
 
-@for_all(level=st.integers(0, 10**8), at=MS, now=MS, per_s=st.integers(1, 10**6), burst=BURST)
+@declare_property_for_all(
+    level=st.integers(0, 10**8), at=MS, now=MS, per_s=st.integers(1, 10**6), burst=BURST
+)
 def check_token_bucket_wait_time_is_exact(
     level: int, at: int, now: int, per_s: int, burst: int
 ) -> None:
@@ -93,7 +97,7 @@ def check_token_bucket_wait_time_is_exact(
         )
 
 
-@for_all(
+@declare_property_for_all(
     seed=st.integers(0, 2**64 - 1),
     attempt=SMALL,
     base=st.integers(0, 10_000),
@@ -105,7 +109,7 @@ def check_backoff_is_within_bounds(seed: int, attempt: int, base: int, most: int
     assert pause <= max(1, base * 2 ** min(attempt, 32))
 
 
-@for_all(
+@declare_property_for_all(
     used=SMALL, capacity=SMALL, needed=SMALL, low=st.integers(0, 1000), high=st.integers(0, 1000)
 )
 def check_eviction_frees_enough_but_no_more(
@@ -123,7 +127,7 @@ def check_eviction_frees_enough_but_no_more(
         assert used + needed <= capacity or needed > capacity
 
 
-@for_all(size=SMALL, accessed=MS, now=MS, later=MS, priority=SMALL)
+@declare_property_for_all(size=SMALL, accessed=MS, now=MS, later=MS, priority=SMALL)
 def check_score_rises_with_age_and_falls_with_priority(
     size: int, accessed: int, now: int, later: int, priority: int
 ) -> None:
@@ -135,7 +139,7 @@ def check_score_rises_with_age_and_falls_with_priority(
     assert score > policies.eviction_score(evolve(candidate, priority=priority + 1), now, weights)
 
 
-@for_all(
+@declare_property_for_all(
     sizes=st.lists(st.integers(1, 9), min_size=1, max_size=3),
     touched=st.permutations([0, 1, 2]),
     need=st.integers(-1, 40),
@@ -157,7 +161,7 @@ def check_lru_evicts_fewest_oldest_groups(
     assert not freed or sum(freed[:-1]) < need
 
 
-@for_all(
+@declare_property_for_all(
     used=st.tuples(SMALL, SMALL, SMALL),
     capacity=st.tuples(SMALL, SMALL, SMALL),
     need=SMALL,
@@ -166,7 +170,7 @@ def check_lru_evicts_fewest_oldest_groups(
 def check_placement_finds_a_node_with_space(
     used: tuple[int, ...], capacity: tuple[int, ...], need: int, number: int
 ) -> None:
-    views = [policies.PlaceView(NodeName(f"n{i}"), capacity[i], used[i]) for i in range(3)]
+    views = [policies.CandidateNode(NodeName(f"n{i}"), capacity[i], used[i]) for i in range(3)]
     with_space = {f"n{i}" for i in range(3) if used[i] + need <= capacity[i]}
     for policy in policies.PLACEMENTS.values():
         chosen = policies.place_copy(views, need, policy, NodeName("n1"), number)
@@ -174,7 +178,9 @@ def check_placement_finds_a_node_with_space(
         assert chosen == "n1" or "n1" not in with_space
 
 
-@for_all(capacity=st.integers(0, 70), first=st.integers(0, 70), second=st.integers(0, 70))
+@declare_property_for_all(
+    capacity=st.integers(0, 70), first=st.integers(0, 70), second=st.integers(0, 70)
+)
 def check_slots_are_allocated_once_and_released(capacity: int, first: int, second: int) -> None:
     slots = allocator.make_slot_pool(capacity)
     first_allocation = allocator.allocate_slots(slots, first)
@@ -203,18 +209,20 @@ def check_slots_are_allocated_once_and_released(capacity: int, first: int, secon
         )
 
 
-@for_all(failures=SMALL, opened=SMALL, at=MS, until=MS, now=MS)
+@declare_property_for_all(failures=SMALL, opened=SMALL, at=MS, until=MS, now=MS)
 def check_breaker_pause_is_bounded(
     failures: int, opened: int, at: int, until: int, now: int
 ) -> None:
     limits = pacing.BreakerLimits()
     assume(until <= now)
-    after = pacing.breaker_after_failure(pacing.Breaker(failures, at, opened, until), now, limits)
+    after = pacing.update_breaker_after_failure(
+        pacing.Breaker(failures, at, opened, until), now, limits
+    )
     assert pacing.breaker_blocked_until(after, now) <= now + limits.pause_max_ms
     assert pacing.get_breaker_phase(after, now + limits.pause_max_ms) != "open"
 
 
-@for_all(
+@declare_property_for_all(
     state=st.sampled_from(State),
     role=st.sampled_from(Role),
     revision=SMALL,
@@ -276,19 +284,21 @@ def check_transition_matches_table_and_is_monotonic(
             assert kept is None or kept.id == copy.id
 
 
-@for_all(first=st.integers(0, 255), second=st.integers(0, 255), shards=st.integers(1, 4_096))
+@declare_property_for_all(
+    first=st.integers(0, 255), second=st.integers(0, 255), shards=st.integers(1, 4_096)
+)
 def check_group_shard_is_in_range(first: int, second: int, shards: int) -> None:
     assert 0 <= shard_of(GroupId(bytes((first, second))), shards) < shards
 
 
-@for_all(shard=st.integers(0, 4_095), revision=st.integers(0, 2**51 - 1))
+@declare_property_for_all(shard=st.integers(0, 4_095), revision=st.integers(0, 2**51 - 1))
 def check_session_id_encodes_its_shard(shard: int, revision: int) -> None:
     session = session_id(shard, revision)
     assert (shard_of_session(session), session & 2**51 - 1) == (shard, revision)
     assert session < 2**63
 
 
-@for_all(
+@declare_property_for_all(
     shard=SMALL,
     revision=st.integers(0, 2**63 - 1),
     ordinal=SMALL,
@@ -305,7 +315,7 @@ def check_packing_round_trips(
         assert unpack(type(message), pack(message)) == message
 
 
-@for_all(
+@declare_property_for_all(
     plain=st.recursive(
         st.one_of(st.integers(), st.booleans(), st.text(max_size=2)),
         lambda inner: st.lists(inner, max_size=4),
@@ -321,7 +331,7 @@ def check_unpack_validates_arbitrary_input(plain: Any) -> None:
     assert all(type(number) is int for number in found)
 
 
-@for_all(left=st.tuples(SMALL, SMALL, SMALL), right=st.tuples(SMALL, SMALL, SMALL))
+@declare_property_for_all(left=st.tuples(SMALL, SMALL, SMALL), right=st.tuples(SMALL, SMALL, SMALL))
 def check_copy_id_strings_are_unique(
     left: tuple[int, int, int], right: tuple[int, int, int]
 ) -> None:

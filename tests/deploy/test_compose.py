@@ -19,7 +19,12 @@ import pytest
 import yaml
 
 from tests.deploy.test_deploy import DEPLOY, dashboard_queries, require_tool
-from tests.support.processes import PINFOLD, prefix_paths, random_loopback_subnet, wait_until
+from tests.support.processes import (
+    PINFOLD,
+    prepend_folder_to_absolute_paths,
+    random_loopback_subnet,
+    wait_until,
+)
 
 COMPOSE = yaml.safe_load((DEPLOY / "compose.yml").read_text())
 SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]
@@ -55,7 +60,9 @@ class ComposeHost:
         """Rewrite the absolute paths and loopback addresses in `text` to the test's folder and
         address.
         """
-        return prefix_paths(self.folder, text).replace("127.0.0.1", self.address)
+        return prepend_folder_to_absolute_paths(self.folder, text).replace(
+            "127.0.0.1", self.address
+        )
 
     def service_environment(self, service: str) -> dict[str, str]:
         return os.environ | {

@@ -19,7 +19,12 @@ import yaml
 from pinfold.settings import NODE_DEFAULTS
 from pinfold.settings.units import parse_duration_ms
 from tests.deploy.test_deploy import DEPLOY
-from tests.support.processes import PINFOLD, prefix_paths, random_loopback_subnet, wait_until
+from tests.support.processes import (
+    PINFOLD,
+    prepend_folder_to_absolute_paths,
+    random_loopback_subnet,
+    wait_until,
+)
 
 FILES = sorted((DEPLOY / "kubernetes").iterdir())
 MANIFESTS = [manifest for file in FILES for manifest in yaml.safe_load_all(file.read_text())]
@@ -144,7 +149,7 @@ class Pod:
         )
         text = text.replace("//pinfold-directory:", f"//{self.names['pinfold-directory']}:")
         assert not re.search(r"tcp://(?!127\.)", text)
-        return prefix_paths(self.folder, text)
+        return prepend_folder_to_absolute_paths(self.folder, text)
 
     @contextmanager
     def run_container(self, *flags: str) -> Iterator[subprocess.Popen[bytes]]:

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.processes.probe import find_free_port
-from tests.support.processes import PINFOLD, prefix_paths, wait_until
+from tests.support.processes import PINFOLD, prepend_folder_to_absolute_paths, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 UNITS = ROOT / "deploy" / "systemd"
@@ -38,7 +38,9 @@ def test_systemd_analyze_accepts_the_units(tmp_path: Path) -> None:
     if found is None:
         pytest.skip("systemd is not installed")
     for unit in UNITS.iterdir():
-        (tmp_path / unit.name).write_text(prefix_paths(tmp_path, unit.read_text()))
+        (tmp_path / unit.name).write_text(
+            prepend_folder_to_absolute_paths(tmp_path, unit.read_text())
+        )
     done = subprocess.run(
         [found, "verify", *tmp_path.glob("*.service")],
         capture_output=True,
@@ -55,7 +57,9 @@ def start_unit(unit: str, name: str, folder: Path) -> Iterator[Callable[[], str]
     notification.
     """
     (command,) = re.findall(
-        r"^ExecStart=(.*)$", prefix_paths(folder, (UNITS / unit).read_text()), re.MULTILINE
+        r"^ExecStart=(.*)$",
+        prepend_folder_to_absolute_paths(folder, (UNITS / unit).read_text()),
+        re.MULTILINE,
     )
     text = (UNITS / unit).read_text().replace("%i", name)
     sandbox = [

@@ -15,7 +15,7 @@ from tests.engines.helpers import ON_CPU, make_model
 
 
 @pytest.fixture(scope="module", autouse=True)
-def environment():
+def cpu_only_environment():
     with patch.dict(os.environ, ON_CPU):
         yield
 
@@ -34,13 +34,13 @@ def module_cluster(tmp_path_factory):
 
 
 @pytest.fixture
-def shared(module_cluster):
+def empty_tenant_options(module_cluster):
     """Adapter options for an empty tenant of a cluster with default settings."""
     return {"endpoint": module_cluster.endpoint, "tenant": os.urandom(8).hex()}
 
 
 @pytest.fixture
-def unreachable():
+def unreachable_endpoint():
     """An endpoint that refuses connections."""
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))

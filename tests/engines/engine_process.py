@@ -69,7 +69,7 @@ def describe_output(output):
 
 
 class Engine:
-    """A vLLM engine whose public methods `forked.Remote` calls by name, through a pipe."""
+    """A vLLM engine whose public methods `forked.EngineProxy` calls by name, through a pipe."""
 
     def start(self, model, **options):
         options = SMALL | options

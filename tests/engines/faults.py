@@ -19,5 +19,5 @@ def call_workers(engine, method, *args):
 
 
 if os.environ.get("PINFOLD_TEST_SKIP_LAST_TENSOR"):  # as if vLLM had misdescribed its KV cache
-    split_chunk = BlockCopier._split_chunk
-    BlockCopier._split_chunk = lambda *args: list(split_chunk(*args))[:-1]
+    split_chunk = BlockCopier._split_chunk_by_tensor
+    BlockCopier._split_chunk_by_tensor = lambda *args: list(split_chunk(*args))[:-1]

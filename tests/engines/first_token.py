@@ -21,7 +21,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.engines.helpers import ON_CPU, PATHS, transfer_config
+from tests.engines.helpers import ON_CPU, PATHS, make_kv_transfer_config
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TOKENS = 1_030
@@ -40,7 +40,7 @@ def measure_engine(args: argparse.Namespace) -> None:
 
     if args.far:  # simulate another host: no direct socket is available
         ClientWire._open_direct_socket = lambda *_: None  # type: ignore[method-assign]
-    transfer: Any = transfer_config(args.endpoint)
+    transfer: Any = make_kv_transfer_config(args.endpoint)
     llm = LLM(
         model=args.model,
         dtype="float32",

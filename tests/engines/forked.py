@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from tempfile import NamedTemporaryFile
 from unittest.mock import patch
 
-from tests.engines.helpers import transfer_config
+from tests.engines.helpers import make_kv_transfer_config
 
 
 def make_prompt(seed, tokens=600):
@@ -16,13 +16,13 @@ def make_prompt(seed, tokens=600):
     return random.Random(seed).choices(range(3, 1_000), k=tokens)
 
 
-class Remote:
+class EngineProxy:
     """A proxy for the methods of `engine_process.Engine` in a forked process."""
 
     def __init__(self, process, pipe, output):
         self.process, self._pipe, self._output = process, pipe, output
 
-    def log(self):
+    def read_log(self):
         self._output.seek(0)
         return self._output.read()
 
@@ -70,14 +70,16 @@ def start_engine(model, endpoint, extra=None, environment=None, **options):
         ):
             del os.environ["VLLM_CPU_KVCACHE_SPACE"]  # it would override kv_cache_memory_bytes
             process.start()
-        remote = Remote(process, parent_end, output)
+        remote = EngineProxy(process, parent_end, output)
         try:
             remote.start(
-                model, **{"kv_transfer_config": transfer_config(endpoint, **extra or {})} | options
+                model,
+                **{"kv_transfer_config": make_kv_transfer_config(endpoint, **extra or {})}
+                | options,
             )
             yield remote
             if process.is_alive():
                 remote.stop()
         finally:
             remote.kill()
-            print(remote.log())
+            print(remote.read_log())

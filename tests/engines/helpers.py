@@ -79,7 +79,7 @@ def require_engine(engine):
     return [skip, pytest.mark.filterwarnings("ignore")]
 
 
-def documented_command(page: str, endpoint: str) -> list[str]:
+def read_command_from_docs(page: str, endpoint: str) -> list[str]:
     """Return the arguments of the command on a page in `docs/engines`, with `endpoint` filled
     in.
     """
@@ -132,9 +132,9 @@ def make_lora(folder, seed):
     return folder
 
 
-def transfer_config(endpoint: str, **extra: Any) -> dict[str, Any]:
+def make_kv_transfer_config(endpoint: str, **extra: Any) -> dict[str, Any]:
     """Return the `--kv-transfer-config` of the documented command, with `extra` options."""
-    *args, config = documented_command("vllm.md", endpoint)
+    *args, config = read_command_from_docs("vllm.md", endpoint)
     assert args == ["vllm", "serve", "MODEL", "--kv-transfer-config"]
     transfer: dict[str, Any] = json.loads(config)
     transfer["kv_connector_extra_config"] |= extra
@@ -160,7 +160,7 @@ def make_tier_config(**tier):
 def run_vllm_servers(model, endpoint, *flags, count=2):
     """Start servers with the documented command, and yield the URL and process of each."""
     program, *args = [
-        str(model) if arg == "MODEL" else arg for arg in documented_command("vllm.md", endpoint)
+        str(model) if arg == "MODEL" else arg for arg in read_command_from_docs("vllm.md", endpoint)
     ]
     command = [
         Path(sys.executable).with_name(program),

@@ -15,7 +15,7 @@ from array import array
 import torch
 import transformers.image_utils  # noqa: F401  must see that torchvision is absent
 
-from tests.engines.test_sglang import StandIns
+from tests.engines.test_sglang import StubImportHook
 
 
 class FinishedEvent:
@@ -46,8 +46,8 @@ def hash_pages(tokens, prior, page_size=None):
     return hashes if page_size else hashes[0]
 
 
-def replace_gpu_parts():
-    sys.meta_path.append(StandIns())
+def replace_gpu_code_with_stubs():
+    sys.meta_path.append(StubImportHook())
     torch.cpu.Event = torch.cpu.Stream = torch.cpu.current_stream = FinishedEvent
     # The scheduler process must be forked, so that it inherits the replacements.
     multiprocessing.set_start_method("fork")
@@ -67,7 +67,7 @@ def replace_gpu_parts():
 def main():
     output = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # keep SGLang's own output out of the results
-    replace_gpu_parts()
+    replace_gpu_code_with_stubs()
 
     from sglang.srt.entrypoints.engine import Engine
     from sglang.srt.managers import load_snapshot

@@ -37,8 +37,8 @@ def run_process(command: Sequence[Any], **options: Any) -> Iterator[subprocess.P
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def check_sharing(
-    cluster: LocalCluster, first: Generate, second: Generate, chunk_tokens: int
+def check_engines_share_cache(
+    cluster: LocalCluster, first_engine: Generate, second_engine: Generate, chunk_tokens: int
 ) -> None:
     """Check that each engine loads the other's prompts, before and after all nodes restart.
 
@@ -59,26 +59,28 @@ def check_sharing(
         results = engine([prompt for prompt, _ in batch])
         assert results == [(CACHED_TOKENS, tokens) for _, tokens in batch]
 
-    def count_readable() -> int:
+    def count_readable_groups() -> int:
         groups = [each.group for each in cache.list_groups().groups]
         return len(cache.locate(groups, prefix=False, touch=False).routes) if groups else 0
 
     def wait_for_chunks() -> None:
         expected = len(computed) * CACHED_TOKENS // chunk_tokens
         wait_until(
-            lambda: count_readable() == expected, f"{expected} chunks are readable", wait_s=120
+            lambda: count_readable_groups() == expected,
+            f"{expected} chunks are readable",
+            wait_s=120,
         )
 
     with connect(cluster.endpoint) as cache:
-        compute_batch(first)
-        compute_batch(first)
-        load_batch(second, 0)
+        compute_batch(first_engine)
+        compute_batch(first_engine)
+        load_batch(second_engine, 0)
 
         for node in cluster.nodes:  # a node flushes its memory to SSD before it exits
             cluster.restart(node)
         cluster.wait_ready()
         wait_for_chunks()
-        load_batch(second, 1)
-        compute_batch(second)
-        load_batch(first, 2)
+        load_batch(second_engine, 1)
+        compute_batch(second_engine)
+        load_batch(first_engine, 2)
     assert len({tuple(tokens) for _, tokens in computed}) == len(computed)

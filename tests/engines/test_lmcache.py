@@ -18,7 +18,7 @@ from urllib.request import urlopen
 
 from pinfold.processes.cluster import LocalCluster
 from pinfold.processes.probe import find_free_port
-from tests.engines.helpers import SLOW, documented_command, require_engine, run_upstream_tests
+from tests.engines.helpers import SLOW, read_command_from_docs, require_engine, run_upstream_tests
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("lmcache")
@@ -45,7 +45,7 @@ def open_storage_manager(endpoint: str) -> Iterator[Any]:
     from lmcache.v1.distributed.config import get_arg_parser, parse_args_to_config
     from lmcache.v1.distributed.storage_manager import StorageManager
 
-    command = documented_command("lmcache.md", endpoint)
+    command = read_command_from_docs("lmcache.md", endpoint)
     assert command[:2] == ["lmcache", "server"]
     parsed = get_arg_parser().parse_args([*command[2:], "--l1-size-gb", "0.05", "--no-l1-use-lazy"])
     manager = StorageManager(parse_args_to_config(parsed))
@@ -98,7 +98,7 @@ def test_lmcache_servers_share_only_with_equal_dtype(cluster: LocalCluster) -> N
 def test_documented_lmcache_command_reports_the_adapter(cluster: LocalCluster) -> None:
     port, http = find_free_port(), find_free_port()
     command = [
-        *documented_command("lmcache.md", cluster.endpoint),
+        *read_command_from_docs("lmcache.md", cluster.endpoint),
         "--l1-size-gb",
         "0.05",
         "--no-l1-use-lazy",

@@ -16,7 +16,7 @@ import pytest
 
 from pinfold.local import LocalCache
 from tests.engines.helpers import require_engine
-from tests.support.engine_cluster import share_cache
+from tests.support.engine_cluster import make_engines_connect_to_cache
 from tests.support.processes import WAIT_S, wait_until
 
 pytestmark = require_engine("lmcache")
@@ -51,7 +51,7 @@ def make_memory_object(layout=None):
     return TensorMemoryObj(data, metadata, None)
 
 
-def object_bytes(*objects):
+def read_memory_object_bytes(*objects):
     return [each.raw_data.numpy().tobytes() for each in objects]
 
 
@@ -59,7 +59,7 @@ def bitmap_to_list(bitmap, keys):
     return [bitmap.test(index) for index in range(len(keys))]
 
 
-def listener_events(server):
+def list_listener_events(server):
     return [
         (name.removeprefix("on_l2_keys_"), args[0]) for name, args, _ in server.listener.mock_calls
     ]
@@ -81,7 +81,7 @@ def server_fixture(
     adapter: Any, cache: LocalCache, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[..., Any]]:
     """A factory of adapters that share one cluster, each standing for an LMCache server."""
-    share_cache(cache, monkeypatch)
+    make_engines_connect_to_cache(cache, monkeypatch)
     adapters = []
 
     def make_adapter(**options: Any) -> Any:
@@ -138,8 +138,8 @@ def test_lmcache_server_loads_chunks_stored_by_another(server: Callable[..., Any
     assert lookup_and_lock(second, KEYS) == [True, True, True, False]
     target = [make_memory_object() for _ in KEYS]
     assert load_chunks(second, KEYS, target) == [True, True, True, False]
-    assert object_bytes(*target[:3]) == object_bytes(*objects)
-    assert (listener_events(first), listener_events(second)) == (
+    assert read_memory_object_bytes(*target[:3]) == read_memory_object_bytes(*objects)
+    assert (list_listener_events(first), list_listener_events(second)) == (
         [("stored", KEYS[:3])],
         [("accessed", KEYS[:3])],
     )
@@ -236,10 +236,10 @@ def test_missing_chunk_is_reported_and_others_load(server: Callable[..., Any]) -
     instance, objects = server(), random_objects(3)
     store_chunks(instance, KEYS[:3], objects)
     instance.delete([KEYS[1], KEYS[3]])
-    assert listener_events(instance)[-1] == ("deleted", [KEYS[1]])
+    assert list_listener_events(instance)[-1] == ("deleted", [KEYS[1]])
     target = [make_memory_object() for _ in range(3)]
     assert load_chunks(instance, KEYS[:3], target) == [True, False, True]
-    assert object_bytes(*target[::2]) == object_bytes(*objects[::2])
+    assert read_memory_object_bytes(*target[::2]) == read_memory_object_bytes(*objects[::2])
 
 
 def test_serialized_chunk_may_be_smaller_than_its_buffer(
@@ -250,7 +250,7 @@ def test_serialized_chunk_may_be_smaller_than_its_buffer(
     store_chunks(instance, KEYS[:1], [small])
     assert lookup_and_lock(instance, KEYS[:1], MemoryLayoutDesc([], [])) == [True]
     assert load_chunks(instance, KEYS[:1], [buffer]) == [True]
-    assert object_bytes(buffer)[0][:101] == object_bytes(small)[0]
+    assert read_memory_object_bytes(buffer)[0][:101] == read_memory_object_bytes(small)[0]
     instance.submit_unlock(KEYS)
     wait_until(
         lambda: cache.status().holds == 0, "the hold is released, although the lookup had no size"
@@ -264,8 +264,12 @@ def test_lmcache_job_that_raises_is_reported_as_failed(server: Callable[..., Any
     assert lookup_and_lock(instance, [replace(KEYS[0], object_group_id=7)]) == [False]
 
 
-def test_lmcache_jobs_fail_without_blocking_if_unreachable(adapter: Any, unreachable: str) -> None:
-    isolated = adapter.PinfoldL2Adapter({"endpoint": unreachable, "timeout": "2s", "threads": 2})
+def test_lmcache_jobs_fail_without_blocking_if_unreachable(
+    adapter: Any, unreachable_endpoint: str
+) -> None:
+    isolated = adapter.PinfoldL2Adapter(
+        {"endpoint": unreachable_endpoint, "timeout": "2s", "threads": 2}
+    )
     started = time.monotonic()
     stored = isolated.submit_store_task(KEYS, random_objects(4))
     found = isolated.submit_lookup_and_lock_task(KEYS, {0: make_layout()})

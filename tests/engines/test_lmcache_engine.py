@@ -13,8 +13,14 @@ from threading import Event
 from urllib.request import urlopen
 
 from pinfold.processes.probe import find_free_port
-from tests.engines.helpers import ROOT, SLOW, documented_command, request_completion, require_engine
-from tests.engines.sharing import BATCH, CACHED_TOKENS, check_sharing, run_process
+from tests.engines.helpers import (
+    ROOT,
+    SLOW,
+    read_command_from_docs,
+    request_completion,
+    require_engine,
+)
+from tests.engines.sharing import BATCH, CACHED_TOKENS, check_engines_share_cache, run_process
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("lmcache")
@@ -30,14 +36,19 @@ CPU_FLAGS = [
 
 
 @contextmanager
-def run_server(words, *flags):
+def run_server(command_words, *flags):
     """Start a program of the engines' environment on loopback, and yield its process."""
-    command = [Path(sys.executable).with_name(words[0]), *words[1:], "--host=127.0.0.1", *flags]
+    command = [
+        Path(sys.executable).with_name(command_words[0]),
+        *command_words[1:],
+        "--host=127.0.0.1",
+        *flags,
+    ]
     with run_process(command, env=os.environ | {"TORCHDYNAMO_DISABLE": "1"}) as process:
         yield process
 
 
-def fetch_when_up(process, url):
+def fetch_json_once_server_is_up(process, url):
     def fetch():
         assert process.poll() is None, f"{process.args[0]} has exited"
         with suppress(OSError), urlopen(url, timeout=5) as response:
@@ -68,13 +79,13 @@ class Engine:
         flags += ["--l1-size-gb=0.1", "--no-l1-use-lazy"]
         vllm = read_vllm_command(self.model, port)
         with (
-            run_server(documented_command("lmcache.md", self.endpoint), *flags) as self.lmcache,
+            run_server(read_command_from_docs("lmcache.md", self.endpoint), *flags) as self.lmcache,
             run_server(vllm, f"--port={vllm_port}", *CPU_FLAGS) as self.vllm,
         ):
             yield self
 
     def generate(self, prompts):
-        fetch_when_up(self.vllm, f"{self.url}/health")
+        fetch_json_once_server_is_up(self.vllm, f"{self.url}/health")
         with ThreadPoolExecutor(len(prompts)) as threads:
             answers = list(
                 threads.map(lambda each: request_completion(self.url, self.model, each, 8), prompts)
@@ -88,7 +99,9 @@ class Engine:
         ]
 
     def count_loaded_chunks(self):
-        [adapter] = fetch_when_up(self.lmcache, self.status_url)["storage_manager"]["l2_adapters"]
+        [adapter] = fetch_json_once_server_is_up(self.lmcache, self.status_url)["storage_manager"][
+            "l2_adapters"
+        ]
         return adapter["chunks"]["loaded"]
 
 
@@ -98,17 +111,17 @@ def test_engines_share_batches_across_a_node_restart(cluster, model):
         Engine(model, cluster.endpoint).run() as first,
         Engine(model, cluster.endpoint).run() as second,
     ):
-        check_sharing(cluster, first.generate, second.generate, CHUNK_TOKENS)
+        check_engines_share_cache(cluster, first.generate, second.generate, CHUNK_TOKENS)
         per_batch = BATCH * CACHED_TOKENS // CHUNK_TOKENS
         assert first.count_loaded_chunks() == per_batch
         assert second.count_loaded_chunks() == 2 * per_batch
 
 
-def test_load_overtakes_blocked_stores(shared, monkeypatch):
+def test_load_overtakes_blocked_stores(empty_tenant_options, monkeypatch):
     from pinfold.engines.lmcache import PinfoldL2Adapter
 
     resume = Event()
-    with closing(PinfoldL2Adapter(shared | {"threads": 1})) as adapter:
+    with closing(PinfoldL2Adapter(empty_tenant_options | {"threads": 1})) as adapter:
         monkeypatch.setattr(adapter, "_store_chunks", lambda *_: resume.wait())
         try:
             adapter.submit_store_task([], [])

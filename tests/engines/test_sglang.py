@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from pinfold import connect
-from tests.engines.helpers import documented_command, make_lora, make_model, require_engine
+from tests.engines.helpers import make_lora, make_model, read_command_from_docs, require_engine
 
 pytestmark = require_engine("sglang")
 ABSENT = {"gguf", "sgl_kernel", "torchvision"}
@@ -56,7 +56,7 @@ class Stands(ModuleType):
         return getattr(Nothing(self.__name__, (), {}), name)
 
 
-class StandIns(MetaPathFinder, Loader):
+class StubImportHook(MetaPathFinder, Loader):
     """An import hook that provides stubs for the packages in `ABSENT`."""
 
     def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
@@ -74,10 +74,10 @@ class StandIns(MetaPathFinder, Loader):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def stand_ins_fixture() -> Iterator[None]:
+def stub_imports_fixture() -> Iterator[None]:
     import transformers.image_utils  # noqa: F401  # must see that torchvision is absent
 
-    finder = StandIns()
+    finder = StubImportHook()
     sys.meta_path.append(finder)
     from sglang.srt.mem_cache.pool_host import base
 
@@ -153,7 +153,7 @@ def build_storage(endpoint, dtype="bfloat16", *, place=None, layout=None, page=P
     from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
     from sglang.srt.mem_cache.storage import StorageBackendFactory
 
-    command = documented_command("sglang.md", endpoint)
+    command = read_command_from_docs("sglang.md", endpoint)
     assert command[:3] == ["python", "-m", "sglang.launch_server"]
     parsed = server_arg_parser().parse_args(command[3:])
     assert parsed.enable_hierarchical_cache
@@ -175,7 +175,7 @@ def build_storage(endpoint, dtype="bfloat16", *, place=None, layout=None, page=P
 
 
 @pytest.fixture
-def start(shared, model, monkeypatch):
+def storage_factory(empty_tenant_options, model, monkeypatch):
     """A factory of storages built under real server arguments. All serve the same model alias."""
     from sglang.srt import runtime_context
     from sglang.srt.server_args import ServerArgs
@@ -194,7 +194,7 @@ def start(shared, model, monkeypatch):
         try:
             if resolved:  # for values that SGLang would refuse without a GPU
                 runtime_context.get_context().override("test", **resolved)
-            return stack.enter_context(closing(build_storage(**shared | options)))
+            return stack.enter_context(closing(build_storage(**empty_tenant_options | options)))
         finally:
             runtime_context.reset_context()
 
@@ -212,10 +212,10 @@ def store_pages(storage, keys=KEYS):
 
 
 @pytest.mark.parametrize("interface", [1, 0])
-def test_second_sglang_server_loads_equal_bytes(start, shared, interface):
+def test_second_sglang_server_loads_equal_bytes(storage_factory, empty_tenant_options, interface):
     import torch
 
-    first, second = start(interface_v1=interface), start(interface_v1=interface)
+    first, second = storage_factory(interface_v1=interface), storage_factory(interface_v1=interface)
     pool, target_pool = first.mem_pool_host, second.mem_pool_host
     pool.kv_buffer.copy_(torch.rand(pool.kv_buffer.shape))
     if interface:
@@ -237,11 +237,14 @@ def test_second_sglang_server_loads_equal_bytes(start, shared, interface):
         torch.equal(target_pool.get_data_page((page + 1) * PAGE), pool.get_data_page(page * PAGE))
         for page in range(6)
     )
-    with connect(shared["endpoint"]) as client:
-        assert len(client.list_groups(tenant=shared["tenant"], model="alias").groups) == 6
+    with connect(empty_tenant_options["endpoint"]) as client:
+        assert (
+            len(client.list_groups(tenant=empty_tenant_options["tenant"], model="alias").groups)
+            == 6
+        )
 
 
-def test_different_sglang_servers_share_nothing(start, tmp_path):
+def test_different_sglang_servers_share_nothing(storage_factory, tmp_path):
     """Each server misses the pages that all earlier servers stored."""
     changes = [
         {},
@@ -265,32 +268,35 @@ def test_different_sglang_servers_share_nothing(start, tmp_path):
         {"resolved": {"speculative_draft_model_path": str(tmp_path / "other")}},
     ]
     for change in changes:
-        storage = start(**change)
+        storage = storage_factory(**change)
         assert storage.batch_exists(KEYS) == 0, change
         store_pages(storage)
     assert (
-        start(
+        storage_factory(
             {"model_path": str(make_model(tmp_path / "copy")), "served_model_name": "b"}
         ).batch_exists(KEYS)
         == PAGES
     )
 
 
-def test_lora_adapters_are_identified_by_content(start, tmp_path):
+def test_lora_adapters_are_identified_by_content(storage_factory, tmp_path):
     def start_with_lora(seed):
-        return start({"lora_paths": [f"a={make_lora(tmp_path / 'a', seed)}"]})
+        return storage_factory({"lora_paths": [f"a={make_lora(tmp_path / 'a', seed)}"]})
 
     store_pages(start_with_lora(1))
     assert [start_with_lora(seed).batch_exists(KEYS) for seed in (2, 1)] == [0, PAGES]
 
 
-def test_sglang_pages_are_chained_to_their_prefix(start, shared):
+def test_sglang_pages_are_chained_to_their_prefix(storage_factory, empty_tenant_options):
     import torch
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo
 
-    storage, info = store_pages(start(), KEYS[:2]), HiCacheStorageExtraInfo(prefix_keys=KEYS[:2])
+    storage, info = (
+        store_pages(storage_factory(), KEYS[:2]),
+        HiCacheStorageExtraInfo(prefix_keys=KEYS[:2]),
+    )
     assert storage.batch_set_v1(KEYS[2:4], torch.arange(2 * PAGE), info) == [True] * 2
-    with connect(shared["endpoint"]) as client:
+    with connect(empty_tenant_options["endpoint"]) as client:
         records = [client.describe(storage._make_key(key)) for key in KEYS[:4]]
         assert [each.spec.parent for each in records[1:]] == [
             each.spec.group for each in records[:-1]
@@ -299,22 +305,26 @@ def test_sglang_pages_are_chained_to_their_prefix(start, shared):
         assert client.describe(storage._make_key(KEYS[0])).access_count > records[0].access_count
 
 
-def test_only_replicated_sglang_ranks_share_pages(start):
-    first = store_pages(start(place={"is_mla_model": True, "tp_size": 2}))
+def test_only_replicated_sglang_ranks_share_pages(storage_factory):
+    first = store_pages(storage_factory(place={"is_mla_model": True, "tp_size": 2}))
     second = {"is_mla_model": True, "tp_size": 2, "tp_rank": 1}
-    assert start(place=second).batch_exists(KEYS) == PAGES
+    assert storage_factory(place=second).batch_exists(KEYS) == PAGES
     if hasattr(first._config, "is_rank_replicated"):  # since SGLang 1.0
-        assert start(place=second | {"rank_replicated": False}).batch_exists(KEYS) == 0
+        assert storage_factory(place=second | {"rank_replicated": False}).batch_exists(KEYS) == 0
 
 
-def test_clear_hides_old_pages_and_named_revision_shares(start, tmp_path):
+def test_clear_hides_old_pages_and_named_revision_shares(storage_factory, tmp_path):
     file = tmp_path / "revision"
-    one, other, unnamed = start(revision_file=str(file)), start(revision_file=str(file)), start()
+    one, other, unnamed = (
+        storage_factory(revision_file=str(file)),
+        storage_factory(revision_file=str(file)),
+        storage_factory(),
+    )
     file.write_text("v2")
     one.clear()
     unnamed.clear()
     store_pages(other)
-    assert [each.batch_exists(KEYS) for each in (one, unnamed, start())] == [0, 0, PAGES]
+    assert [each.batch_exists(KEYS) for each in (one, unnamed, storage_factory())] == [0, 0, PAGES]
     other.clear()
     store_pages(one, KEYS[:3])
     assert (other.batch_exists(KEYS), unnamed.batch_exists(KEYS)) == (3, 0)
@@ -328,11 +338,11 @@ def test_clear_hides_old_pages_and_named_revision_shares(start, tmp_path):
         ("draft", "all_pages", KEYS[:2], [1, 2]),
     ],
 )
-def test_sglang_hybrid_model_pools_round_trip(start, name, policy, stored, restorable):
+def test_sglang_hybrid_model_pools_round_trip(storage_factory, name, policy, stored, restorable):
     import torch
     from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
 
-    first, second = store_pages(start()), start()
+    first, second = store_pages(storage_factory()), storage_factory()
     source_pool, target_pool = [
         make_mamba_pool() if name == "mamba" else make_host_pool(torch.bfloat16, "page_first")
         for _ in range(2)
@@ -366,8 +376,10 @@ def test_sglang_hybrid_model_pools_round_trip(start, name, policy, stored, resto
         first.register_mem_host_pool_v2(None, PoolName.DEEPSEEK_V4_C4)
 
 
-def test_unreachable_cluster_gives_miss_and_one_warning(start, unreachable, caplog):
-    storage = start(endpoint=unreachable, timeout="500ms", interface_v1=0)
+def test_unreachable_cluster_gives_miss_and_one_warning(
+    storage_factory, unreachable_endpoint, caplog
+):
+    storage = storage_factory(endpoint=unreachable_endpoint, timeout="500ms", interface_v1=0)
     page = storage.mem_pool_host.get_dummy_flat_data_page()
     assert (storage.batch_exists(KEYS), storage.set(KEYS[0], page), storage.get(KEYS[0], page)) == (
         0,

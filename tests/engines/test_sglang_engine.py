@@ -11,11 +11,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.engines.helpers import SLOW, documented_command, require_engine
-from tests.engines.sharing import check_sharing, run_process
-from tests.engines.test_sglang import stand_ins_fixture, start  # noqa: F401  fixtures
+from tests.engines.helpers import SLOW, read_command_from_docs, require_engine
+from tests.engines.sharing import check_engines_share_cache, run_process
+from tests.engines.test_sglang import storage_factory, stub_imports_fixture  # noqa: F401  fixtures
 
-# ruff: noqa: F811  the imported fixture `start` is an argument of the tests
+# ruff: noqa: F811  the imported fixture `storage_factory` is an argument of the tests
 
 pytestmark = require_engine("sglang")
 KEYS = ["a" * 64, "b" * 64]
@@ -36,7 +36,8 @@ CPU_FLAGS = [
 def run_engine(model, endpoint, folder):
     """Start an engine with the documented flags, and yield its `Generate` function."""
     flags = [
-        model if word == "MODEL" else word for word in documented_command("sglang.md", endpoint)[3:]
+        model if word == "MODEL" else word
+        for word in read_command_from_docs("sglang.md", endpoint)[3:]
     ]
     command = [
         *(sys.executable, "-m", "tests.engines.sglang_process", *flags, *CPU_FLAGS),
@@ -65,7 +66,7 @@ def test_engines_share_batches_across_a_node_restart(cluster, model, tmp_path):
         run_engine(model, cluster.endpoint, tmp_path / "first") as first,
         run_engine(model, cluster.endpoint, tmp_path / "second") as second,
     ):
-        check_sharing(cluster, first, second, chunk_tokens=64)
+        check_engines_share_cache(cluster, first, second, chunk_tokens=64)
 
 
 def transfer_pages(method, storage):
@@ -78,10 +79,10 @@ def store_pages(storage):
     assert all(transfer_pages(storage.batch_set_v1, storage))
 
 
-def test_sglang_options_are_ignored(start):
+def test_sglang_options_are_ignored(storage_factory):
     """SGLang adds `file_storage_path`, and its decode offload leaves the others in place."""
     store_pages(
-        start(
+        storage_factory(
             file_storage_path="unused",
             hicache_storage_pass_prefix_keys=True,
             prefetch_threshold=256,
@@ -89,13 +90,13 @@ def test_sglang_options_are_ignored(start):
             prefetch_timeout_per_ki_token=0.25,
         )
     )
-    assert start().batch_exists(KEYS) == len(KEYS)
+    assert storage_factory().batch_exists(KEYS) == len(KEYS)
     with pytest.raises(TypeError, match="misspelled"):
-        start(misspelled=1)
+        storage_factory(misspelled=1)
 
 
 @pytest.fixture
-def start_mla_ranks(start, monkeypatch):
+def start_mla_ranks(storage_factory, monkeypatch):
     """Starts both ranks of an MLA server, one after the other, with a simulated broadcast."""
     from sglang.srt.runtime_context import ParallelContext
 
@@ -106,7 +107,9 @@ def start_mla_ranks(start, monkeypatch):
             patch.setattr("torch.distributed.is_initialized", lambda: True)
             patch.setattr(ParallelContext, "attn_tp_group", group)
             return [
-                start(place={"is_mla_model": True, "tp_size": 2, "tp_rank": rank}, **options)
+                storage_factory(
+                    place={"is_mla_model": True, "tp_size": 2, "tp_rank": rank}, **options
+                )
                 for rank in range(2)
             ]
 
@@ -134,17 +137,17 @@ def test_mla_ranks_share_an_initially_private_identity(start_mla_ranks, resolved
     assert [each.batch_exists(KEYS) for each in ranks + other_server] == [2, 2, 0, 0]
 
 
-def test_load_overtakes_a_blocked_store(start, monkeypatch):
+def test_load_overtakes_a_blocked_store(storage_factory, monkeypatch):
     """SGLang has one thread for each direction, and the backend adds no queue between them."""
-    storage, entered, resume = start(threads=1), Semaphore(0), Event()
+    storage, entered, resume = storage_factory(threads=1), Semaphore(0), Event()
     store_pages(storage)
 
-    def block_store(groups, **_):
+    def store_after_blocking(groups, **_):
         entered.release()
         resume.wait()
         return [SimpleNamespace(created=True) for _ in groups]
 
-    monkeypatch.setattr(storage._chunks._cache, "put_many", block_store)
+    monkeypatch.setattr(storage._chunks._cache, "put_many", store_after_blocking)
     with ThreadPoolExecutor(2) as threads:
         try:
             threads.submit(store_pages, storage)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from pinfold import CallFailed, Connection, Key, Layout, connect
-from pinfold.backends.tiers.runfiles import parse_link_name
+from pinfold.backends.tiers.runfiles import parse_hard_link_name
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_tier_config, require_engine, run_upstream_tests
@@ -46,7 +46,7 @@ Counting parameters, they are 16 of 44.
 
 
 @pytest.fixture(scope="module")
-def expected(model):
+def reference_output(model):
     """vLLM's output when it hits its own prefix cache.
 
     Without any cache, the last bits of the logprobs differ.
@@ -56,7 +56,7 @@ def expected(model):
         return llm.ask(PROMPT)
 
 
-def ask_new_engine(model, endpoint, **options):
+def run_prompt_on_new_engine(model, endpoint, **options):
     with start_engine(model, endpoint, **options) as llm:
         return llm.ask(PROMPT)
 
@@ -68,7 +68,11 @@ def corrupt_files(folder: Path, pattern: str) -> int:
     files = list(folder.rglob(pattern))
     for path in files:
         data = bytearray(path.read_bytes())
-        end = link[1].offset + link[1].length if (link := parse_link_name(path.name)) else len(data)
+        end = (
+            link[1].offset + link[1].length
+            if (link := parse_hard_link_name(path.name))
+            else len(data)
+        )
         for offset in range(end - 48 * 1024 + 3, end, 64):
             data[offset] ^= 0x41
         path.write_bytes(data)
@@ -151,23 +155,29 @@ def test_kv_events_are_published_and_outage_is_logged_once(cluster, model, tmp_p
         assert llm.check(make_prompt(6)) == 0
         cluster.restart("directory")
         wait_until(
-            lambda: llm.ask(make_prompt(next(seeds))) and "reachable again" in llm.log(),
+            lambda: llm.ask(make_prompt(next(seeds))) and "reachable again" in llm.read_log(),
             "the recovery is logged",
         )
-        assert llm.log().count("is unreachable; prompts") == llm.log().count("reachable again") == 1
+        assert (
+            llm.read_log().count("is unreachable; prompts")
+            == llm.read_log().count("reachable again")
+            == 1
+        )
 
 
 @SLOW
-def test_secondary_tier_shares_kv_bit_for_bit(cluster, model, expected):
+def test_secondary_tier_shares_kv_bit_for_bit(cluster, model, reference_output):
     config = make_tier_config(
         type="PinfoldTier", module_path="pinfold.engines.vllm", endpoint=cluster.endpoint
     )
-    first, second = [ask_new_engine(model, "", kv_transfer_config=config) for _ in range(2)]
+    first, second = [
+        run_prompt_on_new_engine(model, "", kv_transfer_config=config) for _ in range(2)
+    ]
     assert (first["cached"], first["tokens"], second["cached"], second) == (
         0,
-        expected["tokens"],
+        reference_output["tokens"],
         ALL,
-        expected,
+        reference_output,
     )
 
 
@@ -184,30 +194,30 @@ def test_common_prefix_survives_in_a_full_cluster(tmp_path, model):
 
 
 @SLOW
-def test_node_killed_before_load_changes_no_token(cluster, model, expected):
-    ask_new_engine(model, cluster.endpoint)
+def test_node_killed_before_load_changes_no_token(cluster, model, reference_output):
+    run_prompt_on_new_engine(model, cluster.endpoint)
     with start_engine(model, cluster.endpoint) as llm, connect(cluster.endpoint) as cache:
         cluster.kill(cache.list_groups().groups[0].node)
-        assert llm.ask(PROMPT)["tokens"] == expected["tokens"]
+        assert llm.ask(PROMPT)["tokens"] == reference_output["tokens"]
 
 
 @SLOW
 def test_eviction_under_running_engine_changes_no_token(
-    tmp_path: Path, model: Path, expected: dict[str, Any]
+    tmp_path: Path, model: Path, reference_output: dict[str, Any]
 ) -> None:
     small = {"node.dram": "4MiB", "node.ssd": "0B", "node.group": "512KiB"}
     with LocalCluster(
         ClusterOptions(("n1", "n2"), tmp_path / "cluster", small, stores=())
     ) as cluster:
-        ask_new_engine(model, cluster.endpoint)
-        with connect(cluster.endpoint) as cache, eviction_pressure(cache):
-            result = ask_new_engine(model, cluster.endpoint)
+        run_prompt_on_new_engine(model, cluster.endpoint)
+        with connect(cluster.endpoint) as cache, apply_eviction_pressure(cache):
+            result = run_prompt_on_new_engine(model, cluster.endpoint)
             assert dict(cache.status().counters)["evictions"] > 0
-    assert result["tokens"] == expected["tokens"]
+    assert result["tokens"] == reference_output["tokens"]
 
 
 @contextmanager
-def eviction_pressure(cache: Connection) -> Iterator[None]:
+def apply_eviction_pressure(cache: Connection) -> Iterator[None]:
     """Cause evictions: a background thread keeps putting groups of one chunk's size."""
     stopped = Event()
 
@@ -229,16 +239,16 @@ def eviction_pressure(cache: Connection) -> Iterator[None]:
 
 @SLOW
 def test_drain_and_engine_crash_keep_hits_and_free_holds(
-    cluster: LocalCluster, model: Path, expected: dict[str, Any]
+    cluster: LocalCluster, model: Path, reference_output: dict[str, Any]
 ) -> None:
     with connect(cluster.endpoint) as cache:
         with start_engine(model, cluster.endpoint) as killed:
             killed.ask(PROMPT)
             killed.kill()
         assert cache.drain("n1").node == "n1"
-        third = ask_new_engine(model, cluster.endpoint)
+        third = run_prompt_on_new_engine(model, cluster.endpoint)
         assert third["cached"] == ALL
-        assert third == expected
+        assert third == reference_output
         assert cache.await_drained("n1", timeout_ms=60_000).outcome == "drained"
         wait_until(
             lambda: not cache.status().holds, "the killed engine's holds are released", wait_s=60
@@ -247,18 +257,24 @@ def test_drain_and_engine_crash_keep_hits_and_free_holds(
 
 @SLOW
 def test_disk_corruption_changes_tokens_only_in_file_tier(
-    tmp_path: Path, model: Path, expected: dict[str, Any]
+    tmp_path: Path, model: Path, reference_output: dict[str, Any]
 ) -> None:
     """pinfold detects the corruption, so vLLM recomputes. vLLM's own file tier does not."""
     options = ClusterOptions(
         ("n1",), tmp_path / "cluster", {"node.dram": "64MiB", "node.ssd": "1GiB"}, stores=()
     )
     with LocalCluster(options) as cluster:
-        ask_new_engine(model, cluster.endpoint)
+        run_prompt_on_new_engine(model, cluster.endpoint)
     assert corrupt_files(tmp_path / "cluster", "*.blocks")
     with LocalCluster(options) as cluster:
-        assert ask_new_engine(model, cluster.endpoint)["tokens"] == expected["tokens"]
+        assert (
+            run_prompt_on_new_engine(model, cluster.endpoint)["tokens"]
+            == reference_output["tokens"]
+        )
     files = make_tier_config(type="fs", root_dir=str(tmp_path / "files"))
-    ask_new_engine(model, "", kv_transfer_config=files)
+    run_prompt_on_new_engine(model, "", kv_transfer_config=files)
     assert corrupt_files(tmp_path / "files", "*.bin")
-    assert ask_new_engine(model, "", kv_transfer_config=files)["tokens"] != expected["tokens"]
+    assert (
+        run_prompt_on_new_engine(model, "", kv_transfer_config=files)["tokens"]
+        != reference_output["tokens"]
+    )

@@ -11,7 +11,7 @@ from tests.engines.differential import (
     MODELS,
     Scenario,
     WrongAnswer,
-    draw_family_and_layout,
+    pick_model_family_and_layout,
 )
 from tests.engines.forked import start_engine
 from tests.engines.helpers import ROOT, SLOW, make_model, require_engine
@@ -23,14 +23,14 @@ CI_SEEDS = (1, 8, 12)
 @pytest.fixture(scope="module")
 def make_scenario(tmp_path_factory):
     @cache
-    def start_reference(family):
+    def start_reference_engine(family):
         model = make_model(tmp_path_factory.mktemp(family) / "model", **MODELS[family])
         options = ENGINE_OPTIONS.get(family, {}) | {"kv_transfer_config": None}
         return model, engines.enter_context(start_engine(model, "", **options))
 
     with ExitStack() as engines:
         yield lambda seed, *rest: Scenario(
-            seed, *start_reference(draw_family_and_layout(seed)[0]), *rest
+            seed, *start_reference_engine(pick_model_family_and_layout(seed)[0]), *rest
         )
 
 

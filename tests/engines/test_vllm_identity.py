@@ -31,39 +31,39 @@ FP8 = pytest.mark.skipif(
 )
 
 
-def sharing_case(name, first, change, cached, *marks):
+def make_cache_sharing_case(name, first_options, changed_options, cached_tokens, *marks):
     """Return a test case: an engine that differs from `first` by `change` must hit `cached`
     tokens.
     """
-    return pytest.param(first, change, cached, id=name, marks=marks)
+    return pytest.param(first_options, changed_options, cached_tokens, id=name, marks=marks)
 
 
 TABLE = [
-    sharing_case(
+    make_cache_sharing_case(
         "same weights, other path and alias",
         {},
         {"path": "elsewhere", "served_model_name": "alias"},
         ALL,
     ),
-    sharing_case("trailing slash", {}, {"path": "model/"}, ALL, SLOW),
-    sharing_case("other weights, same path", {}, {"weights": 8}, 0),
-    sharing_case(
+    make_cache_sharing_case("trailing slash", {}, {"path": "model/"}, ALL, SLOW),
+    make_cache_sharing_case("other weights, same path", {}, {"weights": 8}, 0),
+    make_cache_sharing_case(
         "other weights, revision and alias",
         {},
         {"weights": 8, "revision": "v2", "served_model_name": "v2"},
         0,
         SLOW,
     ),
-    sharing_case("YaRN", {}, {"hf_overrides": {"rope_parameters": YARN}}, 0),
-    sharing_case("dummy weights", {}, {"load_format": "dummy"}, 0),
-    sharing_case("reload and reset", {}, {"reload": 8}, 0),
-    sharing_case("two workers", {}, {"tensor_parallel_size": 2}, 0, SLOW),
-    sharing_case("two workers in both", {"tensor_parallel_size": 2}, {}, ALL, SLOW),
-    sharing_case("same LoRA", LORA, {}, ALL),
-    sharing_case("other LoRA, same name and path", LORA, {"lora": ("a", 2)}, 0),
-    sharing_case("other LoRA, same name", LORA, {"lora": ("b", 2)}, 0, SLOW),
-    sharing_case("float16 and bfloat16", HALF, {"dtype": "float16"}, 0, SLOW),
-    sharing_case(
+    make_cache_sharing_case("YaRN", {}, {"hf_overrides": {"rope_parameters": YARN}}, 0),
+    make_cache_sharing_case("dummy weights", {}, {"load_format": "dummy"}, 0),
+    make_cache_sharing_case("reload and reset", {}, {"reload": 8}, 0),
+    make_cache_sharing_case("two workers", {}, {"tensor_parallel_size": 2}, 0, SLOW),
+    make_cache_sharing_case("two workers in both", {"tensor_parallel_size": 2}, {}, ALL, SLOW),
+    make_cache_sharing_case("same LoRA", LORA, {}, ALL),
+    make_cache_sharing_case("other LoRA, same name and path", LORA, {"lora": ("a", 2)}, 0),
+    make_cache_sharing_case("other LoRA, same name", LORA, {"lora": ("b", 2)}, 0, SLOW),
+    make_cache_sharing_case("float16 and bfloat16", HALF, {"dtype": "float16"}, 0, SLOW),
+    make_cache_sharing_case(
         "the two fp8",
         {"kv_cache_dtype": "fp8_e4m3", **HALF},
         {"kv_cache_dtype": "fp8_e5m2"},
@@ -71,15 +71,17 @@ TABLE = [
         SLOW,
         FP8,
     ),
-    sharing_case("cache salt", {}, {"salt": "salt"}, 0, SLOW),
-    sharing_case("PYTHONHASHSEED", {}, {"environment": {"PYTHONHASHSEED": "4711"}}, 0, SLOW),
-    sharing_case("sliding window", GEMMA, {}, 576),  # chunks of one block
-    sharing_case("MLA", MLA, {}, ALL, SLOW),
+    make_cache_sharing_case("cache salt", {}, {"salt": "salt"}, 0, SLOW),
+    make_cache_sharing_case(
+        "PYTHONHASHSEED", {}, {"environment": {"PYTHONHASHSEED": "4711"}}, 0, SLOW
+    ),
+    make_cache_sharing_case("sliding window", GEMMA, {}, 576),  # chunks of one block
+    make_cache_sharing_case("MLA", MLA, {}, ALL, SLOW),
 ]
 
 
 @pytest.fixture(scope="module")
-def run(tmp_path_factory):
+def engine_pair_runner(tmp_path_factory):
     """A function that runs the two engines of a test case and returns the second's cached tokens.
 
     Cases with equal first engines share that engine's run and tenant.
@@ -108,8 +110,8 @@ def run(tmp_path_factory):
             **options,
         ) as llm:
             assert (
-                llm.log().count("pinfold: identity parts:")
-                == llm.log().count('"PYTHONHASHSEED"')
+                llm.read_log().count("pinfold: identity parts:")
+                == llm.read_log().count('"PYTHONHASHSEED"')
                 == 1
             )
             if reload:
@@ -118,13 +120,13 @@ def run(tmp_path_factory):
             params = {"max_offload_tokens": 0} if tenant in tenants.values() else None
             return llm.check(PROMPT, lora=adapter, salt=salt, params=params)
 
-    def run_engine_pair(first, change):
-        tenant = tenants.get(str(first), f"t{len(tenants)}")
-        if str(first) not in tenants:
-            assert run_engine(tenant, **first) == 0
-            tenants[str(first)] = tenant
+    def run_engine_pair(first_options, changed_options):
+        tenant = tenants.get(str(first_options), f"t{len(tenants)}")
+        if str(first_options) not in tenants:
+            assert run_engine(tenant, **first_options) == 0
+            tenants[str(first_options)] = tenant
         assert len(cache.list_groups(tenant=tenant, model=str(folder / "model")).groups) >= 2
-        return run_engine(tenant, **first | change)
+        return run_engine(tenant, **first_options | changed_options)
 
     with (
         LocalCluster(ClusterOptions(("n1", "n2"), folder / "cluster")) as cluster,
@@ -134,8 +136,8 @@ def run(tmp_path_factory):
 
 
 @pytest.mark.parametrize(("first", "change", "cached"), TABLE)
-def test_only_equivalent_vllm_engines_share_kv(run, first, change, cached):
-    assert run(first, change) == cached
+def test_only_equivalent_vllm_engines_share_kv(engine_pair_runner, first, change, cached):
+    assert engine_pair_runner(first, change) == cached
 
 
 def test_documented_training_loop_never_loads_stale_kv(cluster, model, tmp_path):
@@ -180,4 +182,4 @@ def test_lora_replaced_under_running_engine_is_not_cached(cluster, model, tmp_pa
         make_lora(adapter, 2)
         assert llm.check(make_prompt(6), lora=adapter) == 0
         assert cache.status().groups == 2
-        assert llm.log().count("not caching requests with the LoRA adapter") == 1
+        assert llm.read_log().count("not caching requests with the LoRA adapter") == 1

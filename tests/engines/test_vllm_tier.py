@@ -18,7 +18,7 @@ pytestmark = require_engine("vllm")
 KEYS = [bytes([number]) * 32 + bytes(4) for number in range(4)]
 
 
-class Manager:
+class TieringManagerHarness:
     """Drives vLLM's tiering manager as its scheduler does."""
 
     def __init__(
@@ -69,7 +69,7 @@ class Manager:
             {"trigger": base.StoreTrigger.ON_COMPUTE} if hasattr(base, "StoreTrigger") else {}
         )
 
-    def request(self):
+    def start_request(self):
         request = self.base.ReqContext(req_id=os.urandom(4).hex())
         for number, key in enumerate(KEYS, 1):
             request.set_offload_key_position(key, 16 * number)
@@ -83,7 +83,7 @@ class Manager:
         return not self.manager.has_pending_work()
 
     def store(self, keys=KEYS, wait=True):
-        request, content = self.request(), [os.urandom(self.size) for _ in keys]
+        request, content = self.start_request(), [os.urandom(self.size) for _ in keys]
         prepared = self.manager.prepare_store(keys, request, **self.trigger)
         if prepared.keys_to_store:
             for row, data in zip(prepared.store_spec.chunk_ids, content, strict=True):
@@ -99,7 +99,7 @@ class Manager:
 
     def load(self, request=None):
         """Load the chunks that hit, and return their content."""
-        request = request or self.request()
+        request = request or self.start_request()
         wait_until(lambda: set(self.lookup(request)) <= {"HIT", "MISS"}, "the lookups are resolved")
         hits = [
             key for key, result in zip(KEYS, self.lookup(request), strict=True) if result == "HIT"
@@ -112,7 +112,7 @@ class Manager:
         self.manager.on_request_finished(request)
         return content
 
-    def events(self):
+    def take_storage_events(self):
         return [
             (event.removed, event.keys)
             for event in self.manager.take_events()
@@ -121,9 +121,9 @@ class Manager:
 
 
 @pytest.fixture
-def engine(shared):
+def tiering_manager_factory(empty_tenant_options):
     def make_manager(options=None, **changes):
-        manager = Manager(shared | (options or {}), **changes)
+        manager = TieringManagerHarness(empty_tenant_options | (options or {}), **changes)
         stack.callback(manager.manager.shutdown)
         return manager
 
@@ -131,17 +131,22 @@ def engine(shared):
         yield make_manager
 
 
-def test_second_engine_loads_equal_bytes_and_releases_pins(engine, shared):
-    content, second = engine().store(KEYS[:3]), engine()
+def test_second_engine_loads_equal_bytes_and_releases_pins(
+    tiering_manager_factory, empty_tenant_options
+):
+    content, second = tiering_manager_factory().store(KEYS[:3]), tiering_manager_factory()
     assert second.load() == content
     assert second.tier._chunks.take_counts() == {"hit": 3, "miss": 1, "loaded": 3}
     assert second.tier._chunks.take_times_us().keys() == {"lookup", "load"}
-    with connect(shared["endpoint"]) as cache:
+    with connect(empty_tenant_options["endpoint"]) as cache:
         wait_until(lambda: cache.status().holds == 0, "the pins are released")
 
 
-def test_vllm_chunk_above_64_mib_round_trips(engine):
-    assert (engine(size=80 << 20).store(KEYS[:1]) == engine(size=80 << 20).load()) is True
+def test_vllm_chunk_above_64_mib_round_trips(tiering_manager_factory):
+    assert (
+        tiering_manager_factory(size=80 << 20).store(KEYS[:1])
+        == tiering_manager_factory(size=80 << 20).load()
+    ) is True
 
 
 @pytest.mark.parametrize(
@@ -155,9 +160,12 @@ def test_vllm_chunk_above_64_mib_round_trips(engine):
     ],
     ids=str,
 )
-def test_differently_configured_vllm_tiers_share_nothing(engine, change):
-    content = engine().store()
-    assert (engine(**change).load(), engine().load()) == ([], content)
+def test_differently_configured_vllm_tiers_share_nothing(tiering_manager_factory, change):
+    content = tiering_manager_factory().store()
+    assert (tiering_manager_factory(**change).load(), tiering_manager_factory().load()) == (
+        [],
+        content,
+    )
 
 
 @pytest.mark.parametrize(
@@ -171,65 +179,73 @@ def test_differently_configured_vllm_tiers_share_nothing(engine, change):
         ({"local": False}, "no worker has created the staging pool .* on the scheduler's host"),
     ],
 )
-def test_tier_refuses_setups_that_risk_incomplete_chunks(engine, change, message):
+def test_tier_refuses_setups_that_risk_incomplete_chunks(tiering_manager_factory, change, message):
     with pytest.raises(ValueError, match=f"^pinfold: .*{message}"):
-        engine(**change)
+        tiering_manager_factory(**change)
 
 
-def test_chunks_from_before_chunk_format_are_not_found(engine, monkeypatch):
+def test_chunks_from_before_chunk_format_are_not_found(tiering_manager_factory, monkeypatch):
     from pinfold.engines.vllm.model import layout_parts
 
-    def old_layout_parts(*args):
+    def layout_parts_without_chunk_format(*args):
         return {name: part for name, part in layout_parts(*args).items() if name != "chunk_format"}
 
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("pinfold.engines.vllm.tier.layout_parts", old_layout_parts)
-        assert engine().store() == engine().load()
-    assert engine().load() == []
+        earlier_release.setattr(
+            "pinfold.engines.vllm.tier.layout_parts", layout_parts_without_chunk_format
+        )
+        assert tiering_manager_factory().store() == tiering_manager_factory().load()
+    assert tiering_manager_factory().load() == []
 
 
-def test_vllm_tier_without_revision_warns(engine, caplog, monkeypatch):
+def test_vllm_tier_without_revision_warns(tiering_manager_factory, caplog, monkeypatch):
     from pinfold.engines.vllm.model import log
 
     monkeypatch.setattr(log, "handlers", [caplog.handler])
-    engine({"revision": "1"})
+    tiering_manager_factory({"revision": "1"})
     assert "cannot identify" not in caplog.text
-    engine()
+    tiering_manager_factory()
     assert "cannot identify the weights" in caplog.text
     assert "untested" not in caplog.text
 
 
-def test_vllm_tier_loads_nothing_old_after_reset(engine):
-    instance = engine({"revision": "1", "enable_kv_events": True})
+def test_vllm_tier_loads_nothing_old_after_reset(tiering_manager_factory):
+    instance = tiering_manager_factory({"revision": "1", "enable_kv_events": True})
     instance.store()
     instance.manager.reset_cache()
     assert instance.load() == []
-    assert instance.events() == [(False, KEYS), (True, KEYS)]
+    assert instance.take_storage_events() == [(False, KEYS), (True, KEYS)]
 
 
-def test_evicted_chunk_is_announced_and_stored_again(engine, shared):
-    first, second = engine({"enable_kv_events": True}), engine({"keep": "0B"})
-    content, request = first.store(), second.request()
-    assert first.events() == [(False, KEYS)]
+def test_evicted_chunk_is_announced_and_stored_again(tiering_manager_factory, empty_tenant_options):
+    first, second = (
+        tiering_manager_factory({"enable_kv_events": True}),
+        tiering_manager_factory({"keep": "0B"}),
+    )
+    content, request = first.store(), second.start_request()
+    assert first.take_storage_events() == [(False, KEYS)]
     wait_until(
         lambda: (
             second.step() and {second.tier.lookup(key, request).name for key in KEYS} == {"HIT"}
         ),
         "all chunks are found",
     )
-    with connect(shared["endpoint"]) as cache:
-        cache.evict_cache(first.tier._make_template("").make_key(KEYS[3]))
-        cache.await_gone(first.tier._make_template("").make_key(KEYS[3]))
+    with connect(empty_tenant_options["endpoint"]) as cache:
+        cache.evict_cache(first.tier._make_key_template("").make_key(KEYS[3]))
+        cache.await_gone(first.tier._make_key_template("").make_key(KEYS[3]))
     assert second.load(request) == content[:3]
-    assert wait_until(first.events, "the removal is announced") == [(True, KEYS[3:])]
+    assert wait_until(first.take_storage_events, "the removal is announced") == [(True, KEYS[3:])]
     first.store()
-    assert (first.events(), engine().load()) == ([(False, KEYS[3:])], content)
+    assert (first.take_storage_events(), tiering_manager_factory().load()) == (
+        [(False, KEYS[3:])],
+        content,
+    )
 
 
-def test_handoff_defers_only_its_own_request(engine):
-    first, second = engine(), engine({"handoff_wait": "600s"})
-    request = second.request()
-    second.tier.expect(request.req_id, KEYS)
+def test_handoff_defers_only_its_own_request(tiering_manager_factory):
+    first, second = tiering_manager_factory(), tiering_manager_factory({"handoff_wait": "600s"})
+    request = second.start_request()
+    second.tier.start_handoff_wait(request.req_id, KEYS)
     assert second.load() == []
     for _ in range(10):
         assert second.lookup(request) == ["RETRY"] * 4
@@ -237,41 +253,45 @@ def test_handoff_defers_only_its_own_request(engine):
     assert first.store() == second.load(request)
 
 
-def test_scheduler_does_not_block_on_unreachable_cluster(engine, unreachable):
-    isolated = engine({"endpoint": unreachable, "timeout": "2s"})
+def test_scheduler_does_not_block_on_unreachable_cluster(
+    tiering_manager_factory, unreachable_endpoint
+):
+    isolated = tiering_manager_factory({"endpoint": unreachable_endpoint, "timeout": "2s"})
     content = isolated.store(KEYS[:2], wait=False)
     assert isolated.tier.has_pending_work()
-    assert isolated.lookup(isolated.request())[2:] == ["RETRY"] * 2
+    assert isolated.lookup(isolated.start_request())[2:] == ["RETRY"] * 2
     wait_until(isolated.step, "the failed store is reported")
     assert isolated.load() == content
 
 
-def test_connector_builds_identity_from_real_vllm_config(model, shared, tmp_path, monkeypatch):
+def test_connector_builds_identity_from_real_vllm_config(
+    model, empty_tenant_options, tmp_path, monkeypatch
+):
     import vllm.model_executor.model_loader  # noqa: F401  must see the true value of HAS_TRITON
     from vllm.config import KVTransferConfig
     from vllm.engine.arg_utils import EngineArgs
 
     from pinfold.engines.vllm import PinfoldConnector
-    from pinfold.engines.vllm.model import engine_identity
-    from tests.engines.helpers import make_model, transfer_config
+    from pinfold.engines.vllm.model import build_engine_identity
+    from tests.engines.helpers import make_kv_transfer_config, make_model
 
     # vLLM 0.35 requires Triton, although no kernel runs here.
     monkeypatch.setattr("vllm.triton_utils.HAS_TRITON", True)
 
-    def make_config(endpoint=shared["endpoint"], extra=None, **options):
-        transfer = KVTransferConfig(**transfer_config(endpoint, **extra or {}))
+    def make_config(endpoint=empty_tenant_options["endpoint"], extra=None, **options):
+        transfer = KVTransferConfig(**make_kv_transfer_config(endpoint, **extra or {}))
         return EngineArgs(
             str(model), skip_tokenizer_init=True, kv_transfer_config=transfer, **options
         ).create_engine_config()
 
-    def identity_name(**options):
-        return engine_identity(
+    def compute_identity_name(**options):
+        return build_engine_identity(
             make_config(**options), {}, model="", revision="", revision_file=""
         ).name
 
-    def identity_with_draft(seed):
+    def compute_identity_with_draft_model(seed):
         draft = str(make_model(tmp_path / "draft", seed))
-        return identity_name(
+        return compute_identity_name(
             speculative_config={
                 "method": "draft_model",
                 "model": draft,
@@ -280,18 +300,21 @@ def test_connector_builds_identity_from_real_vllm_config(model, shared, tmp_path
         )
 
     names = [
-        identity_name(),
-        identity_with_draft(1),
-        identity_with_draft(2),
-        identity_name(load_format="safetensors"),
-        identity_name(quantization="fp8"),
+        compute_identity_name(),
+        compute_identity_with_draft_model(1),
+        compute_identity_with_draft_model(2),
+        compute_identity_name(load_format="safetensors"),
+        compute_identity_name(quantization="fp8"),
     ]
-    names += [identity_name(kv_cache_dtype=dtype) for dtype in ("fp8_e4m3", "fp8_e5m2")]
+    names += [compute_identity_name(kv_cache_dtype=dtype) for dtype in ("fp8_e4m3", "fp8_e5m2")]
     with monkeypatch.context() as partitioned:
         partitioned.setenv("VLLM_PP_LAYER_PARTITION", "2")
-        names.append(identity_name())
+        names.append(compute_identity_name())
     assert len(set(names)) == len(names)
-    assert [identity_name(max_model_len=512), identity_with_draft(1)] == names[:2]
+    assert [
+        compute_identity_name(max_model_len=512),
+        compute_identity_with_draft_model(1),
+    ] == names[:2]
     for bad, message in (
         (make_config(""), "needs an endpoint"),
         (make_config(extra={"revison": "1"}), "did you mean 'revision'"),

@@ -55,8 +55,8 @@ def test_prompt_of_twenty_windows_loads_all_whole_chunks(cluster, model):
     with start_engine(model, cluster.endpoint, extra, max_model_len=4_096) as llm:
         answer = llm.ask(prompt, tokens=1)
         assert (answer["cached"], answer["tokens"]) == (20 * 4 * 32, expected["tokens"])
-        assert "transfers through 4 chunks" in llm.log()
-        assert llm.log().count("a node runs on this host") == 1
+        assert "transfers through 4 chunks" in llm.read_log()
+        assert llm.read_log().count("a node runs on this host") == 1
 
 
 @SLOW
@@ -125,10 +125,10 @@ def test_stores_to_a_frozen_cluster_are_dropped_and_counted(cluster, model):
         )
 
 
-def test_engine_with_a_wrong_copy_path_does_not_start(model, unreachable):
-    with start_engine(model, unreachable) as llm:
-        assert "the self-test passed" in llm.log(), "the self-test needs no cluster"
+def test_engine_with_a_wrong_copy_path_does_not_start(model, unreachable_endpoint):
+    with start_engine(model, unreachable_endpoint) as llm:
+        assert "the self-test passed" in llm.read_log(), "the self-test needs no cluster"
     broken = {"PINFOLD_TEST_SKIP_LAST_TENSOR": "1"}
     refusal = pytest.raises(AssertionError, match="the self-test failed: the KV of layer model")
-    with refusal, start_engine(model, unreachable, environment=broken, **FAULTS):
+    with refusal, start_engine(model, unreachable_endpoint, environment=broken, **FAULTS):
         pass

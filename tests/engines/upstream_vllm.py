@@ -16,7 +16,7 @@ import vllm.v1.kv_offload.tiering.fs.manager as theirs
 from pinfold.engines.vllm import PinfoldTier
 
 
-class Names:
+class ChunkFileMapper:
     """Replaces vLLM's mapper from chunks to file names."""
 
     def __init__(self, folder: str) -> None:
@@ -26,7 +26,7 @@ class Names:
         return str(self._folder / key.hex())
 
 
-class Judged(PinfoldTier):
+class TierUnderUpstreamTests(PinfoldTier):
     """pinfold's tier, taking the arguments of vLLM's file tier.
 
     Each `root_dir` maps to its own tenant, so tiers share chunks only if they have the same folder.
@@ -48,7 +48,7 @@ class Judged(PinfoldTier):
             super().__init__(
                 *given, endpoint=os.environ["PINFOLD_ENDPOINT"], tenant=tenant, timeout="4s", **more
             )
-        self.file_mapper = Names(root_dir)
+        self.file_mapper = ChunkFileMapper(root_dir)
         self._standalone = False  # upstream tests call drain_jobs() to wait, not to reset
 
     def _store_and_announce(self, keys: list[Any], chunks: list[Any], template: Any) -> list[bool]:
@@ -67,4 +67,4 @@ class Judged(PinfoldTier):
         return None if self._announced is None else list(self._events)
 
 
-theirs.FileSystemTierManager = Judged
+theirs.FileSystemTierManager = TierUnderUpstreamTests

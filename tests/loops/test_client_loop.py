@@ -19,10 +19,10 @@ from pinfold.core.events import PeerUnreachable
 from pinfold.core.ids import HoldId, Peer, SessionId
 from pinfold.loops.client import CallFailed, ClientLoop, ConnectionEnded
 from pinfold.transport.base import Problem
-from tests.support.client_harness import DIRECTORY, make_config, make_put
+from tests.support.client_harness import DIRECTORY, make_config, make_put_op
 from tests.support.fake_cluster import FakeCluster
 
-PUT = make_put("p")
+PUT = make_put_op("p")
 GROUP = PUT.spec.group
 
 

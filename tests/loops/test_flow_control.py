@@ -27,7 +27,7 @@ from tests.support.zmq_harness import (
     make_blocks,
     make_guard_released_response,
     make_message_count_condition,
-    make_node_stat,
+    make_node_stat_request,
     poll_until,
     server_fixture,  # noqa: F401
     wires_fixture,  # noqa: F401
@@ -45,7 +45,7 @@ def node_machine(server):
 def test_client_waits_for_busy_node_but_not_hung_node(server, client, node_machine, disk_works):
     flow_control = FlowControl(node_machine, server, None)
     machine = Client(ClientConfig(client.name, ("directory",), "boot"))
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     route = Route(bytes(16), COPY, "n1", server.address, Tier.SSD, 1, bytes(16), 1, 4_096)
     events, sent, failed = [Call(1, ReadRoute(route))], 0, 0
@@ -108,7 +108,7 @@ def test_write_buffers_are_bounded_and_freed_with_payload(server, node_machine):
 
 def test_node_frees_buffers_of_stalled_reader_for_a_waiting_client(server, client, node_machine):
     flow_control, read = FlowControl(node_machine, server, None), Read("client/b", "t", COPY, (0,))
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     server.send(client.name, make_blocks(1, *[bytes(READ_BUFFER_BYTES // 8)] * 12))
     flow_control.enqueue_read("client/b", read)

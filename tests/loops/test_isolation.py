@@ -37,7 +37,7 @@ class BlockingExecutor(InlineExecutor):
 
 
 @pytest.fixture(autouse=True)
-def _use_real_sizes(monkeypatch):
+def _use_realistic_node_capacity(monkeypatch):
     tiers = (TierRoom(Tier.DRAM, 2**18),)
     monkeypatch.setattr(
         simulator,
@@ -91,10 +91,13 @@ class SimulatedCluster(simulator.World):
     def store_groups(self, tenant, mib):
         """Store one group on each node, and return the group IDs."""
         return [
-            self.run_call(self.make_put_op(tenant, mib, node)).group for node in self.shape.names
+            self.run_call(self.make_put_op(tenant, mib, node)).group
+            for node in self.shape.node_names
         ]
 
-    def start_load(self, name, make_op, *, connections=1, depth=1, pause_ms=0, timeout_ms=0):
+    def start_background_load(
+        self, name, make_op, *, connections=1, depth=1, pause_ms=0, timeout_ms=0
+    ):
         """Start closed-loop callers. Return a growing list of the latencies of successful calls."""
         latencies = []
 
@@ -104,7 +107,7 @@ class SimulatedCluster(simulator.World):
                     latencies.append(self.now - started_ms)
                 else:
                     self.failures[outcome.refusal.reason] += 1
-                self.after(1 + self.rng.below(pause_ms + 1), lambda: issue_call(client))
+                self.after(1 + self.rng.random_below(pause_ms + 1), lambda: issue_call(client))
 
             self.start_call(client, make_op(), on_call_ended, timeout_ms)
 
@@ -137,8 +140,10 @@ def measure_reader_and_writer(seconds, connections, **limits):
     cluster = SimulatedCluster()
     groups = cluster.store_groups("chat", 8)
     cluster.set_limits("train", **limits)
-    reads = cluster.start_load("reader", lambda: GetGroup(cluster.rng.pick(groups)), pause_ms=20)
-    puts = cluster.start_load(
+    reads = cluster.start_background_load(
+        "reader", lambda: GetGroup(cluster.rng.pick(groups)), pause_ms=20
+    )
+    puts = cluster.start_background_load(
         "writer", lambda: cluster.make_put_op("train", 16), connections=connections, depth=4
     )
     rate = 16 * cluster.measure_rate(puts, seconds)
@@ -168,7 +173,7 @@ def test_low_priority_protects_reads_without_a_limit():
 def test_new_limit_applies_at_once_and_survives_restart(memory):
     cluster = SimulatedCluster(memory=memory)
     cluster.set_limits("*", write_bytes_per_s=5 * MIB)
-    puts = cluster.start_load(
+    puts = cluster.start_background_load(
         "writer", lambda: cluster.make_put_op("train", 1), connections=2, depth=4
     )
     assert cluster.measure_rate(puts, 4) == pytest.approx(5, rel=0.1)
@@ -188,7 +193,7 @@ def test_read_limit_is_enforced_across_nodes_and_connections(nodes, depth):
     cluster = SimulatedCluster(4)
     groups = cluster.store_groups("train", 1)
     cluster.set_limits("train", read_bytes_per_s=100 * MIB)
-    reads = cluster.start_load(
+    reads = cluster.start_background_load(
         "reader", lambda: GetGroup(groups[cluster.rng.pick(nodes)]), connections=2, depth=depth
     )
     assert cluster.measure_rate(reads, 6) == pytest.approx(100, rel=0.1)
@@ -203,7 +208,7 @@ def test_throttled_reads_may_wait_longer_than_the_retry_interval(limit):
     for client in ("reader0", "reader1"):
         cluster.run_call(GetGroup(group), client)  # caches the route
     cluster.set_limits("train", **limit)
-    reads = cluster.start_load(
+    reads = cluster.start_background_load(
         "reader", lambda: GetGroup(group), connections=2, depth=20, timeout_ms=25_000
     )
     assert cluster.measure_rate(reads, 40) == pytest.approx(2, rel=0.1)
@@ -213,7 +218,7 @@ def test_throttled_reads_may_wait_longer_than_the_retry_interval(limit):
 def test_puts_that_would_time_out_use_no_bandwidth():
     cluster = SimulatedCluster()
     cluster.set_limits("train", write_bytes_per_s=10 * MIB)
-    puts = cluster.start_load(
+    puts = cluster.start_background_load(
         "writer", lambda: cluster.make_put_op("train", 1), depth=50, timeout_ms=1_000
     )
     assert cluster.measure_rate(puts, 5) == pytest.approx(10, rel=0.1)
@@ -228,8 +233,8 @@ def test_request_limit_is_per_tenant_across_connections(op):
     cluster = SimulatedCluster(1)
     [own], [other] = cluster.store_groups("train", 1), cluster.store_groups("chat", 1)
     cluster.set_limits("train", requests_per_s=20)
-    calls = cluster.start_load("caller", lambda: op(own), connections=3, depth=10)
-    others = cluster.start_load("other", lambda: op(other), pause_ms=200)
+    calls = cluster.start_background_load("caller", lambda: op(own), connections=3, depth=10)
+    others = cluster.start_background_load("other", lambda: op(other), pause_ms=200)
     assert cluster.measure_rate(calls, 15) == pytest.approx(20, rel=0.1)
     assert max(others) < 20
     assert not cluster.failures

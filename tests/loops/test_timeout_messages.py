@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.core import client
-from pinfold.loops.future import WAIT_DESCRIPTIONS, explain_timeout_detail
+from pinfold.loops.future import WAIT_DESCRIPTIONS, make_timeout_message_readable
 
 SOURCE = "".join(path.read_text() for path in Path(client.__file__).parent.glob("*.py"))
 
@@ -32,4 +32,4 @@ def test_every_call_step_has_a_wait_description():
     ],
 )
 def test_timeout_message_describes_the_wait_instead_of_naming_the_step(detail, expected):
-    assert explain_timeout_detail(detail) == expected
+    assert make_timeout_message_readable(detail) == expected

@@ -50,7 +50,7 @@ def simulate_reads(**slow: Any) -> dict[str, ProcessCounters]:
         run.world.advance(1_000)
     assert run.answers == {"PutGroup:PutDone": GROUPS, "GetGroup:GotGroup": GROUPS}
     names = {DIRECTORY: "directory"} | {
-        f"node/{name}": f"node/{name}" for name in run.world.shape.names
+        f"node/{name}": f"node/{name}" for name in run.world.shape.node_names
     }
     return {
         name: run.world.members[address].loop.collect_counters() for address, name in names.items()

@@ -151,7 +151,9 @@ def read_metric_totals(cluster: LocalCluster) -> dict[str, float]:
     return found
 
 
-def expect_increase(cluster: LocalCluster, action: Callable[[], object], *names: str) -> Any:
+def expect_metrics_to_increase(
+    cluster: LocalCluster, action: Callable[[], object], *names: str
+) -> Any:
     """Call `action`, wait until the metrics `names` have increased, and return its result."""
     before = read_metric_totals(cluster)
     result = action()
@@ -171,7 +173,7 @@ def expect_refusal(call: Callable[[], object]) -> None:
 
 @pytest.mark.processes
 def test_reads_and_writes_increase_their_metrics(cluster: LocalCluster, cache: Connection) -> None:
-    expect_increase(
+    expect_metrics_to_increase(
         cluster,
         lambda: expect_refusal(lambda: cache.get_cache(make_key("nowhere"))),
         "misses_total",
@@ -186,24 +188,24 @@ def test_reads_and_writes_increase_their_metrics(cluster: LocalCluster, cache: C
         "received_bytes_total",
     ]
     written += ["tenant_used_bytes", "tenant_size_bytes", "tenant_records", "tenant_records_limit"]
-    expect_increase(
+    expect_metrics_to_increase(
         cluster,
         lambda: put_group(cache, "disk", node="n1", tier=Tier.SSD),
         *written,
         "queue_seconds",
     )
-    expect_increase(
+    expect_metrics_to_increase(
         cluster,
         lambda: cache.get_cache(make_key("disk")),
         "hits_total",
         "read_seconds",
         "storage_seconds",
     )
-    expect_increase(cluster, lambda: None, "renewal_seconds", "heartbeat_seconds")
+    expect_metrics_to_increase(cluster, lambda: None, "renewal_seconds", "heartbeat_seconds")
     cache.set_limits("slow", write_bytes_per_s=1)
     first, second = [Key("slow", "model", "1", Layout(), name, 1) for name in "ab"]
     cache.put_cache(first, [bytes(4_096)])
-    expect_increase(
+    expect_metrics_to_increase(
         cluster,
         lambda: expect_refusal(lambda: cache.put_cache(second, [b"x"], timeout_ms=500)),
         "tenant_throttled_total",
@@ -231,7 +233,7 @@ def test_hot_chain_is_replicated_and_listed_by_top(capfd, tmp_path):
         def is_served_by_all_nodes():
             return len({cache.get_cache(group).route.node for _ in range(30)}) == 3
 
-        expect_increase(
+        expect_metrics_to_increase(
             cluster,
             lambda: wait_until(is_served_by_all_nodes, "all nodes serve the group"),
             "balancing_total",
@@ -248,7 +250,7 @@ def test_status_reports_the_prefix_hit_rate(cluster, cache, capfd):
         put_group(cache, "third"),
         put_group(cache, "tail"),
     ]
-    expect_increase(
+    expect_metrics_to_increase(
         cluster, lambda: cache.find_prefix(chain), "prefix_chunks_total", "prefix_hits_total"
     )
     cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
@@ -286,8 +288,8 @@ def test_each_read_counts_as_one_hit_or_one_miss(cluster: LocalCluster, cache: C
 def test_holds_moves_and_evictions_increase_their_metrics(
     cluster: LocalCluster, cache: Connection
 ) -> None:
-    expect_increase(cluster, lambda: put_group(cache, "held", node="n1"), "sessions")
-    pinned = expect_increase(
+    expect_metrics_to_increase(cluster, lambda: put_group(cache, "held", node="n1"), "sessions")
+    pinned = expect_metrics_to_increase(
         cluster, lambda: cache.pin_cache(make_key("held")), "holds", "oldest_hold_seconds"
     )
     (holder,) = cache.status().holders
@@ -295,7 +297,7 @@ def test_holds_moves_and_evictions_increase_their_metrics(
     assert f"{os.uname().nodename}:{os.getpid()}" in holder.owner, (
         "an operator can find the process"
     )
-    expect_increase(
+    expect_metrics_to_increase(
         cluster,
         lambda: expect_refusal(lambda: cache.evict_cache(make_key("held"))),
         "refusals_total",
@@ -303,15 +305,19 @@ def test_holds_moves_and_evictions_increase_their_metrics(
     cache.unpin_cache(pinned.hold)
     assert cache.status().holders == ()
     moving = ["moves_total", "moved_bytes_total", "move_seconds", "store_used_bytes"]
-    expect_increase(cluster, lambda: cache.move_cache(make_key("held"), "shared"), *moving)
-    expect_increase(cluster, lambda: cache.evict_cache(make_key("held")), "evictions_total")
-    with expect_increase(
+    expect_metrics_to_increase(
+        cluster, lambda: cache.move_cache(make_key("held"), "shared"), *moving
+    )
+    expect_metrics_to_increase(
+        cluster, lambda: cache.evict_cache(make_key("held")), "evictions_total"
+    )
+    with expect_metrics_to_increase(
         cluster, lambda: cache.begin(make_key("begun"), 4_096), "unsettled_groups"
     ):
         pass
     tight = [Key("tight", "model", "1", Layout(), name, 2) for name in "ab"]
     cache.put_cache(tight[0], [bytes(4_096)] * 2, keep_pin=True)
-    expect_increase(
+    expect_metrics_to_increase(
         cluster,
         lambda: expect_refusal(
             lambda: cache.put_cache(tight[1], [bytes(4_096)] * 2, timeout_ms=500)
@@ -335,13 +341,15 @@ def test_bad_messages_and_corruption_increase_error_metrics(
             wire.poll(100)
 
         late = reports.Heartbeat(NodeName("n1"), 10**6, 0, 0)
-        expect_increase(
+        expect_metrics_to_increase(
             cluster, lambda: send_and_poll(cluster.endpoint, late), "fenced_words_total"
         )
         order = orders.Order(0, 2**40, 1, 1, orders.Free(CopyId(0, 1, 0)))
-        expect_increase(cluster, lambda: send_and_poll(node, order), "dropped_messages_total")
+        expect_metrics_to_increase(
+            cluster, lambda: send_and_poll(node, order), "dropped_messages_total"
+        )
     with ClientWire(peer, store_id="another") as wire:
-        expect_increase(
+        expect_metrics_to_increase(
             cluster,
             lambda: send_and_poll(cluster.endpoint, commands.Status(peer, "t")),
             "wire_problems_total",
@@ -353,7 +361,7 @@ def test_bad_messages_and_corruption_increase_error_metrics(
     content[-1] ^= 255
     file.write_bytes(content)
     wrong = ["copies_rotten_total", "groups_lost_total", "failed_work_total"]
-    expect_increase(
+    expect_metrics_to_increase(
         cluster, lambda: expect_refusal(lambda: cache.get_cache(make_key("rotten"))), *wrong
     )
 
@@ -451,7 +459,7 @@ def test_killed_node_shows_in_health_checks_and_metrics(
         cluster.kill("n2")
         assert http_get(f"{endpoint.url}/livez") == (503, "node/n2 is not responding\n")
         assert 'pinfold_up{process="node/n2"} 0.0' in http_get(f"{endpoint.url}/metrics")[1]
-        expect_increase(cluster, lambda: None, "node_lapses_total")
+        expect_metrics_to_increase(cluster, lambda: None, "node_lapses_total")
         cluster.restart("n2")
         cluster.wait_ready()
         assert http_get(f"{endpoint.url}/readyz") == (200, "ok\n")

@@ -11,7 +11,7 @@ from pinfold.core import reports, requests
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, HoldId, NodeName, Peer, SessionId, Tier
 from tests.support import directory_harness, node_harness
-from tests.support.strategies import any_value
+from tests.support.strategies import make_strategy_for_type
 
 STEPS = 10
 
@@ -57,7 +57,7 @@ def test_directory_survives_arbitrary_messages(kind: Any, data: st.DataObject) -
         }.get(hint, [])
 
     for _ in range(STEPS):
-        event = data.draw(any_value(kind, list_known_values_of_type))
+        event = data.draw(make_strategy_for_type(kind, list_known_values_of_type))
         if isinstance(event, commands.Command) and event.session in harness.state.sessions:
             event = harness.next_command(event.body, event.session)
         harness.step(event)
@@ -87,7 +87,7 @@ def test_node_survives_arbitrary_messages(kind: Any, data: st.DataObject) -> Non
         }.get(hint, [])
 
     for _ in range(STEPS):
-        event = data.draw(any_value(kind, list_known_values_of_type))
+        event = data.draw(make_strategy_for_type(kind, list_known_values_of_type))
         if isinstance(event, requests.Write | requests.Blocks):
             event = evolve(event, data=tuple(bytes(16) for _ in event.checksums))
         harness.step(event)

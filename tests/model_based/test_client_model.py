@@ -34,11 +34,11 @@ from pinfold.core.client.state import Degradation
 from pinfold.core.events import PeerReturned, PeerUnreachable, Tick
 from pinfold.core.ids import HoldId, Peer
 from tests.model_based.failure_transcript import RecordingMachine, initialize, rule
-from tests.support.client_harness import DIRECTORY, NODE, ClientHarness, make_put
+from tests.support.client_harness import DIRECTORY, NODE, ClientHarness, make_put_op
 from tests.support.fake_cluster import FakeCluster, run_until_idle
 
 NAMES = ("a", "b", "c")
-PUTS = {make_put(name, blocks=3).spec.group: make_put(name, blocks=3) for name in NAMES}
+PUTS = {make_put_op(name, blocks=3).spec.group: make_put_op(name, blocks=3) for name in NAMES}
 GROUP = {put.spec.key.prefix: group for group, put in PUTS.items()}
 GROUPS = st.sampled_from(NAMES)
 WIRE_MAX = 60
@@ -86,7 +86,7 @@ class ClientModel(RecordingMachine):
 
     @rule(group=GROUPS, timeout_ms=st.sampled_from([50, 1_000, 8_000]), keep=st.booleans())
     def put(self, group: str, timeout_ms: int, keep: bool) -> None:
-        put = make_put(group, blocks=3, keep_pin=keep, request=f"put {self.calls + 1}")
+        put = make_put_op(group, blocks=3, keep_pin=keep, request=f"put {self.calls + 1}")
         self.submit(put, timeout_ms)
 
     @rule(group=GROUPS, timeout_ms=st.sampled_from([50, 1_000, 8_000]), keep=st.booleans())

@@ -64,7 +64,7 @@ def lease_expiry_drops_copies(patch: pytest.MonkeyPatch) -> None:
         elif copy is not None:
             migration.on_copy_gone(ctx, group, copy, transitions.Reason.NODE_LOST)
 
-    patch.setattr(membership, "_mark_expired_copy", drop_expired_copy)
+    patch.setattr(membership, "_update_copy_on_expired_node", drop_expired_copy)
 
 
 @declare_test_mutant(
@@ -103,7 +103,12 @@ def copy_ids_are_reused(patch: pytest.MonkeyPatch) -> None:
 )
 def late_seal_revives_write(patch: pytest.MonkeyPatch) -> None:
     transition = Transition(
-        State.EVICTING, On.SEALED, Role.FREEING, (State.LOCAL,), (), transitions.seal_write
+        State.EVICTING,
+        On.SEALED,
+        Role.FREEING,
+        (State.LOCAL,),
+        (),
+        transitions.commit_verified_write,
     )
     patch.setitem(table.TABLE, (State.EVICTING, On.SEALED, Role.FREEING), transition)
 
@@ -149,7 +154,7 @@ def replica_is_not_promoted(patch: pytest.MonkeyPatch) -> None:
 
         return gather_facts_without_promotion
 
-    patch_module_function(patch, migration, "gather_facts", make_replacement)
+    patch_module_function(patch, migration, "gather_transition_inputs", make_replacement)
 
 
 @declare_test_mutant(
@@ -160,12 +165,14 @@ def replica_is_not_promoted(patch: pytest.MonkeyPatch) -> None:
 def epoch_never_rises(patch: pytest.MonkeyPatch) -> None:
 
     def make_replacement(original: Any) -> Any:
-        def decide_in_same_epoch(group: Any, facts: Any, *args: Any, **kwargs: Any) -> Any:
+        def transition_without_raising_epoch(
+            group: Any, facts: Any, *args: Any, **kwargs: Any
+        ) -> Any:
             after = original(group, facts, *args, **kwargs)
             after.epoch = group.epoch
             return after
 
-        return decide_in_same_epoch
+        return transition_without_raising_epoch
 
     patch_module_function(patch, transitions, "with_new_epoch", make_replacement)
 

@@ -38,7 +38,7 @@ from pinfold.testing.records import (
     TUPLE_RECORDS,
     Small,
 )
-from pinfold.testing.stores import StoreKit, type_structure
+from pinfold.testing.stores import StoreKit, describe_nested_types
 from pinfold.verify.simulator.config import Rng
 
 STEPS = 120
@@ -53,7 +53,7 @@ INVALID_WRITES: tuple[Any, ...] = (
 )
 
 
-class LmdbKit(StoreKit):
+class LmdbStoreFixture(StoreKit):
     """A minimal LMDB fixture for the walks. A crash is just a close, and no faults are injected."""
 
     def __init__(self, folder: Path) -> None:
@@ -92,14 +92,14 @@ class StoreWalk:
             return pick(list(TUPLE_RECORDS.values()))
         if table == "samples":
             return deepcopy(pick(list(SAMPLES.values())))
-        size = 70_000 if self.rng.below(40) == 0 else self.rng.below(5)
-        return Small(pick(INTEGERS) // (1 + self.rng.below(2)), "t" * size, b"\xff" * size)
+        size = 70_000 if self.rng.random_below(40) == 0 else self.rng.random_below(5)
+        return Small(pick(INTEGERS) // (1 + self.rng.random_below(2)), "t" * size, b"\xff" * size)
 
     def make_random_writes(self, count: int) -> list[Any]:
         writes = []
         for _ in range(count):
             table = self.rng.pick(list(KIT_SCHEMA))
-            is_delete = self.rng.below(4) == 0
+            is_delete = self.rng.random_below(4) == 0
             writes.append(
                 (
                     table,
@@ -119,7 +119,9 @@ class StoreWalk:
         return after
 
     def commit(self) -> None:
-        writes = self.make_random_writes(300 if self.rng.below(15) == 0 else self.rng.below(7))
+        writes = self.make_random_writes(
+            300 if self.rng.random_below(15) == 0 else self.rng.random_below(7)
+        )
         after = self.expected_tables_after(writes)
         assert self.store.commit(writes) is Outcome.DONE
         assert self.store.failure is None
@@ -142,7 +144,7 @@ class StoreWalk:
         for table, expected in self.tables.items():
             found = {normalize_key(key): record for key, record in loaded[table].items()}
             assert found == expected, table
-            assert type_structure(tuple(found.values())) == type_structure(
+            assert describe_nested_types(tuple(found.values())) == describe_nested_types(
                 tuple(expected[key] for key in found)
             ), table
             mutate_records(loaded[table].values())
@@ -152,7 +154,7 @@ class StoreWalk:
         """Check that a scan is a sorted snapshot, unaffected by concurrent commits."""
         expected = self.tables
         scan = self.store.scan()
-        if self.with_faults and self.rng.below(2):
+        if self.with_faults and self.rng.random_below(2):
             self.commit()
         found: dict[str, list[Any]] = {table: [] for table in expected}
         tables = []
@@ -182,7 +184,7 @@ class StoreWalk:
     def claim_next_term(self) -> None:
         with pytest.raises(StoreFenced):
             self.store.fence(self.term - 1 if self.term > 1 else 0)
-        self.term += 1 + self.rng.below(3)
+        self.term += 1 + self.rng.random_below(3)
         self.store.fence(self.term)
         self.store.fence(self.term)
         assert self.store.term == self.term
@@ -212,7 +214,7 @@ class StoreWalk:
         self.kit.inject(self.store, fault)
         writes = [
             *self.make_random_writes(self.rng.pick((0, 4, 4, 300))),
-            ("small", "always", Small(self.rng.below(1 << 40))),
+            ("small", "always", Small(self.rng.random_below(1 << 40))),
         ]
         after = self.expected_tables_after(writes)
         outcome = self.store.commit(writes)
@@ -281,7 +283,7 @@ def test_memory_store_matches_dictionary_model(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_lmdb_store_matches_dictionary_model(seed: int, tmp_path: Path) -> None:
-    walk = StoreWalk(seed, LmdbKit(tmp_path), with_faults=False)
+    walk = StoreWalk(seed, LmdbStoreFixture(tmp_path), with_faults=False)
     for _ in range(STEPS // 2):
         walk.step()
     walk.check_load()

@@ -58,7 +58,7 @@ class TierWalk:
         if self.on_disk:
             (kit.folder / "tier" / FOREIGN_FILE).write_text("not ours")
 
-    def make_sample(self, number: int) -> Sample:
+    def make_sample_copy(self, number: int) -> Sample:
         """Return sample copy `number`, placed in unused slots if the tier has slots."""
         taken = {
             slot
@@ -66,7 +66,7 @@ class TierWalk:
             for slot, _ in expected.sample.instance.slots
         }
         free = [slot for slot in range(self.kit.slots) if slot not in taken]
-        start = self.rng.below(max(1, len(free) - BLOCKS))
+        start = self.rng.random_below(max(1, len(free) - BLOCKS))
         sizes = (100, 50, 0, 70) if number % 2 else ()
         return self.kit.sample(
             number, sizes, slots=tuple([(slot, 1) for slot in free[start : start + BLOCKS]])
@@ -76,19 +76,21 @@ class TierWalk:
         return self.rng.pick(list(self.instances.values())) if self.instances else None
 
     def pick_blocks(self) -> tuple[int, ...]:
-        return tuple(self.rng.below(BLOCKS) for _ in range(self.rng.below(BLOCKS + 2)))
+        return tuple(
+            self.rng.random_below(BLOCKS) for _ in range(self.rng.random_below(BLOCKS + 2))
+        )
 
     def write_blocks(self) -> None:
         number = self.rng.pick(COPIES)
-        expected = self.instances.get(number) or ExpectedInstance(self.make_sample(number))
+        expected = self.instances.get(number) or ExpectedInstance(self.make_sample_copy(number))
         blocks = tuple(dict.fromkeys(self.pick_blocks()))
-        good = self.rng.below(4) > 0
+        good = self.rng.random_below(4) > 0
         data = [
             expected.sample.data[block] if good else bytes(len(expected.sample.data[block]))
             for block in blocks
         ]
         sums = [expected.sample.checksums[block] for block in blocks]
-        if not good and self.rng.below(2):
+        if not good and self.rng.random_below(2):
             sums = list(compute_checksums(self.kit.checksum, data))
         lent = tuple(bytearray(each) for each in data)
         if expected.sealed:
@@ -113,7 +115,7 @@ class TierWalk:
     def put_copy(self) -> None:
         """Write and seal a whole copy, overwriting any earlier unsealed blocks."""
         number = self.rng.pick(COPIES)
-        expected = self.instances.get(number) or ExpectedInstance(self.make_sample(number))
+        expected = self.instances.get(number) or ExpectedInstance(self.make_sample_copy(number))
         if not expected.sealed:
             self.kit.put(self.tier, expected.sample)
             self.instances[number] = ExpectedInstance(
@@ -139,7 +141,7 @@ class TierWalk:
         if expected is None:
             return
         sample = expected.sample
-        right = self.rng.below(4) > 0
+        right = self.rng.random_below(4) > 0
         manifest = sample.manifest if right else bytes(reversed(sample.manifest))
         intact = not expected.damaged and all(
             expected.blocks.get(block) == sample.data[block] for block in range(BLOCKS)
@@ -174,7 +176,7 @@ class TierWalk:
     def release_instance(self) -> None:
         number = self.rng.pick(COPIES)
         expected = self.instances.pop(number, None)
-        sample = expected.sample if expected is not None else self.make_sample(number)
+        sample = expected.sample if expected is not None else self.make_sample_copy(number)
         self.tier.release(sample.instance)
         self.released.append(sample)
         with pytest.raises(TierLost):
@@ -221,7 +223,7 @@ class TierWalk:
         for call in (
             self.tier.scan,
             self.tier.copies,
-            lambda: self.tier.release(Instance(self.make_sample(1).copy, self.kit.tier)),
+            lambda: self.tier.release(Instance(self.make_sample_copy(1).copy, self.kit.tier)),
         ):
             with pytest.raises(TierRefused):
                 call()
@@ -250,11 +252,11 @@ class TierWalk:
             self.check_scan,
             self.check_malformed_writes,
         ]
-        if self.rng.below(40) == 0:
+        if self.rng.random_below(40) == 0:
             self.reopen_and_check()
         step = self.rng.pick(steps)
         try:
-            if self.rng.below(8) == 0:
+            if self.rng.random_below(8) == 0:
                 with ThreadPoolExecutor(1) as other:
                     other.submit(step).result()
             else:
@@ -266,8 +268,8 @@ class TierWalk:
 
 
 @contextmanager
-def set_up_suite(kit: type[TierConformance]) -> Iterator[TierConformance]:
-    case = kit()
+def set_up_conformance_suite(suite_class: type[TierConformance]) -> Iterator[TierConformance]:
+    case = suite_class()
     case.setup_method()
     try:
         yield case
@@ -278,7 +280,7 @@ def set_up_suite(kit: type[TierConformance]) -> Iterator[TierConformance]:
 @pytest.mark.parametrize("kit", [MemoryTierKit, SsdTierKit])
 @pytest.mark.parametrize("seed", range(4))
 def test_tier_matches_dictionary_model(kit: type[TierConformance], seed: int) -> None:
-    with set_up_suite(kit) as case:
+    with set_up_conformance_suite(kit) as case:
         walk = TierWalk(seed, case)
         for _ in range(STEPS):
             walk.step()
@@ -290,7 +292,7 @@ def test_tier_matches_dictionary_model(kit: type[TierConformance], seed: int) ->
 
 @pytest.mark.parametrize("kit", [MemoryTierKit, SsdTierKit])
 def test_full_tier_does_not_leak_capacity(kit: type[TierConformance]) -> None:
-    with set_up_suite(kit) as case:
+    with set_up_conformance_suite(kit) as case:
         tier = case.open_small_tier()
         assert tier is not None
         case.keep(tier)
@@ -301,7 +303,7 @@ def test_full_tier_does_not_leak_capacity(kit: type[TierConformance]) -> None:
                 case.put(tier, first)
             except TierFull as error:
                 raise AssertionError("the tier is empty but reports that it is full") from error
-            for _ in range(rng.below(3)):
+            for _ in range(rng.random_below(3)):
                 with pytest.raises(TierFull):
                     case.write(tier, second)
             case.assert_readable(tier, first)
@@ -313,7 +315,7 @@ def test_full_tier_does_not_leak_capacity(kit: type[TierConformance]) -> None:
 def test_ssd_tier_keeps_sealed_copies_after_power_loss(seed: int) -> None:
     """Copies are written, sealed and released at random, and the power fails at random points."""
     rng = Rng(seed)
-    with set_up_suite(SsdTierKit) as case:
+    with set_up_conformance_suite(SsdTierKit) as case:
         assert isinstance(case, SsdTierKit)
         files = RecordingFiles(case.folder / "tier")
         tier = case.keep(case.open_in(case.folder / "tier", files))
@@ -327,7 +329,7 @@ def test_ssd_tier_keeps_sealed_copies_after_power_loss(seed: int) -> None:
                 tier.release(samples[number].instance)
             else:
                 case.write(tier, samples[number])
-                if rng.below(4):
+                if rng.random_below(4):
                     tier.verify(
                         samples[number].instance, samples[number].spec, samples[number].manifest
                     )
@@ -337,7 +339,7 @@ def test_ssd_tier_keeps_sealed_copies_after_power_loss(seed: int) -> None:
                     tier.release(samples[number].instance)
         tier.close()
         for index, image in enumerate(crash_images(files.log)):
-            if rng.below(3):
+            if rng.random_below(3):
                 continue
             image.write_to(case.folder / f"image-{index}")
             recovered_tier = case.keep(case.open_in(case.folder / f"image-{index}"))

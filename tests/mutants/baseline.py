@@ -14,8 +14,8 @@ from typing import Any
 from attrs import define, field
 
 from tests.mutants.checks import Check
-from tests.mutants.forked import Job, JobResult, SendMessage, run_all
-from tests.mutants.reach import list_code_names, trace_calls
+from tests.mutants.forked import Job, JobResult, SendMessage, run_jobs_in_forked_processes
+from tests.mutants.reach import list_called_function_names, trace_calls
 from tests.mutants.record import NULL_MUTANT
 
 POINTS_PER_JOB = 12
@@ -46,12 +46,12 @@ class Baseline:
     failures: list[str] = field(factory=list)
 
     def record_input_profile(
-        self, check: str, point: str, seconds: float, function_names: list[str]
+        self, check: str, check_input: str, seconds: float, function_names: list[str]
     ) -> None:
         ids = frozenset(
             [self.function_ids.setdefault(name, len(self.function_ids)) for name in function_names]
         )
-        self.points.setdefault(check, {})[point] = PointProfile(seconds, ids)
+        self.points.setdefault(check, {})[check_input] = PointProfile(seconds, ids)
 
     def lookup_function_ids(self, function_names: set[str]) -> frozenset[int]:
         return frozenset(
@@ -83,12 +83,12 @@ class Baseline:
         return cls(points, data["codes"], data["died"])
 
 
-def extend_baseline(
+def add_missing_inputs_to_baseline(
     checks: list[Check], parallel: int, log: Callable[[str], None], baseline: Baseline, path: Path
 ) -> Baseline:
     """Run the inputs that `baseline` lacks, add their results to it, and save it in `path`."""
     jobs = list(_make_baseline_jobs(checks, baseline))
-    for index, result in enumerate(run_all(iter(jobs), parallel), 1):
+    for index, result in enumerate(run_jobs_in_forked_processes(iter(jobs), parallel), 1):
         _record_job_result(baseline, result)
         if index % 5 == 0 or index == len(jobs):
             log(f"baseline: {index} of {len(jobs)} jobs")
@@ -109,16 +109,16 @@ def _make_baseline_jobs(checks: list[Check], baseline: Baseline) -> Iterator[Job
             )
 
 
-def _make_baseline_task(check: Check, points: list[str]) -> Callable[[SendMessage], None]:
+def _make_baseline_task(check: Check, check_inputs: list[str]) -> Callable[[SendMessage], None]:
     def profile_inputs(send: SendMessage) -> None:
-        for point in points:
+        for point in check_inputs:
             started = time.process_time()
             with trace_calls() as seen:
                 kill = check.run(point, NULL_MUTANT)
             message: dict[str, Any] = {
                 "point": point,
                 "seconds": time.process_time() - started,
-                "runs": list_code_names(seen),
+                "runs": list_called_function_names(seen),
             }
             send({**message, "died": kill.said} if kill is not None else message)
 

@@ -14,7 +14,7 @@ from attrs import define
 from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import model_check, proof_check, simulator_check, tla_check
 from tests.mutants.kills import Kill
-from tests.mutants.tests_run import TestPoints
+from tests.mutants.tests_run import CollectedTests
 
 PointRunner = Callable[[str, Mutant], Kill | None]
 
@@ -42,7 +42,7 @@ class Check:
     seconds: float = 0.0
     """The CPU seconds that this check may spend per mutant. 0 means the value of `--seconds`."""
 
-    def ordered_inputs_for(self, mutant: Mutant) -> list[str]:
+    def list_inputs_for_mutant(self, mutant: Mutant) -> list[str]:
         """Return the inputs to try for `mutant`, in order."""
         if self.applicable_points is not None:
             return list(self.applicable_points(mutant))
@@ -57,7 +57,7 @@ class Check:
         )
 
 
-def build_checks(tests: TestPoints) -> dict[str, Check]:
+def build_checks(tests: CollectedTests) -> dict[str, Check]:
     """Return all checks by name. `tests` holds the tests that pytest collected."""
 
     def make_pytest_check(name: str, driver: str, description: str) -> Check:
@@ -94,8 +94,8 @@ def build_checks(tests: TestPoints) -> dict[str, Check]:
             "the contracts of the transitions that a mutant changes",
             [],
             proof_check.run_crosshair,
-            proof_check.list_contracts_for,
-            proof_check.list_contracts_for,
+            proof_check.list_contracts_affected_by_mutant,
+            proof_check.list_contracts_affected_by_mutant,
             warm_up=proof_check.preload_crosshair,
             traced=False,
             seconds=60,
@@ -105,14 +105,14 @@ def build_checks(tests: TestPoints) -> dict[str, Check]:
             "slices",
             "the implementation's states against those of the TLA+ model",
             tla_check.list_tla_configs(),
-            tla_check.compare_with_model,
+            tla_check.compare_with_tla_model,
             warm_up=tla_check.cache_model_states,
         ),
         Check(
             "simulator",
             "seeds",
             "whole clusters on virtual time, from seeds",
-            simulator_check.list_profile_seed_inputs(),
+            simulator_check.list_profile_and_seed_pairs(),
             simulator_check.run_simulator,
             simulator_check.list_targeted_seeds,
         ),

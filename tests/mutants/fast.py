@@ -16,7 +16,7 @@ from attrs import define, evolve, field
 from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import report
 from tests.mutants.checks import Check
-from tests.mutants.forked import Job, SendMessage, run_all
+from tests.mutants.forked import Job, SendMessage, run_jobs_in_forked_processes
 from tests.mutants.kills import ROOT, Kill, are_kills_independent
 from tests.mutants.matrix import MatrixEntry, Verdict
 from tests.mutants.record import NULL_MUTANT
@@ -34,18 +34,18 @@ POINTS_PER_JOB = 16
 Killers = dict[str, list[Kill]]
 
 
-def load_killers() -> Killers:
+def load_recorded_kills() -> Killers:
     """Return the two fastest recorded kills of each mutant, as saved by `--deep --write`."""
     data = json.loads(KILLERS_FILE.read_text())
     return {name: [Kill(**kill) for kill in kills] for name, kills in data.items()}
 
 
-def save_killers(verdict: Verdict, names: Iterable[str]) -> None:
+def save_fastest_kills(verdict: Verdict, names: Iterable[str]) -> None:
     """Save each mutant's two fastest kills from `verdict` in `killers.json`.
 
     Earlier entries for other mutants are kept only if those mutants are in `names`.
     """
-    pairs = {**load_killers(), **{name: list(pair) for name, pair in verdict.pairs.items()}}
+    pairs = {**load_recorded_kills(), **{name: list(pair) for name, pair in verdict.pairs.items()}}
     data = {
         name: [kill.as_dict() for kill in pairs[name]] for name in sorted(set(names) & set(pairs))
     }
@@ -53,9 +53,11 @@ def save_killers(verdict: Verdict, names: Iterable[str]) -> None:
     KILLERS_FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
-def list_killer_files(chosen: list[Mutant]) -> list[str]:
+def list_test_files_that_kill_mutants(mutants: list[Mutant]) -> list[str]:
     """Return the test files with the tests that are known to detect the chosen mutants."""
-    points = [kill.point for mutant in chosen for kill in load_killers().get(mutant.name, [])]
+    points = [
+        kill.point for mutant in mutants for kill in load_recorded_kills().get(mutant.name, [])
+    ]
     return sorted({point.partition("::")[0] for point in points if "::" in point}) or [
         "tests/core/directory/test_table.py"
     ]
@@ -77,8 +79,8 @@ class FastResult:
         }
 
 
-def run_fast(
-    chosen: list[Mutant],
+def run_mutants_on_recorded_inputs(
+    mutants: list[Mutant],
     checks: dict[str, Check],
     parallel: int,
     as_json: bool,
@@ -91,20 +93,20 @@ def run_fast(
     commit.
     """
     started = time.monotonic()
-    result = replay_killers(chosen, checks, load_killers(), parallel, log)
+    result = replay_recorded_kills(mutants, checks, load_recorded_kills(), parallel, log)
     seconds = round(time.monotonic() - started, 1)
     line = (
-        f"{len(chosen)} mutants, each against its two fastest killers: "
+        f"{len(mutants)} mutants, each against its two fastest killers: "
         f"{len(result.problems)} problems, {seconds} s"
     )
     table = result.as_table()
     if commit:
-        report.write_page(report.format_killers_page(chosen, table, line, commit))
+        report.write_mutants_page(report.format_fastest_kills_page(mutants, table, line, commit))
     if as_json:
         cells = [cell.as_dict() for cell in table.values()]
         data = {
             "ok": not result.problems,
-            "mutants": len(chosen),
+            "mutants": len(mutants),
             "seconds": seconds,
             "wrong": result.problems,
             "cells": cells,
@@ -113,14 +115,14 @@ def run_fast(
     else:
         print(
             "\n".join(
-                [*report.format_matrix(chosen, checks.values(), table), *result.problems, line]
+                [*report.format_matrix(mutants, checks.values(), table), *result.problems, line]
             )
         )
     return 1 if result.problems else 0
 
 
-def replay_killers(
-    chosen: list[Mutant],
+def replay_recorded_kills(
+    mutants: list[Mutant],
     checks: dict[str, Check],
     killers: Killers,
     parallel: int,
@@ -129,7 +131,7 @@ def replay_killers(
     """Run the inputs known to detect each mutant, both with the mutant and without it."""
     result = FastResult()
     problems, kills = result.problems, result.kills
-    used = {kill.check for mutant in chosen for kill in killers.get(mutant.name, [])}
+    used = {kill.check for mutant in mutants for kill in killers.get(mutant.name, [])}
     absent = sorted(
         name
         for name in used & set(checks)
@@ -145,16 +147,16 @@ def replay_killers(
         for name, kills in killers.items()
     }
     if absent:
-        names = sorted(with_absent_check & {mutant.name for mutant in chosen})
+        names = sorted(with_absent_check & {mutant.name for mutant in mutants})
         log(
             f"{', '.join(absent)}: unavailable, so these mutants have at most one killer: "
             f"{', '.join(names)}"
         )
     jobs = [
-        *_make_mutant_jobs(chosen, checks, killers, problems),
-        *_make_baseline_jobs(chosen, checks, killers),
+        *_make_mutant_jobs(mutants, checks, killers, problems),
+        *_make_baseline_jobs(mutants, checks, killers),
     ]
-    for index, job_result in enumerate(run_all(iter(jobs), parallel), 1):
+    for index, job_result in enumerate(run_jobs_in_forked_processes(iter(jobs), parallel), 1):
         name = job_result.key
         for message in job_result.messages:
             if "error" in message:
@@ -170,7 +172,7 @@ def replay_killers(
             problems.append(f"{name}: {job_result.end_reason}")
         if index % 50 == 0:
             log(f"{index} of {len(jobs)}")
-    for mutant in chosen:
+    for mutant in mutants:
         mutant_kills = kills.get(mutant.name, [])
         counted = (
             mutant_kills
@@ -197,9 +199,9 @@ def replay_killers(
 
 
 def _make_mutant_jobs(
-    chosen: list[Mutant], checks: dict[str, Check], killers: Killers, problems: list[str]
+    mutants: list[Mutant], checks: dict[str, Check], killers: Killers, problems: list[str]
 ) -> Iterator[Job]:
-    for mutant in chosen:
+    for mutant in mutants:
         if mutant.name not in killers:
             problems.append(f"{mutant.name} has no two known killers: run with --deep --write")
         for kill in killers.get(mutant.name, []):
@@ -208,12 +210,14 @@ def _make_mutant_jobs(
             else:
                 yield Job(
                     mutant.name,
-                    _make_kill_task(mutant, checks[kill.check], kill),
+                    _make_kill_replay_task(mutant, checks[kill.check], kill),
                     max(CPU_S, TIME_MARGIN * kill.seconds),
                 )
 
 
-def _make_kill_task(mutant: Mutant, check: Check, recorded: Kill) -> Callable[[SendMessage], None]:
+def _make_kill_replay_task(
+    mutant: Mutant, check: Check, recorded: Kill
+) -> Callable[[SendMessage], None]:
     def run_with_mutant(send: SendMessage) -> None:
         started = time.process_time()
         with mutant.inject(), disable_invariants(recorded.blind):
@@ -225,13 +229,13 @@ def _make_kill_task(mutant: Mutant, check: Check, recorded: Kill) -> Callable[[S
 
 
 def _make_baseline_jobs(
-    chosen: list[Mutant], checks: dict[str, Check], killers: Killers
+    mutants: list[Mutant], checks: dict[str, Check], killers: Killers
 ) -> Iterator[Job]:
     """Yield jobs that run the mutant-detecting inputs on the unmodified code, in batches per
     check.
     """
     points: dict[str, dict[str, Any]] = {}
-    for mutant in chosen:
+    for mutant in mutants:
         for kill in killers.get(mutant.name, []):
             if kill.check in checks:
                 points.setdefault(kill.check, {})[kill.point] = mutant
@@ -246,10 +250,10 @@ def _make_baseline_jobs(
 
 
 def _make_baseline_task(
-    check: Check, points: list[tuple[str, Mutant]]
+    check: Check, check_inputs: list[tuple[str, Mutant]]
 ) -> Callable[[SendMessage], None]:
     def run_without_mutant(send: SendMessage) -> None:
-        for point, mutant in points:
+        for point, mutant in check_inputs:
             kill = check.run(point, mutant)
             if kill is not None:
                 send(kill.as_dict())

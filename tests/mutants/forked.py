@@ -66,7 +66,7 @@ class _Child:
         return self.started + self.job.cpu_s * WALL_S_PER_CPU_S + GRACE_S
 
 
-def run_all(jobs: Iterator[Job], parallel: int) -> Iterator[JobResult]:
+def run_jobs_in_forked_processes(jobs: Iterator[Job], parallel: int) -> Iterator[JobResult]:
     """Run the jobs, `parallel` at a time, and yield each result when its job ends."""
     gc.collect()
     gc.freeze()

@@ -35,7 +35,7 @@ def substitute_class(good: type, bad: type, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(*SUITES[good], bad)
 
 
-def describe_from_docstring(documented: object) -> str:
+def describe_mutant_from_docstring(documented: object) -> str:
     """Turn a docstring's first line into a mutant description: lowercase start, no final period."""
     summary = (inspect.getdoc(documented) or "").splitlines()[0].rstrip(".:")
     return summary[0].lower() + summary[1:]
@@ -47,7 +47,7 @@ def make_store_mutants() -> list[Mutant]:
             f"store {bad.__name__}",
             "store",
             "Directory restart and restore; DUR-1",
-            describe_from_docstring(bad),
+            describe_mutant_from_docstring(bad),
             partial(substitute_class, MemoryStore, bad),
             pytest.MonkeyPatch,
             tests=(
@@ -64,8 +64,8 @@ def make_tier_mutants() -> list[Mutant]:
     return [make_tier_mutant(bad) for bad in BAD_TIERS]
 
 
-def make_tier_mutant(bad: BadTier) -> Mutant:
-    in_memory = bad.kit is MemoryTierKit
+def make_tier_mutant(faulty_class: BadTier) -> Mutant:
+    in_memory = faulty_class.kit is MemoryTierKit
     good: type = MemoryTier if in_memory else SsdTier
     model_tests = (
         ("test_tier_matches_dictionary_model", "test_full_tier_does_not_leak_capacity")
@@ -73,18 +73,18 @@ def make_tier_mutant(bad: BadTier) -> Mutant:
         else ("SsdTierKit]",)
     )
     tests = (
-        f"{'TestMemoryTier' if in_memory else 'TestSsdTier'}::{bad.test}",
+        f"{'TestMemoryTier' if in_memory else 'TestSsdTier'}::{faulty_class.test}",
         *model_tests,
         "test_ssd_tier_keeps_sealed_copies_after_power_loss",
         *(() if in_memory else ("test_node_process.py",)),
     )
     breaks = "Migration; BYTES-1" if in_memory else "Node leases and rejoining; BYTES-1; DUR-1"
     return Mutant(
-        f"tier {bad.tier.__name__}",
+        f"tier {faulty_class.tier.__name__}",
         "tier",
         breaks,
-        describe_from_docstring(bad.tier),
-        partial(substitute_class, good, bad.tier),
+        describe_mutant_from_docstring(faulty_class.tier),
+        partial(substitute_class, good, faulty_class.tier),
         pytest.MonkeyPatch,
         tests=tests,
     )

@@ -12,7 +12,7 @@ from pinfold.core.directory.records.table import On
 from pinfold.verify.mutants.declaration import Mutant
 from pinfold.verify.mutants.patching import Patcher
 from proofs.canaries import BY_NAME, CANARIES, Canary
-from tests.mutants.from_kits import describe_from_docstring
+from tests.mutants.from_kits import describe_mutant_from_docstring
 
 FAMILY_BY_EVENT: dict[On, str] = {
     On.CREATE: "writing",
@@ -43,41 +43,41 @@ RULE_BY_FAMILY: dict[str, str] = {
 }
 
 
-def format_faulty_transition_name(canary: Canary) -> str:
-    return f"{canary.transition.name} {canary.name}"
+def format_faulty_transition_name(faulty_transition: Canary) -> str:
+    return f"{faulty_transition.transition.name} {faulty_transition.name}"
 
 
-def describe_faulty_transition(canary: Canary) -> str:
+def describe_faulty_transition(faulty_transition: Canary) -> str:
     """Describe how a deliberately faulty transition differs from the real one."""
-    faulty, shipped = canary.transition, BY_NAME[canary.transition.name]
+    faulty, shipped = faulty_transition.transition, BY_NAME[faulty_transition.transition.name]
     if faulty.checks != shipped.checks:
-        return f"omits the precondition `{canary.name.removeprefix('without_')}`"
+        return f"omits the precondition `{faulty_transition.name.removeprefix('without_')}`"
     function = faulty.others if faulty.body is shipped.body else faulty.body
     if function is None:
         return "does not update the group's other copies"
-    return f"is changed to {describe_from_docstring(function)}"
+    return f"is changed to {describe_mutant_from_docstring(function)}"
 
 
-def install_faulty_transition(canary: Canary, patcher: Patcher) -> None:
-    shipped = BY_NAME[canary.transition.name]
+def install_faulty_transition(faulty_transition: Canary, patcher: Patcher) -> None:
+    shipped = BY_NAME[faulty_transition.transition.name]
     patcher.replace_transitions(
-        lambda transition: canary.transition if transition is shipped else transition
+        lambda transition: faulty_transition.transition if transition is shipped else transition
     )
 
 
 def make_faulty_transition_mutants() -> list[Mutant]:
     mutants = []
-    for canary in CANARIES:
-        family = FAMILY_BY_EVENT[canary.transition.event]
-        description = describe_faulty_transition(canary)
-        breaks = f"{RULE_BY_FAMILY[family]}; {canary.breaks}"
+    for faulty_transition in CANARIES:
+        family = FAMILY_BY_EVENT[faulty_transition.transition.event]
+        description = describe_faulty_transition(faulty_transition)
+        breaks = f"{RULE_BY_FAMILY[family]}; {faulty_transition.breaks}"
         mutants.append(
             Mutant(
-                format_faulty_transition_name(canary),
+                format_faulty_transition_name(faulty_transition),
                 family,
                 breaks,
                 description,
-                partial(install_faulty_transition, canary),
+                partial(install_faulty_transition, faulty_transition),
             )
         )
     return mutants

@@ -119,13 +119,13 @@ def find_fastest_independent_kills(kills: list[Kill]) -> tuple[Kill, Kill] | Non
     return min(pairs, key=lambda pair: pair[0].seconds + pair[1].seconds, default=None)
 
 
-def identify_oracle(error: BaseException) -> str:
+def identify_oracle_that_raised(error: BaseException) -> str:
     """Return the oracle that raised `error`: a file's path, `INVARIANTS` or `CRASH`.
 
     The innermost repository file in the traceback decides.
     """
     if isinstance(error, BaseExceptionGroup):
-        return identify_oracle(error.exceptions[0])
+        return identify_oracle_that_raised(error.exceptions[0])
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         path = Path(frame.filename).resolve()
         if not path.is_relative_to(ROOT) or ".venv" in path.parts:

@@ -76,7 +76,7 @@ def select_inputs_for_mutant(
     Inputs that have killed the mutant before or that target it come first. The rest follow, fastest
     first.
     """
-    listed = check.ordered_inputs_for(mutant)
+    listed = check.list_inputs_for_mutant(mutant)
     profiles = baseline.points.get(check.name, {})
     if not check.traced or not profiles:
         killer_points = [kill.point for kill in known_kills if kill.point in listed]
@@ -140,7 +140,7 @@ def make_matrix_jobs(
 
 
 def make_matrix_entry_task(
-    mutant: Mutant, check: Check, points: list[str], cpu_s: float
+    mutant: Mutant, check: Check, check_inputs: list[str], cpu_s: float
 ) -> Callable[[SendMessage], None]:
     """Return the function that a child process runs to try one check against one mutant.
 
@@ -148,15 +148,15 @@ def make_matrix_entry_task(
     injected afresh for each input, so that state left by an earlier input cannot cause a kill.
     """
 
-    def run_with_mutant(point: str) -> Kill | None:
+    def run_with_mutant(check_input: str) -> Kill | None:
         with mutant.inject():
-            return check.run(point, mutant)
+            return check.run(check_input, mutant)
 
     def try_inputs(send: SendMessage) -> None:
         started = time.process_time()
-        remaining = len(points)
-        for tried, point in enumerate(points, 1):
-            kill = run_with_mutant(point)
+        remaining = len(check_inputs)
+        for tried, check_input in enumerate(check_inputs, 1):
+            kill = run_with_mutant(check_input)
             spent = time.process_time() - started
             send({"tried": tried})
             if kill is not None:
@@ -164,7 +164,7 @@ def make_matrix_entry_task(
                 if kill.oracle not in SHARED_ORACLES:
                     return
                 with disable_invariants():
-                    own_kill = run_with_mutant(point)
+                    own_kill = run_with_mutant(check_input)
                 if own_kill is not None and own_kill.oracle not in SHARED_ORACLES:
                     send(
                         evolve(
@@ -223,11 +223,14 @@ class Verdict:
 
 
 def compute_verdict(
-    mutants: list[Mutant], checks: list[str], cells: list[MatrixEntry], baseline_failures: list[str]
+    mutants: list[Mutant],
+    checks: list[str],
+    matrix_entries: list[MatrixEntry],
+    baseline_failures: list[str],
 ) -> Verdict:
     verdict = Verdict(baseline_failures=baseline_failures)
     kills: dict[str, list[Kill]] = {}
-    for cell in cells:
+    for cell in matrix_entries:
         kills.setdefault(cell.mutant, []).extend(cell.deaths)
     for mutant in mutants:
         mutant_kills = kills.get(mutant.name, [])
@@ -238,6 +241,6 @@ def compute_verdict(
             verdict.without_pair.append(mutant.name)
         else:
             verdict.survivors.append(mutant.name)
-    killing_checks = {cell.check for cell in cells if cell.deaths}
+    killing_checks = {cell.check for cell in matrix_entries if cell.deaths}
     verdict.idle_checks = [check for check in checks if check not in killing_checks]
     return verdict

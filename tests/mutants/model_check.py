@@ -12,7 +12,7 @@ from pinfold.verify.checker import search as search
 from pinfold.verify.checker.check import check_world
 from pinfold.verify.checker.world_file import load_world, world_names
 from pinfold.verify.mutants.declaration import Mutant
-from tests.mutants.kills import Kill, identify_oracle
+from tests.mutants.kills import Kill, identify_oracle_that_raised
 
 DRIVER = "every order"
 STATES_MAX = 2_500
@@ -37,26 +37,26 @@ def _load_expected_kills() -> dict[str, tuple[str, ...]]:
     return {name: tuple(load_world(name).kills) for name in world_names()}
 
 
-def run_model_checker(point: str, mutant: Mutant) -> Kill | None:
-    """Explore the world `point`. The caller has already injected the mutant."""
+def run_model_checker(check_input: str, mutant: Mutant) -> Kill | None:
+    """Explore the world `check_input`. The caller has already injected the mutant."""
     oracles: list[str] = []
 
-    def record_oracle(*args: Any) -> None:
+    def record_oracle_that_raised(*args: Any) -> None:
         error = sys.exc_info()[1]
         if error is not None:
-            oracles.append(identify_oracle(error))
+            oracles.append(identify_oracle_that_raised(error))
         original(*args)
 
     original = search._record_violation
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(search, "_record_violation", record_oracle)
+        patch.setattr(search, "_record_violation", record_oracle_that_raised)
         result = check_world(
-            load_world(point),
+            load_world(check_input),
             states_max=LISTED_STATES_MAX
-            if point in list_worlds_targeting_mutant(mutant)
+            if check_input in list_worlds_targeting_mutant(mutant)
             else STATES_MAX,
         )
     if result.outcome in ("FINE", "INCOMPLETE"):
         return None
     message = f"{result.outcome} after {result.steps} steps: {' '.join(result.what.split())}"[:160]
-    return Kill("explorer", DRIVER, point, oracles[0] if oracles else SEARCH_ORACLE, message)
+    return Kill("explorer", DRIVER, check_input, oracles[0] if oracles else SEARCH_ORACLE, message)

@@ -38,12 +38,12 @@ def pause_advances_lease_clock(patch: pytest.MonkeyPatch) -> None:
 )
 def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
 
-    def gather_without_backoff(original: Any, *args: Any, **overrides: Any) -> Any:
+    def gather_facts_without_backoff(original: Any, *args: Any, **overrides: Any) -> Any:
         facts = original(*args, **overrides)
         facts.backoff_ms = 0
         return facts
 
-    wrap_function(patch, ledger.gather_facts, gather_without_backoff)
+    wrap_function(patch, ledger.gather_transition_inputs, gather_facts_without_backoff)
 
 
 @declare_test_mutant(
@@ -54,14 +54,14 @@ def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
 )
 def sequence_window_is_unbounded(patch: pytest.MonkeyPatch) -> None:
 
-    def check_without_window(original: Any, ctx: Any, command: Any) -> Any:
+    def check_command_without_window_limit(original: Any, ctx: Any, command: Any) -> Any:
         ctx.config, before = evolve(ctx.config, window=10**9), ctx.config
         try:
             return original(ctx, command)
         finally:
             ctx.config = before
 
-    wrap_function(patch, sessions.check_sequence, check_without_window)
+    wrap_function(patch, sessions.check_sequence, check_command_without_window_limit)
 
 
 @declare_test_mutant(
@@ -69,13 +69,13 @@ def sequence_window_is_unbounded(patch: pytest.MonkeyPatch) -> None:
     "Exactly-once, ordered commands; REFUSE-1",
     "a refused command counts as a use of its group",
 )
-def refusal_counts_as_use(patch: pytest.MonkeyPatch) -> None:
+def refusal_counts_as_group_access(patch: pytest.MonkeyPatch) -> None:
 
-    def record_use_then_refuse(original: Any, ctx: Any, group: Any, *args: Any) -> Any:
+    def record_group_access_then_refuse(original: Any, ctx: Any, group: Any, *args: Any) -> Any:
         pinning.record_group_use(ctx, group.id)
         return original(ctx, group, *args)
 
-    wrap_function(patch, ledger._make_refusal, record_use_then_refuse)
+    wrap_function(patch, ledger._make_refusal, record_group_access_then_refuse)
 
 
 @declare_test_mutant(

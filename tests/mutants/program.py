@@ -14,13 +14,13 @@ from attrs import define
 
 from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import fast, report
-from tests.mutants.baseline import Baseline, extend_baseline
+from tests.mutants.baseline import Baseline, add_missing_inputs_to_baseline
 from tests.mutants.checks import Check, build_checks
-from tests.mutants.forked import run_all
+from tests.mutants.forked import run_jobs_in_forked_processes
 from tests.mutants.kills import ROOT, Kill, find_fastest_independent_kills
 from tests.mutants.matrix import MatrixEntry, build_matrix_entry, compute_verdict, make_matrix_jobs
 from tests.mutants.registry import load_mutants
-from tests.mutants.tests_run import TestPoints
+from tests.mutants.tests_run import CollectedTests
 
 RESULTS_FOLDER = ROOT / "build" / "mutants"
 PYTEST_OPTIONS = (
@@ -58,8 +58,8 @@ class Arguments:
 class MatrixPlugin:
     """A pytest plugin that calls `body` with the collected tests instead of running them."""
 
-    def __init__(self, body: Callable[[TestPoints], int]) -> None:
-        self.points = TestPoints()
+    def __init__(self, body: Callable[[CollectedTests], int]) -> None:
+        self.points = CollectedTests()
         self.body = body
         self.exit_code = 2
 
@@ -99,11 +99,11 @@ def run_matrix(arguments: Arguments) -> int:
     else:
         commit = read_git_commit() if arguments.write and not arguments.mutant else ""
         plugin = MatrixPlugin(
-            lambda tests: fast.run_fast(
+            lambda tests: fast.run_mutants_on_recorded_inputs(
                 chosen, build_checks(tests), arguments.jobs, arguments.json, log_progress, commit
             )
         )
-        files = fast.list_killer_files(chosen)
+        files = fast.list_test_files_that_kill_mutants(chosen)
     pytest_exit_code = pytest.main(
         [*PYTEST_OPTIONS, *(str(ROOT / file) for file in files)], plugins=[plugin]
     )
@@ -112,7 +112,7 @@ def run_matrix(arguments: Arguments) -> int:
     return plugin.exit_code
 
 
-def run_full_matrix(arguments: Arguments, chosen: list[Mutant], tests: TestPoints) -> int:
+def run_full_matrix(arguments: Arguments, chosen: list[Mutant], tests: CollectedTests) -> int:
     listed = [
         check
         for name, check in build_checks(tests).items()
@@ -141,9 +141,9 @@ def run_full_matrix(arguments: Arguments, chosen: list[Mutant], tests: TestPoint
         arguments.seconds,
     )
     if arguments.write:
-        fast.save_killers(verdict, load_mutants())
+        fast.save_fastest_kills(verdict, load_mutants())
         if not (arguments.mutant or arguments.check or arguments.pairs):
-            report.write_page(report.format_matrix_page(run_report))
+            report.write_mutants_page(report.format_matrix_page(run_report))
     if arguments.json:
         print(json.dumps(report.build_json_report(run_report), indent=1))
     else:
@@ -151,33 +151,33 @@ def run_full_matrix(arguments: Arguments, chosen: list[Mutant], tests: TestPoint
     return 0 if verdict.passed else 1
 
 
-def _prepare_baseline(listed: list[Check], parallel: int, extend: bool) -> Baseline:
+def _prepare_baseline(checks: list[Check], parallel: int, extend: bool) -> Baseline:
     path = RESULTS_FOLDER / "survey.json"
     baseline = Baseline.load(path) if path.exists() else Baseline()
     baseline.failures = [
         line
         for line in baseline.failures
-        if not any(line.startswith(check.name) for check in listed)
+        if not any(line.startswith(check.name) for check in checks)
     ]
-    for check in listed:
+    for check in checks:
         saved = baseline.points.get(check.name, {})
         baseline.points[check.name] = {
             point: profile for point, profile in saved.items() if point in set(check.points)
         }
     if not extend:
         return baseline
-    return extend_baseline(
-        [check for check in listed if check.traced], parallel, log_progress, baseline, path
+    return add_missing_inputs_to_baseline(
+        [check for check in checks if check.traced], parallel, log_progress, baseline, path
     )
 
 
 def _run_missing_matrix_entries(
-    arguments: Arguments, chosen: list[Mutant], listed: list[Check], baseline: Baseline
+    arguments: Arguments, mutants: list[Mutant], checks: list[Check], baseline: Baseline
 ) -> list[MatrixEntry]:
     path = RESULTS_FOLDER / "cells.jsonl"
     cells = load_matrix_entries(path)
-    names = {mutant.name for mutant in chosen}
-    total = len(names) * len(listed)
+    names = {mutant.name for mutant in mutants}
+    total = len(names) * len(checks)
 
     def is_matrix_entry_done(mutant: str, check: str) -> bool:
         if (
@@ -185,8 +185,8 @@ def _run_missing_matrix_entries(
             and find_fastest_independent_kills(
                 [
                     kill
-                    for each in listed
-                    for kill in list_kills_of_entry(cells.get((mutant, each.name)))
+                    for each in checks
+                    for kill in list_kills_in_matrix_entry(cells.get((mutant, each.name)))
                 ]
             )
             is not None
@@ -195,40 +195,41 @@ def _run_missing_matrix_entries(
         return (mutant, check) in cells
 
     done_count = sum(
-        1 for mutant, check in cells if mutant in names and check in {each.name for each in listed}
+        1 for mutant, check in cells if mutant in names and check in {each.name for each in checks}
     )
     with path.open("a") as file:
 
-        def save_matrix_entry(cell: MatrixEntry) -> None:
+        def save_matrix_entry(matrix_entry: MatrixEntry) -> None:
             nonlocal done_count
-            cells[cell.mutant, cell.check] = cell
-            file.write(json.dumps(cell.as_dict()) + "\n")
+            cells[matrix_entry.mutant, matrix_entry.check] = matrix_entry
+            file.write(json.dumps(matrix_entry.as_dict()) + "\n")
             file.flush()
             done_count += 1
-            if cell.of:
+            if matrix_entry.of:
                 log_progress(
-                    f"[{done_count}/{total}] {cell.mutant} x {cell.check}: {cell.label} "
-                    f"{cell.deaths[0].said if cell.deaths else ''}"
+                    f"[{done_count}/{total}] {matrix_entry.mutant} x {matrix_entry.check}: "
+                    f"{matrix_entry.label} "
+                    f"{matrix_entry.deaths[0].said if matrix_entry.deaths else ''}"
                 )
 
-        for result in run_all(
+        for result in run_jobs_in_forked_processes(
             make_matrix_jobs(
-                chosen,
-                listed,
+                mutants,
+                checks,
                 baseline,
                 is_matrix_entry_done,
                 arguments.seconds,
                 save_matrix_entry,
-                fast.load_killers(),
+                fast.load_recorded_kills(),
             ),
             arguments.jobs,
         ):
             save_matrix_entry(build_matrix_entry(result))
-    return [cell for (mutant, _), cell in cells.items() if mutant in names]
+    return [matrix_entry for (mutant, _), matrix_entry in cells.items() if mutant in names]
 
 
-def list_kills_of_entry(cell: MatrixEntry | None) -> list[Kill]:
-    return cell.deaths if cell is not None else []
+def list_kills_in_matrix_entry(matrix_entry: MatrixEntry | None) -> list[Kill]:
+    return matrix_entry.deaths if matrix_entry is not None else []
 
 
 def load_matrix_entries(path: Path) -> dict[tuple[str, str], MatrixEntry]:

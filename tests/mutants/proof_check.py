@@ -44,7 +44,7 @@ SHIPPED = {name: value for name, value in vars(transitions).items() if inspect.i
 """The transition functions as they were at import, before any mutant was injected."""
 
 
-def find_current_transition(transition: Transition) -> Transition:
+def find_possibly_mutated_transition(transition: Transition) -> Transition:
     """Return the table's current, possibly mutated, version of an original transition."""
     return TABLE[next(key for key in TABLE if _is_key_of_transition(key, transition))]
 
@@ -64,17 +64,17 @@ def find_changed_transitions() -> list[Transition]:
         return [
             transition
             for transition in TRANSITIONS
-            if find_current_transition(transition) is not transition
+            if find_possibly_mutated_transition(transition) is not transition
         ]
     return [
         transition
         for transition in TRANSITIONS
-        if find_current_transition(transition) is not transition
-        or replaced & list_called_names(transition)
+        if find_possibly_mutated_transition(transition) is not transition
+        or replaced & list_names_used_by_transition(transition)
     ]
 
 
-def list_called_names(transition: Transition) -> set[str]:
+def list_names_used_by_transition(transition: Transition) -> set[str]:
     functions = [
         transition.body,
         *([transition.others] if transition.others else []),
@@ -85,7 +85,7 @@ def list_called_names(transition: Transition) -> set[str]:
     }
 
 
-def list_contracts_for(mutant: Mutant) -> list[str]:
+def list_contracts_affected_by_mutant(mutant: Mutant) -> list[str]:
     """Return the contracts of the transitions that `mutant` changes.
 
     The mutant is injected temporarily to find those transitions.
@@ -105,17 +105,19 @@ def preload_crosshair() -> None:
 
 
 @contextmanager
-def use_current_transitions() -> Iterator[None]:
+def use_mutated_transitions_in_contracts() -> Iterator[None]:
     """Make the contracts analyze the table's mutated transitions within a `with` block."""
     with pytest.MonkeyPatch.context() as patch:
         for transition in find_changed_transitions():
-            patch.setitem(canaries.BY_NAME, transition.name, find_current_transition(transition))
+            patch.setitem(
+                canaries.BY_NAME, transition.name, find_possibly_mutated_transition(transition)
+            )
         yield
 
 
-def run_crosshair(point: str, mutant: Mutant) -> Kill | None:
-    contract: Contract = next(each for each in all_contracts() if each.function == point)
-    with use_current_transitions(), warnings.catch_warnings():
+def run_crosshair(check_input: str, mutant: Mutant) -> Kill | None:
+    contract: Contract = next(each for each in all_contracts() if each.function == check_input)
+    with use_mutated_transitions_in_contracts(), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # CrossHair's own imports emit warnings
         analysis = analyze_contract(
             contract, "", MUTATED_TIMEOUT_S if find_changed_transitions() else BASELINE_TIMEOUT_S
@@ -123,5 +125,9 @@ def run_crosshair(point: str, mutant: Mutant) -> Kill | None:
     if analysis.verdict != "refuted":
         return None
     return Kill(
-        "CrossHair", DRIVER, point, ORACLE, f"refuted: {' '.join(analysis.message.split())}"[:160]
+        "CrossHair",
+        DRIVER,
+        check_input,
+        ORACLE,
+        f"refuted: {' '.join(analysis.message.split())}"[:160],
     )

@@ -22,7 +22,7 @@ from tests.mutants.kills import PRODUCT, ROOT
 
 
 @cache
-def format_code_name(code: CodeType) -> str:
+def format_qualified_function_name(code: CodeType) -> str:
     """Return a name such as `core/driver.py:Driver.flush`, or "" for code outside the product."""
     path = Path(code.co_filename)
     if ".venv" in path.parts or not path.is_absolute():
@@ -51,15 +51,17 @@ def trace_calls() -> Iterator[set[CodeType]]:
         threading.settrace(None)  # type: ignore[arg-type]
 
 
-def list_code_names(seen: set[CodeType]) -> list[str]:
+def list_called_function_names(code_objects: set[CodeType]) -> list[str]:
     # Copy the set, because other threads may still add to it.
-    return sorted({name for code in seen.copy() if (name := format_code_name(code))})
+    return sorted(
+        {name for code in code_objects.copy() if (name := format_qualified_function_name(code))}
+    )
 
 
 Binding = tuple[str, Any]
 
 
-def _snapshot_bindings() -> dict[Binding, Any]:
+def _snapshot_globals_and_class_attributes() -> dict[Binding, Any]:
     """Return the current value of every module global, dict entry and class attribute of
     pinfold.
     """
@@ -118,7 +120,8 @@ def _iter_code_objects(original: Any, replacement: Any) -> Iterator[CodeType]:
 
 
 def find_replaced_functions(
-    mutant: Mutant, snapshot: Callable[[], dict[Binding, Any]] = _snapshot_bindings
+    mutant: Mutant,
+    snapshot: Callable[[], dict[Binding, Any]] = _snapshot_globals_and_class_attributes,
 ) -> set[str]:
     """Return the names of the functions that a mutant replaces, or an empty set if they are
     unknown.
@@ -133,6 +136,6 @@ def find_replaced_functions(
             found.update(
                 name
                 for code in _iter_code_objects(original, replacement)
-                if (name := format_code_name(code))
+                if (name := format_qualified_function_name(code))
             )
     return found

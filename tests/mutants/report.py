@@ -39,7 +39,7 @@ class RunReport:
     limit_s: float
 
     @property
-    def table(self) -> Table:
+    def entries_by_mutant_and_check(self) -> Table:
         return {(cell.mutant, cell.check): cell for cell in self.cells}
 
 
@@ -68,7 +68,7 @@ def format_summary(run: RunReport) -> str:
 
 def format_report(run: RunReport) -> list[str]:
     return [
-        *format_matrix(run.mutants, run.checks, run.table),
+        *format_matrix(run.mutants, run.checks, run.entries_by_mutant_and_check),
         *format_problems(run.verdict),
         format_summary(run),
     ]
@@ -103,13 +103,13 @@ def build_json_report(run: RunReport) -> dict[str, Any]:
     }
 
 
-def write_page(lines: Iterable[str]) -> None:
+def write_mutants_page(lines: Iterable[str]) -> None:
     """Replace the generated part of `specs/mutants.md`, which follows `GENERATED_MARKER`."""
     head = PAGE.read_text(encoding="utf-8").partition(GENERATED_MARKER)[0]
     PAGE.write_text(head + GENERATED_MARKER + "\n\n" + "\n".join(lines) + "\n", encoding="utf-8")
 
 
-def format_killers_page(
+def format_fastest_kills_page(
     mutants: Sequence[Mutant], table: Table, summary: str, commit: str
 ) -> Iterator[str]:
     """Yield the Markdown for a fast run: each mutant with the two checks that killed it."""
@@ -161,7 +161,7 @@ def format_matrix_page(run: RunReport) -> Iterator[str]:
         "mutated code."
     )
     yield "`alive`: the mutant survived all inputs. `~`: it survived until the time limit."
-    table = run.table
+    table = run.entries_by_mutant_and_check
     for family in FAMILIES:
         members = [mutant for mutant in run.mutants if mutant.family == family]
         if members:

@@ -11,7 +11,7 @@ from pinfold.verify.simulator import make_plan
 from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.run import PROFILES, Failure, generate_steps, run_steps
 from tests.model_based import test_mutants_die as model
-from tests.mutants.kills import Kill, format_failure, identify_oracle
+from tests.mutants.kills import Kill, format_failure, identify_oracle_that_raised
 
 DRIVER = "seeds"
 SEEDS = {"mixed": 12, "diet": 24, "memory": 4}
@@ -24,7 +24,7 @@ STEPS = 150
 HISTORY_ORACLE = "pinfold/verify/history/check.py"
 
 
-def list_profile_seed_inputs() -> list[str]:
+def list_profile_and_seed_pairs() -> list[str]:
     return [
         f"{profile} {seed}"
         for profile in [*PROFILES, "diet"]
@@ -41,8 +41,8 @@ def list_targeted_seeds(mutant: Mutant) -> list[str]:
     )
 
 
-def run_simulator(point: str, mutant: Mutant) -> Kill | None:
-    profile, _, number = point.partition(" ")
+def run_simulator(profile_and_seed: str, mutant: Mutant) -> Kill | None:
+    profile, _, number = profile_and_seed.partition(" ")
     seed = int(number)
     outcome: Run | Failure
     if profile != "diet":
@@ -56,8 +56,8 @@ def run_simulator(point: str, mutant: Mutant) -> Kill | None:
         return Kill(
             "simulator",
             DRIVER,
-            point,
-            identify_oracle(outcome.error),
+            profile_and_seed,
+            identify_oracle_that_raised(outcome.error),
             format_failure(outcome.error),
         )
     verdict = history_check.check_history(outcome.world.recorder.history(complete=True))
@@ -66,7 +66,7 @@ def run_simulator(point: str, mutant: Mutant) -> Kill | None:
     return Kill(
         "simulator",
         DRIVER,
-        point,
+        profile_and_seed,
         HISTORY_ORACLE,
         " ".join(verdict.format_lines()[0].split())[:160],
     )

@@ -14,7 +14,7 @@ from _pytest.runner import runtestprotocol
 
 from pinfold.testing import StoreConformance, TierConformance
 from pinfold.verify.mutants.declaration import Mutant
-from tests.mutants.kills import Kill, format_failure, identify_oracle
+from tests.mutants.kills import Kill, format_failure, identify_oracle_that_raised
 
 FILES_BY_CHECK: dict[str, tuple[str, ...]] = {
     "table": ("tests/core/directory/test_table.py", "tests/core/directory/test_transitions.py"),
@@ -129,7 +129,7 @@ def list_conformance_tests(cls: type) -> set[str]:
     return found
 
 
-class TestPoints:
+class CollectedTests:
     """A pytest plugin that groups the collected tests by check, and records a test's failure."""
 
     __test__ = False
@@ -153,7 +153,7 @@ class TestPoints:
         These are the tests of the mutant's bug case, and those in `Mutant.tests`.
         """
 
-        def list_targeting_tests(mutant: Mutant) -> list[str]:
+        def list_tests_targeting_mutant(mutant: Mutant) -> list[str]:
             patterns = [*mutant.tests, *([f"::test_{mutant.case.lower()}_"] if mutant.case else [])]
             return [
                 point
@@ -161,7 +161,7 @@ class TestPoints:
                 if any(pattern in point for pattern in patterns)
             ]
 
-        return list_targeting_tests
+        return list_tests_targeting_mutant
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self, item: pytest.Item, call: pytest.CallInfo[None]) -> Any:
@@ -171,13 +171,17 @@ class TestPoints:
         return report
 
     def make_test_runner(self, name: str, driver: str) -> Callable[[str, Mutant], Kill | None]:
-        def run_test(point: str, mutant: Mutant) -> Kill | None:
+        def run_test(test_id: str, mutant: Mutant) -> Kill | None:
             self.failure = None
-            runtestprotocol(self.items[name][point], log=False, nextitem=None)
+            runtestprotocol(self.items[name][test_id], log=False, nextitem=None)
             if self.failure is None:
                 return None
             return Kill(
-                name, driver, point, identify_oracle(self.failure), format_failure(self.failure)
+                name,
+                driver,
+                test_id,
+                identify_oracle_that_raised(self.failure),
+                format_failure(self.failure),
             )
 
         return run_test

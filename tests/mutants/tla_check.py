@@ -14,7 +14,7 @@ from typing import Any
 
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.mutants.declaration import Mutant
-from tests.mutants.kills import CRASH, ROOT, Kill, format_failure, identify_oracle
+from tests.mutants.kills import CRASH, ROOT, Kill, format_failure, identify_oracle_that_raised
 
 BIND = ROOT / "specs" / "bind"
 CACHE = ROOT / "build" / "mutants" / "tlc"
@@ -73,8 +73,8 @@ def locate_state_cache(name: str) -> Path:
     """
     model_slice = make_tla_config(name)
     text = (
-        model_slice.format_module()
-        + model_slice.format_config()
+        model_slice.format_tla_module()
+        + model_slice.format_tlc_config()
         + "".join(path.read_text() for path in sorted((ROOT / "specs").glob("pinfold*.tla")))
     )
     return CACHE / f"{name}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
@@ -86,26 +86,29 @@ def cache_model_states() -> None:
     for name in list_tla_configs():
         folder, model_slice = locate_state_cache(name), make_tla_config(name)
         if not (folder / "states.dump").exists():
-            settings = model_slice.format_config("INVARIANT Safe", equality.ACTION_PROPERTIES)
+            settings = model_slice.format_tlc_config("INVARIANT Safe", equality.ACTION_PROPERTIES)
             tlc.write_model_files(
-                folder, **{f"{name}__tla": model_slice.format_module(), f"{name}__cfg": settings}
+                folder,
+                **{f"{name}__tla": model_slice.format_tla_module(), f"{name}__cfg": settings},
             )
             tlc.run_tlc(folder, name, "-dump", "part")
             (folder / "part.dump").rename(folder / "states.dump")
 
 
-def compare_with_model(point: str, mutant: Mutant) -> Kill | None:
+def compare_with_tla_model(check_input: str, mutant: Mutant) -> Kill | None:
     equality, _, tlc, values = import_tla_binding_modules()
     states = values.StatePool()
     try:
-        enumerated = equality.enumerate_implementation(make_tla_config(point), states)
+        enumerated = equality.enumerate_implementation_states(make_tla_config(check_input), states)
     # If the implementation raises in a step that the model allows, the mutant is detected.
     except Exception as error:  # noqa: BLE001
-        oracle = identify_oracle(error) if isinstance(error, InvariantViolation) else CRASH
-        return Kill("TLC", DRIVER, point, oracle, format_failure(error))
+        oracle = (
+            identify_oracle_that_raised(error) if isinstance(error, InvariantViolation) else CRASH
+        )
+        return Kill("TLC", DRIVER, check_input, oracle, format_failure(error))
     reached = {
         equality.parse_model_state(states, text): None
-        for text in tlc.read_state_dump(locate_state_cache(point) / "states.dump")
+        for text in tlc.read_state_dump(locate_state_cache(check_input) / "states.dump")
     }
     differences = [
         *enumerated.differences,
@@ -113,4 +116,4 @@ def compare_with_model(point: str, mutant: Mutant) -> Kill | None:
     ]
     if not differences:
         return None
-    return Kill("TLC", DRIVER, point, ORACLE, " ".join(differences[0].split())[:160])
+    return Kill("TLC", DRIVER, check_input, ORACLE, " ".join(differences[0].split())[:160])

@@ -28,7 +28,7 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # forking is unsafe in a pro
 import pytest
 from attrs import define
 
-from tests.mutants.forked import Job, run_all
+from tests.mutants.forked import Job, run_jobs_in_forked_processes
 from tests.mutation.fresh import PYTEST, import_name_of, make_fresh_import_job
 from tests.mutation.mutants import IMPORT_TIME, Mutant, generate_mutants
 from tests.mutation.trial import (
@@ -38,7 +38,7 @@ from tests.mutation.trial import (
     ONLY_BY_IMPORT,
     SURVIVED,
     TIMED_OUT,
-    Calls,
+    CallTracer,
     Session,
     SuiteProfile,
     parse_mutant_outcome,
@@ -134,9 +134,9 @@ class Progress:
 Defer = Callable[[Mutant, str, str], bool]
 
 
-def digest_test_inputs(part: dict[str, list[str]]) -> str:
+def digest_test_inputs(config_section: dict[str, list[str]]) -> str:
     """Return a digest of the configuration and of all files that affect the tests' results."""
-    digest = blake2b(repr(part).encode(), digest_size=8)
+    digest = blake2b(repr(config_section).encode(), digest_size=8)
     folders = ("core", "backends", "transport", "pinfold", "tests", "specs/worlds")
     for path in sorted(path for folder in folders for path in (ROOT / folder).rglob("*")):
         if (
@@ -161,23 +161,29 @@ def run_and_record_jobs(
     defer: Defer | None = None,
 ) -> None:
     progress = Progress(results, quiet)
-    for done in run_all(itertools.takewhile(lambda _: time.monotonic() < deadline, jobs), 2):
+    for done in run_jobs_in_forked_processes(
+        itertools.takewhile(lambda _: time.monotonic() < deadline, jobs), 2
+    ):
         outcome, killer = parse_mutant_outcome(done)
         if defer is None or not defer(done.key, outcome, killer):
             results.record_outcome(done.key, outcome, killer, done.cpu_s, method)
         progress.print_progress()
 
 
-def try_mutants_in_place(
-    worklist: Worklist, part: dict[str, list[str]], seconds: float, deadline: float, quiet: bool
+def run_mutants_by_swapping_code(
+    worklist: Worklist,
+    config_section: dict[str, list[str]],
+    seconds: float,
+    deadline: float,
+    quiet: bool,
 ) -> None:
     """Try the mutants inside functions by swapping their code in, all in one pytest session.
 
-    Mutants that need a fresh import are left to `try_mutants_by_import`.
+    Mutants that need a fresh import are left to `run_mutants_with_fresh_import`.
     """
 
     def run_trials(profile: SuiteProfile, session: Session) -> None:
-        def defer_to_import(mutant: Mutant, outcome: str, killer: str) -> bool:
+        def defer_mutant_to_fresh_import(mutant: Mutant, outcome: str, killer: str) -> bool:
             function = (mutant.module, mutant.function)
             if killer:
                 profile.record_kill(*function, killer)
@@ -199,25 +205,28 @@ def try_mutants_in_place(
                 )
                 for mutant in inside
             )
-            run_and_record_jobs(results, jobs, "in place", quiet, deadline, defer_to_import)
+            run_and_record_jobs(
+                results, jobs, "in place", quiet, deadline, defer_mutant_to_fresh_import
+            )
 
     DEFERRED_FILE.unlink(missing_ok=True)
     child = os.fork()  # fork, so that the parent process never imports pinfold
     if child == 0:
-        calls = Calls(ROOT, part["modules"])
+        calls = CallTracer(ROOT, config_section["modules"])
         sys.settrace(calls)
         session = Session(
-            calls, RESULTS_FOLDER / f"calls-{digest_test_inputs(part)}.json", run_trials
+            calls, RESULTS_FOLDER / f"calls-{digest_test_inputs(config_section)}.json", run_trials
         )
         code = pytest.main(
-            [*PYTEST, "-m", "not nightly and not processes", *part["tests"]], plugins=[session]
+            [*PYTEST, "-m", "not nightly and not processes", *config_section["tests"]],
+            plugins=[session],
         )
         os._exit(code)
     if os.waitpid(child, 0)[1]:
         sys.exit("the test session failed: run the tests without a mutant first")
 
 
-def try_mutants_by_import(
+def run_mutants_with_fresh_import(
     worklist: Worklist, tests: Sequence[str], deadline: float, quiet: bool
 ) -> None:
     """Try the mutants that need a fresh import of pinfold, each in its own process.
@@ -333,10 +342,10 @@ def main(argv: Sequence[str] | None = None) -> int:
             if mutants and results.module in part["modules"]
         ]
         if selected:
-            try_mutants_in_place(selected, part, options.seconds, deadline, options.json)
+            run_mutants_by_swapping_code(selected, part, options.seconds, deadline, options.json)
             for results, _ in selected:
                 results.load()  # a child process wrote the results
-            try_mutants_by_import(
+            run_mutants_with_fresh_import(
                 selected, part.get("tests_at_import", part["tests"]), deadline, options.json
             )
     rows = summarize_results(all_results)

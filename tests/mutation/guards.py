@@ -19,7 +19,7 @@ from pathlib import Path
 import hypothesis  # noqa: F401  # saves half of each child's import time
 from attrs import frozen
 
-from tests.mutants.forked import Job, JobResult, run_all
+from tests.mutants.forked import Job, JobResult, run_jobs_in_forked_processes
 from tests.mutation.fresh import import_name_of, make_fresh_import_job
 from tests.mutation.mutants import IMPORT_TIME, Mutant
 from tests.mutation.trial import ENDED
@@ -77,12 +77,12 @@ def load_safety_checks() -> dict[str, Guard]:
     }
 
 
-def make_check_removal_jobs(chosen: Sequence[Guard]) -> list[Job]:
+def make_safety_check_removal_jobs(safety_checks: Sequence[Guard]) -> list[Job]:
     """Return one job that runs all tests on the unedited code, then one job per safety check."""
-    tests = sorted({guard.test for guard in chosen})
-    file = chosen[0].file
+    tests = sorted({guard.test for guard in safety_checks})
+    file = safety_checks[0].file
     unedited = Mutant(file, IMPORT_TIME, 0, "", (ROOT / file).read_text(encoding="utf-8"), "")
-    trials = [(unedited, tests), *((guard.make_mutant(), [guard.test]) for guard in chosen)]
+    trials = [(unedited, tests), *((guard.make_mutant(), [guard.test]) for guard in safety_checks)]
     return [
         make_fresh_import_job(
             mutant,
@@ -95,24 +95,26 @@ def make_check_removal_jobs(chosen: Sequence[Guard]) -> list[Job]:
     ]
 
 
-def find_problems(done: JobResult, chosen: dict[str, Guard]) -> list[str]:
+def list_problems_in_job_result(
+    job_result: JobResult, safety_checks: dict[str, Guard]
+) -> list[str]:
     """Return the problems that a finished job revealed, one line each."""
     errors = [
-        f"{done.key.key}: {message['error']}"
-        for message in done.messages
+        f"{job_result.key.key}: {message['error']}"
+        for message in job_result.messages
         if isinstance(message, dict)
     ]
     events = {
         (message[0], message[1].partition("[")[0])
-        for message in done.messages
+        for message in job_result.messages
         if not isinstance(message, dict)
     }
-    if done.key.key and ("failed", chosen[done.key.key].test) in events:
+    if job_result.key.key and ("failed", safety_checks[job_result.key.key].test) in events:
         return []  # the test failed, so other errors do not matter
     if errors:
         return errors
-    if done.key.key:
-        guard = chosen[done.key.key]
+    if job_result.key.key:
+        guard = safety_checks[job_result.key.key]
         # A test that started but never finished has crashed or timed out. That also counts as
         # detecting the edit.
         is_detected = ("began", guard.test) in events and (ENDED, "") not in events
@@ -123,7 +125,7 @@ def find_problems(done: JobResult, chosen: dict[str, Guard]) -> list[str]:
     ran = {test for event, test in events if event == "began"}
     return failed or (
         []
-        if ran == {guard.test for guard in chosen.values()}
+        if ran == {guard.test for guard in safety_checks.values()}
         else ["a guard names a test that does not exist"]
     )
 
@@ -133,14 +135,16 @@ def main(names: Sequence[str]) -> int:
     all_guards = load_safety_checks()
     try:
         chosen = {name: all_guards[name] for name in names or all_guards}
-        trials = make_check_removal_jobs(list(chosen.values()))
+        trials = make_safety_check_removal_jobs(list(chosen.values()))
     except (KeyError, ValueError) as error:
         print(
             f"no guard is named {error}" if isinstance(error, KeyError) else error, file=sys.stderr
         )
         return 2
     lines = [
-        line for done in run_all(iter(trials), PARALLEL) for line in find_problems(done, chosen)
+        line
+        for done in run_jobs_in_forked_processes(iter(trials), PARALLEL)
+        for line in list_problems_in_job_result(done, chosen)
     ]
     print(
         *lines,

@@ -23,7 +23,7 @@ from types import CodeType, FrameType, FunctionType
 import pytest
 from attrs import define, field
 
-from tests.mutants.forked import Job, JobResult, SendMessage, run_all
+from tests.mutants.forked import Job, JobResult, SendMessage, run_jobs_in_forked_processes
 from tests.mutation.mutants import IMPORT_TIME, Mutant
 
 KILLED, SURVIVED, TIMED_OUT, NOT_REACHED, NOT_PYTHON = (
@@ -99,12 +99,14 @@ def set_time_limits(cpu_s: float) -> None:
         signal.setitimer(timer, seconds)
 
 
-def parse_mutant_outcome(done: JobResult) -> tuple[str, str]:
+def parse_mutant_outcome(job_result: JobResult) -> tuple[str, str]:
     """Return the outcome of testing one mutant, and the test that killed it ("" if none did)."""
     event, test = (
-        done.messages[-1] if done.messages and isinstance(done.messages[-1], list) else ("", "")
+        job_result.messages[-1]
+        if job_result.messages and isinstance(job_result.messages[-1], list)
+        else ("", "")
     )
-    if done.end_reason == "out of time" or done.end_reason in (
+    if job_result.end_reason == "out of time" or job_result.end_reason in (
         f"signal {signal.SIGPROF}",
         f"signal {signal.SIGALRM}",
     ):
@@ -114,7 +116,7 @@ def parse_mutant_outcome(done: JobResult) -> tuple[str, str]:
     return (SURVIVED, "") if event == ENDED else (KILLED, test)
 
 
-class Calls:
+class CallTracer:
     """A `sys.settrace` function that records which functions of the given modules are called."""
 
     def __init__(self, root: Path, modules: Sequence[str]) -> None:
@@ -148,7 +150,7 @@ class Session:
     """A pytest plugin that collects the tests and passes them to `body` instead of running them."""
 
     def __init__(
-        self, calls: Calls, cache_file: Path, body: Callable[[SuiteProfile, Session], None]
+        self, calls: CallTracer, cache_file: Path, body: Callable[[SuiteProfile, Session], None]
     ) -> None:
         """`cache_file` stores the results of the tests without a mutant, until a source changes."""
         self.calls = calls
@@ -202,7 +204,7 @@ class Session:
         if self.cache_file.exists():
             reports = json.loads(self.cache_file.read_text())
         else:
-            (done,) = run_all(iter([Job("", trace_tests, BASELINE_CPU_S)]), 1)
+            (done,) = run_jobs_in_forked_processes(iter([Job("", trace_tests, BASELINE_CPU_S)]), 1)
             reports = done.messages
             failed = [nodeid for nodeid, has_failed, *_ in reports if has_failed]
             if failed or done.end_reason or len(reports) != len(tests.items):

@@ -30,7 +30,7 @@ def test_restore_drops_sessions_and_never_reuses_ids() -> None:
     last_incarnation = world.incarnation_of(N1)
 
     world.directory = Directory(world.config, Directory.load(tables))
-    world.directory.restore(world.now, restoration.revision_bound_at(1), adopt=False)
+    world.directory.restore(world.now, restoration.revision_upper_bound_for_time(1), adopt=False)
     state = world.state
     assert (dict(state.sessions), dict(state.holds), dict(state.answers)) == ({}, {}, {})
     assert state.meta.revision > late.revision

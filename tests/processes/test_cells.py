@@ -12,14 +12,14 @@ from itertools import count
 import pytest
 
 import pinfold
-from pinfold.client.cells.routing import assign_token_to_cell
+from pinfold.client.cells.routing import assign_routing_hash_to_cell
 from pinfold.core import commands as commands
 from pinfold.core.client.calls import Ask, Do
 from pinfold.core.ids import group_id
 from pinfold.engines.chunks import Chunks
 from pinfold.processes.cells import LocalCells
 from pinfold.processes.cluster import ClusterOptions
-from pinfold.settings.cells import read_cells
+from pinfold.settings.cells import parse_cell_endpoints
 from tests.support.processes import PINFOLD, make_cli_runner, make_small_cluster, wait_until
 
 NUMBERS = count()
@@ -71,7 +71,7 @@ def client2(fleet):
 
 
 @contextmanager
-def cell_outage(cell, how="pause"):
+def simulate_cell_outage(cell, how="pause"):
     """Pause or kill a cell's processes for the duration of the block."""
     for name in ("directory", "n1"):
         getattr(cell, how)(name)
@@ -198,8 +198,8 @@ def test_consistent_routing_moves_keys_only_to_a_new_cell():
     tokens = [n.to_bytes(2, "big") for n in range(2_000)]
     pairs = [
         (
-            assign_token_to_cell(token, tuple("abc"), "consistent"),
-            assign_token_to_cell(token, tuple("abcd"), "consistent"),
+            assign_routing_hash_to_cell(token, tuple("abc"), "consistent"),
+            assign_routing_hash_to_cell(token, tuple("abcd"), "consistent"),
         )
         for token in tokens
     ]
@@ -236,7 +236,7 @@ def test_cell_outage_does_not_fail_calls_to_other_cells(fleet, client2, how):
     with pinfold.connect(fleet.endpoint, home="c1") as early:
         wait_until(lambda: early.find_prefix(foreign, request="held"), "the chunk is pinned")
         with (
-            cell_outage(fleet.cells["c2"], how),
+            simulate_cell_outage(fleet.cells["c2"], how),
             pinfold.connect(fleet.endpoint, home="c1") as late,
         ):
             for cache in (early, late):
@@ -274,7 +274,7 @@ def test_engine_miss_does_not_wait_for_a_paused_cell(fleet, client2, monkeypatch
     with closing(Chunks(fleet.endpoint, cell="c1")) as engine:
         wait_until(lambda: all(engine.find(foreign, 0)), "the other cell's chunks are found")
         assert engine.load([(key, bytearray(8)) for key in foreign]) == [True, True]
-        with cell_outage(fleet.cells["c2"]):
+        with simulate_cell_outage(fleet.cells["c2"]):
             assert engine.find(make_keys(1), 0) == [False]
             loop, sent = engine._cache._loop.router.cells["c2"].loop, []
             submit = loop.submit_all
@@ -296,7 +296,7 @@ def test_hashed_routing_serves_live_cell_during_an_outage(fleet):
     with connect(fleet.endpoint) as cache:
         owners = put_groups(cache, keys := make_keys(40))
     own = [key for key, cell in zip(keys, owners, strict=True) if cell == "c1"]
-    with cell_outage(fleet.cells["c2"]), pinfold.connect(fleet.endpoint) as cache:
+    with simulate_cell_outage(fleet.cells["c2"]), pinfold.connect(fleet.endpoint) as cache:
         assert_readable(cache, own), put_groups(cache, own)
         wait_until(lambda: cache.cells == {"c1": True, "c2": False}, "the outage is noticed")
         assert [route.group for route in cache.locate(keys, prefix=False).routes] == list(
@@ -341,7 +341,7 @@ def test_cell_list_accepts_comments_crlf_and_encodings(tmp_path, encoding):
     (file := tmp_path / "cells").write_text(
         f"# racks\r\nA = :1#{'k' * 43} # leader\r\n\r\na=:2, b=:3", encoding
     )
-    assert read_cells(f"@{file}") == {
+    assert parse_cell_endpoints(f"@{file}") == {
         "a": (f"tcp://127.0.0.1:1#{'k' * 43}", "tcp://127.0.0.1:2"),
         "b": ("tcp://127.0.0.1:3",),
     }

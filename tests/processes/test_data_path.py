@@ -111,7 +111,7 @@ def test_stalled_readers_do_not_block_other_readers(cluster):
         copy = cache.put_cache(make_key("read"), [bytes(32 * MIB)]).copy
         for wire in (a, b, c):
             wire.send(node, Read(wire.name, "t", copy, (0,)))
-            poll_until(wire, until=lambda _, wire=wire: not wire._has_unsent())
+            poll_until(wire, until=lambda _, wire=wire: not wire._has_unsent_messages())
         assert len(cache.read(cache.locate([make_key("read")]).routes[0]).data[0]) == 32 * MIB
 
 

@@ -49,7 +49,7 @@ def disable_clock_based_ids(monkeypatch):
     """Make IDs independent of the clock, because the scripted messages contain fixed incarnation
     numbers.
     """
-    monkeypatch.setattr("pinfold.processes.directory.revision_floor_at", lambda _now: 0)
+    monkeypatch.setattr("pinfold.processes.directory.starting_revision_for_time", lambda _now: 0)
 
 
 class FakeWire:
@@ -114,7 +114,7 @@ class RecordingStore(MemoryStore):
         self.commits.append(len(writes))
         return outcome
 
-    def open_and_count(self) -> "RecordingStore":
+    def open_and_count_opens(self) -> "RecordingStore":
         """Simulate opening the store: count the call, reopen the store after the first call, and
         return it.
         """
@@ -141,7 +141,7 @@ def run_directory(store: RecordingStore, wire: FakeWire, **settings: str) -> tup
         name if "." in name else f"directory.{name}": value for name, value in settings.items()
     }
     process = DirectoryProcess(
-        load(flags).settings, log, open_store=store.open_and_count, make_wire=lambda _: wire
+        load(flags).settings, log, open_store=store.open_and_count_opens, make_wire=lambda _: wire
     )
     exit_code = process.run()
     assert wire.closed == 1

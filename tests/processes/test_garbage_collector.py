@@ -20,15 +20,15 @@ from pinfold.verify.simulator.process import SimProcess
 from pinfold.verify.simulator.run import (
     PROFILES,
     Run,
-    build_profile_table,
+    build_action_table_for_profile,
     generate_steps,
     run_steps,
 )
-from tests.support.zmq_harness import make_guard_released_response, make_node_stat
+from tests.support.zmq_harness import make_guard_released_response, make_node_stat_request
 
 
 @contextmanager
-def capture_cycles() -> Iterator[list[Any]]:
+def capture_reference_cycles() -> Iterator[list[Any]]:
     """Yield a list that is filled, on exit, with the objects that only the collector could free."""
     found: list[Any] = []
     gc.collect()
@@ -46,13 +46,13 @@ def capture_cycles() -> Iterator[list[Any]]:
             gc.enable()
 
 
-def exclude_reachable(found: list[Any], roots: tuple[type, ...]) -> list[Any]:
+def exclude_objects_reachable_from_roots(objects: list[Any], roots: tuple[type, ...]) -> list[Any]:
     """Return the objects in `found` that no instance of `roots` can reach.
 
     The simulator's dead processes form cycles of their own, which do not count.
     """
-    unreached = {id(item): item for item in found}
-    pending = [item for item in found if isinstance(item, roots)]
+    unreached = {id(item): item for item in objects}
+    pending = [item for item in objects if isinstance(item, roots)]
     while pending:
         item = pending.pop()
         if unreached.pop(id(item), None) is not None:
@@ -62,10 +62,12 @@ def exclude_reachable(found: list[Any], roots: tuple[type, ...]) -> list[Any]:
 
 @pytest.mark.parametrize("profile", ["calm", "storm"])
 def test_directory_node_and_client_loops_create_no_cycles(profile: str) -> None:
-    with capture_cycles() as found:
-        run = run_steps(1, generate_steps(1, 100, build_profile_table(1, PROFILES[profile])))
+    with capture_reference_cycles() as found:
+        run = run_steps(
+            1, generate_steps(1, 100, build_action_table_for_profile(1, PROFILES[profile]))
+        )
     assert isinstance(run, Run)
-    assert exclude_reachable(found, (SimProcess,)) == []
+    assert exclude_objects_reachable_from_roots(found, (SimProcess,)) == []
 
 
 def test_injected_reference_cycle_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,15 +79,19 @@ def test_injected_reference_cycle_is_detected(monkeypatch: pytest.MonkeyPatch) -
         flush(driver)
 
     monkeypatch.setattr(Driver, "flush", flush_with_cycle)
-    with capture_cycles() as found:
-        run_steps(1, generate_steps(1, 5, build_profile_table(1, PROFILES["calm"])))
-    assert exclude_reachable(found, (SimProcess,))
+    with capture_reference_cycles() as found:
+        run_steps(1, generate_steps(1, 5, build_action_table_for_profile(1, PROFILES["calm"])))
+    assert exclude_objects_reachable_from_roots(found, (SimProcess,))
 
 
 def test_transport_creates_no_reference_cycles() -> None:
-    with ServerWire() as server, ClientWire("client/x") as client, capture_cycles() as found:
+    with (
+        ServerWire() as server,
+        ClientWire("client/x") as client,
+        capture_reference_cycles() as found,
+    ):
         for number in range(50):
-            client.send(server.address, make_node_stat(number))
+            client.send(server.address, make_node_stat_request(number))
             answered = False
             while not answered:
                 for source, _ in server.poll(1):

@@ -18,7 +18,7 @@ from pinfold.core.ids import NodeName, Peer
 from pinfold.loops.client import CallFailed
 from pinfold.processes import probe
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.processes.serving import NO_AUTH_WARNING, is_beyond_loopback
+from pinfold.processes.serving import NO_AUTH_WARNING, is_reachable_from_other_hosts
 from pinfold.settings.keys import (
     key_file_path,
     load_client_key,
@@ -98,61 +98,68 @@ def refusal_reason(call: Callable[[], Any]) -> str:
 
 
 @pytest.fixture(scope="module")
-def secured() -> Iterator[SecuredCluster]:
+def secured_cluster() -> Iterator[SecuredCluster]:
     with LocalCluster(
         ClusterOptions(nodes=("n1",), keys=True, values=FAST | {"node.tenant": "b"})
     ) as cluster:
         yield SecuredCluster(cluster)
 
 
-def test_forged_free_order_is_rejected(secured: SecuredCluster) -> None:
-    node = secured.routes["a"].address
-    with secured.connect("admin") as cache:
+def test_forged_free_order_is_rejected(secured_cluster: SecuredCluster) -> None:
+    node = secured_cluster.routes["a"].address
+    with secured_cluster.connect("admin") as cache:
         incarnation = cache.status().nodes[0].incarnation
-    order = orders.Order(0, 2**62, incarnation, 1, orders.Free(secured.routes["a"].copy))
-    with secured.open_wire("client:b", "client/mallory") as wire:
+    order = orders.Order(0, 2**62, incarnation, 1, orders.Free(secured_cluster.routes["a"].copy))
+    with secured_cluster.open_wire("client:b", "client/mallory") as wire:
         wire.send(node, order)
         wait_until(
-            lambda: wire.poll(20) or "not permitted for this peer" in secured.read_member_log("n1"),
+            lambda: (
+                wire.poll(20)
+                or "not permitted for this peer" in secured_cluster.read_member_log("n1")
+            ),
             "the node has refused the order",
         )
-    assert secured.is_group_intact()
+    assert secured_cluster.is_group_intact()
 
 
-def test_client_cannot_impersonate_the_directory(secured: SecuredCluster) -> None:
-    node, attacker = secured.routes["a"].address, secured.open_wire("client:b", "client/mallory")
+def test_client_cannot_impersonate_the_directory(secured_cluster: SecuredCluster) -> None:
+    node, attacker = (
+        secured_cluster.routes["a"].address,
+        secured_cluster.open_wire("client:b", "client/mallory"),
+    )
     with attacker as wire:
-        wire.name = secured.cluster.endpoint
+        wire.name = secured_cluster.cluster.endpoint
         wire.send(node, requests.NodeStat(Peer(wire.name), "t"))
         wait_until(
-            lambda: wire.poll(20) or "WrongSource" in secured.read_member_log("n1"),
+            lambda: wire.poll(20) or "WrongSource" in secured_cluster.read_member_log("n1"),
             "the node has refused the handshake",
         )
-    assert secured.is_group_intact()
+    assert secured_cluster.is_group_intact()
 
 
-def test_client_key_cannot_send_node_reports(secured: SecuredCluster) -> None:
-    with secured.connect("admin") as cache:
+def test_client_key_cannot_send_node_reports(secured_cluster: SecuredCluster) -> None:
+    with secured_cluster.connect("admin") as cache:
         before = cache.status().nodes[0]
-        with secured.open_wire("client:b", "client/mallory") as wire:
+        with secured_cluster.open_wire("client:b", "client/mallory") as wire:
             wire.send(
-                secured.cluster.endpoint,
+                secured_cluster.cluster.endpoint,
                 reports.Heartbeat(NodeName("n1"), before.incarnation, 1, 1, last=True),
             )
             wait_until(
                 lambda: (
                     wire.poll(20)
-                    or "on behalf of another node" in secured.read_member_log("directory")
+                    or "on behalf of another node" in secured_cluster.read_member_log("directory")
                 ),
                 "the heartbeat is refused",
             )
             wire.send(
-                secured.cluster.endpoint,
+                secured_cluster.cluster.endpoint,
                 reports.Register(NodeName("n9"), "boot", Peer(wire.name), 1_000),
             )
             wait_until(
                 lambda: (
-                    wire.poll(20) or "for the key's role" in secured.read_member_log("directory")
+                    wire.poll(20)
+                    or "for the key's role" in secured_cluster.read_member_log("directory")
                 ),
                 "the registration is refused",
             )
@@ -162,17 +169,17 @@ def test_client_key_cannot_send_node_reports(secured: SecuredCluster) -> None:
         assert dict(after.counters)["process.dropped"] >= 1
 
 
-def test_node_key_cannot_make_client_calls(secured: SecuredCluster) -> None:
-    make_key(secured.folder, "node:n2")
-    with secured.connect("node:n2") as cache:
+def test_node_key_cannot_make_client_calls(secured_cluster: SecuredCluster) -> None:
+    make_key(secured_cluster.folder, "node:n2")
+    with secured_cluster.connect("node:n2") as cache:
         assert expect_refusal(cache.status, "Forbidden").refusal.check == "role"
-        query = AskNode(secured.routes["a"].address, requests.NodeStat(Peer(""), ""))
+        query = AskNode(secured_cluster.routes["a"].address, requests.NodeStat(Peer(""), ""))
         assert expect_refusal(lambda: cache.run(query), "Forbidden").refusal.check == "role"
 
 
-def test_tenant_cannot_see_groups_of_other_tenants(secured: SecuredCluster) -> None:
-    foreign_route = secured.routes["a"]
-    with secured.connect("client:b") as cache:
+def test_tenant_cannot_see_groups_of_other_tenants(secured_cluster: SecuredCluster) -> None:
+    foreign_route = secured_cluster.routes["a"]
+    with secured_cluster.connect("client:b") as cache:
         expect_refusal(lambda: cache.pin_cache(make_cache_key("a")), "UnknownGroup")
         expect_refusal(lambda: cache.evict_cache(make_cache_key("a")), "UnknownGroup")
         expect_refusal(lambda: cache.put_cache(make_cache_key("a", "new"), [BLOCK]), "Forbidden")
@@ -192,14 +199,14 @@ def test_tenant_cannot_see_groups_of_other_tenants(secured: SecuredCluster) -> N
             ),
             "Forbidden",
         )
-    assert "another tenant" in secured.read_member_log("directory")
-    with secured.connect("admin") as cache:
+    assert "another tenant" in secured_cluster.read_member_log("directory")
+    with secured_cluster.connect("admin") as cache:
         assert dict(cache.status().counters)["groups_of_others"] >= 3
-    assert secured.is_group_intact()
+    assert secured_cluster.is_group_intact()
 
 
-def test_client_key_has_full_access_to_its_own_groups(secured: SecuredCluster) -> None:
-    with secured.connect("client:a", session_name="job") as cache:
+def test_client_key_has_full_access_to_its_own_groups(secured_cluster: SecuredCluster) -> None:
+    with secured_cluster.connect("client:a", session_name="job") as cache:
         own = make_cache_key("a", "own")
         cache.put_cache(own, [BLOCK])
         cache.unpin_cache(cache.pin_cache(own).hold)
@@ -209,38 +216,38 @@ def test_client_key_has_full_access_to_its_own_groups(secured: SecuredCluster) -
         assert cache.status().nodes
 
 
-def test_session_names_are_scoped_by_tenant(secured: SecuredCluster) -> None:
-    with secured.connect("client:a", session_name="work") as tenant_a:
+def test_session_names_are_scoped_by_tenant(secured_cluster: SecuredCluster) -> None:
+    with secured_cluster.connect("client:a", session_name="work") as tenant_a:
         tenant_a.pin_cache(make_cache_key("a"))
-        with secured.connect("client:b", session_name="work") as tenant_b:
+        with secured_cluster.connect("client:b", session_name="work") as tenant_b:
             tenant_b.pin_cache(make_cache_key("b"))
             assert tenant_b.found_holds == ()
         tenant_a.pin_cache(make_cache_key("a"))  # tenant a's session is still open
         assert tenant_a.counters["sessions_opened"] == 1
 
 
-def test_only_admin_and_dedicated_tenant_map_node_memory(secured: SecuredCluster) -> None:
+def test_only_admin_and_dedicated_tenant_map_node_memory(secured_cluster: SecuredCluster) -> None:
     """The node's memory is dedicated to tenant b."""
-    with secured.connect("client:a") as cache:
-        assert secured.is_group_intact()
+    with secured_cluster.connect("client:a") as cache:
+        assert secured_cluster.is_group_intact()
         cache.get_cache(make_cache_key("a"))
         assert cache._loop.shared_memory == {}
     for role in ("client:b", "admin"):
-        with secured.connect(role) as cache:
+        with secured_cluster.connect(role) as cache:
             cache.get_cache(make_cache_key("b"))
             (memory,) = wait_until(
                 lambda cache=cache: cache._loop.shared_memory.values(),
                 "the node has shared its memory",
             )
             slab = Slab(memory)
-            assert slab.find_entry(secured.routes["b"].group) is not None
-            assert slab.find_entry(secured.routes["a"].group) is None
+            assert slab.find_entry(secured_cluster.routes["b"].group) is not None
+            assert slab.find_entry(secured_cluster.routes["a"].group) is None
 
 
-def test_revoked_key_is_refused_on_open_connections(secured: SecuredCluster) -> None:
-    file = make_key(secured.folder, "client:a", "second")
-    public, allowlist = read_key(file).pair.public, secured.folder / "allowed"
-    with pinfold.connect(secured.cluster.endpoint, key=file, timeout_ms=30_000) as cache:
+def test_revoked_key_is_refused_on_open_connections(secured_cluster: SecuredCluster) -> None:
+    file = make_key(secured_cluster.folder, "client:a", "second")
+    public, allowlist = read_key(file).pair.public, secured_cluster.folder / "allowed"
+    with pinfold.connect(secured_cluster.cluster.endpoint, key=file, timeout_ms=30_000) as cache:
         route = cache.pin_cache(make_cache_key("a")).route
         cache.read(route)
         write_allowlist(
@@ -256,18 +263,19 @@ def test_revoked_key_is_refused_on_open_connections(secured: SecuredCluster) -> 
         ) in ("Forbidden", "Unreachable")
         assert time.monotonic() - revoked_at < PROMPT_S
         wait_until(
-            lambda: "its key has been revoked" in secured.read_member_log("n1"),
+            lambda: "its key has been revoked" in secured_cluster.read_member_log("n1"),
             "the node logs the revocation",
         )
-    assert secured.is_group_intact(), "the tenant's other key still works"
+    assert secured_cluster.is_group_intact(), "the tenant's other key still works"
 
 
-def test_client_without_an_access_key_is_rejected(secured: SecuredCluster) -> None:
+def test_client_without_an_access_key_is_rejected(secured_cluster: SecuredCluster) -> None:
     with pytest.raises(probe.NoAnswer, match="requires authentication"):
-        probe.fetch_status(secured.cluster.endpoint, 300)
+        probe.fetch_status(secured_cluster.cluster.endpoint, 300)
     with ClientWire("client/x") as wire:
         wire.send(
-            strip_public_key(secured.cluster.endpoint), requests.NodeStat(Peer("client/x"), "t")
+            strip_public_key(secured_cluster.cluster.endpoint),
+            requests.NodeStat(Peer("client/x"), "t"),
         )
         wait_until(
             lambda: wire.poll(20) or wire.counters.problems, "the directory rejects the client"
@@ -276,11 +284,11 @@ def test_client_without_an_access_key_is_rejected(secured: SecuredCluster) -> No
 
 
 def test_client_key_is_ignored_by_a_cluster_without_keys(
-    secured: SecuredCluster, monkeypatch: pytest.MonkeyPatch
+    secured_cluster: SecuredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file = str(key_file_path(secured.folder, "client:a"))
+    file = str(key_file_path(secured_cluster.folder, "client:a"))
     monkeypatch.setenv("PINFOLD_KEYS_FILE", file)
-    with pinfold.connect(secured.cluster.endpoint) as cache:
+    with pinfold.connect(secured_cluster.cluster.endpoint) as cache:
         cache.pin_cache(make_cache_key("a"))
     config = load({}, {"PINFOLD_KEYS_FILE": file})
     with (
@@ -347,7 +355,7 @@ def test_keys_cluster_command_keeps_existing_keys(
     ],
 )
 def test_non_loopback_bind_address_is_detected(bind: str, is_exposed: bool) -> None:
-    assert is_beyond_loopback(bind) is is_exposed
+    assert is_reachable_from_other_hosts(bind) is is_exposed
 
 
 def test_status_warns_about_an_exposed_keyless_directory() -> None:
@@ -357,10 +365,10 @@ def test_status_warns_about_an_exposed_keyless_directory() -> None:
 
 
 def test_only_admin_sets_limits_and_servers_enforce_them(
-    secured: SecuredCluster, capfd: pytest.CaptureFixture[str]
+    secured_cluster: SecuredCluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    cli = make_cli_runner(capfd, ("--config", str(secured.cluster.config_file), "limits"))
-    make_key(secured.folder, "client:slow")
+    cli = make_cli_runner(capfd, ("--config", str(secured_cluster.cluster.config_file), "limits"))
+    make_key(secured_cluster.folder, "client:slow")
     cli("other", "--priority", "High")
     assert (
         "read 100B/s, write 10B/s"
@@ -372,7 +380,7 @@ def test_only_admin_sets_limits_and_servers_enforce_them(
     )
     assert "not bits" in cli("slow", "--read", "10Gb/s", code=2).err
     assert "no tenant given" in cli("--requests", "1", code=2).err
-    with secured.connect("client:slow") as cache:
+    with secured_cluster.connect("client:slow") as cache:
         expect_refusal(lambda: cache.set_limits("slow", write_bytes_per_s=0), "Forbidden")
         assert cache.status().limits == (pinfold.TenantLimits("slow", 100, 10, priority="low"),)
         cache.put_cache(make_cache_key("slow"), [BLOCK])
@@ -392,7 +400,7 @@ def test_only_admin_sets_limits_and_servers_enforce_them(
             ),
             "reads are throttled",
         )
-        assert secured.is_group_intact()
+        assert secured_cluster.is_group_intact()
         cli("slow", "--clear", "--requests", "2")
         wait_until(
             lambda: (

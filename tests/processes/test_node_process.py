@@ -274,7 +274,7 @@ def fail_read(_: Files, name: str, *where: int) -> bytes:
     raise TierIo(f"reading {name}: the disk fails")
 
 
-class StoppingHost:
+class HostAfterSigterm:
     """A host that has received SIGTERM. Its clock advances 1 ms on each reading."""
 
     stop_reason, fds = "SIGTERM", ()
@@ -310,7 +310,7 @@ class DelayedExecutor:
 
 @pytest.mark.parametrize(("after", "lost"), [(10, 0), (10_000, 1)])
 def test_stopping_node_flushes_memory_within_its_time_limit(after: int, lost: int) -> None:
-    world, wire, host = NodeHarness(), NullPorts(), StoppingHost()
+    world, wire, host = NodeHarness(), NullPorts(), HostAfterSigterm()
     world.register()
     world.put(CopyId(0, 1, 0), "1")
     ports: Any = host, wire, DelayedExecutor(world, after)
@@ -333,11 +333,12 @@ def test_stopping_node_flushes_memory_within_its_time_limit(after: int, lost: in
 def test_stopped_node_leaves_no_io_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     create = ThreadedExecutor.__init__
 
-    def init_with_worker(self, *arguments, **options):  # workers start on the first submit
+    # Workers start on the first submit.
+    def init_and_start_worker_thread(self, *arguments, **options):
         create(self, *arguments, **options)
         self.submit(ReleaseInstance(10**9, Instance(CopyId(0, 1, 0), Tier.SSD)))
 
-    monkeypatch.setattr(ThreadedExecutor, "__init__", init_with_worker)
+    monkeypatch.setattr(ThreadedExecutor, "__init__", init_and_start_worker_thread)
     reader, writer = os.pipe()
     os.close(writer)  # simulates the exit of the parent process
     flags = {

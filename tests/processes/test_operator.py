@@ -70,7 +70,7 @@ def test_restore_keeps_the_symlink_and_the_file_owner(data_dir, capfd):
     assert {file.name: file.stat().st_uid for file in data_dir.iterdir()} == {"data.mdb": owner}
     assert (data_dir.with_name("link.before-1") / "data.mdb").read_bytes() == before
     with open_store(link) as store:
-        assert store.term > restoration.revision_bound_at(1)
+        assert store.term > restoration.revision_upper_bound_for_time(1)
 
 
 def test_restore_works_on_a_mount_point(data_dir):
@@ -82,13 +82,13 @@ def test_restore_works_on_a_mount_point(data_dir):
     )
     assert (data_dir / "before-1" / "data.mdb").exists()
     with open_store(data_dir) as store:
-        assert store.term > restoration.revision_bound_at(1)
+        assert store.term > restoration.revision_upper_bound_for_time(1)
 
 
 def test_restore_with_after_flag_handles_a_clock_that_ran_ahead(data_dir, capfd):
     cli, ahead = (
         make_cli_runner(capfd, ("restore", "--data", str(data_dir))),
-        restoration.revision_bound_at(int(time.time()) + 10**6),
+        restoration.revision_upper_bound_for_time(int(time.time()) + 10**6),
     )
     with open_store(data_dir) as store:
         store.fence(ahead)

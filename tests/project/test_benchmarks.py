@@ -43,7 +43,7 @@ def test_benchmark_alternates_systems_and_computes_ratio_per_round() -> None:
         make_fake_benchmark_system("ours", [9, 10, 40, 30], order),
         make_fake_benchmark_system("peer", [9, 20, 40, 90], order),
         rounds=3,
-        bar=0.5,
+        target_ratio=0.5,
     )
     assert order == ["ours", "peer", "peer", "ours", "ours", "peer", "peer", "ours"]
     summary = line.to_json()
@@ -54,7 +54,7 @@ def test_benchmark_alternates_systems_and_computes_ratio_per_round() -> None:
 
 def test_benchmark_without_comparison_system_reports_only_pinfold() -> None:
     line = compare_systems(
-        "x", make_fake_benchmark_system("ours", [1, 2, 3], []), None, rounds=2, bar=0.5
+        "x", make_fake_benchmark_system("ours", [1, 2, 3], []), None, rounds=2, target_ratio=0.5
     )
     assert (line.to_json()["peer"], line.to_json()["met"], line.to_json()["ours"]["per_s"]) == (
         None,
@@ -72,7 +72,7 @@ def test_engine_benchmark_counts_chunks_with_empty_and_full_cache():
     empty, full = engine_load.replay_chains(engine_load.TCP, 128 << 10, 64, chains, 1, 60)
     assert (empty.counts["stored"], empty.counts["loaded"]) == (50, 6)
     assert (full.counts["stored"], full.counts["loaded"], full.counts["lost"]) == (77, 11, 0)
-    assert full.cpu_per_gb > 0 < full.per_stored_chunk(*full_cache.COMMITS)
+    assert full.cpu_per_gb > 0 < full.count_per_stored_chunk(*full_cache.COMMITS)
 
 
 @pytest.mark.processes

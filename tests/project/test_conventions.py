@@ -125,7 +125,7 @@ def text_files() -> list[Path]:
     return sorted(loose + inner)
 
 
-def relative_name(path: Path) -> str:
+def path_relative_to_repository(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
@@ -154,7 +154,7 @@ def layer_of(path: Path) -> str:
 def test_core_imports_only_deterministic_modules() -> None:
     allowed = CORE_STDLIB | LIGHT_LIBRARIES | {"pinfold"}
     violations = [
-        f"{relative_name(path)}:{line}: {module}"
+        f"{path_relative_to_repository(path)}:{line}: {module}"
         for path in source_files("core")
         for line, module in list_imports(path)
         if top_level_package(module) not in allowed
@@ -170,7 +170,7 @@ def test_each_large_library_is_imported_by_one_module_per_layer() -> None:
                 "pinfold"
             }:
                 users.setdefault((top_level_package(module), layer_of(path)), set()).add(
-                    relative_name(path)
+                    path_relative_to_repository(path)
                 )
     violations = {
         use: paths
@@ -200,7 +200,7 @@ def test_each_large_library_is_declared_in_a_package_extra() -> None:
 
 def test_core_calls_no_nondeterministic_builtin() -> None:
     violations = [
-        f"{relative_name(path)}:{node.lineno}: {node.func.id}()"
+        f"{path_relative_to_repository(path)}:{node.lineno}: {node.func.id}()"
         for path in source_files("core")
         for node in ast.walk(parse_file(path))
         if isinstance(node, ast.Call)
@@ -210,7 +210,7 @@ def test_core_calls_no_nondeterministic_builtin() -> None:
     assert violations == []
 
 
-def is_set(node: ast.expr) -> bool:
+def is_set_expression(node: ast.expr) -> bool:
     """Return whether an expression is a set literal, a set comprehension, or a call of `set` or
     `frozenset`.
     """
@@ -227,24 +227,26 @@ def test_core_never_iterates_over_an_unsorted_set() -> None:
     violations = []
     for path in source_files("core"):
         for node in ast.walk(parse_file(path)):
-            if isinstance(node, loops) and is_set(node.iter):
-                violations.append(f"{relative_name(path)}:{node.iter.lineno}: a loop over a set")
+            if isinstance(node, loops) and is_set_expression(node.iter):
+                violations.append(
+                    f"{path_relative_to_repository(path)}:{node.iter.lineno}: a loop over a set"
+                )
             if (
                 isinstance(node, ast.Call)
                 and isinstance(node.func, ast.Name)
                 and node.func.id in makers
             ):
                 violations += [
-                    f"{relative_name(path)}:{arg.lineno}: {node.func.id}() of a set"
+                    f"{path_relative_to_repository(path)}:{arg.lineno}: {node.func.id}() of a set"
                     for arg in node.args
-                    if is_set(arg)
+                    if is_set_expression(arg)
                 ]
     assert violations == []
 
 
 def test_no_handler_silently_swallows_all_exceptions() -> None:
     violations = [
-        f"{relative_name(path)}:{node.lineno}"
+        f"{path_relative_to_repository(path)}:{node.lineno}"
         for path in source_files(*SOURCE_FOLDERS)
         for node in ast.walk(parse_file(path))
         if isinstance(node, ast.ExceptHandler)
@@ -271,7 +273,7 @@ def is_empty_body(body: list[ast.stmt]) -> bool:
 @pytest.mark.parametrize("pattern", [UNFINISHED, HOST_PATH], ids=["unfinished", "machine-path"])
 def test_no_file_has_unfinished_work_marker_or_developer_path(pattern: re.Pattern[str]) -> None:
     violations = [
-        f"{relative_name(path)}:{number}: {line.strip()}"
+        f"{path_relative_to_repository(path)}:{number}: {line.strip()}"
         for path in text_files()
         for number, line in enumerate(path.read_text().splitlines(), 1)
         if pattern.search(line)
@@ -281,7 +283,7 @@ def test_no_file_has_unfinished_work_marker_or_developer_path(pattern: re.Patter
 
 def test_every_package_and_module_has_a_docstring() -> None:
     assert [
-        relative_name(path)
+        path_relative_to_repository(path)
         for path in source_files(*PACKAGES)
         if not ast.get_docstring(parse_file(path))
     ] == []
@@ -294,7 +296,7 @@ def test_invariant_ids_agree_across_specs_and_code() -> None:
     specified = set(INVARIANT_ID.findall((ROOT / "specs" / "invariants.md").read_text()))
     assert specified == coded
     quoted = {
-        (relative_name(path), quote)
+        (path_relative_to_repository(path), quote)
         for path in text_files()
         for quote in INVARIANT_ID.findall(path.read_text())
     }

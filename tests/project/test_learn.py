@@ -22,7 +22,7 @@ import pytest
 from pinfold.cli import main
 from pinfold.verify.checker.search import CheckOutcome, explore
 from pinfold.verify.course import toy_machine
-from pinfold.verify.course.lessons import LESSONS, Lesson, detect_edit_status, package_folder
+from pinfold.verify.course.lessons import LESSONS, Lesson, detect_lesson_edit_status, package_folder
 from tests.support import precondition_page
 
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "learn"
@@ -144,14 +144,14 @@ def test_learn_refuses_to_inject_bug_into_already_modified_code(
     monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
     monkeypatch.setattr(
-        "pinfold.verify.course.lessons.detect_edit_status", lambda lesson: ("broken", 1)
+        "pinfold.verify.course.lessons.detect_lesson_edit_status", lambda lesson: ("broken", 1)
     )
     assert main(["learn", "3", "--broken"]) == 1
     assert "restore it first" in capsys.readouterr().err
 
 
 def test_learn_lists_lessons_and_rejects_bad_input(capsys: pytest.CaptureFixture[str]) -> None:
-    assert [detect_edit_status(lesson)[0] for lesson in LESSONS] == ["whole"] * len(LESSONS)
+    assert [detect_lesson_edit_status(lesson)[0] for lesson in LESSONS] == ["whole"] * len(LESSONS)
     assert main(["learn", "--json"]) == 0
     assert [lesson["page"] for lesson in json.loads(capsys.readouterr().out)] == [
         f"docs/learn/{each.name}.md" for each in LESSONS
@@ -176,7 +176,7 @@ DOCUMENTED_PRECONDITIONS = {
 
 
 def test_precondition_page_lists_every_precondition() -> None:
-    assert set(DOCUMENTED_PRECONDITIONS) == set(precondition_page.precondition_refusals())
+    assert set(DOCUMENTED_PRECONDITIONS) == set(precondition_page.refusal_reason_by_precondition())
 
 
 @pytest.mark.parametrize(

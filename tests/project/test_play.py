@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from pinfold.verify.checker.check import check_world
-from pinfold.verify.checker.state_view import go, look
+from pinfold.verify.checker.state_view import build_state_view, take_step
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world
 from pinfold.verify.simulator import simulate
@@ -30,7 +30,7 @@ SITE = ROOT / "build" / "site"
 FILES_MB_MAX = 15
 
 
-def skip_reason() -> str:
+def find_reason_to_skip_tests() -> str:
     """Return why the playground cannot be tested here, or "" if it can."""
     built = PLAY / "files" / "pinfold.zip"
     if shutil.which("node") is None:
@@ -46,7 +46,9 @@ def skip_reason() -> str:
     return "the code has changed since `make play`" if changed else ""
 
 
-pytestmark = pytest.mark.skipif(bool(skip_reason()), reason=skip_reason())
+pytestmark = pytest.mark.skipif(
+    bool(find_reason_to_skip_tests()), reason=find_reason_to_skip_tests()
+)
 
 
 def run_node_script(script: str, *arguments: str) -> Any:
@@ -75,8 +77,8 @@ def test_webassembly_results_match_native_python() -> None:
     world = World(load_world("move"))
     state = world.initial()
     for shown in result["shown"]:
-        assert shown == json.loads(json.dumps(look(world, state)))
-        state = go(world, state, 0)
+        assert shown == json.loads(json.dumps(build_state_view(world, state)))
+        state = take_step(world, state, 0)
 
 
 def test_playground_download_is_small() -> None:

@@ -83,7 +83,7 @@ def set_up_moved_group(harness: DirectoryHarness) -> None:
     harness.move_and_commit("A", N2)
 
 
-def set_up_moved_while_pinned(harness: DirectoryHarness) -> None:
+def set_up_group_moved_while_pinned(harness: DirectoryHarness) -> None:
     harness.put("A")
     harness.pin("A")
     harness.move_and_commit("A", N2, allow_pinned=True)
@@ -102,7 +102,7 @@ def set_up_group_only_in_store(harness: DirectoryHarness) -> None:
     harness.report_freed(source)
 
 
-def set_up_remote_with_replica(harness: DirectoryHarness) -> None:
+def set_up_group_in_store_with_replica(harness: DirectoryHarness) -> None:
     set_up_group_only_in_store(harness)
     harness.add_replica("A", N2)
 
@@ -112,8 +112,8 @@ def set_up_move_from_store(harness: DirectoryHarness) -> None:
     harness.start_move("A", N3)
 
 
-def set_up_moving_in_with_replica(harness: DirectoryHarness) -> None:
-    set_up_remote_with_replica(harness)
+def set_up_move_from_store_with_replica(harness: DirectoryHarness) -> None:
+    set_up_group_in_store_with_replica(harness)
     harness.start_move("A", N3)
 
 
@@ -141,15 +141,15 @@ def set_up_source_on_rejoined_node(harness: DirectoryHarness) -> None:
     harness.register(N1)
 
 
-def set_up_moving_in_lost_source(harness: DirectoryHarness) -> None:
+def set_up_move_from_store_with_lost_source(harness: DirectoryHarness) -> None:
     """Lose the source during a move from the store, then complete a pending replica."""
-    set_up_moving_in_pending_replica(harness)
+    set_up_move_from_store_with_pending_replica(harness)
     lose_authoritative_copy(harness)
     harness.report_copy_done(next(copy.id for copy in harness.state.copies[A] if copy.node == N2))
 
 
-def set_up_moving_out_lost_source(harness: DirectoryHarness) -> None:
-    set_up_moving_out_pending_replica(harness)
+def set_up_move_from_node_with_lost_source(harness: DirectoryHarness) -> None:
+    set_up_move_from_node_with_pending_replica(harness)
     lose_authoritative_copy(harness)
     harness.report_copy_done(next(copy.id for copy in harness.state.copies[A] if copy.node == N2))
 
@@ -159,18 +159,18 @@ def set_up_pending_replica(harness: DirectoryHarness) -> None:
     harness.execute(commands.Replicate(A, N2))
 
 
-def set_up_remote_pending_replica(harness: DirectoryHarness) -> None:
+def set_up_group_in_store_with_pending_replica(harness: DirectoryHarness) -> None:
     set_up_group_only_in_store(harness)
     harness.execute(commands.Replicate(A, N2))
 
 
-def set_up_moving_out_pending_replica(harness: DirectoryHarness) -> None:
+def set_up_move_from_node_with_pending_replica(harness: DirectoryHarness) -> None:
     set_up_pending_replica(harness)
     harness.execute(commands.Move(A, N3))
 
 
-def set_up_moving_in_pending_replica(harness: DirectoryHarness) -> None:
-    set_up_remote_pending_replica(harness)
+def set_up_move_from_store_with_pending_replica(harness: DirectoryHarness) -> None:
+    set_up_group_in_store_with_pending_replica(harness)
     harness.execute(commands.Move(A, N3))
 
 
@@ -179,9 +179,9 @@ def set_up_group_being_evicted(harness: DirectoryHarness) -> None:
     harness.execute(commands.Evict(A))
 
 
-def set_up_evicting_pinned_source(harness: DirectoryHarness) -> None:
+def set_up_eviction_with_pinned_move_source(harness: DirectoryHarness) -> None:
     """Evict the group while a move's source is RETIRING and pinned."""
-    set_up_moved_while_pinned(harness)
+    set_up_group_moved_while_pinned(harness)
     harness.execute(commands.Evict(A))
 
 
@@ -199,22 +199,22 @@ SHAPES: Final[tuple[Callable[[DirectoryHarness], None], ...]] = (
     set_up_move_between_nodes,
     set_up_move_with_replica,
     set_up_moved_group,
-    set_up_moved_while_pinned,
+    set_up_group_moved_while_pinned,
     set_up_group_moved_to_store,
     set_up_group_only_in_store,
-    set_up_remote_with_replica,
+    set_up_group_in_store_with_replica,
     set_up_move_from_store,
-    set_up_moving_in_with_replica,
+    set_up_move_from_store_with_replica,
     set_up_pending_replica,
-    set_up_remote_pending_replica,
-    set_up_moving_out_pending_replica,
-    set_up_moving_in_pending_replica,
+    set_up_group_in_store_with_pending_replica,
+    set_up_move_from_node_with_pending_replica,
+    set_up_move_from_store_with_pending_replica,
     set_up_second_move,
     set_up_source_on_rejoined_node,
-    set_up_moving_in_lost_source,
-    set_up_moving_out_lost_source,
+    set_up_move_from_store_with_lost_source,
+    set_up_move_from_node_with_lost_source,
     set_up_group_being_evicted,
-    set_up_evicting_pinned_source,
+    set_up_eviction_with_pinned_move_source,
     set_up_evicted_group,
 )
 
@@ -343,7 +343,7 @@ def generate_events(harness: DirectoryHarness) -> Iterator[tuple[Any, int]]:
         yield Tick(), late
 
 
-def check_all_combinations() -> int:
+def check_all_state_and_event_combinations() -> int:
     """Try every combination of `SHAPES`, `VARIATIONS` and events, and return the number of steps.
 
     After each step, check all invariants, that no version or counter regresses, and that a refusal

@@ -7,7 +7,7 @@ from typing import Any
 from pinfold.core import answers as answers
 from pinfold.core import commands as commands
 from pinfold.core import requests as requests
-from pinfold.core.client import Client, next_alarm
+from pinfold.core.client import Client, earliest_timer_deadline
 from pinfold.core.client.calls import Call, CancelCall, Failed, PutGroup
 from pinfold.core.client.rpc import StepContext
 from pinfold.core.client.state import ClientConfig, audit_client_state
@@ -40,7 +40,7 @@ def make_spec(name: str, blocks: int = 2) -> commands.Spec:
     return commands.Spec(group_id(key), key, (4,) * blocks)
 
 
-def make_put(name: str, blocks: int = 2, **changes: Any) -> PutGroup:
+def make_put_op(name: str, blocks: int = 2, **changes: Any) -> PutGroup:
     checksums = tuple(range(1, blocks + 1))
     data = tuple(f"{name[:3]:3}{index}".encode() for index in range(blocks))
     return PutGroup(make_spec(name, blocks), checksums, data, **changes)
@@ -75,7 +75,7 @@ class ClientHarness:
             assert reply.target not in self.replies, f"second reply to call {reply.target}"
             self.replies[reply.target] = reply.message
         assert audit_client_state(self.client.state, self.client.config) == ()
-        due = next_alarm(StepContext(self.client.state, self.client.config, self.now))
+        due = earliest_timer_deadline(StepContext(self.client.state, self.client.config, self.now))
         assert due is None or (ready.alarm is not None and ready.alarm <= due), (
             "a timer is due, but no alarm is set in time for it"
         )
@@ -172,7 +172,7 @@ class ClientHarness:
         return query
 
 
-def hold_of(command: commands.Command, ordinal: int = 0) -> HoldId:
+def make_hold_id(command: commands.Command, ordinal: int = 0) -> HoldId:
     return HoldId(command.session, command.sequence, ordinal)
 
 
@@ -192,8 +192,10 @@ def make_route(put: PutGroup, copy: CopyId = COPY, address: Peer = NODE) -> answ
     )
 
 
-def make_pinned(command: commands.Command, put: PutGroup, **changes: Any) -> answers.Pinned:
-    return answers.Pinned(put.spec.group, make_route(put, **changes), hold_of(command), 6)
+def make_pinned_response(
+    command: commands.Command, put: PutGroup, **changes: Any
+) -> answers.Pinned:
+    return answers.Pinned(put.spec.group, make_route(put, **changes), make_hold_id(command), 6)
 
 
 def make_blocks(read: requests.Read, put: PutGroup) -> requests.Blocks:

@@ -159,7 +159,7 @@ class FakeGpu:
             "cudart": lambda: SimpleNamespace(cudaHostRegister=self._register_host_memory),
         }.items():
             monkeypatch.setattr(torch.cuda, name, value)
-        monkeypatch.setattr(torch, "empty", partial(self.empty, torch.empty))
+        monkeypatch.setattr(torch, "empty", partial(self.allocate_empty_tensor, torch.empty))
         monkeypatch.setattr(
             torch, "zeros", lambda *args, **options: torch.empty(*args, **options).zero_()
         )
@@ -195,7 +195,7 @@ class FakeGpu:
             device=stream.device.index, **{f"stream{stream.device.index}": stream}
         )
 
-    def empty(self, real, *shape, device="cpu", pin_memory=False, **options):
+    def allocate_empty_tensor(self, real, *shape, device="cpu", pin_memory=False, **options):
         memory = fill_with_garbage(real(*shape, **options))
         if pin_memory:
             self._pinned[memory.data_ptr()] = memory

@@ -153,7 +153,7 @@ class DirectoryHarness:
         self._commit(ready)
         check_all(self.state, self.config)
         check_progress(before, self.state)
-        self._check_durable()
+        self._check_state_is_persisted()
         if not self.state.halted:
             assert ready.alarm is not None
             assert self.now <= ready.alarm <= self.now + self.config.max_step_ms
@@ -165,7 +165,7 @@ class DirectoryHarness:
     def _commit(self, ready: Ready) -> None:
         assert self.store.commit(ready.persist) is Outcome.DONE
 
-    def _check_durable(self) -> None:
+    def _check_state_is_persisted(self) -> None:
         reloaded = Directory.load(self.store.load())
         for name in (*DURABLE, *INDEXES):
             assert getattr(reloaded, name) == getattr(self.state, name), f"DUR-1: {name}"
@@ -206,11 +206,11 @@ class DirectoryHarness:
         )
         self.restores += 1
         ready = self.directory.restore(
-            self.now, restoration.revision_bound_at(self.restores), adopt=adopt
+            self.now, restoration.revision_upper_bound_for_time(self.restores), adopt=adopt
         )
         self.store.fence(self.state.meta.term)
         self._commit(ready)
-        self._check_durable()
+        self._check_state_is_persisted()
         self.session = self.open_session()
 
     def expect_no_change(self, event: Any) -> Ready:
@@ -409,24 +409,32 @@ class DirectoryHarness:
     def send_report(self, name: NodeName, *facts: Any, incarnation: int = 0) -> Ready:
         return self.step(Report(name, incarnation or self.incarnation_of(name), tuple(facts)))
 
-    def _reporter_of(self, copy: CopyId) -> NodeName:
+    def _get_node_that_reports_copy(self, copy: CopyId) -> NodeName:
         listed = self.get_copy(copy)
         return N1 if listed.store else listed.node
 
     def report_sealed(self, copy: CopyId, manifest: bytes = MANIFEST) -> Ready:
-        return self.send_report(self._reporter_of(copy), reports.Sealed(copy, manifest))
+        return self.send_report(
+            self._get_node_that_reports_copy(copy), reports.Sealed(copy, manifest)
+        )
 
     def report_copy_done(self, copy: CopyId, manifest: bytes = MANIFEST) -> Ready:
-        return self.send_report(self._reporter_of(copy), reports.CopyDone(copy, manifest))
+        return self.send_report(
+            self._get_node_that_reports_copy(copy), reports.CopyDone(copy, manifest)
+        )
 
     def report_copy_failed(self, copy: CopyId, reason: Reason = Reason.FAILED) -> Ready:
-        return self.send_report(self._reporter_of(copy), reports.CopyFailed(copy, reason))
+        return self.send_report(
+            self._get_node_that_reports_copy(copy), reports.CopyFailed(copy, reason)
+        )
 
     def report_freed(self, copy: CopyId) -> Ready:
-        return self.send_report(self._reporter_of(copy), reports.Freed(copy))
+        return self.send_report(self._get_node_that_reports_copy(copy), reports.Freed(copy))
 
     def report_copy_lost(self, copy: CopyId, reason: Reason = Reason.LOST) -> Ready:
-        return self.send_report(self._reporter_of(copy), reports.CopyLost(copy, reason))
+        return self.send_report(
+            self._get_node_that_reports_copy(copy), reports.CopyLost(copy, reason)
+        )
 
     def expire_node_lease(self, name: NodeName) -> None:
         """Advance the clock until a node's lease expires, while renewing all other leases."""

@@ -359,7 +359,7 @@ class DirectoryWalk:
         else:
             found = tuple(
                 [
-                    self.make_verified_entry(copy, self.objects[copy], Tier.REMOTE_SSD)
+                    self.make_verified_inventory_entry(copy, self.objects[copy], Tier.REMOTE_SSD)
                     for copy in body.sought
                     if copy in self.objects
                 ]
@@ -371,7 +371,9 @@ class DirectoryWalk:
                 ),
             )
 
-    def make_verified_entry(self, copy: CopyId, manifest: bytes, tier: Tier) -> InventoryEntry:
+    def make_verified_inventory_entry(
+        self, copy: CopyId, manifest: bytes, tier: Tier
+    ) -> InventoryEntry:
         """Build the inventory entry of a verified copy, including its spec."""
         return InventoryEntry(copy, Condition.VERIFIED, manifest, tier, 2, self.specs[copy])
 
@@ -455,7 +457,7 @@ class DirectoryWalk:
         for copy, held in sorted(node.held.items()):
             is_verified = held.condition is Condition.VERIFIED
             if is_verified and copy in unknown:
-                entries.append(self.make_verified_entry(copy, held.manifest, Tier.DRAM))
+                entries.append(self.make_verified_inventory_entry(copy, held.manifest, Tier.DRAM))
             elif not held.store:
                 entries.append(
                     InventoryEntry(

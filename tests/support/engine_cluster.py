@@ -26,7 +26,7 @@ class SharedConnection:
         """Do nothing, because other engines still use the cache."""
 
 
-def share_cache(cache: LocalCache, monkeypatch: pytest.MonkeyPatch) -> None:
+def make_engines_connect_to_cache(cache: LocalCache, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make all later engine connections use `cache`."""
     monkeypatch.setattr(chunks, "connect", lambda *_, **__: SharedConnection(cache))
 

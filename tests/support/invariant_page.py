@@ -47,7 +47,7 @@ def find_invariant_ids(text: str) -> set[str]:
     return {f"{prefix}-{number}" for prefix, number in ID.findall(text)} & set(INVARIANTS)
 
 
-def invariants_in_files(files: tuple[str, ...]) -> set[str]:
+def find_invariant_ids_in_files(files: tuple[str, ...]) -> set[str]:
     return {
         invariant
         for pattern in files
@@ -79,7 +79,7 @@ def count_mutant_kills() -> dict[str, tuple[int, int, list[str]]]:
 def format_table() -> Iterator[str]:
     checked_at_runtime = {invariant for invariant, listed in INVARIANTS.items() if listed.checks}
     checked_by = {"runtime": checked_at_runtime} | {
-        tool: invariants_in_files(files) for tool, files in CHECKER_FILES.items()
+        tool: find_invariant_ids_in_files(files) for tool, files in CHECKER_FILES.items()
     }
     yield f"| id | {' | '.join(checked_by)} | mutants, killed twice | fastest killers |"
     yield "|---" * (len(checked_by) + 3) + "|"

@@ -122,7 +122,7 @@ def list_coverage_items(kind: str) -> list[str]:
     return list(REFUSALS) if kind == "reasons" else list_event_names()
 
 
-def unreachable_reason(item: str) -> str:
+def explain_why_item_is_unreachable(item: str) -> str:
     """Return the reason why `item` is unreachable, or "" if none is listed."""
     return next(
         (reason for pattern, reason in UNREACHABLE.items() if fnmatchcase(item, pattern)), ""
@@ -266,7 +266,9 @@ def format_page(
         names = list_coverage_items(kind)
         by_checker = [item for item in names if explored[kind].get(item)]
         by_tests = [item for item in names if tested[kind].get(item)]
-        unreachable = [item for item in names if item not in by_tests and unreachable_reason(item)]
+        unreachable = [
+            item for item in names if item not in by_tests and explain_why_item_is_unreachable(item)
+        ]
         lines.append(
             f"| {title.lower()} | {len(names)} | {len(by_checker)} | {len(by_tests)} | "
             f"{len(unreachable)} |"
@@ -276,7 +278,7 @@ def format_page(
             areas = ", ".join(tested[kind].get(item, ()))
             sections.append(
                 f"| `{item}` | {explored[kind].get(item, '-')} | "
-                f"{areas or f'*cannot occur*: {unreachable_reason(item)}'} |"
+                f"{areas or f'*cannot occur*: {explain_why_item_is_unreachable(item)}'} |"
             )
     return "\n".join([*lines, *sections, ""])
 

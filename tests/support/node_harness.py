@@ -235,7 +235,11 @@ class NodeHarness:
                     if key[0] is Tier.REMOTE_SSD and key[1] == operation.store
                 }
             )
-            entries = [self.describe_object(copy) for copy in operation.sought if copy in names]
+            entries = [
+                self.make_inventory_entry_for_object(copy)
+                for copy in operation.sought
+                if copy in names
+            ]
             return events.StoreListed(operation.job, operation.store, tuple(names), tuple(entries))
         assert isinstance(operation, ReleaseInstance)
         for key in list(self.bytes):
@@ -243,7 +247,7 @@ class NodeHarness:
                 del self.bytes[key]
         return events.InstanceReleased(operation.job, operation.instance.copy)
 
-    def describe_object(self, copy: CopyId) -> reports.InventoryEntry:
+    def make_inventory_entry_for_object(self, copy: CopyId) -> reports.InventoryEntry:
         """Return the inventory entry that describes an object in the shared store."""
         spec, manifest = self.objects[copy]
         return reports.InventoryEntry(

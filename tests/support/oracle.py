@@ -36,7 +36,7 @@ class TransitionCase:
     copy: dict[str, Any] = field(factory=dict)
     facts: dict[str, Any] = field(factory=dict)
 
-    def fields_of(self, part: str) -> dict[str, Any]:
+    def get_fields_of_part(self, part: str) -> dict[str, Any]:
         return {"group": self.group, "copy": self.copy, "facts": self.facts}[part]
 
     def build_group(self) -> Group:
@@ -85,71 +85,73 @@ def make_default_case(transition: Transition, role: Role) -> TransitionCase:
     )
 
 
-def _make_setter(
+def _make_precondition_setter(
     part: str, name: str, passing: Any, failing: Any
 ) -> Callable[[TransitionCase, bool], None]:
-    def set_field(case: TransitionCase, passes: bool) -> None:
-        case.fields_of(part)[name] = passing if passes else failing
+    def set_field(case: TransitionCase, precondition_holds: bool) -> None:
+        case.get_fields_of_part(part)[name] = passing if precondition_holds else failing
 
     return set_field
 
 
-def _set_copy_readable(case: TransitionCase, passes: bool) -> None:
-    case.copy["absent"] = not passes
+def _set_copy_readable(case: TransitionCase, precondition_holds: bool) -> None:
+    case.copy["absent"] = not precondition_holds
 
 
-def _set_authority_present(case: TransitionCase, passes: bool) -> None:
-    case.facts["authority_absent"] = not passes
+def _set_authoritative_copy_is_present(case: TransitionCase, precondition_holds: bool) -> None:
+    case.facts["authority_absent"] = not precondition_holds
 
 
-def _set_move_policy(case: TransitionCase, passes: bool) -> None:
+def _set_move_policy(case: TransitionCase, precondition_holds: bool) -> None:
     if case.facts.get("policy") is not MovePolicy.RECOMPUTE:
-        case.facts["policy"] = MovePolicy.SOURCE if passes else MovePolicy.WAIT
+        case.facts["policy"] = MovePolicy.SOURCE if precondition_holds else MovePolicy.WAIT
 
 
-def _set_not_last_readable(case: TransitionCase, passes: bool) -> None:
-    case.facts["refs"], case.facts["readable"] = (0, 1) if passes else (1, 0)
+def _set_copy_is_not_last_readable(case: TransitionCase, precondition_holds: bool) -> None:
+    case.facts["refs"], case.facts["readable"] = (0, 1) if precondition_holds else (1, 0)
 
 
-def _set_grace_over(case: TransitionCase, passes: bool) -> None:
-    case.copy["due"] = NOW if passes else NOW + 1
+def _set_grace_period_is_over(case: TransitionCase, precondition_holds: bool) -> None:
+    case.copy["due"] = NOW if precondition_holds else NOW + 1
 
 
-def _set_nothing(case: TransitionCase, passes: bool) -> None:
+def _leave_case_unchanged(case: TransitionCase, precondition_holds: bool) -> None:
     """Set nothing, because the copy's role or the transition determines the outcome."""
 
 
 SETTERS: Final[dict[str, Callable[[TransitionCase, bool], None]]] = {
-    "is_target": _make_setter("group", "target", AFFECTED_COPY, OTHER_COPY),
-    "is_incoming": _set_nothing,
-    "matches_manifest": _make_setter("facts", "manifest", MANIFEST, OTHER_MANIFEST),
-    "not_leaving": _make_setter("group", "leaving", False, True),
+    "is_target": _make_precondition_setter("group", "target", AFFECTED_COPY, OTHER_COPY),
+    "is_incoming": _leave_case_unchanged,
+    "matches_manifest": _make_precondition_setter("facts", "manifest", MANIFEST, OTHER_MANIFEST),
+    "not_leaving": _make_precondition_setter("group", "leaving", False, True),
     "copy_is_readable": _set_copy_readable,
-    "some_copy_readable": _make_setter("facts", "readable", 1, 0),
-    "nothing_readable": _make_setter("facts", "readable", 0, 1),
-    "not_being_brought": _make_setter("facts", "authority", OTHER_COPY, NO_COPY),
+    "some_copy_readable": _make_precondition_setter("facts", "readable", 1, 0),
+    "nothing_readable": _make_precondition_setter("facts", "readable", 0, 1),
+    "not_being_brought": _make_precondition_setter("facts", "authority", OTHER_COPY, NO_COPY),
     "policy_allows_moving": _set_move_policy,
-    "not_recompute": _make_setter("facts", "policy", MovePolicy.SOURCE, MovePolicy.RECOMPUTE),
-    "epoch_as_expected": _make_setter("facts", "wanted_epoch", EPOCH, EPOCH - 1),
-    "authority_present": _set_authority_present,
-    "unpinned_or_allowed": _make_setter("facts", "readable_pins", 0, 1),
-    "unpinned": _make_setter("facts", "readable_pins", 0, 1),
-    "unreferenced": _make_setter("facts", "refs", 0, 1),
-    "backed_off": _make_setter("group", "move_after", NOW, NOW + 1),
-    "not_at_target": _make_setter("facts", "at_target", False, True),
-    "has_room": _make_setter("facts", "room", True, False),
-    "target_is_node": _make_setter("copy", "store", False, True),
+    "not_recompute": _make_precondition_setter(
+        "facts", "policy", MovePolicy.SOURCE, MovePolicy.RECOMPUTE
+    ),
+    "epoch_as_expected": _make_precondition_setter("facts", "wanted_epoch", EPOCH, EPOCH - 1),
+    "authority_present": _set_authoritative_copy_is_present,
+    "unpinned_or_allowed": _make_precondition_setter("facts", "readable_pins", 0, 1),
+    "unpinned": _make_precondition_setter("facts", "readable_pins", 0, 1),
+    "unreferenced": _make_precondition_setter("facts", "refs", 0, 1),
+    "backed_off": _make_precondition_setter("group", "move_after", NOW, NOW + 1),
+    "not_at_target": _make_precondition_setter("facts", "at_target", False, True),
+    "has_room": _make_precondition_setter("facts", "room", True, False),
+    "target_is_node": _make_precondition_setter("copy", "store", False, True),
     "can_take_over": _set_copy_readable,
-    "is_replica": _set_nothing,
-    "not_last_readable": _set_not_last_readable,
-    "no_pins_on_it": _make_setter("facts", "pins", 0, 1),
-    "grace_over": _set_grace_over,
-    "not_the_last": _make_setter("facts", "readable", 1, 0),
-    "is_newest": _make_setter(
+    "is_replica": _leave_case_unchanged,
+    "not_last_readable": _set_copy_is_not_last_readable,
+    "no_pins_on_it": _make_precondition_setter("facts", "pins", 0, 1),
+    "grace_over": _set_grace_period_is_over,
+    "not_the_last": _make_precondition_setter("facts", "readable", 1, 0),
+    "is_newest": _make_precondition_setter(
         "facts", "newest", AFFECTED_COPY.revision - 1, AFFECTED_COPY.revision
     ),
-    "is_absent": _make_setter("copy", "absent", True, False),
-    "list_empty": _make_setter("facts", "others", 0, 1),
+    "is_absent": _make_precondition_setter("copy", "absent", True, False),
+    "list_empty": _make_precondition_setter("facts", "others", 0, 1),
 }
 """For each precondition, a function that makes it pass or fail in a `TransitionCase`."""
 
@@ -196,13 +198,13 @@ def generate_cases(
             for values in product(*dimensions.values()):
                 case = make_default_case(transition, role)
                 for part, name, value in values:
-                    case.fields_of(part)[name] = value
-                for check, passes in zip(transition.checks, outcomes, strict=True):
-                    SETTERS[check.name](case, passes)
+                    case.get_fields_of_part(part)[name] = value
+                for check, precondition_holds in zip(transition.checks, outcomes, strict=True):
+                    SETTERS[check.name](case, precondition_holds)
                 group, copy, facts = case.build_group(), case.build_copy(), case.build_facts()
                 wanted = {
-                    check.name: passes
-                    for check, passes in zip(transition.checks, outcomes, strict=True)
+                    check.name: precondition_holds
+                    for check, precondition_holds in zip(transition.checks, outcomes, strict=True)
                 }
                 if find_transition(group, transition.event, copy) is transition and wanted == {
                     check.name: check.predicate(group, copy, facts) for check in transition.checks
@@ -258,7 +260,7 @@ class Oracle:
         )
         for transition in TRANSITIONS:
             for role in Role if transition.role is None else (transition.role,):
-                self._add_transition(transition, trigger_name(transition.event, role))
+                self._add_transition(transition, format_trigger_name(transition.event, role))
 
     def _add_transition(self, transition: Transition, trigger: str) -> None:
         """Add one transition of pinfold's table to the `transitions` library's state machine.
@@ -310,7 +312,7 @@ class Oracle:
         self.outcomes, self.next_state, self.refusal = outcomes, next_state.name, ""
         self.machine.set_state(state.name)
         try:
-            triggered = self.trigger(trigger_name(event, role))  # type: ignore[attr-defined]
+            triggered = self.trigger(format_trigger_name(event, role))  # type: ignore[attr-defined]
         except (MachineError, AttributeError):
             return "no row", state
         assert triggered, (
@@ -319,5 +321,5 @@ class Oracle:
         return self.refusal, State[self.state]  # type: ignore[attr-defined]
 
 
-def trigger_name(event: On, role: Role) -> str:
+def format_trigger_name(event: On, role: Role) -> str:
     return f"{event.name}_{role.name}"

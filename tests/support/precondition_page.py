@@ -58,7 +58,7 @@ class TableRow:
         return f"| `{self.check}` | `{self.refusal}` | {where} | {self.breaks} |\n"
 
 
-def precondition_refusals() -> dict[str, str]:
+def refusal_reason_by_precondition() -> dict[str, str]:
     """Return the refusal reason of each precondition in the transition table."""
     return {
         check.name: check.refusal for transition in table.TRANSITIONS for check in transition.checks
@@ -84,7 +84,9 @@ def explore_world(world: str) -> SearchResult:
 
 def find_worlds_failing_preconditions() -> dict[str, list[str]]:
     """Map each precondition to the worlds tagged "fast" in which it fails, smallest first."""
-    found: dict[str, list[tuple[int, str]]] = {check: [] for check in precondition_refusals()}
+    found: dict[str, list[tuple[int, str]]] = {
+        check: [] for check in refusal_reason_by_precondition()
+    }
     for world in world_names():
         if load_world(world).tier == "fast":
             with record_coverage() as coverage:
@@ -101,11 +103,13 @@ def find_counterexample(check: str, refusal: str, worlds: list[str]) -> TableRow
         if found.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE):
             return TableRow(check, refusal, world, len(found.path), found.what.partition("\n")[0])
     return TableRow(
-        check, refusal, breaks=HARMLESS if worlds else explain_unreachable(check) or NEVER_FAILS
+        check,
+        refusal,
+        breaks=HARMLESS if worlds else explain_why_precondition_never_fails(check) or NEVER_FAILS,
     )
 
 
-def explain_unreachable(check: str) -> str:
+def explain_why_precondition_never_fails(check: str) -> str:
     """Return the reason from `UNREACHABLE` why a precondition never fails.
 
     Return "" unless `UNREACHABLE` has a reason for every transition that uses the precondition.
@@ -125,7 +129,7 @@ if __name__ == "__main__":
     refusing_worlds = find_worlds_failing_preconditions()
     rows = [
         find_counterexample(check, refusal, refusing_worlds[check])
-        for check, refusal in precondition_refusals().items()
+        for check, refusal in refusal_reason_by_precondition().items()
     ]
     PAGE.write_text(
         HEAD + "".join(row.format_line() for row in sorted(rows, key=lambda row: not row.world)),

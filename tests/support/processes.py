@@ -89,7 +89,7 @@ def wait_until(condition: Callable[[], Any], description: str, wait_s: float = W
         time.sleep(0.05)
 
 
-def prefix_paths(folder: Path, text: str) -> str:
+def prepend_folder_to_absolute_paths(folder: Path, text: str) -> str:
     """Return `text` with `folder` prepended to each absolute path.
 
     Tests use this to run the commands in `deploy/` without systemd or a container.

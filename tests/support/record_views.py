@@ -104,7 +104,7 @@ def build_record(
     return Record(Directory.load(tables))
 
 
-def _other_copy_roles(state: State) -> list[Role]:
+def _list_roles_allowed_for_extra_copies(state: State) -> list[Role]:
     """Return the roles that a group in `state` allows for its additional copies.
 
     These are all copies except the authoritative one and the target of a write or move.
@@ -119,12 +119,12 @@ def _other_copy_roles(state: State) -> list[Role]:
 
 
 @st.composite
-def any_record(draw: st.DrawFn, state: State) -> Record:
+def draw_valid_record(draw: st.DrawFn, state: State) -> Record:
     """Generate any record in `state` that satisfies the invariants, with up to five copies."""
     created = draw(st.integers(1, 20))
     roles = (
-        draw(st.lists(st.sampled_from(_other_copy_roles(state)), max_size=3))
-        if _other_copy_roles(state)
+        draw(st.lists(st.sampled_from(_list_roles_allowed_for_extra_copies(state)), max_size=3))
+        if _list_roles_allowed_for_extra_copies(state)
         else []
     )
     if state is State.EVICTING and not roles:
@@ -211,7 +211,7 @@ def _draw_copy(draw: st.DrawFn, state: State, role: Role, name: CopyId, *, targe
     )
 
 
-def affected_copy_candidates(transition: Transition, record: Record) -> list[Copy]:
+def list_copies_eligible_for_transition(transition: Transition, record: Record) -> list[Copy]:
     """Return the copies to which the directory could apply `transition` in this record."""
     if transition.event in proof_view.NO_COPY_EVENTS:
         return [NULL_COPY]
@@ -299,7 +299,7 @@ def gather_record_facts(
     """
     if transition.event in proof_view.NO_SCAN_EVENTS:
         return Facts(REVISION + 1, NOW, **overrides)
-    return ledger.gather_facts(record.make_context(), record.group, copy, **overrides)
+    return ledger.gather_transition_inputs(record.make_context(), record.group, copy, **overrides)
 
 
 MISSING_COPY = CopyBefore(0, proof_view.FREEING, 0, 0, 0, 0, False, False)
@@ -321,7 +321,7 @@ def build_copy_view_before_step(record: Record, copy: Copy | None) -> CopyBefore
     )
 
 
-def build_views(
+def build_proof_views(
     transition: Transition, record: Record, copy: Copy, facts: Facts
 ) -> list[tuple[proof_view.View, tuple[Copy | None, ...]]]:
     """Convert a record to every view that the proofs could use for this event.
@@ -359,7 +359,7 @@ def _build_common_view_fields(
     group = record.group
     # A view always summarizes the group's copies, but `facts` lacks that summary for events in
     # `NO_SCAN_EVENTS`. So gather it here.
-    read = ledger.gather_facts(record.make_context(), group, copy)
+    read = ledger.gather_transition_inputs(record.make_context(), group, copy)
     others = [other_copy for other_copy in record.copies if other_copy.id != copy.id]
     return {
         "epoch": group.epoch,
@@ -405,21 +405,21 @@ def _build_common_view_fields(
 def build_record_view_after_step(
     transition: Transition,
     view: proof_view.View,
-    shown: tuple[Copy | None, ...],
+    copies_in_view: tuple[Copy | None, ...],
     copy: Copy,
-    after: Record,
+    record_after: Record,
     takes_pin: bool,
 ) -> proof_view.RecordAfter:
     """Convert the real record after a transition to the proofs' `RecordAfter` form."""
-    group = after.group
-    pins = after.state.pinned
+    group = record_after.group
+    pins = record_after.state.pinned
     copies_after = []
-    for shown_copy in (copy, *shown):
+    for shown_copy in (copy, *copies_in_view):
         before = shown_copy if shown_copy is not None else NULL_COPY
         kept = next(
             (
                 listed
-                for listed in after.copies
+                for listed in record_after.copies
                 if shown_copy is not None and listed.id == shown_copy.id
             ),
             None,

@@ -10,21 +10,21 @@ from hypothesis import strategies as st
 from pinfold.core.plain import INT_MAX, serialized_fields
 
 
-def any_value(
-    hint: Any, meaningful: Callable[[Any], Sequence[Any]] = lambda _: ()
+def make_strategy_for_type(
+    hint: Any, list_preferred_values: Callable[[Any], Sequence[Any]] = lambda _: ()
 ) -> st.SearchStrategy[Any]:
     """Return a Hypothesis strategy for values of type `hint`, without payload buffers.
 
     `meaningful(type)` returns values that matter to the test. These are drawn more often than
     others.
     """
-    found = meaningful(hint)
-    value = _derive_strategy(hint, meaningful)
+    found = list_preferred_values(hint)
+    value = _derive_strategy(hint, list_preferred_values)
     return st.one_of(st.sampled_from(found), st.sampled_from(found), value) if found else value
 
 
 def _derive_strategy(
-    hint: Any, meaningful: Callable[[Any], Sequence[Any]]
+    hint: Any, list_preferred_values: Callable[[Any], Sequence[Any]]
 ) -> st.SearchStrategy[Any]:
     while hasattr(hint, "__supertype__"):
         hint = hint.__supertype__
@@ -39,19 +39,28 @@ def _derive_strategy(
     if hint in plain:
         return plain[hint]
     if get_origin(hint) in (Union, UnionType):
-        return st.one_of([any_value(member, meaningful) for member in get_args(hint)])
+        return st.one_of(
+            [make_strategy_for_type(member, list_preferred_values) for member in get_args(hint)]
+        )
     if isinstance(hint, type) and issubclass(hint, IntEnum):
         return st.sampled_from(list(hint))
     if isinstance(hint, type) and issubclass(hint, tuple):
         return st.builds(
-            hint, *[any_value(part, meaningful) for part in get_type_hints(hint).values()]
+            hint,
+            *[
+                make_strategy_for_type(part, list_preferred_values)
+                for part in get_type_hints(hint).values()
+            ],
         )
     if get_origin(hint) is tuple:
         parts = get_args(hint)
         if parts[1:] == (...,):
-            return st.lists(any_value(parts[0], meaningful), max_size=3).map(tuple)
-        return st.tuples(*[any_value(part, meaningful) for part in parts])
+            return st.lists(
+                make_strategy_for_type(parts[0], list_preferred_values), max_size=3
+            ).map(tuple)
+        return st.tuples(*[make_strategy_for_type(part, list_preferred_values) for part in parts])
     fields = {
-        name.lstrip("_"): any_value(part, meaningful) for name, part in serialized_fields(hint)
+        name.lstrip("_"): make_strategy_for_type(part, list_preferred_values)
+        for name, part in serialized_fields(hint)
     }
     return st.builds(hint, **fields)

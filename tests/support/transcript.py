@@ -166,7 +166,7 @@ class TranscriptRunner:
         """
         self.world = ScenarioRunner(int(words[0]), words[1])
 
-    def start_model(self, words: list[str]) -> None:
+    def start_hypothesis_model(self, words: list[str]) -> None:
         """Start a Hypothesis state machine from tests/model_based: `model NAME`.
 
         Each following line runs one of its rules.
@@ -247,7 +247,7 @@ class TranscriptRunner:
     def drop_packet(self, words: list[str]) -> None:
         self.cluster.wire.remove(self.find_packet(words))
 
-    def add_filter(self, verb: str, words: list[str]) -> None:
+    def add_message_filter(self, verb: str, words: list[str]) -> None:
         self.cluster.filters.append((verb, tuple(words)))
 
     def clear_filters(self, words: list[str]) -> None:
@@ -439,7 +439,7 @@ VERBS: dict[str, Callable[[TranscriptRunner, list[str]], None]] = {
     "world": TranscriptRunner.start_cluster,
     "explore": TranscriptRunner.start_model_checker,
     "simulate": TranscriptRunner.start_simulator,
-    "model": TranscriptRunner.start_model,
+    "model": TranscriptRunner.start_hypothesis_model,
     "show": TranscriptRunner.show_state,
     "put": TranscriptRunner.put_group,
     "rest": TranscriptRunner.settle_and_audit,
@@ -451,9 +451,9 @@ VERBS: dict[str, Callable[[TranscriptRunner, list[str]], None]] = {
     "deliver": lambda runner, words: runner.cluster.deliver(runner.find_packet(words)),
     "drop": TranscriptRunner.drop_packet,
     "repeat": lambda runner, words: runner.cluster.wire.append(runner.find_packet(words)),
-    "keep": lambda runner, words: runner.add_filter("keep", words),
-    "lose": lambda runner, words: runner.add_filter("lose", words),
-    "twice": lambda runner, words: runner.add_filter("twice", words),
+    "keep": lambda runner, words: runner.add_message_filter("keep", words),
+    "lose": lambda runner, words: runner.add_message_filter("lose", words),
+    "twice": lambda runner, words: runner.add_message_filter("twice", words),
     "free": TranscriptRunner.clear_filters,
     "cut": lambda runner, words: runner.cluster.partitioned.update(words),
     "mend": lambda runner, words: runner.cluster.partitioned.difference_update(words),

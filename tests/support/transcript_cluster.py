@@ -126,7 +126,8 @@ class TranscriptCluster(VirtualTime):
         )
         self.directory = Directory(self.config, state)
         self.begin_term(
-            self.directory, self.directory.restore(self.now, restoration.revision_bound_at(1))
+            self.directory,
+            self.directory.restore(self.now, restoration.revision_upper_bound_for_time(1)),
         )
 
     def begin_term(self, directory: Directory, ready: Ready) -> None:

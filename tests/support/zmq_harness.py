@@ -34,7 +34,7 @@ WAIT_S = 10.0
 """The polling timeout. Only a failing test waits this long."""
 
 
-def make_node_stat(number: int = 0) -> requests.NodeStat:
+def make_node_stat_request(number: int = 0) -> requests.NodeStat:
     return requests.NodeStat(Peer("client/a"), str(number))
 
 

@@ -39,7 +39,7 @@ from pinfold.transport.codec import (
     split_batch,
 )
 from pinfold.transport.envelope import MESSAGE_TYPES, PAYLOAD_FIELDS, PREFIX, TYPES, Hello
-from tests.support.strategies import any_value
+from tests.support.strategies import make_strategy_for_type
 
 SMALL_LIMITS = Limits(
     head_bytes_max=4 * KIB,
@@ -58,7 +58,7 @@ COPY = CopyId(0, 7, 1)
 
 
 def message_strategy(kind: type) -> st.SearchStrategy[Any]:
-    fields = {name: any_value(hint) for name, hint in serialized_fields(kind)}
+    fields = {name: make_strategy_for_type(hint) for name, hint in serialized_fields(kind)}
     if PAYLOAD_FIELDS.get(kind):
         blocks = st.lists(st.binary(max_size=1200), max_size=6).map(tuple)
         fields[PAYLOAD_FIELDS[kind]] = blocks
@@ -68,7 +68,7 @@ def message_strategy(kind: type) -> st.SearchStrategy[Any]:
 any_message = st.one_of([message_strategy(kind) for kind in TYPES.values()])
 
 
-def with_bytes_payload(message: Any) -> Any:
+def convert_payload_to_bytes(message: Any) -> Any:
     """Return the message with its payload as bytes, for comparison."""
     name = PAYLOAD_FIELDS[type(message)]
     return (
@@ -89,7 +89,7 @@ def test_every_message_type_round_trips(kind: type) -> None:
         (data,) = split_batch(frames[0], limits=SMALL_LIMITS)
         decoded = decode_envelope(data, limits=SMALL_LIMITS)
         attach_payload(decoded, frames[1:])
-        assert (decoded.source, decoded.store, with_bytes_payload(decoded.message)) == (
+        assert (decoded.source, decoded.store, convert_payload_to_bytes(decoded.message)) == (
             source,
             store,
             message,
@@ -177,14 +177,14 @@ def test_unencodable_value_raises_misuse_error(value: Any) -> None:
         encode_message(value, "client/a")
 
 
-def encode_raw_head(
-    tag: str, source: str, store: str, groups: Any, plain: Any, *extra_fields: Any
+def encode_unvalidated_head_frame(
+    tag: str, source: str, store: str, groups: Any, message_fields: Any, *extra_fields: Any
 ) -> bytes:
     """Encode a head frame from raw envelope fields, without validating them."""
     return pack_batch(
         [
             msgspec.msgpack.encode(
-                (source, store, [], groups, int(bool(groups)), (tag, plain), *extra_fields)
+                (source, store, [], groups, int(bool(groups)), (tag, message_fields), *extra_fields)
             )
         ]
     )
@@ -207,24 +207,41 @@ VALID_FIELDS = msgspec.msgpack.decode(split_batch(VALID_FRAMES[0])[0])[5][1]
         ([*VALID_FRAMES, b""], BadBytes),
         ([VALID_FRAMES[0], b"abcd"], BadBytes),
         ([bytes(VALID_FRAMES[0]) + b"\x00"], BadBytes),
-        ([encode_raw_head("Nobody", "a", "", [], [])], UnknownType),
-        ([encode_raw_head("Tick", "a", "", [], [])], UnknownType),
-        ([encode_raw_head("Write", "a", "", [], [], 1)], BadBytes),
-        ([encode_raw_head("Write", "a", "", [], [])], BadBytes),
-        ([encode_raw_head("Write", "a", "", [], {"client": "x"})], BadBytes),
+        ([encode_unvalidated_head_frame("Nobody", "a", "", [], [])], UnknownType),
+        ([encode_unvalidated_head_frame("Tick", "a", "", [], [])], UnknownType),
+        ([encode_unvalidated_head_frame("Write", "a", "", [], [], 1)], BadBytes),
+        ([encode_unvalidated_head_frame("Write", "a", "", [], [])], BadBytes),
+        ([encode_unvalidated_head_frame("Write", "a", "", [], {"client": "x"})], BadBytes),
         (
-            [encode_raw_head("Write", "a", "", [], [*VALID_FIELDS[:2], [0, 7], *VALID_FIELDS[3:]])],
+            [
+                encode_unvalidated_head_frame(
+                    "Write", "a", "", [], [*VALID_FIELDS[:2], [0, 7], *VALID_FIELDS[3:]]
+                )
+            ],
             BadBytes,
         ),
-        ([encode_raw_head("Let", "a", "", [[1]], ["c", "t", 1]), b"x"], BadBytes),
-        ([encode_raw_head("Write", "a", "", [[]], VALID_FIELDS), b""], BadBytes),
-        ([encode_raw_head("Write", "a", "", [[-1, 2]], VALID_FIELDS), b"x"], BadBytes),
-        ([encode_raw_head("Write", "a" * 300, "", [], VALID_FIELDS)], Oversize),
-        ([encode_raw_head("Write", "a", "", [[2**40]], VALID_FIELDS)], Oversize),
-        ([encode_raw_head("Write", "a", "", [[60 * MIB]] * 5, VALID_FIELDS)], Oversize),
-        ([encode_raw_head("Write", "a", "", [[0] * 70_000], VALID_FIELDS)], Oversize),
+        ([encode_unvalidated_head_frame("Let", "a", "", [[1]], ["c", "t", 1]), b"x"], BadBytes),
+        ([encode_unvalidated_head_frame("Write", "a", "", [[]], VALID_FIELDS), b""], BadBytes),
+        (
+            [encode_unvalidated_head_frame("Write", "a", "", [[-1, 2]], VALID_FIELDS), b"x"],
+            BadBytes,
+        ),
+        ([encode_unvalidated_head_frame("Write", "a" * 300, "", [], VALID_FIELDS)], Oversize),
+        ([encode_unvalidated_head_frame("Write", "a", "", [[2**40]], VALID_FIELDS)], Oversize),
+        (
+            [encode_unvalidated_head_frame("Write", "a", "", [[60 * MIB]] * 5, VALID_FIELDS)],
+            Oversize,
+        ),
+        ([encode_unvalidated_head_frame("Write", "a", "", [[0] * 70_000], VALID_FIELDS)], Oversize),
         ([pack_batch([b"\x91" * 200_000])], BadBytes),
-        ([encode_raw_head("Write", "a", "", [], msgspec.Raw(b"\x91" * 900 + b"\x90"))], BadBytes),
+        (
+            [
+                encode_unvalidated_head_frame(
+                    "Write", "a", "", [], msgspec.Raw(b"\x91" * 900 + b"\x90")
+                )
+            ],
+            BadBytes,
+        ),
         ([pack_batch([b"\xdd\xff\xff\xff\xff"])], BadBytes),
         ([pack_batch([b"\x96\xa1a\xa0\x90\x90\x00\x92\xa5Write\xc6\xff\xff\xff\xff"])], BadBytes),
         ([PREFIX + bytes(MIB)], Oversize),
@@ -241,7 +258,9 @@ def test_malformed_frames_raise_specific_errors(frames: list[Any], error: type[P
 def test_oversize_payload_is_refused_from_its_envelope() -> None:
     with pytest.raises(Oversize):
         decode_envelope(
-            split_batch(encode_raw_head("Write", "a", "", [[60 * MIB]] * 5, VALID_FIELDS))[0]
+            split_batch(
+                encode_unvalidated_head_frame("Write", "a", "", [[60 * MIB]] * 5, VALID_FIELDS)
+            )[0]
         )
 
 
@@ -327,7 +346,7 @@ leaves = (
 @given(st.recursive(leaves, st.lists), st.sampled_from(list(TYPES)))
 def test_arbitrary_fields_are_decoded_or_refused(fields: Any, tag: str) -> None:
     try:
-        _, decoded = decode_message([encode_raw_head(tag, "a", "", [], fields)])
+        _, decoded = decode_message([encode_unvalidated_head_frame(tag, "a", "", [], fields)])
     except PeerError:
         return
     assert type(decoded).__name__ == tag

@@ -33,7 +33,7 @@ def describe_type(hint, schema, path):
         fields = [
             field
             for field in plain.serialized_fields(hint)
-            if field[0] not in plain.added_field_defaults(hint)
+            if field[0] not in plain.get_defaults_of_added_fields(hint)
         ]
         schema[f"class {hint.__name__}"] = [
             describe_type(kind, schema, f"{hint.__name__}.{name}") + f" {name}"

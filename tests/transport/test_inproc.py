@@ -19,7 +19,7 @@ from pinfold.transport.inproc import NO_FAULTS, Faults, InprocWire, Port
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def make_stat(number: int) -> requests.NodeStat:
+def make_node_stat_request(number: int) -> requests.NodeStat:
     return requests.NodeStat(Peer("a"), str(number))
 
 
@@ -44,7 +44,7 @@ def are_all_messages_counted(wire: InprocWire) -> bool:
     )
 
 
-def deliver_tokens(wire: InprocWire, now_ms: int = 10**9) -> list[int]:
+def deliver_messages_and_list_tokens(wire: InprocWire, now_ms: int = 10**9) -> list[int]:
     """Deliver all messages that are due by `now_ms`, and return their tokens."""
     return [int(delivery.message.token) for delivery in wire.deliver_until(now_ms)]
 
@@ -52,20 +52,20 @@ def deliver_tokens(wire: InprocWire, now_ms: int = 10**9) -> list[int]:
 def test_transport_without_faults_delivers_at_once_and_in_order() -> None:
     wire, a = make_wire_and_port()
     for number in range(100):
-        a.send("b", make_stat(number))
+        a.send("b", make_node_stat_request(number))
     assert wire.next_arrival_ms == 0
-    assert deliver_tokens(wire, 0) == list(range(100))
+    assert deliver_messages_and_list_tokens(wire, 0) == list(range(100))
     assert wire.next_arrival_ms is None
     assert wire.deliver_next() is None
 
 
 def test_message_arrives_only_after_its_delay() -> None:
     wire, a = make_wire_and_port(faults=Faults(delay_ms=(5, 5)), now_ms=100)
-    a.send("b", make_stat(1))
+    a.send("b", make_node_stat_request(1))
     assert wire.deliver_until(104) == []
     (delivery,) = wire.deliver_until(105)
     assert (delivery.at_ms, delivery.source, delivery.target) == (105, "a", "b")
-    a.send("b", make_stat(2))
+    a.send("b", make_node_stat_request(2))
     assert wire.deliver_next() is not None
     assert wire.now_ms == 110
 
@@ -73,8 +73,8 @@ def test_message_arrives_only_after_its_delay() -> None:
 def test_link_keeps_order_despite_random_delays() -> None:
     wire, a = make_wire_and_port(seed=3, faults=Faults(delay_ms=(0, 50), duplicate=0.0))
     for number in range(200):
-        a.send("b", make_stat(number))
-    assert deliver_tokens(wire) == list(range(200))
+        a.send("b", make_node_stat_request(number))
+    assert deliver_messages_and_list_tokens(wire) == list(range(200))
 
 
 def test_wire_faults_occur_at_configured_rates() -> None:
@@ -83,8 +83,8 @@ def test_wire_faults_occur_at_configured_rates() -> None:
     )
     for number in range(5_000):
         wire.now_ms = number
-        a.send("b", make_stat(number))
-    arrived = deliver_tokens(wire)
+        a.send("b", make_node_stat_request(number))
+    arrived = deliver_messages_and_list_tokens(wire)
     counters = wire.counters
     assert 900 < counters.lost < 1_100
     assert 330 < counters.duplicated < 470
@@ -100,9 +100,9 @@ def test_each_link_has_own_faults_and_random_stream() -> None:
         wire.port("c")
         wire.set_faults("a", "c", NO_FAULTS)
         for number in range(50):
-            a.send("b", make_stat(number))
+            a.send("b", make_node_stat_request(number))
             for _ in range(extra):
-                a.send("c", make_stat(number))
+                a.send("c", make_node_stat_request(number))
         deliveries = wire.deliver_until(0)
         assert sum(delivery.target == "c" for delivery in deliveries) == 50 * extra
         return [int(delivery.message.token) for delivery in deliveries if delivery.target == "b"]
@@ -114,40 +114,40 @@ def test_one_way_partition_blocks_one_direction() -> None:
     wire, a = make_wire_and_port()
     b = wire.port("c")
     wire.partition_peers("a", "c", one_way=True)
-    a.send("c", make_stat(1))
-    b.send("a", make_stat(2))
-    assert deliver_tokens(wire) == [2]
+    a.send("c", make_node_stat_request(1))
+    b.send("a", make_node_stat_request(2))
+    assert deliver_messages_and_list_tokens(wire) == [2]
     wire.heal_partition("c", "a")
-    a.send("c", make_stat(3))
-    assert deliver_tokens(wire) == [3]
+    a.send("c", make_node_stat_request(3))
+    assert deliver_messages_and_list_tokens(wire) == [3]
     assert (wire.counters.cut, are_all_messages_counted(wire)) == (1, True)
 
 
 def test_partition_drops_new_and_in_flight_messages() -> None:
     wire, a = make_wire_and_port(faults=Faults(delay_ms=(5, 5)))
     wire.port("c")
-    a.send("b", make_stat(1))
+    a.send("b", make_node_stat_request(1))
     wire.partition_peers("b", "a")
-    a.send("b", make_stat(2))
-    a.send("c", make_stat(3))
-    assert deliver_tokens(wire, 50) == [3]
+    a.send("b", make_node_stat_request(2))
+    a.send("c", make_node_stat_request(3))
+    assert deliver_messages_and_list_tokens(wire, 50) == [3]
     assert wire.counters.cut == 2
     assert a.unreachable() == []  # a partition is not reported to the sender
     wire.heal_partition("a", "b")
-    a.send("b", make_stat(4))
-    assert deliver_tokens(wire, 100) == [4]
+    a.send("b", make_node_stat_request(4))
+    assert deliver_messages_and_list_tokens(wire, 100) == [4]
     wire.partition_peers("a", "b")
     wire.heal_all_partitions()
-    a.send("b", make_stat(5))
-    assert deliver_tokens(wire, 200) == [5]
+    a.send("b", make_node_stat_request(5))
+    assert deliver_messages_and_list_tokens(wire, 200) == [5]
     assert are_all_messages_counted(wire)
 
 
 def test_dropped_messages_do_not_advance_the_clock() -> None:
     wire, a = make_wire_and_port(faults=Faults(delay_ms=(5, 5)))
-    a.send("b", make_stat(1))
+    a.send("b", make_node_stat_request(1))
     wire.set_faults("a", "b", Faults(delay_ms=(500, 500)))
-    a.send("b", make_stat(2))
+    a.send("b", make_node_stat_request(2))
     wire.partition_peers("a", "b")
     assert wire.deliver_until(10) == []
     assert wire.now_ms == 10
@@ -155,17 +155,17 @@ def test_dropped_messages_do_not_advance_the_clock() -> None:
 
 def test_missing_peer_is_reported_unreachable_once() -> None:
     wire, a = make_wire_and_port()
-    a.send("b", make_stat(0))
+    a.send("b", make_node_stat_request(0))
     wire.remove("b")
     for number in range(3):
-        a.send("b", make_stat(number))
-        a.send("nobody", make_stat(number))
+        a.send("b", make_node_stat_request(number))
+        a.send("nobody", make_node_stat_request(number))
     assert [event.peer for event in a.unreachable()] == ["b", "nobody"]
     assert a.unreachable() == []
     assert wire.deliver_until(0) == []
     wire.port("b")
-    a.send("b", make_stat(9))
-    assert deliver_tokens(wire, 0) == [9]
+    a.send("b", make_node_stat_request(9))
+    assert deliver_messages_and_list_tokens(wire, 0) == [9]
     assert are_all_messages_counted(wire)
 
 
@@ -178,10 +178,10 @@ def test_duplicate_port_name_is_refused() -> None:
 def test_full_transport_refuses_sends_and_reports_peer_unreachable() -> None:
     wire, a = make_wire_and_port(limits=Limits(in_flight_max=3))
     for number in range(5):
-        a.send("b", make_stat(number))
+        a.send("b", make_node_stat_request(number))
     assert wire.counters.refused_full == 2
     assert [event.peer for event in a.unreachable()] == ["b"]
-    assert deliver_tokens(wire) == [0, 1, 2]
+    assert deliver_messages_and_list_tokens(wire) == [0, 1, 2]
     assert are_all_messages_counted(wire)
 
 
@@ -195,13 +195,13 @@ def test_dispatch_runs_handlers_and_stops_livelock() -> None:
             number = int(message.token)
             received.append((source, number, wire.now_ms))
             if number < until:
-                ports[name].send(other, make_stat(number + 1))
+                ports[name].send(other, make_node_stat_request(number + 1))
 
         return handle_message
 
     ports["a"] = wire.port("a", make_handler("a", "b", 4))
     ports["b"] = wire.port("b", make_handler("b", "a", 4))
-    ports["a"].send("b", make_stat(1))
+    ports["a"].send("b", make_node_stat_request(1))
     assert wire.dispatch_until(5) == 2
     assert wire.dispatch_until(100) == 2
     assert received == [("a", 1, 2), ("b", 2, 4), ("a", 3, 6), ("b", 4, 8)]
@@ -210,7 +210,7 @@ def test_dispatch_runs_handlers_and_stops_livelock() -> None:
     ports["b"] = wire.port("b", make_handler("b", "a", 10**9))
     wire.remove("a")
     ports["a"] = wire.port("a", make_handler("a", "b", 10**9))
-    ports["a"].send("b", make_stat(1))
+    ports["a"].send("b", make_node_stat_request(1))
     with pytest.raises(MisuseError, match="no quiescence"):
         wire.dispatch_until(100, deliveries_max=50)
 
@@ -302,7 +302,7 @@ def test_wire_counts_every_message_and_time_is_monotonic(
         before = wire.now_ms
         match action:
             case "send":
-                a.send("b", make_stat(1))
+                a.send("b", make_node_stat_request(1))
             case "due":
                 assert all(
                     delivery.at_ms <= before + 3 for delivery in wire.deliver_until(before + 3)

@@ -18,7 +18,7 @@ from pinfold.core.plain import INT_MAX, PlainError, added_field, pack, unpack
 from pinfold.packing import Dialect, Packer
 from pinfold.testing.records import Sample
 from pinfold.transport.envelope import TYPES
-from tests.support.strategies import any_value
+from tests.support.strategies import make_strategy_for_type
 
 
 @define(frozen=True)
@@ -67,20 +67,20 @@ REPLACEMENTS = (
 )
 
 
-def generate_mutations(plain: Any) -> Iterator[Any]:
+def generate_mutations(packed_value: Any) -> Iterator[Any]:
     """Yield every variant of `plain` with one element replaced, removed or appended."""
     yield from REPLACEMENTS
-    if isinstance(plain, list | tuple):
-        yield [*plain, None]
-        for index, part in enumerate(plain):
-            yield [*plain[:index], *plain[index + 1 :]]
+    if isinstance(packed_value, list | tuple):
+        yield [*packed_value, None]
+        for index, part in enumerate(packed_value):
+            yield [*packed_value[:index], *packed_value[index + 1 :]]
             yield from (
-                [*plain[:index], mutated, *plain[index + 1 :]]
+                [*packed_value[:index], mutated, *packed_value[index + 1 :]]
                 for mutated in generate_mutations(part)
             )
 
 
-def describe_decoded(decode: Any, data: Any) -> str:
+def decode_and_format_result(decode: Any, data: Any) -> str:
     """Return the repr of the decoded value, or "refused".
 
     Unlike equality, a repr distinguishes an enum from its number and a named tuple from a tuple.
@@ -96,14 +96,14 @@ def test_packer_agrees_with_reference_pack_and_unpack(kind: type) -> None:
     packer = Packer(kind)
 
     @settings(max_examples=5)
-    @given(any_value(kind))
+    @given(make_strategy_for_type(kind))
     def check_agreement(value: Any) -> None:
         data = packer.encode(value)
         assert data == msgspec.msgpack.encode(pack(value))
         assert packer.decode(data) == value
         for plain in generate_mutations(pack(value)):
             data = msgspec.msgpack.encode(plain)
-            assert describe_decoded(packer.decode, data) == describe_decoded(
+            assert decode_and_format_result(packer.decode, data) == decode_and_format_result(
                 lambda data: unpack(kind, msgspec.msgpack.decode(data)), data
             ), plain
 
@@ -166,7 +166,7 @@ def test_encode_checked_refuses_undecodable_values() -> None:
     wrong = Sample("n", b"", "1", 1.0, True, CopyId(0, 1, 2))  # type: ignore[arg-type]
     with pytest.raises(PlainError, match=r"^Sample\.count: expected an integer"):
         packer.encode_checked(wrong)
-    assert describe_decoded(packer.decode, packer.encode(wrong)) == "refused"
+    assert decode_and_format_result(packer.decode, packer.encode(wrong)) == "refused"
 
 
 @define

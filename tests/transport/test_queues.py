@@ -226,17 +226,17 @@ def make_link() -> Link:
 def test_link_repeats_hello_until_matching_welcome() -> None:
     link = make_link()
     assert link.is_usable
-    assert link.take_due_hello("me", 0) is None
+    assert link.take_hello_message_if_due("me", 0) is None
     link.on_connected("1", 5)
-    assert link.take_due_hello("me", 5) == Hello("me", "1")
-    assert link.take_due_hello("me", 14) is None
-    assert link.take_due_hello("me", 15) == Hello("me", "1")
+    assert link.take_hello_message_if_due("me", 5) == Hello("me", "1")
+    assert link.take_hello_message_if_due("me", 14) is None
+    assert link.take_hello_message_if_due("me", 15) == Hello("me", "1")
     link.on_connected("2", 20)
     assert not link.on_welcome("1", 25)
     assert not link.on_welcome("", 25)
     assert link.on_welcome("2", 25)
     assert link.state is LinkState.UP
-    assert link.take_due_hello("me", 1_000) is None
+    assert link.take_hello_message_if_due("me", 1_000) is None
     assert link.detect_timeout(1_000) is None
 
 
@@ -245,19 +245,19 @@ def test_silent_server_times_out_only_after_an_unanswered_hello() -> None:
     link.on_connected("1", 0)
     assert link.on_welcome("1", 0)
     link.on_activity(50)
-    assert link.take_due_hello("me", 50 + LIMITS.heartbeat_ms - 1) is None
+    assert link.take_hello_message_if_due("me", 50 + LIMITS.heartbeat_ms - 1) is None
     # Simulate a long stall of this process. The link sent no Hello during the stall, so the
     # server's silence does not count as a timeout.
     late = 50 + 10 * LIMITS.heartbeat_timeout_ms
     assert link.detect_timeout(late) is None
-    assert link.take_due_hello("me", late) == Hello("me", "1")
+    assert link.take_hello_message_if_due("me", late) == Hello("me", "1")
     assert link.detect_timeout(late + LIMITS.heartbeat_timeout_ms - 1) is None
     link.on_activity(late + LIMITS.heartbeat_timeout_ms - 1)
     assert link.detect_timeout(late + LIMITS.heartbeat_timeout_ms) is None
     again = late + 2 * LIMITS.heartbeat_timeout_ms
-    assert link.take_due_hello("me", again) == Hello("me", "1")
+    assert link.take_hello_message_if_due("me", again) == Hello("me", "1")
     # The Hello is repeated, because a full queue may have dropped the first.
-    assert link.take_due_hello("me", again + LIMITS.heartbeat_ms) == Hello("me", "1")
+    assert link.take_hello_message_if_due("me", again + LIMITS.heartbeat_ms) == Hello("me", "1")
     assert link.detect_timeout(again + LIMITS.heartbeat_timeout_ms) is LinkState.SILENT
 
 
@@ -274,7 +274,7 @@ def test_unresponsive_link_times_out_and_can_recover(connected: bool, state: Lin
     assert link.mark_failed(state) == (1, True)
     assert not link.is_usable
     assert link.mark_failed(state) == (0, False)
-    assert (link.take_due_hello("me", 100) is not None) == connected
+    assert (link.take_hello_message_if_due("me", 100) is not None) == connected
     link.on_connected("2", 200)
     assert link.on_welcome("2", 200)
 

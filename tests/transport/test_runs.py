@@ -20,7 +20,7 @@ from tests.support.zmq_harness import (
     COPY,
     client_fixture,  # noqa: F401
     make_message_count_condition,
-    make_node_stat,
+    make_node_stat_request,
     poll_until,
     server_fixture,  # noqa: F401
     wires_fixture,  # noqa: F401
@@ -34,9 +34,9 @@ def make_write(token, *data):
     return Write("client/a", str(token), COPY, tuple(range(len(data))), (0,) * len(data), data)
 
 
-def connect_direct(client, server):
+def connect_and_get_direct_socket(client, server):
     """Connect the client to the server, and return its direct socket."""
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     return client._links[server.address][0].direct
 
@@ -45,7 +45,7 @@ def connect_direct(client, server):
 def shared_memory_server(wires, client):
     memory = shared_buffer(4096)
     server = wires(ServerWire, memory=memory.obj.descriptor)
-    connect_direct(client, server)
+    connect_and_get_direct_socket(client, server)
     poll_until(client, server, until=lambda _: client.shared)
     yield server
     memory.release()
@@ -68,12 +68,12 @@ def test_zero_copy_writes_arrive_on_any_connection(server, client):
 @direct
 @pytest.mark.parametrize("reclaimed", [False, True])
 def test_borrowed_buffer_is_copied_only_when_the_caller_takes_it_back(server, client, reclaimed):
-    connect_direct(client, server)
+    connect_and_get_direct_socket(client, server)
     block = bytearray(32 * MIB)
     client.lend(server.address, make_write(1, block))
     client.poll(0)
     if reclaimed:
-        client.reclaim(server.address, "1")
+        client.stop_using_caller_buffers(server.address, "1")
     block[-1] = 1
     ((_, message),) = poll_until(client, server, until=make_message_count_condition(1))
     assert message.data[0][-1] == (not reclaimed)
@@ -124,7 +124,10 @@ def test_blocks_in_shared_memory_bypass_the_socket_and_are_unmapped(shared_memor
 @same_host
 @pytest.mark.parametrize("fault", ["sealed", "outside", "descriptor", "sizes"])
 def test_invalid_write_batch_closes_only_its_connection(shared_memory_server, client, fault):
-    region, pipe = shared_buffer(MIB).obj, connect_direct(client, shared_memory_server)
+    region, pipe = (
+        shared_buffer(MIB).obj,
+        connect_and_get_direct_socket(client, shared_memory_server),
+    )
     with open(os.memfd_create("unsealed"), "wb") as unsealed:
         unsealed.truncate(MIB)
         item = RunItem(
@@ -138,7 +141,7 @@ def test_invalid_write_batch_closes_only_its_connection(shared_memory_server, cl
         )
     assert poll_until(client, shared_memory_server, until=lambda got: got or pipe.is_closed) == []
     assert fault in shared_memory_server.take_problems()[0].detail
-    assert connect_direct(client, shared_memory_server) is not pipe
+    assert connect_and_get_direct_socket(client, shared_memory_server) is not pipe
 
 
 @same_host
@@ -150,7 +153,7 @@ def test_stalled_sender_is_dropped_when_others_wait(wires, client, monkeypatch):
         if source == next(iter(server.incoming_writes()))
         else None
     )
-    connect_direct(client, server)
+    connect_and_get_direct_socket(client, server)
     client.lend(server.address, make_write(1, bytes(32 * MIB)))
     client.poll(0)
     poll_until(server, until=lambda _: server.incoming_writes())

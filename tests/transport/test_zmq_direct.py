@@ -24,7 +24,7 @@ from tests.support.zmq_harness import (
     make_blocks,
     make_guard_released_response,
     make_message_count_condition,
-    make_node_stat,
+    make_node_stat_request,
     poll_until,
     server_fixture,  # noqa: F401
     wires_fixture,  # noqa: F401
@@ -43,8 +43,8 @@ def test_proxied_address_uses_no_direct_socket(wires: Callable[..., Any]) -> Non
         wires(ClientWire, "client/b"),
     )
     proxy_address = server.address.replace("127.0.0.1", "localhost")
-    client.send(server.address, make_node_stat(1))
-    other.send(proxy_address, make_node_stat(2))
+    client.send(server.address, make_node_stat_request(1))
+    other.send(proxy_address, make_node_stat_request(2))
     poll_until(client, other, server, until=make_message_count_condition(2))
     (direct_link, _), (proxied_link, _) = (
         client._links[server.address],
@@ -62,9 +62,9 @@ def test_client_without_descriptors_falls_back_to_zmq(
     server: ServerWire, client: ClientWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(direct.socket, "socket", raise_emfile)
-    client.send(server.address, make_node_stat(1))
+    client.send(server.address, make_node_stat_request(1))
     assert poll_until(client, server, until=make_message_count_condition(1)) == [
-        ("client/a", make_node_stat(1))
+        ("client/a", make_node_stat_request(1))
     ]
 
 
@@ -89,7 +89,7 @@ def test_server_without_descriptors_falls_back_to_zmq(
     received: list[Any] = []
     while not received:
         assert time.monotonic() < deadline, "the message was never received"
-        client.send(server.address, make_node_stat(1))
+        client.send(server.address, make_node_stat_request(1))
         client.poll(2)
         received = server.poll(2)
     assert full.accept_calls <= 1
@@ -130,7 +130,7 @@ def test_direct_socket_is_retried_after_server_restart(wires: Callable[..., Any]
     assert server._tcp_listener is not None
     server._selector.unregister(server._tcp_listener.fileno())
     server._tcp_listener.close()
-    client.send(server.address, make_node_stat(1))
+    client.send(server.address, make_node_stat_request(1))
     poll_until(client, server, until=make_message_count_condition(1))
     ((link, dealer),) = client._links.values()
     assert link.direct is None
@@ -145,7 +145,7 @@ def test_direct_socket_is_retried_after_server_restart(wires: Callable[..., Any]
 
 def test_caller_may_modify_blocks_after_send(server: ServerWire, client: ClientWire) -> None:
     """The part that does not fit into the kernel's socket buffer is copied."""
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     lent = [bytearray(b"a" * (8 << 20)) for _ in range(3)]
     client.send(server.address, make_blocks(1, *lent))
@@ -185,7 +185,7 @@ def test_blackholed_direct_socket_falls_back_to_zmq(wires: Callable[..., Any]) -
     ZeroMQ's handshake still gets through.
     """
     server, client = wires(ServerWire), wires(ClientWire, "client/a")
-    client.send(server.address, make_node_stat(1))
+    client.send(server.address, make_node_stat_request(1))
     poll_until(client, server, until=make_message_count_condition(1))
     ((link, _),), (inbound,) = client._links.values(), server._inbound.list_links()
     old = inbound.direct
@@ -195,11 +195,11 @@ def test_blackholed_direct_socket_falls_back_to_zmq(wires: Callable[..., Any]) -
         BlackholedSocket(link.direct.socket),
         BlackholedSocket(old.socket),
     )  # type: ignore[assignment]
-    client.send(server.address, make_node_stat(2))
+    client.send(server.address, make_node_stat_request(2))
     poll_until(client, server, until=lambda _: client.unreachable())
-    client.send(server.address, make_node_stat(3))
+    client.send(server.address, make_node_stat_request(3))
     assert poll_until(client, server, until=make_message_count_condition(1)) == [
-        ("client/a", make_node_stat(3))
+        ("client/a", make_node_stat_request(3))
     ]
     server.send("client/a", make_guard_released_response(1))
     assert poll_until(client, server, until=make_message_count_condition(1)) == [
@@ -212,15 +212,15 @@ def test_blackholed_direct_socket_falls_back_to_zmq(wires: Callable[..., Any]) -
 def test_second_hello_closes_direct_socket_and_client_recovers(
     server: ServerWire, client: ClientWire
 ) -> None:
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     pipe = client._links[server.address][0].direct
     assert pipe is not None
     pipe.send(bytes(encode_message(Hello(client.name, "another"), client.name)[0]))
     poll_until(client, server, until=lambda _: pipe.is_closed)
-    client.send(server.address, make_node_stat(1))
+    client.send(server.address, make_node_stat_request(1))
     assert poll_until(client, server, until=make_message_count_condition(1)) == [
-        (client.name, make_node_stat(1))
+        (client.name, make_node_stat_request(1))
     ]
 
 
@@ -236,7 +236,7 @@ def test_unresponsive_connection_is_replaced(wires: Callable[..., Any]) -> None:
         silent_server.setsockopt(zmq.LINGER, 0)
         port = silent_server.bind_to_random_port("tcp://127.0.0.1")
         address = f"tcp://127.0.0.1:{port}"
-        client.send(address, make_node_stat(1))
+        client.send(address, make_node_stat_request(1))
         poll_until(client, until=lambda _: client.unreachable())
         silent_server.unbind(address)  # established connections stay open
         while is_port_open(port):
@@ -244,10 +244,10 @@ def test_unresponsive_connection_is_replaced(wires: Callable[..., Any]) -> None:
         server = wires(ServerWire, address)
         received: list[Any] = []
         while not received:  # a host that stalls for half a second loses the new connection too
-            client.send(address, make_node_stat(2))
+            client.send(address, make_node_stat_request(2))
             client.poll(10)
             received += server.poll(10)
-        assert received[0] == ("client/a", make_node_stat(2))
+        assert received[0] == ("client/a", make_node_stat_request(2))
 
 
 @pytest.mark.parametrize("wires", ["far", "walled"], indirect=True)
@@ -261,9 +261,9 @@ def test_ipv6_works_in_both_directions(wires: Callable[..., Any], client: Client
     except OSError:
         pytest.skip("this host has no IPv6")
     server = wires(ServerWire, "tcp://[::1]:0")
-    client.send(server.address, make_node_stat(1))
+    client.send(server.address, make_node_stat_request(1))
     assert poll_until(client, server, until=make_message_count_condition(1)) == [
-        ("client/a", make_node_stat(1))
+        ("client/a", make_node_stat_request(1))
     ]
     server.send("client/a", make_guard_released_response(1))
     assert poll_until(client, server, until=make_message_count_condition(1)) == [

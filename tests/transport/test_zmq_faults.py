@@ -36,7 +36,7 @@ from tests.support.zmq_harness import (
     make_blocks,
     make_guard_released_response,
     make_message_count_condition,
-    make_node_stat,
+    make_node_stat_request,
     poll_until,
     server_fixture,  # noqa: F401
     wires_fixture,  # noqa: F401
@@ -49,34 +49,36 @@ def test_duplicate_client_identity_is_refused(
     server: ServerWire, wires: Callable[..., Any]
 ) -> None:
     first, second = wires(ClientWire, "client/a"), wires(ClientWire, "client/a")
-    first.send(server.address, make_node_stat(1))
+    first.send(server.address, make_node_stat_request(1))
     poll_until(first, server, until=make_message_count_condition(1))
-    second.send(server.address, make_node_stat(2))
+    second.send(server.address, make_node_stat_request(2))
     with pytest.raises(IdentityTaken, match="another client is connected as client/a"):
         poll_until(
             first,
             server,
             second,
-            until=lambda received: any(message == make_node_stat(2) for _, message in received),
+            until=lambda received: any(
+                message == make_node_stat_request(2) for _, message in received
+            ),
         )
     for number in range(20):
         server.send("client/a", make_guard_released_response(number))
     assert len(poll_until(server, first, until=make_message_count_condition(20))) == 20
-    first.send(server.address, make_node_stat(3))
+    first.send(server.address, make_node_stat_request(3))
     assert poll_until(first, server, until=make_message_count_condition(1)) == [
-        ("client/a", make_node_stat(3))
+        ("client/a", make_node_stat_request(3))
     ]
 
 
 def test_closed_client_frees_its_identity(server: ServerWire, wires: Callable[..., Any]) -> None:
     first = wires(ClientWire, "client/a")
-    first.send(server.address, make_node_stat(1))
+    first.send(server.address, make_node_stat_request(1))
     poll_until(first, server, until=make_message_count_condition(1))
     first.close()
     second = wires(ClientWire, "client/a")
-    second.send(server.address, make_node_stat(2))
+    second.send(server.address, make_node_stat_request(2))
     assert poll_until(second, server, until=make_message_count_condition(1)) == [
-        ("client/a", make_node_stat(2))
+        ("client/a", make_node_stat_request(2))
     ]
 
 
@@ -86,7 +88,7 @@ def test_peer_of_another_store_is_rejected_with_remedy(wires: Callable[..., Any]
         wires(ClientWire, "client/s", store_id="store-2"),
         wires(ClientWire, "client/n"),
     )
-    foreign_client.send(server.address, make_node_stat(1))
+    foreign_client.send(server.address, make_node_stat_request(1))
     poll_until(server, foreign_client, until=lambda _: foreign_client.counters.problems)
     (problem,) = foreign_client.take_problems()
     assert problem.kind == "WrongStore"
@@ -95,9 +97,9 @@ def test_peer_of_another_store_is_rejected_with_remedy(wires: Callable[..., Any]
     )
     assert [event.peer for event in foreign_client.unreachable()] == [server.address]
     assert server.counters.problems == {"WrongStore": 1}
-    new_client.send(server.address, make_node_stat(2))
+    new_client.send(server.address, make_node_stat_request(2))
     assert poll_until(server, new_client, until=make_message_count_condition(1)) == [
-        ("client/n", make_node_stat(2))
+        ("client/n", make_node_stat_request(2))
     ]
     # The client learns the store ID from the Welcome, so that it can detect a replaced store.
     assert new_client.store_id == "store-1"
@@ -107,11 +109,11 @@ def test_connection_is_bound_to_handshake_identity(server: ServerWire) -> None:
     with ExitStack() as stack:
         dealer = connect_raw_dealer(stack, server.address)
         dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
-        dealer.send(encode_message(make_node_stat(1), "client/y")[0])
+        dealer.send(encode_message(make_node_stat_request(1), "client/y")[0])
         dealer.send(encode_message(Hello("client/z", "2"), "client/x")[0])
-        dealer.send(encode_message(make_node_stat(2), "client/x")[0])
+        dealer.send(encode_message(make_node_stat_request(2), "client/x")[0])
         assert poll_until(server, until=make_message_count_condition(1)) == [
-            ("client/x", make_node_stat(2))
+            ("client/x", make_node_stat_request(2))
         ]
         assert server.counters.problems == {"WrongSource": 2}
         welcome = decode_message([dealer.recv()])[1]
@@ -125,19 +127,19 @@ def test_client_limit_admits_new_client_when_one_leaves(wires: Callable[..., Any
     server = wires(ServerWire, limits=attrs.evolve(LONG_TIMEOUTS, clients_max=2))
     one, two, three = (wires(ClientWire, f"client/{n}") for n in (1, 2, 3))
     for wire in (one, two):
-        wire.send(server.address, make_node_stat())
+        wire.send(server.address, make_node_stat_request())
     poll_until(server, one, two, until=make_message_count_condition(2))
-    three.send(server.address, make_node_stat(3))
+    three.send(server.address, make_node_stat_request(3))
     poll_until(server, three, until=lambda _: three.counters.problems.get("WireBusy"))
     one.close()
     deadline = time.monotonic() + WAIT_S
     received: list[Any] = []
     while not received:
         assert time.monotonic() < deadline
-        three.send(server.address, make_node_stat(3))
+        three.send(server.address, make_node_stat_request(3))
         three.poll(10)
         received += server.poll(10)
-    assert received[0] == ("client/3", make_node_stat(3))
+    assert received[0] == ("client/3", make_node_stat_request(3))
 
 
 def test_reconnecting_client_replaces_old_connection(server: ServerWire) -> None:
@@ -151,9 +153,9 @@ def test_reconnecting_client_replaces_old_connection(server: ServerWire) -> None
             dealer.setsockopt(zmq.RCVTIMEO, 2_000)
             dealer.setsockopt(zmq.ROUTING_ID, b"same client process")
             dealer.connect(server.address)
-            dealer.send(encode_message(make_node_stat(number), "client/a")[0])
+            dealer.send(encode_message(make_node_stat_request(number), "client/a")[0])
             assert poll_until(server, until=make_message_count_condition(1)) == [
-                ("client/a", make_node_stat(number))
+                ("client/a", make_node_stat_request(number))
             ]
             dealers.append(dealer)
         server.send("client/a", make_guard_released_response(1))
@@ -193,7 +195,7 @@ def test_server_counts_malformed_frames_and_continues(
         [bytes(head)[:-3]],
         [pack_payload_frame_header(1, 1)[:-1]],
         [b"a", b"b", b"c", b"d", b"e", b"f"],
-        [bytes(encode_message(make_node_stat(1), "client/x")[0]), b"more"],
+        [bytes(encode_message(make_node_stat_request(1), "client/x")[0]), b"more"],
     ]
     with ExitStack() as stack:
         dealer = connect_raw_dealer(stack, server.address)
@@ -210,10 +212,10 @@ def test_server_counts_malformed_frames_and_continues(
         dealer.send(pack_payload_frame_header(1, 1) + b"too short")
         dealer.send(head)
         dealer.send(head)
-        dealer.send(encode_message(make_node_stat(5), "client/x")[0])
+        dealer.send(encode_message(make_node_stat_request(5), "client/x")[0])
         dealer.send(pack_payload_frame_header(1, 1) + bytes(payload[0]))
         dealer.send(pack_payload_frame_header(1, 1) + bytes(payload[0]))
-        client.send(server.address, make_node_stat(6))
+        client.send(server.address, make_node_stat_request(6))
         received = poll_until(
             server,
             client,
@@ -227,7 +229,7 @@ def test_server_counts_malformed_frames_and_continues(
 
 def test_damaged_message_does_not_drop_other_messages_in_its_batch(server: ServerWire) -> None:
     good = [
-        bytes(split_batch(encode_message(make_node_stat(number), "client/x")[0])[0])
+        bytes(split_batch(encode_message(make_node_stat_request(number), "client/x")[0])[0])
         for number in (1, 2)
     ]
     with ExitStack() as stack:
@@ -235,8 +237,8 @@ def test_damaged_message_does_not_drop_other_messages_in_its_batch(server: Serve
             pack_batch([good[0], good[0][:-1], b"", good[1]])
         )
         assert poll_until(server, until=make_message_count_condition(2)) == [
-            ("client/x", make_node_stat(1)),
-            ("client/x", make_node_stat(2)),
+            ("client/x", make_node_stat_request(1)),
+            ("client/x", make_node_stat_request(2)),
         ]
     assert server.counters.problems == {"BadBytes": 2}
 
@@ -244,7 +246,7 @@ def test_damaged_message_does_not_drop_other_messages_in_its_batch(server: Serve
 def test_version_mismatch_is_reported_on_both_sides(server: ServerWire) -> None:
     with ExitStack() as stack:
         dealer = connect_raw_dealer(stack, server.address)
-        head = bytearray(encode_message(make_node_stat(1), "client/x")[0])
+        head = bytearray(encode_message(make_node_stat_request(1), "client/x")[0])
         head[2] = VERSION + 1
         dealer.send(bytes(head))
         poll_until(server, until=lambda _: server.counters.problems)
@@ -261,7 +263,7 @@ def test_oversize_frame_disconnects_only_its_sender(wires: Callable[..., Any]) -
         dealer = connect_raw_dealer(stack, server.address)
         dealer.send(bytes(3 * MIB))
         dealer.send(bytes(MIB + 1))
-        client.send(server.address, make_node_stat(1))
+        client.send(server.address, make_node_stat_request(1))
         poll_until(server, client, until=make_message_count_condition(1))
         poll_until(server, until=lambda _: server.counters.problems.get("Oversize"))
     assert server.counters.bytes_received < 2 * MIB
@@ -274,9 +276,9 @@ def test_server_ignores_non_zmq_connections(server: ServerWire, client: ClientWi
         socket.create_connection((host, int(port))),
     ):
         http_client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 100)
-        client.send(server.address, make_node_stat(1))
+        client.send(server.address, make_node_stat_request(1))
         assert poll_until(server, client, until=make_message_count_condition(1)) == [
-            ("client/a", make_node_stat(1))
+            ("client/a", make_node_stat_request(1))
         ]
 
 
@@ -285,7 +287,7 @@ def test_server_that_ignores_handshake_is_unreachable(wires: Callable[..., Any])
     with zmq.Context() as context, context.socket(zmq.ROUTER) as silent_server:
         silent_server.setsockopt(zmq.LINGER, 0)
         port = silent_server.bind_to_random_port("tcp://127.0.0.1")
-        client.send(f"tcp://127.0.0.1:{port}", make_node_stat(1))
+        client.send(f"tcp://127.0.0.1:{port}", make_node_stat_request(1))
         poll_until(client, until=lambda _: client.unreachable())
         assert client.counters.abandoned == 1
 
@@ -306,7 +308,7 @@ def test_other_threads_cannot_call_send_but_can_queue_with_post(
 
     def post_messages(name: str) -> None:
         try:
-            client.send(server.address, make_node_stat())
+            client.send(server.address, make_node_stat_request())
         except MisuseError as error:
             failures.append(str(error))
         for number in range(200):
@@ -330,19 +332,19 @@ def test_cross_thread_queue_is_bounded_and_reports_invalid_messages(
 ) -> None:
     client = wires(ClientWire, "client/a", limits=attrs.evolve(LONG_TIMEOUTS, posts_max=2))
     client.post("client/b", object())
-    client.post("client/b", make_node_stat())
+    client.post("client/b", make_node_stat_request())
     with pytest.raises(WireBusy):
-        client.post("client/b", make_node_stat())
+        client.post("client/b", make_node_stat_request())
     client.poll(10)
     assert [problem.kind for problem in client.take_problems()] == ["MisuseError"]
     client.close()
     client.wake()
     with pytest.raises(WireClosed):
-        client.post("client/b", make_node_stat())
+        client.post("client/b", make_node_stat_request())
 
 
 def test_sockets_start_with_bounded_linger_and_queues(server: ServerWire) -> None:
-    server.send(server.address, make_node_stat())
+    server.send(server.address, make_node_stat_request())
     ((_, dealer),) = server._links.values()
     for zmq_socket in (server._router.socket, dealer.socket):
         assert zmq_socket.getsockopt(zmq.LINGER) == LONG_TIMEOUTS.linger_ms
@@ -368,13 +370,18 @@ def test_close_is_bounded_and_counts_unsent_messages(wires: Callable[..., Any]) 
         )
         for listener in (silent, other):
             for number in range(10):
-                client.send(f"tcp://127.0.0.1:{listener.getsockname()[1]}", make_node_stat(number))
+                client.send(
+                    f"tcp://127.0.0.1:{listener.getsockname()[1]}", make_node_stat_request(number)
+                )
         client.poll(20)
         started = time.monotonic()
         assert client.close() == 20
         assert time.monotonic() - started < 1.5
         assert client.close() == 0
-        for call in (lambda: client.send("client/b", make_node_stat()), lambda: client.poll(0)):
+        for call in (
+            lambda: client.send("client/b", make_node_stat_request()),
+            lambda: client.poll(0),
+        ):
             with pytest.raises(WireClosed):
                 call()
 
@@ -383,7 +390,7 @@ def test_lost_connection_frees_partial_message(
     wires: Callable[..., Any], client: ClientWire
 ) -> None:
     server = wires(ServerWire)
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     envelope, _, _ = server._encode_outgoing("client/a", make_blocks(1, bytes(1 << 20)))
     server._router.send(client._derive_routing_id(server.address), pack_batch([envelope]))
@@ -399,7 +406,7 @@ def test_close_flushes_queued_messages(server: ServerWire) -> None:
     def send_and_close() -> None:
         client = ClientWire("client/a", limits=attrs.evolve(LONG_TIMEOUTS, linger_ms=5_000))
         client.send(server.address, make_blocks(1, *[bytes(MIB)] * 8))
-        client.send(server.address, make_node_stat(2))
+        client.send(server.address, make_node_stat_request(2))
         unsent.append(client.close())
 
     thread = threading.Thread(target=send_and_close)

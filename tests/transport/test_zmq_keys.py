@@ -18,7 +18,7 @@ from tests.support.zmq_harness import (  # noqa: F401
     make_blocks,
     make_guard_released_response,
     make_message_count_condition,
-    make_node_stat,
+    make_node_stat_request,
     poll_until,
     wires_fixture,
 )
@@ -65,9 +65,9 @@ def has_rejected_key(wire: Any) -> Callable[[Any], Any]:
 def test_allowed_key_is_served_and_determines_role(cluster: AuthCluster) -> None:
     server, client = cluster.server, cluster.add_client()
     assert public_key_of(server.address) == cluster.key.public
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     ((source, message),) = poll_until(client, server, until=make_message_count_condition(1))
-    assert (source, message) == (client.name, make_node_stat())
+    assert (source, message) == (client.name, make_node_stat_request())
     assert server._allowlist.role_of(source) == "client:a"
     server.send(source, make_guard_released_response(1))
     assert poll_until(client, server, until=make_message_count_condition(1)) == [
@@ -80,7 +80,7 @@ def test_unknown_key_is_rejected_and_leaves_no_state(
 ) -> None:
     server, unknown_key = cluster.server, generate_key_pair()
     client = wires(ClientWire, unknown_key.make_peer_name("client/x"), key=unknown_key)
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=has_rejected_key(server))
     poll_until(client, server, until=lambda _: client.unreachable())
     assert "the server rejected the access key" in client.take_problems()[0].detail
@@ -89,9 +89,9 @@ def test_unknown_key_is_rejected_and_leaves_no_state(
     # Once an operator adds the key to the allowlist, the next message is delivered.
     cluster.roles[unknown_key.public] = "client:x"
     poll_until(server, until=lambda _: unknown_key.public in server._allowlist.roles)
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     assert poll_until(client, server, until=make_message_count_condition(1)) == [
-        (client.name, make_node_stat())
+        (client.name, make_node_stat_request())
     ]
 
 
@@ -99,7 +99,7 @@ def test_keyless_client_cannot_reach_secured_server(
     cluster: AuthCluster, wires: Callable[..., Any]
 ) -> None:
     server, client = cluster.server, wires(ClientWire, "client/x")
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     assert "requires authentication" in client.take_problems()[0].detail
     with ExitStack() as stack:
         dealer = stack.enter_context(zmq.Context()).socket(zmq.DEALER)
@@ -118,7 +118,7 @@ def test_keyless_client_cannot_reach_secured_server(
 def test_client_with_key_refuses_keyless_server(wires: Callable[..., Any]) -> None:
     server, key = wires(ServerWire), generate_key_pair()
     client = wires(ClientWire, key.make_peer_name("client/a"), key=key)
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     assert "has no server key" in client.take_problems()[0].detail
     assert [event.peer for event in client.unreachable()] == [server.address]
 
@@ -145,16 +145,16 @@ def test_identity_with_another_peers_key_is_rejected(cluster: AuthCluster, claim
         dealer.send(encode_message(Hello(name, "1"), name)[0])
         poll_until(server, until=lambda _: server.counters.problems.get("WrongSource"))
     assert len(server._inbound) == 0
-    victim.send(server.address, make_node_stat())
+    victim.send(server.address, make_node_stat_request())
     assert poll_until(victim, server, until=make_message_count_condition(1)) == [
-        (victim.name, make_node_stat())
+        (victim.name, make_node_stat_request())
     ]
 
 
 def test_client_cannot_claim_a_server_address(cluster: AuthCluster) -> None:
     server, client = cluster.server, cluster.add_client()
     client.name = f"tcp://127.0.0.1:9#{public_key_of(client.name)}"
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=lambda _: server.counters.problems.get("WrongSource"))
     assert len(server._inbound) == 0
 
@@ -166,17 +166,17 @@ def test_revoked_key_disconnects_only_its_client(cluster: AuthCluster) -> None:
         cluster.add_client("client/b", "client:b"),
     )
     for wire in (client, other):
-        wire.send(server.address, make_node_stat())
+        wire.send(server.address, make_node_stat_request())
         poll_until(wire, server, until=make_message_count_condition(1))
     del cluster.roles[public_key_of(client.name)]
     poll_until(client, other, server, until=has_rejected_key(server))
     for number in range(3):
-        client.send(server.address, make_node_stat(number))
+        client.send(server.address, make_node_stat_request(number))
         poll_until(client, server, until=lambda _: client.unreachable())
     assert server.counters.received == 2
-    other.send(server.address, make_node_stat())
+    other.send(server.address, make_node_stat_request())
     assert poll_until(client, other, server, until=make_message_count_condition(1)) == [
-        (other.name, make_node_stat())
+        (other.name, make_node_stat_request())
     ]
 
 
@@ -193,11 +193,11 @@ def test_node_gets_allowlist_from_directory(
     cluster.roles[key.public] = "node:n1"
     poll_until(directory, until=lambda _: key.public in directory._allowlist.roles)
     client = cluster.add_client()
-    node.send(directory.address, make_node_stat())
+    node.send(directory.address, make_node_stat_request())
     poll_until(node, directory, until=lambda _: node._allowlist.role_of(client.name))
-    client.send(node.address, make_node_stat())
+    client.send(node.address, make_node_stat_request())
     assert poll_until(client, node, directory, until=make_message_count_condition(1)) == [
-        (client.name, make_node_stat())
+        (client.name, make_node_stat_request())
     ]
     directory.send(node.address, make_guard_released_response(1))
     assert poll_until(directory, node, until=make_message_count_condition(1)) == [
@@ -205,7 +205,7 @@ def test_node_gets_allowlist_from_directory(
     ]
     del cluster.roles[public_key_of(client.name)]
     poll_until(client, node, directory, until=has_rejected_key(node))
-    client.send(node.address, make_node_stat())
+    client.send(node.address, make_node_stat_request())
     poll_until(client, node, directory, until=lambda _: client.unreachable())
     assert node.counters.received == 2
 
@@ -219,13 +219,13 @@ def test_node_defers_handshake_of_unknown_key_until_allowlist_refresh(
     node = wires(
         ServerWire, key=key, allowlist=Allowlist(directories=[directory.address]), limits=patient
     )
-    node.send(directory.address, make_node_stat())
+    node.send(directory.address, make_node_stat_request())
     poll_until(node, directory, until=make_message_count_condition(1))
     client = cluster.add_client()
-    client.send(node.address, make_node_stat())
+    client.send(node.address, make_node_stat_request())
     poll_until(client, node, until=lambda _: node._router.zap_handler._pending)
     assert poll_until(client, node, directory, until=make_message_count_condition(1)) == [
-        (client.name, make_node_stat())
+        (client.name, make_node_stat_request())
     ]
     assert (node.counters.rejections, client.unreachable()) == (0, [])
 
@@ -240,7 +240,7 @@ def test_node_rejects_key_if_allowlist_refresh_times_out(
         allowlist=Allowlist(directories=[cluster.server.address]),
         limits=FAST_REFRESH,
     )
-    client.send(node.address, make_node_stat())
+    client.send(node.address, make_node_stat_request())
     poll_until(client, node, until=has_rejected_key(node))
     poll_until(client, node, until=lambda _: client.unreachable())
 
@@ -252,7 +252,7 @@ def test_client_routing_id_differs_per_server_key(
     client, other = cluster.add_client(), AuthCluster(wires)
     other.roles = cluster.roles
     for server in (cluster.server, other.server):
-        client.send(server.address, make_node_stat())
+        client.send(server.address, make_node_stat_request())
         poll_until(client, server, until=make_message_count_condition(1))
     routing_ids = [
         inbound.routing_id
@@ -266,10 +266,12 @@ def test_allowlist_is_not_sent_to_clients(
     cluster: AuthCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, client = cluster.server, cluster.add_client()
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     controls: list[Any] = []
-    monkeypatch.setattr(server, "_send_control", lambda _, control: controls.append(control))
+    monkeypatch.setattr(
+        server, "_send_control_message", lambda _, control: controls.append(control)
+    )
     ((_, dealer),) = client._links.values()
     for control in (KeysAsked(""), Hello(client.name, "x")):
         dealer.send(bytes(encode_message(control, client.name)[0]))

@@ -33,7 +33,7 @@ from tests.support.zmq_harness import (
     make_blocks,
     make_guard_released_response,
     make_message_count_condition,
-    make_node_stat,
+    make_node_stat_request,
     poll_until,
     server_fixture,  # noqa: F401
     wires_fixture,  # noqa: F401
@@ -73,9 +73,9 @@ def test_flood_of_empty_frames_closes_only_that_socket(
     with socket.socket(listener.family, socket.SOCK_STREAM) as unknown_peer:
         unknown_peer.connect(listener.getsockname())
         unknown_peer.sendall(bytes(2**16))  # thousands of empty frames
-        client.send(server.address, make_node_stat())
+        client.send(server.address, make_node_stat_request())
         assert poll_until(client, server, until=make_message_count_condition(1)) == [
-            ("client/a", make_node_stat())
+            ("client/a", make_node_stat_request())
         ]
         unknown_peer.settimeout(WAIT_S)
         with suppress(ConnectionResetError):
@@ -85,7 +85,7 @@ def test_flood_of_empty_frames_closes_only_that_socket(
 def test_poll_is_time_bounded_despite_backlog(
     server: ServerWire, client: ClientWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     split_batch = wire_module.split_batch
     monkeypatch.setattr(
@@ -94,7 +94,7 @@ def test_poll_is_time_bounded_despite_backlog(
         lambda frame, **options: time.sleep(0.01) or split_batch(frame, **options),
     )
     for number in range(50):
-        client.send(server.address, make_node_stat(number))
+        client.send(server.address, make_node_stat_request(number))
         client.poll(0)  # without this flush, all messages would be sent in one batch
     assert 1 <= len(server.poll(1_000)) <= 1 + LONG_TIMEOUTS.turn_ms // 10
 
@@ -107,7 +107,7 @@ def test_non_reading_clients_share_one_memory_limit(wires: Callable[..., Any]) -
         untaken_bytes_max=4 * MIB,
     )
     server, good = wires(ServerWire, limits=limits), wires(ClientWire, "client/good")
-    good.send(server.address, make_node_stat())
+    good.send(server.address, make_node_stat_request())
     poll_until(good, server, until=make_message_count_condition(1))
     before = read_resident_bytes()
     with ExitStack() as stack:
@@ -158,14 +158,14 @@ def test_connection_without_handshake_is_closed(wires: Callable[..., Any]) -> No
         wires(ServerWire, limits=attrs.evolve(LONG_TIMEOUTS, stranger_ms=200)),
         wires(ClientWire, "client/a"),
     )
-    client.send(server.address, make_node_stat(1))
+    client.send(server.address, make_node_stat_request(1))
     poll_until(client, server, until=make_message_count_condition(1))
     with ExitStack() as stack:
         connect_raw_dealer(stack, server.address)
         poll_until(client, server, until=lambda _: server.counters.hung_up)
-    client.send(server.address, make_node_stat(2))
+    client.send(server.address, make_node_stat_request(2))
     assert poll_until(client, server, until=make_message_count_condition(1)) == [
-        ("client/a", make_node_stat(2))
+        ("client/a", make_node_stat_request(2))
     ]
     assert client.unreachable() == []
 
@@ -177,13 +177,13 @@ def test_hello_sent_before_servers_first_poll_completes_handshake(
         wires(ServerWire, limits=attrs.evolve(LONG_TIMEOUTS, stranger_ms=200)),
         wires(ClientWire, "client/a"),
     )
-    client.send(server.address, make_node_stat(0))
+    client.send(server.address, make_node_stat_request(0))
     for _ in range(20):
         client.poll(5)  # the server will see the Hello and the connection event in the same poll
     poll_until(client, server, until=make_message_count_condition(1))
     deadline = time.monotonic() + 0.5
     while time.monotonic() < deadline:  # a client that receives responses sends no further Hello
-        client.send(server.address, make_node_stat(1))
+        client.send(server.address, make_node_stat_request(1))
         poll_until(client, server, until=make_message_count_condition(1))
         server.send("client/a", make_guard_released_response(1))
         poll_until(client, server, until=make_message_count_condition(1))
@@ -194,7 +194,7 @@ def test_replaced_connection_causes_no_identity_clash(
     server: ServerWire, wires: Callable[..., Any]
 ) -> None:
     client = wires(ClientWire, "client/a")
-    client.send(server.address, make_node_stat(0))
+    client.send(server.address, make_node_stat_request(0))
     poll_until(client, server, until=make_message_count_condition(1))
     before = server.counters.greetings
     with ExitStack() as stack:
@@ -304,7 +304,7 @@ def test_server_survives_peer_death_with_full_queue() -> None:
 
 def test_zmq_heartbeats_are_disabled(server: ServerWire, client: ClientWire) -> None:
     """ZeroMQ's heartbeats can abort the process when a peer dies while the queue is full."""
-    client.send(server.address, make_node_stat())
+    client.send(server.address, make_node_stat_request())
     ((_, dealer),) = client._links.values()
     assert [
         zmq_socket.socket.getsockopt(zmq.HEARTBEAT_IVL) for zmq_socket in (server._router, dealer)

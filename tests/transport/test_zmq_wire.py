@@ -31,7 +31,7 @@ from tests.support.zmq_harness import (
     make_blocks,
     make_guard_released_response,
     make_message_count_condition,
-    make_node_stat,
+    make_node_stat_request,
     poll_until,
     send_and_flush,
     server_fixture,  # noqa: F401
@@ -42,9 +42,9 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def test_request_and_response_are_delivered(server: ServerWire, client: ClientWire) -> None:
-    client.send(server.address, make_node_stat(7))
+    client.send(server.address, make_node_stat_request(7))
     assert poll_until(client, server, until=make_message_count_condition(1)) == [
-        ("client/a", make_node_stat(7))
+        ("client/a", make_node_stat_request(7))
     ]
     server.send("client/a", make_guard_released_response(7))
     assert poll_until(server, client, until=make_message_count_condition(1)) == [
@@ -57,35 +57,40 @@ def test_request_and_response_are_delivered(server: ServerWire, client: ClientWi
 def test_servers_reach_each_other_and_self_by_address(wires: Callable[..., Any]) -> None:
     one, other = wires(ServerWire), wires(ServerWire)
     assert is_endpoint(one.address)
-    one.send(other.address, make_node_stat(1))
+    one.send(other.address, make_node_stat_request(1))
     assert poll_until(one, other, until=make_message_count_condition(1)) == [
-        (one.address, make_node_stat(1))
+        (one.address, make_node_stat_request(1))
     ]
-    other.send(one.address, make_node_stat(2))
-    one.send(one.address, make_node_stat(3))
+    other.send(one.address, make_node_stat_request(2))
+    one.send(one.address, make_node_stat_request(3))
     assert sorted(
         str(received) for received in poll_until(one, other, until=make_message_count_condition(2))
-    ) == sorted([str((other.address, make_node_stat(2))), str((one.address, make_node_stat(3)))])
+    ) == sorted(
+        [
+            str((other.address, make_node_stat_request(2))),
+            str((one.address, make_node_stat_request(3))),
+        ]
+    )
 
 
 def test_server_is_identified_by_configured_endpoint(wires: Callable[..., Any]) -> None:
     node, directory = wires(ServerWire), wires(ServerWire)
     endpoint = directory.address.replace("127.0.0.1", "localhost")
-    node.send(endpoint, make_node_stat(1))
+    node.send(endpoint, make_node_stat_request(1))
     assert poll_until(node, directory, until=make_message_count_condition(1)) == [
-        (node.address, make_node_stat(1))
+        (node.address, make_node_stat_request(1))
     ]
     # The directory replies on its own connection, where it identifies itself by its address.
-    directory.send(node.address, make_node_stat(2))
+    directory.send(node.address, make_node_stat_request(2))
     assert poll_until(directory, node, until=make_message_count_condition(1)) == [
-        (endpoint, make_node_stat(2))
+        (endpoint, make_node_stat_request(2))
     ]
 
 
 def test_server_works_on_unix_socket(wires: Callable[..., Any], tmp_path: Path) -> None:
     server = wires(ServerWire, f"ipc://{tmp_path}/s")
     client = wires(ClientWire, "client/a")
-    client.send(server.address, make_node_stat(1))
+    client.send(server.address, make_node_stat_request(1))
     poll_until(client, server, until=make_message_count_condition(1))
     with pytest.raises(CannotBind, match="in use by another server"):
         ServerWire(f"ipc://{tmp_path}/s")
@@ -99,13 +104,17 @@ def test_payloads_arrive_intact_as_views_and_in_order(
     large = [os.urandom(MIB) for _ in range(4)]
     small = [os.urandom(3 * KIB) for _ in range(500)]
     write = requests.Write(Peer("client/a"), "t", COPY, (), (), (*large, *small, b""))
-    client.send(server.address, make_node_stat(1))
+    client.send(server.address, make_node_stat_request(1))
     client.send(server.address, write)
-    client.send(server.address, make_node_stat(2))
+    client.send(server.address, make_node_stat_request(2))
     (_, first), (_, second), (source, third) = poll_until(
         client, server, until=make_message_count_condition(3)
     )
-    assert (first, third, source) == (make_node_stat(1), make_node_stat(2), "client/a")
+    assert (first, third, source) == (
+        make_node_stat_request(1),
+        make_node_stat_request(2),
+        "client/a",
+    )
     assert list(second.data) == [*large, *small, b""]
     assert all(isinstance(view, memoryview) and view.readonly for view in second.data)
     assert client.counters.bytes_sent >= 4 * MIB
@@ -116,7 +125,7 @@ def test_large_message_arrives_without_later_traffic(
 ) -> None:
     # Use a small buffer, so that the kernel accepts the last frame in several parts.
     monkeypatch.setattr(direct, "_BUFFER_BYTES", 64 * KIB)
-    client.send(server.address, make_node_stat(1))
+    client.send(server.address, make_node_stat_request(1))
     poll_until(client, server, until=make_message_count_condition(1))
     client.send(
         server.address, requests.Write(Peer("client/a"), "t", COPY, (), (), (bytes(4 * MIB),))
@@ -131,10 +140,10 @@ def test_next_poll_reads_backlog_without_new_traffic(wires: Callable[..., Any]) 
         LONG_TIMEOUTS, poll_batch=2, heartbeat_ms=60_000, heartbeat_timeout_ms=120_000
     )
     server, client = wires(ServerWire, limits=limits), wires(ClientWire, "client/a", limits=limits)
-    client.send(server.address, make_node_stat(0))
+    client.send(server.address, make_node_stat_request(0))
     poll_until(client, server, until=make_message_count_condition(1))
     for sender, receiver, target, make_message in (
-        (client, server, server.address, make_node_stat),
+        (client, server, server.address, make_node_stat_request),
         (server, client, "client/a", make_guard_released_response),
     ):
         for number in range(8):
@@ -171,10 +180,10 @@ def test_poll_returns_on_descriptor_wakeup_or_timeout(server: ServerWire) -> Non
 def test_messages_received_while_sending_are_not_missed(
     server: ServerWire, client: ClientWire
 ) -> None:
-    client.send(server.address, make_node_stat(0))
+    client.send(server.address, make_node_stat_request(0))
     poll_until(client, server, until=make_message_count_condition(1))
     for number in range(100):
-        send_and_flush(client, server.address, make_node_stat(number))
+        send_and_flush(client, server.address, make_node_stat_request(number))
         # Sending must not consume the socket's readiness notification.
         send_and_flush(server, "client/a", make_guard_released_response(number))
     time.sleep(0.1)
@@ -192,14 +201,14 @@ def test_absent_server_is_unreachable_until_it_starts(
     wires: Callable[..., Any], client: ClientWire
 ) -> None:
     address = f"tcp://127.0.0.1:{find_free_port()}"
-    client.send(address, make_node_stat(1))
+    client.send(address, make_node_stat_request(1))
     started = time.monotonic()
     assert client.poll(5_000) == []
     assert time.monotonic() - started < 2
     assert [event.peer for event in client.unreachable()] == [address]
     assert client.counters.abandoned == 1
     # Refused at once: nothing is queued for an unreachable peer.
-    client.send(address, make_node_stat(2))
+    client.send(address, make_node_stat_request(2))
     assert [event.peer for event in client.unreachable()] == [address]
     assert client.counters.refused_unreachable == 1
     server = wires(ServerWire, address)
@@ -208,10 +217,10 @@ def test_absent_server_is_unreachable_until_it_starts(
         server.poll(10)
     assert events == [(address, PeerReturned(Peer(address)))]
     while not received:
-        client.send(address, make_node_stat(3))
+        client.send(address, make_node_stat_request(3))
         client.poll(10)
         received += server.poll(10)
-    assert received[0] == ("client/a", make_node_stat(3))
+    assert received[0] == ("client/a", make_node_stat_request(3))
 
 
 def test_unknown_or_closed_client_is_unreachable(
@@ -220,9 +229,9 @@ def test_unknown_or_closed_client_is_unreachable(
     server.send("client/never", make_guard_released_response(1))
     assert [event.peer for event in server.unreachable()] == ["client/never"]
     client = wires(ClientWire, "client/a")
-    client.send("client/b", make_node_stat(1))  # a client cannot reach another client
+    client.send("client/b", make_node_stat_request(1))  # a client cannot reach another client
     assert [event.peer for event in client.unreachable()] == ["client/b"]
-    client.send(server.address, make_node_stat(1))
+    client.send(server.address, make_node_stat_request(1))
     poll_until(client, server, until=make_message_count_condition(1))
     client.close()
     deadline = time.monotonic() + WAIT_S
@@ -237,7 +246,7 @@ def test_client_reconnects_to_restarted_server(
     wires: Callable[..., Any], client: ClientWire
 ) -> None:
     first = wires(ServerWire)
-    client.send(first.address, make_node_stat(1))
+    client.send(first.address, make_node_stat_request(1))
     poll_until(client, first, until=make_message_count_condition(1))
     first.close()
     client.poll(2_000)
@@ -251,7 +260,7 @@ def test_client_reconnects_to_restarted_server(
     received: list[Any] = []
     while not received:
         assert time.monotonic() < deadline
-        client.send(second.address, make_node_stat(2))
+        client.send(second.address, make_node_stat_request(2))
         client.poll(5)
         received += second.poll(5)
     second.send("client/a", make_guard_released_response(2))
@@ -271,7 +280,7 @@ def test_slow_client_blocks_no_other_and_loses_nothing(wires: Callable[..., Any]
         wires(ClientWire, "client/quick", limits=limits),
     )
     for wire in (slow, quick):
-        wire.send(server.address, make_node_stat())
+        wire.send(server.address, make_node_stat_request())
     poll_until(slow, quick, server, until=make_message_count_condition(2))
     data = bytes(MIB)
     accepted: list[str] = []
@@ -302,16 +311,16 @@ def test_congested_server_delays_only_its_own_messages(wires: Callable[..., Any]
         wires(ServerWire),
         wires(ClientWire, "client/a", limits=limits),
     )
-    client.send(slow.address, make_node_stat())
+    client.send(slow.address, make_node_stat_request())
     poll_until(client, slow, until=make_message_count_condition(1))
     for number in range(60):
         client.send(slow.address, make_blocks(number, bytes(MIB)))
     accepted = client.counters.accepted - 1
     assert accepted + client.counters.refused_full == 60
     assert client.counters.refused_full > 0
-    client.send(quick.address, make_node_stat(1))
+    client.send(quick.address, make_node_stat_request(1))
     assert poll_until(client, quick, until=make_message_count_condition(1)) == [
-        ("client/a", make_node_stat(1))
+        ("client/a", make_node_stat_request(1))
     ]
     received = poll_until(client, slow, until=make_message_count_condition(accepted))
     assert [int(message.token) for _, message in received] == list(range(accepted))
@@ -342,7 +351,7 @@ def test_server_pause_kill_and_return_are_detected(wires: Callable[..., Any]) ->
         deadline = time.monotonic() + WAIT_S
         while not client.poll(20):
             assert time.monotonic() < deadline
-            client.send(address, make_node_stat(1))
+            client.send(address, make_node_stat_request(1))
 
     def wait_until_unreachable() -> None:
         poll_until(
@@ -395,7 +404,7 @@ def test_invalid_bind_address_gives_clear_error(server: ServerWire) -> None:
 
 def test_malformed_address_is_unreachable(client: ClientWire) -> None:
     for address in ("tcp://", "tcp://host", "ipc://" + "x" * 200):
-        client.send(address, make_node_stat())
+        client.send(address, make_node_stat_request())
         assert [event.peer for event in client.unreachable()] == [address]
     assert client.counters.problems == {"CannotConnect": 3}
 
@@ -404,9 +413,9 @@ def test_connection_limit_evicts_longest_idle_link(wires: Callable[..., Any]) ->
     servers = [wires(ServerWire) for _ in range(3)]
     client = wires(ClientWire, "client/a", limits=attrs.evolve(LONG_TIMEOUTS, links_max=2))
     for number in (0, 1, 2, 0):
-        client.send(servers[number].address, make_node_stat(number))
+        client.send(servers[number].address, make_node_stat_request(number))
         assert poll_until(client, servers[number], until=make_message_count_condition(1)) == [
-            ("client/a", make_node_stat(number))
+            ("client/a", make_node_stat_request(number))
         ]
         assert len(client._links) <= 2
 
@@ -416,7 +425,7 @@ def test_idle_connection_is_closed_and_reopened(
 ) -> None:
     client = wires(ClientWire, "client/a", limits=attrs.evolve(LONG_TIMEOUTS, link_idle_ms=50))
     for number in range(2):
-        client.send(server.address, make_node_stat(number))
+        client.send(server.address, make_node_stat_request(number))
         poll_until(client, server, until=make_message_count_condition(1))
         poll_until(client, server, until=lambda _: not client._links)
     assert client.unreachable() == []

@@ -17,7 +17,7 @@ from attrs import evolve
 from pinfold.cli import main
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.checker.check import check_world, worst_exit_code
-from pinfold.verify.checker.pool import BitLayout, Pool, PoolFull, digest_key
+from pinfold.verify.checker.pool import BitLayout, Pool, PoolFull, compute_key_digest
 from pinfold.verify.checker.search import NOTHING, CheckOutcome, Label, explore
 from pinfold.verify.checker.successors import SuccessorGenerator
 from pinfold.verify.checker.world import State, World
@@ -251,7 +251,7 @@ def test_state_encoding_round_trips_and_its_pool_is_bounded() -> None:
     fields = BitLayout([5, 0, 3, 7])
     assert fields.unpack(fields.pack([31, 0, 5, 100]) | 9 << fields.top) == (31, 0, 5, 100)
     with pytest.raises(PoolFull):
-        [pool.intern(digest_key(i), i) for pool in [Pool[int](3)] for i in range(9)]
+        [pool.intern(compute_key_digest(i), i) for pool in [Pool[int](3)] for i in range(9)]
 
 
 def test_checker_result_is_independent_of_hash_seed() -> None:
@@ -403,13 +403,15 @@ def count_symmetries(file: WorldFile) -> int:
     }
     nodes, groups = [node.name for node in file.nodes], [group.name for group in file.groups]
 
-    def rename_world(names: dict[str, str]) -> object:
-        def rename_line(text: str) -> str:
+    def apply_renaming_to_world(names: dict[str, str]) -> object:
+        def apply_renaming_to_line(text: str) -> str:
             return " ".join(names.get(word, word) for word in text.split())
 
-        scripts = [tuple(rename_line(step) for step in script) for _, script in file.clients]
+        scripts = [
+            tuple(apply_renaming_to_line(step) for step in script) for _, script in file.clients
+        ]
         return (
-            [rename_line(step) for step in file.setup],
+            [apply_renaming_to_line(step) for step in file.setup],
             sorted(scripts),
             [shapes[names[name]] for name in (*nodes, *groups)],
         )
@@ -419,9 +421,9 @@ def count_symmetries(file: WorldFile) -> int:
         dict(zip((*nodes, *groups), (*node_order, *group_order), strict=True))
         for node_order, group_order in orders
     ]
-    original = rename_world({name: name for name in (*nodes, *groups)})
+    original = apply_renaming_to_world({name: name for name in (*nodes, *groups)})
     scripts = [script for _, script in file.clients]
-    return sum(rename_world(names) == original for names in renamings) * (
+    return sum(apply_renaming_to_world(names) == original for names in renamings) * (
         1 + len(scripts) - len(set(scripts))
     )
 

@@ -7,7 +7,7 @@ from pinfold.core.client.rpc import Completion
 from pinfold.verify.checker.check import check_worlds, format_counterexample
 from pinfold.verify.mutants.patching import Patcher
 
-ORIGINAL_MAY_TAKE_EFFECT = sequencing.may_take_effect
+ORIGINAL_MAY_TAKE_EFFECT = sequencing.may_call_take_effect
 MUTANTS = {
     # Only the model checker is known to detect this mutant (see specs/explorer.md).
     "a sealed put surely failed": (
@@ -19,13 +19,13 @@ MUTANTS = {
     "a late response keeps its pin": (
         "client_put_cancelled",
         "leaked",
-        holds.undo_orphaned_response,
+        holds.release_grants_of_ended_call,
         lambda ctx, response: None,
     ),
     "a cancelled put surely failed": (
         "client_put_cancelled",
         "failed definitely",
-        sequencing.may_take_effect,
+        sequencing.may_call_take_effect,
         lambda *_: False,
     ),
     "a put trusts the node": (

@@ -97,6 +97,6 @@ def test_deletion_ordered_before_restart_does_not_delete_adopted_object():
     assert copy.id in world.directory.state.group_of
     world.resume(actions.select_node_process(run, 0))
     actions.wait(run, 300)
-    assert world.remote.blocks_of(copy.id)
+    assert world.remote.stored_blocks_of_copy(copy.id)
     assert world.counts.by_name["late deletions fenced"]
     quiesce_and_check(run)

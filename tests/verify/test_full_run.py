@@ -26,7 +26,7 @@ from pinfold.verify.checker.check import (
 from pinfold.verify.checker.full_run import (
     SavedResultError,
     SavedResults,
-    check_with_resume,
+    check_worlds_reusing_saved_results,
     compute_code_digest,
     compute_result_key,
 )
@@ -37,7 +37,7 @@ SMALL = ("reader_dies", "lapse_forgotten")
 
 
 @pytest.fixture(scope="module")
-def small_results() -> list[WorldResult]:
+def small_world_results() -> list[WorldResult]:
     return [check_world(load_world(name)) for name in SMALL]
 
 
@@ -55,15 +55,15 @@ def load_worlds(*names: str) -> list[WorldFile]:
 
 
 def test_resumed_check_explores_only_unsaved_worlds(
-    tmp_path: Path, small_results: list[WorldResult]
+    tmp_path: Path, small_world_results: list[WorldResult]
 ) -> None:
-    saved = save_results(tmp_path / "kept", small_results[:1])
+    saved = save_results(tmp_path / "kept", small_world_results[:1])
     reported: list[tuple[str, bool]] = []
 
     def run_check(fresh: bool = False) -> list[WorldResult]:
         reported.clear()
         files = load_worlds(*SMALL)
-        return check_with_resume(
+        return check_worlds_reusing_saved_results(
             files,
             states_max=None,
             jobs=1,
@@ -75,7 +75,7 @@ def test_resumed_check_explores_only_unsaved_worlds(
     results = run_check()
     assert reported == [("reader_dies", True), ("lapse_forgotten", False)]
     assert [(result.world, result.states, result.complete) for result in results] == [
-        (result.world, result.states, result.complete) for result in small_results
+        (result.world, result.states, result.complete) for result in small_world_results
     ]
     assert run_check() == results
     assert [was_saved for _, was_saved in reported] == [True, True]
@@ -84,9 +84,9 @@ def test_resumed_check_explores_only_unsaved_worlds(
 
 
 def test_saved_result_is_keyed_by_world_limit_and_code(
-    tmp_path: Path, small_results: list[WorldResult]
+    tmp_path: Path, small_world_results: list[WorldResult]
 ) -> None:
-    saved = save_results(tmp_path, small_results)
+    saved = save_results(tmp_path, small_world_results)
     text = (
         'about = "A world that differs from the shipped one."\n[nodes.n1]\ndram = 1\n[groups.g]\n'
         "[clients]\n"
@@ -97,7 +97,7 @@ def test_saved_result_is_keyed_by_world_limit_and_code(
     code = compute_code_digest()
     assert (
         saved.get("reader_dies", compute_result_key(shipped, shipped.states_max, code))
-        == small_results[0]
+        == small_world_results[0]
     )
     for key in (
         compute_result_key(file, shipped.states_max, code),
@@ -117,9 +117,9 @@ def test_saved_result_is_keyed_by_world_limit_and_code(
     ],
 )
 def test_damaged_or_foreign_saved_result_is_rejected(
-    tmp_path: Path, small_results: list[WorldResult], text: str | None, message: str
+    tmp_path: Path, small_world_results: list[WorldResult], text: str | None, message: str
 ) -> None:
-    saved = save_results(tmp_path, small_results)
+    saved = save_results(tmp_path, small_world_results)
     path = tmp_path / "reader_dies.json"
     if text is None:
         data = json.loads(path.read_text())
@@ -127,7 +127,9 @@ def test_damaged_or_foreign_saved_result_is_rejected(
         text = json.dumps(data)
     path.write_text(text)
     with pytest.raises(SavedResultError, match=message):
-        check_with_resume(load_worlds(*SMALL), states_max=None, jobs=1, saved=saved)
+        check_worlds_reusing_saved_results(
+            load_worlds(*SMALL), states_max=None, jobs=1, saved=saved
+        )
 
 
 def test_unusable_results_folder_gives_one_line_error(
@@ -139,27 +141,28 @@ def test_unusable_results_folder_gives_one_line_error(
 
 
 def test_results_section_replaces_the_old_one(
-    tmp_path: Path, small_results: list[WorldResult]
+    tmp_path: Path, small_world_results: list[WorldResult]
 ) -> None:
     page = tmp_path / "results.md"
     page.write_text(
         f"# Results\n\n## Before\n\nfirst\n\n{full_run.TITLE}\n\nold\n\n## After\n\nlast\n"
     )
     for _ in range(2):
-        full_run.update_results_page(page, small_results, 2)
+        full_run.update_results_page(page, small_world_results, 2)
     text = page.read_text()
     assert text.startswith("# Results\n\n## Before\n\nfirst\n\n")
     assert text.endswith("\n\n## After\n\nlast\n")
     assert "old" not in text
     assert text.count(full_run.TITLE) == 1
     assert (
-        f"2 worlds, {small_results[0].states + small_results[1].states:,} distinct states" in text
-    )
+        f"2 worlds, {small_world_results[0].states + small_world_results[1].states:,} "
+        "distinct states"
+    ) in text
     assert "| reader_dies | no faults | 369 |" in text
     assert "| deferred frees | reader_dies |" in text
     assert "| replicas | **none** |" in text
     with pytest.raises(full_run.PageError):
-        full_run.update_results_page(tmp_path / "no such page.md", small_results, 2)
+        full_run.update_results_page(tmp_path / "no such page.md", small_world_results, 2)
 
 
 def test_results_section_marks_stopped_world_incomplete() -> None:
@@ -221,7 +224,7 @@ def test_checker_reports_only_faults_and_features_that_world_exercises(
         ("drop", "loss"),
         ("early", "early timers"),
     ):
-        assert topic not in covered or file.budget(fault), (
+        assert topic not in covered or file.get_fault_budget(fault), (
             "a fault without a budget was reported as covered"
         )
     assert topics <= covered

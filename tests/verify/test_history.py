@@ -94,7 +94,7 @@ def make_evict_op(interval: tuple[int, int], revision: int, **overrides: Any) ->
     )
 
 
-def check_ops(*ops: Op, **header: Any) -> HistoryVerdict:
+def check_history_of_ops(*ops: Op, **header: Any) -> HistoryVerdict:
     return check_history(
         History([evolve(op, line=index) for index, op in enumerate(ops, 2)], **header)
     )
@@ -105,12 +105,12 @@ def test_history_allows_unknown_hold_refusal_only_in_another_session() -> None:
         (3, 4), 12, HOLD, outcome="refused", reason="UnknownHold", effect=False
     )
     acquire = make_pin_op((1, 2), 12, 7, hold=HOLD)
-    assert check_ops(acquire, denied, complete=True).status == "violated"
-    assert check_ops(acquire, evolve(denied, session=4), complete=True).status == "ok"
+    assert check_history_of_ops(acquire, denied, complete=True).status == "violated"
+    assert check_history_of_ops(acquire, evolve(denied, session=4), complete=True).status == "ok"
 
 
 def test_history_of_pin_locate_and_release_is_valid() -> None:
-    verdict = check_ops(
+    verdict = check_history_of_ops(
         make_pin_op((1, 4), 12, 7),
         make_locate_op((2, 5), 11, 7),
         make_locate_op((6, 7), 12, 7),
@@ -124,7 +124,7 @@ def test_history_of_pin_locate_and_release_is_valid() -> None:
 
 def test_overlapping_operations_may_be_in_either_order() -> None:
     assert (
-        check_ops(
+        check_history_of_ops(
             make_pin_op((1, 9), 12, 7), make_locate_op((2, 8), 11, 7), make_locate_op((3, 7), 12, 7)
         ).status
         == "ok"
@@ -137,16 +137,19 @@ def test_history_allows_already_done_refusal_after_unanswered_release() -> None:
     refused = make_release_op(
         (5, 6), 13, "h3.12.0", outcome="refused", reason="AlreadyDone", effect=False, number=14
     )
-    assert check_ops(acquire, lost, refused, complete=True).status == "ok"
-    assert check_ops(acquire, refused, complete=True).status == "violated"
-    assert check_ops(acquire, evolve(lost, invoke=7), refused, complete=True).status == "violated"
+    assert check_history_of_ops(acquire, lost, refused, complete=True).status == "ok"
+    assert check_history_of_ops(acquire, refused, complete=True).status == "violated"
+    assert (
+        check_history_of_ops(acquire, evolve(lost, invoke=7), refused, complete=True).status
+        == "violated"
+    )
 
 
 def test_hold_lost_refusal_is_no_history_violation() -> None:
     refused = make_release_op(
         (5, 6), 13, "h3.12.0", outcome="refused", reason="HoldLost", effect=False
     )
-    assert check_ops(make_pin_op((1, 2), 12, 7), refused, complete=True).status == "ok"
+    assert check_history_of_ops(make_pin_op((1, 2), 12, 7), refused, complete=True).status == "ok"
 
 
 def test_history_allows_already_done_refusal_after_session_closes() -> None:
@@ -154,17 +157,22 @@ def test_history_allows_already_done_refusal_after_session_closes() -> None:
     refused = make_release_op(
         (5, 6), 13, "h3.12.0", outcome="refused", reason="AlreadyDone", effect=False
     )
-    assert check_ops(make_pin_op((1, 2), 12, 7), close, refused, complete=True).status == "ok"
+    assert (
+        check_history_of_ops(make_pin_op((1, 2), 12, 7), close, refused, complete=True).status
+        == "ok"
+    )
 
 
 def test_history_with_separate_clocks_is_checked_only_in_per_client_order() -> None:
     apart = make_locate_op((1, 2), 12, 7), make_locate_op((100, 101), 11, 7, client="c")
-    assert check_ops(*apart).status == "violated"
-    verdict = check_ops(*apart, clock="own")
+    assert check_history_of_ops(*apart).status == "violated"
+    verdict = check_history_of_ops(*apart, clock="own")
     assert verdict.status == "ok"
     assert "not checked" in verdict.bounds
     assert (
-        check_ops(make_locate_op((1, 2), 12, 7), make_locate_op((3, 4), 11, 7), clock="own").status
+        check_history_of_ops(
+            make_locate_op((1, 2), 12, 7), make_locate_op((3, 4), 11, 7), clock="own"
+        ).status
         == "violated"
     )
 
@@ -174,13 +182,15 @@ def test_history_allows_old_term_only_for_query_that_saw_no_newer_term() -> None
     term. It may never answer a command.
     """
     stale = make_locate_op((5, 6), 12, 7, client="c")
-    assert check_ops(make_locate_op((1, 2), 14, 7, term=2), stale).status == "ok"
+    assert check_history_of_ops(make_locate_op((1, 2), 14, 7, term=2), stale).status == "ok"
     assert (
-        check_ops(make_locate_op((1, 2), 14, 7, term=2), evolve(stale, client="b")).status
+        check_history_of_ops(
+            make_locate_op((1, 2), 14, 7, term=2), evolve(stale, client="b")
+        ).status
         == "violated"
     )
     assert (
-        check_ops(make_locate_op((1, 2), 14, 7, term=2), evolve(stale, number=9)).status
+        check_history_of_ops(make_locate_op((1, 2), 14, 7, term=2), evolve(stale, number=9)).status
         == "violated"
     )
 
@@ -305,7 +315,7 @@ VIOLATIONS: dict[str, tuple[str, list[Op], tuple[int, ...], dict[str, Any]]] = {
 @pytest.mark.parametrize("name", VIOLATIONS)
 def test_history_violation_has_minimal_counterexample(name: str) -> None:
     rule, ops, lines, header = VIOLATIONS[name]
-    verdict = check_ops(*ops, **header)
+    verdict = check_history_of_ops(*ops, **header)
     assert verdict.status == "violated"
     found = next(violation for violation in verdict.violations if violation.rule == rule)
     assert tuple(sorted(op.line for op in found.ops)) == lines
@@ -329,22 +339,22 @@ def test_history_rejects_eviction_of_pinned_group_unless_pin_could_end() -> None
         make_evict_op((3, 4), 14),
         make_release_op((5, 6), 15, "h3.12.0"),
     ]
-    assert check_ops(*ops, complete=True).status == "violated"
-    assert check_ops(*ops).status == "ok"
+    assert check_history_of_ops(*ops, complete=True).status == "violated"
+    assert check_history_of_ops(*ops).status == "ok"
     drain = Op("b", "drain", 2, 3, "ok", session=4, number=1, term=1, revision=13, pinned_too=True)
-    assert check_ops(*ops, drain, complete=True).status == "ok"
+    assert check_history_of_ops(*ops, drain, complete=True).status == "ok"
 
 
 def test_ops_without_revision_are_checked_by_bounded_search_of_orderings() -> None:
     concurrent = [make_locate_op((1, 9), 0, epoch, client=f"c{epoch}") for epoch in range(5, 12)]
-    verdict = check_ops(*concurrent)
+    verdict = check_history_of_ops(*concurrent)
     assert verdict.status == "ok"
     assert "all orders of 1 groups searched" in verdict.bounds
     backwards = [
         make_locate_op((epoch * 2, epoch * 2 + 1), 0, 20 - epoch, client=f"c{epoch}")
         for epoch in range(5, 12)
     ]
-    verdict = check_ops(*backwards)
+    verdict = check_history_of_ops(*backwards)
     assert verdict.status == "violated"
     assert len(verdict.violations[0].ops) == 2
     over_budget = check_history(History([*concurrent, *backwards]), budget=5)
@@ -363,7 +373,7 @@ ORDERING_RULES = [rule for rule in RULES if rule.__name__ in ORDERING_RULE_NAMES
 
 
 @st.composite
-def small_histories(draw: st.DrawFn) -> History:
+def draw_small_history(draw: st.DrawFn) -> History:
     """Generate a valid history of up to eight operations on one group, then alter up to two
     fields.
     """
@@ -465,7 +475,7 @@ VERDICT_COUNTS = {"ok": 0, "violated": 0}
 
 
 @settings(max_examples=500)
-@given(history=small_histories())
+@given(history=draw_small_history())
 def test_fast_ordering_rules_agree_with_exhaustive_search(history: History) -> None:
     for op in history.ops:
         note(str(op))

@@ -46,6 +46,6 @@ def test_awaited_notification_is_recorded_as_starting_at_its_create() -> None:
     asked_at = recorder.now()
     recording_client.step("ask", 0)
     recording_client.step(response, 0)
-    (answered,) = [op for op in recorder.take_completed() if op.op == "await"]
+    (answered,) = [op for op in recorder.take_completed_ops() if op.op == "await"]
     assert (answered.outcome, answered.revision) == ("ok", 5)
     assert answered.invoke < asked_at

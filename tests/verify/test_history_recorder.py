@@ -24,7 +24,7 @@ from pinfold.transport.inproc import Faults
 from pinfold.verify.history import History, Op, load_history
 from pinfold.verify.history.check import check_history
 from pinfold.verify.history.record import Recorder
-from pinfold.verify.history.search import is_checkable_by_sorting, search_orderings
+from pinfold.verify.history.search import is_checkable_by_revision_order, search_orderings
 
 LAYOUT = Layout()
 NETWORK_FAULTS = Faults(loss=0.08, duplicate=0.1, reorder=0.2, reorder_ms=40, delay_ms=(0, 8))
@@ -79,7 +79,7 @@ class RecordedRun:
             await_slice_ms=200,
         )
         self.cluster.add_client(config)
-        self.recorder.watch(client, self.cluster.members[client].driver)
+        self.recorder.start_recording_client(client, self.cluster.members[client].driver)
 
     def submit_call(self, client: str, op: Any) -> None:
         self.count += 1
@@ -223,9 +223,9 @@ def test_history_can_be_taken_incrementally() -> None:
     for _ in range(3):
         for run in (pieces, whole):
             run.run_steps(50)
-        taken.append(pieces.recorder.take_completed())
+        taken.append(pieces.recorder.take_completed_ops())
     assert all(taken)
-    assert pieces.recorder.take_completed() == []
+    assert pieces.recorder.take_completed_ops() == []
     ended = [evolve(op, line=0) for op in whole.finish_history().ops if op.returned is not None]
     assert all(op in ended for piece in taken for op in piece)
     assert sum(map(len, taken)) + len(
@@ -239,7 +239,7 @@ def test_recorder_does_not_change_the_run() -> None:
         cluster.advance(500)
         cluster.add_client(ClientConfig(Peer("client/a"), (DIRECTORY,), "boot"))
         if is_recorded:
-            Recorder().watch("client/a", cluster.members["client/a"].driver)
+            Recorder().start_recording_client("client/a", cluster.members["client/a"].driver)
         results = [
             cluster.call("client/a", PutGroup(SPECS[0], (7, 9))),
             cluster.call("client/a", GetGroup(SPECS[0].group)),
@@ -260,7 +260,7 @@ def test_late_command_of_previous_process_is_not_applied() -> None:
 
     def start_client(boot: str) -> None:
         cluster.add_client(ClientConfig(Peer("client/a"), (DIRECTORY,), boot, session_name="job"))
-        recorder.watch("client/a", cluster.members["client/a"].driver)
+        recorder.start_recording_client("client/a", cluster.members["client/a"].driver)
 
     start_client("one")
     cluster.call("client/a", PutGroup(SPECS[0], (7, 9)))
@@ -310,18 +310,17 @@ def test_recorded_history_has_every_operation_type(real_history: History) -> Non
     assert {op.term for op in real_history.ops} > {1, 2}, (
         "the directory must have restarted several times"
     )
-    assert all(is_checkable_by_sorting(op) for op in real_history.ops)
+    assert all(is_checkable_by_revision_order(op) for op in real_history.ops)
     assert check_history(real_history).status == "ok"
     searched = {op.group for op in real_history.ops if op.group}
     for group in sorted(searched):
         few = [op for op in real_history.ops if op.group == group][:40]
-        assert search_orderings(few, evolve_history(real_history, complete=False)).status in (
-            "ok",
-            "unknown",
-        )
+        assert search_orderings(
+            few, replace_history_fields(real_history, complete=False)
+        ).status in ("ok", "unknown")
 
 
-def evolve_history(history: History, **fields: Any) -> History:
+def replace_history_fields(history: History, **fields: Any) -> History:
     return evolve(history, **fields)
 
 

@@ -17,27 +17,27 @@ from tests.support.directory_harness import CLIENT, DirectoryHarness, group_id_o
 from tests.support.machine_coverage import (
     KINDS,
     UNREACHABLE,
+    explain_why_item_is_unreachable,
     format_page,
     list_coverage_items,
     measure_test_coverage,
     read_page,
-    unreachable_reason,
 )
 
 
 @pytest.fixture(scope="module")
-def reached_items() -> dict[str, dict[str, list[str]]]:
+def reached_coverage_items() -> dict[str, dict[str, list[str]]]:
     return measure_test_coverage()
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_transition_and_refusal_is_covered_or_has_an_exemption(
-    kind: str, reached_items: dict[str, dict[str, list[str]]]
+    kind: str, reached_coverage_items: dict[str, dict[str, list[str]]]
 ) -> None:
     missed = [
         item
         for item in list_coverage_items(kind)
-        if item not in reached_items[kind] and not unreachable_reason(item)
+        if item not in reached_coverage_items[kind] and not explain_why_item_is_unreachable(item)
     ]
     assert missed == [], (
         "no test reaches these, and tests/support/machine_coverage.py gives no reason"
@@ -46,20 +46,21 @@ def test_every_transition_and_refusal_is_covered_or_has_an_exemption(
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_items_declared_unreachable_are_never_reached(
-    kind: str, reached_items: dict[str, dict[str, list[str]]]
+    kind: str, reached_coverage_items: dict[str, dict[str, list[str]]]
 ) -> None:
     documented = read_page()[kind]
     wrong = [
         item
         for item in list_coverage_items(kind)
-        if unreachable_reason(item) and (item in reached_items[kind] or documented[item][0] != "-")
+        if explain_why_item_is_unreachable(item)
+        and (item in reached_coverage_items[kind] or documented[item][0] != "-")
     ]
     assert wrong == [], "these are declared unreachable, but were reached"
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_coverage_page_matches_items_and_tests(
-    kind: str, reached_items: dict[str, dict[str, list[str]]]
+    kind: str, reached_coverage_items: dict[str, dict[str, list[str]]]
 ) -> None:
     documented = read_page()[kind]
     assert list(documented) == list_coverage_items(kind), (
@@ -68,7 +69,7 @@ def test_coverage_page_matches_items_and_tests(
     wrong = {
         item: cell
         for item, (_, cell) in documented.items()
-        if cell.startswith("*can") is bool(reached_items[kind].get(item))
+        if cell.startswith("*can") is bool(reached_coverage_items[kind].get(item))
     }
     assert wrong == {}, "run python -m tests.support.machine_coverage"
 

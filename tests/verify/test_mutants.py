@@ -26,7 +26,7 @@ from tests.cases.mutants import MUTANTS as CASE_MUTANTS
 from tests.model_based import test_mutants_die as model
 from tests.mutants import fast, from_rows, kills, matrix, model_check, more, tests_run
 from tests.mutants.checks import Check
-from tests.mutants.forked import Job, SendMessage, run_all
+from tests.mutants.forked import Job, SendMessage, run_jobs_in_forked_processes
 from tests.mutants.kills import (
     CRASH,
     INVARIANTS,
@@ -34,7 +34,7 @@ from tests.mutants.kills import (
     are_kills_independent,
     find_fastest_independent_kills,
     format_failure,
-    identify_oracle,
+    identify_oracle_that_raised,
 )
 from tests.mutants.reach import find_replaced_functions
 from tests.mutants.record import FAMILIES, NULL_MUTANT
@@ -54,7 +54,7 @@ forever.
 """
 
 
-def read_rule_names() -> list[str]:
+def read_protocol_rule_names() -> list[str]:
     section = (ROOT / "specs/protocol.md").read_text().partition("\n## Rules\n")[2]
     return re.findall(r"^### (.+)$", section, re.MULTILINE)
 
@@ -64,7 +64,7 @@ def read_rationale_names() -> list[str]:
     return names
 
 
-def collect_citations() -> set[str]:
+def collect_rules_broken_by_mutants() -> set[str]:
     """Return the rules, rationale rows and invariants that at least one mutant breaks."""
     return {name for mutant in load_mutants().values() for name in mutant.breaks.split("; ")}
 
@@ -73,8 +73,8 @@ def test_mutants_cover_all_families_and_rules_and_invariants() -> None:
     listed = list(load_mutants().values())
     assert len(listed) >= 60
     assert {each.family for each in listed} == set(FAMILIES)
-    cited = collect_citations()
-    assert set(read_rule_names()) - cited == RULES_WITH_SOURCE_EDITS
+    cited = collect_rules_broken_by_mutants()
+    assert set(read_protocol_rule_names()) - cited == RULES_WITH_SOURCE_EDITS
     rationales = read_rationale_names()
     assert cited >= set(rationales[: rationales.index(LAST_RATIONALE) + 1])
     assert cited >= set(INVARIANT_IDS)
@@ -82,9 +82,11 @@ def test_mutants_cover_all_families_and_rules_and_invariants() -> None:
 
 def test_mutants_cite_only_names_in_the_specs() -> None:
     """`TABLE` is the proofs' property that a transition ends in one of its listed states."""
-    assert collect_citations() - {*read_rule_names(), *read_rationale_names(), *INVARIANT_IDS} <= {
-        "TABLE"
-    }
+    assert collect_rules_broken_by_mutants() - {
+        *read_protocol_rule_names(),
+        *read_rationale_names(),
+        *INVARIANT_IDS,
+    } <= {"TABLE"}
 
 
 def test_listed_regression_mutants_exist() -> None:
@@ -145,7 +147,7 @@ def test_oracle_of_a_mutant_kill_is_the_file_that_raised_the_error() -> None:
         try:
             action()
         except Exception as error:  # noqa: BLE001  # the test needs the oracle of any exception
-            return identify_oracle(error)
+            return identify_oracle_that_raised(error)
         return ""
 
     def raise_violation() -> None:
@@ -195,7 +197,7 @@ def test_forked_jobs_report_results_errors_and_timeouts() -> None:
         Job("broken", raise_lookup_error, 5),
     ]
     started = time.monotonic()
-    done = {each.key: each for each in run_all(iter(jobs), 2)}
+    done = {each.key: each for each in run_jobs_in_forked_processes(iter(jobs), 2)}
     assert (done["good"].messages, done["good"].end_reason) == ([7], "")
     assert (done["endless"].messages, done["endless"].end_reason) == (["begun"], "out of time")
     assert done["broken"].messages == [{"error": "LookupError: nothing there"}]
@@ -205,13 +207,13 @@ def test_forked_jobs_report_results_errors_and_timeouts() -> None:
 def make_fake_check(name: str, driver: str, oracle: str, is_broken: Any) -> Check:
     """Return a check with one input, which kills the mutant if `is_broken()` is true."""
 
-    def kill_if_broken(point: str, mutant: Mutant) -> Kill | None:
-        return Kill(name, driver, point, oracle, "seen") if is_broken() else None
+    def report_kill_if_broken(check_input: str, mutant: Mutant) -> Kill | None:
+        return Kill(name, driver, check_input, oracle, "seen") if is_broken() else None
 
-    return Check(name, driver, "", ["p"], kill_if_broken)
+    return Check(name, driver, "", ["p"], report_kill_if_broken)
 
 
-def replay_with_check(check: Check) -> list[str]:
+def replay_mutant_against_check(check: Check) -> list[str]:
     """Replay two checks against one mutant, a working check and `check`, and return the reported
     problems.
     """
@@ -223,7 +225,7 @@ def replay_with_check(check: Check) -> list[str]:
             Kill(each.name, each.driver, "p", f"{each.name}.py", "") for each in (good, check)
         ]
     }
-    return fast.replay_killers(
+    return fast.replay_recorded_kills(
         [mutant], {"good": good, check.name: check}, killers, 2, lambda line: None
     ).problems
 
@@ -231,21 +233,24 @@ def replay_with_check(check: Check) -> list[str]:
 def test_mutant_replay_reports_checks_that_miss_or_fail_on_correct_code() -> None:
     shipped = transitions.with_new_epoch
     assert (
-        replay_with_check(
+        replay_mutant_against_check(
             make_fake_check("other", "b", "b.py", lambda: transitions.with_new_epoch is not shipped)
         )
         == []
     )
-    assert "other p" in replay_with_check(make_fake_check("other", "b", "b.py", lambda: False))[0]
+    assert (
+        "other p"
+        in replay_mutant_against_check(make_fake_check("other", "b", "b.py", lambda: False))[0]
+    )
     assert (
         "the same oracle twice"
-        in replay_with_check(
+        in replay_mutant_against_check(
             make_fake_check("other", "b", "a.py", lambda: transitions.with_new_epoch is not shipped)
         )[0]
     )
     assert (
         "other fails on the unmodified code"
-        in replay_with_check(make_fake_check("other", "b", "b.py", lambda: True))[0]
+        in replay_mutant_against_check(make_fake_check("other", "b", "b.py", lambda: True))[0]
     )
 
 
@@ -271,7 +276,7 @@ def test_two_saved_checks_that_kill_each_mutant_are_independent() -> None:
     """Only the saved pairs are examined here. `make mutants` checks that every mutant has a pair of
     independent checks that kill it.
     """
-    killers = fast.load_killers()
+    killers = fast.load_recorded_kills()
     assert [
         name
         for name, (first, second) in killers.items()
@@ -325,10 +330,10 @@ def test_mutant_is_injected_afresh_for_each_input() -> None:
     """A stateful mutant must not be killed because of state that it kept from an earlier input."""
     seen: list[str] = []
 
-    def kill_if_state_remains(point: str, mutant: Mutant) -> Kill | None:
-        seen.append(point)
+    def report_kill_if_state_remains(check_input: str, mutant: Mutant) -> Kill | None:
+        seen.append(check_input)
         return (
-            Kill("unit", "examples", point, "some.py", "it was here before")
+            Kill("unit", "examples", check_input, "some.py", "it was here before")
             if len(seen) > 1
             else None
         )
@@ -337,7 +342,7 @@ def test_mutant_is_injected_afresh_for_each_input() -> None:
     messages: list[Any] = []
     matrix.make_matrix_entry_task(
         stateful,
-        Check("unit", "examples", "", ["a", "b", "c"], kill_if_state_remains),
+        Check("unit", "examples", "", ["a", "b", "c"], report_kill_if_state_remains),
         ["a", "b", "c"],
         9.0,
     )(messages.append)

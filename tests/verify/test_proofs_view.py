@@ -46,13 +46,13 @@ from tests.support.record_views import (
     REVISION,
     SPEC,
     Record,
-    affected_copy_candidates,
-    any_record,
+    build_proof_views,
     build_record,
     build_record_view_after_step,
-    build_views,
     draw_fact_overrides,
+    draw_valid_record,
     gather_record_facts,
+    list_copies_eligible_for_transition,
 )
 
 BY_STATE = {
@@ -71,11 +71,11 @@ def transition_cases(draw: st.DrawFn) -> TransitionCase:
     inputs (`Facts`).
     """
     transition = draw(st.sampled_from(TRANSITIONS))
-    record = draw(any_record(transition.state))
-    eligible = affected_copy_candidates(transition, record)
+    record = draw(draw_valid_record(transition.state))
+    eligible = list_copies_eligible_for_transition(transition, record)
     while not eligible:
         transition = draw(st.sampled_from(BY_STATE[transition.state]))
-        eligible = affected_copy_candidates(transition, record)
+        eligible = list_copies_eligible_for_transition(transition, record)
     copy = draw(st.sampled_from(eligible))
     overrides = draw_fact_overrides(draw, transition, record)
     return (
@@ -87,7 +87,9 @@ def transition_cases(draw: st.DrawFn) -> TransitionCase:
     )
 
 
-def apply_to_record(transition: Transition, record: Record, copy: Copy, facts: Facts) -> Record:
+def apply_transition_to_record(
+    transition: Transition, record: Record, copy: Copy, facts: Facts
+) -> Record:
     """Apply a transition with the real ledger, on a copy of the record's state."""
     after = Record(record.state.copy())
     ctx = after.make_context()
@@ -100,7 +102,7 @@ def apply_to_record(transition: Transition, record: Record, copy: Copy, facts: F
     return after
 
 
-@given(record=st.sampled_from(State).flatmap(any_record))
+@given(record=st.sampled_from(State).flatmap(draw_valid_record))
 def test_generated_records_satisfy_the_invariants(record: Record) -> None:
     check_group(record.state, SPEC.group)
 
@@ -113,7 +115,7 @@ def test_every_abstract_view_of_a_record_meets_the_proof_precondition(
     transition, record, copy, _, facts = transition_case
     if transition.event in (On.GONE, On.ENDED, On.PIN, On.DUE):
         assert find_transition(record.group, transition.event, copy) is transition
-    for view, view_copies in build_views(transition, record, copy, facts):
+    for view, view_copies in build_proof_views(transition, record, copy, facts):
         note(f"{transition.name} {view} {view_copies}")
         if transition.event is On.SEALED and not view.reported_manifest:
             continue
@@ -154,10 +156,10 @@ def test_real_transition_matches_the_proofs_in_every_abstract_view(
     transition, record, copy, _, facts = transition_case
     if not all(check.predicate(record.group, copy, facts) for check in transition.checks):
         return
-    after = apply_to_record(transition, record, copy, facts)
+    after = apply_transition_to_record(transition, record, copy, facts)
     check_group(after.state, SPEC.group)
     check_progress(record.state, after.state)
-    for view, view_copies in build_views(transition, record, copy, facts):
+    for view, view_copies in build_proof_views(transition, record, copy, facts):
         note(f"{transition.name} {view} {view_copies}")
         real = build_record_view_after_step(
             transition, view, view_copies, copy, after, transition.event in PINNING_EVENTS
@@ -194,7 +196,7 @@ class TransitionObserver:
         # A first `Create` has no record yet: it is the base case of the induction.
         if group.id in ctx.state.groups:
             record = Record(ctx.state, group.id)
-            for view, view_copies in build_views(transition, record, copy, facts):
+            for view, view_copies in build_proof_views(transition, record, copy, facts):
                 assert preconditions.precondition(transition, view), (
                     transition.name,
                     view,
@@ -249,12 +251,12 @@ CORRUPTIONS = (
 
 
 @st.composite
-def corrupted_results(draw: st.DrawFn) -> tuple[TransitionCase, Record]:
+def draw_corrupted_transition_result(draw: st.DrawFn) -> tuple[TransitionCase, Record]:
     """Generate a transition and its result with one error, as a buggy transition might leave it."""
     transition_case = draw(transition_cases())
     transition, record, copy, _, facts = transition_case
     assume(all(check.predicate(record.group, copy, facts) for check in transition.checks))
-    after = apply_to_record(transition, record, copy, facts)
+    after = apply_transition_to_record(transition, record, copy, facts)
     group, copies = after.group, list(after.copies)
     corruption = draw(st.sampled_from(CORRUPTIONS))
     if corruption in ("role", "absent", "store", "drop") and copies:
@@ -304,7 +306,7 @@ SEEN = {"faults": 0}
 
 
 @settings(max_examples=800)
-@given(case=corrupted_results())
+@given(case=draw_corrupted_transition_result())
 def test_invariant_violation_in_a_record_shows_in_some_abstract_view(
     case: tuple[TransitionCase, Record],
 ) -> None:
@@ -313,7 +315,7 @@ def test_invariant_violation_in_a_record_shows_in_some_abstract_view(
         return
     SEEN["faults"] += 1
     blamed = []
-    for view, view_copies in build_views(transition, record, copy, facts):
+    for view, view_copies in build_proof_views(transition, record, copy, facts):
         real = build_record_view_after_step(
             transition, view, view_copies, copy, after, transition.event in PINNING_EVENTS
         )
@@ -339,8 +341,8 @@ def test_new_record_satisfies_the_proofs_base_case() -> None:
     transition = next(
         transition for transition in TRANSITIONS if transition.name == "EVICTED/CREATE"
     )
-    (copy,) = affected_copy_candidates(transition, record)
-    for view, _ in build_views(
+    (copy,) = list_copies_eligible_for_transition(transition, record)
+    for view, _ in build_proof_views(
         transition, record, copy, gather_record_facts(transition, record, copy, {})
     ):
         assert preconditions.precondition(transition, view)

@@ -248,7 +248,7 @@ SEEDS_MAX = 3
 def test_simulator_detects_mutant_within_few_seeds(mutant: str) -> None:
     for seed in range(SEEDS_MAX):
         outcome = simulate(seed, steps=100, profile=MUTANT_PROFILES[mutant], mutant=mutant)
-        if outcome.wrong:
+        if outcome.has_failed:
             assert outcome.verdict in ("violated", "stuck"), outcome.what
             return
     pytest.fail(f"the mutant survived {SEEDS_MAX} seeds", pytrace=False)
@@ -260,7 +260,7 @@ def test_simulated_mutants_span_many_families() -> None:
 
 def test_mutant_is_removed_after_its_simulation() -> None:
     before = simulate(1, steps=40, profile="calm")
-    assert simulate(1, steps=40, profile="calm", mutant="two_owners").wrong
+    assert simulate(1, steps=40, profile="calm", mutant="two_owners").has_failed
     assert simulate(1, steps=40, profile="calm") == before
 
 
@@ -287,7 +287,7 @@ def test_simulation_failure_ends_with_repro_command() -> None:
 
 def test_shrunk_actions_reproduce_the_same_failure() -> None:
     outcome = run_plan(make_plan(3, steps=60, profile="calm", mutant="two_owners"), shorten=True)
-    assert outcome.wrong
+    assert outcome.has_failed
     arguments = shlex.split(outcome.reproduce)
     actions = json.loads(arguments[arguments.index("--actions") + 1])
     assert len(actions) < 6
@@ -303,7 +303,7 @@ def test_unexpected_simulator_error_keeps_its_traceback(monkeypatch: pytest.Monk
 
     monkeypatch.setattr(monitor, "check_recorded_copies", raise_error)
     outcome = simulate(1, steps=20)
-    assert (outcome.verdict, outcome.code, outcome.wrong) == ("broken", 1, True)
+    assert (outcome.verdict, outcome.code, outcome.has_failed) == ("broken", 1, True)
     assert "Traceback" in outcome.what
     assert "ZeroDivisionError: on purpose" in outcome.what
 

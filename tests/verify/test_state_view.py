@@ -12,7 +12,11 @@ import pytest
 
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.checker.check import check_world
-from pinfold.verify.checker.state_view import disaster, go, look
+from pinfold.verify.checker.state_view import (
+    build_state_view,
+    find_shortest_counterexample,
+    take_step,
+)
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world
 from pinfold.verify.mutants import planted
@@ -31,7 +35,7 @@ def test_state_view_is_json_and_follows_world_steps(name: str) -> None:
     world, rng = World(load_world(name)), random.Random(1)
     state = world.initial()
     for _ in range(60):
-        view = look(world, state)
+        view = build_state_view(world, state)
         assert json.loads(json.dumps(view)) == view
         assert view["broken"] is None
         steps = world.successors(state)
@@ -43,7 +47,7 @@ def test_state_view_is_json_and_follows_world_steps(name: str) -> None:
         if not steps:
             return
         index = rng.randrange(len(steps))
-        state = go(world, state, index)
+        state = take_step(world, state, index)
         assert state == steps[index][0]
 
 
@@ -51,11 +55,13 @@ def test_state_view_shows_refusal_reason_and_blocking_hold() -> None:
     world = World(load_world("held_group"))
     state = world.initial()
     assert not [
-        refusal for refusal in look(world, state)["refused"] if refusal["ask"] == "Evict(g)"
+        refusal
+        for refusal in build_state_view(world, state)["refused"]
+        if refusal["ask"] == "Evict(g)"
     ]
     for text in ("a requests: pin g", "directory receives: Pin"):
-        state = go(world, state, find_step_index(look(world, state), text))
-    view = look(world, state)
+        state = take_step(world, state, find_step_index(build_state_view(world, state), text))
+    view = build_state_view(world, state)
     (hold,), (copy,) = (
         view["directory"]["holds"].values(),
         view["directory"]["groups"]["g"]["copies"],
@@ -64,8 +70,10 @@ def test_state_view_shows_refusal_reason_and_blocking_hold() -> None:
     (evict,) = [refusal for refusal in view["refused"] if refusal["ask"] == "Evict(g)"]
     assert (evict["reason"], evict["check"], evict["row"]) == ("Pinned", "unpinned", "LOCAL/EVICT")
     for text in ("b requests: evict g", "directory receives: Evict"):
-        step = look(world, state)["next"][index := find_step_index(look(world, state), text)]
-        state = go(world, state, index)
+        step = build_state_view(world, state)["next"][
+            index := find_step_index(build_state_view(world, state), text)
+        ]
+        state = take_step(world, state, index)
     assert [answer["kind"] for answer in step["answers"]] == ["Refused"]
     assert "Pinned" in step["answers"][0]["text"]
 
@@ -84,26 +92,26 @@ def test_path_to_violation_is_shortest_and_replayable(name: str, mutant: str) ->
     with planted(mutant):
         world = World(load_world(name))
         state = world.initial()
-        found = disaster(world, state)
+        found = find_shortest_counterexample(world, state)
         assert (found["outcome"], found["invariant"]) == (expected.outcome, expected.invariant)
         assert len(found["steps"]) + bool(found["last"]) == expected.steps
         for index in found["steps"]:
-            assert look(world, state)["broken"] is None
-            state = go(world, state, index)
-        broken = look(world, state)["broken"]
+            assert build_state_view(world, state)["broken"] is None
+            state = take_step(world, state, index)
+        broken = build_state_view(world, state)["broken"]
         if expected.outcome == "LIVENESS":
             assert broken is None, "a liveness violation has no single violating step"
         else:
             assert (broken["what"], broken["last"]) == (found["what"], found["last"])
         if expected.outcome == "SAFETY":
-            assert look(world, state)["next"] == []
+            assert build_state_view(world, state)["next"] == []
             with pytest.raises(InvariantViolation, match=expected.invariant):
-                go(world, state, 0)
+                take_step(world, state, 0)
 
 
 def test_state_view_finds_no_violation_in_correct_world() -> None:
     world = World(load_world("held_group"))
-    found = disaster(world, world.initial())
+    found = find_shortest_counterexample(world, world.initial())
     assert (found["outcome"], found["steps"], found["last"], found["complete"]) == (
         "FINE",
         [],

@@ -274,14 +274,16 @@ def test_replaying_client_verifies_every_byte(corrupt: bool) -> None:
 
 
 def test_lookup_and_shared_store_read_latencies_are_reported_separately():
-    class FirstInStore(ScriptedCaller):
+    class CallerWithFirstGroupInStore(ScriptedCaller):
         def make_route(self, group, index):
             route = super().make_route(group, index)
             return route if index else evolve(route, address=Peer(""))
 
     requests = [next(request for request in generate_requests(1, 50) if len(request.hash_ids) > 12)]
     client = ReplayingClient(
-        WorkerOptions("", "c", "n1", 0, "", 1, 4, 4_096), requests, FirstInStore(False)
+        WorkerOptions("", "c", "n1", 0, "", 1, 4, 4_096),
+        requests,
+        CallerWithFirstGroupInStore(False),
     )
     [groups] = client.serve_request(0)
     counts = {name: latency.count for name, latency in client.tally.latency.items()}
@@ -297,7 +299,7 @@ def test_lookup_and_shared_store_read_latencies_are_reported_separately():
 
 
 def test_unexpected_refusal_is_reported_as_a_problem() -> None:
-    class Refusing(ScriptedCaller):
+    class RefusingCaller(ScriptedCaller):
         def call_concurrently(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
             reason = "LayoutMismatch" if ops and isinstance(ops[0], PutGroup) else "Unreachable"
             return [CallResult(None, Refusal(reason), True, 1_000) for _ in ops]
@@ -305,7 +307,7 @@ def test_unexpected_refusal_is_reported_as_a_problem() -> None:
     client = ReplayingClient(
         WorkerOptions("", "c", "n1", 0, "", 1, 4, 4_096),
         list(generate_requests(1, 1)),
-        Refusing(False),
+        RefusingCaller(False),
     )  # type: ignore[arg-type]
     [groups] = client.serve_request(0)
     assert groups == []
@@ -330,7 +332,7 @@ def test_seed_determines_fault_times_and_target_nodes() -> None:
 
 def test_requests_continue_until_next_scheduled_fault() -> None:
     schedule = FaultSchedule((10, 20, 30, 40), ("n1", "n2"))
-    assert [schedule.max_requests_after_faults(finished) for finished in range(5)] == [
+    assert [schedule.request_limit_until_next_fault(finished) for finished in range(5)] == [
         20,
         30,
         40,
@@ -341,10 +343,10 @@ def test_requests_continue_until_next_scheduled_fault() -> None:
 
 def test_waiting_for_request_count_returns_when_workload_stops() -> None:
     progress = Progress()
-    progress.advance_to(5)
-    assert progress.wait_for(5)
+    progress.set_completed_requests(5)
+    assert progress.wait_for_completed_requests(5)
     progress.stop()
-    assert not progress.wait_for(6)
+    assert not progress.wait_for_completed_requests(6)
 
 
 def test_capacity_is_split_across_nodes_tiers_and_store() -> None:

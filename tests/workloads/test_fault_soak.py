@@ -10,10 +10,12 @@ from pinfold.workloads.demo import WorkloadOptions
 from pinfold.workloads.fault_soak import SCENARIOS, FaultSoak, parse_fault_kinds
 
 
-def make_scored_calls(count, operation="get", needs="n1", ns=100, failed=False):
+def make_scored_calls(count, operation="get", required_process="n1", latency_ns=100, failed=False):
     return [
         ScoredCall(
-            operation, needs, CallResult(None, Refusal("Unreachable") if failed else None, True, ns)
+            operation,
+            required_process,
+            CallResult(None, Refusal("Unreachable") if failed else None, True, latency_ns),
         )
     ] * count
 
@@ -22,9 +24,9 @@ def make_scored_calls(count, operation="get", needs="n1", ns=100, failed=False):
     ("seen", "problems"),
     [
         (
-            make_scored_calls(99, ns=200)
+            make_scored_calls(99, latency_ns=200)
             + make_scored_calls(1, failed=True)
-            + make_scored_calls(500, needs="n2", ns=900, failed=True),
+            + make_scored_calls(500, required_process="n2", latency_ns=900, failed=True),
             [],
         ),
         (
@@ -32,7 +34,7 @@ def make_scored_calls(count, operation="get", needs="n1", ns=100, failed=False):
             ["only 98 of 100 calls to healthy parts succeeded"],
         ),
         (
-            make_scored_calls(100) + make_scored_calls(5, "put", ns=210),
+            make_scored_calls(100) + make_scored_calls(5, "put", latency_ns=210),
             ["median put latency rose 2.1 times"],
         ),
         ([], ["only 0 of 0 calls to healthy parts succeeded"]),

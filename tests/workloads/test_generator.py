@@ -115,7 +115,7 @@ def test_random_draws_cover_exactly_their_range() -> None:
     assert {draw.random_below(3) for _ in range(200)} == {0, 1, 2}
     assert {draw.random_between(5, 6) for _ in range(200)} == {5, 6}
     assert draw.random_below(1) == 0
-    skewed = [draw.random_skewed_low(0, 9) for _ in range(4_000)]
+    skewed = [draw.random_between_favoring_low(0, 9) for _ in range(4_000)]
     assert set(skewed) == set(range(10))
     assert sum(skewed) / 4_000 < 3.5 < 4.5
 

@@ -19,16 +19,16 @@ def make_prompt(name, length=8):
     return [f"{name}/{i}" for i in range(length)]
 
 
-def generate_conversations(head=(), active=24):
+def generate_conversations(shared_prefix=(), active_count=24):
     """Yield prompts endlessly. Each conversation grows by three chunks per turn, for four turns."""
-    rng, names = Random(1), count(active)
-    turns = [[name, 0] for name in range(active)]
+    rng, names = Random(1), count(active_count)
+    turns = [[name, 0] for name in range(active_count)]
     while True:
         conversation = rng.choice(turns)
         conversation[:] = (
             (next(names), 1) if conversation[1] == 4 else (conversation[0], conversation[1] + 1)
         )
-        yield [*head, *make_prompt(conversation[0], 3 * conversation[1])]
+        yield [*shared_prefix, *make_prompt(conversation[0], 3 * conversation[1])]
 
 
 def serve_requests(cluster, stream, requests):
@@ -36,8 +36,8 @@ def serve_requests(cluster, stream, requests):
     return chains, sum(map(cluster.serve_request, chains))
 
 
-def ideal_lru_hits(before, chains, capacity):
-    return sum(list(simulate_ideal_lru(before + chains, capacity))[len(before) :])
+def count_ideal_lru_hits(warmup_chains, chains, capacity):
+    return sum(list(simulate_ideal_lru(warmup_chains + chains, capacity))[len(warmup_chains) :])
 
 
 def lose_node(cluster):
@@ -94,12 +94,14 @@ def test_usable_hits_stay_near_an_ideal_lru(name):
     cluster, stream = EngineCluster(FOUR_NODES), generate_conversations(HEAD)
     before, hits = serve_requests(cluster, stream, 200)
     assert cluster.state.counters["evictions"] > 100
-    assert hits >= 0.95 * ideal_lru_hits([], before, 400)
+    assert hits >= 0.95 * count_ideal_lru_hits([], before, 400)
     event(cluster)
     cluster.advance(8_000)
     for requests, least in ((40, share), (120, 0.95)):
         chains, hits = serve_requests(cluster, stream, requests)
-        assert hits >= least * ideal_lru_hits(before, chains, sum(cluster.capacities.values()))
+        assert hits >= least * count_ideal_lru_hits(
+            before, chains, sum(cluster.capacities.values())
+        )
         before += chains
     assert cluster.failed_stores == cluster.state.counters.get("refused_NoSpace", 0) == 0
     cluster.check()

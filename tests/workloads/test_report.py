@@ -110,13 +110,13 @@ def test_merged_histograms_equal_one_combined_histogram(
 ) -> None:
     merged = make_histogram(first)
     merged.merge(make_histogram(second))
-    assert merged.to_plain() == make_histogram(first + second).to_plain()
+    assert merged.to_json_value() == make_histogram(first + second).to_json_value()
 
 
 @given(durations)
 def test_latency_histogram_round_trips_through_json(values: list[int]) -> None:
-    decoded = json.loads(json.dumps(make_histogram(values).to_plain()))
-    assert LatencyHistogram.from_plain(decoded).summary() == make_histogram(values).summary()
+    decoded = json.loads(json.dumps(make_histogram(values).to_json_value()))
+    assert LatencyHistogram.from_json_value(decoded).summary() == make_histogram(values).summary()
 
 
 def test_latency_summary_is_in_microseconds() -> None:
@@ -140,7 +140,7 @@ def test_histogram_tolerates_negative_and_huge_times() -> None:
 
 def test_histogram_bucket_count_is_bounded_for_diverse_latencies() -> None:
     histogram = make_histogram([int(1.002**power) for power in range(20_000)])
-    assert len(histogram.to_plain()[-1]) < 7_500
+    assert len(histogram.to_json_value()[-1]) < 7_500
 
 
 def test_client_statistics_merge_and_round_trip_through_json() -> None:
@@ -148,7 +148,7 @@ def test_client_statistics_merge_and_round_trip_through_json() -> None:
     second.record_refusal("Pinned")
     second.record_refusal("NoSpace")
     second.record("locate", 5)
-    first.merge(Tally.from_plain(json.loads(json.dumps(second.to_plain()))))
+    first.merge(Tally.from_json_value(json.loads(json.dumps(second.to_json_value()))))
     assert (first.requests, first.blocks, first.hit_blocks, first.operations) == (
         600,
         2_000,

@@ -147,7 +147,7 @@ def make_hold_checker(caller: FakeCaller) -> HoldChecker:
 def test_hold_checker_reports_lost_groups_and_wrong_bytes() -> None:
     caller = FakeCaller()
     checker = make_hold_checker(caller)
-    assert checker.put_and_hold(5) == 5
+    assert checker.put_and_hold_new_groups(5) == 5
     first, second, *_ = checker.refs
     caller.lost, caller.corrupted = {first}, {second}
     checker.verify_groups(checker.refs)
@@ -162,7 +162,7 @@ def test_hold_checker_reports_lost_groups_and_wrong_bytes() -> None:
 def test_hold_checker_reports_group_unreadable_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
     caller = FakeCaller()
     checker = make_hold_checker(caller)
-    checker.put_and_hold(2)
+    checker.put_and_hold_new_groups(2)
     caller.unreadable = set(list(checker.refs)[:1])
     checker.verify_groups(checker.refs)
     assert checker.take_statistics()["problems"] == []

@@ -49,12 +49,12 @@ def place_or_defer_puts(ctx: StepContext, command: Command) -> Command | None:
             if put.spec.parent and put.spec.parent in state.groups
         ]
     )
-    _protect_parents(ctx, parents, 1)
+    _adjust_parent_eviction_protection(ctx, parents, 1)
     claims: dict[NodeName, int] = {}
     planned: PlannedNodes = {}
     booked: TenantBookings = {}
     for index, item in puts.items():
-        if node := _place_put(ctx, command.session, item, planned, booked):
+        if node := _choose_node_and_evict_for_put(ctx, command.session, item, planned, booked):
             items[index] = evolve(item, node=node)
             slots = item.spec.slots
             add_count(claims, node, slots)
@@ -63,14 +63,14 @@ def place_or_defer_puts(ctx: StepContext, command: Command) -> Command | None:
     state.deferred[command.session] = DeferredCommands(
         (command,), tuple(claims.items()), ctx.tenant, ctx.now + WAIT_MS, parents
     )
-    if all(_can_stop_waiting(ctx, node, state.claimed[node]) for node in claims):
+    if all(_can_stop_waiting_for_space(ctx, node, state.claimed[node]) for node in claims):
         return _end_deferral(ctx, command.session).commands[0]
     ctx.increment_counter("puts_deferred", len(planned))
     ctx.request_tick(ctx.now + WAIT_MS)
     return None
 
 
-def _place_put(
+def _choose_node_and_evict_for_put(
     ctx: StepContext,
     session: SessionId,
     item: Create,
@@ -115,7 +115,7 @@ def _place_put(
     return node
 
 
-def enqueue_behind_deferred(ctx: StepContext, command: Command) -> None:
+def enqueue_behind_deferred_command(ctx: StepContext, command: Command) -> None:
     """Queue a command behind an earlier command of its session that is waiting for space.
 
     A duplicate is dropped. A `Cancel` replaces the queued command that has the same sequence
@@ -141,7 +141,9 @@ def pop_resumable_commands(ctx: StepContext) -> Iterator[DeferredCommands]:
     state = ctx.state
     for session, deferral in tuple(state.deferred.items()):
         full_nodes = [
-            node for node, slots in deferral.claims if not _can_stop_waiting(ctx, node, slots)
+            node
+            for node, slots in deferral.claims
+            if not _can_stop_waiting_for_space(ctx, node, slots)
         ]
         if deferral.due <= ctx.now:
             state.slow_to_free.update(dict.fromkeys(full_nodes))
@@ -154,7 +156,7 @@ def pop_resumable_commands(ctx: StepContext) -> Iterator[DeferredCommands]:
         yield _end_deferral(ctx, session)
 
 
-def _can_stop_waiting(ctx: StepContext, node: NodeName, slots: int) -> bool:
+def _can_stop_waiting_for_space(ctx: StepContext, node: NodeName, slots: int) -> bool:
     """Return whether `slots` fit on a node, or nothing is being freed there to wait for."""
     return node not in ctx.state.freeing or ctx.state.used[
         node
@@ -165,11 +167,13 @@ def _end_deferral(ctx: StepContext, session: SessionId) -> DeferredCommands:
     deferral = ctx.state.deferred.pop(session)
     for node, slots in deferral.claims:
         add_count(ctx.state.claimed, node, -slots)
-    _protect_parents(ctx, deferral.parents, -1)
+    _adjust_parent_eviction_protection(ctx, deferral.parents, -1)
     return deferral
 
 
-def _protect_parents(ctx: StepContext, parents: tuple[GroupId, ...], delta: int) -> None:
+def _adjust_parent_eviction_protection(
+    ctx: StepContext, parents: tuple[GroupId, ...], delta: int
+) -> None:
     """Keep the parents of waiting puts from being evicted as if their chains ended there.
 
     A `delta` of 1 adds this protection, and -1 removes it.

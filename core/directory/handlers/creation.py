@@ -17,7 +17,7 @@ from pinfold.core.directory.records.indexes import index_group, insert_sorted, u
 from pinfold.core.directory.records.ledger import (
     check_transition,
     find_copy,
-    gather_facts,
+    gather_transition_inputs,
     try_transition,
 )
 from pinfold.core.directory.records.table import On
@@ -60,7 +60,7 @@ def handle_create(
     group = ctx.state.groups.get(spec.group) or Group(spec.group, spec)
     facts = Facts(ctx.revision + 1, ctx.now, writer=session)
     if group.created:
-        facts = gather_facts(ctx, group, NULL_COPY, writer=session)
+        facts = gather_transition_inputs(ctx, group, NULL_COPY, writer=session)
         refusal = check_transition(ctx, group, ON_CREATE, NULL_COPY, facts)
     if refusal is None:
         return _reserve_copy(ctx, session, hold, body, group, facts)
@@ -103,7 +103,7 @@ def check_create(ctx: StepContext, session: SessionId, body: Create) -> Refusal 
         return Refusal(
             "Forbidden", f"the caller's key is for tenant {ctx.tenant!r}", check="own_tenant"
         )
-    if purging.is_purge_blocking(ctx.state, spec):
+    if purging.is_create_blocked_by_purge(ctx.state, spec):
         return Refusal(
             "Leaving",
             "a purge is in progress",
@@ -146,7 +146,11 @@ def would_start_write(ctx: StepContext, session: SessionId, group: Group) -> boo
     """Return whether a `Create` of this recorded group would start a new write."""
     return (
         check_transition(
-            ctx, group, ON_CREATE, NULL_COPY, gather_facts(ctx, group, NULL_COPY, writer=session)
+            ctx,
+            group,
+            ON_CREATE,
+            NULL_COPY,
+            gather_transition_inputs(ctx, group, NULL_COPY, writer=session),
         )
         is None
     )

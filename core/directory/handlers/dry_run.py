@@ -12,7 +12,7 @@ from pinfold.core.directory.handlers import pinning
 from pinfold.core.directory.handlers.sessions import find_client_session
 from pinfold.core.directory.policy import placement
 from pinfold.core.directory.records import capacity, migration, table
-from pinfold.core.directory.records.ledger import NO_COPIES, find_copy, gather_facts
+from pinfold.core.directory.records.ledger import NO_COPIES, find_copy, gather_transition_inputs
 from pinfold.core.directory.records.table import On
 from pinfold.core.directory.records.transitions import NULL_COPY, Facts
 from pinfold.core.directory.state import Copy, Group
@@ -88,7 +88,7 @@ def _explain_command(ctx: StepContext, body: Body) -> list[str]:
     )
     if event is None or group_id is None:
         return []
-    group = ctx.visible_group(group_id)
+    group = ctx.find_group_visible_to_tenant(group_id)
     if group is None:
         return ["there is no record of this group"]
     if isinstance(body, commands.Replicate) and not body.target:
@@ -100,13 +100,15 @@ def _explain_command(ctx: StepContext, body: Body) -> list[str]:
             group,
             event,
             copy,
-            gather_facts(ctx, group, copy, **_collect_command_inputs(ctx, group, body)),
+            gather_transition_inputs(ctx, group, copy, **_collect_command_inputs(ctx, group, body)),
         ),
     ]
     # A `Create` of an existing group acts as a `Pin`.
     if isinstance(body, commands.Create) and any(step.endswith("Exists") for step in steps):
         copy = pinning.choose_readable_copy(ctx, group.id, body.node) or NULL_COPY
-        steps += _explain_preconditions(group, On.PIN, copy, gather_facts(ctx, group, copy))
+        steps += _explain_preconditions(
+            group, On.PIN, copy, gather_transition_inputs(ctx, group, copy)
+        )
     return steps
 
 
@@ -180,7 +182,9 @@ def _collect_command_inputs(ctx: StepContext, group: Group, body: Body) -> dict[
         overrides["room"] = placement.choose_node(ctx, slots, preferred=body.node) != ""
     if isinstance(body, commands.Move | commands.Replicate):
         overrides["room"] = capacity.has_capacity(ctx, body.target, slots)
-        overrides["at_target"] = bool(migration.current_copies_at(ctx, group, body.target))
+        overrides["at_target"] = bool(
+            migration.list_current_copies_at_target(ctx, group, body.target)
+        )
     if isinstance(body, commands.Pin):
         overrides["policy"] = body.policy
     if isinstance(body, commands.Move):

@@ -14,7 +14,11 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import pinning, purging
 from pinfold.core.directory.policy import read_rates, tenants
 from pinfold.core.directory.records import capacity, leases, migration
-from pinfold.core.directory.records.ledger import find_copy, gather_facts, try_transition
+from pinfold.core.directory.records.ledger import (
+    find_copy,
+    gather_transition_inputs,
+    try_transition,
+)
 from pinfold.core.directory.records.table import On
 from pinfold.core.directory.state import DirectoryState, Group, Mark, Node, NodeLink
 from pinfold.core.effects import Send
@@ -43,9 +47,9 @@ def on_register(ctx: StepContext, event: Register) -> None:
     if (
         not event.node
         or len(event.node.encode("utf-8", "surrogatepass")) > config.name_chars_max
-        or not capacity.are_valid_counts(event.capacity, event.group_slots, event.copies_max)
+        or not capacity.are_counts_in_range(event.capacity, event.group_slots, event.copies_max)
         or len(event.host) > config.name_chars_max
-        or not capacity.are_valid_tier_fills(event.tiers)
+        or not capacity.is_tier_usage_in_range(event.tiers)
         or any(store.name == event.node for store in config.stores)
     ):
         ctx.increment_counter("refused_registrations")
@@ -205,7 +209,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
 
     A heartbeat from any incarnation but the current one is rejected (see `refuse_incarnation`).
     """
-    if not capacity.are_valid_tier_fills(event.tiers):
+    if not capacity.is_tier_usage_in_range(event.tiers):
         ctx.increment_counter("refused_heartbeats")
         return
     state = ctx.state
@@ -230,7 +234,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
         and ctx.now - link.seen_at >= ctx.config.repair_ms
     )
     seen_at = link.seen_at if link.seen == seen and not is_behind else ctx.now
-    withheld = capacity.withheld_slots(state, node.name)
+    withheld = capacity.count_unusable_slots(state, node.name)
     state.links[node.name] = evolve(
         link,
         seen=seen,
@@ -248,7 +252,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
             state.scans[store] = evolve(
                 scan, due=ctx.now + max(ctx.config.scan_ms, ctx.config.node_lease_ms)
             )
-    if capacity.withheld_slots(state, node.name) != withheld:
+    if capacity.count_unusable_slots(state, node.name) != withheld:
         state.futile_visits.clear()
         ctx.request_tick(ctx.now)
     for name, incarnation in event.peers:
@@ -273,7 +277,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
         response = evolve(
             response,
             limits=tuple(state.tenants.values()),
-            shares=tenants.compute_read_shares(state, node.name),
+            shares=tenants.compute_node_share_of_read_limits(state, node.name),
         )
         for tenant, _, throttled in event.demands:
             tenants.count_throttled_requests(state, tenant, throttled)
@@ -318,7 +322,7 @@ def expire_node_lease(ctx: StepContext, node: Node) -> None:
     state = ctx.state
     ctx.next_revision()
     is_empty = (
-        purging.has_clean_inventory(state, node)
+        purging.has_reported_only_known_copies(state, node)
         and not state.copies_at.get(node.name)
         and node.name not in state.comparing
     )
@@ -352,7 +356,7 @@ def update_expired_node_copies(ctx: StepContext, name: NodeName) -> None:
     for copy_id, group_id in batch:
         if copy_id in copies_here:
             copies_here[copy_id] = copies_here.pop(copy_id)
-            _mark_expired_copy(ctx, copy_id, group_id, config.absent_limit_ms)
+            _update_copy_on_expired_node(ctx, copy_id, group_id, config.absent_limit_ms)
     if remaining > len(batch):
         state.expiring_nodes[name] = remaining - len(batch)
         ctx.request_tick(ctx.now)
@@ -376,7 +380,9 @@ def find_expiring_nodes(state: DirectoryState) -> dict[NodeName, int]:
     return expiring
 
 
-def _mark_expired_copy(ctx: StepContext, copy_id: CopyId, group_id: GroupId, limit_ms: int) -> None:
+def _update_copy_on_expired_node(
+    ctx: StepContext, copy_id: CopyId, group_id: GroupId, limit_ms: int
+) -> None:
     state = ctx.state
     state.ordered.pop(copy_id, None)
     group = state.groups[group_id]
@@ -389,7 +395,11 @@ def _mark_expired_copy(ctx: StepContext, copy_id: CopyId, group_id: GroupId, lim
         migration.on_copy_gone(ctx, group, copy, Reason.NODE_LOST)
     elif not copy.absent:
         try_transition(
-            ctx, group, On.LAPSE, copy, gather_facts(ctx, group, copy, due=ctx.now + limit_ms)
+            ctx,
+            group,
+            On.LAPSE,
+            copy,
+            gather_transition_inputs(ctx, group, copy, due=ctx.now + limit_ms),
         )
 
 

@@ -18,7 +18,7 @@ from pinfold.core.directory.records.ledger import (
     NO_COPIES,
     check_transition,
     find_copy,
-    gather_facts,
+    gather_transition_inputs,
 )
 from pinfold.core.directory.records.migration import abort_incoming_copy
 from pinfold.core.directory.records.table import MOVING, On
@@ -110,7 +110,7 @@ def choose_readable_copy(ctx: StepContext, group_id: GroupId, near: NodeName) ->
 def handle_pin(
     ctx: StepContext, session: SessionId, hold: HoldId, body: Pin
 ) -> ItemAnswer | Refusal:
-    group = ctx.visible_group(body.group)
+    group = ctx.find_group_visible_to_tenant(body.group)
     if group is None:
         ctx.increment_counter("pins_missed")
         return Refusal("UnknownGroup", check="known")
@@ -183,7 +183,7 @@ def handle_pin_prefix(
     limit = ctx.config.locate_groups_max
     if len(body.groups) > limit:
         return Refusal("TooLarge", f"at most {limit} groups", check="locate_groups_max")
-    holds_left = holds.remaining_holds(ctx, session)
+    holds_left = holds.remaining_hold_quota(ctx, session)
     if holds_left <= 0:
         return holds.refuse_too_many_holds(ctx, session)
     routes: list[Route] = []
@@ -232,7 +232,7 @@ def record_lookup(
 
 def _find_pinnable_route(ctx: StepContext, group_id: GroupId, near: NodeName) -> Route | str:
     """Return the route to a copy that can be pinned, or the refusal reason if there is none."""
-    group = ctx.visible_group(group_id)
+    group = ctx.find_group_visible_to_tenant(group_id)
     if group is None:
         return "UnknownGroup"
     copy = choose_readable_copy(ctx, group_id, near)
@@ -245,11 +245,11 @@ def _find_pinnable_route(ctx: StepContext, group_id: GroupId, near: NodeName) ->
 def handle_ref(
     ctx: StepContext, session: SessionId, hold: HoldId, body: Ref
 ) -> ItemAnswer | Refusal:
-    group = ctx.visible_group(body.group)
+    group = ctx.find_group_visible_to_tenant(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
     refusal = holds.check_hold_limit(ctx, session) or check_transition(
-        ctx, group, On.REF, NULL_COPY, gather_facts(ctx, group, NULL_COPY)
+        ctx, group, On.REF, NULL_COPY, gather_transition_inputs(ctx, group, NULL_COPY)
     )
     if refusal is not None:
         return refusal

@@ -23,8 +23,12 @@ from pinfold.core.answers import ItemAnswer, PurgeAccepted
 from pinfold.core.commands import Purge, Spec
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import migration
-from pinfold.core.directory.records.indexes import ids_after
-from pinfold.core.directory.records.ledger import NO_COPIES, gather_facts, try_transition
+from pinfold.core.directory.records.indexes import iter_ids_greater_than
+from pinfold.core.directory.records.ledger import (
+    NO_COPIES,
+    gather_transition_inputs,
+    try_transition,
+)
 from pinfold.core.directory.records.table import On
 from pinfold.core.directory.records.transitions import NULL_COPY
 from pinfold.core.directory.state import (
@@ -38,7 +42,11 @@ from pinfold.core.directory.state import (
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId, NodeName, Reason
-from pinfold.core.selection import matches_filters, matching_models, matching_revisions
+from pinfold.core.selection import (
+    matches_filters,
+    model_filters_matching_spec,
+    revision_filters_matching_spec,
+)
 
 PASS_START: Final = GroupId(b"")
 BATCHES_PER_TICK: Final = 16
@@ -116,13 +124,13 @@ def _find_matching_purges(state: DirectoryState, spec: Spec) -> list[Purged]:
         return []
     names = [
         make_purge_id(spec.key.tenant, model, revision)
-        for model in matching_models(spec)
-        for revision in matching_revisions(spec)
+        for model in model_filters_matching_spec(spec)
+        for revision in revision_filters_matching_spec(spec)
     ]
     return [state.purges[name] for name in names if name in state.purges]
 
 
-def is_purge_blocking(state: DirectoryState, spec: Spec) -> bool:
+def is_create_blocked_by_purge(state: DirectoryState, spec: Spec) -> bool:
     """Return whether a purge in its first pass forbids creating this group."""
     return any(not purged.last for purged in _find_matching_purges(state, spec))
 
@@ -146,7 +154,7 @@ def advance_purges(ctx: StepContext, may_start: bool) -> None:
     for name, (after, found_earlier) in tuple(state.purge_passes.items()):
         if after == PASS_START and not may_start:
             continue
-        batch = list(islice(ids_after(state.sorted_groups, after), batch_size))
+        batch = list(islice(iter_ids_greater_than(state.sorted_groups, after), batch_size))
         found = [
             group_id
             for group_id in batch
@@ -172,7 +180,9 @@ def _purge_group(ctx: StepContext, group: Group, purged: Purged) -> bool:
         if migration.try_evict_group(ctx, group, Reason.EVICTED) is None:
             ctx.increment_counter("evictions_asked")
         else:
-            try_transition(ctx, group, On.LEAVE, NULL_COPY, gather_facts(ctx, group, NULL_COPY))
+            try_transition(
+                ctx, group, On.LEAVE, NULL_COPY, gather_transition_inputs(ctx, group, NULL_COPY)
+            )
     copies = ctx.state.copies.get(group.id, NO_COPIES)
     return any(not purged.last or copy.id.revision <= purged.last for copy in copies)
 
@@ -191,7 +201,8 @@ def _finish_purge_pass(ctx: StepContext, name: str, found: bool) -> None:
     elif (
         found
         or not all(
-            node.retired or has_clean_inventory(state, node) for node in state.nodes.values()
+            node.retired or has_reported_only_known_copies(state, node)
+            for node in state.nodes.values()
         )
         or _is_any_location_awaited(state)
     ):
@@ -213,7 +224,7 @@ def describe_purge_blocker(state: DirectoryState) -> str:
     locations = [
         name
         for name, node in state.nodes.items()
-        if not (node.retired or has_clean_inventory(state, node))
+        if not (node.retired or has_reported_only_known_copies(state, node))
     ]
     locations += [
         location
@@ -227,7 +238,7 @@ def describe_purge_blocker(state: DirectoryState) -> str:
     )
 
 
-def has_clean_inventory(state: DirectoryState, node: Node) -> bool:
+def has_reported_only_known_copies(state: DirectoryState, node: Node) -> bool:
     """Return whether a node is alive and has reported an inventory without unrecorded copies.
 
     A node that was unreachable may have purged copies that are no longer recorded.

@@ -25,8 +25,8 @@ from pinfold.core.directory.handlers import pinning, purging, validation
 from pinfold.core.directory.handlers.sessions import send_response
 from pinfold.core.directory.policy import prefetch, read_rates
 from pinfold.core.directory.records import capacity, health, table
-from pinfold.core.directory.records.holds import find_hold, make_hold_line
-from pinfold.core.directory.records.indexes import ids_after, remove_nested_item
+from pinfold.core.directory.records.holds import find_hold, make_hold_summary
+from pinfold.core.directory.records.indexes import iter_ids_greater_than, remove_nested_item
 from pinfold.core.directory.records.ledger import NO_COPIES, find_authoritative_copy, find_copy
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import NEVER_USED, Copy, DirectoryState, Group, Waiter
@@ -53,7 +53,7 @@ def handle_locate(ctx: StepContext, event: Locate) -> QueryAnswer:
     routes: list[Route] = []
     missing: list[Missing] = []
     for group_id, route in zip(event.groups, ctx.cached_routes(event.groups), strict=True):
-        group = ctx.visible_group(group_id) if route is None else None
+        group = ctx.find_group_visible_to_tenant(group_id) if route is None else None
         copy = (
             pinning.choose_readable_copy(ctx, group_id, event.near) if group is not None else None
         )
@@ -78,15 +78,15 @@ def handle_locate(ctx: StepContext, event: Locate) -> QueryAnswer:
 
 def handle_describe(ctx: StepContext, event: Describe) -> QueryAnswer:
     state = ctx.state
-    group = ctx.visible_group(event.group)
+    group = ctx.find_group_visible_to_tenant(event.group)
     if group is None:
         return Refused(Refusal("UnknownGroup", check="known"), ctx.revision)
     copies = state.copies.get(group.id, NO_COPIES)
     targets: list[CopyId | GroupId] = [*[copy.id for copy in copies], group.id]
-    holds = chain.from_iterable(ctx.holds_on(target) for target in targets)
+    holds = chain.from_iterable(ctx.list_hold_ids(target) for target in targets)
     _, last_ms, count, *_ = state.access.get(group.id, NEVER_USED)
     lines = [
-        make_hold_line(found)
+        make_hold_summary(found)
         for hold in islice(holds, ctx.config.holds_told_max)
         if (found := find_hold(ctx, hold)) is not None
     ]
@@ -101,14 +101,14 @@ def handle_describe(ctx: StepContext, event: Describe) -> QueryAnswer:
         group.source,
         group.cause,
         group.leaving,
-        tuple(_make_copy_line(ctx, copy) for copy in copies),
+        tuple(_make_copy_summary(ctx, copy) for copy in copies),
         tuple(sorted(lines, key=lambda line: line.hold)),
         last_ms,
         count,
     )
 
 
-def _make_copy_line(ctx: StepContext, copy: Copy) -> CopyLine:
+def _make_copy_summary(ctx: StepContext, copy: Copy) -> CopyLine:
     tier = ctx.state.hints.get(copy.id, copy.tier)
     return CopyLine(
         copy.id,
@@ -143,7 +143,7 @@ def handle_list_groups(ctx: StepContext, event: ListGroups) -> QueryAnswer:
             break
         last = group_id
         if _matches_filters(ctx, state.groups[group_id], event):
-            lines.append(_make_group_line(ctx, state.groups[group_id]))
+            lines.append(_make_group_summary(ctx, state.groups[group_id]))
     return Listed(tuple(lines), more, last)
 
 
@@ -160,7 +160,7 @@ def _list_candidate_ids(ctx: StepContext, event: ListGroups) -> Iterator[GroupId
     ):
         if filter_value and len(indexed) <= ctx.config.list_look_max:
             return iter(sorted({group_id for group_id in indexed if group_id > event.after}))
-    return ids_after(state.sorted_groups, event.after)
+    return iter_ids_greater_than(state.sorted_groups, event.after)
 
 
 def _matches_filters(ctx: StepContext, group: Group, event: ListGroups) -> bool:
@@ -180,7 +180,7 @@ def _matches_filters(ctx: StepContext, group: Group, event: ListGroups) -> bool:
     )
 
 
-def _make_group_line(ctx: StepContext, group: Group) -> GroupLine:
+def _make_group_summary(ctx: StepContext, group: Group) -> GroupLine:
     state = ctx.state
     copies = state.copies.get(group.id, NO_COPIES)
     authority = find_authoritative_copy(copies)
@@ -209,8 +209,8 @@ def _make_group_line(ctx: StepContext, group: Group) -> GroupLine:
 
 def handle_status(ctx: StepContext, event: Status) -> QueryAnswer:
     state = ctx.state
-    lines = [_make_node_line(ctx, name) for name in sorted(state.nodes)]
-    lines += [_make_store_line(ctx, store.name) for store in ctx.config.stores]
+    lines = [_make_node_summary(ctx, name) for name in sorted(state.nodes)]
+    lines += [_make_store_summary(ctx, store.name) for store in ctx.config.stores]
     counters = tuple(sorted(state.counters.items()))
     return StatusReport(
         tuple(lines),
@@ -231,11 +231,15 @@ def handle_status(ctx: StepContext, event: Status) -> QueryAnswer:
     )
 
 
-def _make_node_line(ctx: StepContext, name: NodeName) -> NodeLine:
+def _make_node_summary(ctx: StepContext, name: NodeName) -> NodeLine:
     state = ctx.state
     node = state.nodes[name]
     link = state.links.get(name)
-    ready = link is not None and link.ready and not health.has_symptom(state, name, Part.INBOUND)
+    ready = (
+        link is not None
+        and link.ready
+        and not health.has_partial_failure(state, name, Part.INBOUND)
+    )
     return NodeLine(
         name,
         node.address,
@@ -246,15 +250,15 @@ def _make_node_line(ctx: StepContext, name: NodeName) -> NodeLine:
         False,
         node.capacity,
         state.used.get(name, 0),
-        capacity.withheld_slots(state, name),
+        capacity.count_unusable_slots(state, name),
         len(state.copies_at.get(name, ())),
         link.tiers if link is not None else (),
         link.stuck if link is not None and not ctx.tenant else (),
-        health.list_symptoms(state, name),
+        health.list_partial_failures(state, name),
     )
 
 
-def _make_store_line(ctx: StepContext, name: NodeName) -> NodeLine:
+def _make_store_summary(ctx: StepContext, name: NodeName) -> NodeLine:
     state = ctx.state
     return NodeLine(
         name,
@@ -308,7 +312,10 @@ def handle_await(ctx: StepContext, event: Await) -> None:
     if refusal is not None:
         send_response(ctx, event.client, event.token, Refused(refusal, ctx.revision))
         return
-    if event.want not in NODE_FIELD_CONDITIONS and ctx.visible_group(event.group) is None:
+    if (
+        event.want not in NODE_FIELD_CONDITIONS
+        and ctx.find_group_visible_to_tenant(event.group) is None
+    ):
         send_response(
             ctx, event.client, event.token, Awaited(event.group, "gone", -1, 0, Reason.NONE)
         )

@@ -81,7 +81,7 @@ def _send_session_opened(ctx: StepContext, session: Session) -> None:
     )
     lines = tuple(
         [
-            holds.make_hold_line(hold)
+            holds.make_hold_summary(hold)
             for hold in islice(held, ctx.config.holds_told_max)
             if not hold.lost
         ]

@@ -124,7 +124,10 @@ def _plan_rebalancing(ctx: StepContext) -> None:
     # others.
     source = max(overloaded, key=lambda name: (-state.balanced_at.get(name, 0), loads[name]))
     state.balanced_at[source] = ctx.now
-    cut_off, share = health.nodes_cut_off_from(state, source), max(mean // 2, busy // 4)
+    cut_off, share = (
+        health.list_nodes_unable_to_reach_source(state, source),
+        max(mean // 2, busy // 4),
+    )
     candidates = [
         name
         for name in loads
@@ -243,9 +246,9 @@ def _start_transfer(ctx: StepContext, group_id: GroupId, target: NodeName, task:
     Return False if the task must wait for space or for a pin to end.
     """
     state = ctx.state
-    if not any(map(is_readable, state.copies.get(group_id, ()))) or migration.current_copies_at(
-        ctx, state.groups[group_id], target
-    ):
+    if not any(
+        map(is_readable, state.copies.get(group_id, ()))
+    ) or migration.list_current_copies_at_target(ctx, state.groups[group_id], target):
         return True
     slots, is_full = (
         state.copies[group_id][0].slots,

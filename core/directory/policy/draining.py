@@ -10,7 +10,11 @@ from itertools import islice
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement, ranking
 from pinfold.core.directory.records import capacity, health, migration
-from pinfold.core.directory.records.ledger import find_copy, gather_facts, try_transition
+from pinfold.core.directory.records.ledger import (
+    find_copy,
+    gather_transition_inputs,
+    try_transition,
+)
 from pinfold.core.directory.records.table import MOVING, On
 from pinfold.core.directory.records.transitions import NULL_COPY, is_readable
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState, Group, Node
@@ -51,7 +55,9 @@ def advance_drain(ctx: StepContext, node: Node) -> None:
         if copy.role is REPLICA and not copy.absent:
             # Keep the last readable copy until the owner returns or this copy is promoted.
             if any(is_readable(other) for other in copies if other is not copy):
-                try_transition(ctx, group, On.DROP_REPLICA, copy, gather_facts(ctx, group, copy))
+                try_transition(
+                    ctx, group, On.DROP_REPLICA, copy, gather_transition_inputs(ctx, group, copy)
+                )
         elif (
             copy.role is AUTHORITATIVE
             and not copy.absent
@@ -77,7 +83,11 @@ def _find_drain_targets(
         store for store in stores if not health.is_store_failing(ctx.state, node.name, store)
     ]
     target = placement.choose_node(
-        ctx, slots, home=home, avoid=health.nodes_cut_off_from(ctx.state, node.name), evicting=True
+        ctx,
+        slots,
+        home=home,
+        avoid=health.list_nodes_unable_to_reach_source(ctx.state, node.name),
+        evicting=True,
     )
     return (
         (target, working)
@@ -136,5 +146,7 @@ def _move_or_evict_group(ctx: StepContext, group: Group, node: Node) -> bool:
     if not targets and migration.try_evict_group(ctx, group, Reason.DRAINED) is None:
         ctx.increment_counter("evictions")
     elif not targets and not group.leaving:
-        try_transition(ctx, group, On.LEAVE, NULL_COPY, gather_facts(ctx, group, NULL_COPY))
+        try_transition(
+            ctx, group, On.LEAVE, NULL_COPY, gather_transition_inputs(ctx, group, NULL_COPY)
+        )
     return True

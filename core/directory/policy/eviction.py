@@ -16,7 +16,11 @@ from pinfold.core.directory.policy import policies, ranking
 from pinfold.core.directory.policy.ranking import EXPIRY, TAIL
 from pinfold.core.directory.records import capacity, health, migration, quotas
 from pinfold.core.directory.records.capacity import FUTILE_EVICTION_COUNTER
-from pinfold.core.directory.records.ledger import find_copy, gather_facts, try_transition
+from pinfold.core.directory.records.ledger import (
+    find_copy,
+    gather_transition_inputs,
+    try_transition,
+)
 from pinfold.core.directory.records.table import On
 from pinfold.core.directory.state import NEVER_USED, SELF_KEY, Copy, Group
 from pinfold.core.ids import LOCAL, REPLICA, Cause, NodeName, Reason
@@ -136,7 +140,7 @@ def _excess_slots(ctx: StepContext, location: NodeName, slots: int = 0) -> int:
     staying = (
         state.used.get(location, 0)
         + state.claimed.get(location, 0)
-        - capacity.slots_freed_soon(state, location)
+        - capacity.count_slots_being_freed(state, location)
     )
     return policies.slots_to_free(
         staying, capacity.effective_capacity(ctx, location, slots), slots, watermarks
@@ -152,7 +156,7 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
     excess = _excess_slots(ctx, location, slots)
     missing = (
         state.used.get(location, 0)
-        - capacity.slots_freed_soon(state, location)
+        - capacity.count_slots_being_freed(state, location)
         + slots
         - capacity.effective_capacity(ctx, location, slots)
     )
@@ -167,7 +171,7 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
             state.evicting_to_low[location] = True
             break
         group = state.groups[rank[-1]]
-        spills = spilling and _replica_at(ctx, group, location) is None
+        spills = spilling and _find_replica_at_location(ctx, group, location) is None
         if not (
             spills
             and len(state.moves.get(location, ())) < config.spill_moves_max
@@ -244,7 +248,7 @@ def evict_least_valuable(ctx: StepContext, location: NodeName) -> bool:
     return rank is not None and _evict_victim(ctx, ctx.state.groups[rank[-1]], location)
 
 
-def _replica_at(ctx: StepContext, group: Group, location: NodeName) -> Copy | None:
+def _find_replica_at_location(ctx: StepContext, group: Group, location: NodeName) -> Copy | None:
     return next(
         (
             copy
@@ -260,7 +264,7 @@ def _evict_victim(ctx: StepContext, group: Group, location: NodeName) -> bool:
 
     The replica gets no grace period, because the space is needed now.
     """
-    replica = _replica_at(ctx, group, location)
+    replica = _find_replica_at_location(ctx, group, location)
     if replica is None:
         return _evict_whole_group(ctx, group)
     if (
@@ -269,14 +273,14 @@ def _evict_victim(ctx: StepContext, group: Group, location: NodeName) -> bool:
             group,
             On.DROP_REPLICA,
             replica,
-            gather_facts(ctx, group, replica, grace_due=ctx.now),
+            gather_transition_inputs(ctx, group, replica, grace_due=ctx.now),
         )
         is not None
     ):
         return False
     group, retiring = ctx.state.groups[group.id], find_copy(ctx.state.copies[group.id], replica.id)
     assert retiring is not None
-    try_transition(ctx, group, On.DUE, retiring, gather_facts(ctx, group, retiring))
+    try_transition(ctx, group, On.DUE, retiring, gather_transition_inputs(ctx, group, retiring))
     ctx.increment_counter("replicas_given_up")
     return True
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import policies, ranking
-from pinfold.core.directory.policy.policies import AFFINITY, END_OF_TIME, PLACEMENTS, PlaceView
+from pinfold.core.directory.policy.policies import AFFINITY, END_OF_TIME, PLACEMENTS, CandidateNode
 from pinfold.core.directory.records import capacity
 from pinfold.core.directory.state import NEVER_USED, DirectoryState
 from pinfold.core.ids import AUTHORITATIVE, GroupId, NodeName
@@ -112,14 +112,14 @@ def choose_node(
     if config.placement != AFFINITY:
         return best.node
     for view in views:
-        if view.node == home and _is_close_to_best_node(state, view, best, CHAIN_SLACK):
+        if view.node == home and _is_nearly_as_good_as_best_node(state, view, best, CHAIN_SLACK):
             return home
     local = [
         view
         for view in views
         if host
         and state.nodes[view.node].host == host
-        and _is_close_to_best_node(state, view, best, HOST_SLACK)
+        and _is_nearly_as_good_as_best_node(state, view, best, HOST_SLACK)
     ]
     return (policies.affinity(local, number, ()) if local else best).node
 
@@ -129,8 +129,8 @@ def _sample_nodes(names: list[NodeName], number: int) -> list[NodeName]:
     return (names[first : first + SAMPLE_SIZE] + names[:SAMPLE_SIZE])[:SAMPLE_SIZE]
 
 
-def _is_close_to_best_node(
-    state: DirectoryState, view: PlaceView, best: PlaceView, slack: int
+def _is_nearly_as_good_as_best_node(
+    state: DirectoryState, view: CandidateNode, best: CandidateNode, slack: int
 ) -> bool:
     """Return whether placing a copy on `view` costs about as little as placing it on `best`."""
     if not view.full or not best.full:
@@ -157,7 +157,7 @@ def _can_place_on_node(ctx: StepContext, name: NodeName, slots: int, evicting: b
     return missing <= 0 or missing <= ranking.evictable_slots(ctx, name)
 
 
-def _make_node_view(ctx: StepContext, name: NodeName, slots: int, home: NodeName) -> PlaceView:
+def _make_node_view(ctx: StepContext, name: NodeName, slots: int, home: NodeName) -> CandidateNode:
     state = ctx.state
     limit = capacity.effective_capacity(ctx, name, slots)
     used = state.used.get(name, 0) + state.claimed.get(name, 0)
@@ -171,6 +171,6 @@ def _make_node_view(ctx: StepContext, name: NodeName, slots: int, home: NodeName
     )
     if victim == END_OF_TIME:  # no chain's last group is evictable: prefer the emptiest node
         victim += (used - state.leaving.get(name, 0) + slots) * 1000 // max(1, limit)
-    return PlaceView(
+    return CandidateNode(
         name, limit, used, state.coming.get(name, 0), name == home, full=full, victim=victim
     )

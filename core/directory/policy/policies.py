@@ -228,7 +228,7 @@ def slots_to_free(used: int, capacity: int, needed: int, watermarks: Watermarks)
 
 
 @define
-class PlaceView:
+class CandidateNode:
     """One node, as a placement policy sees it.
 
     - `capacity`, `used`: in slots.
@@ -254,11 +254,11 @@ class PlaceView:
     """For a full node, the `Candidate.value` of the group that it would evict next."""
 
     @property
-    def fill(self) -> int:
+    def utilization_ppm(self) -> int:
         """The share of capacity in use, in parts per million. A node without capacity is full."""
         return self.used * 1_000_000 // self.capacity if self.capacity > 0 else 1_000_000
 
-    def can_take(self, need_slots: int) -> bool:
+    def can_accept_copy(self, need_slots: int) -> bool:
         return (
             self.alive
             and self.ready
@@ -267,7 +267,7 @@ class PlaceView:
         )
 
 
-Placement = Callable[[list[PlaceView], int, Sequence[NodeName]], PlaceView]
+Placement = Callable[[list[CandidateNode], int, Sequence[NodeName]], CandidateNode]
 """A placement policy: `(views, number, prefer) -> one of views`.
 
 `views` is not empty and is sorted by name, and each of its nodes can accept the copy.
@@ -282,7 +282,7 @@ it.
 """
 
 
-def _load_sort_key(view: PlaceView) -> tuple[int, bool, int, str]:
+def _load_sort_key(view: CandidateNode) -> tuple[int, bool, int, str]:
     """Return a sort key that puts the least loaded node first.
 
     Nodes are ordered by their incoming copies, then by the fraction of their capacity in use, then
@@ -292,12 +292,12 @@ def _load_sort_key(view: PlaceView) -> tuple[int, bool, int, str]:
     return (
         view.coming // BUSY_INCOMING_COPIES,
         view.full,
-        0 if view.full else view.fill,
+        0 if view.full else view.utilization_ppm,
         "" if view.full else view.node,
     )
 
 
-def _rotate_views(views: list[PlaceView], number: int) -> list[PlaceView]:
+def _rotate_candidate_nodes(views: list[CandidateNode], number: int) -> list[CandidateNode]:
     """Rotate the list of nodes by `number` positions.
 
     A tie goes to the first node in the list, so this spreads ties evenly over the nodes.
@@ -306,16 +306,22 @@ def _rotate_views(views: list[PlaceView], number: int) -> list[PlaceView]:
     return [*views[start:], *views[:start]]
 
 
-def round_robin(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
+def round_robin(
+    views: list[CandidateNode], number: int, prefer: Sequence[NodeName]
+) -> CandidateNode:
     """Choose the nodes in rotation. The caller increments `number` with each placement."""
     return views[number % len(views)]
 
 
-def least_loaded(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
-    return min(_rotate_views(views, number), key=_load_sort_key)
+def least_loaded(
+    views: list[CandidateNode], number: int, prefer: Sequence[NodeName]
+) -> CandidateNode:
+    return min(_rotate_candidate_nodes(views, number), key=_load_sort_key)
 
 
-def power_of_two(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
+def power_of_two(
+    views: list[CandidateNode], number: int, prefer: Sequence[NodeName]
+) -> CandidateNode:
     """Pick two different nodes pseudorandomly, with `number` as the seed, and choose the less
     loaded.
 
@@ -331,7 +337,7 @@ def power_of_two(views: list[PlaceView], number: int, prefer: Sequence[NodeName]
     return min(views[first], views[second], key=_load_sort_key)
 
 
-def locality(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
+def locality(views: list[CandidateNode], number: int, prefer: Sequence[NodeName]) -> CandidateNode:
     """Choose the first node of `prefer` that has space, else the nearest, else the least loaded.
 
     `prefer` lists nodes with related data, such as the parent group or other groups of the request.
@@ -341,17 +347,18 @@ def locality(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) ->
             if view.node == node:
                 return view
     return min(
-        _rotate_views(views, number), key=lambda view: (-view.locality, *_load_sort_key(view))
+        _rotate_candidate_nodes(views, number),
+        key=lambda view: (-view.locality, *_load_sort_key(view)),
     )
 
 
-def affinity(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
+def affinity(views: list[CandidateNode], number: int, prefer: Sequence[NodeName]) -> CandidateNode:
     """Choose the least loaded node with free space, or else the one with the coldest victim.
 
     `placement.py` adds the preferences for a chain's node and the writer's host.
     """
     return min(
-        _rotate_views(views, number),
+        _rotate_candidate_nodes(views, number),
         key=lambda view: (view.full, view.victim if view.full else 0, _load_sort_key(view)),
     )
 
@@ -369,7 +376,7 @@ PLACEMENTS: Final[dict[str, Placement]] = {
 
 
 def place_copy(
-    views: Iterable[PlaceView],
+    views: Iterable[CandidateNode],
     need_slots: int,
     policy: Placement,
     preferred: NodeName | None = None,
@@ -382,7 +389,7 @@ def place_copy(
     as a counter or a revision, varies the policy's choice. `prefer` lists nodes to be close to,
     nearest first.
     """
-    fitting = [view for view in views if view.can_take(need_slots)]
+    fitting = [view for view in views if view.can_accept_copy(need_slots)]
     if not fitting:
         return None
     if preferred:

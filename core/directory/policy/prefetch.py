@@ -84,7 +84,7 @@ def _start_prefetch(ctx: StepContext, group_id: GroupId, near: NodeName) -> bool
             if state.copies[group_id][0].node not in node.stores
         ]
     )
-    avoid += health.nodes_cut_off_from(state, state.copies[group_id][0].node)
+    avoid += health.list_nodes_unable_to_reach_source(state, state.copies[group_id][0].node)
     target = placement.choose_node(
         ctx, spec.slots, preferred=near, home=home, avoid=avoid, evicting=True
     )

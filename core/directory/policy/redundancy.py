@@ -18,7 +18,7 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
     The response either confirms that the group has enough copies, or identifies an unfinished
     replica for the client to wait for. If `body.copies` is 0, just start one replica.
     """
-    state, group = ctx.state, ctx.visible_group(body.group) if body.copies else None
+    state, group = ctx.state, ctx.find_group_visible_to_tenant(body.group) if body.copies else None
     copies = () if group is None else state.copies[group.id]
     readable = [copy for copy in copies if is_readable(copy)]
     if group is None or not readable:
@@ -41,7 +41,10 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
         return Refusal(
             "TooLarge", f"{body.copies} copies would fill the tenant's quota", check="quota"
         )
-    avoid = (*[copy.node for copy in readable], *health.nodes_cut_off_from(state, readable[0].node))
+    avoid = (
+        *[copy.node for copy in readable],
+        *health.list_nodes_unable_to_reach_source(state, readable[0].node),
+    )
     available = len(readable) + len(
         [
             name

@@ -126,7 +126,7 @@ class ReuseModel:
         for index in reversed(range(len(chain))):
             before = history.pop(chain[index], None)
             if before is not None:
-                self._end_observation(before, hit=True)
+                self._record_reuse_outcome(before, hit=True)
                 max_count = max(max_count, before[2])
             # An earlier chunk of a chain was requested at least as often as any later one.
             max_count = counts[index] = max(max_count, counts[index])
@@ -149,7 +149,7 @@ class ReuseModel:
         for _ in range(min(len(history), 2 * len(chain))):
             if len(history) <= HISTORY_MAX and self.period - next(iter(history.values()))[0] < AGES:
                 break
-            self._end_observation(history.popitem(last=False)[1], hit=False)
+            self._record_reuse_outcome(history.popitem(last=False)[1], hit=False)
         self._compare_with_lru(chain, cached)
         return results
 
@@ -163,13 +163,13 @@ class ReuseModel:
         for _ in range(min(len(shadow) - self.shadow_max, 2 * len(chain))):
             shadow.popitem(last=False)
 
-    def _end_observation(self, entry: tuple[int, ChunkClass, int], *, hit: bool) -> None:
+    def _record_reuse_outcome(self, entry: tuple[int, ChunkClass, int], *, hit: bool) -> None:
         age, observed = self.period - entry[0], self.classes[entry[1]]
         if age < AGES:
             observed.open[age] -= 1
             observed.hits[age] += hit
 
-    def advance_period(self, clock: int, capacity: int) -> None:
+    def advance_observation_period(self, clock: int, capacity: int) -> None:
         """If the current observation period is over, start the next one and update the bonuses.
 
         `capacity` is the cache's capacity in groups.
@@ -190,7 +190,7 @@ class ReuseModel:
             observed.open = [0, *observed.open[:-1]]
         length = max(PERIOD_MIN, capacity // PERIODS_PER_TURNOVER)
         lifetimes = (
-            self._optimize_lifetimes(capacity / length)
+            self._choose_retention_times(capacity / length)
             if self.period > PERIODS_PER_TURNOVER
             else {}
         )
@@ -207,7 +207,7 @@ class ReuseModel:
             for kind, periods in lifetimes.items()
         }
 
-    def _optimize_lifetimes(self, budget: float) -> dict[ChunkClass, float]:
+    def _choose_retention_times(self, budget: float) -> dict[ChunkClass, float]:
         """Return how long to keep each chunk class, so as to get the most hits from the capacity.
 
         Lifetimes are in observation periods. `budget` is the capacity divided by the length of a
@@ -229,7 +229,7 @@ class ReuseModel:
             budget -= arrivals * (1 - rates[0]) / 2
             steps += [
                 (-gain / cost, until, kind, arrivals * cost)
-                for gain, cost, until in _list_lifetime_extensions(rates)
+                for gain, cost, until in _list_marginal_gains_of_longer_retention(rates)
                 if gain > 0
             ]
         lifetimes = dict.fromkeys(self.classes, 0.5)
@@ -260,7 +260,9 @@ def _estimate_hit_rates(
     ]
 
 
-def _list_lifetime_extensions(rates: list[float]) -> list[tuple[float, float, float]]:
+def _list_marginal_gains_of_longer_retention(
+    rates: list[float],
+) -> list[tuple[float, float, float]]:
     """Return the steps by which a chunk class's time in the cache can be extended.
 
     Each step is (extra hits, extra space-time used, new lifetime). Adjacent steps are merged, so

@@ -45,7 +45,7 @@ def replicate_shared_prefix(ctx: StepContext) -> None:
     target = placement.NO_NODE
     for group_id in unreplicated[:COPIES_PER_TICK] if len(unreplicated) <= budget else ():
         owner = state.copies[group_id][0]
-        avoid = (owner.node, *health.nodes_cut_off_from(state, owner.node))
+        avoid = (owner.node, *health.list_nodes_unable_to_reach_source(state, owner.node))
         target = placement.choose_node(ctx, owner.slots, home=target, avoid=avoid, evicting=True)
         if not target or owner.absent:
             return

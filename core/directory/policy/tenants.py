@@ -126,7 +126,9 @@ def count_throttled_requests(state: DirectoryState, tenant: str, requests: int =
         state.throttled[name] = state.throttled.get(name, 0) + requests
 
 
-def compute_read_shares(state: DirectoryState, node: NodeName) -> tuple[tuple[str, int], ...]:
+def compute_node_share_of_read_limits(
+    state: DirectoryState, node: NodeName
+) -> tuple[tuple[str, int], ...]:
     """Return a node's max-min fair share of each tenant's read limit, in millionths.
 
     Every node gets at least 5% of the limit divided by the number of nodes, so that an idle node

@@ -84,7 +84,7 @@ def record_chain_use(ctx: StepContext, chain: Sequence[GroupId], usable: int) ->
     stats = [access.get(group) or announced.get(group, NEVER_USED) for group in chain]
     is_retry = bool(chain) and chain[-1] in announced and ctx.now - stats[-1][1] <= ANNOUNCED_MS
     if ctx.config.eviction == ADAPTIVE and not is_retry:
-        state.reuse.advance_period(state.placed, capacity_in_groups(ctx))
+        state.reuse.advance_observation_period(state.placed, capacity_in_groups(ctx))
         learned = state.reuse.observe_request(chain, [entry[5] for entry in stats])
     else:
         learned = [entry[4:] for entry in stats]
@@ -117,7 +117,7 @@ def capacity_in_groups(ctx: StepContext) -> int:
     return min(config.groups_max, slots * len(state.group_of) // max(1, sum(state.used.values())))
 
 
-def persist_last_uses(ctx: StepContext) -> None:
+def persist_last_access_times(ctx: StepContext) -> None:
     """Persist the last use of a batch of groups in their records."""
     state = ctx.state
     for group in list(islice(state.unsaved, ctx.config.housekeeping_items)):

@@ -28,19 +28,19 @@ COUNT_MAX: Final = 2**40
 """The largest slot count that a node may report. Larger values are invalid."""
 
 
-def are_valid_counts(*numbers: int) -> bool:
+def are_counts_in_range(*numbers: int) -> bool:
     return all(0 <= number <= COUNT_MAX for number in numbers)
 
 
-def are_valid_tier_fills(tiers: tuple[TierFill, ...]) -> bool:
+def is_tier_usage_in_range(tiers: tuple[TierFill, ...]) -> bool:
     """Return whether all slot counts that a node reported for its tiers are in range."""
     return all(
-        are_valid_counts(fill.capacity, fill.used, fill.quarantined, fill.short, fill.overhead)
+        are_counts_in_range(fill.capacity, fill.used, fill.quarantined, fill.short, fill.overhead)
         for fill in tiers
     )
 
 
-def withheld_slots(state: DirectoryState, node: NodeName) -> int:
+def count_unusable_slots(state: DirectoryState, node: NodeName) -> int:
     """Return the slots that a node reports as quarantined, missing from its devices, or overhead.
 
     They reduce the node's capacity until it reports otherwise.
@@ -63,7 +63,7 @@ def capacity_of(ctx: StepContext, location: NodeName) -> int:
     return 0
 
 
-def is_store(ctx: StepContext, location: NodeName) -> bool:
+def is_shared_store(ctx: StepContext, location: NodeName) -> bool:
     return any(store.name == location for store in ctx.config.stores)
 
 
@@ -116,7 +116,7 @@ def effective_capacity(ctx: StepContext, location: NodeName, slots: int = 0) -> 
     assumes that further copies have the current mean size, or the size `slots` if that is larger.
     """
     state = ctx.state
-    limit = max(0, capacity_of(ctx, location) - withheld_slots(state, location))
+    limit = max(0, capacity_of(ctx, location) - count_unusable_slots(state, location))
     node, count = state.nodes.get(location), len(state.copies_at.get(location, ()))
     max_copies = ctx.config.scan_objects_max if node is None else node.copies_max
     if not max_copies or 2 * count < max_copies:
@@ -139,7 +139,7 @@ def compute_slot_shortfall(ctx: StepContext, node: NodeName, slots: int) -> int:
     return taken + slots - effective_capacity(ctx, node, slots)
 
 
-def slots_freed_soon(state: DirectoryState, location: NodeName) -> int:
+def count_slots_being_freed(state: DirectoryState, location: NodeName) -> int:
     """Return the slots that will become free without further eviction.
 
     While a node's shared store is failing, only FREEING copies count, because its migrations may
@@ -157,7 +157,9 @@ def slots_freed_soon(state: DirectoryState, location: NodeName) -> int:
 def slots_above_watermark(ctx: StepContext, node: NodeName, slots: int) -> int:
     """Return how far `slots` more would exceed the high watermark, after pending frees complete."""
     state = ctx.state
-    taken = state.used.get(node, 0) + state.claimed.get(node, 0) - slots_freed_soon(state, node)
+    taken = (
+        state.used.get(node, 0) + state.claimed.get(node, 0) - count_slots_being_freed(state, node)
+    )
     return (
         taken + slots - watermarks_of(ctx, node)[0] * effective_capacity(ctx, node, slots) // 1000
     )

@@ -16,7 +16,9 @@ NODE_WIDE_PARTS: Final = (Part.INBOUND, Part.DISK, Part.LATENCY)
 """The components whose failure affects a whole node, most severe first."""
 
 
-def has_symptom(state: DirectoryState, node: NodeName, *parts: Part, subject: str = "") -> bool:
+def has_partial_failure(
+    state: DirectoryState, node: NodeName, *parts: Part, subject: str = ""
+) -> bool:
     """Return whether a node reports a partial failure in any of the components `parts`.
 
     `subject` selects the affected shared store or peer, and is "" for a failure of the node itself.
@@ -40,31 +42,33 @@ def is_node_avoided(state: DirectoryState, node: NodeName) -> bool:
         name for name, link in state.links.items() if link.ready and not state.nodes[name].draining
     ]
     for rank, part in enumerate(NODE_WIDE_PARTS, 1):
-        if has_symptom(state, node, part):
+        if has_partial_failure(state, node, part):
             healthier = sum(
-                [not has_symptom(state, name, *NODE_WIDE_PARTS[:rank]) for name in others]
+                [not has_partial_failure(state, name, *NODE_WIDE_PARTS[:rank]) for name in others]
             )
             return healthier > 0 and (part is Part.INBOUND or 2 * healthier >= len(others))
     return False
 
 
 def is_store_failing(state: DirectoryState, node: NodeName, store: NodeName) -> bool:
-    return has_symptom(state, node, Part.STORE, subject=store)
+    return has_partial_failure(state, node, Part.STORE, subject=store)
 
 
-def nodes_cut_off_from(state: DirectoryState, source: NodeName) -> tuple[NodeName, ...]:
+def list_nodes_unable_to_reach_source(
+    state: DirectoryState, source: NodeName
+) -> tuple[NodeName, ...]:
     """Return the nodes that cannot fetch from the node or store `source`."""
     subject = state.nodes[source].address if source in state.nodes else source
     return tuple(
         [
             name
             for name in state.links
-            if has_symptom(state, name, Part.PEER, Part.STORE, subject=subject)
+            if has_partial_failure(state, name, Part.PEER, Part.STORE, subject=subject)
         ]
     )
 
 
-def list_symptoms(state: DirectoryState, node: NodeName) -> tuple[Symptom, ...]:
+def list_partial_failures(state: DirectoryState, node: NodeName) -> tuple[Symptom, ...]:
     """Return the partial failures that a node reports, for `pinfold status`.
 
     An unresponsive peer is shown by its node name, and is omitted once its lease has expired.

@@ -41,7 +41,7 @@ def hold_targets_of(hold: Hold) -> Sequence[CopyId | GroupId]:
     return (hold.group if hold.copy == NO_COPY else hold.copy,)
 
 
-def _count_table_for(state: DirectoryState, hold: Hold) -> dict[Any, int]:
+def _get_pin_or_ref_counts(state: DirectoryState, hold: Hold) -> dict[Any, int]:
     return state.referred if hold.kind is REF else state.pinned
 
 
@@ -49,7 +49,7 @@ def increment_hold_counts(
     state: DirectoryState, hold: Hold, targets: Sequence[CopyId | GroupId]
 ) -> None:
     """Add a live hold to the counts of the copies or the group that it protects."""
-    counts, holders, holder = _count_table_for(state, hold), state.holders, hold.id
+    counts, holders, holder = _get_pin_or_ref_counts(state, hold), state.holders, hold.id
     for target in targets:
         existing = holders.get(target)
         if existing is None:
@@ -70,7 +70,7 @@ def decrement_hold_counts(
     """
     state = ctx.state
     counts, holders, holder, unsettled = (
-        _count_table_for(state, hold),
+        _get_pin_or_ref_counts(state, hold),
         state.holders,
         hold.id,
         state.unsettled,
@@ -262,11 +262,11 @@ def session_name_or_id(state: DirectoryState, session: SessionId) -> Owner:
     return session if found is None else found.owner
 
 
-def make_hold_line(hold: Hold) -> HoldLine:
+def make_hold_summary(hold: Hold) -> HoldLine:
     return HoldLine(hold.id, hold.kind, hold.copy, hold.request, hold.name, hold.group)
 
 
-def remaining_holds(ctx: StepContext, session: SessionId) -> int:
+def remaining_hold_quota(ctx: StepContext, session: SessionId) -> int:
     """Return how many more holds a session may take."""
     return ctx.config.session_holds_max - ctx.state.holding.get(
         session_name_or_id(ctx.state, session), 0
@@ -275,7 +275,7 @@ def remaining_holds(ctx: StepContext, session: SessionId) -> int:
 
 def check_hold_limit(ctx: StepContext, session: SessionId) -> Refusal | None:
     """Refuse a new hold if the session has reached `session_holds_max`, or return None."""
-    return None if remaining_holds(ctx, session) > 0 else refuse_too_many_holds(ctx, session)
+    return None if remaining_hold_quota(ctx, session) > 0 else refuse_too_many_holds(ctx, session)
 
 
 def refuse_too_many_holds(ctx: StepContext, session: SessionId) -> Refusal:
@@ -423,7 +423,9 @@ def handle_release_request(ctx: StepContext, session: SessionId, request: str) -
     )
 
 
-def release_session_holds(ctx: StepContext, owner: Owner, taker: SessionId = ANY_SESSION) -> int:
+def release_session_holds(
+    ctx: StepContext, owner: Owner, acquiring_session: SessionId = ANY_SESSION
+) -> int:
     """Release holds when a session closes while other sessions with the same name remain.
 
     Release only the holds that the session `taker` took, or by default all holds of that session
@@ -432,7 +434,9 @@ def release_session_holds(ctx: StepContext, owner: Owner, taker: SessionId = ANY
     state = ctx.state
     live = 0
     for hold_id in [
-        hold for hold in state.held.get(owner, ()) if taker in (ANY_SESSION, hold.session)
+        hold
+        for hold in state.held.get(owner, ())
+        if acquiring_session in (ANY_SESSION, hold.session)
     ]:
         hold = state.holds[hold_id]
         live += 0 if hold.lost else len(hold_targets_of(hold))
@@ -469,7 +473,7 @@ def release_orphaned_holds(ctx: StepContext, owner: Owner, limit: int | None = N
         del state.orphaned_owners[owner]
 
 
-def find_orphaned_holders(state: DirectoryState) -> dict[Owner, None]:
+def find_ended_sessions_with_holds(state: DirectoryState) -> dict[Owner, None]:
     """Return the session names and IDs that have holds but no session.
 
     After a restart, the directory resumes releasing these holds.

@@ -98,12 +98,12 @@ def update_group_counts(
         add_count(state.prioritized, group.spec.key.tenant, delta)
     if parent is not None:
         add_count(state.children, parent, delta)
-        if is_offloaded(group, copies):
+        if is_in_shared_store_or_absent(group, copies):
             add_count(state.offloaded, parent, delta)
         state.unranked[parent] = None
 
 
-def is_offloaded(group: Group, copies: tuple[Copy, ...]) -> bool:
+def is_in_shared_store_or_absent(group: Group, copies: tuple[Copy, ...]) -> bool:
     """Return whether a group is in a shared store, moving to one, or on an unreachable node.
 
     Such a group does not protect its parent from eviction on a node.
@@ -156,7 +156,7 @@ def remove_sorted(sublists: list[list[Id]], item: Id) -> None:
         del sublists[position]
 
 
-def ids_after(sublists: list[list[Id]], item: Id) -> Iterator[Id]:
+def iter_ids_greater_than(sublists: list[list[Id]], item: Id) -> Iterator[Id]:
     """Return an iterator over the IDs greater than `item`, in order."""
     position = max(0, bisect_right(sublists, item, key=_first) - 1)
     first = sublists[position] if sublists else []

@@ -71,7 +71,7 @@ def find_copy(copies: tuple[Copy, ...], copy_id: CopyId) -> Copy | None:
     return None
 
 
-def gather_facts(ctx: StepContext, group: Group, copy: Copy, **overrides: Any) -> Facts:
+def gather_transition_inputs(ctx: StepContext, group: Group, copy: Copy, **overrides: Any) -> Facts:
     """Collect the values that a transition may read from a group's copies and holds.
 
     `overrides` sets the fields that the caller supplies.
@@ -164,7 +164,7 @@ def _make_refusal(
         detail,
         transition_name,
         check,
-        _describe_blocker(ctx, group, reason),
+        _describe_blocking_hold_or_move(ctx, group, reason),
         _retry_delay_ms(ctx, group, reason),
     )
 
@@ -175,15 +175,15 @@ def _retry_delay_ms(ctx: StepContext, group: Group, reason: str) -> int:
     return ctx.config.retry_after_ms
 
 
-def _describe_blocker(ctx: StepContext, group: Group, reason: str) -> str:
+def _describe_blocking_hold_or_move(ctx: StepContext, group: Group, reason: str) -> str:
     """Name the hold or move that caused a refusal, or return "" if there is none."""
     state = ctx.state
     if reason == "Pinned":
         for copy in state.copies.get(group.id, NO_COPIES):
             if copy.id in state.holders:
-                return f"{ctx.pick_hold_on(copy.id)} on {copy.id}"
+                return f"{ctx.pick_example_hold_id(copy.id)} on {copy.id}"
     if reason == "Referenced" and group.id in state.holders:
-        return f"{ctx.pick_hold_on(group.id)}"
+        return f"{ctx.pick_example_hold_id(group.id)}"
     if reason == "MoveInProgress":
         return f"move {group.target}"
     return ""
@@ -282,7 +282,7 @@ def _replace_record(
     if ctx.config.quotas or state.tenants or state.charged:
         quotas.update_quota_usage(ctx, after)
     if after.state is EVICTING or after.state is EVICTED:
-        for hold in ctx.holds_on(group_id):
+        for hold in ctx.list_hold_ids(group_id):
             mark_hold_lost(ctx, hold)
     schedule_pending_work(ctx, group_id)
     if group_id not in state.unsettled:
@@ -337,9 +337,9 @@ def _on_copy_changed(ctx: StepContext, previous: Copy, copy: Copy) -> None:
             # freed is the INCOMING copy of an aborted write, which its writer has pinned.
             raise InvariantViolation(
                 "USE-1",
-                f"{copy.id} would be freed under {', '.join(map(str, ctx.holds_on(copy.id)))}",
+                f"{copy.id} would be freed under {', '.join(map(str, ctx.list_hold_ids(copy.id)))}",
             )
-        for hold in ctx.holds_on(copy.id):
+        for hold in ctx.list_hold_ids(copy.id):
             mark_hold_lost(ctx, hold)
         order_copy_deletion(ctx, copy)
 
@@ -347,7 +347,7 @@ def _on_copy_changed(ctx: StepContext, previous: Copy, copy: Copy) -> None:
 def _on_copy_removed(ctx: StepContext, copy: Copy) -> None:
     """Mark the holds on a removed copy as lost, unindex the copy and release its space."""
     state = ctx.state
-    for hold in ctx.holds_on(copy.id):
+    for hold in ctx.list_hold_ids(copy.id):
         mark_hold_lost(ctx, hold)
     state.ordered.pop(copy.id, None)
     state.hints.pop(copy.id, None)
@@ -368,7 +368,7 @@ def delete_group_record(ctx: StepContext, group: Group) -> Refusal | None:
     """Delete the record of an EVICTED group without copies or refs, or return the refusal."""
     state = ctx.state
     refusal = check_transition(
-        ctx, group, On.DELETE, NULL_COPY, gather_facts(ctx, group, NULL_COPY)
+        ctx, group, On.DELETE, NULL_COPY, gather_transition_inputs(ctx, group, NULL_COPY)
     )
     if refusal is not None:
         return refusal
@@ -465,7 +465,7 @@ def steward_of(state: DirectoryState, store: NodeName) -> NodeName:
         for name in alive
         if not (
             health.is_store_failing(state, name, store)
-            or health.has_symptom(state, name, Part.INBOUND)
+            or health.has_partial_failure(state, name, Part.INBOUND)
         )
     ]
     return min(healthy or alive) if alive else NodeName("")

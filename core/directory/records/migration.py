@@ -21,7 +21,7 @@ from pinfold.core.directory.records.ledger import (
     NO_COPIES,
     find_authoritative_copy,
     find_copy,
-    gather_facts,
+    gather_transition_inputs,
     try_transition,
 )
 from pinfold.core.directory.records.table import MOVING, On
@@ -32,7 +32,7 @@ from pinfold.core.ids import NO_COPY, Cause, CopyId, NodeName, Reason, Role, Tie
 
 
 def handle_move(ctx: StepContext, body: Move) -> ItemAnswer | Refusal:
-    group = ctx.visible_group(body.group)
+    group = ctx.find_group_visible_to_tenant(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
     pinned = [copy.role for copy in ctx.state.copies[group.id] if copy.id in ctx.state.pinned]
@@ -82,12 +82,14 @@ def begin_move(
     is_store = _check_target(ctx, target, group.spec.slots)
     if isinstance(is_store, Refusal):
         return is_store
-    existing = current_copies_at(ctx, group, target)
+    existing = list_current_copies_at_target(ctx, group, target)
     overrides = {"wanted_epoch": wanted_epoch, "allow_pinned": allow_pinned, "cause": cause}
     for copy in existing:
-        if group.state not in MOVING and can_take_over(group, copy, gather_facts(ctx, group, copy)):
+        if group.state not in MOVING and can_take_over(
+            group, copy, gather_transition_inputs(ctx, group, copy)
+        ):
             refusal = try_transition(
-                ctx, group, On.ADOPT, copy, gather_facts(ctx, group, copy, **overrides)
+                ctx, group, On.ADOPT, copy, gather_transition_inputs(ctx, group, copy, **overrides)
             )
             if refusal is None:
                 ctx.increment_counter("moves_committed")
@@ -103,7 +105,9 @@ def begin_move(
         group,
         On.MOVE,
         copy,
-        gather_facts(ctx, group, copy, room=fits, at_target=bool(existing), **overrides),
+        gather_transition_inputs(
+            ctx, group, copy, room=fits, at_target=bool(existing), **overrides
+        ),
     )
     if refusal is None:
         ctx.increment_counter("moves_begun")
@@ -112,7 +116,7 @@ def begin_move(
 
 def _check_target(ctx: StepContext, target: NodeName, slots: int) -> bool | Refusal:
     """Refuse a target that cannot receive the copy, or else return whether it is a shared store."""
-    if capacity.is_store(ctx, target):
+    if capacity.is_shared_store(ctx, target):
         return True
     if not target:
         return Refusal(
@@ -146,7 +150,7 @@ def _check_target(ctx: StepContext, target: NodeName, slots: int) -> bool | Refu
     return capacity.check_group_size(ctx, slots, target) or False
 
 
-def current_copies_at(ctx: StepContext, group: Group, target: NodeName) -> list[Copy]:
+def list_current_copies_at_target(ctx: StepContext, group: Group, target: NodeName) -> list[Copy]:
     """Return the copies of a group's current content at `target`, in any role except FREEING.
 
     A copy older than the last `Create` may hold different bytes, and does not count.
@@ -166,7 +170,7 @@ def _check_store_reachable(ctx: StepContext, group: Group, target: NodeName) -> 
     The node could not copy, report or free objects in that store.
     """
     authority = find_authoritative_copy(ctx.state.copies.get(group.id, NO_COPIES))
-    if authority is None or authority.store == capacity.is_store(ctx, target):
+    if authority is None or authority.store == capacity.is_shared_store(ctx, target):
         return None
     node, store = (target, authority.node) if authority.store else (authority.node, target)
     if store in ctx.state.nodes[node].stores:
@@ -191,7 +195,7 @@ def _make_incoming_copy(
 
 
 def handle_cancel_move(ctx: StepContext, body: CancelMove) -> ItemAnswer | Refusal:
-    group = ctx.visible_group(body.group)
+    group = ctx.find_group_visible_to_tenant(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
     if group.state not in MOVING or group.target != body.move:
@@ -208,7 +212,7 @@ def handle_cancel_move(ctx: StepContext, body: CancelMove) -> ItemAnswer | Refus
 
 
 def begin_replication(ctx: StepContext, body: Replicate, ordinal: int = 0) -> ItemAnswer | Refusal:
-    group = ctx.visible_group(body.group)
+    group = ctx.find_group_visible_to_tenant(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
     owner = find_authoritative_copy(ctx.state.copies.get(group.id, NO_COPIES))
@@ -221,7 +225,7 @@ def begin_replication(ctx: StepContext, body: Replicate, ordinal: int = 0) -> It
     refusal = _check_store_reachable(ctx, group, target)
     if refusal is not None:
         return refusal
-    at_target = bool(current_copies_at(ctx, group, target))
+    at_target = bool(list_current_copies_at_target(ctx, group, target))
     if not at_target and (quota_refusal := capacity.check_quota(ctx, group.spec)):
         return quota_refusal
     copy = _make_incoming_copy(ctx, group, target, is_store, body.deadline_ms, ordinal)
@@ -231,7 +235,7 @@ def begin_replication(ctx: StepContext, body: Replicate, ordinal: int = 0) -> It
         group,
         On.REPLICATE,
         copy,
-        gather_facts(ctx, group, copy, room=fits, at_target=at_target),
+        gather_transition_inputs(ctx, group, copy, room=fits, at_target=at_target),
     )
     if refusal is not None:
         return capacity.request_eviction(ctx, refusal, group.spec.slots, (target,))
@@ -248,12 +252,14 @@ def choose_replica_node(ctx: StepContext, group: Group) -> NodeName:
         if copy.role in (Role.INCOMING, Role.REPLICA) and not copy.absent:
             return copy.node
     owner = find_authoritative_copy(ctx.state.copies.get(group.id, NO_COPIES))
-    cut_off = () if owner is None else health.nodes_cut_off_from(ctx.state, owner.node)
+    cut_off = (
+        () if owner is None else health.list_nodes_unable_to_reach_source(ctx.state, owner.node)
+    )
     for name in sorted(
         capacity.list_candidate_nodes(ctx, group.spec.slots, NodeName("")), key=cut_off.__contains__
     ):
         if (
-            not current_copies_at(ctx, group, name)
+            not list_current_copies_at_target(ctx, group, name)
             and _check_store_reachable(ctx, group, name) is None
         ):
             return name
@@ -261,13 +267,15 @@ def choose_replica_node(ctx: StepContext, group: Group) -> NodeName:
 
 
 def handle_drop_replica(ctx: StepContext, body: DropReplica) -> ItemAnswer | Refusal:
-    group = ctx.visible_group(body.group)
+    group = ctx.find_group_visible_to_tenant(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
     copy = find_copy(ctx.state.copies.get(group.id, NO_COPIES), body.copy)
     if copy is None:
         return Refusal("StaleCopy", f"{body.copy}", f"{group.state.name}/DROP_REPLICA", "listed")
-    refusal = try_transition(ctx, group, On.DROP_REPLICA, copy, gather_facts(ctx, group, copy))
+    refusal = try_transition(
+        ctx, group, On.DROP_REPLICA, copy, gather_transition_inputs(ctx, group, copy)
+    )
     if refusal is not None:
         return refusal
     return ReplicaDropped(group.id, copy.id, ctx.revision)
@@ -280,7 +288,7 @@ def on_copy_done(ctx: StepContext, group: Group, copy: Copy, manifest: bytes) ->
     copy ID and the manifest hash match.
     """
     moving = group.state in MOVING and copy.id == group.target
-    facts = gather_facts(ctx, group, copy, manifest=manifest)
+    facts = gather_transition_inputs(ctx, group, copy, manifest=manifest)
     if moving and group.cause is Cause.PRESSURE:
         # A spill exists to free the source's space, so skip the grace period.
         facts.grace_due = min(facts.grace_due, ctx.now + 1)
@@ -295,7 +303,7 @@ def on_copy_done(ctx: StepContext, group: Group, copy: Copy, manifest: bytes) ->
 
 
 def handle_evict(ctx: StepContext, body: Evict) -> ItemAnswer | Refusal:
-    group = ctx.visible_group(body.group)
+    group = ctx.find_group_visible_to_tenant(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
     refusal = try_evict_group(ctx, group, Reason.EVICTED, body.expected_epoch)
@@ -304,7 +312,9 @@ def handle_evict(ctx: StepContext, body: Evict) -> ItemAnswer | Refusal:
         return EvictAccepted(group.id, False, ctx.revision, ctx.revision)
     if body.wait and refusal.reason in ("Pinned", "Referenced", "NotSealed"):
         if not group.leaving:
-            try_transition(ctx, group, On.LEAVE, NULL_COPY, gather_facts(ctx, group, NULL_COPY))
+            try_transition(
+                ctx, group, On.LEAVE, NULL_COPY, gather_transition_inputs(ctx, group, NULL_COPY)
+            )
         return EvictAccepted(group.id, True, group.epoch, ctx.revision)
     return refusal
 
@@ -328,7 +338,7 @@ def try_evict_group(
         group,
         On.EVICT,
         NULL_COPY,
-        gather_facts(
+        gather_transition_inputs(
             ctx, group, NULL_COPY, others=remaining, reason=reason, wanted_epoch=expected_epoch
         ),
     )
@@ -343,7 +353,11 @@ def abort_incoming_copy(
         return Refusal("StaleReport", f"{copy_id} is not in the record", check="listed")
     moving = group.state in MOVING and copy_id == group.target
     refusal = try_transition(
-        ctx, group, On.ENDED, copy, gather_facts(ctx, group, copy, reason=reason, gone=gone)
+        ctx,
+        group,
+        On.ENDED,
+        copy,
+        gather_transition_inputs(ctx, group, copy, reason=reason, gone=gone),
     )
     if refusal is None and moving:
         ctx.increment_counter("moves_aborted")
@@ -357,7 +371,11 @@ def on_copy_gone(ctx: StepContext, group: Group, copy: Copy, reason: Reason) -> 
         return abort_incoming_copy(ctx, group, copy.id, reason, gone=True)
     was_authority = copy.role is Role.AUTHORITATIVE
     refusal = try_transition(
-        ctx, group, On.GONE, copy, gather_facts(ctx, group, copy, reason=reason, gone=True)
+        ctx,
+        group,
+        On.GONE,
+        copy,
+        gather_transition_inputs(ctx, group, copy, reason=reason, gone=True),
     )
     if refusal is None and reason is Reason.CORRUPT:
         ctx.increment_counter("copies_rotten")

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final
 
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.records.indexes import add_count, ids_after
+from pinfold.core.directory.records.indexes import add_count, iter_ids_greater_than
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState, Group
 from pinfold.core.ids import EVICTED, EVICTING, INCOMING, REPLICA, RETIRING, SLOT_BYTES, GroupId
 from pinfold.core.limits import OTHERS, TenantLimits, limits_of
@@ -142,7 +142,8 @@ def recount_quota_usage_batch(ctx: StepContext, after: GroupId) -> None:
     state = ctx.state
     batch = list(
         islice(
-            ids_after(state.sorted_groups, after), RECOUNT_BATCHES * ctx.config.housekeeping_items
+            iter_ids_greater_than(state.sorted_groups, after),
+            RECOUNT_BATCHES * ctx.config.housekeeping_items,
         )
     )
     for group_id in batch:

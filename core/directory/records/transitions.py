@@ -361,7 +361,7 @@ def supersede_other_copy(
     return other
 
 
-def seal_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+def commit_verified_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Make the writer's verified copy authoritative. This is the only way from WRITING to LOCAL."""
     return Group(
         group.id,

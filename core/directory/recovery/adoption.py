@@ -16,7 +16,7 @@ from pinfold.core import effects, orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import creation, purging
 from pinfold.core.directory.records import capacity, migration
-from pinfold.core.directory.records.ledger import NO_COPIES, gather_facts
+from pinfold.core.directory.records.ledger import NO_COPIES, gather_transition_inputs
 from pinfold.core.directory.records.table import READABLE, On
 from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, Group, NodeLink
 from pinfold.core.directory.state import is_location_awaited as is_location_awaited
@@ -33,7 +33,7 @@ Longer lists are sent in pages, so that no step of the node outlasts its lease.
 EMPTY_LINK: Final = NodeLink()
 
 
-def last_mutating_order(state: DirectoryState, node: NodeName) -> int:
+def last_mutating_order_number(state: DirectoryState, node: NodeName) -> int:
     """Return the number of the last order that may change a node's copies. `Identify` never
     does.
     """
@@ -42,13 +42,13 @@ def last_mutating_order(state: DirectoryState, node: NodeName) -> int:
     return before if last_identify == last else last
 
 
-def order_identify(ctx: StepContext, node: NodeName, copies: list[CopyId]) -> None:
+def ask_node_to_identify_copies(ctx: StepContext, node: NodeName, copies: list[CopyId]) -> None:
     """Order a node to identify these copies.
 
     The node responds with an inventory taken after this order, so every earlier order has been
     either executed or lost.
     """
-    order_identify_page(
+    ask_node_to_identify_next_page(
         ctx,
         node,
         tuple(
@@ -60,7 +60,7 @@ def order_identify(ctx: StepContext, node: NodeName, copies: list[CopyId]) -> No
     )
 
 
-def order_identify_page(
+def ask_node_to_identify_next_page(
     ctx: StepContext, node: NodeName, pages: tuple[tuple[CopyId, ...], ...]
 ) -> None:
     """Send an `Identify` order for the first page of copy IDs, and remember the other pages.
@@ -69,7 +69,7 @@ def order_identify_page(
     page.
     """
     state = ctx.state
-    before = last_mutating_order(state, node)
+    before = last_mutating_order_number(state, node)
     number = ctx.send_order(node, orders.Identify(pages[0], page=len(pages) > 1), NO_COPY)
     state.links[node] = evolve(
         state.links.get(node, EMPTY_LINK), identify_numbers=(before, number), pages=pages[1:]
@@ -191,8 +191,8 @@ def _adopt_copy(ctx: StepContext, location: NodeName, store: bool, entry: Invent
         for other in state.copies.get(group.id, NO_COPIES)
         if other.role is not FREEING
     ]
-    at_target = bool(migration.current_copies_at(ctx, group, location))
-    facts = gather_facts(
+    at_target = bool(migration.list_current_copies_at_target(ctx, group, location))
+    facts = gather_transition_inputs(
         ctx,
         group,
         copy,

@@ -12,11 +12,11 @@ from pinfold.core import orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership
 from pinfold.core.directory.records import migration
-from pinfold.core.directory.records.indexes import ids_after, is_copy_unchanged
+from pinfold.core.directory.records.indexes import is_copy_unchanged, iter_ids_greater_than
 from pinfold.core.directory.records.ledger import (
     find_authoritative_copy,
     find_copy,
-    gather_facts,
+    gather_transition_inputs,
     order_copy_creation,
     order_copy_deletion,
     try_transition,
@@ -118,7 +118,7 @@ def _apply_fact(ctx: StepContext, node: Node, fact: Fact) -> Refusal | None:
             "StaleReport", f"{node.name} is not responsible for {fact.copy}", check="speaks_for"
         )
     if isinstance(fact, Sealed):
-        return _on_sealed(ctx, group, copy, fact.manifest)
+        return _on_write_verified(ctx, group, copy, fact.manifest)
     if isinstance(fact, CopyDone | CopyFailed):
         return _on_transfer_ended(ctx, group, copy, fact)
     if isinstance(fact, TierChanged):
@@ -178,7 +178,9 @@ def _can_report_on_copy(ctx: StepContext, node: Node, group: Group, copy: Copy) 
     return copy.node in node.stores
 
 
-def _on_sealed(ctx: StepContext, group: Group, copy: Copy, manifest: bytes) -> Refusal | None:
+def _on_write_verified(
+    ctx: StepContext, group: Group, copy: Copy, manifest: bytes
+) -> Refusal | None:
     if not manifest:
         return Refusal(
             "ManifestMismatch",
@@ -221,7 +223,7 @@ def on_inventory(ctx: StepContext, event: Inventory) -> None:
         ctx.increment_counter("bad_inventories")
         return
     if event.page:
-        _on_identify_page(ctx, node, event)
+        _on_identified_copies_page(ctx, node, event)
         return
     partial = state.partial_inventories.get(node.name)
     stamp = (event.incarnation, event.term, event.number, event.snapshot)
@@ -265,7 +267,7 @@ def on_inventory(ctx: StepContext, event: Inventory) -> None:
     compare_inventory_batch(ctx, node.name)
 
 
-def _on_identify_page(ctx: StepContext, node: Node, event: Inventory) -> None:
+def _on_identified_copies_page(ctx: StepContext, node: Node, event: Inventory) -> None:
     """Adopt or free the copies that a node described in response to the latest `Identify` order.
 
     Then order the next page of copies. If a page is lost, the node's next inventory restarts the
@@ -278,7 +280,7 @@ def _on_identify_page(ctx: StepContext, node: Node, event: Inventory) -> None:
         ):
             for entry in adoption.adopt_inventory_part(ctx, node.name, event.entries):
                 _free_unknown_copy(ctx, node, entry.copy, entry)
-        adoption.order_identify_page(ctx, node.name, link.pages)
+        adoption.ask_node_to_identify_next_page(ctx, node.name, link.pages)
 
 
 def compare_inventory_batch(ctx: StepContext, name: NodeName) -> None:
@@ -310,7 +312,9 @@ def _compare_next_copies(
     state = ctx.state
     part, is_last_part = comparison.parts[0], len(comparison.parts) == 1
     recorded = list(
-        islice(ids_after(state.sorted_copies.get(node.name, []), comparison.after), limit)
+        islice(
+            iter_ids_greater_than(state.sorted_copies.get(node.name, []), comparison.after), limit
+        )
     )
     if not is_last_part:
         upto = part[-1].copy if part else comparison.after
@@ -379,12 +383,12 @@ def _finish_inventory_comparison(
         if not link.ready:
             state.futile_visits.clear()  # the node may now be a target for a drain
     if to_identify:
-        adoption.order_identify(ctx, node.name, to_identify)
+        adoption.ask_node_to_identify_copies(ctx, node.name, to_identify)
 
 
 def _is_inventory_current(ctx: StepContext, node: Node, term: int, number: int) -> bool:
     """Return whether a node had received every mutating order when it took this inventory."""
-    return term == ctx.state.meta.term and number >= adoption.last_mutating_order(
+    return term == ctx.state.meta.term and number >= adoption.last_mutating_order_number(
         ctx.state, node.name
     )
 
@@ -394,8 +398,8 @@ def _reconcile_copy(
     node: Node,
     group: Group,
     copy: Copy,
-    entry: InventoryEntry | None,
-    absence_counts: bool,
+    inventory_entry: InventoryEntry | None,
+    is_absence_conclusive: bool,
 ) -> None:
     """Reconcile one recorded copy with its inventory entry, which is None if the copy is missing.
 
@@ -404,8 +408,8 @@ def _reconcile_copy(
     order about the copy.
     """
     role = copy.role
-    if entry is None:
-        if absence_counts:
+    if inventory_entry is None:
+        if is_absence_conclusive:
             migration.on_copy_gone(
                 ctx, group, copy, Reason.NONE if role is FREEING else Reason.LOST
             )
@@ -413,36 +417,36 @@ def _reconcile_copy(
             _resend_order(ctx, group, copy)
         return
     if role is FREEING:
-        if entry.condition is not Condition.FREEING and absence_counts:
+        if inventory_entry.condition is not Condition.FREEING and is_absence_conclusive:
             order_copy_deletion(ctx, copy)
-        elif entry.condition is not Condition.FREEING:
+        elif inventory_entry.condition is not Condition.FREEING:
             _resend_order(ctx, group, copy)
         return
-    if entry.condition is Condition.VERIFIED:
-        _on_verified_entry(ctx, node, group, copy, entry)
+    if inventory_entry.condition is Condition.VERIFIED:
+        _reconcile_verified_copy(ctx, node, group, copy, inventory_entry)
         return
     if role is INCOMING:
-        if entry.condition is Condition.FREEING and absence_counts:
+        if inventory_entry.condition is Condition.FREEING and is_absence_conclusive:
             migration.abort_incoming_copy(ctx, group, copy.id, Reason.FAILED)
         return
     # A RESERVED entry is outdated: the copy was verified after this inventory, and that report
     # arrived first. FREEING is final: the node released the copy without an order, so the copy is
     # lost.
-    if entry.condition is Condition.FREEING and absence_counts:
+    if inventory_entry.condition is Condition.FREEING and is_absence_conclusive:
         migration.on_copy_gone(ctx, group, copy, Reason.LOST)
 
 
-def _on_verified_entry(
-    ctx: StepContext, node: Node, group: Group, copy: Copy, entry: InventoryEntry
+def _reconcile_verified_copy(
+    ctx: StepContext, node: Node, group: Group, copy: Copy, inventory_entry: InventoryEntry
 ) -> None:
     """Apply a VERIFIED inventory entry: seal, commit or restore the copy, or drop it as corrupt."""
     if copy.role is INCOMING:
         if group.state is WRITING:
-            _on_sealed(ctx, group, copy, entry.manifest)
+            _on_write_verified(ctx, group, copy, inventory_entry.manifest)
         else:
-            migration.on_copy_done(ctx, group, copy, entry.manifest)
+            migration.on_copy_done(ctx, group, copy, inventory_entry.manifest)
         return
-    if entry.manifest != group.manifest and copy.id.revision >= group.created:
+    if inventory_entry.manifest != group.manifest and copy.id.revision >= group.created:
         migration.on_copy_gone(ctx, group, copy, Reason.CORRUPT)
         return
     if copy.absent:
@@ -451,10 +455,10 @@ def _on_verified_entry(
             group,
             On.RETURN,
             copy,
-            gather_facts(ctx, group, copy, incarnation=node.incarnation),
+            gather_transition_inputs(ctx, group, copy, incarnation=node.incarnation),
         )
         ctx.increment_counter("returns")
-    _update_tier_hint(ctx, copy, entry.tier)
+    _update_tier_hint(ctx, copy, inventory_entry.tier)
 
 
 def _resend_order(ctx: StepContext, group: Group, copy: Copy) -> None:

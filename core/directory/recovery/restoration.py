@@ -28,7 +28,7 @@ At this rate, revisions fit into session IDs until the year 2106.
 """
 
 
-def revision_bound_at(seconds: int) -> int:
+def revision_upper_bound_for_time(seconds: int) -> int:
     """Return a number above every term and revision issued before Unix time `seconds`.
 
     Terms and revisions start at 0, or at this function's result after a restore, and grow by less
@@ -42,12 +42,12 @@ def revision_bound_at(seconds: int) -> int:
     return seconds * REVISIONS_PER_SECOND
 
 
-def revision_floor_at(nanoseconds: int) -> int:
+def starting_revision_for_time(nanoseconds: int) -> int:
     """Return the revision from which a directory that starts at this Unix time (ns) should
     continue.
 
-    This is `revision_bound_at` with sub-second precision, except that it returns 0 if the clock is
-    out of range.
+    This is `revision_upper_bound_for_time` with sub-second precision, except that it returns 0 if
+    the clock is out of range.
     """
     floor = nanoseconds * REVISIONS_PER_SECOND // 10**9
     return 0 if floor >> REVISION_BITS else floor

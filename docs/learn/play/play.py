@@ -10,7 +10,11 @@ from contextlib import nullcontext
 from functools import lru_cache
 from typing import Any
 
-from pinfold.verify.checker.state_view import disaster, go, look
+from pinfold.verify.checker.state_view import (
+    build_state_view,
+    find_shortest_counterexample,
+    take_step,
+)
 from pinfold.verify.checker.world import State, World
 from pinfold.verify.checker.world_file import load_world, parse_world
 from pinfold.verify.course.lessons import OWN
@@ -53,13 +57,19 @@ def worlds() -> str:
 def show(name: str, fault: str, *steps: int) -> str:
     """Return the state after `steps` as JSON. Raise `LookupError` if a step is invalid."""
     with _inject_fault(fault):
-        return json.dumps(look(_build_world(name, fault), _state_after(name, fault, steps)))
+        return json.dumps(
+            build_state_view(_build_world(name, fault), _replay_steps(name, fault, steps))
+        )
 
 
 def walk(name: str, fault: str, *steps: int) -> str:
     """Search for the shortest counterexample after `steps`, and return the result as JSON."""
     with _inject_fault(fault):
-        return json.dumps(disaster(_build_world(name, fault), _state_after(name, fault, steps)))
+        return json.dumps(
+            find_shortest_counterexample(
+                _build_world(name, fault), _replay_steps(name, fault, steps)
+            )
+        )
 
 
 def _inject_fault(fault: str) -> Any:
@@ -77,11 +87,15 @@ def _build_world(name: str, fault: str) -> World:
     """
     # Clear the cached states. Each is valid only in the `World` object that produced it, and the
     # LRU cache may have dropped that object.
-    _state_after.cache_clear()
+    _replay_steps.cache_clear()
     return World(_load_world_file(name))
 
 
 @lru_cache(maxsize=4_096)
-def _state_after(name: str, fault: str, steps: tuple[int, ...]) -> State:
+def _replay_steps(name: str, fault: str, steps: tuple[int, ...]) -> State:
     world = _build_world(name, fault)
-    return go(world, _state_after(name, fault, steps[:-1]), steps[-1]) if steps else world.initial()
+    return (
+        take_step(world, _replay_steps(name, fault, steps[:-1]), steps[-1])
+        if steps
+        else world.initial()
+    )

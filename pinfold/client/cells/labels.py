@@ -48,7 +48,7 @@ def _rewrite_fields(value: Any, change: Callable[[str, Any], Any], field: str = 
     )
 
 
-def add_cell_labels(value: Any, cell: str, addresses: set[str]) -> Any:
+def add_cell_name_to_ids(value: Any, cell: str, addresses: set[str]) -> Any:
     """Return the result `value` with the name of `cell` added to its IDs and node names.
 
     Node addresses found in `value` are added to `addresses`.
@@ -70,7 +70,7 @@ def split_node_name(node: str) -> tuple[str, str]:
     return (cell.lower(), name) if slash and ":" not in cell else ("", node)
 
 
-def near_node_in_cell(cell: str, near: str, home: str) -> str:
+def resolve_preferred_node_in_cell(cell: str, near: str, home: str) -> str:
     """Return the preferred node to use in `cell`, or "" if `near` belongs to another cell.
 
     A node name without a cell belongs to the home cell.
@@ -79,7 +79,7 @@ def near_node_in_cell(cell: str, near: str, home: str) -> str:
     return node if (near_cell or home or cell) == cell else ""
 
 
-def strip_cell_labels(op: Any, cell: str = "", home: str = "") -> tuple[Any, set[str]]:
+def strip_cell_name_from_ids(op: Any, cell: str = "", home: str = "") -> tuple[Any, set[str]]:
     """Return `op` without cell names in its IDs and node names, and the set of the removed cell
     names.
 
@@ -92,7 +92,7 @@ def strip_cell_labels(op: Any, cell: str = "", home: str = "") -> tuple[Any, set
             named_cells.add(part.cell)
             return in_cell(part, "")
         if field == "near":
-            return near_node_in_cell(cell, part, home)
+            return resolve_preferred_node_in_cell(cell, part, home)
         if field in NODE_FIELDS and split_node_name(part)[0]:
             named_cells.add(split_node_name(part)[0])
             return split_node_name(part)[1]

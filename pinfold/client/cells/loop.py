@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar, cast
 
 from pinfold.client import calls
 from pinfold.client.cells import labels
-from pinfold.client.cells.plans import make_plan
+from pinfold.client.cells.plans import plan_op_across_cells
 from pinfold.client.cells.routing import LOG, Cell, Router
 from pinfold.client.cells.running import CellCall, dispatch_steps, probe_cell
 from pinfold.client.loop import NO_SHARED_MEMORY, Loop, clock_ms
@@ -26,7 +26,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NodeName, Peer
 from pinfold.loops.client import CallFuture, ConnectionEnded
 from pinfold.settings import ClientSettings
-from pinfold.settings.cells import find_cell, read_cells
+from pinfold.settings.cells import find_cell, parse_cell_endpoints
 from pinfold.transport.base import SharedMappings
 
 T = TypeVar("T")
@@ -72,7 +72,7 @@ class CellLoop(Loop):
         router = self.router
         with self._cells_lock:
             self._check_open(False)
-            listed, cells = read_cells(entries), dict[str, Cell]()
+            listed, cells = parse_cell_endpoints(entries), dict[str, Cell]()
             for name in filter(None, (router.home, labels.split_node_name(self.config.near)[0])):
                 find_cell(listed, name)
             existing = {
@@ -101,7 +101,7 @@ class CellLoop(Loop):
         # Use a new client ID, so that a cell that is removed and added again sees a new client.
         config, token = self.config, os.urandom(8).hex()
         near, client = (
-            labels.near_node_in_cell(name, config.near, self.router.home),
+            labels.resolve_preferred_node_in_cell(name, config.near, self.router.home),
             config.client.replace(config.boot, token),
         )
         directories = tuple(map(Peer, addresses))
@@ -137,7 +137,7 @@ class CellLoop(Loop):
         deadline_ms = clock_ms() + (timeout_ms or self.config.timeout_ms)
         started = [
             CellCall(
-                make_plan(self.router, op),
+                plan_op_across_cells(self.router, op),
                 finish,
                 deadline_ms,
                 self._schedule_next_steps,
@@ -221,12 +221,16 @@ class CellLoop(Loop):
             cell.loop._is_in_io_thread() for cell in self.router.cells.values()
         )
 
-    def collect_state(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
+    def collect_from_client_states(
+        self, read: Callable[[ClientState], tuple[T, ...]]
+    ) -> tuple[T, ...]:
         cells = self.router.cells.values()
         return tuple(
             item
             for cell in cells
-            for item in labels.add_cell_labels(cell.loop.collect_state(read), cell.name, set())
+            for item in labels.add_cell_name_to_ids(
+                cell.loop.collect_from_client_states(read), cell.name, set()
+            )
         )
 
     @property
@@ -250,12 +254,12 @@ class CellLocalReader:
         ):
             return None
         got = cell.local_reader.read(evolve(request, op=self._adapt_op_to_cell(request.op, cell)))
-        return cast("T | None", labels.add_cell_labels(got, cell.name, cell.addresses))
+        return cast("T | None", labels.add_cell_name_to_ids(got, cell.name, cell.addresses))
 
     def view(self, op: GetGroup) -> tuple[GotGroup, Callable[[], bool]] | None:
         cell = self._router.first_cell_to_try(op.group)
         return (
-            labels.add_cell_labels(
+            labels.add_cell_name_to_ids(
                 cell.local_reader.view(self._adapt_op_to_cell(op, cell)), cell.name, cell.addresses
             )
             if cell
@@ -265,7 +269,10 @@ class CellLocalReader:
     def _adapt_op_to_cell(self, op: GetGroup, cell: Cell) -> GetGroup:
         return (
             evolve(
-                op, near=NodeName(labels.near_node_in_cell(cell.name, op.near, self._router.home))
+                op,
+                near=NodeName(
+                    labels.resolve_preferred_node_in_cell(cell.name, op.near, self._router.home)
+                ),
             )
             if op.near
             else op

@@ -14,7 +14,7 @@ from pinfold.core.ids import HoldId
 
 
 @define
-class SpanningPins(answers.PrefixPinned):
+class MultiCellPins(answers.PrefixPinned):
     """The result of pinning a prefix that spans several cells.
 
     The hold IDs are listed explicitly, because they are not consecutive as in a single cell.

@@ -51,14 +51,14 @@ def make_failure(reason: str, detail: str) -> CallFailed:
     return CallFailed(Failed(Refusal(reason, detail), definite=True))
 
 
-def make_plan(router: Router, op: Any) -> Plan[CellOutcome]:
+def plan_op_across_cells(router: Router, op: Any) -> Plan[CellOutcome]:
     body = op.body if isinstance(op, Do) else op.query if isinstance(op, Ask) else op
     items: Sequence[Any] = (
         body.items
         if isinstance(body, commands.Batch)
         else [body.body if isinstance(body, commands.Explain) else body]
     )
-    named_cells = labels.strip_cell_labels(op)[1]
+    named_cells = labels.strip_cell_name_from_ids(op)[1]
     if (
         items
         and not isinstance(op, Ask)
@@ -104,7 +104,7 @@ def _plan_single_cell_op(
             item, commands.Evict | commands.Purge | commands.ReleaseRequest | commands.SetLimits
         ):
             chosen.update(cells.values())
-        elif named_cells and (len(items) == 1 or labels.strip_cell_labels(item)[1]):
+        elif named_cells and (len(items) == 1 or labels.strip_cell_name_from_ids(item)[1]):
             continue
         elif hasattr(item, "spec"):
             chosen.add(router.assigned_cell_of(item.spec.group))
@@ -277,7 +277,7 @@ def _plan_lookup(
         () if body.prefix else tuple((group, absent.get(group, "Unreachable")) for group in missing)
     )
     return Done(
-        merging.SpanningPins(found, listed[0] if listed else HoldId(0, 0, 0), 0, reasons, listed)
+        merging.MultiCellPins(found, listed[0] if listed else HoldId(0, 0, 0), 0, reasons, listed)
     )
 
 

@@ -33,16 +33,20 @@ def _hash64(data: bytes) -> int:
 
 
 @lru_cache(maxsize=4_096)
-def assign_token_to_cell(token: bytes, names: Sequence[str], routing: str) -> str:
+def assign_routing_hash_to_cell(
+    routing_hash: bytes, cell_names: Sequence[str], routing: str
+) -> str:
     """Return the name of the cell to which `token` is assigned.
 
-    `token` is two or more bytes derived from a group's ID or cache key. `names` is the sorted tuple
-    of cell names.
+    `token` is two or more bytes derived from a group's ID or cache key. `cell_names` is the sorted
+    tuple of cell names.
     """
     if routing == "consistent":
-        return max(names, key=lambda name: _hash64(token + name.encode()))
-    number = int.from_bytes(token[:2], "big")
-    return names[number % len(names) if routing == "modulo" else number * len(names) >> 16]
+        return max(cell_names, key=lambda name: _hash64(routing_hash + name.encode()))
+    number = int.from_bytes(routing_hash[:2], "big")
+    return cell_names[
+        number % len(cell_names) if routing == "modulo" else number * len(cell_names) >> 16
+    ]
 
 
 @define(eq=False)
@@ -135,7 +139,7 @@ class Router:
         return (
             None
             if token is None
-            else cells[assign_token_to_cell(token, tuple(cells), self.options.routing)]
+            else cells[assign_routing_hash_to_cell(token, tuple(cells), self.options.routing)]
         )
 
     def first_cell_to_try(self, group: GroupId) -> Cell | None:

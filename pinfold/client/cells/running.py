@@ -135,7 +135,7 @@ def dispatch_steps(
                     else (step, max(min_timeout_ms, call.deadline_ms - now))
                 )
                 batches.setdefault((cell, timeout_ms), []).append(
-                    (call, labels.strip_cell_labels(op, cell.name, router.home)[0])
+                    (call, labels.strip_cell_name_from_ids(op, cell.name, router.home)[0])
                 )
     for cell, shared in probes.items():
         for groups, listeners in shared:
@@ -198,4 +198,4 @@ def _deliver_outcome(cell: Cell, listener: Listener, answer: Future[Any]) -> Non
         error = CallFailed(
             Failed(evolve(error.refusal, detail=detail), error.definite, error.action)
         )
-    listener(error or labels.add_cell_labels(answer.result(), cell.name, cell.addresses))
+    listener(error or labels.add_cell_name_to_ids(answer.result(), cell.name, cell.addresses))

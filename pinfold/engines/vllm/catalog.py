@@ -14,10 +14,15 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import Offl
 from vllm.v1.kv_offload.base import Locality, Medium, OffloadingCounterMetadata, OffloadingEvent
 
 from pinfold.core.ids import Key, Layout, group_id
-from pinfold.engines.chunks import Chunks, block_count
-from pinfold.engines.identity import Identity, check_names
+from pinfold.engines.chunks import Chunks, count_chunk_blocks
+from pinfold.engines.identity import Identity, check_options_are_strings
 from pinfold.engines.inventory import Entry, Inventory
-from pinfold.engines.vllm.model import engine_identity, log, name_of, tier_identity
+from pinfold.engines.vllm.model import (
+    build_engine_identity,
+    build_tier_identity,
+    get_model_name,
+    log,
+)
 from pinfold.settings.units import parse_duration_ms
 
 METRIC: Final = "vllm:pinfold_chunks"
@@ -90,7 +95,7 @@ class KeyTemplate:
         return Key(self.tenant, *self.identity, Layout(), prefix, self.blocks, root=self.root)
 
 
-class Handoff:
+class HandoffWait:
     """A bounded, non-blocking wait for chunks that another engine is storing."""
 
     def __init__(self, poll: Callable[[], Future[list[bool] | None]], wait_s: float) -> None:
@@ -98,7 +103,7 @@ class Handoff:
         self._last_poll_s = time.monotonic()
         self._deadline = self._last_poll_s + wait_s
 
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Return whether all chunks are readable, the cluster is unreachable, or time is up."""
         now = time.monotonic()
         if now >= self._deadline:
@@ -119,9 +124,9 @@ class Prompt:
     """The same in all of its keys, so that all workers' chunks go to one cell."""
     fingerprint: Callable[[], str | None] | None = None
     """Identifies its LoRA adapter. Called for every transfer, because the files can change."""
-    handoff: Handoff | None = None
+    handoff: HandoffWait | None = None
     cached: list[Future[list[bool]]] = field(factory=list)
-    """For each chain passed to `use`, which of its chunks were readable then."""
+    """For each chain passed to `mark_chain_used`, which of its chunks were readable then."""
 
 
 class Catalog:
@@ -143,15 +148,19 @@ class Catalog:
         shards: int = 1,
     ) -> None:
         """Identify the model and connect. Without `vllm_config`, only the model's path is known."""
-        check_names(tenant=options.tenant, handoff_wait=options.handoff_wait)
+        check_options_are_strings(tenant=options.tenant, handoff_wait=options.handoff_wait)
         self.locality = None if options.locality is None else Locality(options.locality)
         self._tenant, self._shard_bytes, self._shards = options.tenant, shard_bytes, shards
         self._handoff_s = parse_duration_ms(options.handoff_wait) / 1_000
-        path = spec.config.model.name if vllm_config is None else name_of(vllm_config.model_config)
-        identify = (
-            partial(tier_identity, path)
+        path = (
+            spec.config.model.name
             if vllm_config is None
-            else partial(engine_identity, vllm_config)
+            else get_model_name(vllm_config.model_config)
+        )
+        identify = (
+            partial(build_tier_identity, path)
+            if vllm_config is None
+            else partial(build_engine_identity, vllm_config)
         )
         self.identity = identify(
             layout,
@@ -180,7 +189,7 @@ class Catalog:
             self._announced.close()
         self._chunks.close()
 
-    def prompt_of(self, request: str) -> Prompt:
+    def get_prompt_record(self, request: str) -> Prompt:
         """Return the record of a request. It lasts until the request finishes."""
         return self._prompts.setdefault(request, Prompt())
 
@@ -192,13 +201,13 @@ class Catalog:
         """Release the chunks that a request has looked up, once it has loaded what it needs."""
         self._chunks.release(request)
 
-    def _make_template(self, request: str) -> KeyTemplate | None:
+    def _make_key_template(self, request: str) -> KeyTemplate | None:
         """Return None if the request bypasses pinfold."""
         prompt = self._prompts.get(request) or Prompt()
         adapter = "" if prompt.fingerprint is None else prompt.fingerprint()
         if adapter is None:
             return None
-        blocks = block_count(self._shard_bytes)
+        blocks = count_chunk_blocks(self._shard_bytes)
         return KeyTemplate(self._tenant, self.identity.name, adapter, prompt.root, blocks)
 
     def _make_keys(self, template: KeyTemplate, chunks: Iterable[bytes]) -> list[Key]:
@@ -206,39 +215,43 @@ class Catalog:
         shards = range(self._shards)
         return [template.make_key(chunk, shard) for chunk in chunks for shard in shards]
 
-    def _combine_shards(self, found: Sequence[bool]) -> list[bool]:
+    def _combine_shard_results(self, found: Sequence[bool]) -> list[bool]:
         """Reduce results in the order of `_make_keys` to one per chunk."""
         return [all(found[i : i + self._shards]) for i in range(0, len(found), self._shards)]
 
-    def set_adapter(self, request: str, fingerprint: Callable[[], str | None]) -> None:
+    def set_lora_adapter(self, request: str, fingerprint: Callable[[], str | None]) -> None:
         """Register a request's LoRA adapter."""
-        self.prompt_of(request).fingerprint = fingerprint
+        self.get_prompt_record(request).fingerprint = fingerprint
 
-    def use(self, request: str, keys: Sequence[Any]) -> None:
+    def mark_chain_used(self, request: str, keys: Sequence[Any]) -> None:
         """Mark a prompt's whole chain as used, in every shard.
 
         vLLM never looks up the chunks that it has itself, so they would otherwise be evicted as
         unused.
         """
 
-        def use_chains(template: KeyTemplate) -> list[bool]:
+        def mark_shard_chains_used(template: KeyTemplate) -> list[bool]:
             chains = [[template.make_key(key, n) for key in keys] for n in range(self._shards)]
             return list(map(all, zip(*map(self._chunks.use, chains), strict=True)))
 
-        if keys and (template := self._make_template(request)):
-            self.prompt_of(request).cached.append(self._poller.submit(use_chains, template))
+        if keys and (template := self._make_key_template(request)):
+            self.get_prompt_record(request).cached.append(
+                self._poller.submit(mark_shard_chains_used, template)
+            )
 
-    def expect(self, request: str, keys: Sequence[Any]) -> None:
+    def start_handoff_wait(self, request: str, keys: Sequence[Any]) -> None:
         """Defer a request's lookups until these chunks are stored, for at most `handoff_wait`."""
-        if template := self._make_template(request):
+        if template := self._make_key_template(request):
             groups = list(map(group_id, self._make_keys(template, keys)))
-            self.prompt_of(request).handoff = Handoff(
+            self.get_prompt_record(request).handoff = HandoffWait(
                 lambda: self._poller.submit(self._chunks.peek, groups), self._handoff_s
             )
 
     def is_awaiting_handoff(self, request: str) -> bool:
         prompt = self._prompts.get(request)
-        return prompt is not None and prompt.handoff is not None and not prompt.handoff.is_over()
+        return (
+            prompt is not None and prompt.handoff is not None and not prompt.handoff.is_finished()
+        )
 
     def _find_chunks(
         self, template: KeyTemplate | None, chunks: Sequence[bytes], request: str, *, chain: bool
@@ -248,9 +261,9 @@ class Catalog:
             return [False] * len(chunks)
         keys = self._make_keys(template, chunks)
         found = self._chunks.find(keys, len(keys) * self._shard_bytes, request, chain=chain)
-        return self._combine_shards(found)
+        return self._combine_shard_results(found)
 
-    def _announce(self, template: KeyTemplate, chunks: Iterable[bytes]) -> None:
+    def _publish_chunk_stored_events(self, template: KeyTemplate, chunks: Iterable[bytes]) -> None:
         """Publish stored chunks in KV events, if those are on."""
         if self._announced is not None and template.identity == self.identity.name:
             entries = {}
@@ -264,7 +277,7 @@ class Catalog:
             OffloadingEvent(keys, self.medium, removed, self.locality, removal_expected=not removed)
         )
 
-    def retract_events(self) -> None:
+    def publish_removal_of_all_chunks(self) -> None:
         """Announce the removal of all chunks, which a new identity makes unloadable."""
         if self._announced is not None:
             self._announced.clear()
@@ -277,14 +290,14 @@ class Catalog:
         return dict(METRICS)
 
     def get_stats(self) -> OffloadingConnectorStats | None:
-        stats = take_stats(self._chunks)
+        stats = take_connector_stats(self._chunks)
         while self.token_counts:
             outcome, count = self.token_counts.popitem()
             stats.increase_counter(TOKENS, count, (outcome,))
         return stats
 
 
-def take_stats(chunks: Chunks) -> OffloadingConnectorStats:
+def take_connector_stats(chunks: Chunks) -> OffloadingConnectorStats:
     """Return and reset a connection's counts and times, as vLLM's metrics."""
     stats = OffloadingConnectorStats()
     for outcome, count in chunks.take_counts().items():

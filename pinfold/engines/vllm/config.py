@@ -12,7 +12,11 @@ from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import MambaSpec
 
 from pinfold.engines.vllm.catalog import Options
-from pinfold.engines.vllm.guards import check_workers, gather_workers, may_skip_blocks
+from pinfold.engines.vllm.guards import (
+    all_gather_worker_properties,
+    can_kv_cache_group_omit_blocks,
+    check_workers,
+)
 from pinfold.engines.vllm.model import log
 
 OPTIONS: Final = tuple(fields_dict(Options))
@@ -35,7 +39,7 @@ POOL_BYTES_MIN: Final = 64 * 2**20
 POOL_BYTES_MAX: Final = 8 * 2**30
 
 
-def select_spec(vllm_config: Any) -> Any:
+def make_config_with_offloading_spec(vllm_config: Any) -> Any:
     """Return a copy of the configuration that names `WorkerSpec`, or adds a `PinfoldTier`."""
     extra = dict(vllm_config.kv_transfer_config.kv_connector_extra_config)
     options = {name: extra.pop(name) for name in OPTIONS if name in extra}
@@ -68,7 +72,7 @@ def select_spec(vllm_config: Any) -> Any:
     return config
 
 
-def complete_config(config: Any, kv_cache_config: Any, *, is_worker: bool) -> None:
+def add_kv_cache_sizes_to_config(config: Any, kv_cache_config: Any, *, is_worker: bool) -> None:
     """Add the sizes that depend on the KV cache. Refuse layouts that the pool cannot serve."""
     extra = config.kv_transfer_config.kv_connector_extra_config
     offloading = build_offloading_config(config, kv_cache_config)
@@ -81,7 +85,7 @@ def complete_config(config: Any, kv_cache_config: Any, *, is_worker: bool) -> No
     parallel = offloading.parallel
     if uses_pool:
         if is_worker:
-            check_workers(gather_workers(offloading.worker_kv_bytes_per_block))
+            check_workers(all_gather_worker_properties(offloading.worker_kv_bytes_per_block))
         pool_bytes = min(POOL_BYTES_MAX, max(POOL_BYTES_MIN, worker_bytes * parallel.world_size))
         extra.setdefault("cpu_bytes_to_use", pool_bytes)
     else:
@@ -99,7 +103,9 @@ def set_chunk_size(
     A chunk has one block if vLLM could otherwise store it partly filled: of a recurrent state it
     stores only the last block, and the pool cannot tell which blocks a window has skipped.
     """
-    if any(map(may_skip_blocks if uses_pool else _is_recurrent, groups)):
+    if any(
+        map(can_kv_cache_group_omit_blocks if uses_pool else _is_recurrent_kv_cache_group, groups)
+    ):
         if extra.pop("block_size", block_tokens) != block_tokens or (
             int(extra.get("blocks_per_chunk", 1)) > 1
         ):
@@ -112,7 +118,7 @@ def set_chunk_size(
         extra.setdefault("blocks_per_chunk", max(1, CHUNK_TOKENS // block_tokens))
 
 
-def _is_recurrent(group: Any) -> bool:
+def _is_recurrent_kv_cache_group(group: Any) -> bool:
     if hasattr(group, "kv_cache_specs"):  # vLLM 0.35
         return bool(group.manager_cls.__name__ == "MambaManager")
     specs = getattr(group.kv_cache_spec, "kv_cache_specs", {"": group.kv_cache_spec})

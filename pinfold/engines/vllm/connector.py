@@ -16,10 +16,13 @@ from vllm.v1.kv_offload.base import make_offload_key
 
 from pinfold.engines.vllm.admission import Admission
 from pinfold.engines.vllm.catalog import Catalog
-from pinfold.engines.vllm.config import complete_config, select_spec
-from pinfold.engines.vllm.guards import find_callers_arguments
+from pinfold.engines.vllm.config import (
+    add_kv_cache_sizes_to_config,
+    make_config_with_offloading_spec,
+)
+from pinfold.engines.vllm.guards import find_connector_args_on_call_stack
 from pinfold.engines.vllm.manager import WorkerManager
-from pinfold.engines.vllm.model import Adapters, log
+from pinfold.engines.vllm.model import LoraAdapterRegistry, log
 from pinfold.engines.vllm.worker import TransferWorker
 
 TICKET: Final = "pinfold_handoff"
@@ -30,10 +33,12 @@ class PinfoldConnector(OffloadingConnector):
     """Shares KV through a pinfold cluster. `kv_connector_extra_config` needs only `endpoint`."""
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
-        config = select_spec(vllm_config)
-        complete_config(config, kv_cache_config, is_worker=role == KVConnectorRole.WORKER)
+        config = make_config_with_offloading_spec(vllm_config)
+        add_kv_cache_sizes_to_config(
+            config, kv_cache_config, is_worker=role == KVConnectorRole.WORKER
+        )
         super().__init__(config, role, kv_cache_config)
-        self._adapters = Adapters(config)
+        self._adapters = LoraAdapterRegistry(config)
         self._loading_tokens: dict[str, int] = {}
         self._admission: Admission | None = None
         self._manager: WorkerManager | None = None
@@ -43,7 +48,7 @@ class PinfoldConnector(OffloadingConnector):
         if isinstance(manager, WorkerManager):
             self._manager, manager.scheduler = manager, self.scheduler
             # By default, vLLM fails a request whose load has failed.
-            for original in find_callers_arguments("vllm_config"):
+            for original in find_connector_args_on_call_stack("vllm_config"):
                 original.kv_transfer_config.kv_load_failure_policy = "recompute"
         else:
             groups = self.scheduler.config.kv_group_configs
@@ -51,7 +56,9 @@ class PinfoldConnector(OffloadingConnector):
 
     @classmethod
     def build_prom_metrics(cls, vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
-        return super().build_prom_metrics(select_spec(vllm_config), *args, **kwargs)
+        return super().build_prom_metrics(
+            make_config_with_offloading_spec(vllm_config), *args, **kwargs
+        )
 
     @property
     def _catalog(self) -> Catalog:
@@ -88,10 +95,10 @@ class PinfoldConnector(OffloadingConnector):
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> Any:
         request_id = request.request_id
-        if self._manager is not None and self._manager.is_waiting(request_id):
+        if self._manager is not None and self._manager.is_awaiting_lookup_or_handoff(request_id):
             return None, False
         if self._admission is not None and not self._admission.try_admit(
-            request, num_computed_tokens, self._catalog.prompt_of(request_id)
+            request, num_computed_tokens, self._catalog.get_prompt_record(request_id)
         ):
             return None, False
         return super().get_num_new_matched_tokens(request, num_computed_tokens)
@@ -134,22 +141,24 @@ class PinfoldConnector(OffloadingConnector):
         for request_id in connector_output.failed_recving:
             self._count_loaded_tokens(request_id, "failed")
             if self._manager is not None:
-                self._manager.note_failed_load(request_id)
+                self._manager.record_failed_load(request_id)
 
     def on_new_request(self, request: Any) -> None:
         super().on_new_request(request)
         if self._manager is not None and request.block_hashes:
-            self._manager.prompt_of(request.request_id).root = request.block_hashes[0].hex()
+            self._manager.get_prompt_record(request.request_id).root = request.block_hashes[0].hex()
         if request.lora_request is not None:
-            self._catalog.set_adapter(
+            self._catalog.set_lora_adapter(
                 request.request_id, partial(self._adapters.fingerprint, request.lora_request)
             )
         chains = self._list_prompt_chains(request)
         for chain in chains:
-            self._catalog.use(request.request_id, chain)
+            self._catalog.mark_chain_used(request.request_id, chain)
         ticket = (request.kv_transfer_params or {}).get(TICKET)
         if ticket == "@".join(self._catalog.identity.name):
-            self._catalog.expect(request.request_id, [key for chain in chains for key in chain])
+            self._catalog.start_handoff_wait(
+                request.request_id, [key for chain in chains for key in chain]
+            )
         elif ticket is not None:
             log.warning_once(
                 "pinfold: ignoring a hand-off from an engine with another identity; compare "
@@ -189,10 +198,10 @@ class PinfoldConnector(OffloadingConnector):
         result = super().reset_cache()
         # vLLM kept the old KV of running requests, and will offer it for storing again.
         if self._kv_cache_manager.usage > 0:
-            self._catalog.identity.make_private(
+            self._catalog.identity.switch_to_private_name(
                 "the cache was reset while requests were running; reset it again"
             )
         else:
             self._catalog.identity.reset()
-        self._catalog.retract_events()
+        self._catalog.publish_removal_of_all_chunks()
         return result

@@ -28,7 +28,7 @@ class Worker(NamedTuple):
     bytes_per_block: int
 
 
-def gather_workers(bytes_per_block: int) -> list[Worker]:
+def all_gather_worker_properties(bytes_per_block: int) -> list[Worker]:
     """Return all workers of this engine, excluding other data-parallel replicas.
 
     This is a collective operation: every worker must call it. vLLM's connector handshake cannot
@@ -89,7 +89,7 @@ def check_scheduler(spec: Any) -> None:
 
 def check_standalone_tier(spec: Any) -> None:
     """Raise ValueError for configurations that a tier cannot verify without `PinfoldConnector`."""
-    config = next(find_callers_arguments("vllm_config"), None)
+    config = next(find_connector_args_on_call_stack("vllm_config"), None)
     parallel = config and config.parallel_config
     is_one_stage_on_one_host = parallel and (
         parallel.distributed_executor_backend,
@@ -101,9 +101,9 @@ def check_standalone_tier(spec: Any) -> None:
             f"pinfold: a secondary tier cannot verify that this engine's {workers} workers share "
             "one host and have equal pipeline stages; use PinfoldConnector"
         )
-    caches = next(find_callers_arguments("kv_cache_config"), None)
+    caches = next(find_connector_args_on_call_stack("kv_cache_config"), None)
     if spec.blocks_per_chunk > 1 and (
-        caches is None or any(map(may_skip_blocks, caches.kv_cache_groups))
+        caches is None or any(map(can_kv_cache_group_omit_blocks, caches.kv_cache_groups))
     ):
         raise ValueError(
             f"pinfold: a secondary tier cannot verify that chunks of {spec.blocks_per_chunk} "
@@ -112,7 +112,7 @@ def check_standalone_tier(spec: Any) -> None:
         )
 
 
-def find_callers_arguments(name: str) -> Iterator[Any]:
+def find_connector_args_on_call_stack(name: str) -> Iterator[Any]:
     """Yield the argument `name` of each vLLM connector that is being constructed, innermost first.
 
     vLLM gives a tier no configuration, and a child of `MultiConnector` only a copy of it.
@@ -125,7 +125,7 @@ def find_callers_arguments(name: str) -> Iterator[Any]:
         frame = frame.f_back
 
 
-def may_skip_blocks(group: Any) -> bool:
+def can_kv_cache_group_omit_blocks(group: Any) -> bool:
     """Return whether a KV cache group can lack blocks within a sequence.
 
     Only plain full attention is known to keep all blocks.

@@ -111,7 +111,7 @@ class WorkerManager(Catalog, OffloadingManager):
         self._lookups.pop(req_context.req_id, None)
         self._asking.pop(req_context.req_id, None)
 
-    def is_waiting(self, request: str) -> bool:
+    def is_awaiting_lookup_or_handoff(self, request: str) -> bool:
         """Return whether a request waits for a hand-off or a lookup. Collect a finished lookup."""
         lookups = self._lookups[request]
         if lookups.running is None:
@@ -145,7 +145,7 @@ class WorkerManager(Catalog, OffloadingManager):
             lookups = self._lookups[request]
             # In prompt order, because only a prefix may fit into the pin limit.
             chunks = sorted(lookups.wanted, key=req_context.get_offload_key_position)
-            template = self._make_template(request)
+            template = self._make_key_template(request)
             result = self._poller.submit(self._find_chunks, template, chunks, request, chain=False)
             lookups.wanted, lookups.running = [], (chunks, result, time.monotonic() + LOOKUP_WAIT_S)
         self._asking.clear()
@@ -157,29 +157,29 @@ class WorkerManager(Catalog, OffloadingManager):
             self._lookups[request] = Lookups(has_failed=lookups.has_failed)
             self._asking.pop(request, None)
 
-    def note_failed_load(self, request: str) -> None:
+    def record_failed_load(self, request: str) -> None:
         if request in self._lookups:
             self._lookups[request] = Lookups(has_failed=True)
 
     def prepare_load(self, keys: Collection[Any], req_context: Any) -> Any:
-        return Transfer(req_context.req_id, self._make_template(req_context.req_id), list(keys))
+        return Transfer(req_context.req_id, self._make_key_template(req_context.req_id), list(keys))
 
     def complete_load(self, keys: Collection[Any], req_context: Any) -> None:
         self.release_pins(req_context.req_id)
 
     def prepare_store(self, keys: Collection[Any], req_context: Any, **newer: Any) -> Any:
         request = req_context.req_id
-        store = Transfer(request, self._make_template(request), [])
+        store = Transfer(request, self._make_key_template(request), [])
         if store.template is not None:
             new = [key for key in keys if key not in self._storing]
-            for chunk, parent in self._select_filled(new, req_context):
+            for chunk, parent in self._select_complete_chunks(new, req_context):
                 store.chunks.append(chunk)
                 self._storing[chunk] = store.template
                 if parent is not None:
                     store.parents[chunk] = parent
         return PrepareStoreOutput(store.chunks, store, [])
 
-    def _select_filled(
+    def _select_complete_chunks(
         self, chunks: Sequence[bytes], req_context: Any
     ) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield the chunks that have all their blocks, each with its predecessor.
@@ -203,15 +203,17 @@ class WorkerManager(Catalog, OffloadingManager):
     def complete_store(self, keys: Collection[Any], req_context: Any, **newer: Any) -> None:
         templates = [self._storing.pop(key) for key in keys]
         if self._announced is not None and templates:
-            self._poller.submit(self._announce_stored, templates[0], list(keys), req_context)
+            self._poller.submit(self._announce_stored_chunks, templates[0], list(keys), req_context)
 
-    def _announce_stored(self, template: KeyTemplate, chunks: list[Any], req_context: Any) -> None:
+    def _announce_stored_chunks(
+        self, template: KeyTemplate, chunks: list[Any], req_context: Any
+    ) -> None:
         """Announce the chunks that every worker has stored."""
         chunks.sort(key=req_context.get_offload_key_position)
         groups = list(map(group_id, self._make_keys(template, chunks)))
-        found = self._combine_shards(self._chunks.peek(groups) or [False] * len(groups))
+        found = self._combine_shard_results(self._chunks.peek(groups) or [False] * len(groups))
         stored = dict(zip(chunks, found, strict=True))
-        self._announce(template, [chunk for chunk in chunks if stored[chunk]])
+        self._publish_chunk_stored_events(template, [chunk for chunk in chunks if stored[chunk]])
         if failed := [chunk for chunk in chunks if not stored[chunk]]:
             self._queue_kv_event(True, failed, [])  # or vLLM keeps their token IDs forever
 

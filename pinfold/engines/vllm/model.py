@@ -17,12 +17,12 @@ from pinfold.engines.identity import (
     Identity,
     Unidentified,
     Weights,
-    cached_commit,
     check_version,
-    config_fields,
     digest,
-    find_weights,
-    settings_of,
+    extract_model_config_fields,
+    find_cached_hub_commit,
+    identify_model_weights,
+    read_present_attributes,
 )
 
 TESTED: Final = ("0.32.0", "0.35.0")
@@ -56,7 +56,7 @@ def layout_parts(spec: Any, chunk_bytes: int) -> dict[str, Any]:
     }
 
 
-def tier_identity(
+def build_tier_identity(
     path: str, layout: dict[str, Any], *, model: str, revision: str, revision_file: str
 ) -> Identity:
     """Return the identity of a tier that is configured through `secondary_tiers`.
@@ -75,22 +75,24 @@ def tier_identity(
             path,
         )
         try:
-            return Weights(path, find_weights(path).revision)
+            return Weights(path, identify_model_weights(path).revision)
         except Unidentified:
             return Weights(path, "unidentified")
 
     return Identity(model or path, layout, identify_weights, revision=revision, log=log)
 
 
-def engine_identity(
+def build_engine_identity(
     config: Any, layout: dict[str, Any], *, model: str, revision: str, revision_file: str
 ) -> Identity:
     """Return the identity for `PinfoldConnector`, which has the whole `VllmConfig`."""
     target, load = config.model_config, config.load_config
     parts = layout | {
-        "model": _model_identity_parts(target),
-        "load": settings_of(load, "load_format", "model_loader_extra_config", "ignore_patterns"),
-        "cache": settings_of(
+        "model": _collect_model_identity_fields(target),
+        "load": read_present_attributes(
+            load, "load_format", "model_loader_extra_config", "ignore_patterns"
+        ),
+        "cache": read_present_attributes(
             config.cache_config,
             "cache_dtype",
             "kv_cache_dtype_skip_layers",
@@ -102,13 +104,13 @@ def engine_identity(
             "swa_bounded_replay",
             "prefix_caching_hash_algo",
         ),
-        "attention": _attention_identity_parts(config),
-        "draft": _draft_identity_parts(config),
+        "attention": _collect_attention_identity_fields(config),
+        "draft": _collect_draft_model_identity_fields(config),
         # Include the partition, because the layout lists only the first stage's layers.
         "VLLM_PP_LAYER_PARTITION": os.environ.get("VLLM_PP_LAYER_PARTITION"),
     }
     return Identity(
-        model or name_of(target),
+        model or get_model_name(target),
         parts,
         lambda: _identify_weights(config, target, load),
         revision=revision,
@@ -119,7 +121,7 @@ def engine_identity(
     )
 
 
-def name_of(model_config: Any) -> str:
+def get_model_name(model_config: Any) -> str:
     """Return the model's name as the user gave it.
 
     For weights in object storage, `model_config.model` is only a temporary folder.
@@ -139,13 +141,16 @@ def _engine_start_ns(config: Any) -> int:
 
 def _identify_weights(config: Any, model: Any, load: Any) -> Weights:
     commit = None if model.model_weights else getattr(model.revision, "resolved", None)
-    return find_weights(
-        name_of(model), commit, load_format=load.load_format, loaded_ns=_engine_start_ns(config)
+    return identify_model_weights(
+        get_model_name(model),
+        commit,
+        load_format=load.load_format,
+        loaded_ns=_engine_start_ns(config),
     )
 
 
-def _model_identity_parts(model: Any) -> dict[str, Any]:
-    fields = config_fields(model.hf_config)
+def _collect_model_identity_fields(model: Any) -> dict[str, Any]:
+    fields = extract_model_config_fields(model.hf_config)
     # With LongRoPE, the maximum model length selects the frequencies.
     by_length = ["max_model_len"] if "long_factor" in str(fields) else []
     multimodal = (
@@ -157,8 +162,8 @@ def _model_identity_parts(model: Any) -> dict[str, Any]:
     )
     return (
         {"config": fields}
-        | settings_of(model.multimodal_config, *multimodal)
-        | settings_of(
+        | read_present_attributes(model.multimodal_config, *multimodal)
+        | read_present_attributes(
             model,
             "dtype",
             "quantization",
@@ -173,8 +178,8 @@ def _model_identity_parts(model: Any) -> dict[str, Any]:
     )
 
 
-def _attention_identity_parts(config: Any) -> dict[str, Any]:
-    parts = settings_of(
+def _collect_attention_identity_fields(config: Any) -> dict[str, Any]:
+    parts = read_present_attributes(
         config.attention_config, "backend_per_kind", "indexer_kv_dtype", "use_non_causal"
     )
     try:
@@ -184,19 +189,22 @@ def _attention_identity_parts(config: Any) -> dict[str, Any]:
         parts["backend"] = [config.attention_config.backend, current_platform.get_device_name()]
     if current_platform.is_cpu():  # the CPU backend packs KV for the instruction set
         parts["cpu"] = [platform.machine(), current_platform._is_amx_tile_supported()]
-    return parts | settings_of(config, "use_v2_model_runner")
+    return parts | read_present_attributes(config, "use_v2_model_runner")
 
 
-def _draft_identity_parts(config: Any) -> dict[str, Any] | None:
+def _collect_draft_model_identity_fields(config: Any) -> dict[str, Any] | None:
     speculative = config.speculative_config
     if speculative is None:
         return None
-    parts = settings_of(
+    parts = read_present_attributes(
         speculative, "method", "attention_backend", "kv_cache_dtype", "draft_tensor_parallel_size"
     )
     draft, target = speculative.draft_model_config, config.model_config
-    if draft is not None and (name_of(draft), draft.revision) != (name_of(target), target.revision):
-        parts |= _model_identity_parts(draft)
+    if draft is not None and (get_model_name(draft), draft.revision) != (
+        get_model_name(target),
+        target.revision,
+    ):
+        parts |= _collect_model_identity_fields(draft)
         try:
             parts["weights"] = _identify_weights(
                 config, draft, speculative.draft_load_config or config.load_config
@@ -210,7 +218,7 @@ def _draft_identity_parts(config: Any) -> dict[str, Any] | None:
     return parts
 
 
-class Adapters:
+class LoraAdapterRegistry:
     """A registry that identifies LoRA adapters by content.
 
     vLLM caches an adapter by ID and its KV by name and path, and does not notify a connector when
@@ -220,7 +228,7 @@ class Adapters:
 
     def __init__(self, config: Any) -> None:
         self._started_ns = _engine_start_ns(config)
-        self._settings = settings_of(
+        self._settings = read_present_attributes(
             config.lora_config, "lora_dtype", "target_modules", "enable_tower_connector_lora"
         )
         self._paths: dict[int, str] = {}
@@ -233,8 +241,10 @@ class Adapters:
         if path in self._uncertain:
             return None
         try:
-            weights = find_weights(
-                path, cached_commit(path, file="adapter_config.json"), loaded_ns=self._started_ns
+            weights = identify_model_weights(
+                path,
+                find_cached_hub_commit(path, file="adapter_config.json"),
+                loaded_ns=self._started_ns,
             )
             first_path = self._paths.setdefault(lora.lora_int_id, path)
             if first_path == path and self._weights_by_path.setdefault(path, weights) == weights:

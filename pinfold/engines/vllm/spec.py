@@ -8,7 +8,7 @@ from vllm.v1.kv_offload.base import OffloadingSpec
 
 from pinfold.engines.vllm.catalog import METRICS
 from pinfold.engines.vllm.manager import WorkerManager
-from pinfold.engines.vllm.model import name_of
+from pinfold.engines.vllm.model import get_model_name
 from pinfold.engines.vllm.worker import TransferWorker
 
 WINDOW_BYTES_MAX: Final = 2**30
@@ -49,5 +49,5 @@ class WorkerSpec(OffloadingSpec):
         return WorkerManager(self, self._options, self._vllm_config)
 
     def get_worker(self, kv_caches: Any) -> TransferWorker:
-        path = name_of(self._vllm_config.model_config)
+        path = get_model_name(self._vllm_config.model_config)
         return TransferWorker(self, kv_caches, self._options, path)

@@ -23,7 +23,7 @@ from vllm.v1.kv_offload.tiering import base
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
 
 from pinfold.core.ids import Key
-from pinfold.engines.chunks import meaning
+from pinfold.engines.chunks import hash_identity_fields
 from pinfold.engines.vllm.catalog import Catalog, KeyTemplate, Options
 from pinfold.engines.vllm.guards import check_scheduler, check_standalone_tier
 from pinfold.engines.vllm.model import layout_parts, log
@@ -127,7 +127,7 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         """Return which chunks are readable. Runs in the thread of the `Finder`."""
         # With `PinfoldConnector`, the chain is reported through `use` instead.
         chain = self._standalone and len(self._offloading_spec.config.groups) == 1
-        return self._find_chunks(self._make_template(request), keys, request, chain=chain)
+        return self._find_chunks(self._make_key_template(request), keys, request, chain=chain)
 
     def on_new_request(self, req_context: Any) -> Any:
         """Register a request, and ask vLLM to offer all of its chunks, not only new ones.
@@ -160,7 +160,7 @@ class PinfoldTier(Catalog, SecondaryTierManager):
             ),
         )
         transferred = Future[list[bool]]()
-        if template := self._make_template(request.req_id):
+        if template := self._make_key_template(request.req_id):
             chunks = [(template.make_key(key), [self._staging_row(int(rows[key]))]) for key in keys]
             transferred = (
                 self._chunks.submit_load(self._chunks.load, chunks)
@@ -175,7 +175,9 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         self, keys: list[Any], chunks: list[tuple[Key, list[memoryview]]], template: KeyTemplate
     ) -> list[bool]:
         stored = self._chunks.store_missing(chunks)
-        self._announce(template, [key for key, ok in zip(keys, stored, strict=True) if ok])
+        self._publish_chunk_stored_events(
+            template, [key for key, ok in zip(keys, stored, strict=True) if ok]
+        )
         return stored
 
     def get_finished_jobs(self) -> Iterable[JobResult]:
@@ -216,10 +218,10 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         """
         wait([job.moved for job in self._jobs.values()])
         if self._standalone:
-            self.identity.make_private(
+            self.identity.switch_to_private_name(
                 "the cache was reset; to share again, use PinfoldConnector with revision_file"
             )
-            self.retract_events()
+            self.publish_removal_of_all_chunks()
 
     def shutdown(self) -> None:
         """Wait for transfers in flight. The engine's memory is not accessed afterwards."""
@@ -231,4 +233,4 @@ class PinfoldTier(Catalog, SecondaryTierManager):
 
 def identity(spec: Any, chunk_bytes: int) -> str:
     """Return a hash of the model's path and the layout of a chunk."""
-    return meaning(spec.config.model.name, layout_parts(spec, chunk_bytes))
+    return hash_identity_fields(spec.config.model.name, layout_parts(spec, chunk_bytes))

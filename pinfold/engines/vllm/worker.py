@@ -12,8 +12,8 @@ from attrs import define, field
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 
 from pinfold.core.ids import Key, group_id
-from pinfold.engines.paged import BlockCopier, Piece, Window, find_copy_error
-from pinfold.engines.vllm.catalog import Options, take_stats
+from pinfold.engines.paged import BlockCopier, Piece, TransferWindow, find_round_trip_copy_error
+from pinfold.engines.vllm.catalog import Options, take_connector_stats
 from pinfold.engines.vllm.manager import Transfer
 from pinfold.engines.vllm.model import log
 from pinfold.settings.units import parse_duration_ms
@@ -61,8 +61,8 @@ class TransferWorker(OffloadingWorker):
         self._batch_rows = max(1, BATCH_BYTES // row_bytes)
         # Stores get most rows, because a store without a row keeps the engine's blocks busy.
         load_rows = max(1, min(rows // 4, options.threads * self._batch_rows))
-        self._load_window = Window(load_rows, row_bytes, pinned=is_cuda)
-        self._store_window = Window(rows - load_rows, row_bytes, pinned=is_cuda)
+        self._load_window = TransferWindow(load_rows, row_bytes, pinned=is_cuda)
+        self._store_window = TransferWindow(rows - load_rows, row_bytes, pinned=is_cuda)
         self._timeout_ms = 0 if options.timeout is None else parse_duration_ms(options.timeout)
         self._chunks = options.connect(path)
         self._store_thread = ThreadPoolExecutor(1, "pinfold-copy")
@@ -83,15 +83,17 @@ class TransferWorker(OffloadingWorker):
         [loaded] = self._load_window.take(1, lambda: False)
 
         def store(block_ids: list[int]) -> None:
-            self._downloader.download(
-                Piece(group, 0, block_ids), stored, self._downloader.record_event()
+            self._downloader.copy_blocks_to_host(
+                Piece(group, 0, block_ids), stored, self._downloader.record_cuda_event()
             )
 
         def load(block_ids: list[int]) -> None:
             self._view_chunk(group, loaded)[0][:] = self._view_chunk(group, stored)[0]
-            self._uploader.upload(Piece(group, 0, block_ids), loaded, self._uploader.record_event())
+            self._uploader.copy_blocks_from_host(
+                Piece(group, 0, block_ids), loaded, self._uploader.record_cuda_event()
+            )
 
-        if blocks > 0 and (wrong := find_copy_error(layers, blocks, store, load)):
+        if blocks > 0 and (wrong := find_round_trip_copy_error(layers, blocks, store, load)):
             raise RuntimeError(
                 f"pinfold: the self-test failed: the KV of layer {wrong} changed in a store and a "
                 "load, so cached prompts would get wrong tokens; this model, attention backend or "
@@ -104,16 +106,18 @@ class TransferWorker(OffloadingWorker):
         return [memoryview(row[: self._uploader.chunk_bytes[group]].numpy()).cast("B")]
 
     def submit_store(self, job_id: int, src_spec: Any, dst_spec: Any) -> bool:
-        job = self._jobs[job_id] = Job(dst_spec, False, self._downloader.record_event())
-        job.steps.insert(0, self._store_thread.submit(self._run, self._store, job))
+        job = self._jobs[job_id] = Job(dst_spec, False, self._downloader.record_cuda_event())
+        job.steps.insert(0, self._store_thread.submit(self._run_transfer_job, self._store, job))
         return True
 
     def submit_load(self, job_id: int, src_spec: Any, dst_spec: Any, **newer: Any) -> bool:
-        job = self._jobs[job_id] = Job(src_spec, True, self._uploader.record_event())
-        job.steps.insert(0, self._chunks.submit_load(self._run, self._load, job))
+        job = self._jobs[job_id] = Job(src_spec, True, self._uploader.record_cuda_event())
+        job.steps.insert(0, self._chunks.submit_load(self._run_transfer_job, self._load, job))
         return True
 
-    def _run(self, transfer: Callable[[Job, list[tuple[Key, Piece]]], bool], job: Job) -> bool:
+    def _run_transfer_job(
+        self, transfer: Callable[[Job, list[tuple[Key, Piece]]], bool], job: Job
+    ) -> bool:
         try:
             template = job.transfer.template
             if template is None:
@@ -143,17 +147,19 @@ class TransferWorker(OffloadingWorker):
         while present is not None and chunks:
             rows = self._store_window.take(min(len(chunks), self._batch_rows), is_cancelled)
             batch = chunks[: len(rows)]
-            if not self._copy_batch(job, batch, rows, self._downloader.download):
+            if not self._copy_batch(job, batch, rows, self._downloader.copy_blocks_to_host):
                 self._store_window.release(rows)
                 break
-            job.steps.append(self._chunks.submit(self._send, batch, rows))
+            job.steps.append(self._chunks.submit(self._send_batch_to_cluster, batch, rows))
             chunks = chunks[len(rows) :]
         self._chunks.count_outcomes(["dropped"] * len(chunks))
         return not chunks
 
-    def _send(self, batch: Sequence[tuple[Key, Piece]], rows: Sequence[Any]) -> bool:
+    def _send_batch_to_cluster(
+        self, batch: Sequence[tuple[Key, Piece]], rows: Sequence[Any]
+    ) -> bool:
         try:
-            return all(self._chunks.store(self._pair_with_rows(batch, rows)))
+            return all(self._chunks.store(self._pair_keys_with_window_rows(batch, rows)))
         finally:
             self._store_window.release(rows)
 
@@ -169,19 +175,21 @@ class TransferWorker(OffloadingWorker):
             batch, chunks = chunks[: len(rows)], chunks[len(rows) :]
             deadline_s = time.monotonic() + timeout_ms / 1_000
             try:
-                if not all(self._chunks.load(self._pair_with_rows(batch, rows), timeout_ms)):
+                if not all(
+                    self._chunks.load(self._pair_keys_with_window_rows(batch, rows), timeout_ms)
+                ):
                     # A node has stopped responding. Until its lease expires, lookups still find its
                     # chunks, and each queued request would wait for a timeout of its own.
                     if time.monotonic() > deadline_s - 0.1:
                         self._stalled_until_s = deadline_s + LOAD_TIMEOUT_MS / 1_000
                     return False
-                if not self._copy_batch(job, batch, rows, self._uploader.upload):
+                if not self._copy_batch(job, batch, rows, self._uploader.copy_blocks_from_host):
                     return False
             finally:
                 self._load_window.release(rows)
         return True
 
-    def _pair_with_rows(
+    def _pair_keys_with_window_rows(
         self, batch: Sequence[tuple[Key, Piece]], rows: Sequence[Any]
     ) -> list[tuple[Key, list[memoryview]]]:
         pairs = zip(batch, rows, strict=True)
@@ -239,7 +247,7 @@ class TransferWorker(OffloadingWorker):
                 pass
 
     def take_stats(self) -> Any:
-        return take_stats(self._chunks)
+        return take_connector_stats(self._chunks)
 
     def shutdown(self) -> None:
         self.wait(set(self._jobs))

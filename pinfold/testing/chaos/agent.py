@@ -60,18 +60,18 @@ class Agent(Resolver):
         if os.getpid() in self._relays:
             self._relays.pop(os.getpid()).close()
 
-    def relay_port(self, source: str, target: str, port: int) -> int:
+    def get_relay_port(self, source: str, target: str, port: int) -> int:
         with self._lock:
             if self._closed:
                 return port
             if os.getpid() not in self._relays:
                 self._relays[os.getpid()] = Relay(self._rules)
-            return self._relays[os.getpid()].port_for(source, target, port)
+            return self._relays[os.getpid()].get_or_open_relay_port(source, target, port)
 
-    def make_lookup(self, address: str) -> Callable[[], str] | None:
+    def make_dns_lookup(self, address: str) -> Callable[[], str] | None:
         route = self._identify_connection(address)
         if route is None:
-            return self._previous.make_lookup(address)
+            return self._previous.make_dns_lookup(address)
 
         def resolve_to_relay_address() -> str:
             started = time.monotonic()
@@ -79,7 +79,7 @@ class Agent(Resolver):
                 self._rules.matching_rule_values("dns", *route[:2])
             ):
                 time.sleep(POLL_S)
-            return f"tcp://{HOST}:{self.relay_port(*route)}"
+            return f"tcp://{HOST}:{self.get_relay_port(*route)}"
 
         return resolve_to_relay_address
 
@@ -87,7 +87,7 @@ class Agent(Resolver):
         route = self._identify_connection(address)
         if route is None:
             return self._previous.choose_direct_sockets(address, name, port)
-        return "", port and str(self.relay_port(*route[:2], int(port)))
+        return "", port and str(self.get_relay_port(*route[:2], int(port)))
 
     def _identify_connection(self, address: str) -> tuple[str, str, int] | None:
         """Return the (source name, target name, target port) of a connection to `address`.
@@ -95,7 +95,7 @@ class Agent(Resolver):
         Return None if this thread is exempt from faults, or the address is outside the cluster.
         """
         actor = ACTOR.get()
-        for target, port in self._rules.ports.items():
+        for target, port in self._rules.listening_ports.items():
             if actor != "" and address in (f"tcp://{HOST}:{port}", f"tcp://localhost:{port}"):
                 return actor or self._name, target, port
         return None

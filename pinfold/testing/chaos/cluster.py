@@ -207,7 +207,7 @@ class ChaosCluster(LocalCluster):
         self._register_process_name(target)
         self._ports.setdefault(target, port)
         self._publish_rules()
-        return f"{HOST}:{self._agent.relay_port(source, target, port or self._ports[target])}"
+        return f"{HOST}:{self._agent.get_relay_port(source, target, port or self._ports[target])}"
 
     def status(self, timeout_ms: int = 5_000) -> StatusReport:
         """Return the directory's status report. Network faults do not apply to this query."""

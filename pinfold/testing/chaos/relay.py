@@ -43,7 +43,7 @@ class Relay:
         self._thread = Thread(target=self._loop.run_forever, name="pinfold-relay", daemon=True)
         self._thread.start()
 
-    def port_for(self, source: str, target: str, port: int) -> int:
+    def get_or_open_relay_port(self, source: str, target: str, port: int) -> int:
         """Return the relay port through which `source` reaches `port` of `target`."""
         with self._lock:
             if self._loop.is_closed():
@@ -162,7 +162,7 @@ class Relay:
         rules = self._rules
         return bool(
             rules.matching_rule_values("cut", *connection)
-            or (path[1] not in rules.ports and rules.matching_rule_values("cut", *path))
+            or (path[1] not in rules.listening_ports and rules.matching_rule_values("cut", *path))
         )
 
     async def _send_throttled(

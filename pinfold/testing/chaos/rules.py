@@ -57,17 +57,17 @@ class Rules:
         return loaded
 
     @property
-    def ports(self) -> dict[str, int]:
+    def listening_ports(self) -> dict[str, int]:
         """The loopback port of each listening process."""
         return self._load_if_changed()[2]
 
-    def rules_for(self, source: str) -> list[Rule]:
+    def list_rules_for_source(self, source: str) -> list[Rule]:
         return [rule for rule in self._load_if_changed()[1] if rule.source in (source, ANY)]
 
     def matching_rule_values(self, kind: str, source: str, target: str) -> list[float]:
         """Return the value of each rule of `kind` that applies from `source` to `target`."""
         return [
             rule.value
-            for rule in self.rules_for(source)
+            for rule in self.list_rules_for_source(source)
             if rule.kind == kind and rule.target in (target, ANY)
         ]

@@ -55,7 +55,7 @@ class StorageFaults:
 
             commit = Database.write
 
-            def write(database: Database, *arguments: Any, **options: Any) -> Any:
+            def write_with_faults(database: Database, *arguments: Any, **options: Any) -> Any:
                 try:
                     self._apply_faults("write", database.folder)
                 except OSError as error:
@@ -64,7 +64,7 @@ class StorageFaults:
                     )
                 return commit(database, *arguments, **options)
 
-            setattr(Database, "write", write)  # noqa: B010  type checkers reject the assignment
+            setattr(Database, "write", write_with_faults)  # noqa: B010  type checkers reject the assignment
 
     def _wrap_os_call(self, call: str, real: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(real)
@@ -92,7 +92,7 @@ class StorageFaults:
     def _matching_rules(self, file: Any) -> list[Rule]:
         rules = [
             rule
-            for rule in self._rules.rules_for(self._name)
+            for rule in self._rules.list_rules_for_source(self._name)
             if rule.kind in ("slow", "hang", "full")
         ]
         if rules:

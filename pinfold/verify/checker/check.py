@@ -327,19 +327,22 @@ def format_counterexample(result: WorldResult) -> list[str]:
 
 
 def select_worlds(
-    worlds: Sequence[str], every: bool, deep: bool, folder: Path | None = None
+    worlds: Sequence[str],
+    all_fast_worlds: bool,
+    include_deep_worlds: bool,
+    folder: Path | None = None,
 ) -> list[str]:
     """Return the names of the worlds to check.
 
-    These are `worlds`, if any are given. Otherwise `every` selects all fast worlds, and `deep` adds
-    the deep ones.
+    These are `worlds`, if any are given. Otherwise `all_fast_worlds` selects all fast worlds, and
+    `include_deep_worlds` adds the deep ones.
     """
     if worlds:
         return list(worlds)
     return [
         name
         for name in world_names(folder)
-        if every and (deep or load_world(name, folder).tier == "fast")
+        if all_fast_worlds and (include_deep_worlds or load_world(name, folder).tier == "fast")
     ]
 
 

@@ -96,7 +96,8 @@ def format_mermaid(participants: Participants, result: SearchResult) -> list[str
         if message_ids and description[0] in ("deliver", "duplicate"):
             envelope = participants.messages.items[message_ids[0]]
             lines.append(
-                f"    {_mermaid_id(sender_of(envelope.body))}->>{_mermaid_id(envelope.target)}: "
+                f"    {_mermaid_id(infer_message_sender(envelope.body))}"
+                f"->>{_mermaid_id(envelope.target)}: "
                 f"{_escape_mermaid(format_message(participants, envelope.body))}"
             )
         else:
@@ -107,7 +108,8 @@ def format_mermaid(participants: Participants, result: SearchResult) -> list[str
         for _, message_id in received:
             envelope = participants.messages.items[message_id]
             lines.append(
-                f"    {_mermaid_id(sender_of(envelope.body))}-->>{_mermaid_id(envelope.target)}: "
+                f"    {_mermaid_id(infer_message_sender(envelope.body))}"
+                f"-->>{_mermaid_id(envelope.target)}: "
                 f"{_escape_mermaid(format_message(participants, envelope.body))}"
             )
     lines.append(
@@ -125,7 +127,7 @@ def _escape_mermaid(text: str) -> str:
     return text.replace(";", ",").replace("#", "no. ")
 
 
-def sender_of(body: Any) -> str:
+def infer_message_sender(body: Any) -> str:
     """Return the name of the participant that sends this kind of message."""
     if isinstance(body, Command | Write | EndWrite | Read | Acquire | Let):
         return str(body.client)
@@ -173,7 +175,7 @@ def build_itf_trace(world: World, result: SearchResult) -> dict[str, Any]:
         # The step that violates the invariant; the trace ends with the state before it.
         meta["breaks"] = action
     if result.loop:
-        document["loop"] = _append_cycle(world, result.end, steps)
+        document["loop"] = _append_livelock_cycle_steps(world, result.end, steps)
     document["states"] = [
         {
             "#meta": {"index": index},
@@ -185,7 +187,7 @@ def build_itf_trace(world: World, result: SearchResult) -> dict[str, Any]:
     return document
 
 
-def _append_cycle(world: World, state: State, steps: list[tuple[str, State]]) -> int:
+def _append_livelock_cycle_steps(world: World, state: State, steps: list[tuple[str, State]]) -> int:
     """Extend `steps` without faults until a state repeats, and return that state's index.
 
     Quiescence must be unreachable from `state`.

@@ -206,7 +206,10 @@ def make_restored_directory(participants: Participants) -> DirectoryModel:
     """Return a directory that replaces one whose metadata was lost. Nodes and stores survive."""
     machine = Directory(participants.directory_config, Directory.blank("world"))
     return DirectoryModel(
-        machine, apply_writes({}, machine.restore(NOW, restoration.revision_bound_at(1)).persist)
+        machine,
+        apply_writes(
+            {}, machine.restore(NOW, restoration.revision_upper_bound_for_time(1)).persist
+        ),
     )
 
 
@@ -305,10 +308,10 @@ def iter_directory_actions(
         )
     if participants.stores:
         yield _make_timer_action(
-            participants, model, ("repair",), FOR_REPAIR, _make_repair_due, "repair"
+            participants, model, ("repair",), FOR_REPAIR, _expire_repair_timer, "repair"
         )
         yield _make_timer_action(
-            participants, model, ("scan",), FOR_REPAIR, _make_scans_due, "scan"
+            participants, model, ("scan",), FOR_REPAIR, _expire_scan_timers, "scan"
         )
 
 
@@ -356,11 +359,11 @@ def _expire_copy_deadline(group: GroupId, copy_id: CopyId, state: DirectoryState
     index_pending_work(state, group)
 
 
-def _make_repair_due(state: DirectoryState) -> None:
+def _expire_repair_timer(state: DirectoryState) -> None:
     state.repair_at = state.meta.clock_ms
 
 
-def _make_scans_due(state: DirectoryState) -> None:
-    _make_repair_due(state)
+def _expire_scan_timers(state: DirectoryState) -> None:
+    _expire_repair_timer(state)
     for name, scan in list(state.scans.items()):
         state.scans[name] = evolve(scan, due=state.meta.clock_ms)

@@ -112,7 +112,7 @@ def _parse_saved_result(path: Path, data: Any) -> WorldResult:
     return WorldResult(**data)
 
 
-def _check_with_progress(
+def _check_world_with_progress(
     file: WorldFile, states_max: int, progress_interval_s: float
 ) -> WorldResult:
     """Check one world in a worker process, and report progress on stderr."""
@@ -134,7 +134,7 @@ def _check_with_progress(
     return check_world(file, states_max=states_max, progress=report_progress)
 
 
-def check_with_resume(
+def check_worlds_reusing_saved_results(
     files: Sequence[WorldFile],
     *,
     states_max: int | None,
@@ -166,7 +166,7 @@ def check_with_resume(
         jobs, mp_context=multiprocessing.get_context("spawn"), max_tasks_per_child=1
     ) as pool:
         futures = [
-            pool.submit(_check_with_progress, file, limits[file.name], progress_interval_s)
+            pool.submit(_check_world_with_progress, file, limits[file.name], progress_interval_s)
             for file in remaining
         ]
         try:
@@ -250,7 +250,7 @@ def format_results_section(results: Sequence[WorldResult], jobs: int) -> list[st
         "",
         "| topic | worlds |",
         "|---|---|",
-        *[f"| {topic} | {_format_topic_worlds(topic, results)} |" for topic in TOPICS],
+        *[f"| {topic} | {_format_worlds_covering_topic(topic, results)} |" for topic in TOPICS],
     ]
 
 
@@ -267,7 +267,7 @@ def _format_budgets(result: WorldResult) -> str:
     return ", ".join(f"{limit} {fault}" for fault, limit in result.budgets.items()) or "no faults"
 
 
-def _format_topic_worlds(topic: str, results: Sequence[WorldResult]) -> str:
+def _format_worlds_covering_topic(topic: str, results: Sequence[WorldResult]) -> str:
     worlds = sorted(
         [result for result in results if topic in result.topics], key=lambda result: -result.states
     )

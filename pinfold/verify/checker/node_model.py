@@ -173,7 +173,7 @@ def iter_node_actions(
         yield NodeAction(
             ("ends", name), ANY_TIME, lambda: crash_node(model, store, io_completes=False)
         )
-    if participants.file.budget("crash_node"):
+    if participants.file.get_fault_budget("crash_node"):
         yield NodeAction(
             ("crash", name), "crash_node", lambda: crash_node(model, store, io_completes=False)
         )
@@ -254,9 +254,9 @@ def _iter_completion_actions(
     name = participants.nodes[model.index]
     kind = type(operation).__name__
     variants = [("", ANY_TIME)]
-    if participants.file.budget("fail"):
+    if participants.file.get_fault_budget("fail"):
         variants.append(("fails", "fail"))
-    if participants.file.budget("rot") and isinstance(
+    if participants.file.get_fault_budget("rot") and isinstance(
         operation, effects.StoreBlocks | effects.LoadBlocks
     ):
         variants.append(("rots", "rot"))

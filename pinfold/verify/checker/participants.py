@@ -14,7 +14,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import Key, Layout, NodeName, Peer, group_id
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.verify.checker.keys import make_message_key
-from pinfold.verify.checker.pool import Pool, digest_key
+from pinfold.verify.checker.pool import Pool, compute_key_digest
 from pinfold.verify.checker.storage_model import compute_manifest
 from pinfold.verify.checker.world_file import BLOCK_BYTES, WorldFile
 
@@ -113,7 +113,7 @@ class Participants:
 
     def intern_message(self, target: str, body: Any) -> int:
         """Return the ID of a message to `target`, adding the message to the pool if it is new."""
-        digest = digest_key(make_message_key(target, body))
+        digest = compute_key_digest(make_message_key(target, body))
         existing = self.messages.find(digest)
         if existing is not None:
             return existing

@@ -26,7 +26,7 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.verify.checker.formatting import format_message, is_message_id
 from pinfold.verify.checker.keys import make_message_key
 from pinfold.verify.checker.participants import Participants
-from pinfold.verify.checker.pool import digest_key
+from pinfold.verify.checker.pool import compute_key_digest
 from pinfold.verify.checker.search import CheckOutcome, SearchResult
 from pinfold.verify.checker.step_cache import Description
 from pinfold.verify.checker.world import DIR, NODES, State, World
@@ -142,7 +142,7 @@ def _format_message_ref(
 
     def compute_message_digest(candidate: int) -> bytes:
         envelope = participants.messages.items[candidate]
-        return digest_key(make_message_key(envelope.target, envelope.body))
+        return compute_key_digest(make_message_key(envelope.target, envelope.body))
 
     own_text = format_message_text(message_id)
     same_text = sorted(

@@ -20,7 +20,7 @@ from pinfold.core.errors import WorldError
 T = TypeVar("T")
 
 
-def digest_key(key: object) -> bytes:
+def compute_key_digest(key: object) -> bytes:
     """Return the 128-bit digest of a canonical key.
 
     A key consists of nested tuples of int, str, bytes, bool and None, whose `repr` is unambiguous.
@@ -145,7 +145,7 @@ class MessageSets:
             delta = self._send_deltas[key] = set_id - current << self.top
         return delta
 
-    def list_delivery_choices(self, set_id: int) -> list[tuple[int, int, int]]:
+    def list_deliverable_messages(self, set_id: int) -> list[tuple[int, int, int]]:
         """Return one tuple for each distinct message of a set that could be delivered next.
 
         The tuple is `(message ID << top, mask_of(message ID), ID of the set without that message)`.

@@ -94,7 +94,7 @@ def check_directory_step(before: Directory, after: Directory, event: Any, ready:
         _check_accepted_command(before, event, ready)
     check_holds_preserved(before.state, after.state)
     if type(event) is Report or type(event) is Inventory:
-        _check_stale_report(before, after, event)
+        _check_stale_report_is_ignored(before, after, event)
 
 
 def _check_idempotent(after: Directory, event: Any, ready: Ready) -> None:
@@ -270,7 +270,9 @@ def check_pending_copies(state: DirectoryState) -> None:
                 )
 
 
-def _check_stale_report(before: Directory, after: Directory, event: Report | Inventory) -> None:
+def _check_stale_report_is_ignored(
+    before: Directory, after: Directory, event: Report | Inventory
+) -> None:
     """FENCE-1: a report from another incarnation, or after lease expiry, has no effect."""
     node = before.state.nodes.get(event.node)
     if node is not None and node.alive and node.incarnation == event.incarnation:
@@ -393,7 +395,9 @@ def _check_verified_before_readable(before: Node, after: Node, event: Any) -> No
         _require(not new, "COPY-1", f"{copy_id} became readable without verification")
 
 
-def check_stored_data(machine: Node | None, cells: StoredBlocks, had_io_fault: bool) -> None:
+def check_stored_data(
+    machine: Node | None, stored_blocks: StoredBlocks, had_io_fault: bool
+) -> None:
     """COPY-1, USE-1: the stored data of each verified instance exists and matches its manifest."""
     if machine is None or had_io_fault:
         return
@@ -401,7 +405,7 @@ def check_stored_data(machine: Node | None, cells: StoredBlocks, had_io_fault: b
         for place in copy.places:
             if place.stage in (Stage.VERIFIED, Stage.SPARE):
                 values = read_block_checksums(
-                    cells, list_block_addresses(place.instance, len(copy.spec.sizes))
+                    stored_blocks, list_block_addresses(place.instance, len(copy.spec.sizes))
                 )
                 _require(
                     values is not None, "USE-1", f"{copy.id} is verified, but its data is missing"

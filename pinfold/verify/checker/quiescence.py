@@ -150,7 +150,9 @@ def find_needed_store_repair(
     needed = ""
     for name in participants.stores:
         steward = steward_of(state, NodeName(name))
-        if not steward or not _accepts_orders(state, nodes[participants.node_index[steward]]):
+        if not steward or not _can_node_accept_orders(
+            state, nodes[participants.node_index[steward]]
+        ):
             continue
         machine = nodes[participants.node_index[steward]].machine
         in_flight = machine.state.copies if machine is not None else {}
@@ -167,7 +169,7 @@ def find_needed_store_repair(
     return needed
 
 
-def _accepts_orders(state: DirectoryState, model: NodeModel) -> bool:
+def _can_node_accept_orders(state: DirectoryState, model: NodeModel) -> bool:
     """Return whether the node runs in the recorded incarnation, and so accepts orders."""
     if model.machine is None:
         return False

@@ -179,7 +179,7 @@ def iter_client_actions(
     if not model.alive:
         return
     name = participants.clients[model.index]
-    if participants.file.budget(CRASH):
+    if participants.file.get_fault_budget(CRASH):
         yield ClientAction(("client dies", name), CRASH, make_dead_client(model))
     for pending in model.pending:
         trigger = ANY_TIME if pending.can_retry else WHEN_IDLE
@@ -200,7 +200,7 @@ def iter_client_actions(
         return
     if any(not script[pending.line][pending.alternative].is_async for pending in model.pending):
         return
-    yield from _iter_next_line_actions(participants, script, model, name)
+    yield from _iter_next_instruction_actions(participants, script, model, name)
 
 
 def make_dead_client(model: ClientModel) -> ClientModel:
@@ -213,7 +213,7 @@ def _find_request_target(model: ClientModel, message: Any) -> str:
     return str(next(each.node for each in model.known_copies if each.copy == message.copy))
 
 
-def _iter_next_line_actions(
+def _iter_next_instruction_actions(
     participants: Participants, script: Script, model: ClientModel, name: str
 ) -> Iterator[ClientAction]:
     """Yield the enabled alternatives of the next script line, skipping lines that have none."""

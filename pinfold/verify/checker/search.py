@@ -122,10 +122,10 @@ class _StateGraph:
     starts: array[int] = field(factory=lambda: array("I"))
     targets: array[int] = field(factory=lambda: array("I"))
 
-    def state_at(self, number: int) -> Key:
+    def get_state_by_number(self, number: int) -> Key:
         return next(islice(self.numbers, number, None))
 
-    def path_to(self, index: int) -> list[Key]:
+    def find_path_to_state(self, index: int) -> list[Key]:
         """Return the states on the shortest path to the state numbered `index`, inclusive."""
         path = [index]
         while path[-1]:
@@ -153,13 +153,13 @@ def explore(
     gc_was_enabled = gc.isenabled()
     gc.disable()
     try:
-        return _search_and_classify(world, states_max, seconds_max, progress)
+        return _search_and_decide_verdict(world, states_max, seconds_max, progress)
     finally:
         if gc_was_enabled:
             gc.enable()
 
 
-def _search_and_classify(
+def _search_and_decide_verdict(
     world: Explorable,
     states_max: int,
     seconds_max: float,
@@ -285,7 +285,7 @@ def _record_violation(
     label = world.trying
     if graph.numbers:
         _record_path(world, graph, result, result.at)
-        result.path.append((world.shown(graph.state_at(result.at)), label))
+        result.path.append((world.shown(graph.get_state_by_number(result.at)), label))
     else:
         result.path = [((), label)]
     result.end = ()
@@ -293,7 +293,7 @@ def _record_violation(
 
 def _record_path(world: Explorable, graph: _StateGraph, result: SearchResult, index: int) -> None:
     """Store the shortest path to a state in `result`, recomputing the labels of its steps."""
-    states = graph.path_to(index)
+    states = graph.find_path_to_state(index)
     result.path = [
         (world.shown(source), _find_step_between(world, source, target)[0])
         for source, target in pairwise(states)
@@ -314,7 +314,7 @@ def _detect_livelock(world: Explorable, graph: _StateGraph, result: SearchResult
     In a livelock, the path to the last state repeats fault-free steps that differ only in their
     numbers. The states are all distinct, so the search would never end.
     """
-    states = graph.path_to(len(graph.numbers) - 1)
+    states = graph.find_path_to_state(len(graph.numbers) - 1)
     steps = [_find_step_between(world, source, target) for source, target in pairwise(states)]
     masked = [
         "" if fault else re.sub(NUMBER_PATTERN, "N", world.told(label)) for label, fault in steps
@@ -340,7 +340,9 @@ def _check_liveness(world: Explorable, graph: _StateGraph, result: SearchResult)
     if trapped < 0:
         return
     result.outcome, result.invariant = CheckOutcome.LIVENESS, "LIVE-1"
-    result.what = f"quiescence is unreachable: {why_not_quiescent(graph.state_at(trapped))}"
+    result.what = (
+        f"quiescence is unreachable: {why_not_quiescent(graph.get_state_by_number(trapped))}"
+    )
     _record_path(world, graph, result, trapped)
     _record_cycle(world, graph, result, trapped)
 
@@ -377,7 +379,7 @@ def _record_cycle(world: Explorable, graph: _StateGraph, result: SearchResult, i
         seen[index] = len(labels)
         next_steps = [
             (after, label)
-            for after, fault, label in world.successors(graph.state_at(index))
+            for after, fault, label in world.successors(graph.get_state_by_number(index))
             if not fault
         ]
         step = next((each for each in next_steps if graph.numbers[each[0]] != index), None)

@@ -40,15 +40,15 @@ STATES_MAX: Final = 20_000
 """The default limit on the states that one search for a violation visits."""
 
 
-def look(world: World, state: State) -> dict[str, Any]:
+def build_state_view(world: World, state: State) -> dict[str, Any]:
     """Return a state as JSON, with its enabled steps and the commands that would be refused.
 
-    - `next`: the enabled steps, in the order of the indexes that `go` takes.
+    - `next`: the enabled steps, in the order of the indexes that `take_step` takes.
     - `refused`: the commands that the directory would refuse now.
     - `broken`: None, or the violation here: a deadlock, or an enabled step that violates an
       invariant. Such a step ends the trace, so `next` is then empty.
     """
-    result = disaster(world, state, states_max=1)
+    result = find_shortest_counterexample(world, state, states_max=1)
     broken = result if result["outcome"] in ("SAFETY", "DEADLOCK") else None
     is_final = broken is not None and broken["last"]
     return {
@@ -64,12 +64,12 @@ def look(world: World, state: State) -> dict[str, Any]:
     }
 
 
-def go(world: World, state: State, at: int) -> State:
-    """Take the step with index `at` in `next`, and return the resulting state.
+def take_step(world: World, state: State, step_index: int) -> State:
+    """Take the step with index `step_index` in `next`, and return the resulting state.
 
     Raises `InvariantViolation` if that step violates an invariant.
     """
-    after, _, label = world.successors(state)[at]
+    after, _, label = world.successors(state)[step_index]
     world.trying = label
     world.check(after)
     return after
@@ -86,7 +86,9 @@ class _ResumedWorld(PackedWorld):
         return self.world.pack(self.start_state)
 
 
-def disaster(world: World, state: State, *, states_max: int = STATES_MAX) -> dict[str, Any]:
+def find_shortest_counterexample(
+    world: World, state: State, *, states_max: int = STATES_MAX
+) -> dict[str, Any]:
     """Search for the shortest trace from `state` to a violation, and return the result as JSON.
 
     `steps` holds the index in `next` of each step. `last` describes the step that then violates an
@@ -102,7 +104,7 @@ def disaster(world: World, state: State, *, states_max: int = STATES_MAX) -> dic
         "steps": _list_step_indexes(world, result) if violated else [],
         "states": result.states,
         "complete": result.complete,
-        "last": format_headline(world.participants, result.path[-1][1][0])
+        "last": format_step_headline(world.participants, result.path[-1][1][0])
         if violated and not result.end
         else "",
     }
@@ -126,7 +128,7 @@ def _describe_step(world: World, state: State, label: Label, fault: bool) -> dic
     in_flight = state[world.fixed :]
     message_id = _message_id_of(description)
     return {
-        "text": format_headline(participants, description),
+        "text": format_step_headline(participants, description),
         "detail": format_step(participants, description),
         "about": _explain_step(participants, description, sent),
         "fault": fault,
@@ -160,13 +162,11 @@ _TIMER_TEXTS: Final = {
 _LOST_RESPONSE: Final = "and the answer is lost:"
 
 
-def format_headline(participants: Participants, description: Description) -> str:
+def format_step_headline(participants: Participants, description: Description) -> str:
     """Summarize a step in a few words, without IDs and sequence numbers."""
     if _LOST_RESPONSE in description:
-        return (
-            f"{format_headline(participants, description[: description.index(_LOST_RESPONSE)])}; "
-            "its answer is lost"
-        )
+        step = description[: description.index(_LOST_RESPONSE)]
+        return f"{format_step_headline(participants, step)}; its answer is lost"
     match description:
         case (str(verb), int(message_id), *suffix) if verb in _MESSAGE_TEXTS:
             envelope = participants.messages.items[message_id]
@@ -199,7 +199,7 @@ def format_step_summary(participants: Participants, label: Label) -> str:
         f"{shorten_peer_name(envelope.target)} is sent: {_payload_name(envelope.body)}"
         for envelope in (participants.messages.items[message_id] for _, message_id in received)
     ]
-    return "; ".join([format_headline(participants, description), *texts])
+    return "; ".join([format_step_headline(participants, description), *texts])
 
 
 def _unwrap_payload(body: Any) -> Any:

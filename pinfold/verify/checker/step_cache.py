@@ -21,7 +21,7 @@ from pinfold.verify.checker.pool import (
     NODE_BITS,
     STORE_BITS,
     Pool,
-    digest_key,
+    compute_key_digest,
 )
 from pinfold.verify.checker.scripted_client import ClientModel, parse_script
 from pinfold.verify.checker.storage_model import StoredBlocks
@@ -74,19 +74,19 @@ class StepCache:
         self._spent_budgets: dict[tuple[int, str], int] = {}
 
     def intern_directory(self, model: DirectoryModel) -> int:
-        return self.directories.intern(digest_key(model.key), model)
+        return self.directories.intern(compute_key_digest(model.key), model)
 
     def intern_store(self, store_data: StoredBlocks) -> int:
-        return self.stores.intern(digest_key(tuple(sorted(store_data.items()))), store_data)
+        return self.stores.intern(compute_key_digest(tuple(sorted(store_data.items()))), store_data)
 
     def intern_node(self, model: NodeModel) -> int:
-        return self.nodes.intern(digest_key(model.key), model)
+        return self.nodes.intern(compute_key_digest(model.key), model)
 
     def intern_client(self, model: ClientModel) -> int:
-        return self.clients.intern(digest_key(model.key), model)
+        return self.clients.intern(compute_key_digest(model.key), model)
 
     def intern_budget(self, budget: tuple[int, ...]) -> int:
-        return self.budgets.intern(digest_key(budget), budget)
+        return self.budgets.intern(compute_key_digest(budget), budget)
 
     def spend_fault_budget(self, budget: int, fault: str) -> int:
         """Return the ID of the budget after one use of `fault`, or -1 if none is left."""
@@ -150,7 +150,7 @@ class StepCache:
             )
         return cached
 
-    def depose_directory(self, model_id: int) -> tuple[int, int, Label]:
+    def supersede_directory(self, model_id: int) -> tuple[int, int, Label]:
         """Start a new directory term while the old directory keeps running.
 
         Return `(ID of the old directory's state, ID of the new directory's state, label)`.

@@ -36,7 +36,7 @@ Change = tuple[int, int, bool, Label, "ResponseDelivery | None"]
 
 The fields are the amount to add to the packed state, the ID of the set of sent messages, whether
 the step is a fault, its label, and its responses to clients. If there are responses,
-`ResponseDelivery.changes_for` adds their effect on the clients.
+`ResponseDelivery.get_state_changes` adds their effect on the clients.
 """
 
 STORE_REPAIRS = ("", "repair", "scan")
@@ -61,7 +61,7 @@ class SuccessorGenerator:
         for _, limit in file.faults:
             budgets *= limit + 1
         deposed_bits, stores = (
-            DIRECTORY_BITS if file.budget("depose") else 0,
+            DIRECTORY_BITS if file.get_fault_budget("depose") else 0,
             STORE_BITS if participants.stores else 0,
         )
         nodes, clients = (
@@ -131,7 +131,7 @@ class SuccessorGenerator:
             for change in changes:
                 delivery = change[4]
                 for delta, sent, fault, label, _ in (
-                    (change,) if delivery is None else delivery.changes_for(packed_parts)
+                    (change,) if delivery is None else delivery.get_state_changes(packed_parts)
                 ):
                     add((base + delta + (send_delta(others, sent) if sent else 0), fault, label))
         return steps
@@ -164,7 +164,7 @@ class SuccessorGenerator:
             if changes:
                 all_changes.append((changes, in_flight))
         if in_flight:
-            for shifted_id, mask, others in self.message_sets.list_delivery_choices(in_flight):
+            for shifted_id, mask, others in self.message_sets.list_deliverable_messages(in_flight):
                 key = packed_parts & mask | shifted_id
                 changes = self._changes_by_message.get(key)
                 if changes is None:
@@ -353,10 +353,10 @@ class SuccessorGenerator:
             self._add_directory_deliveries(changes, parts, message_id, duplicate_budget)
         else:
             self._add_node_deliveries(changes, parts, message_id, duplicate_budget)
-        self._add_budget_only_fault(changes, parts, "drop", ("drop", message_id))
+        self._add_fault_that_only_spends_budget(changes, parts, "drop", ("drop", message_id))
         return changes
 
-    def _add_budget_only_fault(
+    def _add_fault_that_only_spends_budget(
         self, changes: list[Change], parts: State, fault: str, description: tuple[Any, ...]
     ) -> None:
         """Append a fault step that only uses up fault budget, such as a message drop.
@@ -462,7 +462,9 @@ class SuccessorGenerator:
             True,
         )
 
-    def _compute_directory_changes(self, parts: State, idle: bool, wanted: str) -> list[Change]:
+    def _compute_directory_changes(
+        self, parts: State, idle: bool, needed_store_repair: str
+    ) -> list[Change]:
         changes: list[Change] = []
         step_cache = self.step_cache
         if step_cache.directories.items[parts[DIR]].machine is None:
@@ -470,7 +472,7 @@ class SuccessorGenerator:
             self._add_state_change(changes, parts, [model_id, *parts[DEPOSED:]], label, False)
             return changes
         for action in step_cache.list_directory_actions(parts[DIR]):
-            needs_repair = bool(wanted) and action.subject == wanted
+            needs_repair = bool(needed_store_repair) and action.subject == needed_store_repair
             budget, fault = self._charge_fault_budget(
                 parts[self.budget], self._choose_action_trigger(parts, action), idle, needs_repair
             )
@@ -523,7 +525,7 @@ class SuccessorGenerator:
                 )
         depose = step_cache.spend_fault_budget(parts[self.budget], "depose")
         if depose >= 0 and parts[DEPOSED] == step_cache.no_directory:
-            old, new, label = step_cache.depose_directory(parts[DIR])
+            old, new, label = step_cache.supersede_directory(parts[DIR])
             self._add_state_change(
                 changes, parts, [new, old, *parts[STORE : self.budget], depose], label, True
             )
@@ -606,7 +608,7 @@ class ResponseDelivery:
         )
         self.cached_changes: dict[int, list[Change]] = {}
 
-    def changes_for(self, packed_parts: int) -> list[Change]:
+    def get_state_changes(self, packed_parts: int) -> list[Change]:
         key = packed_parts & self.mask
         changes = self.cached_changes.get(key)
         if changes is None:

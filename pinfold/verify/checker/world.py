@@ -151,7 +151,7 @@ class PackedWorld:
         mask = generator.layout.mask_for_fields
         self._checks: list[tuple[int, set[int], Callable[[State], None]]] = [
             (mask([DIR, STORE]), set(), self._check_stores),
-            (mask([DIR, generator.budget]), set(), self._check_losses),
+            (mask([DIR, generator.budget]), set(), self._check_no_spurious_data_loss),
         ]
         for position in range(NODES, generator.clients):
             self._checks.append((mask([DIR, position]), set(), self._make_node_check(position)))
@@ -203,7 +203,7 @@ class PackedWorld:
                 self.participants.stores,
             )
 
-    def _check_losses(self, parts: State) -> None:
+    def _check_no_spurious_data_loss(self, parts: State) -> None:
         directory = self.step_cache.directories.items[parts[DIR]].machine
         if directory is not None:
             budgets_left = self.step_cache.budgets.items[parts[self.generator.budget]]

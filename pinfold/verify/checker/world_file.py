@@ -130,7 +130,7 @@ class WorldFile:
     """The quota, in slots, of the tenant that owns all groups. 0 means unlimited."""
     shipped: bool = False
 
-    def budget(self, fault: str) -> int:
+    def get_fault_budget(self, fault: str) -> int:
         return dict(self.faults).get(fault, 0)
 
 

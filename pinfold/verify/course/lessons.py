@@ -90,13 +90,13 @@ class LessonResult:
         return self.outcome == CheckOutcome.FINE.name
 
 
-def _make_precondition_edit(check: str, condition: str) -> tuple[str, str]:
+def _make_edit_that_disables_precondition(check: str, condition: str) -> tuple[str, str]:
     """Return the source of a precondition, and of a version that always passes."""
     head = f"def {check}(group: Group, copy: Copy, facts: Facts) -> bool:\n    return "
     return f"{head}{condition}\n", f"{head}True\n"
 
 
-def _make_retire_edit(replacement: str) -> tuple[str, str]:
+def _make_edit_that_breaks_copy_retirement(replacement: str) -> tuple[str, str]:
     """Return the source code that retires a move's old copy, and a faulty version of that code."""
     right = "with_role(other, RETIRING, facts.grace_due) if other.role is AUTHORITATIVE else other"
     head = (
@@ -117,7 +117,7 @@ LESSONS: Final = (
         "0_protocol",
         "the protocol and its invariants",
         TRANSITIONS_FILE,
-        *_make_retire_edit("other"),
+        *_make_edit_that_breaks_copy_retirement("other"),
         ("lost_messages",),
     ),
     Lesson(
@@ -142,14 +142,16 @@ LESSONS: Final = (
         "3_holds",
         "pins, references and leases",
         TRANSITIONS_FILE,
-        *_make_precondition_edit("unpinned", "facts.readable_pins == 0"),
+        *_make_edit_that_disables_precondition("unpinned", "facts.readable_pins == 0"),
         ("held_group",),
     ),
     Lesson(
         "4_moves",
         "migration and the commit point",
         TRANSITIONS_FILE,
-        *_make_retire_edit("with_role(other, FREEING) if other.role is AUTHORITATIVE else other"),
+        *_make_edit_that_breaks_copy_retirement(
+            "with_role(other, FREEING) if other.role is AUTHORITATIVE else other"
+        ),
         (READER,),
     ),
     Lesson(
@@ -173,7 +175,7 @@ LESSONS: Final = (
         "7_proof",
         "the limits of model checking",
         TRANSITIONS_FILE,
-        *_make_precondition_edit("unreferenced", "facts.refs == 0"),
+        *_make_edit_that_disables_precondition("unreferenced", "facts.refs == 0"),
         ("held_group", "lost_messages"),
     ),
 )
@@ -183,7 +185,7 @@ def package_folder() -> Path:
     return Path(str(files("pinfold")))
 
 
-def detect_edit_status(lesson: Lesson) -> tuple[str, int]:
+def detect_lesson_edit_status(lesson: Lesson) -> tuple[str, int]:
     """Return the status of a lesson's code, and the line of its edit (0 if unknown).
 
     The status is "whole" (original), "broken" (the lesson's edit) or "changed" (another edit).
@@ -203,7 +205,7 @@ def detect_edit_status(lesson: Lesson) -> tuple[str, int]:
     return status, text.count("\n", 0, start + common_length) + 1
 
 
-def check_lesson_world(name: str) -> LessonResult:
+def model_check_lesson_world(name: str) -> LessonResult:
     """Model-check a world against the current code."""
     world: Explorable
     if name == SHELF:
@@ -230,8 +232,8 @@ def check_lesson_world(name: str) -> LessonResult:
 _CHECK_SCRIPT: Final = """
 import json, sys
 from attrs import asdict
-from pinfold.verify.course.lessons import check_lesson_world
-print(json.dumps([asdict(check_lesson_world(world)) for world in sys.argv[1:]]))
+from pinfold.verify.course.lessons import model_check_lesson_world
+print(json.dumps([asdict(model_check_lesson_world(world)) for world in sys.argv[1:]]))
 """
 
 
@@ -240,7 +242,7 @@ def check_lesson_in_temp_package(lesson: Lesson) -> list[LessonResult]:
 
     Raises `WorldError` if the lesson's file is already modified or the copy fails to run.
     """
-    if detect_edit_status(lesson)[0] != "whole":
+    if detect_lesson_edit_status(lesson)[0] != "whole":
         raise WorldError(
             f"{lesson.file} is already modified: restore it first (`git checkout {lesson.file}`)"
         )

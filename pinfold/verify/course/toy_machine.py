@@ -135,7 +135,7 @@ class ShelfWorld:
                 )
                 if state.cuts:
                     cut = evolve(
-                        self._apply_request(state, index, Ask(client, request), cut=True),
+                        self._apply_request(state, index, Ask(client, request), power_fails=True),
                         cuts=state.cuts - 1,
                     )
                     steps.append(
@@ -153,10 +153,10 @@ class ShelfWorld:
         return steps
 
     def _apply_request(
-        self, state: ShelfState, index: int, ask: Ask, cut: bool = False
+        self, state: ShelfState, index: int, request: Ask, power_fails: bool = False
     ) -> ShelfState:
         """Return the state after a request. The client advances only if it receives `yes`."""
-        record, replies = _handle_request(state.record, ask, cut)
+        record, replies = _handle_request(state.record, request, power_fails)
         done = list(state.done)
         done[index] += "yes" in replies
         return evolve(state, record=record, done=tuple(done))
@@ -182,12 +182,14 @@ class ShelfWorld:
         return str(label[0][0])
 
 
-def _handle_request(record: Record, ask: Ask, cut: bool = False) -> tuple[Record, tuple[str, ...]]:
+def _handle_request(
+    record: Record, request: Ask, power_fails: bool = False
+) -> tuple[Record, tuple[str, ...]]:
     """Handle one request in a new process, and return the stored record and the replies."""
-    ports = _FakePorts(record, cut)
+    ports = _FakePorts(record, power_fails)
     driver = Driver(Shelf(record), store=ports, wire=ports)
     try:
-        driver.handle(ask, 0)
+        driver.handle(request, 0)
         driver.flush()
     except _PowerFailure:
         pass

@@ -30,9 +30,9 @@ from attrs import define, field
 from pinfold.verify.history.format import ACQUIRES, RELEASES, History, HistoryVerdict, Op, Violation
 from pinfold.verify.history.search import (
     SEARCH_STEPS_MAX,
-    is_checkable_by_sorting,
-    may_have_acquired,
-    pins_block_eviction,
+    do_pins_prevent_eviction,
+    is_checkable_by_revision_order,
+    may_have_acquired_hold,
     search_orderings,
 )
 
@@ -48,10 +48,10 @@ def check_history(history: History, budget: int = SEARCH_STEPS_MAX) -> HistoryVe
     started = time.perf_counter()
     violations = tuple(violation for rule in RULES for violation in _first_violation(rule(history)))
     status = "violated" if violations else "ok"
-    unordered = [op for op in history.ops if not is_checkable_by_sorting(op)]
+    unordered = [op for op in history.ops if not is_checkable_by_revision_order(op)]
     bounds = "all answers ordered by revision, complete in O(n log n)"
     if unordered:
-        status, bounds, search_violations = _search_unordered_groups(
+        status, bounds, search_violations = _search_orderings_per_group(
             history, unordered, status, budget
         )
         violations += search_violations
@@ -78,7 +78,7 @@ def check_history(history: History, budget: int = SEARCH_STEPS_MAX) -> HistoryVe
     )
 
 
-def _search_unordered_groups(
+def _search_orderings_per_group(
     history: History, unordered: list[Op], status: str, budget: int
 ) -> tuple[str, str, tuple[Violation, ...]]:
     affected = sorted({op.group for op in unordered})
@@ -382,7 +382,7 @@ def _check_release(op: Op, acquire: Op | None, holds: HoldIndex, history: Histor
     if (
         acquire is None
         and history.complete
-        and not any(may_have_acquired(other, op.hold) for other in history.ops)
+        and not any(may_have_acquired_hold(other, op.hold) for other in history.ops)
     ):
         yield Violation("HOLD-1", f"{op.hold} is released but was never taken", (op,))
 
@@ -393,7 +393,7 @@ def check_held_not_evicted(history: History) -> Violations:
     The same applies to pins if the history is complete and has no operation that gives up a pinned
     copy (a move or drain of pinned copies, or a dropped replica).
     """
-    kinds = ("ref", "pin") if pins_block_eviction(history) else ("ref",)
+    kinds = ("ref", "pin") if do_pins_prevent_eviction(history) else ("ref",)
     holds = _index_holds(history)
     spans: dict[str, list[tuple[int, int, Op, Op]]] = defaultdict(list)
     for hold, acquire in holds.acquired_by.items():

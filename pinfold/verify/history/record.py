@@ -78,7 +78,7 @@ class Recorder:
         The directory cannot have sent the notification earlier.
         """
 
-    def watch(self, client: str, driver: Driver) -> None:
+    def start_recording_client(self, client: str, driver: Driver) -> None:
         """Start recording the requests and responses of this driver's client."""
         machine = driver.machine
         assert isinstance(machine, Client)
@@ -92,7 +92,7 @@ class Recorder:
             [evolve(op, line=index + 2) for index, op in enumerate(ops)], clock, complete
         )
 
-    def take_completed(self) -> list[Op]:
+    def take_completed_ops(self) -> list[Op]:
         """Remove and return the operations that have completed since the last call.
 
         This keeps the recorder small in a long run. It is safe to call while the clients run in
@@ -301,9 +301,9 @@ def _apply_response(op: Op, answer: Any) -> list[Op]:
     if isinstance(answer, answers.CommandCancelled):
         return [op if op.op == "cancel" else evolve(op, outcome="cancelled")]
     if isinstance(answer, answers.PrefixPinned):
-        return _split_prefix_pins(op, answer) or [op]
+        return _split_prefix_pin_into_pin_ops(op, answer) or [op]
     if isinstance(answer, answers.Located):
-        return [_apply_route(op, route) for route in answer.routes] or [op]
+        return [_copy_route_fields_to_op(op, route) for route in answer.routes] or [op]
     if isinstance(answer, answers.Listed):
         return [
             evolve(op, group=bytes(line.group).hex(), epoch=line.epoch) for line in answer.groups
@@ -311,7 +311,7 @@ def _apply_response(op: Op, answer: Any) -> list[Op]:
     if isinstance(answer, answers.Exists | answers.Pinned):
         return [
             evolve(
-                _apply_route(op, answer.route),
+                _copy_route_fields_to_op(op, answer.route),
                 hold=_format_hold_id(answer.hold),
                 effect=answer.hold is not None,
             )
@@ -325,7 +325,7 @@ def _apply_response(op: Op, answer: Any) -> list[Op]:
     return [_apply_response_fields(op, answer)]
 
 
-def _split_prefix_pins(op: Op, answer: answers.PrefixPinned) -> list[Op]:
+def _split_prefix_pin_into_pin_ops(op: Op, answer: answers.PrefixPinned) -> list[Op]:
     """Split a prefix pin into one operation per pin.
 
     Each pin has its own revision, and the response carries the last of them.
@@ -333,7 +333,7 @@ def _split_prefix_pins(op: Op, answer: answers.PrefixPinned) -> list[Op]:
     last = len(answer.routes) - 1
     return [
         evolve(
-            _apply_route(op, route),
+            _copy_route_fields_to_op(op, route),
             hold=str(hold),
             effect=True,
             item=op.item + index,
@@ -343,7 +343,7 @@ def _split_prefix_pins(op: Op, answer: answers.PrefixPinned) -> list[Op]:
     ]
 
 
-def _apply_route(op: Op, route: answers.Route) -> Op:
+def _copy_route_fields_to_op(op: Op, route: answers.Route) -> Op:
     return evolve(
         op,
         group=bytes(route.group).hex(),

@@ -62,7 +62,7 @@ class OrderingResult:
     smallest: tuple[Op, ...] = ()
 
 
-def is_checkable_by_sorting(op: Op) -> bool:
+def is_checkable_by_revision_order(op: Op) -> bool:
     """Return whether sorting can check an operation: it has a revision, or constrains no order."""
     answered = op.returned is not None and op.outcome == "ok"
     needs_search = (
@@ -74,23 +74,25 @@ def is_checkable_by_sorting(op: Op) -> bool:
 def build_search_context(ops: Iterable[Op], history: History) -> SearchContext:
     """Return the search context for the operations of one group."""
     group_ops = list(ops)
-    kinds = ("ref", "pin") if pins_block_eviction(history) else ("ref",)
+    kinds = ("ref", "pin") if do_pins_prevent_eviction(history) else ("ref",)
     acquired = {op.hold for op in group_ops if op.op in ACQUIRES and op.outcome == "ok"}
     excused = {op.hold for op in group_ops if op.op in RELEASES and op.hold not in acquired}
     if history.complete:
-        excused = {hold for hold in excused if any(may_have_acquired(op, hold) for op in group_ops)}
+        excused = {
+            hold for hold in excused if any(may_have_acquired_hold(op, hold) for op in group_ops)
+        }
     blocking = frozenset(op.hold for op in group_ops if op.op in kinds and op.outcome == "ok")
     return SearchContext(history.clock == "common", blocking, frozenset(excused))
 
 
-def pins_block_eviction(history: History) -> bool:
+def do_pins_prevent_eviction(history: History) -> bool:
     """Return whether pins forbid eviction: the history is complete and gives up no pinned copy."""
     return history.complete and not any(
         op.pinned_too or op.op == "drop_replica" for op in history.ops
     )
 
 
-def may_have_acquired(op: Op, hold: str) -> bool:
+def may_have_acquired_hold(op: Op, hold: str) -> bool:
     """Return whether `op` acquired this hold, or may have because its outcome is unknown."""
     if op.op not in ACQUIRES:
         return False
@@ -117,14 +119,14 @@ def apply_operation(op: Op, model: GroupModel, context: SearchContext) -> GroupM
         ):
             return None
         epoch, seen_at = op.epoch, max(seen_at, op.revision)
-    holds = _apply_to_holds(op, model, context)
+    holds = _apply_operation_to_holds(op, model, context)
     return None if holds is None else GroupModel(revision, epoch, seen_at, *holds)
 
 
 HoldSets = tuple[frozenset[str], frozenset[str], frozenset[str]]
 
 
-def _apply_to_holds(op: Op, model: GroupModel, context: SearchContext) -> HoldSets | None:
+def _apply_operation_to_holds(op: Op, model: GroupModel, context: SearchContext) -> HoldSets | None:
     live, lost, ended = model.live, model.lost, model.ended
     this_hold = frozenset((op.hold,))
     if op.op == "evict" and op.outcome == "ok" and not op.waiting:
@@ -177,7 +179,7 @@ def _search_depth_first(ops: list[Op], context: SearchContext, budget: int) -> t
         placed, model = stack.pop()
         if placed & required == required:
             return "ok", steps
-        for index, op in _placeable_ops(ops, predecessors, placed):
+        for index, op in _iter_ops_with_all_predecessors_placed(ops, predecessors, placed):
             steps += 1
             if steps > budget:
                 return "unknown", steps
@@ -201,7 +203,9 @@ def _predecessor_mask(op: Op, ops: list[Op], common_clock: bool) -> int:
     )
 
 
-def _placeable_ops(ops: list[Op], predecessors: list[int], placed: int) -> Iterator[tuple[int, Op]]:
+def _iter_ops_with_all_predecessors_placed(
+    ops: list[Op], predecessors: list[int], placed: int
+) -> Iterator[tuple[int, Op]]:
     for index, op in enumerate(ops):
         if not placed >> index & 1 and predecessors[index] & ~placed == 0:
             yield index, op

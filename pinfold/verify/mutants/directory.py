@@ -85,7 +85,7 @@ def seals_forget_evicts(patcher: Patcher) -> None:
         after, new_copy = original(group, copy, facts)
         return evolve(after, leaving=False), new_copy
 
-    original = transitions.seal_write
+    original = transitions.commit_verified_write
     patcher.replace_transition_body(original, seal_and_cancel_eviction)
 
 
@@ -159,7 +159,7 @@ def freeing_comes_back(patcher: Patcher) -> None:
 
     patcher.disable_precondition(transitions.can_take_over)
     patcher.replace_function(transitions.can_take_over, can_take_over)
-    patcher.replace_function(migration.current_copies_at, list_copies_including_freeing)
+    patcher.replace_function(migration.list_current_copies_at_target, list_copies_including_freeing)
 
 
 @declare_mutant(
@@ -176,7 +176,7 @@ def last_bytes_go(patcher: Patcher) -> None:
     "a group is declared lost although an intact retiring copy could be promoted",
 )
 def retired_are_no_heirs(patcher: Patcher) -> None:
-    original = ledger.gather_facts
+    original = ledger.gather_transition_inputs
 
     def gather_facts_ignoring_retiring(
         ctx: StepContext, group: Group, copy: Copy, **overrides: Any
@@ -285,11 +285,13 @@ def commands_apply_twice(patcher: Patcher) -> None:
 def numbers_in_any_order(patcher: Patcher) -> None:
     admit = sessions.check_sequence
 
-    def admit_early_commands(ctx: StepContext, command: Command) -> Refusal | Answered | None:
+    def admit_out_of_order_commands(
+        ctx: StepContext, command: Command
+    ) -> Refusal | Answered | None:
         result = admit(ctx, command)
         return None if isinstance(result, Refusal) and result.reason == "Early" else result
 
-    patcher.replace_function(admit, admit_early_commands)
+    patcher.replace_function(admit, admit_out_of_order_commands)
 
 
 @declare_mutant(
@@ -300,14 +302,16 @@ def numbers_in_any_order(patcher: Patcher) -> None:
 def answers_are_not_durable(patcher: Patcher) -> None:
     record = sessions.store_response
 
-    def store_without_persisting(ctx: StepContext, command: Command, answered: Answered) -> None:
+    def store_response_without_persisting(
+        ctx: StepContext, command: Command, answered: Answered
+    ) -> None:
         before = len(ctx.persist)
         record(ctx, command, answered)
         ctx.persist[before:] = [
             write for write in ctx.persist[before:] if write[0] != effects.ANSWERS
         ]
 
-    patcher.replace_function(record, store_without_persisting)
+    patcher.replace_function(record, store_response_without_persisting)
 
 
 @declare_mutant(
@@ -318,13 +322,13 @@ def answers_are_not_durable(patcher: Patcher) -> None:
 def holds_are_not_durable(patcher: Patcher) -> None:
     take = holds.take_hold
 
-    def take_without_persisting(
+    def take_hold_without_persisting(
         ctx: StepContext, hold_id: Any, kind: HoldKind, group: Any, copy: CopyId, request: str
     ) -> None:
         take(ctx, hold_id, kind, group, copy, request)
         ctx.persist.pop()
 
-    patcher.replace_function(take, take_without_persisting)
+    patcher.replace_function(take, take_hold_without_persisting)
 
 
 @declare_mutant(
@@ -350,7 +354,7 @@ def terms_do_not_rise(patcher: Patcher) -> None:
 def speaks_before_the_commit(patcher: Patcher) -> None:
     original = directory_model.step_directory
 
-    def step_and_send_early(
+    def step_and_send_before_commit(
         participants: Any, model: directory_model.DirectoryModel, event: Any, prepared: Any = None
     ) -> Any:
         step = original(participants, model, event, prepared)
@@ -361,7 +365,7 @@ def speaks_before_the_commit(patcher: Patcher) -> None:
         next_model = directory_model.DirectoryModel(step.model.machine, step.model.tables, held)
         return directory_model.DirectoryResult(next_model, (last,), step.persisted)
 
-    patcher.replace_function(original, step_and_send_early)
+    patcher.replace_function(original, step_and_send_before_commit)
 
 
 @declare_mutant(
@@ -418,13 +422,13 @@ def absent_copies_are_pinned(patcher: Patcher) -> None:
     def has_readable_role(copy: Copy) -> bool:
         return copy.role is Role.AUTHORITATIVE or copy.role is Role.REPLICA
 
-    def choose_even_if_absent(ctx: StepContext, group_id: Any, near: Any) -> Copy | None:
+    def choose_copy_even_if_absent(ctx: StepContext, group_id: Any, near: Any) -> Copy | None:
         candidates = [
             each for each in ctx.state.copies.get(group_id, ()) if has_readable_role(each)
         ]
         return pinning.pick_best_copy(candidates, near) if candidates else None
 
-    patcher.replace_function(pinning.choose_readable_copy, choose_even_if_absent)
+    patcher.replace_function(pinning.choose_readable_copy, choose_copy_even_if_absent)
     patcher.disable_precondition(transitions.copy_is_readable)
 
 
@@ -434,12 +438,12 @@ def absent_copies_are_pinned(patcher: Patcher) -> None:
     "lease expiry ends the holds on the node's copies",
 )
 def lapse_breaks_holds(patcher: Patcher) -> None:
-    original = membership._mark_expired_copy
+    original = membership._update_copy_on_expired_node
 
     def expire_and_lose_holds(
         ctx: StepContext, copy_id: CopyId, group_id: Any, limit_ms: int
     ) -> None:
-        for hold in ctx.holds_on(copy_id):
+        for hold in ctx.list_hold_ids(copy_id):
             holds.mark_hold_lost(ctx, hold)
         original(ctx, copy_id, group_id, limit_ms)
 
@@ -452,7 +456,7 @@ def lapse_breaks_holds(patcher: Patcher) -> None:
     "incoming copies stay on record after their node's lease expires",
 )
 def lapse_keeps_what_was_coming(patcher: Patcher) -> None:
-    original = membership._mark_expired_copy
+    original = membership._update_copy_on_expired_node
 
     def expire_unless_incoming(
         ctx: StepContext, copy_id: CopyId, group_id: Any, limit_ms: int
@@ -514,4 +518,4 @@ def newer_copies_are_freed(patcher: Patcher) -> None:
     "restore", "Directory restart and restore; EPOCH-1", "revisions are reused after a restore"
 )
 def numbers_come_again(patcher: Patcher) -> None:
-    patcher.replace_function(restoration.revision_bound_at, lambda seconds: 1)
+    patcher.replace_function(restoration.revision_upper_bound_for_time, lambda seconds: 1)

@@ -85,11 +85,13 @@ def a_refused_commit_counts_as_done(patcher: Patcher) -> None:
 def any_disk_will_do(patcher: Patcher) -> None:
     original = node.NodeLoop._claim_data_folders
 
-    def claim_ignoring_errors(self: node.NodeLoop, response: Any) -> None:
+    def claim_data_folder_ignoring_errors(self: node.NodeLoop, response: Any) -> None:
         with suppress(TierError):
             original(self, response)
 
-    patcher.replace_attribute(node.NodeLoop, "_claim_data_folders", claim_ignoring_errors)
+    patcher.replace_attribute(
+        node.NodeLoop, "_claim_data_folders", claim_data_folder_ignoring_errors
+    )
 
 
 @declare_mutant(

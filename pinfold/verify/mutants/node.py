@@ -122,7 +122,7 @@ def acquires_are_not_remembered(patcher: Patcher) -> None:
         ctx.state.guard_by_token.pop((request.client, request.token), None)
         guards.on_acquire_guard(ctx, request)
 
-    patcher.replace_entry(node.HANDLERS, requests.Acquire, acquire_forgetting_token)
+    patcher.replace_handler(node.HANDLERS, requests.Acquire, acquire_forgetting_token)
 
 
 @declare_mutant(

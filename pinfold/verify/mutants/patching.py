@@ -40,11 +40,11 @@ class Patcher:
                     self._set_item(names, key, new)
                     count += 1
                 elif type(value) is dict and not key.startswith("__"):
-                    count += self._replace_in_table(value, old, new)
+                    count += self._replace_function_in_handler_table(value, old, new)
         if not count:
             raise LookupError(f"cannot replace {old.__qualname__}: no reference found")
 
-    def _replace_in_table(
+    def _replace_function_in_handler_table(
         self, handlers: dict[Any, Any], old: Callable[..., Any], new: Callable[..., Any]
     ) -> int:
         count = 0
@@ -63,7 +63,7 @@ class Patcher:
         setattr(owner, name, new)
         self._undo_steps.append(lambda: setattr(owner, name, original))
 
-    def replace_entry(self, handlers: dict[Any, Any], key: Any, new: Any) -> None:
+    def replace_handler(self, handlers: dict[Any, Any], key: Any, new: Any) -> None:
         """Replace one entry of a handler table."""
         self._set_item(handlers, key, new)
 

@@ -46,28 +46,28 @@ QUERY_PEER = Peer("")
 DUPLICATE_NODE = "node/n1x"
 
 
-def _select_location(run: Run, place: int) -> NodeName:
+def _select_location(run: Run, location_index: int) -> NodeName:
     """Return the location that `place` selects: a node, the shared store, or "" for any node."""
-    names = [*map(NodeName, run.world.shape.names), NodeName(""), STORE]
-    return names[place % len(names)]
+    names = [*map(NodeName, run.world.shape.node_names), NodeName(""), STORE]
+    return names[location_index % len(names)]
 
 
-def _select_target(run: Run, goal: int) -> NodeName:
+def _select_target(run: Run, target_index: int) -> NodeName:
     """Return the target that `goal` selects: a node or the shared store."""
-    names = [*map(NodeName, run.world.shape.names), STORE]
-    return names[goal % len(names)]
+    names = [*map(NodeName, run.world.shape.node_names), STORE]
+    return names[target_index % len(names)]
 
 
 def select_node_process(run: Run, node: int) -> SimProcess | None:
     """Return the process of the selected node or of the duplicate node, or None if it is down."""
-    names = [f"node/{name}" for name in run.world.shape.names]
+    names = [f"node/{name}" for name in run.world.shape.node_names]
     return run.world.members.get((*names, DUPLICATE_NODE)[node % (len(names) + 1)])
 
 
-def _select_hold(run: Run, client: int, which: int) -> GrantedHold | None:
+def _select_hold(run: Run, client: int, hold_index: int) -> GrantedHold | None:
     """Return one of the client's holds, or None if the client has none."""
     holds = list(run.held[CLIENTS[client]].values())
-    return holds[which % len(holds)] if holds else None
+    return holds[hold_index % len(holds)] if holds else None
 
 
 def _submit_command(run: Run, client: int, body: Any, timeout: int = 2) -> None:
@@ -236,7 +236,7 @@ def batch(run: Run, client: int, group: int, other: int, which: int) -> None:
 
 def drain(run: Run, client: int, node: int, flag: int) -> None:
     """Start draining a node if `flag` is set, or else cancel its drain."""
-    names = run.world.shape.names
+    names = run.world.shape.node_names
     _submit_command(run, client, commands.Drain(NodeName(names[node % len(names)]), bool(flag)))
 
 

@@ -42,8 +42,8 @@ from pinfold.verify.simulator.run import (
     Failure,
     Profile,
     Step,
-    build_profile_table,
-    build_targeted_table,
+    build_action_table_favoring_faults,
+    build_action_table_for_profile,
     format_scenario,
     list_missing_faults,
     make_initial_steps,
@@ -107,7 +107,7 @@ class SimulationResult:
     """After shrinking, the remaining actions of the failing run, in readable form."""
 
     @property
-    def wrong(self) -> bool:
+    def has_failed(self) -> bool:
         """Whether the run failed, with the verdict `violated`, `stuck` or `broken`."""
         return self.verdict in ("violated", "stuck", "broken")
 
@@ -155,7 +155,9 @@ class RunPlan:
         if self.actions is not None:
             yield from self.actions
             return
-        generator = ActionGenerator(Rng(self.seed), build_profile_table(self.seed, self.profile))
+        generator = ActionGenerator(
+            Rng(self.seed), build_action_table_for_profile(self.seed, self.profile)
+        )
         count = 0
         for step in make_initial_steps():
             count += 1
@@ -168,7 +170,10 @@ class RunPlan:
             if not (missing_names := list_missing_faults(run, self.profile)):
                 return
             if missing_names != targeted:
-                targeted, generator.table = missing_names, build_targeted_table(missing_names)
+                targeted, generator.table = (
+                    missing_names,
+                    build_action_table_favoring_faults(missing_names),
+                )
             yield generator.next_action()
 
     def execute(self, generate: Callable[[Run], Iterator[Step]] | None = None) -> Run | Failure:
@@ -215,8 +220,8 @@ def _parse_action_json(action: Any) -> Step:
     )
 
 
-def _is_out_of_range(number: int, pool: range) -> bool:
-    return number not in pool
+def _is_out_of_range(number: int, allowed_range: range) -> bool:
+    return number not in allowed_range
 
 
 def simulate(
@@ -305,7 +310,7 @@ def run_all(
                 outcomes.append(outcome)
                 if on_result is not None:
                     on_result(outcome)
-                if stop_at_first and outcome.wrong:
+                if stop_at_first and outcome.has_failed:
                     return outcomes
     return outcomes
 

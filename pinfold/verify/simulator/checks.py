@@ -142,10 +142,10 @@ def check_recovered_state(world: World, loaded: DirectoryState) -> None:
         raise make_violation("DUR-1", "the store returned different records than were committed")
     world.durable = loaded.copy()
     world.committed.clear()
-    check_no_newer_revision(world, loaded)
+    check_seen_revisions_are_durable(world, loaded)
 
 
-def check_no_newer_revision(world: World, loaded: DirectoryState) -> None:
+def check_seen_revisions_are_durable(world: World, loaded: DirectoryState) -> None:
     """Check that no client or node has seen a revision above the recovered one (DUR-1)."""
     for process in world.clients():
         newest = max(process.machine.state.revision, process.machine.state.session.id)
@@ -272,20 +272,24 @@ def check_whole_cluster(world: World) -> None:
     if world.directory is not None:
         check_all(world.directory.state, world.config)
         if not world.committed and world.durable is not None and not world.shape.memory:
-            check_same_records(Directory.load(world.store.load()), world.durable)
+            check_loaded_records_match_committed(Directory.load(world.store.load()), world.durable)
     for process in world.nodes():
         check_node(process.machine.state, process.machine.config)
         for copy in process.machine.state.copies.values():
             for place in copy.places:
                 tier = world.remote if place.instance.place else process.tiers[place.instance.tier]
                 whole = place.stage in (Stage.VERIFIED, Stage.SPARE)
-                if whole and copy.id not in world.damaged and not tier.blocks_of(copy.id):
+                if (
+                    whole
+                    and copy.id not in world.damaged
+                    and not tier.stored_blocks_of_copy(copy.id)
+                ):
                     raise make_violation(
                         "COPY-2", f"{process.address} has verified {copy.id} but lacks its data"
                     )
 
 
-def check_same_records(loaded: DirectoryState, expected: DirectoryState) -> None:
+def check_loaded_records_match_committed(loaded: DirectoryState, expected: DirectoryState) -> None:
     """Check that the durable records in the metadata store equal the committed ones (DUR-1)."""
     for name in DURABLE:
         if getattr(loaded, name) != getattr(expected, name):

@@ -40,14 +40,14 @@ class Rng:
     def __init__(self, seed: int) -> None:
         self._state = seed & 0xFFFFFFFFFFFFFFFF
 
-    def below(self, limit: int) -> int:
+    def random_below(self, limit: int) -> int:
         """Return a random integer from 0 to `limit` - 1."""
         bits = splitmix64(self._state)
         self._state = (self._state + GAMMA) & 0xFFFFFFFFFFFFFFFF
         return (bits >> 11) % limit
 
     def pick(self, options: Sequence[T]) -> T:
-        return options[self.below(len(options))]
+        return options[self.random_below(len(options))]
 
 
 @frozen
@@ -95,7 +95,7 @@ class ClusterShape:
     node_loop: node.Limits = node.Limits(stop_ms=2_000)
 
     @property
-    def names(self) -> list[str]:
+    def node_names(self) -> list[str]:
         return [f"n{index + 1}" for index in range(self.nodes)]
 
     def ms(self, short_ms: int) -> int:
@@ -117,19 +117,19 @@ def shape_for_seed(seed: int) -> ClusterShape:
     rng = Rng(seed * 7919 + 1)
     return ClusterShape(
         seed=seed,
-        nodes=2 + rng.below(2),
-        with_store=rng.below(3) > 0,
-        spill=rng.below(2) == 0,
+        nodes=2 + rng.random_below(2),
+        with_store=rng.random_below(3) > 0,
+        spill=rng.random_below(2) == 0,
         groups=5 if seed % 16 == 9 else 6,
         quota=6 if seed % 16 == 5 else 0,
         dram=rng.pick((4, 6, 8)),
         ssd=rng.pick((6, 8, 12)),
         window=rng.pick((1, 4, 32)),
-        batch=1 if rng.below(4) == 0 else 8,
+        batch=1 if rng.random_below(4) == 0 else 8,
         commit_ms=rng.pick((0, 0, 3, 20)),
         work_ms=rng.pick((0, 3, 30)),
         wire=NETWORK_FAULT_LEVELS[rng.pick((0, 0, 0, 1, 1, 2))],
-        through_codec=rng.below(16) == 0,
+        through_codec=rng.random_below(16) == 0,
         eviction=rng.pick(("lru" if seed % 2 else "adaptive", "lfu", "fifo", "ttl", "cost")),
         placement=rng.pick(("round_robin", "least_loaded", "power_of_two", "locality", "affinity")),
     )

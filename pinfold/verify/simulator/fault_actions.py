@@ -42,7 +42,7 @@ from pinfold.verify.simulator.model import (
     Run,
     compute_checksums,
     compute_manifest,
-    make_content,
+    make_group_blocks,
 )
 from pinfold.verify.simulator.process import SimProcess
 
@@ -69,9 +69,9 @@ SLOW_MS: Final = 600
 """The longest duration of a slow commit or a slow storage operation."""
 
 
-def _schedule_recovery(run: Run, length: int, callback: Callable[[], object]) -> None:
+def _schedule_recovery(run: Run, duration_index: int, callback: Callable[[], object]) -> None:
     """Schedule `callback` after the fault duration that `length` selects."""
-    run.world.after(run.world.shape.ms(FAULT_DURATIONS_MS[length]), callback)
+    run.world.after(run.world.shape.ms(FAULT_DURATIONS_MS[duration_index]), callback)
 
 
 def storm(run: Run, storm: int, length: int) -> None:
@@ -97,14 +97,16 @@ def cut_client(run: Run, client: int, length: int) -> None:
 
 
 def _select_link(run: Run, node: int, kind: int, peer: int) -> tuple[str, str]:
-    names = [f"node/{name}" for name in run.world.shape.names]
+    names = [f"node/{name}" for name in run.world.shape.node_names]
     return names[node % len(names)], (DIRECTORY, names[peer % len(names)], *CLIENTS)[kind]
 
 
-def _partition_link(run: Run, first: str, second: str, length: int, one_way: bool = False) -> None:
+def _partition_link(
+    run: Run, first: str, second: str, duration_index: int, one_way: bool = False
+) -> None:
     run.world.counts.note("partitions one way" if one_way else "partitions")
     run.world.wire.partition_peers(first, second, one_way=one_way)
-    _schedule_recovery(run, length, lambda: run.world.wire.heal_partition(first, second))
+    _schedule_recovery(run, duration_index, lambda: run.world.wire.heal_partition(first, second))
 
 
 def hold(run: Run, node: int, kind: int, peer: int, length: int) -> None:
@@ -133,11 +135,13 @@ def crash_node(run: Run, node: int, length: int) -> None:
         _crash_and_restart_node(run, process, length)
 
 
-def _crash_and_restart_node(run: Run, process: SimProcess, length: int) -> None:
+def _crash_and_restart_node(run: Run, process: SimProcess, duration_index: int) -> None:
     run.world.counts.note("node crashes")
     run.world.crash_node(process.address)
     if not process.address.endswith("x"):
-        _schedule_recovery(run, length, lambda: run.world.revive_node(process.machine.config.name))
+        _schedule_recovery(
+            run, duration_index, lambda: run.world.revive_node(process.machine.config.name)
+        )
 
 
 def stop_node(run: Run, node: int) -> None:
@@ -160,7 +164,7 @@ def power_cut(run: Run, length: int) -> None:
 
 def other_disk(run: Run, node: int, length: int) -> None:
     """Restart a node with a disk from another cluster, and restore its own disk later."""
-    world, names = run.world, run.world.shape.names
+    world, names = run.world, run.world.shape.node_names
     process = world.members.get(f"node/{names[node % len(names)]}")
     if process is None:
         return
@@ -171,14 +175,17 @@ def other_disk(run: Run, node: int, length: int) -> None:
     if own_disk.mark in ("", FOREIGN_MARK):
         return
     foreign_disk.mark = FOREIGN_MARK
-    data, foreign_instance = make_content(0, 0), Instance(FOREIGN_COPY, Tier.SSD)
+    data, foreign_instance = make_group_blocks(0, 0), Instance(FOREIGN_COPY, Tier.SSD)
     foreign_disk.write(foreign_instance, SPECS[0], range(len(data)), compute_checksums(data), data)
     foreign_disk.verify(foreign_instance, SPECS[0], compute_manifest(0, 0))
     world.disks[process.address] = foreign_disk
     _crash_and_restart_node(run, process, 0)
 
     def restore_own_disk() -> None:
-        if not foreign_disk.blocks_of(FOREIGN_COPY) and FOREIGN_COPY not in world.damaged:
+        if (
+            not foreign_disk.stored_blocks_of_copy(FOREIGN_COPY)
+            and FOREIGN_COPY not in world.damaged
+        ):
             raise make_violation(
                 "OWN-1", f"{process.address} has deleted what belongs to another cluster"
             )
@@ -299,7 +306,7 @@ def shell(run: Run, flag: int, group: int, kind: int, length: int) -> None:
                 else None
             ),
         )
-    _schedule_recovery(run, min(length + 1, 7), lambda: run.kill_sibling_client(name))
+    _schedule_recovery(run, min(length + 1, 7), lambda: run.kill_client_that_shares_session(name))
 
 
 def dies_speaking(run: Run, kind: int, node: int, which: int, length: int) -> None:
@@ -343,10 +350,10 @@ def pause_other(run: Run, kind: int, length: int) -> None:
         _pause_temporarily(run, process, length)
 
 
-def _pause_temporarily(run: Run, process: SimProcess, length: int) -> None:
+def _pause_temporarily(run: Run, process: SimProcess, duration_index: int) -> None:
     if not process.paused:
         run.world.pause(process)
-    _schedule_recovery(run, length, lambda: run.world.resume(process))
+    _schedule_recovery(run, duration_index, lambda: run.world.resume(process))
 
 
 def clock_jumps(run: Run, node: int, which: int) -> None:

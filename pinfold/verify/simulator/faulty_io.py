@@ -116,7 +116,7 @@ class SimStore(MemoryStore):
                 self.counts.note("commits slow")
         return outcome
 
-    def make_successor(self) -> Self:
+    def open_handle_for_next_directory(self) -> Self:
         """Return a new handle to the same metadata store, for the directory that takes over.
 
         During the new handle's first load, the old handle attempts a commit, which the store must
@@ -311,11 +311,11 @@ class SimTier(MemoryTier):
         else:
             self.release(instance)
 
-    def blocks_of(self, copy: Any) -> dict[Any, bytes]:
+    def stored_blocks_of_copy(self, copy: Any) -> dict[Any, bytes]:
         """Return the stored data of a copy, by block."""
         return {key: data for key, data in self._bytes.items() if key[0] == copy}
 
-    def block_at(self, key: Any) -> bytes | None:
+    def get_stored_block(self, key: Any) -> bytes | None:
         return self._bytes.get(key)
 
     def clear_faults(self) -> None:

@@ -68,10 +68,10 @@ INTERNAL_REFUSALS = frozenset(
 """Protocol-level refusals that the client must never pass to the caller of a get, put or read."""
 
 
-def make_spec(number: int) -> commands.Spec:
+def make_group_spec(number: int) -> commands.Spec:
     """Build the spec of a group of one to three blocks. Every third group starts a new chain."""
     key = Key("t", "m", "1", Layout(), f"g{number}", 1 + number % 3, root=f"g{number - number % 3}")
-    parent = make_spec(number - 1).group if number % 3 else None
+    parent = make_group_spec(number - 1).group if number % 3 else None
     blocks = tuple(f"g{number}.{block}" for block in range(key.blocks))
     return commands.Spec(
         group_id(key),
@@ -84,11 +84,11 @@ def make_spec(number: int) -> commands.Spec:
     )
 
 
-SPECS = tuple(make_spec(number) for number in range(GROUPS))
+SPECS = tuple(make_group_spec(number) for number in range(GROUPS))
 GROUP_NUMBERS = {spec.group: number for number, spec in enumerate(SPECS)}
 
 
-def make_content(number: int, version: int) -> tuple[bytes, ...]:
+def make_group_blocks(number: int, version: int) -> tuple[bytes, ...]:
     """Return the blocks of group `number` as written by the put with the given `version`.
 
     Each put of a group writes different data, so the result of a read identifies its put.
@@ -105,7 +105,7 @@ def compute_checksums(data: tuple[bytes, ...]) -> tuple[int, ...]:
 
 def compute_manifest(number: int, version: int) -> bytes:
     return manifest_hash(
-        "crc32", SPECS[number].sizes, compute_checksums(make_content(number, version))
+        "crc32", SPECS[number].sizes, compute_checksums(make_group_blocks(number, version))
     )
 
 
@@ -311,7 +311,7 @@ class Run:
         self, client: str, number: int, node: Any, keep: bool, timeout_ms: int, copies: int = 1
     ) -> None:
         self.versions += 1
-        data = tuple([BorrowedBuffer(block) for block in make_content(number, self.versions)])
+        data = tuple([BorrowedBuffer(block) for block in make_group_blocks(number, self.versions)])
         self.version_of[compute_manifest(number, self.versions)] = self.versions
         tier = Tier.HBM if self.world.shape.hbm and number % 2 else Tier.DRAM
         op = PutGroup(
@@ -347,7 +347,7 @@ class Run:
         for held in [held for holds in self.held.values() for held in holds.values()]:
             held.releasing = True
 
-    def kill_sibling_client(self, name: str) -> None:
+    def kill_client_that_shares_session(self, name: str) -> None:
         """Crash one of the `SIBLING_CLIENTS`, leaving its session open, and drop its calls."""
         if name not in self.world.members:
             return
@@ -539,7 +539,7 @@ class Run:
         expected = (
             ()
             if version is None
-            else tuple(make_content(number, version)[block] for block in result.blocks)
+            else tuple(make_group_blocks(number, version)[block] for block in result.blocks)
         )
         if (
             tuple(bytes(buffer) for buffer in result.data) != expected
@@ -605,7 +605,7 @@ class Run:
             ):
                 continue
             tier = process.tiers[message.tier]
-            data = tier.blocks_of(message.copy)
+            data = tier.stored_blocks_of_copy(message.copy)
             key = (process.address, process.machine.boot, message.guard)
             if key not in self.released_guards:
                 self.guards[key] = EngineGuard(process.address, process.machine.boot, message, data)
@@ -694,7 +694,10 @@ class Run:
                 continue
             tier = process.tiers[guarded.grant.tier]
             for block_key, expected in guarded.data.items():
-                if tier.block_at(block_key) != expected and block_key[0] not in self.world.damaged:
+                if (
+                    tier.get_stored_block(block_key) != expected
+                    and block_key[0] not in self.world.damaged
+                ):
                     raise make_violation(
                         "USE-1", f"{guarded.grant.copy} changed under guard {guarded.grant.guard}"
                     )

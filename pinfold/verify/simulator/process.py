@@ -67,15 +67,20 @@ class SimProcess:
             return None
         if self.has_outputs or self.busy_until > self._now():
             return self.busy_until
-        if self.inbox or self.loop.driver.holding or self.port.has_unreachable or self.stop_pending:
+        if (
+            self.inbox
+            or self.loop.driver.holding
+            or self.port.has_unreachable_peers
+            or self.stop_pending
+        ):
             return self._now()
         deadlines = (
             []
             if self.loop.next_wakeup_ms is None
             else [self.clock.virtual_time(self.loop.next_wakeup_ms)]
         )
-        if self.executor is not None and self.executor.next_ms is not None:
-            deadlines.append(self.executor.next_ms)
+        if self.executor is not None and self.executor.next_completion_ms is not None:
+            deadlines.append(self.executor.next_completion_ms)
         return min(deadlines, default=None)
 
     @property
@@ -200,7 +205,7 @@ class SimExecutor:
 
     def _schedule_operation(self, operation: Transfer) -> None:
         copies = copies_used_by(operation)
-        done_ms = self._now() + self._rng.below(self.max_delay_ms + 1)
+        done_ms = self._now() + self._rng.random_below(self.max_delay_ms + 1)
         if done_ms - self._now() >= SLOW_MS:
             self._counts.note("byte work slow")
         done_ms = max([done_ms, *(self._last_done_ms.get(copy, 0) for copy in copies)])
@@ -224,12 +229,12 @@ class SimExecutor:
         return -1
 
     @property
-    def next_ms(self) -> int | None:
+    def next_completion_ms(self) -> int | None:
         return min((entry[0] for entry in self._waiting), default=None)
 
     def crash(self) -> None:
         """Simulate a crash. A random subset of the pending operations still takes effect."""
         for _, _, operation in sorted(self._waiting, key=lambda entry: entry[:2]):
-            if self._rng.below(2):
+            if self._rng.random_below(2):
                 self._tiers.run(operation)
         self._waiting.clear()

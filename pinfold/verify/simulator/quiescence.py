@@ -18,7 +18,7 @@ from pinfold.core.directory.records.holds import iter_holds
 from pinfold.core.directory.state import DirectoryState, Owner
 from pinfold.core.ids import HoldKind, NodeName, Role, SessionId
 from pinfold.verify.history import check as history_check
-from pinfold.verify.simulator.checks import check_same_records, make_violation
+from pinfold.verify.simulator.checks import check_loaded_records_match_committed, make_violation
 from pinfold.verify.simulator.config import SIBLING_CLIENTS, STORE
 from pinfold.verify.simulator.model import CLIENTS, GrantedHold, Run
 
@@ -33,7 +33,7 @@ def quiesce_and_check(run: Run) -> None:
     ms = run.world.shape.ms
     run.world.heal()
     for sibling in SIBLING_CLIENTS:
-        run.kill_sibling_client(sibling)
+        run.kill_client_that_shares_session(sibling)
     # Let the messages in flight arrive first, because a crashed process's message may still fence a
     # live process.
     run.world.advance(ms(1_000))
@@ -42,10 +42,10 @@ def quiesce_and_check(run: Run) -> None:
             run.world.start_client(client)
         # This command makes a restarted client resume its named session and learn its holds.
         run.submit_call(client, Do(commands.ReleaseRequest("")), ms(5_000))
-    for name in run.world.shape.names:
+    for name in run.world.shape.node_names:
         run.submit_call(OPERATOR, Do(commands.Drain(NodeName(name), False)), ms(5_000))
     _advance_until(run, "every call is answered, every job has ended", _list_unfinished_work)
-    check_holds_agree(run)
+    check_clients_and_directory_agree_on_holds(run)
     check_pinned_copies_readable(run)
     release_all_holds(run)
     _advance_until(run, "all holds are released", _list_unreleased_holds)
@@ -170,7 +170,7 @@ def _get_holder_id(process: Any) -> Owner:
     return process.machine.config.session_name or SessionId(process.machine.state.session.id)
 
 
-def check_holds_agree(run: Run) -> None:
+def check_clients_and_directory_agree_on_holds(run: Run) -> None:
     """Check that callers, clients and the directory agree on all holds (HOLD-1, HOLD-2)."""
     directory = _directory_state(run)
     for process in run.world.clients():
@@ -298,7 +298,9 @@ def close_sessions(run: Run) -> None:
 def _check_metadata_store(run: Run) -> None:
     """Check that the metadata store matches the directory's state (DUR-1)."""
     if not run.world.shape.memory:
-        check_same_records(Directory.load(run.world.store.load()), _directory_state(run))
+        check_loaded_records_match_committed(
+            Directory.load(run.world.store.load()), _directory_state(run)
+        )
 
 
 def _check_client_history(run: Run) -> None:

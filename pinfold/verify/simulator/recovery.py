@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import RECORD_TYPES, DirectoryState
-from pinfold.verify.simulator.checks import check_no_newer_revision, make_violation
+from pinfold.verify.simulator.checks import check_seen_revisions_are_durable, make_violation
 from pinfold.verify.simulator.config import CLUSTER, DIRECTORY
 from pinfold.verify.simulator.faulty_io import SLOW_MS, DeferredTask, SimCeiling, SimStore
 
@@ -46,7 +46,7 @@ def restore_metadata(world: World, backup: SimStore | None) -> None:
     store.reopen()
     store.counts, store.on_commit, store.block_caller = world.counts, int, lambda ms: None
     state = Directory.blank("anew") if backup is None else Directory.load(store.load())
-    beyond = restoration.revision_bound_at(world.restores)
+    beyond = restoration.revision_upper_bound_for_time(world.restores)
     ready = Directory(world.config, state).restore(
         0, beyond, cluster=CLUSTER if backup is None else ""
     )
@@ -63,7 +63,7 @@ def make_directory_store(
     """Return the store for a directory, wrapped in `SimCeiling` if metadata is in memory."""
 
     def schedule_task(task: DeferredTask) -> None:
-        took_ms = world.rng.below(world.commit_ms + 1)
+        took_ms = world.rng.random_below(world.commit_ms + 1)
         if took_ms >= SLOW_MS:
             world.counts.note("commits slow")
         world.after(took_ms, lambda: task.run() if world.is_alive(process) else None)
@@ -71,7 +71,7 @@ def make_directory_store(
     return SimCeiling(store, world.on_commit, schedule_task) if world.shape.memory else store
 
 
-def check_start_without_records(world: World, loaded: DirectoryState) -> None:
+def check_directory_start_with_empty_metadata(world: World, loaded: DirectoryState) -> None:
     """Check a directory that starts with empty metadata.
 
     No process may have seen a revision that the new directory could reuse, and clients must soon
@@ -79,7 +79,7 @@ def check_start_without_records(world: World, loaded: DirectoryState) -> None:
     """
     world.durable, world.blank_start_revision = None, loaded.meta.revision
     world.committed.clear()
-    check_no_newer_revision(world, loaded)
+    check_seen_revisions_are_durable(world, loaded)
     world.on_blank_start()
 
     def count_blocking_faults() -> list[int]:

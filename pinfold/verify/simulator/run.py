@@ -233,7 +233,7 @@ def build_action_table(weights: Mapping[Action, int], **pools: range) -> ActionT
     return table
 
 
-def build_profile_table(seed: int, profile: Profile) -> ActionTable:
+def build_action_table_for_profile(seed: int, profile: Profile) -> ActionTable:
     """Build the action table of the client actions and the profile's faults."""
     factor = FAULT_FACTORS[seed % len(FAULT_FACTORS)] if profile.by_seed else 1
     return build_action_table(
@@ -241,8 +241,9 @@ def build_profile_table(seed: int, profile: Profile) -> ActionTable:
     )
 
 
-def build_targeted_table(names: Sequence[str]) -> ActionTable:
-    """Build an action table that favors the faults that increment the fault counters in `names`.
+def build_action_table_favoring_faults(fault_counter_names: Sequence[str]) -> ActionTable:
+    """Build an action table that favors the faults that increment the fault counters in
+    `fault_counter_names`.
 
     Puts and gets are frequent, so that faults take effect and are detected. No drain is started,
     and existing drains are canceled.
@@ -251,7 +252,7 @@ def build_targeted_table(names: Sequence[str]) -> ActionTable:
     faults = {
         action: 20
         for action, counters in FAULT_COUNTERS.items()
-        if not set(counters).isdisjoint(names)
+        if not set(counters).isdisjoint(fault_counter_names)
     }
     return build_action_table(calls | faults) + build_action_table({drain: 4}, flag=range(1))
 
@@ -265,7 +266,7 @@ class ActionGenerator:
 
     def next_action(self) -> Step:
         name, pools = self.rng.pick(self.table)
-        return name, tuple(pool.start + self.rng.below(len(pool)) for pool in pools.values())
+        return name, tuple(pool.start + self.rng.random_below(len(pool)) for pool in pools.values())
 
 
 def make_initial_steps() -> list[Step]:
@@ -276,7 +277,9 @@ def make_initial_steps() -> list[Step]:
 
 def generate_steps(seed: int, count: int, table: ActionTable | None = None) -> list[Step]:
     """Return a seed's first `count` actions, drawn from `table` or else the profile `mixed`."""
-    generator = ActionGenerator(Rng(seed), table or build_profile_table(seed, PROFILES["mixed"]))
+    generator = ActionGenerator(
+        Rng(seed), table or build_action_table_for_profile(seed, PROFILES["mixed"])
+    )
     return [*make_initial_steps(), *(generator.next_action() for _ in range(count - INITIAL_STEPS))]
 
 

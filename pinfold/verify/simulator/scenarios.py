@@ -24,8 +24,8 @@ def describe_step(step: Step, shape: ClusterShape) -> str:
     """Describe an action with names and durations in place of its numbers."""
     meanings: dict[str, Sequence[str]] = {
         "client": CLIENTS,
-        "place": [*shape.names, "any", STORE],
-        "goal": [*shape.names, STORE],
+        "place": [*shape.node_names, "any", STORE],
+        "goal": [*shape.node_names, STORE],
         "policy": [policy.name for policy in MovePolicy],
         "timeout": [f"{shape.ms(ms)}ms" for ms in TIMEOUTS_MS],
         "length": [f"{shape.ms(ms)}ms" for ms in FAULT_DURATIONS_MS],

@@ -50,7 +50,10 @@ from pinfold.verify.simulator.config import (
 from pinfold.verify.simulator.faulty_io import Clock, FaultCounts, SimCeiling, SimStore, SimTier
 from pinfold.verify.simulator.monitor import MonitoredMachine
 from pinfold.verify.simulator.process import SimExecutor, SimProcess
-from pinfold.verify.simulator.recovery import check_start_without_records, make_directory_store
+from pinfold.verify.simulator.recovery import (
+    check_directory_start_with_empty_metadata,
+    make_directory_store,
+)
 from pinfold.verify.simulator.trace import Trace
 
 SILENT = Log("simulator", threshold=1_000)
@@ -122,12 +125,12 @@ class World(VirtualTime):
     def start(self) -> None:
         """Start the directory and all nodes."""
         self.start_directory()
-        for name in self.shape.names:
+        for name in self.shape.node_names:
             self.start_node(name)
 
     def _add_process(self, address: str) -> SimProcess:
         """Create a process with a random clock offset and, if enabled, random clock drift."""
-        local, drift = self.rng.below(100_000), self.rng.below(201) - 100
+        local, drift = self.rng.random_below(100_000), self.rng.random_below(201) - 100
         clock = Clock(local, self.now, 1_000 + (drift if self.shape.drift else 0))
         process = self.members[address] = SimProcess(
             address, self.wire.port(address), clock, lambda: self.now
@@ -151,11 +154,13 @@ class World(VirtualTime):
         """Build a driver that monitors every step of `machine`."""
         driver = Driver(machine, **ports)
         if isinstance(machine, Client):
-            self.recorder.watch(process.address, driver)
+            self.recorder.start_recording_client(process.address, driver)
         if isinstance(machine, Directory) and process is not self.deposed:
-            (check_start_without_records if self.shape.memory else check_recovered_state)(
-                self, machine.state
-            )
+            (
+                check_directory_start_with_empty_metadata
+                if self.shape.memory
+                else check_recovered_state
+            )(self, machine.state)
         driver.machine = MonitoredMachine(self, process, driver.machine)
         return driver
 
@@ -210,14 +215,14 @@ class World(VirtualTime):
             ) from error
         if self.is_alive(process):
             self.crash_directory() if process is not self.deposed else self._remove_process(process)
-        self.after(1 + self.rng.below(200), self.revive_directory)
+        self.after(1 + self.rng.random_below(200), self.revive_directory)
 
     def on_commit(self) -> int:
         """Check and record the state being committed, and return the commit's duration in ms."""
         assert self.directory is not None
         check_all(self.directory.state, self.config)
         self.committed.append(self.directory.state.copy())
-        return self.rng.below(self.commit_ms + 1)
+        return self.rng.random_below(self.commit_ms + 1)
 
     def _confirm_commit(self) -> None:
         """Make the directory's latest commit durable, and record that the directory knows this."""
@@ -247,7 +252,7 @@ class World(VirtualTime):
         old.outputs_until_crash = None
         self.deposed = old
         self.store.sync()
-        self.store = self.store.make_successor()
+        self.store = self.store.open_handle_for_next_directory()
         self.start_directory()
 
     def start_node(self, name: str, address: str = "") -> None:
@@ -266,7 +271,7 @@ class World(VirtualTime):
             tier: SimTier(self.counts, self.damaged) for tier in (Tier.HBM, Tier.DRAM)
         } | {Tier.SSD: disk}
         stores = {STORE: self.remote} if self.shape.with_store else {}
-        rng = Rng(self.rng.below(1 << 30))
+        rng = Rng(self.rng.random_below(1 << 30))
         tier_set = TierSet(process.tiers, stores)
         process.executor = SimExecutor(
             tier_set, rng, self.shape.work_ms, lambda: self.now, self.counts, process.queue_output
@@ -299,7 +304,8 @@ class World(VirtualTime):
         self.crash_node(process.address)
         if not process.address.endswith("x"):
             self.after(
-                1 + self.rng.below(200), partial(self.revive_node, process.machine.config.name)
+                1 + self.rng.random_below(200),
+                partial(self.revive_node, process.machine.config.name),
             )
 
     def revive_node(self, name: str) -> None:
@@ -328,7 +334,7 @@ class World(VirtualTime):
         process = self.members[client]
         future: Future[Done] = process.loop.submit(op, timeout_ms)
         future.add_done_callback(lambda done: self._finished_calls.append((client, number, done)))
-        self._run_if_due(process)
+        self._run_process_if_due(process)
         return future
 
     def _deliver_replies(self) -> None:
@@ -386,18 +392,18 @@ class World(VirtualTime):
             if (
                 delivery.target == DIRECTORY
                 and self.deposed is not None
-                and self.rng.below(DEPOSED_SHARE) == 0
+                and self.rng.random_below(DEPOSED_SHARE) == 0
             ):
                 target = self.deposed
             if target is not None:
                 target.inbox.append((delivery.source, delivery.message))
-                self._run_if_due(target)
+                self._run_process_if_due(target)
         for process in [*self.members.values(), self.deposed]:
             if process is not None:
-                busy |= self._run_if_due(process)
+                busy |= self._run_process_if_due(process)
         return busy
 
-    def _run_if_due(self, process: SimProcess) -> bool:
+    def _run_process_if_due(self, process: SimProcess) -> bool:
         """If a process is due, send its pending outputs and run its next iteration.
 
         Return whether the process was due.
@@ -477,6 +483,6 @@ class World(VirtualTime):
             self.resume(process)
             if process.address.endswith("x"):
                 self._remove_process(process)
-        for name in self.shape.names:
+        for name in self.shape.node_names:
             self.revive_node(name)
         self.revive_directory()

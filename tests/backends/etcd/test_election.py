@@ -29,7 +29,7 @@ def candidates(etcd_server, monkeypatch):
         a=election.Election(etcd, "a", LEASE),
         b=election.Election(etcd, "b", LEASE),
     )
-    monkeypatch.setattr(election, "boot_time_s", lambda: state.now)
+    monkeypatch.setattr(election, "seconds_since_host_boot", lambda: state.now)
     assert run_election_step(state.a)
     assert not run_election_step(state.b)
     return state
@@ -118,7 +118,7 @@ def test_leader_that_receives_no_messages_resigns_if_a_standby_exists(
     )
     loop.run_once.side_effect = [None] * 99 + [0]
     # Each loop iteration stalls for 60 seconds, but the directory counts it as only one second.
-    monkeypatch.setattr(standby, "boot_time_s", lambda: 60 * loop.run_once.call_count)
+    monkeypatch.setattr(standby, "seconds_since_host_boot", lambda: 60 * loop.run_once.call_count)
     with suppress(StoreFenced):
         standby.ElectedDirectory._run_leader_loop(
             Mock(settings=load({}).settings, _last_iteration_s=0, _election=Mock(lags_ms=standbys)),

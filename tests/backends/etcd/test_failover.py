@@ -47,7 +47,7 @@ def run_cluster_command(cluster, *arguments):
     return result.stdout
 
 
-def is_key_accepted(cluster, file):
+def is_access_key_accepted(cluster, file):
     """Return whether node n1 accepts the access key in `file`."""
     try:
         return bool(
@@ -105,7 +105,7 @@ def test_ha_cluster_survives_each_kind_of_failure():
         run_cluster_command(cluster, "limits", "batch", "--write", "1MiB/s")
         early = make_key(cluster.keys_folder, "admin", "early")
         with BackgroundLoad(cluster) as workload:
-            cluster.wait_until(lambda: is_key_accepted(cluster, early))
+            cluster.wait_until(lambda: is_access_key_accepted(cluster, early))
             time_failover(cluster, workload, "pause")
             assert "write 1MiB/s" in run_cluster_command(cluster, "limits")
             # Revoke the key as if from another host, so that the directories' local allowlist file
@@ -119,7 +119,7 @@ def test_ha_cluster_survives_each_kind_of_failure():
                 "--",
                 read_key(early).pair.public,
             )
-            cluster.wait_until(lambda: not is_key_accepted(cluster, early))
+            cluster.wait_until(lambda: not is_access_key_accepted(cluster, early))
 
             await_standby(cluster)
             # Cut the leader off from the nodes and clients, but not from etcd.
@@ -134,7 +134,7 @@ def test_ha_cluster_survives_each_kind_of_failure():
             workload.await_next_put()
         assert {name: count for name, count in workload.count_violations().items() if count} == {}
         assert [line.node for line in cluster.status().nodes if line.draining] == ["n2"]
-        assert not is_key_accepted(cluster, early)
+        assert not is_access_key_accepted(cluster, early)
         await_standby(cluster)
         assert re.search(
             r"leader +127.0.0.1:\d+\nstandby +127.0.0.1:\d+, lag .*\netcd +.*/2",

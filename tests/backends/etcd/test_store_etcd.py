@@ -54,11 +54,11 @@ def intercept_transaction(etcd, action):
     etcd.call_once = intercepted_call
 
 
-def lose_response(etcd, before, *, retried=True):
+def drop_next_transaction_response(etcd, before_timeout, *, retried=True):
     """Make the next transaction time out after `before(send)`, which may send or withhold it."""
 
     def time_out(send):
-        before(send)
+        before_timeout(send)
         etcd.unanswered_requests += 1
         etcd.retry_period_s = 60
         raise base.StoreUnreachable("timed out")
@@ -67,7 +67,7 @@ def lose_response(etcd, before, *, retried=True):
     intercept_transaction(etcd, time_out)
 
 
-def open_and_claim(etcd, **options):
+def open_store_and_claim_term(etcd, **options):
     """Open a store and claim the next term."""
     store = EtcdStore(etcd, KIT_SCHEMA, **options)
     store.fence(store.term + 1)
@@ -78,7 +78,7 @@ def commit_record(store, key, value, data=b""):
     return store.commit([("small", key, Small(value, "", data))])
 
 
-def fold_journal_now(store):
+def merge_journal_now(store):
     if store._fold_thread is not None:
         store._fold_thread.join()
     etcd_journal.merge_journal_into_records(store.etcd, store._term_revision)
@@ -119,7 +119,7 @@ class TestEtcdStore(StoreConformance):
         if fault is Fault.REFUSED:
             intercept_transaction(store.etcd, raise_store_full)
         else:
-            lose_response(
+            drop_next_transaction_response(
                 store.etcd, lambda send: fault is Fault.UNKNOWN_DONE and send(), retried=False
             )
 
@@ -129,7 +129,10 @@ class TestEtcdStore(StoreConformance):
         With one of three members frozen, a commit succeeds. With two frozen, its outcome is
         unknown.
         """
-        with EtcdServer(self.folder, members=3) as three, open_and_claim(three.client()) as store:
+        with (
+            EtcdServer(self.folder, members=3) as three,
+            open_store_and_claim_term(three.client()) as store,
+        ):
             three.processes[store.etcd._member].send_signal(signal.SIGSTOP)
             assert commit_record(store, 1, 1) is Outcome.DONE
             three.processes[store.etcd._member].send_signal(signal.SIGSTOP)
@@ -150,7 +153,7 @@ class TestEtcdStore(StoreConformance):
                 time.sleep(0.003 * kill)
                 writer.kill()
                 done += writer.stdout.readlines()
-            with open_and_claim(self.server.client("killed")) as store:
+            with open_store_and_claim_term(self.server.client("killed")) as store:
                 (found,) = {record.value for _, _, record in store.scan()}
             assert found >= int(done[-1])
 
@@ -159,42 +162,45 @@ class TestEtcdStore(StoreConformance):
 def test_timed_out_commit_is_applied_exactly_once(etcd_server, applied):
     """The commit is applied once even if its timed-out request reaches etcd late."""
     late = []
-    with open_and_claim(etcd_server.client()) as store:
-        lose_response(store.etcd, lambda send: (late.append(send), applied and send()))
+    with open_store_and_claim_term(etcd_server.client()) as store:
+        drop_next_transaction_response(
+            store.etcd, lambda send: (late.append(send), applied and send())
+        )
         assert commit_record(store, 1, 1) is commit_record(store, 1, 2) is Outcome.DONE
         assert not late[0]().succeeded
         assert store.load()["small"] == {1: Small(2)}
 
 
 def test_timed_out_commit_has_unknown_outcome_after_takeover(etcd_server):
-    with open_and_claim(etcd_server.client()) as store:
-        lose_response(
-            store.etcd, lambda send: (send(), commit_record(open_and_claim(store.etcd), 2, 2))
+    with open_store_and_claim_term(etcd_server.client()) as store:
+        drop_next_transaction_response(
+            store.etcd,
+            lambda send: (send(), commit_record(open_store_and_claim_term(store.etcd), 2, 2)),
         )
         assert commit_record(store, 1, 1) is Outcome.UNKNOWN
 
 
 def test_delayed_journal_fold_requests_change_nothing(etcd_server, monkeypatch):
-    with open_and_claim(etcd_server.client()) as store:
+    with open_store_and_claim_term(etcd_server.client()) as store:
         commit_record(store, 1, 1)
         sent, real = [], store.etcd.run_transaction
         monkeypatch.setattr(
             store.etcd, "run_transaction", lambda *request: sent.append(request) or real(*request)
         )
-        fold_journal_now(store)
+        merge_journal_now(store)
         monkeypatch.undo()
         commit_record(store, 1, 2)
-        fold_journal_now(store)
+        merge_journal_now(store)
         assert [real(*request) for request in sent] == [0, 0, 0]
         assert store.load()["small"] == {1: Small(2)}
 
 
 def test_journal_fold_handles_records_over_etcd_request_limit(etcd_server):
-    with open_and_claim(etcd_server.client()) as store:
+    with open_store_and_claim_term(etcd_server.client()) as store:
         for size in (3_000_000, 900_000, 10):
             data = os.urandom(size)
             commit_record(store, 1, 1, data)
-            fold_journal_now(store)
+            merge_journal_now(store)
             assert store.load()["small"] == {1: Small(1, "", data)}
         assert (
             store.etcd.read_prefix_snapshot(b"x/") == store.etcd.read_prefix_snapshot(b"j/") == {}
@@ -205,9 +211,9 @@ def test_scan_split_into_key_ranges_returns_every_key(etcd_server, monkeypatch):
     monkeypatch.setattr(etcd_client, "SPLIT_KEYS", 200)
     keys = sorted({b"", b"\xff", b"\xff\xff", *[os.urandom(2) for _ in range(500)]})
     monkeypatch.setattr(etcd_client, "PAGE_KEYS", 10)
-    with open_and_claim(etcd_server.client()) as store:
+    with open_store_and_claim_term(etcd_server.client()) as store:
         store.commit([("small", key, Small(1)) for key in keys])
-        fold_journal_now(store)
+        merge_journal_now(store)
         assert [key for _, key, _ in store.scan()] == keys
 
 
@@ -217,7 +223,7 @@ def test_standby_reloads_only_after_compaction(etcd_server, compacted):
     been folded into the records meanwhile.
     """
     with (
-        open_and_claim(etcd_server.client()) as leader,
+        open_store_and_claim_term(etcd_server.client()) as leader,
         EtcdStore(leader.etcd, KIT_SCHEMA) as standby,
     ):
         commit_record(leader, 0, 0)
@@ -225,7 +231,7 @@ def test_standby_reloads_only_after_compaction(etcd_server, compacted):
         replica = standby._replica
         for number in (1, 2, 3):
             leader.commit([("small", number - 1, None), ("small", number, Small(number))])
-            fold_journal_now(leader)
+            merge_journal_now(leader)
         commit_record(leader, 4, 4)
         if compacted:
             leader.etcd.call_with_retry(
@@ -240,7 +246,7 @@ def test_standby_reloads_only_after_compaction(etcd_server, compacted):
 def test_etcd_history_is_compacted_by_age(tmp_path):
     with (
         EtcdServer(tmp_path) as private_server,
-        open_and_claim(private_server.client(), history_s=0.5) as store,
+        open_store_and_claim_term(private_server.client(), history_s=0.5) as store,
     ):
         started = time.monotonic()
         revision = store.etcd.read_prefix_snapshot(b"c/").revision
@@ -257,12 +263,12 @@ def test_unresponsive_etcd_member_is_bypassed(etcd_server):
         urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", *etcd_server.urls]
         with closing(etcd_client.EtcdClient(urls, "hung")) as etcd:
             with pytest.raises(base.StoreUnreachable):
-                etcd.read_prefix_snapshot(b"c/", once_s=0.1)
-            assert etcd.read_prefix_snapshot(b"c/", once_s=5).revision
+                etcd.read_prefix_snapshot(b"c/", single_attempt_timeout_s=0.1)
+            assert etcd.read_prefix_snapshot(b"c/", single_attempt_timeout_s=5).revision
 
 
 def test_corrupt_etcd_journal_is_refused(etcd_server):
-    with open_and_claim(etcd_server.client()) as store:
+    with open_store_and_claim_term(etcd_server.client()) as store:
         commit_record(store, 1, 1)
         ((key, found),) = store.etcd.read_prefix_snapshot(b"j/").items()
         store.etcd.run_transaction([], [store.etcd.make_put(key, found.value[:-1])])
@@ -273,7 +279,7 @@ def test_corrupt_etcd_journal_is_refused(etcd_server):
 def test_etcd_quota_fails_commits_but_not_reads(tmp_path):
     with (
         EtcdServer(tmp_path, quota=600_000) as private_server,
-        open_and_claim(private_server.client()) as store,
+        open_store_and_claim_term(private_server.client()) as store,
     ):
         done = next(
             n
@@ -298,7 +304,7 @@ def test_etcd_quota_fails_commits_but_not_reads(tmp_path):
 def test_restored_etcd_snapshot_is_refused(tmp_path):
     with (
         EtcdServer(tmp_path) as private_server,
-        open_and_claim(private_server.client("p")) as store,
+        open_store_and_claim_term(private_server.client("p")) as store,
     ):
         private_server.run_etcdctl("snapshot", "save", tmp_path / "snapshot")
         commit_record(store, 1, 1)
@@ -322,8 +328,8 @@ def test_restored_etcd_snapshot_is_refused(tmp_path):
 
 def test_interrupted_store_copy_is_never_served(etcd_server, monkeypatch):
     with (
-        open_and_claim(etcd_server.client()) as source,
-        open_and_claim(etcd_server.client()) as target,
+        open_store_and_claim_term(etcd_server.client()) as source,
+        open_store_and_claim_term(etcd_server.client()) as target,
     ):
         monkeypatch.setattr(source, "scan", lambda: 1 / 0)
         with pytest.raises(ZeroDivisionError):
@@ -339,7 +345,7 @@ def test_ceiling_write_with_unknown_outcome_in_etcd_ends_the_term(etcd_server):
     with CeilingStore(EtcdStore(etcd, RECORD_TYPES), on_error=str, headroom=100) as store:
         store.fence(1)
         store.commit([(META, META, Meta("s", 0, 1, 1, 0, 1))])
-        lose_response(etcd, str, retried=False)
+        drop_next_transaction_response(etcd, str, retried=False)
         assert store.commit([(META, META, Meta("s", 0, 1, 1, 60, 1))]) is Outcome.DONE
         store._in_flight.outcome.result()
         with pytest.raises(base.StoreUncertain):
@@ -383,14 +389,18 @@ def test_etcd_accepts_mutual_tls_and_passwords(tmp_path):
                 f"--cacert={cert}", f"--cert={cert}", f"--key={key}", *command.split()
             )
         Path(password).write_text("secret\n")
-        with open_and_claim(
+        with open_store_and_claim_term(
             private_server.client("/pinfold/0", user="app", password_file=password)
         ) as store:
             store.etcd._token = "expired.1"
             assert commit_record(store, 1, 1) is Outcome.DONE
         with pytest.raises(base.StoreDenied, match="permission denied"):
-            open_and_claim(private_server.client("/other", user="app", password_file=password))
+            open_store_and_claim_term(
+                private_server.client("/other", user="app", password_file=password)
+            )
         with pytest.raises(base.StoreDenied, match="authentication failed"):
-            open_and_claim(private_server.client(user="root", password_file=password))
+            open_store_and_claim_term(private_server.client(user="root", password_file=password))
         with pytest.raises(base.StoreUnreachable):
-            open_and_claim(private_server.client(cert_file="", key_file="", retry_period_s=0))
+            open_store_and_claim_term(
+                private_server.client(cert_file="", key_file="", retry_period_s=0)
+            )

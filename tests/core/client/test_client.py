@@ -12,15 +12,22 @@ from pinfold.core.client.calls import Call, Calls, Do, Done, Failed, SendApart
 from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId, HoldId, NodeName, SessionId, Tier
-from tests.support.client_harness import CLIENT, COPY, ClientHarness, hold_of, make_put, make_route
+from tests.support.client_harness import (
+    CLIENT,
+    COPY,
+    ClientHarness,
+    make_hold_id,
+    make_put_op,
+    make_route,
+)
 
 GROUP = GroupId(b"g" * 16)
-PUT = make_put("p")
+PUT = make_put_op("p")
 PUT_GROUP = PUT.spec.group
 
 
 def make_ref_response(command: commands.Command, group: GroupId = GROUP) -> answers.Referred:
-    return answers.Referred(group, hold_of(command), 3)
+    return answers.Referred(group, make_hold_id(command), 3)
 
 
 def test_first_command_opens_session_with_sequence_one() -> None:
@@ -31,7 +38,7 @@ def test_first_command_opens_session_with_sequence_one() -> None:
     assert (command.client, command.session, command.sequence, command.low) == (CLIENT, 7, 1, 1)
     harness.answer_command(command, make_ref_response(command))
     assert harness.replies["x"] == Done(make_ref_response(command), 1, 3)
-    assert list(harness.client.state.holds) == [hold_of(command)]
+    assert list(harness.client.state.holds) == [make_hold_id(command)]
 
 
 def test_sequence_numbers_follow_call_order() -> None:
@@ -211,9 +218,9 @@ def test_cancelled_command_releases_its_hold() -> None:
     cancel = harness.take_command(commands.Cancel)
     harness.answer_command(cancel, make_ref_response(command))
     unref = harness.take_command(commands.Unref)
-    assert unref.body == commands.Unref(hold_of(command))
+    assert unref.body == commands.Unref(make_hold_id(command))
     assert unref.sequence == 2
-    harness.answer_command(unref, answers.Released(GROUP, hold_of(command), 4))
+    harness.answer_command(unref, answers.Released(GROUP, make_hold_id(command), 4))
     assert not harness.client.state.holds
 
 
@@ -234,14 +241,14 @@ def test_cancelled_batch_releases_all_holds() -> None:
     items = (
         make_ref_response(command),
         answers.Refused(Refusal("Referenced"), 3),
-        answers.Pinned(PUT_GROUP, make_route(PUT), hold_of(command, 2), 3),
-        answers.PrefixPinned((make_route(PUT),), hold_of(command, 3), 3),
+        answers.Pinned(PUT_GROUP, make_route(PUT), make_hold_id(command, 2), 3),
+        answers.PrefixPinned((make_route(PUT),), make_hold_id(command, 3), 3),
     )
     harness.answer_command(command, answers.BatchAnswer(items, 3))
     assert harness.take_command(commands.Batch).body.items == (
-        commands.Unref(hold_of(command)),
-        commands.Unpin(hold_of(command, 2)),
-        commands.Unpin(hold_of(command, 3)),
+        commands.Unref(make_hold_id(command)),
+        commands.Unpin(make_hold_id(command, 2)),
+        commands.Unpin(make_hold_id(command, 3)),
     )
 
 
@@ -263,11 +270,11 @@ def send_batched_refs(*groups: GroupId, **changes: Any) -> tuple[ClientHarness, 
 OTHER_GROUP = GroupId(b"h" * 16)
 
 
-def make_two_refs_answer(command: commands.Command) -> answers.BatchAnswer:
+def make_batch_response_with_two_refs(command: commands.Command) -> answers.BatchAnswer:
     return answers.BatchAnswer(
         (
-            answers.Referred(GROUP, hold_of(command), 3),
-            answers.Referred(OTHER_GROUP, hold_of(command, 1), 3),
+            answers.Referred(GROUP, make_hold_id(command), 3),
+            answers.Referred(OTHER_GROUP, make_hold_id(command, 1), 3),
         ),
         3,
     )
@@ -280,33 +287,35 @@ def test_calls_sent_in_one_batch_each_get_their_own_result() -> None:
         answers.BatchAnswer(
             (
                 answers.Refused(Refusal("UnknownGroup"), 3),
-                answers.Referred(OTHER_GROUP, hold_of(command, 1), 3),
+                answers.Referred(OTHER_GROUP, make_hold_id(command, 1), 3),
             ),
             3,
         ),
     )
     assert harness.failure_reason(0) == "UnknownGroup"
-    assert harness.replies[1].value.hold == hold_of(command, 1)
-    assert list(harness.client.state.holds) == [hold_of(command, 1)]
+    assert harness.replies[1].value.hold == make_hold_id(command, 1)
+    assert list(harness.client.state.holds) == [make_hold_id(command, 1)]
 
 
 def test_cancelling_one_call_in_batch_keeps_the_others() -> None:
     harness, command = send_batched_refs(GROUP, OTHER_GROUP)
     harness.cancel(0)
     assert harness.has_no_sent_message(commands.Cancel)
-    harness.answer_command(command, make_two_refs_answer(command))
-    assert harness.replies[1].value.hold == hold_of(command, 1)
-    assert harness.take_command(commands.Unref).body.hold == hold_of(command)
+    harness.answer_command(command, make_batch_response_with_two_refs(command))
+    assert harness.replies[1].value.hold == make_hold_id(command, 1)
+    assert harness.take_command(commands.Unref).body.hold == make_hold_id(command)
 
 
 def test_batch_is_cancelled_when_all_its_calls_are() -> None:
     harness, command = send_batched_refs(GROUP, OTHER_GROUP)
     harness.cancel(0)
     harness.cancel(1)
-    harness.answer_command(harness.take_command(commands.Cancel), make_two_refs_answer(command))
+    harness.answer_command(
+        harness.take_command(commands.Cancel), make_batch_response_with_two_refs(command)
+    )
     assert harness.take_command(commands.Batch).body.items == (
-        commands.Unref(hold_of(command)),
-        commands.Unref(hold_of(command, 1)),
+        commands.Unref(make_hold_id(command)),
+        commands.Unref(make_hold_id(command, 1)),
     )
 
 
@@ -366,11 +375,11 @@ def test_release_is_retried_after_its_deadline() -> None:
     harness.open_session()
     command = harness.take_command(commands.Ref)
     harness.answer_command(command, make_ref_response(command))
-    harness.call("y", Do(commands.Unref(hold_of(command))), timeout_ms=50)
+    harness.call("y", Do(commands.Unref(make_hold_id(command))), timeout_ms=50)
     harness.advance(2_000)
     assert harness.failure_reason("y") == "DeadlineReached"
     unref = [harness.take_command(commands.Unref) for _ in range(2)][-1]
-    harness.answer_command(unref, answers.Released(GROUP, hold_of(command), 4))
+    harness.answer_command(unref, answers.Released(GROUP, make_hold_id(command), 4))
     assert not harness.client.state.holds
 
 
@@ -381,7 +390,7 @@ def test_queued_release_is_sent_after_its_deadline() -> None:
     command = harness.take_command(commands.Ref)
     harness.answer_command(command, make_ref_response(command))
     harness.call("y", Do(commands.Ref(GROUP)))
-    harness.call("z", Do(commands.Unref(hold_of(command))), timeout_ms=50)
+    harness.call("z", Do(commands.Unref(make_hold_id(command))), timeout_ms=50)
     harness.advance(50)
     assert (harness.failure_reason("z"), harness.replies["z"].definite) == (
         "DeadlineReached",
@@ -389,7 +398,7 @@ def test_queued_release_is_sent_after_its_deadline() -> None:
     )
     second = harness.take_command(commands.Ref)
     harness.answer_command(second, make_ref_response(second))
-    assert harness.take_command(commands.Unref).body.hold == hold_of(command)
+    assert harness.take_command(commands.Unref).body.hold == make_hold_id(command)
 
 
 def test_cancelling_unknown_call_does_nothing() -> None:

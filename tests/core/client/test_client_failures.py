@@ -4,21 +4,21 @@ import pytest
 
 from pinfold.core.client.calls import Done, GetGroup
 from pinfold.core.ids import HoldId
-from tests.support.client_harness import ClientHarness, make_put
+from tests.support.client_harness import ClientHarness, make_put_op
 from tests.support.fake_cluster import FakeCluster, run_until_idle
 
-GROUP = make_put("p", blocks=3).spec.group
+GROUP = make_put_op("p", blocks=3).spec.group
 
 
 def put_and_get_with_fault(
-    event: str, at: int, keep_pin: bool
+    event: str, message_number: int, keep_pin: bool
 ) -> tuple[ClientHarness, FakeCluster, list[HoldId]]:
     """Put and then get a group, injecting the fault `event` at message number `at`.
 
     Then run without faults until the client is idle. Also return the holds that the calls returned.
     """
     harness, cluster = ClientHarness(node_attempts=2), FakeCluster()
-    harness.call("put", make_put("p", blocks=3, keep_pin=keep_pin), timeout_ms=20_000)
+    harness.call("put", make_put_op("p", blocks=3, keep_pin=keep_pin), timeout_ms=20_000)
     delivered, get_started = 0, False
     for _ in range(2_000):
         if not harness.sent:
@@ -32,7 +32,7 @@ def put_and_get_with_fault(
             continue
         target, message = harness.sent.pop(0)
         delivered += 1
-        is_fault_point = delivered == at
+        is_fault_point = delivered == message_number
         if is_fault_point and event == "lose message":
             continue
         answers = cluster.receive(target, message)
@@ -43,7 +43,9 @@ def put_and_get_with_fault(
                 cluster.end_session(session)
         if is_fault_point and event == "evict":
             cluster.evict(GROUP)
-        cluster.node_down = event == "node down" and at <= delivered < at + 4
+        cluster.node_down = (
+            event == "node down" and message_number <= delivered < message_number + 4
+        )
         for answer in answers:
             harness.step(answer)
             if is_fault_point and event == "twice":

@@ -15,14 +15,14 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, MovePolicy, NodeName, Peer, Reason, SessionId, State
 from tests.support.client_harness import (
     ClientHarness,
-    hold_of,
     make_blocks,
-    make_pinned,
-    make_put,
+    make_hold_id,
+    make_pinned_response,
+    make_put_op,
     make_route,
 )
 
-PUT = make_put("g", blocks=3)
+PUT = make_put_op("g", blocks=3)
 GROUP = PUT.spec.group
 
 
@@ -34,7 +34,7 @@ def start_get_and_answer_lookup(op: GetGroup | None = None, **changes: Any) -> C
     return harness
 
 
-def start_pinning_get(
+def start_get_that_pins_group(
     op: GetGroup | None = None, **changes: Any
 ) -> tuple[ClientHarness, commands.Command]:
     """Start a get that pins the group, and return the harness and the `Pin` command."""
@@ -91,7 +91,7 @@ def test_read_retry_waits_while_node_is_responding() -> None:
 
 
 def test_concurrent_gets_share_one_route_lookup() -> None:
-    harness, other, missing = ClientHarness(), make_put("h"), make_put("m")
+    harness, other, missing = ClientHarness(), make_put_op("h"), make_put_op("m")
     wanted = (GROUP, other.spec.group, missing.spec.group, GROUP)
     harness.step(
         Calls(tuple([Call(number, GetGroup(group)) for number, group in enumerate(wanted)]))
@@ -130,12 +130,12 @@ def test_get_of_unavailable_group_fails_with_reason(state: int, reason: str) -> 
 
 
 def test_get_with_keep_pin_returns_hold_to_caller() -> None:
-    harness, pin = start_pinning_get()
+    harness, pin = start_get_that_pins_group()
     assert pin.body == commands.Pin(GROUP)
-    harness.answer_command(pin, make_pinned(pin, PUT))
+    harness.answer_command(pin, make_pinned_response(pin, PUT))
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
-    assert harness.replies["x"].value.hold == hold_of(pin)
-    assert list(harness.client.state.holds) == [hold_of(pin)]
+    assert harness.replies["x"].value.hold == make_hold_id(pin)
+    assert list(harness.client.state.holds) == [make_hold_id(pin)]
     assert harness.has_no_sent_message(commands.Unpin)
 
 
@@ -191,12 +191,12 @@ def test_stale_route_triggers_new_lookup(reason: str) -> None:
 
 
 def test_stale_route_releases_pin() -> None:
-    harness, pin = start_pinning_get()
-    harness.answer_command(pin, make_pinned(pin, PUT))
+    harness, pin = start_get_that_pins_group()
+    harness.answer_command(pin, make_pinned_response(pin, PUT))
     harness.refuse_node_request(harness.take_message(requests.Read), "StaleCopy")
     unpin, again = harness.take_command(commands.Unpin), harness.take_command(commands.Pin)
     harness.answer_command(unpin, answers.Released(GROUP, unpin.body.hold, 7))
-    harness.answer_command(again, make_pinned(again, PUT, copy=CopyId(0, 8, 0)))
+    harness.answer_command(again, make_pinned_response(again, PUT, copy=CopyId(0, 8, 0)))
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
     assert list(harness.client.state.holds) == [harness.replies["x"].value.hold]
 
@@ -221,8 +221,8 @@ def test_stale_route_retries_are_bounded() -> None:
 
 
 def test_unresponsive_node_fails_get_and_releases_pin() -> None:
-    harness, pin = start_pinning_get(node_attempts=2, route_attempts=1)
-    harness.answer_command(pin, make_pinned(pin, PUT))
+    harness, pin = start_get_that_pins_group(node_attempts=2, route_attempts=1)
+    harness.answer_command(pin, make_pinned_response(pin, PUT))
     for _ in range(2):
         harness.take_message(requests.Read)
         harness.advance(1_100)
@@ -292,7 +292,7 @@ def test_get_verifies_blocks_against_manifest() -> None:
 
 @pytest.mark.parametrize("policy", [MovePolicy.WAIT, MovePolicy.TARGET])
 def test_waiting_get_pins_again_after_move(policy: MovePolicy) -> None:
-    harness, pin = start_pinning_get(GetGroup(GROUP, policy))
+    harness, pin = start_get_that_pins_group(GetGroup(GROUP, policy))
     harness.refuse_command(pin, "MoveInProgress")
     query = harness.take_message(commands.Await)
     assert (query.want, query.group) == ("settled", GROUP)
@@ -302,16 +302,16 @@ def test_waiting_get_pins_again_after_move(policy: MovePolicy) -> None:
     harness.advance(30)
     again = harness.take_command(commands.Pin)
     assert again.sequence == 2  # retrying a refused command needs a new sequence number
-    harness.answer_command(again, make_pinned(again, PUT))
+    harness.answer_command(again, make_pinned_response(again, PUT))
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
     assert isinstance(harness.replies["x"], Done)
 
 
 def test_get_waits_for_unfinished_write_only_with_wait_policy() -> None:
-    harness, pin = start_pinning_get(GetGroup(GROUP, MovePolicy.WAIT))
+    harness, pin = start_get_that_pins_group(GetGroup(GROUP, MovePolicy.WAIT))
     harness.refuse_command(pin, "NotSealed")
     assert harness.take_message(commands.Await).want == "readable"
-    harness, pin = start_pinning_get()
+    harness, pin = start_get_that_pins_group()
     harness.refuse_command(pin, "NotSealed")
     assert harness.failure_reason("x") == "NotSealed"
 
@@ -372,8 +372,8 @@ def test_only_failed_loads_from_shared_store_count_as_attempts(outcome: str) -> 
 
 
 def test_pin_on_shared_store_copy_is_released_before_loading_to_node() -> None:
-    harness, pin = start_pinning_get()
-    harness.answer_command(pin, make_pinned(pin, PUT, address=Peer("")))
+    harness, pin = start_get_that_pins_group()
+    harness.answer_command(pin, make_pinned_response(pin, PUT, address=Peer("")))
     assert (
         harness.take_command(commands.Unpin).sequence
         < harness.take_command(commands.Replicate).sequence
@@ -412,8 +412,8 @@ def test_directory_picks_node_for_store_load_if_client_prefers_none() -> None:
 
 
 def test_cancelled_get_releases_pin() -> None:
-    harness, pin = start_pinning_get()
-    harness.answer_command(pin, make_pinned(pin, PUT))
+    harness, pin = start_get_that_pins_group()
+    harness.answer_command(pin, make_pinned_response(pin, PUT))
     harness.cancel("x")
     assert harness.failure_reason("x") == "Cancelled"
     assert not harness.client.state.exchanges
@@ -421,18 +421,18 @@ def test_cancelled_get_releases_pin() -> None:
 
 
 def test_pin_granted_after_cancel_is_released() -> None:
-    harness, pin = start_pinning_get()
+    harness, pin = start_get_that_pins_group()
     harness.cancel("x")
     assert harness.failure_reason("x") == "DeadlineReached"
-    harness.answer_command(harness.take_command(commands.Cancel), make_pinned(pin, PUT))
+    harness.answer_command(harness.take_command(commands.Cancel), make_pinned_response(pin, PUT))
     expect_unpin(harness)
 
 
 @pytest.mark.parametrize("has_pin", [True, False])
 def test_get_restarts_in_new_session_after_expiry(has_pin: bool) -> None:
-    harness, pin = start_pinning_get()
+    harness, pin = start_get_that_pins_group()
     if has_pin:
-        harness.answer_command(pin, make_pinned(pin, PUT))
+        harness.answer_command(pin, make_pinned_response(pin, PUT))
         harness.advance(3_000)
         harness.answer_query(
             harness.take_message(commands.KeepAlive).token,
@@ -445,16 +445,16 @@ def test_get_restarts_in_new_session_after_expiry(has_pin: bool) -> None:
     harness.advance(100)
     harness.open_session(session=8)
     again = harness.take_command(commands.Pin)
-    harness.answer_command(again, make_pinned(again, PUT))
+    harness.answer_command(again, make_pinned_response(again, PUT))
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
-    assert harness.replies["x"].value.hold == hold_of(again)
-    assert hold_of(again).session == 8
+    assert harness.replies["x"].value.hold == make_hold_id(again)
+    assert make_hold_id(again).session == 8
     assert harness.has_no_sent_message(commands.Unpin)
 
 
 def test_closing_session_fails_pending_get() -> None:
-    harness, pin = start_pinning_get()
-    harness.answer_command(pin, make_pinned(pin, PUT))
+    harness, pin = start_get_that_pins_group()
+    harness.answer_command(pin, make_pinned_response(pin, PUT))
     harness.call("bye", CloseSessionOp())
     harness.answer_query(
         harness.take_message(commands.CloseSession).token, answers.SessionClosed(SessionId(7), 1)
@@ -474,7 +474,7 @@ def start_with_cached_route(**changes: Any) -> ClientHarness:
 ONE_FAILURE_BREAKER = BreakerLimits(failures=1, pause_ms=60_000)
 
 
-def open_directory_breaker(harness: ClientHarness) -> None:
+def trip_directory_circuit_breaker(harness: ClientHarness) -> None:
     """Let one call time out, so that the directory's circuit breaker opens."""
     harness.call("silence", Do(commands.ReleaseRequest("r")), timeout_ms=400)
     harness.advance(400)
@@ -483,7 +483,7 @@ def open_directory_breaker(harness: ClientHarness) -> None:
 
 def test_cached_routes_serve_gets_without_directory() -> None:
     harness = start_with_cached_route(breaker=ONE_FAILURE_BREAKER)
-    open_directory_breaker(harness)
+    trip_directory_circuit_breaker(harness)
     harness.call("put", PUT)
     assert harness.failure_reason("put") == "BreakerOpen"
     harness.call("y", GetGroup(GROUP))
@@ -497,7 +497,7 @@ def test_local_only_mode_reads_from_local_node_without_directory() -> None:
     harness = start_with_cached_route(
         degradation=Degradation.LOCAL_ONLY, near=NodeName("n1"), breaker=ONE_FAILURE_BREAKER
     )
-    open_directory_breaker(harness)
+    trip_directory_circuit_breaker(harness)
     harness.call("y", GetGroup(GROUP))
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
     assert harness.replies["y"].value.data == PUT.data
@@ -516,7 +516,7 @@ def test_local_only_mode_refuses_nonlocal_calls(near: str, op: GetGroup) -> None
     harness = start_with_cached_route(
         degradation=Degradation.LOCAL_ONLY, near=NodeName(near), breaker=ONE_FAILURE_BREAKER
     )
-    open_directory_breaker(harness)
+    trip_directory_circuit_breaker(harness)
     harness.call("y", op)
     assert harness.failure_reason("y") == "Degraded"
     harness.call("z", Do(commands.Evict(GROUP)))
@@ -534,5 +534,5 @@ def test_local_only_mode_skips_pin_if_directory_is_silent() -> None:
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
     assert isinstance(harness.replies["y"], Done)
     # The directory grants the pin only after the get has completed.
-    harness.answer_command(pin, make_pinned(pin, PUT))
+    harness.answer_command(pin, make_pinned_response(pin, PUT))
     expect_unpin(harness)

@@ -23,19 +23,19 @@ from tests.support.client_harness import (
     DIRECTORY,
     NODE,
     ClientHarness,
-    hold_of,
-    make_pinned,
-    make_put,
+    make_hold_id,
+    make_pinned_response,
+    make_put_op,
     make_route,
 )
 
 GROUP = GroupId(b"g" * 16)
-PUT = make_put("p")
+PUT = make_put_op("p")
 PUT_GROUP = PUT.spec.group
 
 
 def make_ref_response(command: commands.Command, group: GroupId = GROUP) -> answers.Referred:
-    return answers.Referred(group, hold_of(command), 3)
+    return answers.Referred(group, make_hold_id(command), 3)
 
 
 def test_locate_query_is_sent_and_its_route_cached() -> None:
@@ -56,7 +56,7 @@ def test_query_is_retried_after_outdated_response() -> None:
     command = harness.take_command(commands.Ref)
     harness.call("q", Ask(commands.Locate(Peer(""), "", (PUT_GROUP,))))
     query = harness.take_message(commands.Locate)
-    harness.answer_command(command, answers.Referred(GROUP, hold_of(command), revision=10))
+    harness.answer_command(command, answers.Referred(GROUP, make_hold_id(command), revision=10))
     harness.answer_query(query.token, answers.Located((), ()), revision=9)
     assert "q" not in harness.replies
     harness.advance(100)
@@ -201,7 +201,7 @@ def test_release_is_queued_while_breaker_is_open(caller_waits: bool) -> None:
     harness.open_session()
     command = harness.take_command(commands.Ref)
     harness.answer_command(command, make_ref_response(command))
-    hold = hold_of(command)
+    hold = make_hold_id(command)
     for _ in range(3):
         harness.step(PeerUnreachable(DIRECTORY))
         harness.advance(5)
@@ -306,13 +306,13 @@ def test_recompute_policy_advises_recompute_during_move() -> None:
 
 def test_route_cache_evicts_least_recently_used() -> None:
     harness = ClientHarness(routes_max=2)
-    puts = [make_put(name) for name in ("a", "b", "c")]
+    puts = [make_put_op(name) for name in ("a", "b", "c")]
     for index, put in enumerate(puts):
         harness.call(index, Do(commands.Pin(put.spec.group)))
         if index == 0:
             harness.open_session()
         command = harness.take_command(commands.Pin)
-        harness.answer_command(command, make_pinned(command, put))
+        harness.answer_command(command, make_pinned_response(command, put))
     assert list(harness.client.state.routes) == [put.spec.group for put in puts[1:]]
 
 
@@ -327,9 +327,9 @@ def test_older_route_does_not_replace_newer_route(newest: tuple[int, int]) -> No
     first, second = harness.take_command(commands.Pin), harness.take_command(commands.Pin)
     newer, older = make_route(PUT, CopyId(0, 9, 0)), make_route(PUT, CopyId(0, 5, 0))
     harness.answer_command(
-        second, answers.Pinned(PUT_GROUP, newer, hold_of(second), revision), term=term
+        second, answers.Pinned(PUT_GROUP, newer, make_hold_id(second), revision), term=term
     )
-    harness.answer_command(first, answers.Pinned(PUT_GROUP, older, hold_of(first), 5), term=1)
+    harness.answer_command(first, answers.Pinned(PUT_GROUP, older, make_hold_id(first), 5), term=1)
     assert harness.client.state.routes[PUT_GROUP].route == newer
 
 

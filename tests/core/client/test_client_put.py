@@ -9,7 +9,7 @@ from pinfold.core import commands as commands
 from pinfold.core import requests as requests
 from pinfold.core.client.calls import BeginGroup, Done, Failed, GetGroup, PutDone, PutGroup
 from pinfold.core.client.pacing import BreakerLimits
-from pinfold.core.client.put import find_write_request_end
+from pinfold.core.client.put import find_write_request_end_index
 from pinfold.core.errors import Refusal
 from pinfold.core.events import PeerUnreachable
 from pinfold.core.evolve import evolve
@@ -18,14 +18,14 @@ from tests.support.client_harness import (
     COPY,
     NODE,
     ClientHarness,
-    hold_of,
-    make_pinned,
-    make_put,
+    make_hold_id,
+    make_pinned_response,
+    make_put_op,
     make_route,
     manifest_of,
 )
 
-PUT = make_put("p", blocks=3)
+PUT = make_put_op("p", blocks=3)
 OTHER_BYTES = PutGroup(PUT.spec, (7, 8, 9))
 GROUP = PUT.spec.group
 N1 = NodeName("n1")
@@ -42,7 +42,9 @@ def start_put(op: PutGroup = PUT, **changes: Any) -> tuple[ClientHarness, comman
 def accept_create(harness: ClientHarness, create: commands.Command) -> None:
     harness.answer_command(
         create,
-        answers.Created(GROUP, COPY, N1, NODE, hold_of(create) if create.body.pin else None, 5, 5),
+        answers.Created(
+            GROUP, COPY, N1, NODE, make_hold_id(create) if create.body.pin else None, 5, 5
+        ),
     )
 
 
@@ -84,7 +86,7 @@ def expect_write_aborted(harness: ClientHarness, pins: int = 0) -> None:
 
 
 def test_put_creates_writes_and_completes() -> None:
-    harness, create = start_put(make_put("p", blocks=3, node=N1, tier=Tier.SSD, request="r"))
+    harness, create = start_put(make_put_op("p", blocks=3, node=N1, tier=Tier.SSD, request="r"))
     assert (create.body.node, create.body.tier, create.body.request, create.body.pin) == (
         N1,
         Tier.SSD,
@@ -118,11 +120,11 @@ def test_put_completes_if_directory_responds_before_node() -> None:
 
 
 def test_put_with_keep_pin_returns_hold_to_caller() -> None:
-    harness, create = start_put(make_put("p", blocks=3, keep_pin=True))
+    harness, create = start_put(make_put_op("p", blocks=3, keep_pin=True))
     accept_create(harness, create)
     acknowledge_write(harness)
     notify_write_outcome(harness, create)
-    assert harness.replies["x"].value.hold == hold_of(create)
+    assert harness.replies["x"].value.hold == make_hold_id(create)
     assert harness.has_no_sent_message(commands.Unpin)
 
 
@@ -165,7 +167,7 @@ def test_unacknowledged_write_request_is_not_resent_once_write_ends() -> None:
 
 def test_bytes_in_flight_to_node_stay_within_limit() -> None:
     harness = ClientHarness(flight_bytes_max=12, write_chunk_bytes=4)
-    others = [make_put(name, blocks=2) for name in ("a", "b", "c")]
+    others = [make_put_op(name, blocks=2) for name in ("a", "b", "c")]
     for call, op in enumerate(others):
         harness.call(call, op)
     harness.open_session()
@@ -188,10 +190,10 @@ def test_bytes_in_flight_to_node_stay_within_limit() -> None:
 
 
 def test_write_requests_respect_byte_and_block_limits() -> None:
-    assert find_write_request_end((4, 4, 4), 0, 8, 99) == 2
-    assert find_write_request_end((4, 4, 4), 2, 8, 99) == 3
-    assert find_write_request_end((400, 4), 0, 8, 99) == 1
-    assert find_write_request_end((1,) * 10, 3, 8, 2) == 5
+    assert find_write_request_end_index((4, 4, 4), 0, 8, 99) == 2
+    assert find_write_request_end_index((4, 4, 4), 2, 8, 99) == 3
+    assert find_write_request_end_index((400, 4), 0, 8, 99) == 1
+    assert find_write_request_end_index((1,) * 10, 3, 8, 2) == 5
 
 
 def test_put_may_omit_payload() -> None:
@@ -209,22 +211,22 @@ def test_put_with_wrong_checksum_count_is_refused_locally() -> None:
 
 def test_put_skips_write_if_group_exists() -> None:
     harness, create = start_put()
-    harness.answer_command(create, answers.Exists(GROUP, make_route(PUT), hold_of(create), 6))
+    harness.answer_command(create, answers.Exists(GROUP, make_route(PUT), make_hold_id(create), 6))
     assert harness.replies["x"].value == PutDone(GROUP, COPY, None, False)
-    assert harness.take_command(commands.Unpin).body.hold == hold_of(create)
+    assert harness.take_command(commands.Unpin).body.hold == make_hold_id(create)
 
 
 def test_put_of_different_bytes_under_same_key_is_refused() -> None:
-    harness, create = start_put(make_put("p", blocks=3, keep_pin=True))
+    harness, create = start_put(make_put_op("p", blocks=3, keep_pin=True))
     harness.answer_command(
-        create, answers.Exists(GROUP, make_route(OTHER_BYTES), hold_of(create), 6)
+        create, answers.Exists(GROUP, make_route(OTHER_BYTES), make_hold_id(create), 6)
     )
     assert (harness.failure_reason("x"), harness.replies["x"].definite) == (
         "ManifestMismatch",
         True,
     )
     assert "evict the group first" in str(harness.replies["x"].refusal)
-    assert harness.take_command(commands.Unpin).body.hold == hold_of(create)
+    assert harness.take_command(commands.Unpin).body.hold == make_hold_id(create)
 
 
 def test_put_is_refused_if_concurrent_writer_stores_different_bytes() -> None:
@@ -244,12 +246,12 @@ def test_put_waits_for_concurrent_writer_and_compares_manifests() -> None:
 
 
 def test_put_with_keep_pin_pins_group_written_by_concurrent_writer() -> None:
-    harness, create = start_put(make_put("p", blocks=3, keep_pin=True))
+    harness, create = start_put(make_put_op("p", blocks=3, keep_pin=True))
     harness.answer_command(create, answers.Joined(GROUP, COPY, 6))
     notify_write_outcome(harness, create)
     pin = harness.take_command(commands.Pin)
-    harness.answer_command(pin, make_pinned(pin, PUT))
-    assert harness.replies["x"].value == PutDone(GROUP, COPY, hold_of(pin), False)
+    harness.answer_command(pin, make_pinned_response(pin, PUT))
+    assert harness.replies["x"].value == PutDone(GROUP, COPY, make_hold_id(pin), False)
 
 
 def test_waiting_put_writes_group_itself_when_other_writer_aborts() -> None:

@@ -5,15 +5,21 @@ from pinfold.core import commands as commands
 from pinfold.core.client.calls import CloseSessionOp, Do, Done, Failed
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId, HoldId, HoldKind, SessionId
-from tests.support.client_harness import COPY, ClientHarness, hold_of, make_pinned, make_put
+from tests.support.client_harness import (
+    COPY,
+    ClientHarness,
+    make_hold_id,
+    make_pinned_response,
+    make_put_op,
+)
 
 GROUP = GroupId(b"g" * 16)
-PUT = make_put("p")
+PUT = make_put_op("p")
 PUT_GROUP = PUT.spec.group
 
 
 def make_ref_response(command: commands.Command, group: GroupId = GROUP) -> answers.Referred:
-    return answers.Referred(group, hold_of(command), 3)
+    return answers.Referred(group, make_hold_id(command), 3)
 
 
 def test_open_session_is_resent_with_same_token() -> None:
@@ -45,9 +51,9 @@ def test_session_is_renewed_only_while_it_has_holds() -> None:
     harness.advance(3_000)
     keep_alive = harness.take_message(commands.KeepAlive)
     harness.answer_query(keep_alive.token, answers.KeptAlive(SessionId(7), 9_000, ()))
-    harness.call("y", Do(commands.Unref(hold_of(command))))
+    harness.call("y", Do(commands.Unref(make_hold_id(command))))
     harness.answer_command(
-        harness.take_command(commands.Unref), answers.Released(GROUP, hold_of(command), 4)
+        harness.take_command(commands.Unref), answers.Released(GROUP, make_hold_id(command), 4)
     )
     harness.advance(20_000)
     assert harness.has_no_sent_message(commands.KeepAlive)
@@ -73,13 +79,13 @@ def test_session_renewal_reports_lost_holds() -> None:
     harness.call("x", Do(commands.Pin(PUT_GROUP)))
     harness.open_session()
     command = harness.take_command(commands.Pin)
-    harness.answer_command(command, make_pinned(command, PUT))
+    harness.answer_command(command, make_pinned_response(command, PUT))
     harness.advance(3_000)
     harness.answer_query(
         harness.take_message(commands.KeepAlive).token,
-        answers.KeptAlive(SessionId(7), 9_000, (hold_of(command),)),
+        answers.KeptAlive(SessionId(7), 9_000, (make_hold_id(command),)),
     )
-    assert harness.client.state.lost_holds == (hold_of(command),)
+    assert harness.client.state.lost_holds == (make_hold_id(command),)
     assert not harness.client.state.holds
 
 
@@ -94,7 +100,7 @@ def test_ended_session_fails_only_commands_already_sent() -> None:
     harness.call("y", Do(commands.Ref(GROUP)))
     harness.refuse_command(harness.take_command(commands.Ref), "SessionEnded")
     assert harness.replies["x"] == Failed(Refusal("SessionEnded"), definite=False)
-    assert harness.client.state.lost_holds == (hold_of(held),)
+    assert harness.client.state.lost_holds == (make_hold_id(held),)
     harness.open_session(session=8)
     command = harness.take_command(commands.Ref)
     assert (command.session, command.sequence) == (8, 1)
@@ -166,12 +172,12 @@ def test_resuming_named_session_inherits_its_holds() -> None:
     assert (command.session, command.sequence) == (7, 1)
     harness.answer_command(command, make_ref_response(command))
     assert harness.client.state.session.found == (line,)
-    assert list(harness.client.state.holds) == [line.hold, hold_of(command)]
+    assert list(harness.client.state.holds) == [line.hold, make_hold_id(command)]
     harness.call("back", Do(commands.Unpin(line.hold)))
     harness.answer_command(
         harness.take_command(commands.Unpin), answers.Released(PUT_GROUP, line.hold, 9)
     )
-    assert list(harness.client.state.holds) == [hold_of(command)]
+    assert list(harness.client.state.holds) == [make_hold_id(command)]
 
 
 def test_replaced_engine_releases_holds_without_ending_successor_session() -> None:
@@ -183,24 +189,24 @@ def test_replaced_engine_releases_holds_without_ending_successor_session() -> No
     harness.call("x", Do(commands.Pin(PUT_GROUP)))
     harness.open_session(7)
     command = harness.take_command(commands.Pin)
-    harness.answer_command(command, make_pinned(command, PUT))
+    harness.answer_command(command, make_pinned_response(command, PUT))
     harness.advance(3_000)
     harness.answer_query(
         harness.take_message(commands.KeepAlive).token,
         answers.Refused(Refusal("SessionEnded"), 9),
         revision=9,
     )
-    harness.call("back", Do(commands.Unpin(hold_of(command))))
+    harness.call("back", Do(commands.Unpin(make_hold_id(command))))
     opening = harness.take_message(commands.OpenSession)
     assert opening.join
-    line = answers.HoldLine(hold_of(command), HoldKind.PIN, COPY, "", "job", PUT_GROUP)
+    line = answers.HoldLine(make_hold_id(command), HoldKind.PIN, COPY, "", "job", PUT_GROUP)
     harness.answer_query(
         opening.token, answers.SessionOpened(SessionId(9), 9_000, (line,)), revision=9
     )
     assert not harness.client.state.lost_holds, (
         "the hold belongs to the session name and must survive"
     )
-    assert harness.take_command(commands.Unpin).body.hold == hold_of(command)
+    assert harness.take_command(commands.Unpin).body.hold == make_hold_id(command)
 
 
 def test_join_session_option_asks_to_share_existing_session_name() -> None:
@@ -241,7 +247,7 @@ def test_closing_session_ends_its_holds() -> None:
         harness.take_message(commands.CloseSession).token, answers.SessionClosed(SessionId(7), 1)
     )
     assert harness.replies["bye"].value == answers.SessionClosed(SessionId(7), 1)
-    assert harness.client.state.lost_holds == (hold_of(command),)
+    assert harness.client.state.lost_holds == (make_hold_id(command),)
     assert harness.alarm is None
 
 

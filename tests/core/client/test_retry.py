@@ -30,7 +30,7 @@ def test_backoff_is_capped_for_huge_attempt_count() -> None:
 
 
 def test_token_bucket_allows_burst_then_steady_rate() -> None:
-    bucket = pacing.make_full_bucket(3)
+    bucket = pacing.make_full_token_bucket(3)
     for _ in range(3):
         bucket, wait = pacing.take_token(bucket, 0, 10, 3)
         assert wait == 0
@@ -41,7 +41,7 @@ def test_token_bucket_allows_burst_then_steady_rate() -> None:
 
 
 def test_token_bucket_never_exceeds_burst() -> None:
-    assert pacing.compute_bucket_level(pacing.make_full_bucket(3), 10**9, 10, 3) == 3_000
+    assert pacing.compute_bucket_level(pacing.make_full_token_bucket(3), 10**9, 10, 3) == 3_000
 
 
 def test_zero_rate_token_bucket_waits_forever() -> None:

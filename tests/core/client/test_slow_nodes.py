@@ -8,7 +8,7 @@ from pinfold.core.client.state import ClientConfig, make_initial_state
 
 
 @pytest.fixture
-def ctx():
+def step_context():
     config = ClientConfig("client", ("directory",), "boot")
     context = StepContext(make_initial_state(config), config, 0)
     for node in ("n1", "n2", "n3"):
@@ -25,20 +25,20 @@ def record_writes(ctx, node, durations, size=256 << 10):
     return slow_nodes.nodes_to_avoid(ctx)
 
 
-def test_slow_node_is_avoided_and_retried_later(ctx):
-    assert record_writes(ctx, "n1", [200] * 3) == ("n1",)
-    ctx.now += slow_nodes.AVOID_MS
-    assert slow_nodes.nodes_to_avoid(ctx) == ()
-    assert record_writes(ctx, "n1", [200]) == ("n1",)
-    assert record_writes(ctx, "n1", [1]) == ()
+def test_slow_node_is_avoided_and_retried_later(step_context):
+    assert record_writes(step_context, "n1", [200] * 3) == ("n1",)
+    step_context.now += slow_nodes.AVOID_MS
+    assert slow_nodes.nodes_to_avoid(step_context) == ()
+    assert record_writes(step_context, "n1", [200]) == ("n1",)
+    assert record_writes(step_context, "n1", [1]) == ()
 
 
-def test_brief_stalls_and_large_writes_do_not_make_node_count_as_slow(ctx):
-    assert record_writes(ctx, "n1", [900, 900, 1, 900]) == ()
-    assert record_writes(ctx, "n1", [5] * 500) == ()
-    assert record_writes(ctx, "n1", [400] * 5, size=32 << 20) == ()
+def test_brief_stalls_and_large_writes_do_not_make_node_count_as_slow(step_context):
+    assert record_writes(step_context, "n1", [900, 900, 1, 900]) == ()
+    assert record_writes(step_context, "n1", [5] * 500) == ()
+    assert record_writes(step_context, "n1", [400] * 5, size=32 << 20) == ()
 
 
-def test_no_node_is_avoided_if_most_are_slow(ctx):
-    record_writes(ctx, "n1", [200] * 3)
-    assert record_writes(ctx, "n2", [200] * 3) == ()
+def test_no_node_is_avoided_if_most_are_slow(step_context):
+    record_writes(step_context, "n1", [200] * 3)
+    assert record_writes(step_context, "n2", [200] * 3) == ()

@@ -22,10 +22,10 @@ def world():
     return world
 
 
-def make_command(world, ahead, body):
+def make_command(world, sequence_offset, body):
     """Build a command whose sequence number is `ahead` beyond the session's next one."""
     first = world.sequences[world.session] + 1
-    return commands.Command(CLIENT, world.session, first + ahead, first, body)
+    return commands.Command(CLIENT, world.session, first + sequence_offset, first, body)
 
 
 def list_response_types(world):

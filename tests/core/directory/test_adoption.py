@@ -29,7 +29,7 @@ from tests.support.directory_harness import (
 )
 
 
-def make_entry_with_spec(
+def make_inventory_entry_with_spec(
     copy: CopyId, name: str = "A", manifest: bytes = MANIFEST
 ) -> InventoryEntry:
     """Build an inventory entry with the group's spec, as a node sends after `Identify`."""
@@ -59,7 +59,9 @@ def test_node_is_not_ready_until_unknown_copies_are_identified(
     assert restored_world.sent_orders(orders.Identify) == [
         orders.Identify((make_unrecorded_copy_id(1),))
     ]
-    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
+    restored_world.send_inventory(
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
+    )
     assert restored_world.is_in_state("B", State.LOCAL)
     assert restored_world.state.links[N2].ready
     assert restored_world.sent_orders(orders.Free) == []
@@ -72,8 +74,8 @@ def test_copies_are_adopted_before_whole_inventory_has_arrived(
     restored_world.register(N2, ready=False)
     term, number = restored_world.state.meta.term, restored_world.state.numbers.get(N2, 0)
     entries = (
-        make_entry_with_spec(make_unrecorded_copy_id(1), "B"),
-        make_entry_with_spec(make_unrecorded_copy_id(9), "C", b""),
+        make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B"),
+        make_inventory_entry_with_spec(make_unrecorded_copy_id(9), "C", b""),
         make_inventory_entry(make_unrecorded_copy_id(2)),
     )
     restored_world.step(
@@ -93,7 +95,9 @@ def test_unknown_copy_is_freed_once_node_is_no_longer_awaited(
 ) -> None:
     restored_world.register(N2)
     assert not is_location_awaited(restored_world.state, N2)
-    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
+    restored_world.send_inventory(
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
+    )
     assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(make_unrecorded_copy_id(1))]
     assert is_location_awaited(restored_world.state, N1)
 
@@ -101,14 +105,16 @@ def test_unknown_copy_is_freed_once_node_is_no_longer_awaited(
 def test_node_stays_awaited_across_directory_restart(restored_world: DirectoryHarness) -> None:
     restored_world.restart()
     restored_world.register(N2, ready=False)
-    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
+    restored_world.send_inventory(
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
+    )
     assert restored_world.is_in_state("B", State.LOCAL)
 
 
 def test_copy_with_same_manifest_is_adopted_as_replica(restored_world: DirectoryHarness) -> None:
     for node, copy in (N1, make_unrecorded_copy_id(2)), (N2, make_unrecorded_copy_id(1)):
         restored_world.register(node, ready=False)
-        restored_world.send_inventory(node, [make_entry_with_spec(copy)])
+        restored_world.send_inventory(node, [make_inventory_entry_with_spec(copy)])
     assert (
         restored_world.role_of(make_unrecorded_copy_id(2)),
         restored_world.role_of(make_unrecorded_copy_id(1)),
@@ -122,8 +128,8 @@ def test_newer_content_wins_adoption_in_either_order(
     restored_world: DirectoryHarness, newer_first: bool
 ) -> None:
     older, newer = (
-        make_entry_with_spec(make_unrecorded_copy_id(1), manifest=MANIFEST),
-        make_entry_with_spec(make_unrecorded_copy_id(2), manifest=OTHER_MANIFEST),
+        make_inventory_entry_with_spec(make_unrecorded_copy_id(1), manifest=MANIFEST),
+        make_inventory_entry_with_spec(make_unrecorded_copy_id(2), manifest=OTHER_MANIFEST),
     )
     first, second = (newer, older) if newer_first else (older, newer)
     for node, inventory_entry in (N1, first), (N2, second):
@@ -139,11 +145,11 @@ def test_pinned_copy_is_not_freed_when_newer_one_is_adopted(
     restored_world: DirectoryHarness,
 ) -> None:
     restored_world.register(N1, ready=False)
-    restored_world.send_inventory(N1, [make_entry_with_spec(make_unrecorded_copy_id(1))])
+    restored_world.send_inventory(N1, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1))])
     restored_world.pin("A")
     restored_world.register(N2, ready=False)
     restored_world.send_inventory(
-        N2, [make_entry_with_spec(make_unrecorded_copy_id(2), manifest=OTHER_MANIFEST)]
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(2), manifest=OTHER_MANIFEST)]
     )
     restored_world.advance(1_000)
     assert restored_world.sent_orders(orders.Free) == []
@@ -155,7 +161,7 @@ def test_write_after_restore_wins_over_unrecorded_copy(restored_world: Directory
     assert restored_world.state.links[N1].ready
     written = restored_world.put("A", manifest=OTHER_MANIFEST)
     restored_world.register(N2, ready=False)
-    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1))])
+    restored_world.send_inventory(N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1))])
     assert restored_world.role_of(written) is Role.AUTHORITATIVE
     assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(make_unrecorded_copy_id(1))]
 
@@ -180,7 +186,7 @@ def test_adoption_frees_duplicate_and_superseded_copies(state: State) -> None:
         world.restore()
         world.register(N1, ready=False)
         world.send_inventory(
-            N1, [] if written else [make_entry_with_spec(make_unrecorded_copy_id(1))]
+            N1, [] if written else [make_inventory_entry_with_spec(make_unrecorded_copy_id(1))]
         )
         if written:
             world.put("A")
@@ -189,8 +195,8 @@ def test_adoption_frees_duplicate_and_superseded_copies(state: State) -> None:
         world.send_inventory(
             N2,
             [
-                make_entry_with_spec(make_unrecorded_copy_id(2)),
-                make_entry_with_spec(make_unrecorded_copy_id(3)),
+                make_inventory_entry_with_spec(make_unrecorded_copy_id(2)),
+                make_inventory_entry_with_spec(make_unrecorded_copy_id(3)),
             ],
         )
         freed = (
@@ -206,7 +212,7 @@ def test_adoption_frees_older_data_if_newer_copy_is_remote_or_pinned(
     restored_world: DirectoryHarness, state: State
 ) -> None:
     restored_world.register(N1, ready=False)
-    restored_world.send_inventory(N1, [make_entry_with_spec(make_unrecorded_copy_id(5))])
+    restored_world.send_inventory(N1, [make_inventory_entry_with_spec(make_unrecorded_copy_id(5))])
     if state is State.REMOTE:
         bring_group_to_state(restored_world, state)
     else:
@@ -218,7 +224,7 @@ def test_adoption_frees_older_data_if_newer_copy_is_remote_or_pinned(
     assert restored_world.is_in_state("A", state)
     restored_world.register(N2, ready=False)
     restored_world.send_inventory(
-        N2, [make_entry_with_spec(make_unrecorded_copy_id(1), manifest=OTHER_MANIFEST)]
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), manifest=OTHER_MANIFEST)]
     )
     assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(make_unrecorded_copy_id(1))]
 
@@ -234,10 +240,12 @@ def test_inventory_older_than_last_order_adopts_nothing(restored_world: Director
         "no writer can finish that copy"
     )
     restored_world.send_inventory(
-        N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")], number=0
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")], number=0
     )
     assert group_id_of("B") not in restored_world.state.groups
-    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
+    restored_world.send_inventory(
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
+    )
     assert restored_world.is_in_state("B", State.LOCAL)
 
 
@@ -253,7 +261,9 @@ def test_unreadable_copy_is_adopted_once_verified(restored_world: DirectoryHarne
         ],
     )
     assert restored_world.state.links[N2].ready
-    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
+    restored_world.send_inventory(
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
+    )
     assert restored_world.is_in_state("B", State.LOCAL)
 
 
@@ -286,8 +296,8 @@ def test_copy_with_invalid_spec_or_manifest_is_not_adopted(
     restored_world.send_inventory(
         N2,
         [
-            evolve(make_entry_with_spec(make_unrecorded_copy_id(1)), spec=wrong),
-            evolve(make_entry_with_spec(make_unrecorded_copy_id(2), "D"), manifest=b""),
+            evolve(make_inventory_entry_with_spec(make_unrecorded_copy_id(1)), spec=wrong),
+            evolve(make_inventory_entry_with_spec(make_unrecorded_copy_id(2), "D"), manifest=b""),
         ],
     )
     assert restored_world.sent_orders(orders.Free) == [
@@ -320,7 +330,9 @@ def test_unrecorded_store_objects_are_identified_and_adopted(
 ) -> None:
     restored_world.register(N1)
     restored_world.advance(1_000)
-    found = evolve(make_entry_with_spec(make_unrecorded_copy_id(1), "B"), tier=Tier.REMOTE_SSD)
+    found = evolve(
+        make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B"), tier=Tier.REMOTE_SSD
+    )
 
     def report_scan(*entries: InventoryEntry) -> None:
         number = restored_world.state.scans[STORE].number
@@ -361,17 +373,23 @@ def test_restore_without_adoption_frees_unrecorded_copies() -> None:
     world.restore(adopt=False)
     assert SELF_KEY not in world.state.restored
     world.register(N2, ready=False)
-    world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1))])
+    world.send_inventory(N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1))])
     assert world.sent_orders(orders.Free) == [orders.Free(make_unrecorded_copy_id(1))]
 
 
 def test_evicted_group_is_not_adopted_twice_from_one_node(restored_world: DirectoryHarness) -> None:
     restored_world.register(N2, ready=False)
-    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
+    restored_world.send_inventory(
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
+    )
     restored_world.execute(commands.Evict(group_id_of("B")))
-    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
+    restored_world.send_inventory(
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
+    )
     assert restored_world.is_in_state("B", State.EVICTING)
     restored_world.report_freed(make_unrecorded_copy_id(1))
     restored_world.tick(1)
-    restored_world.send_inventory(N2, [make_entry_with_spec(make_unrecorded_copy_id(1), "B")])
+    restored_world.send_inventory(
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
+    )
     assert group_id_of("B") not in restored_world.state.groups

@@ -35,20 +35,20 @@ def make_full_cluster(chain=HOT, size=60, **settings):
     return cluster
 
 
-def read_chain(cluster, chain, seconds, per_s=10, **options):
+def read_chain(cluster, chain, seconds, reads_per_second=10, **options):
     """Read `chain` repeatedly, and return the number of reads that each node served."""
     served = Counter()
-    for _ in range(seconds * per_s):
+    for _ in range(seconds * reads_per_second):
         served.update(
             cluster.call(ENGINE, GetGroup(group, request="r", **options)).value.route.node
             for group in group_ids_of(chain)
         )
-        cluster.advance(1_000 // per_s)
+        cluster.advance(1_000 // reads_per_second)
     return served
 
 
 @pytest.fixture
-def hot_cluster():
+def cluster_with_replicated_hot_chain():
     """A full cluster whose hot chain has been replicated to every node."""
     cluster = make_full_cluster(balance_mib_per_s=4)
     read_chain(cluster, HOT, 4)
@@ -87,17 +87,22 @@ def test_shared_memory_reads_show_in_status_but_trigger_no_replication():
     assert 900 < chain.reads_per_s <= 1_000
 
 
-def test_tenant_sees_only_its_own_hot_chains(hot_cluster):
+def test_tenant_sees_only_its_own_hot_chains(cluster_with_replicated_hot_chain):
     contexts = [
-        StepContext(hot_cluster.state, hot_cluster.config.directory, 0, tenant=tenant)
+        StepContext(
+            cluster_with_replicated_hot_chain.state,
+            cluster_with_replicated_hot_chain.config.directory,
+            0,
+            tenant=tenant,
+        )
         for tenant in ("tenant", "other")
     ]
     assert [len(read_rates.list_hottest_chains(ctx)) for ctx in contexts] == [1, 0]
 
 
-def test_replicas_made_in_one_step_have_distinct_revisions(hot_cluster):
+def test_replicas_made_in_one_step_have_distinct_revisions(cluster_with_replicated_hot_chain):
     """The formal proofs assume that no two copy IDs have the same revision."""
-    copies = hot_cluster.state.group_of
+    copies = cluster_with_replicated_hot_chain.state.group_of
     assert {copy.ordinal for copy in copies} == {0, 1}
     assert len({copy.revision for copy in copies}) == len(copies)
 
@@ -137,19 +142,23 @@ def test_only_automatic_replicas_are_dropped_when_reads_stop(restart):
     )
 
 
-def test_hot_replicas_serve_reads_after_owner_crash(hot_cluster):
-    hot_cluster.crash_node("n1")
-    assert "n1" not in read_chain(hot_cluster, HOT, 1)
-    hot_cluster.advance(35_000)
-    assert hot_cluster.usable_prefix_length(HOT) == len(HOT)
+def test_hot_replicas_serve_reads_after_owner_crash(cluster_with_replicated_hot_chain):
+    cluster_with_replicated_hot_chain.crash_node("n1")
+    assert "n1" not in read_chain(cluster_with_replicated_hot_chain, HOT, 1)
+    cluster_with_replicated_hot_chain.advance(35_000)
+    assert cluster_with_replicated_hot_chain.usable_prefix_length(HOT) == len(HOT)
 
 
-def test_balancing_does_not_redirect_readers_away_from_their_local_node(hot_cluster):
-    assert set(read_chain(hot_cluster, HOT, 2, near="n3")) == {"n3"}
+def test_balancing_does_not_redirect_readers_away_from_their_local_node(
+    cluster_with_replicated_hot_chain,
+):
+    assert set(read_chain(cluster_with_replicated_hot_chain, HOT, 2, near="n3")) == {"n3"}
     group = group_ids_of(HOT)[0]
     assert all(
-        is_copy_current(hot_cluster.members[ENGINE].machine.state, group, copy.id)
-        for copy in hot_cluster.state.copies[group]
+        is_copy_current(
+            cluster_with_replicated_hot_chain.members[ENGINE].machine.state, group, copy.id
+        )
+        for copy in cluster_with_replicated_hot_chain.state.copies[group]
     )
 
 
@@ -181,15 +190,17 @@ def test_put_returns_once_all_copies_are_readable(copies):
 
 
 @pytest.mark.parametrize(("copies", "restart"), [(4, False), (4, True), (2, True)])
-def test_requested_copies_outlast_automatic_replicas(hot_cluster, copies, restart):
-    assert not hot_cluster.call(
+def test_requested_copies_outlast_automatic_replicas(
+    cluster_with_replicated_hot_chain, copies, restart
+):
+    assert not cluster_with_replicated_hot_chain.call(
         ENGINE, calls.make_put_request(make_cache_keys(HOT)[0], [b"x"], copies=copies).op
     ).value.created
     if restart:
-        hot_cluster.crash_directory()
-        hot_cluster.start_directory()
-    hot_cluster.advance(35_000)
-    first, second, *_ = hot_cluster.nodes_storing_chunks(HOT)
+        cluster_with_replicated_hot_chain.crash_directory()
+        cluster_with_replicated_hot_chain.start_directory()
+    cluster_with_replicated_hot_chain.advance(35_000)
+    first, second, *_ = cluster_with_replicated_hot_chain.nodes_storing_chunks(HOT)
     assert (len(first), second) == (copies, {"n1"})
 
 

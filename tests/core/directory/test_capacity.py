@@ -12,7 +12,7 @@ from pinfold.core.ids import NodeName, Reason, Role, State
 from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, group_id_of, make_spec
 
 
-def list_evicted_names(world: DirectoryHarness, names: str) -> str:
+def list_evicted_group_names(world: DirectoryHarness, names: str) -> str:
     """Return those of the one-letter group `names` that are no longer LOCAL."""
     return "".join(name for name in names if not world.is_in_state(name, State.LOCAL))
 
@@ -23,13 +23,13 @@ def test_coldest_groups_are_evicted_down_to_low_watermark() -> None:
     for name in names[:18]:
         world.put(name)
     world.tick()
-    assert list_evicted_names(world, names[:18]) == "", (
+    assert list_evicted_group_names(world, names[:18]) == "", (
         "usage equal to the high watermark must not trigger eviction"
     )
     world.execute(commands.Pin(group_id_of("A")))
     world.put("S")
     world.tick()
-    assert list_evicted_names(world, names) == "BCDEF", (
+    assert list_evicted_group_names(world, names) == "BCDEF", (
         "19 in use, 14 at the low watermark; A was used last"
     )
 
@@ -53,14 +53,14 @@ def test_space_being_released_counts_toward_eviction_goal() -> None:
         world.put(name)
     for _ in range(4):
         world.tick(100)
-    assert list_evicted_names(world, "ABCDEFGHI") == "ABCD"
+    assert list_evicted_group_names(world, "ABCDEFGHI") == "ABCD"
     world = DirectoryHarness(N1, N2, capacity=10, high=800, low=500)
     for name in "ABCDEFGHI":
         world.put(name)
     for name in "GHI":
         world.move_and_commit(name)
     world.advance(1_000)
-    assert list_evicted_names(world, "ABCDEF") == "", "G, H and I were RETIRING, then FREEING"
+    assert list_evicted_group_names(world, "ABCDEF") == "", "G, H and I were RETIRING, then FREEING"
 
 
 def test_eviction_does_not_count_on_space_of_pinned_retiring_copy() -> None:
@@ -82,13 +82,13 @@ def test_eviction_blocked_by_holds_resumes_after_release() -> None:
     world.put("D")
     world.ref("D")
     world.tick()
-    assert list_evicted_names(world, "ABCD") == ""
+    assert list_evicted_group_names(world, "ABCD") == ""
     assert world.state.eviction_blocked
     assert world.ready.alarm == world.now + world.config.repair_ms, "blocked eviction must not poll"
     world.execute(commands.Unpin(pins["B"]))
     assert world.ready.alarm == world.now
     world.tick()
-    assert list_evicted_names(world, "ABCD") == "B"
+    assert list_evicted_group_names(world, "ABCD") == "B"
 
 
 def test_leaf_groups_are_evicted_before_their_parents() -> None:
@@ -96,7 +96,7 @@ def test_leaf_groups_are_evicted_before_their_parents() -> None:
     for name, parent in (("A", ""), ("B", "A"), ("C", ""), ("D", ""), ("E", "B"), ("F", "")):
         world.put(name, parent=group_id_of(parent) if parent else None)
     world.tick()
-    assert list_evicted_names(world, "ABCDEF") == "C", (
+    assert list_evicted_group_names(world, "ABCDEF") == "C", (
         "A is colder, but B needs it; B is colder, but E needs it"
     )
     for name in "DF":
@@ -104,7 +104,9 @@ def test_leaf_groups_are_evicted_before_their_parents() -> None:
     world.expect_refusal(commands.Create(make_spec("G", 4), N1), "NoSpace")
     world.tick()
     freed = [
-        world.get_group(name).spec.key.prefix for name in "EBA" if list_evicted_names(world, name)
+        world.get_group(name).spec.key.prefix
+        for name in "EBA"
+        if list_evicted_group_names(world, name)
     ]
     victims = [order.copy for order in world.sent_orders(orders.Free)]
     assert freed == ["E", "B", "A"]
@@ -121,10 +123,10 @@ def test_refused_create_evicts_only_needed_space() -> None:
     for name in "ABCDEF":
         world.put(name)
     world.tick()
-    assert list_evicted_names(world, "ABCDEF") == ""
+    assert list_evicted_group_names(world, "ABCDEF") == ""
     world.expect_refusal(commands.Create(make_spec("G", 2), N1), "NoSpace")
     world.tick()
-    assert list_evicted_names(world, "ABCDEF") == "AB"
+    assert list_evicted_group_names(world, "ABCDEF") == "AB"
 
 
 def test_empty_node_does_not_receive_all_new_groups() -> None:
@@ -143,7 +145,7 @@ def test_oversized_group_evicts_nothing() -> None:
     refusal = world.expect_refusal(commands.Create(make_spec("B", 9), N1), "TooLarge")
     assert refusal.check == "group_slots"
     world.tick()
-    assert list_evicted_names(world, "A") == ""
+    assert list_evicted_group_names(world, "A") == ""
 
 
 @pytest.mark.parametrize(
@@ -177,17 +179,17 @@ def test_victims_spill_to_shared_store_when_enabled() -> None:
     world.put("D")
     world.advance(600)
     world.tick()
-    assert list_names_in_state(world, State.LOCAL) == "BCD", (
+    assert list_group_names_in_state(world, State.LOCAL) == "BCD", (
         "the store is full, and no client needs space"
     )
     world.expect_refusal(commands.Create(make_spec("E", 2), N1), "NoSpace")
     world.tick()
-    assert list_names_in_state(world, State.EVICTING) == "AB", (
+    assert list_group_names_in_state(world, State.EVICTING) == "AB", (
         "A is evicted from the store, and B to free space for E"
     )
 
 
-def list_names_in_state(world: DirectoryHarness, state: State) -> str:
+def list_group_names_in_state(world: DirectoryHarness, state: State) -> str:
     return "".join(name for name in "ABCDEFGHIJ" if world.is_in_state(name, state))
 
 
@@ -199,21 +201,21 @@ def test_eviction_waits_while_concurrent_spills_are_at_limit() -> None:
         world.put(name)
     world.tick()
     assert (
-        list_names_in_state(world, State.MIGRATING_OUT),
-        list_names_in_state(world, State.LOCAL),
+        list_group_names_in_state(world, State.MIGRATING_OUT),
+        list_group_names_in_state(world, State.LOCAL),
     ) == ("AB", "CDEFGHIJ")
     world.advance(600)
     assert (
-        list_names_in_state(world, State.MIGRATING_OUT),
-        list_names_in_state(world, State.LOCAL),
+        list_group_names_in_state(world, State.MIGRATING_OUT),
+        list_group_names_in_state(world, State.LOCAL),
     ) == ("AB", "CDEFGHIJ"), "victims beyond the spill limit must wait"
     for name in "AB":
         [copy] = [copy.id for copy in world.state.copies[group_id_of(name)] if copy.node == N1]
         world.report_copy_done(world.get_group(name).target)
         world.advance(600)
         world.report_freed(copy)
-    assert list_names_in_state(world, State.REMOTE) == "AB"
-    assert list_names_in_state(world, State.EVICTING) == ""
+    assert list_group_names_in_state(world, State.REMOTE) == "AB"
+    assert list_group_names_in_state(world, State.EVICTING) == ""
 
 
 def test_create_that_needs_space_evicts_groups_if_spills_are_at_limit() -> None:
@@ -224,8 +226,8 @@ def test_create_that_needs_space_evicts_groups_if_spills_are_at_limit() -> None:
         world.put(name)
     world.expect_refusal(commands.Create(make_spec("K", 5), N1), "NoSpace")
     world.tick()
-    assert list_names_in_state(world, State.MIGRATING_OUT) == "AB"
-    assert list_names_in_state(world, State.EVICTING) == "CDE"
+    assert list_group_names_in_state(world, State.MIGRATING_OUT) == "AB"
+    assert list_group_names_in_state(world, State.EVICTING) == "CDE"
 
 
 def test_full_shared_store_evicts_groups() -> None:
@@ -246,12 +248,12 @@ def test_nothing_is_evicted_unless_enough_can_be_freed() -> None:
     pins = [world.pin(name) for name in "ABCD"]
     world.expect_refusal(commands.Create(make_spec("G", 3), N1), "NoSpace")
     world.tick()
-    assert list_evicted_names(world, "ABCDEF") == ""
+    assert list_evicted_group_names(world, "ABCDEF") == ""
     assert world.state.counters["room_in_vain"] == 1
     world.execute(commands.Unpin(pins[2]))
     world.expect_refusal(commands.Create(make_spec("G", 3), N1), "NoSpace")
     world.tick()
-    assert list_evicted_names(world, "ABCDEF") == "CEF"
+    assert list_evicted_group_names(world, "ABCDEF") == "CEF"
     assert world.state.counters["room_in_vain"] == 1, "the retry must find enough to evict"
 
 
@@ -268,7 +270,7 @@ def test_eviction_picks_node_that_can_free_enough() -> None:
             world.put(name, N2)
         world.expect_refusal(commands.Create(make_spec("H", 2), NodeName(preferred)), "NoSpace")
         world.tick()
-        assert list_evicted_names(world, "ABCDEFG") == "DE"
+        assert list_evicted_group_names(world, "ABCDEFG") == "DE"
 
 
 def test_cold_replica_is_freed_without_evicting_its_group() -> None:
@@ -283,7 +285,7 @@ def test_cold_replica_is_freed_without_evicting_its_group() -> None:
     world.expect_refusal(commands.Move(group_id_of("C"), N1), "NoSpace")
     world.tick()
     assert world.role_of(replica) is Role.FREEING
-    assert list_evicted_names(world, "ABC") == ""
+    assert list_evicted_group_names(world, "ABC") == ""
 
 
 def test_last_readable_replica_is_not_evictable() -> None:
@@ -301,7 +303,7 @@ def test_last_readable_replica_is_not_evictable() -> None:
     world.expect_refusal(commands.Create(make_spec("C", 2), N1), "NoSpace")
     world.tick()
     assert world.role_of(replica) is Role.REPLICA
-    assert list_evicted_names(world, "AB") == ""
+    assert list_evicted_group_names(world, "AB") == ""
 
 
 def test_eviction_runs_in_bounded_batches_on_successive_ticks() -> None:
@@ -433,7 +435,7 @@ def test_record_limit_evicts_least_recently_used_unheld_group() -> None:
     world.pin("A")
     world.expect_refusal(commands.Create(make_spec("E"), N1), "TooManyRecords")
     world.tick()
-    assert list_evicted_names(world, "ABCD") == "B"
+    assert list_evicted_group_names(world, "ABCD") == "B"
     world.report_freed(copies["B"])
     world.tick()
     world.create("E")
@@ -448,4 +450,4 @@ def test_record_limit_eviction_skips_unreachable_node() -> None:
         world.put(name, N2)
     world.expect_refusal(commands.Create(make_spec("I"), N2), "TooManyRecords")
     world.tick()
-    assert list_evicted_names(world, "ABCDEFGH") == "F"
+    assert list_evicted_group_names(world, "ABCDEFGH") == "F"

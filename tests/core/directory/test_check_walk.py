@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from tests.support.check_walk import SHAPES, VARIATIONS, check_all_combinations
+from tests.support.check_walk import SHAPES, VARIATIONS, check_all_state_and_event_combinations
 
 
 def test_every_event_on_every_kind_of_record_keeps_invariants() -> None:
-    """`check_all_combinations` also verifies that a refused event changes nothing."""
-    assert check_all_combinations() > 60 * len(SHAPES) * len(VARIATIONS)
+    """`check_all_state_and_event_combinations` also verifies that a refused event changes
+    nothing.
+    """
+    assert check_all_state_and_event_combinations() > 60 * len(SHAPES) * len(VARIATIONS)

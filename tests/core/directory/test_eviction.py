@@ -35,7 +35,7 @@ def compute_eviction_order(
     return [int.from_bytes(victim, "big") for victim in picked]
 
 
-def pick_by_brute_force(
+def pick_victims_by_brute_force(
     candidates: list[Candidate], need: int, policy: Policy, weights: Weights, now_ms: int
 ) -> list[GroupId]:
     """Pick victims as `pick_victims` should, by rescoring all candidates before each choice."""
@@ -60,7 +60,7 @@ small_ints = st.integers(0, 4)
 
 
 @st.composite
-def draw_candidate_trees(draw: st.DrawFn) -> list[Candidate]:
+def generate_eviction_candidate_trees(draw: st.DrawFn) -> list[Candidate]:
     """Generate trees of candidates whose scores often tie.
 
     Some candidates have held children, which are not candidates themselves.
@@ -97,7 +97,7 @@ weights = st.builds(Weights, small_ints, small_ints, small_ints, small_ints, sma
 
 
 @given(
-    draw_candidate_trees(),
+    generate_eviction_candidate_trees(),
     st.integers(-1, 30),
     st.sampled_from(sorted(POLICIES)),
     weights,
@@ -108,14 +108,14 @@ def test_pick_victims_matches_brute_force(
 ) -> None:
     policy = POLICIES[name]
     before = [repr(each) for each in forest]
-    assert pick_victims(forest, need, policy, weight, now_ms) == pick_by_brute_force(
+    assert pick_victims(forest, need, policy, weight, now_ms) == pick_victims_by_brute_force(
         forest, need, policy, weight, now_ms
     )
     assert [repr(each) for each in forest] == before, "candidates must not be modified"
 
 
 @given(
-    draw_candidate_trees(),
+    generate_eviction_candidate_trees(),
     st.sampled_from(sorted(POLICIES)),
     weights,
     st.randoms(use_true_random=False),

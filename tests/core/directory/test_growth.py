@@ -30,7 +30,7 @@ NAMES = "ABCDE"
 FEW, MANY = 60, 240
 
 
-class FullHarness(DirectoryHarness):
+class FullNodeHarness(DirectoryHarness):
     """A directory harness whose node n1 is full with `count` groups, each pinned if `held`.
 
     Invariant checks are off, as in production.
@@ -41,15 +41,17 @@ class FullHarness(DirectoryHarness):
             N1, N2, capacity=count, housekeeping_items=2, list_look_max=8, checks=False, **config
         )
         for number in range(count):
-            self.step_unchecked(
+            self.step_without_invariant_checks(
                 self.make_sequenced_command(commands.Create(make_spec(f"g{number}"), N1))
             )
             (copy,) = self.state.copies[group_id_of(f"g{number}")]
-            self.step_unchecked(Report(N1, self.incarnation_of(N1), (Sealed(copy.id, MANIFEST),)))
+            self.step_without_invariant_checks(
+                Report(N1, self.incarnation_of(N1), (Sealed(copy.id, MANIFEST),))
+            )
         for hold in () if held else tuple(self.state.holds):
-            self.step_unchecked(self.make_sequenced_command(commands.Unpin(hold)))
+            self.step_without_invariant_checks(self.make_sequenced_command(commands.Unpin(hold)))
 
-    def step_unchecked(self, event: Any) -> Any:
+    def step_without_invariant_checks(self, event: Any) -> Any:
         return self.directory.step(event, self.now)
 
     def make_sequenced_command(self, body: commands.Body) -> commands.Command:
@@ -77,7 +79,7 @@ def count_executed_lines(run: Callable[[], object]) -> int:
     return count
 
 
-STEPS: dict[str, tuple[bool, Callable[[FullHarness], Any]]] = {
+STEPS: dict[str, tuple[bool, Callable[[FullNodeHarness], Any]]] = {
     # Case name -> (whether all groups are pinned, function that builds the event).
     "a refused evict": (
         True,
@@ -117,14 +119,14 @@ def test_step_cost_is_independent_of_group_count(name: str) -> None:
     held, event = STEPS[name]
     line_counts = []
     for count in (FEW, MANY):
-        world = FullHarness(count, held=held, high=1000, low=1000)
-        world.step_unchecked(Tick())
+        world = FullNodeHarness(count, held=held, high=1000, low=1000)
+        world.step_without_invariant_checks(Tick())
         step = event(world)
         line_counts.append(
             count_executed_lines(
                 lambda world=world, step=step: [
-                    world.step_unchecked(step),
-                    world.step_unchecked(Tick()),
+                    world.step_without_invariant_checks(step),
+                    world.step_without_invariant_checks(Tick()),
                 ]
             )
         )  # type: ignore[misc]
@@ -135,13 +137,15 @@ def test_step_cost_is_independent_of_group_count(name: str) -> None:
 def test_eviction_batch_cost_is_independent_of_node_size(policy: str) -> None:
     line_counts = []
     for count in (FEW, MANY):
-        world = FullHarness(count, high=500, low=100, eviction=policy)
+        world = FullNodeHarness(count, high=500, low=100, eviction=policy)
         assert len(world.state.unranked) <= 8
         # Rank all groups now, so that neither size has more ranking work pending.
         ranking.rebuild_ranks(world.state, world.config)
         line_counts.append(
             max(
-                count_executed_lines(lambda world=world: world.step_unchecked(Tick()))
+                count_executed_lines(
+                    lambda world=world: world.step_without_invariant_checks(Tick())
+                )
                 for _ in range(5)
             )
         )  # type: ignore[misc]

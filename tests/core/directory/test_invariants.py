@@ -97,7 +97,7 @@ def store_retryable_refusal(world: DirectoryHarness) -> None:
     )
 
 
-def set_future_copy_id(world: DirectoryHarness) -> None:
+def set_copy_id_with_future_revision(world: DirectoryHarness) -> None:
     modify_copy(world, 2, id=CopyId(0, 10**6, 0))
     modify_group(world, target=CopyId(0, 10**6, 0))
 
@@ -146,7 +146,7 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
         lambda w: modify_group(w, manifest=b""),
     ),
     "a copy twice": ("COPY-3", "twice", duplicate_copy),
-    "a copy of the future": ("COPY-3", "newer", set_future_copy_id),
+    "a copy of the future": ("COPY-3", "newer", set_copy_id_with_future_revision),
     "freeing under a pin": (
         "USE-1",
         "FREEING under a pin",
@@ -279,12 +279,12 @@ REGRESSIONS: dict[str, tuple[str, Callable[[DirectoryHarness], object]]] = {
     "owner within an epoch": ("OWN-1", lambda w: modify_copy(w, 0, id=CopyId(0, 10**6, 0))),
     "a copy comes back": (
         "COPY-3",
-        lambda w: w.state.group_of.update({CopyId(0, 1, 0): A}) or revive_old_copy(w),
+        lambda w: w.state.group_of.update({CopyId(0, 1, 0): A}) or add_copy_with_old_id(w),
     ),
 }
 
 
-def revive_old_copy(world: DirectoryHarness) -> None:
+def add_copy_with_old_id(world: DirectoryHarness) -> None:
     old = evolve(world.state.copies[A][1], id=CopyId(0, 1, 0))
     world.state.copies[A] = (*world.state.copies[A], old)
 

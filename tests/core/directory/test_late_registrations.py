@@ -19,11 +19,13 @@ def world() -> DirectoryHarness:
     return DirectoryHarness(N1, N2)
 
 
-def send_register(
-    world: DirectoryHarness, boot: str, over: int = 0, name: NodeName = N1
+def send_register_message(
+    world: DirectoryHarness, boot: str, replaced_incarnation: int = 0, name: NodeName = N1
 ) -> orders.Registered | orders.NameTaken:
     """Deliver one raw `Register` message, and return the directory's response."""
-    ready = world.step(reports.Register(name, boot, Peer(f"node/{name}"), 100, over=over))
+    ready = world.step(
+        reports.Register(name, boot, Peer(f"node/{name}"), 100, over=replaced_incarnation)
+    )
     (answer,) = [
         send.message
         for send in ready.send
@@ -32,7 +34,7 @@ def send_register(
     return answer
 
 
-def make_expected_name_taken(world: DirectoryHarness, boot: str) -> orders.NameTaken:
+def make_expected_name_taken_response(world: DirectoryHarness, boot: str) -> orders.NameTaken:
     """Build the `NameTaken` that a node process with ID `boot` should get when registering as
     n1.
     """
@@ -66,9 +68,9 @@ def test_delayed_register_of_dead_boot_changes_nothing(
         world.expire_node_lease(N1)
     before = world.state.copy()
     for boot in ("b1", "b0"):
-        assert send_register(
+        assert send_register_message(
             world, boot, first if over == "older" else 0
-        ) == make_expected_name_taken(world, boot)
+        ) == make_expected_name_taken_response(world, boot)
         world.assert_unchanged(before)
         assert world.ready.persist == ()
     assert world.state.nodes[N1].boot == "b2"
@@ -79,11 +81,13 @@ def test_delayed_register_of_dead_boot_changes_nothing(
 def test_new_boot_learns_old_incarnation_and_replaces_it(world: DirectoryHarness) -> None:
     before = world.incarnation_of(N1)
     world.expire_node_lease(N1)
-    assert send_register(world, "b2") == orders.NameTaken(0, 1, N1, "b2", before)
-    registered = send_register(world, "b2", before)
+    assert send_register_message(world, "b2") == orders.NameTaken(0, 1, N1, "b2", before)
+    registered = send_register_message(world, "b2", before)
     assert isinstance(registered, orders.Registered)
     assert registered.incarnation > before
-    assert send_register(world, "b2") == registered, "idempotent by boot, regardless of `over`"
+    assert send_register_message(world, "b2") == registered, (
+        "idempotent by boot, regardless of `over`"
+    )
 
 
 def test_node_name_cannot_be_taken_during_lease(world: DirectoryHarness) -> None:
@@ -93,8 +97,8 @@ def test_node_name_cannot_be_taken_during_lease(world: DirectoryHarness) -> None
     copy = world.put("A", N1)
     before = world.state.copy()
     for over in (0, world.incarnation_of(N1)):
-        notice = send_register(world, "b2", over)
-        assert notice == make_expected_name_taken(world, "b2")
+        notice = send_register_message(world, "b2", over)
+        assert notice == make_expected_name_taken_response(world, "b2")
         assert isinstance(notice, orders.NameTaken)
         assert (notice.holder, notice.lease_ms) == ("node/n1", world.config.node_lease_ms)
         world.assert_unchanged(before)
@@ -107,7 +111,9 @@ def test_shutdown_heartbeat_releases_node_name_immediately(world: DirectoryHarne
     copy = world.put("A", N1)
     world.send_heartbeat(N1, last=True)
     assert world.get_copy(copy).absent
-    assert isinstance(send_register(world, "b2", world.incarnation_of(N1)), orders.Registered)
+    assert isinstance(
+        send_register_message(world, "b2", world.incarnation_of(N1)), orders.Registered
+    )
 
 
 def test_delayed_shutdown_heartbeat_does_not_affect_new_boot(world: DirectoryHarness) -> None:
@@ -121,12 +127,14 @@ def test_delayed_shutdown_heartbeat_does_not_affect_new_boot(world: DirectoryHar
 def test_first_of_two_new_boots_gets_node_name(world: DirectoryHarness) -> None:
     before = world.incarnation_of(N1)
     world.expire_node_lease(N1)
-    second = send_register(world, "b2", before)
+    second = send_register_message(world, "b2", before)
     assert isinstance(second, orders.Registered)
     for over in (before, second.incarnation):
-        assert send_register(world, "b3", over) == make_expected_name_taken(world, "b3")
+        assert send_register_message(world, "b3", over) == make_expected_name_taken_response(
+            world, "b3"
+        )
     world.expire_node_lease(N1)
-    assert isinstance(send_register(world, "b3", second.incarnation), orders.Registered)
+    assert isinstance(send_register_message(world, "b3", second.incarnation), orders.Registered)
     assert world.send_heartbeat(N1, 0, second.incarnation) == orders.FencedOff(
         0, 1, second.incarnation, "b3"
     )
@@ -134,14 +142,14 @@ def test_first_of_two_new_boots_gets_node_name(world: DirectoryHarness) -> None:
 
 def test_same_boot_reregisters_without_old_incarnation(world: DirectoryHarness) -> None:
     world.expire_node_lease(N1)
-    assert isinstance(send_register(world, "b1"), orders.Registered)
+    assert isinstance(send_register_message(world, "b1"), orders.Registered)
 
 
 def test_node_keeps_its_name_across_directory_restart(world: DirectoryHarness) -> None:
     current = world.register(N1, "b2")
     world.restart()
-    notice = send_register(world, "b1")
-    assert notice == make_expected_name_taken(world, "b1")
+    notice = send_register_message(world, "b1")
+    assert notice == make_expected_name_taken_response(world, "b1")
     assert notice.incarnation == current
 
 

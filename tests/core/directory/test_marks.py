@@ -26,7 +26,7 @@ def world() -> DirectoryHarness:
     return world
 
 
-def expect_other_cluster_refusal(
+def expect_cluster_mismatch_refusal(
     world: DirectoryHarness, register: Register
 ) -> orders.OtherCluster:
     """Send a `Register` that must change nothing, and return the `OtherCluster` response."""
@@ -38,7 +38,7 @@ def expect_other_cluster_refusal(
 def test_register_without_matching_cluster_id_is_refused(world: DirectoryHarness) -> None:
     register = Register(N2, "b1", Peer("node/n2"), 8, DISK, (STORE,))
     for cluster in ("", "c2"):
-        assert expect_other_cluster_refusal(
+        assert expect_cluster_mismatch_refusal(
             world, evolve(register, cluster=cluster)
         ) == orders.OtherCluster(0, 2, N2, "b1", "c1", (), (STORE,))
     world.step(evolve(register, cluster="c1"))
@@ -47,20 +47,20 @@ def test_register_without_matching_cluster_id_is_refused(world: DirectoryHarness
 
 def test_directory_remembers_marked_folders(world: DirectoryHarness) -> None:
     register = Register(N1, "b1", Peer("node/n1"), 8, DISK, (STORE,))
-    assert expect_other_cluster_refusal(world, register) == orders.OtherCluster(
+    assert expect_cluster_mismatch_refusal(world, register) == orders.OtherCluster(
         0, 2, N1, "b1", "c1", (), (N1, STORE)
     ), "used before marks"
     world.step(evolve(register, cluster="c1"))
     world.restart()
     assert world.state.marks == dict.fromkeys((SELF_KEY, N1, STORE), Mark("c1"))
-    assert expect_other_cluster_refusal(world, evolve(register, boot="b2")).marked == (N1, STORE)
+    assert expect_cluster_mismatch_refusal(world, evolve(register, boot="b2")).marked == (N1, STORE)
 
 
 def test_node_without_disk_is_not_recorded_as_marked(world: DirectoryHarness) -> None:
     register = Register(N2, "b1", Peer("node/n2"), 8, DISK[:1], cluster="c1")
     world.step(register)
     assert not world.state.marks[N2].cluster
-    assert expect_other_cluster_refusal(
+    assert expect_cluster_mismatch_refusal(
         world, evolve(register, boot="b2", cluster="")
     ) == orders.OtherCluster(0, 2, N2, "b2", "c1", (), (N2,))
 

@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.core.directory.policy.policies import PLACEMENTS, PlaceView, place_copy, splitmix64
+from pinfold.core.directory.policy.policies import PLACEMENTS, CandidateNode, place_copy, splitmix64
 from pinfold.core.ids import NodeName
 
 
-def make_node_view(node: str, used: int = 0, capacity: int = 100, **fields: Any) -> PlaceView:
-    return PlaceView(NodeName(node), capacity, used, **fields)
+def make_node_view(node: str, used: int = 0, capacity: int = 100, **fields: Any) -> CandidateNode:
+    return CandidateNode(NodeName(node), capacity, used, **fields)
 
 
 def make_node_names(*nodes: str) -> list[NodeName]:
@@ -20,7 +20,7 @@ def make_node_names(*nodes: str) -> list[NodeName]:
 
 
 views = st.builds(
-    PlaceView,
+    CandidateNode,
     st.sampled_from(make_node_names("n1", "n2", "n3", "n4", "n5")),
     capacity=st.integers(0, 20),
     used=st.integers(0, 20),
@@ -38,7 +38,7 @@ clusters = st.lists(views, max_size=5, unique_by=lambda v: v.node)
     clusters, st.integers(1, 10), st.sampled_from(sorted(PLACEMENTS)), st.integers(0), st.randoms()
 )
 def test_every_placement_policy_picks_eligible_node_or_none(
-    cluster: list[PlaceView], need: int, policy: str, number: int, shuffler: object
+    cluster: list[CandidateNode], need: int, policy: str, number: int, shuffler: object
 ) -> None:
     eligible = {
         v.node
@@ -60,9 +60,9 @@ def test_every_placement_policy_picks_eligible_node_or_none(
     st.sampled_from(make_node_names("n1", "n2", "n9")),
 )
 def test_preferred_node_is_chosen_only_if_it_has_space(
-    cluster: list[PlaceView], need: int, policy: str, preferred: NodeName
+    cluster: list[CandidateNode], need: int, policy: str, preferred: NodeName
 ) -> None:
-    eligible = {v.node for v in cluster if v.can_take(need)}
+    eligible = {v.node for v in cluster if v.can_accept_copy(need)}
     chosen = place_copy(cluster, need, PLACEMENTS[policy], preferred)
     assert chosen == (
         preferred
@@ -132,7 +132,7 @@ def test_locality_ranks_by_preference_distance_and_load() -> None:
 
 
 def test_placement_fails_without_capacity_or_nodes() -> None:
-    assert make_node_view("a", capacity=0).fill == 1_000_000
+    assert make_node_view("a", capacity=0).utilization_ppm == 1_000_000
     assert place_copy([make_node_view("a", capacity=0)], 1, PLACEMENTS["least_loaded"]) is None
     assert place_copy([], 1, PLACEMENTS["least_loaded"], NodeName("n1")) is None
 

@@ -30,7 +30,7 @@ def make_tenant_spec(tenant: str, name: str, blocks: int = 1) -> commands.Spec:
     return evolve(spec, key=key, group=group_id(key), block_ids=())
 
 
-def list_cached_names(world: DirectoryHarness, names: str) -> str:
+def list_cached_group_names(world: DirectoryHarness, names: str) -> str:
     """Return those of the one-letter group `names` that are still LOCAL."""
     return "".join(name for name in names if world.is_in_state(name, State.LOCAL))
 
@@ -43,7 +43,7 @@ def test_tenant_at_quota_loses_only_its_own_coldest_groups() -> None:
     for name in "ABCDEFGHI":
         world.put(name)
         world.tick()
-    assert list_cached_names(world, "ABCDEFGHI") == "ABCDEFGHI", (
+    assert list_cached_group_names(world, "ABCDEFGHI") == "ABCDEFGHI", (
         "usage equal to the high watermark must not trigger eviction"
     )
     for name in "ABCD":  # as many groups as one Tick examines
@@ -51,7 +51,7 @@ def test_tenant_at_quota_loses_only_its_own_coldest_groups() -> None:
     world.put("J")
     assert world.ready.alarm == world.now
     world.tick()
-    assert list_cached_names(world, "ABCDEFGHIJ") == "ABCDFGHIJ"
+    assert list_cached_group_names(world, "ABCDEFGHIJ") == "ABCDFGHIJ"
     assert world.state.groups[make_tenant_spec("x", "old").group].state is State.LOCAL
 
 
@@ -64,14 +64,14 @@ def test_create_over_quota_is_refused_until_hold_is_released() -> None:
     assert (refusal.check, refusal.retry_after_ms) == ("quota", world.config.retry_after_ms)
     assert "quota of 8192 bytes" in refusal.detail
     world.tick()
-    assert list_cached_names(world, "AB") == "AB"
+    assert list_cached_group_names(world, "AB") == "AB"
     assert world.state.counters["room_in_vain"] == 1
     assert world.ready.alarm != world.now, "blocked eviction must not poll"
     assert isinstance(world.execute(commands.Create(make_tenant_spec("x", "C"), N1)), Created)
     world.execute(commands.Unpin(holds[1]))
     world.expect_refusal(commands.Create(make_spec("C"), N1), "NoSpace")
     world.tick()
-    assert list_cached_names(world, "AB") == "A"
+    assert list_cached_group_names(world, "AB") == "A"
     assert world.state.counters["room_in_vain"] == 1, "the retry must find enough to evict"
     world.create("C")
 
@@ -84,11 +84,11 @@ def test_quota_evicts_nothing_unless_enough_can_be_freed() -> None:
     world.pin("B")
     world.expect_refusal(commands.Create(make_spec("D", 3), N1), "NoSpace")
     world.tick()
-    assert list_cached_names(world, "ABC") == "ABC"
+    assert list_cached_group_names(world, "ABC") == "ABC"
     world.execute(commands.Unpin(hold))
     world.expect_refusal(commands.Create(make_spec("D", 3), N1), "NoSpace")
     world.tick()
-    assert list_cached_names(world, "ABC") == "B"
+    assert list_cached_group_names(world, "ABC") == "B"
 
 
 def test_quota_evicts_nothing_if_no_node_accepts_group() -> None:
@@ -184,7 +184,7 @@ def test_quota_evicts_unpinned_replicas_but_not_pinned_ones() -> None:
     world.execute(commands.Unpin(hold))
     world.tick()
     world.add_replica("B")
-    assert (list_cached_names(world, "AB"), world.state.tenant_slots) == ("AB", {"t": 3})
+    assert (list_cached_group_names(world, "AB"), world.state.tenant_slots) == ("AB", {"t": 3})
 
 
 def test_quota_counts_pinned_move_source_until_released() -> None:
@@ -236,7 +236,7 @@ def test_runtime_quota_covers_old_groups_and_overrides_config() -> None:
         while world.ready.alarm == world.now:
             world.tick()
         assert world.state.tenant_slots.get("t") == expected_slots
-    assert (list_cached_names(world, "0345"), world.state.tenants) == ("45", {})
+    assert (list_cached_group_names(world, "0345"), world.state.tenants) == ("45", {})
     world.execute(commands.SetLimits("u", quota_bytes=BLOCK))
     world.restart()
     assert quota_of(world.config, "u", world.state.tenants) == 1

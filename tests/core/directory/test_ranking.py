@@ -4,12 +4,16 @@ from random import Random
 
 import pytest
 
-from benchmarks.workloads import make_shifting_chains, make_zipf_chains
+from benchmarks.workloads import make_chains_with_changing_working_set, make_zipf_chains
 from pinfold.core import commands as commands
 from pinfold.core.directory.policy import reuse_model
 from pinfold.core.directory.policy.policies import POLICIES
 from pinfold.core.ids import State
-from pinfold.workloads.cache_model import make_group_ids, simulate_ideal_lru, simulate_usable_hits
+from pinfold.workloads.cache_model import (
+    make_group_ids,
+    simulate_ideal_lru,
+    simulate_prefix_hit_lengths,
+)
 from pinfold.workloads.hit_rate import EngineCluster
 from tests.support.directory_harness import N1, DirectoryHarness, group_id_of, make_spec
 
@@ -71,13 +75,13 @@ def test_default_eviction_policy_beats_lru_and_matches_predicted_hits():
     hits = sum(map(EngineCluster({"n1": 128}).serve_request, chains))
     assert hits >= 1.1 * sum(simulate_ideal_lru(chains, 128))
     assert hits == pytest.approx(
-        sum(simulate_usable_hits(map(make_group_ids, chains), 128)), rel=0.02
+        sum(simulate_prefix_hit_lengths(map(make_group_ids, chains), 128)), rel=0.02
     )
 
 
 def test_default_policy_stays_near_lru_on_shifting_workload():
-    chains = make_shifting_chains(3_000, 100, 6, 0)
-    assert sum(simulate_usable_hits(map(make_group_ids, chains), 1_000)) >= 0.97 * sum(
+    chains = make_chains_with_changing_working_set(3_000, 100, 6, 0)
+    assert sum(simulate_prefix_hit_lengths(map(make_group_ids, chains), 1_000)) >= 0.97 * sum(
         simulate_ideal_lru(chains, 1_000)
     )
 
@@ -86,7 +90,7 @@ def test_reuse_model_is_bounded_and_acts_as_lru_without_reuse(monkeypatch):
     monkeypatch.setattr(reuse_model, "HISTORY_MAX", 100)
     model, rng = reuse_model.ReuseModel(), Random(1)
     for clock in range(0, 10_000, 10):
-        model.advance_period(clock, 1_000)
+        model.advance_observation_period(clock, 1_000)
         assert (
             model.observe_request([rng.randbytes(16) for _ in range(10)], [0] * 10) == [(0, 1)] * 10
         )

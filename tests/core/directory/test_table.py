@@ -72,7 +72,7 @@ def build_state(case: TransitionCase) -> DirectoryState:
     return Directory.load(tables)
 
 
-def apply_event(case: TransitionCase, on: On) -> tuple[str, State]:
+def apply_event(case: TransitionCase, event: On) -> tuple[str, State]:
     """Apply event `on` with the production code, and return the refusal reason and the new state.
 
     The reason is "" on success. A refusal must change nothing.
@@ -81,7 +81,7 @@ def apply_event(case: TransitionCase, on: On) -> tuple[str, State]:
     before = state.copy()
     ctx = StepContext(state, DirectoryConfig(), NOW, revision=REVISION - 1)
     group = case.build_group()
-    refusal = ledger.try_transition(ctx, group, on, case.build_copy(), case.build_facts())
+    refusal = ledger.try_transition(ctx, group, event, case.build_copy(), case.build_facts())
     if refusal is not None:
         assert state == before
         assert ctx.persist == []
@@ -360,11 +360,13 @@ def test_reference_model_detects_omitted_precondition(monkeypatch: pytest.Monkey
 
 def test_lifecycle_spec_matches_transition_table() -> None:
     page = (Path(__file__).parents[3] / "specs" / "lifecycle.md").read_text(encoding="utf-8")
-    assert page == lifecycle.format_page(), "run python -m pinfold.lifecycle > specs/lifecycle.md"
+    assert page == lifecycle.format_lifecycle_page(), (
+        "run python -m pinfold.lifecycle > specs/lifecycle.md"
+    )
 
 
 def test_lifecycle_spec_covers_transitions_states_and_effects() -> None:
-    text = lifecycle.format_page()
+    text = lifecycle.format_lifecycle_page()
     assert {effect for transition in TRANSITIONS for effect in transition.effects} == set(
         lifecycle.EFFECT_DESCRIPTIONS
     )

@@ -47,9 +47,9 @@ def world() -> TwoTenants:
     return TwoTenants()
 
 
-def normalize_response(answer: Any, named: GroupId) -> str:
+def normalize_response(answer: Any, group_id: GroupId) -> str:
     """Format a response without the group ID, revision and sequence number, for comparison."""
-    return re.sub(r"(revision|sequence)=\d+", "", repr(answer).replace(repr(named), "IT"))
+    return re.sub(r"(revision|sequence)=\d+", "", repr(answer).replace(repr(group_id), "IT"))
 
 
 BODIES: dict[str, Callable[[GroupId], Any]] = {

@@ -59,7 +59,7 @@ def make_facts(**changes: Any) -> Facts:
     return Facts(REVISION, **(defaults | changes))
 
 
-def expected_with_new_epoch(before: Group, state: State, **changes: Any) -> Group:
+def make_expected_group_with_new_epoch(before: Group, state: State, **changes: Any) -> Group:
     """Return the group `before` as expected after a transition that raises its epoch.
 
     The result has a new cause, and no reason or move. `changes` overrides any field.
@@ -75,7 +75,7 @@ def expected_with_new_epoch(before: Group, state: State, **changes: Any) -> Grou
     return evolve(before, **(default | {"state": state, "epoch": REVISION, "version": 4} | changes))
 
 
-def expected_with_new_version(before: Group, **changes: Any) -> Group:
+def make_expected_group_with_new_version(before: Group, **changes: Any) -> Group:
     """Return `before` with a new version and the same epoch, unless `changes` overrides it."""
     return evolve(before, version=4, **changes)
 
@@ -134,7 +134,7 @@ def test_superseded_copies_become_retiring_or_freeing(role: Role, becomes: Role,
 
 def test_seal_makes_writer_copy_authoritative() -> None:
     before = make_group(State.WRITING)
-    after, kept = transitions.seal_write(
+    after, kept = transitions.commit_verified_write(
         before, make_copy(Role.INCOMING), make_facts(manifest=b"new")
     )
     assert after == evolve(
@@ -161,7 +161,7 @@ def test_aborted_write_frees_or_removes_its_copy(gone: bool, others: int, state:
     after, kept = transitions.abort_write(
         before, make_copy(Role.INCOMING), make_facts(gone=gone, others=others)
     )
-    assert after == expected_with_new_epoch(before, state, reason=Reason.WRITE_ENDED)
+    assert after == make_expected_group_with_new_epoch(before, state, reason=Reason.WRITE_ENDED)
     assert kept == (None if gone else make_copy(Role.FREEING, due=0))
 
 
@@ -171,7 +171,7 @@ def test_aborted_write_frees_or_removes_its_copy(gone: bool, others: int, state:
 def test_start_move_keeps_failure_count_and_backoff(home: State, moving: State) -> None:
     before, new = make_group(home), make_copy(Role.INCOMING)
     after, kept = transitions.start_move(before, new, make_facts(authority=OTHER))
-    assert after == expected_with_new_epoch(
+    assert after == make_expected_group_with_new_epoch(
         before, moving, target=SUBJECT, source=OTHER, failures=2
     )
     assert after.move_after == 900
@@ -184,7 +184,7 @@ def test_committed_move_sets_backoff_and_resets_failures(store: bool, state: Sta
     after, kept = transitions.transfer_ownership(
         before, make_copy(Role.INCOMING, store=store), make_facts()
     )
-    assert after == expected_with_new_epoch(before, state, move_after=NOW + 40)
+    assert after == make_expected_group_with_new_epoch(before, state, move_after=NOW + 40)
     assert kept == make_copy(Role.AUTHORITATIVE, store=store, due=0)
 
 
@@ -213,7 +213,9 @@ def test_aborted_move_counts_failure_and_sets_backoff(
     after, kept = transitions.abort_move(
         before, make_copy(Role.INCOMING), make_facts(authority=SOURCE, gone=gone)
     )
-    assert after == expected_with_new_epoch(before, home, failures=3, move_after=NOW + 40)
+    assert after == make_expected_group_with_new_epoch(
+        before, home, failures=3, move_after=NOW + 40
+    )
     assert kept == (None if gone else make_copy(Role.FREEING, due=0))
 
 
@@ -228,11 +230,11 @@ def test_replica_is_promoted_when_source_is_lost(store: bool, state: State) -> N
         make_facts(promote=OTHER, promote_store=store),
     )
     after, _ = transitions.abort_move(before, make_copy(Role.INCOMING), given_facts)
-    assert after == expected_with_new_epoch(before, state, failures=3)
+    assert after == make_expected_group_with_new_epoch(before, state, failures=3)
     after, kept = transitions.remove_authoritative_copy(
         before, make_copy(Role.AUTHORITATIVE), given_facts
     )
-    assert after == expected_with_new_epoch(before, state, failures=2)
+    assert after == make_expected_group_with_new_epoch(before, state, failures=2)
     assert kept is None
     successor, target, third = (
         make_copy(Role.REPLICA, id=OTHER),
@@ -257,7 +259,9 @@ def test_move_continues_if_source_is_lost_and_no_replica_exists() -> None:
     after, kept = transitions.remove_authoritative_copy(
         before, make_copy(Role.AUTHORITATIVE), make_facts(others=1)
     )
-    assert after == expected_with_new_epoch(before, State.MIGRATING_OUT, target=TARGET, failures=2)
+    assert after == make_expected_group_with_new_epoch(
+        before, State.MIGRATING_OUT, target=TARGET, failures=2
+    )
     assert kept is None
     target = make_copy(Role.INCOMING, id=TARGET)
     assert (
@@ -275,10 +279,10 @@ def test_losing_last_copy_evicts_group_as_lost(others: int, state: State) -> Non
     before = evolve(make_group(State.LOCAL), target=NO_COPY)
     assert transitions.remove_authoritative_copy(
         before, make_copy(Role.AUTHORITATIVE), make_facts(others=others)
-    ) == (expected_with_new_epoch(before, state, reason=Reason.LOST), None)
+    ) == (make_expected_group_with_new_epoch(before, state, reason=Reason.LOST), None)
     gone = make_facts(others=others, gone=True)
     assert transitions.abort_move(before, make_copy(Role.INCOMING), gone) == (
-        expected_with_new_epoch(before, state, reason=Reason.LOST),
+        make_expected_group_with_new_epoch(before, state, reason=Reason.LOST),
         None,
     )
 
@@ -289,7 +293,7 @@ def test_start_eviction_records_reason_and_releases_copies(others: int, state: S
     after, kept = transitions.start_eviction(
         before, subject, make_facts(others=others, reason=Reason.NO_SPACE)
     )
-    assert after == expected_with_new_epoch(before, state, reason=Reason.NO_SPACE)
+    assert after == make_expected_group_with_new_epoch(before, state, reason=Reason.NO_SPACE)
     assert kept is subject
     given_facts = make_facts()
     assert transitions.evict_other_copy(before, subject, subject, True, given_facts) == evolve(
@@ -314,14 +318,14 @@ def test_removing_last_copy_completes_eviction_with_its_reason(
 ) -> None:
     before, given_facts = make_group(state), make_facts(others=others)
     last = state is State.EVICTING and others == 0
-    ended = expected_with_new_epoch(before, State.EVICTED, reason=Reason.DRAINED)
+    ended = make_expected_group_with_new_epoch(before, State.EVICTED, reason=Reason.DRAINED)
     after, kept = transitions.free_retiring_copy(
         before, make_copy(Role.RETIRING, absent=absent), given_facts
     )
-    assert after == (ended if last and absent else expected_with_new_version(before))
+    assert after == (ended if last and absent else make_expected_group_with_new_version(before))
     assert kept == (None if absent else make_copy(Role.FREEING, due=0))
     assert transitions.remove_copy(before, make_copy(Role.FREEING), given_facts) == (
-        ended if last else expected_with_new_version(before),
+        ended if last else make_expected_group_with_new_version(before),
         None,
     )
 
@@ -330,32 +334,32 @@ def test_copy_level_transitions_keep_epoch() -> None:
     before = make_group(State.MIGRATING_OUT)
     replica, incoming = make_copy(Role.REPLICA), make_copy(Role.INCOMING)
     assert transitions.finish_replica(before, incoming, make_facts()) == (
-        expected_with_new_version(before),
+        make_expected_group_with_new_version(before),
         make_copy(Role.REPLICA, due=0),
     )
     assert transitions.abort_replica(before, incoming, make_facts()) == (
-        expected_with_new_version(before),
+        make_expected_group_with_new_version(before),
         make_copy(Role.FREEING, due=0),
     )
     assert transitions.abort_replica(before, incoming, make_facts(gone=True)) == (
-        expected_with_new_version(before),
+        make_expected_group_with_new_version(before),
         None,
     )
     assert transitions.start_replica(before, incoming, make_facts()) == (
-        expected_with_new_version(before),
+        make_expected_group_with_new_version(before),
         incoming,
     )
     assert transitions.retire_replica(before, replica, make_facts()) == (
-        expected_with_new_version(before),
+        make_expected_group_with_new_version(before),
         make_copy(Role.RETIRING, due=NOW + 30),
     )
     assert transitions.defer_eviction(evolve(before, leaving=False), replica, make_facts()) == (
-        expected_with_new_version(before),
+        make_expected_group_with_new_version(before),
         replica,
     )
     assert transitions.keep_record_unchanged(before, replica, make_facts()) == (before, replica)
     assert transitions.mark_absent(before, replica, make_facts()) == (
-        expected_with_new_version(before),
+        make_expected_group_with_new_version(before),
         make_copy(Role.REPLICA, due=NOW + 500, absent=True),
     )
 
@@ -367,7 +371,7 @@ def test_copy_level_transitions_keep_epoch() -> None:
 def test_returning_copy_gets_new_incarnation(role: Role, due: int, epoch: int) -> None:
     before = make_group(State.LOCAL)
     after, present = transitions.mark_present(before, make_copy(role, absent=True), make_facts())
-    assert after == expected_with_new_version(before, epoch=epoch)
+    assert after == make_expected_group_with_new_version(before, epoch=epoch)
     assert present == make_copy(role, incarnation=8, due=due)
 
 

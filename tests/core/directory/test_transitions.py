@@ -45,10 +45,10 @@ class TransitionSetup:
         self.replica = self.incoming_replica = CopyId(0, 0, 0)
         self.move = CopyId(0, 0, 0)
         {
-            State.EVICTED: self._make_evicted,
-            State.EVICTING: self._make_evicting,
-            State.WRITING: self._make_writing,
-        }.get(state, self._make_readable)()
+            State.EVICTED: self._set_up_evicted_group,
+            State.EVICTING: self._set_up_evicting_group,
+            State.WRITING: self._set_up_group_being_written,
+        }.get(state, self._set_up_readable_group)()
         assert world.get_group("A").state is state
 
     def _add_dropped_replica(self, pinned: bool) -> tuple[CopyId, HoldId]:
@@ -63,7 +63,7 @@ class TransitionSetup:
         assert world.role_of(copy) is (Role.RETIRING if pinned else Role.FREEING)
         return copy, hold
 
-    def _make_readable(self) -> None:
+    def _set_up_readable_group(self) -> None:
         world = self.world
         if self.state in (State.REMOTE, State.MIGRATING_IN):
             self.first, old = world.move_and_commit("A", STORE, allow_pinned=True), self.first
@@ -74,19 +74,19 @@ class TransitionSetup:
         if self.state in (State.MIGRATING_OUT, State.MIGRATING_IN):
             self.move = world.start_move("A", N2, allow_pinned=True)
 
-    def _make_evicting(self) -> None:
+    def _set_up_evicting_group(self) -> None:
         self.world.execute(commands.Evict(group_id_of("A")))
         self.world.report_freed(self.first)
 
-    def _make_evicted(self) -> None:
-        self._make_evicting()
+    def _set_up_evicted_group(self) -> None:
+        self._set_up_evicting_group()
         self.world.execute(commands.Unpin(self.pin))
         self.world.tick(1)
         self.world.report_freed(self.retiring)
         self.world.report_freed(self.freeing)
 
-    def _make_writing(self) -> None:
-        self._make_evicting()
+    def _set_up_group_being_written(self) -> None:
+        self._set_up_evicting_group()
         self.move = self.world.create("A", N2).copy
 
     def get_copy_with_role(self, role: Role | None) -> CopyId:

@@ -251,7 +251,7 @@ def make_node_with_spares(*copies: CopyId, ssd: int = 8) -> NodeHarness:
     return world
 
 
-def get_stages_by_tier(world: NodeHarness, copy: CopyId) -> dict[Tier, Stage]:
+def get_instance_stage_by_tier(world: NodeHarness, copy: CopyId) -> dict[Tier, Stage]:
     return {place.instance.tier: place.stage for place in world.node.state.copies[copy].places}
 
 
@@ -260,7 +260,7 @@ WITH_SPARE = {Tier.SSD: Stage.SPARE, Tier.DRAM: Stage.VERIFIED}
 
 def test_promoted_copy_survives_crash_in_its_spare() -> None:
     world = make_node_with_spares(C1)
-    assert get_stages_by_tier(world, C1) == WITH_SPARE
+    assert get_instance_stage_by_tier(world, C1) == WITH_SPARE
     assert world.read(C1).tier is Tier.DRAM
     # The spare file on SSD does not count as used space.
     assert (world.used_slots(Tier.DRAM), world.used_slots(Tier.SSD)) == (2, 0)
@@ -274,7 +274,10 @@ def test_promoted_copy_survives_crash_in_its_spare() -> None:
 def test_oldest_spare_is_released_when_space_is_needed() -> None:
     world = make_node_with_spares(C1, C2, ssd=6)
     world.reserve(C3, "3", tier=Tier.SSD)
-    assert [get_stages_by_tier(world, copy) for copy in (C1, C2)] == [WITH_SPARE, WITH_SPARE]
+    assert [get_instance_stage_by_tier(world, copy) for copy in (C1, C2)] == [
+        WITH_SPARE,
+        WITH_SPARE,
+    ]
     world.reserve(C4, "4", tier=Tier.SSD)
     # The new copy is placed as if the spares did not exist.
     assert world.node.state.copies[C4].places[0].instance.tier is Tier.SSD
@@ -282,7 +285,7 @@ def test_oldest_spare_is_released_when_space_is_needed() -> None:
         Instance(C1, Tier.SSD)
     ]
     world.complete_all_io()
-    assert [get_stages_by_tier(world, copy) for copy in (C1, C2)] == [
+    assert [get_instance_stage_by_tier(world, copy) for copy in (C1, C2)] == [
         {Tier.DRAM: Stage.VERIFIED},
         WITH_SPARE,
     ]
@@ -294,7 +297,7 @@ def test_spare_is_released_when_disk_is_full() -> None:
     world.step(make_write(C2, "2"))
     world.fail_io(world.oldest_operation(StoreBlocks), Reason.NO_SPACE)
     world.complete_all_io()
-    assert get_stages_by_tier(world, C1) == {Tier.DRAM: Stage.VERIFIED}
+    assert get_instance_stage_by_tier(world, C1) == {Tier.DRAM: Stage.VERIFIED}
 
 
 def test_demotion_reuses_spare_without_writing() -> None:
@@ -303,7 +306,7 @@ def test_demotion_reuses_spare_without_writing() -> None:
         world.put(make_copy_id(number), str(number))
     assert [operation.source.copy for operation in world.pending_operations(CloneInstance)] == [C2]
     world.complete_all_io()
-    assert get_stages_by_tier(world, C1) == {Tier.SSD: Stage.VERIFIED}
+    assert get_instance_stage_by_tier(world, C1) == {Tier.SSD: Stage.VERIFIED}
     assert TierChanged(C1, Tier.SSD) in world.reported_facts()
     assert world.used_slots(Tier.SSD) == 4  # the next copy was demoted as usual
 
@@ -357,7 +360,7 @@ def test_shutdown_flushes_hottest_copies_that_fit() -> None:
     assert not is_flush_complete(world.node.state)
     world.complete_all_io()
     assert is_flush_complete(world.node.state)
-    assert [get_stages_by_tier(world, copy) for copy in (C1, C2, C3)] == [
+    assert [get_instance_stage_by_tier(world, copy) for copy in (C1, C2, C3)] == [
         WITH_SPARE,
         {Tier.DRAM: Stage.VERIFIED},
         WITH_SPARE,
@@ -388,7 +391,7 @@ def test_guard_with_stay_option_does_not_block_shutdown_flush() -> None:
     world.step(requests.Acquire(READER, "g", "process:1/1", C1, stay=True))
     world.step(events.EndAsked())
     world.complete_all_io()
-    assert get_stages_by_tier(world, C1) == WITH_SPARE
+    assert get_instance_stage_by_tier(world, C1) == WITH_SPARE
 
 
 def test_shutdown_flush_skips_copies_with_spares() -> None:
