@@ -8,7 +8,7 @@ from attrs import define, field
 from pinfold import CallFailed, connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import make_prompt, start_engine
-from tests.engines.helpers import transfer_config
+from tests.engines.helpers import make_kv_transfer_config
 from tests.support.processes import wait_until
 
 MODELS = {
@@ -21,7 +21,8 @@ ENGINE_OPTIONS = {
     "mla": {"compilation_config": {"custom_ops": ["none"]}},
     "recurrent": {"dtype": "bfloat16"},
 }
-KV_GROUPS = {"window": 2, "recurrent": 2}
+BLOCK_FACTOR = {"window": 2, "mla": 2, "recurrent": 2}
+"""These need twice the device blocks: they have two KV cache groups, or blocks of half the size."""
 MULTIPROCESS = {"distributed_executor_backend": "mp"}
 LAYOUTS = {
     "one worker": {},
@@ -41,7 +42,7 @@ class WrongAnswer(AssertionError):
     """The engine's answer differs from that of an engine without a cache."""
 
 
-def draw_family_and_layout(seed):
+def pick_model_family_and_layout(seed):
     """Sixteen consecutive seeds cover every pair."""
     return list(MODELS)[seed % 4], list(LAYOUTS)[(seed + seed // 4) % 4]
 
@@ -61,17 +62,19 @@ class Scenario:
     def run(self, folder):
         """Run two engines, one after the other, on a cluster that loses chunks."""
         rng = self._rng = random.Random(self.seed)
-        self._family, layout = draw_family_and_layout(self.seed)
+        self._family, layout = pick_model_family_and_layout(self.seed)
         extra = rng.choice([{}, {}, {"blocks_per_chunk": 2}]) | rng.choice(
             [{}, {"cpu_bytes_to_use": 8 << 20}]
         )
         options = LAYOUTS[layout] | ENGINE_OPTIONS.get(self._family, {})
         options["max_num_batched_tokens"] = rng.choice([160, 1_024])
-        options["num_gpu_blocks_override"] = rng.choice([40, 400]) * KV_GROUPS.get(self._family, 1)
+        options["num_gpu_blocks_override"] = rng.choice([40, 400]) * BLOCK_FACTOR.get(
+            self._family, 1
+        )
         head = make_prompt(self.seed, 1_024)
         prompts = [
             (head[: rng.choice([0, 0, 256, 300])] + make_prompt(rng.random()))[
-                : self._draw_length()
+                : self._draw_prompt_length()
             ]
             for _ in range(6)
         ]
@@ -84,7 +87,9 @@ class Scenario:
                     self._run_batch(llm, cluster, cache, prompts)
                     prompts = rng.sample(prompts, len(prompts))
                 wait_until(
-                    lambda: self._is_stored(llm, cache), "the engine stores again", wait_s=60
+                    lambda: self._can_store_new_prompt(llm, cache),
+                    "the engine stores again",
+                    wait_s=60,
                 )
                 self._check_answer(undisturbed, llm.ask(undisturbed, tokens=NEW_TOKENS))
             with self._start_engine(cluster, extra, options) as llm:
@@ -96,18 +101,18 @@ class Scenario:
         reusable = (len(undisturbed) - 1) // chunk_tokens * chunk_tokens
         assert answer["cached"] >= reusable > 0, f"{answer['cached']} of {reusable} tokens hit"
 
-    def _draw_length(self):
+    def _draw_prompt_length(self):
         return self._rng.choice([256, 512]) + self._rng.choice([-1, 0, 1, 31, 44, 88])
 
     @contextmanager
     def _start_engine(self, cluster, extra, options):
-        transfer = transfer_config(cluster.endpoint, **extra)
+        transfer = make_kv_transfer_config(cluster.endpoint, **extra)
         transfer["kv_connector_module_path"] = self.connector_module
         with start_engine(self.model, "", kv_transfer_config=transfer, **options) as llm:
             yield llm
             self.counts["preemptions"] += llm.count_preemptions()
 
-    def _is_stored(self, llm, cache):
+    def _can_store_new_prompt(self, llm, cache):
         before = {line.group for line in cache.list_groups(limit=1_000).groups}
         llm.ask(make_prompt(self._rng.random()), tokens=1)
         is_healthy = all(node.ready for node in cache.status().nodes)

@@ -65,12 +65,14 @@ def make_kv_group(kind):
     return interface.KVCacheGroupSpec(["layer"], spec)
 
 
-def complete_chunk_options(kinds, options, uses_pool):
+def compute_chunk_size_options(kv_group_kinds, options, uses_pool, window=None):
     """Return the chunk size options that the connector passes to vLLM."""
     from pinfold.engines.vllm.config import set_chunk_size
 
     extra = dict(options)
-    set_chunk_size(extra, [make_kv_group(kind) for kind in kinds], 32, uses_pool=uses_pool)
+    set_chunk_size(
+        extra, [make_kv_group(kind) for kind in kv_group_kinds], 32, window, uses_pool=uses_pool
+    )
     return extra
 
 
@@ -78,30 +80,37 @@ def complete_chunk_options(kinds, options, uses_pool):
 @pytest.mark.parametrize("options", [{}, {"blocks_per_chunk": 4}, {"block_size": 128}], ids=str)
 def test_chunks_have_one_block_if_they_could_be_stored_partly_filled(options, uses_pool):
     several_blocks = options or {"blocks_per_chunk": 8}
-    assert complete_chunk_options(["FullAttention"], options, uses_pool) == several_blocks
+    assert compute_chunk_size_options(["FullAttention"], options, uses_pool) == several_blocks
     for kind in ("SlidingWindow", "ChunkedLocalAttention", "RSWA", "Mamba"):
         expected = {"blocks_per_chunk": 1} if uses_pool or kind == "Mamba" else several_blocks
         for kinds in ([kind], ["FullAttention", kind]):
-            assert complete_chunk_options(kinds, options, uses_pool) == expected, kinds
+            assert compute_chunk_size_options(kinds, options, uses_pool) == expected, kinds
+
+
+@pytest.mark.parametrize("options", [{}, {"blocks_per_chunk": 8}, {"block_size": 256}], ids=str)
+@pytest.mark.parametrize(("window", "blocks"), [(16, 1), (128, 4), (150, 4)])
+def test_chunks_are_no_longer_than_the_sliding_window(options, window, blocks):
+    kinds = ["FullAttention", "SlidingWindow"]
+    assert compute_chunk_size_options(kinds, options, False, window) == {"blocks_per_chunk": blocks}
 
 
 @SLOW
 @pytest.mark.parametrize(("family", "layers", "cached"), [("Llama", 2, 512), ("Gemma2", 4, 576)])
-def test_pool_serves_equal_pipeline_stages(shared, tmp_path, family, layers, cached):
+def test_pool_serves_equal_pipeline_stages(empty_tenant_options, tmp_path, family, layers, cached):
     model = make_model(tmp_path / "model", family=family, num_hidden_layers=layers)
-    extra = POOL | {"tenant": shared["tenant"]}
+    extra = POOL | {"tenant": empty_tenant_options["tenant"]}
     for expected in (0, cached):
-        with start_engine(model, shared["endpoint"], extra, **PIPELINE) as llm:
+        with start_engine(model, empty_tenant_options["endpoint"], extra, **PIPELINE) as llm:
             assert llm.check(make_prompt(5)) == expected
 
 
 @SLOW
-def test_pool_refuses_unequal_pipeline_stages(shared, tmp_path):
+def test_pool_refuses_unequal_pipeline_stages(empty_tenant_options, tmp_path):
     model = make_model(tmp_path / "model", num_hidden_layers=3)
     refusal = pytest.raises(
         AssertionError, match="pinfold: the pipeline stages have unequal KV bytes per block"
     )
-    with refusal, start_engine(model, shared["endpoint"], POOL, **PIPELINE):
+    with refusal, start_engine(model, empty_tenant_options["endpoint"], POOL, **PIPELINE):
         pass
 
 
@@ -128,13 +137,13 @@ def test_secondary_tier_serves_tensor_parallel_workers_on_one_host(cluster, mode
     ],
     ids=str,
 )
-def test_partly_filled_window_chunk_is_not_stored(shared, tmp_path, options, cached):
+def test_partly_filled_window_chunk_is_not_stored(empty_tenant_options, tmp_path, options, cached):
     """A hit on the device lacks the blocks before the sliding window."""
     model, prompt = make_model(tmp_path / "model", family="Gemma2"), make_prompt(1, 300)
-    extra = {"tenant": shared["tenant"]} | options
-    with start_engine(model, shared["endpoint"], extra) as first:
+    extra = {"tenant": empty_tenant_options["tenant"]} | options
+    with start_engine(model, empty_tenant_options["endpoint"], extra) as first:
         first.ask(prompt, params={"max_offload_tokens": 0})
         assert first.ask(prompt)["cached"] == 288
-        assert ("using chunks of 1 block" in first.log()) == (len(options) > 1)
-    with start_engine(model, shared["endpoint"], extra) as second:
+        assert ("setting blocks_per_chunk to 1" in first.read_log()) == (len(options) > 1)
+    with start_engine(model, empty_tenant_options["endpoint"], extra) as second:
         assert second.check(prompt) == cached

@@ -79,7 +79,8 @@ def add_kv_cache_sizes_to_config(config: Any, kv_cache_config: Any, *, is_worker
     groups = [kv_cache_config.kv_cache_groups[group.group_id] for group in offloading.groups]
     block_tokens = [group.tokens_per_block for group in offloading.groups]
     uses_pool = "pinfold" not in extra
-    set_chunk_size(extra, groups, max(block_tokens), uses_pool=uses_pool)
+    window = config.model_config.get_sliding_window()
+    set_chunk_size(extra, groups, max(block_tokens), window, uses_pool=uses_pool)
     blocks = sum(-(-config.model_config.max_model_len // tokens) for tokens in block_tokens)
     worker_bytes = POOL_PROMPTS * blocks * offloading.worker_kv_bytes_per_block
     parallel = offloading.parallel
@@ -96,26 +97,37 @@ def add_kv_cache_sizes_to_config(config: Any, kv_cache_config: Any, *, is_worker
 
 
 def set_chunk_size(
-    extra: dict[str, Any], groups: list[Any], block_tokens: int, *, uses_pool: bool
+    extra: dict[str, Any],
+    groups: list[Any],
+    block_tokens: int,
+    sliding_window: int | None,
+    *,
+    uses_pool: bool,
 ) -> None:
     """Set `blocks_per_chunk`. The scheduler and every worker must compute the same value.
 
     A chunk has one block if vLLM could otherwise store it partly filled: of a recurrent state it
-    stores only the last block, and the pool cannot tell which blocks a window has skipped.
+    stores only the last block, and the pool cannot tell which blocks a window has skipped. A chunk
+    is never longer than the sliding window, or its first blocks could be freed before it is full.
     """
-    if any(
-        map(can_kv_cache_group_omit_blocks if uses_pool else _is_recurrent_kv_cache_group, groups)
-    ):
-        if extra.pop("block_size", block_tokens) != block_tokens or (
-            int(extra.get("blocks_per_chunk", 1)) > 1
-        ):
-            log.warning_once(
-                "pinfold: using chunks of 1 block, because this model's KV cache skips blocks; "
-                "remove blocks_per_chunk and block_size from kv_connector_extra_config"
-            )
-        extra["blocks_per_chunk"] = 1
+    blocks_max = None
+    if any(map(can_kv_cache_group_omit_blocks, groups)):
+        if uses_pool or any(map(_is_recurrent_kv_cache_group, groups)):
+            blocks_max = 1
+        elif sliding_window:
+            blocks_max = max(1, sliding_window // block_tokens)
+    blocks = int(extra.get("blocks_per_chunk") or int(extra.get("block_size") or 0) // block_tokens)
+    if blocks_max and blocks > blocks_max:
+        log.warning_once(
+            "pinfold: setting blocks_per_chunk to %d, because this model's KV cache skips blocks; "
+            "remove blocks_per_chunk and block_size from kv_connector_extra_config",
+            blocks_max,
+        )
+        extra.pop("block_size", None)
+        extra["blocks_per_chunk"] = blocks_max
     elif "block_size" not in extra:
-        extra.setdefault("blocks_per_chunk", max(1, CHUNK_TOKENS // block_tokens))
+        default_blocks = max(1, CHUNK_TOKENS // block_tokens)
+        extra.setdefault("blocks_per_chunk", min(default_blocks, blocks_max or default_blocks))
 
 
 def _is_recurrent_kv_cache_group(group: Any) -> bool:
