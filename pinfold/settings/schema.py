@@ -509,14 +509,14 @@ class Settings:
         limits["host"] = limits.get("host") or read_host_identifier()
         return NodeConfig(NodeName(node.name), address, directories, tiers, stores, **limits)
 
-    def build_directory_loop_limits(self) -> build_directory_loop_limits.Limits:
+    def build_directory_loop_limits(self) -> directory_loop.Limits:
         """Return the limits of the directory's event loop."""
         directory = self.directory
         return directory_loop.Limits(
             directory.inbox_max, directory.batch_max, directory.restarts_max
         )
 
-    def build_node_loop_limits(self) -> build_node_loop_limits.Limits:
+    def build_node_loop_limits(self) -> node_loop.Limits:
         """Return the limits of the node's event loop."""
         return node_loop.Limits(self.node.stop_limit_ms, self.node.ephemeral)
 
