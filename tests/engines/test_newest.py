@@ -13,7 +13,7 @@ NEWEST = ROOT / "build" / "newest"
 def test_adapters_pass_with_newest_vllm_and_sglang():
     assert (NEWEST / "vllm").is_dir()
     assert (NEWEST / "sglang").is_dir()
-    names = ("vllm_tier", "vllm_guards", "sglang", "sglang_engine")
+    names = ("vllm_tier", "vllm_guards", "vllm_fences", "sglang", "sglang_engine")
     files = [f"tests/engines/test_{name}.py" for name in names]
     command = [sys.executable, "-m", "pytest", "-q", "-m", "not nightly", *files]
     subprocess.run(

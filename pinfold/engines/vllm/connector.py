@@ -14,6 +14,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import Of
 from vllm.v1.kv_cache_interface import group_kernel_blocks
 from vllm.v1.kv_offload.base import make_offload_key
 
+from pinfold.engines.vllm import fences
 from pinfold.engines.vllm.admission import Admission
 from pinfold.engines.vllm.catalog import Catalog
 from pinfold.engines.vllm.config import (
@@ -73,6 +74,7 @@ class PinfoldConnector(OffloadingConnector):
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         """Start the worker, and test its copies on the model's own tensors."""
         super().register_kv_caches(kv_caches)
+        fences.patch_model_runners()
         if self._worker is not None:
             blocks = self._kv_cache_config.num_blocks
             for index, group in enumerate(self.connector_worker.spec.config.groups):
@@ -118,6 +120,7 @@ class PinfoldConnector(OffloadingConnector):
         if num_external_tokens:
             self._loading_tokens[request.request_id] = num_external_tokens
         else:
+            fences.report_unfilled_blocks(self.scheduler, blocks)
             self._catalog.release_pins(request.request_id)
 
     def _count_loaded_tokens(self, request_id: str, outcome: str) -> None:
@@ -125,6 +128,7 @@ class PinfoldConnector(OffloadingConnector):
             self._catalog.token_counts[outcome] += tokens
 
     def build_connector_meta(self, scheduler_output: Any) -> Any:
+        fences.report_blocks_of_other_groups(self.scheduler, scheduler_output)
         meta = super().build_connector_meta(scheduler_output)
         if self._admission is not None:
             self._admission.end_step(scheduler_output)

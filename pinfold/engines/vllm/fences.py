@@ -1,0 +1,70 @@
+"""Makes vLLM wait for pending stores before it overwrites their blocks.
+
+vLLM does this itself, except in the cases here. A store that reads an overwritten block would cache
+wrong KV under a valid checksum.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from functools import wraps
+from typing import Any, Final
+
+from vllm.distributed import kv_transfer
+from vllm.distributed.kv_transfer.kv_connector.utils import yield_req_data
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
+
+RUNNERS: Final = {
+    "vllm.v1.worker.gpu.model_runner": "GPUModelRunner",
+    "vllm.v1.worker.cpu.standalone_model_runner": "StandaloneCPUModelRunner",
+}
+"""The model runners that zero or copy into new blocks before they notify the connector."""
+
+
+def patch_model_runners() -> None:
+    """Make the imported model runners wait for stores before they initialize new blocks."""
+    for module, name in RUNNERS.items():
+        runner: Any = getattr(sys.modules.get(module), name, None)
+        if runner is not None and not hasattr(runner.update_requests, "waits_for_stores"):
+            runner.update_requests = _wait_for_stores_before(runner.update_requests)
+
+
+def _wait_for_stores_before(update_requests: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(update_requests)
+    def wait_and_update(runner: Any, output: Any, *args: Any, **kwargs: Any) -> Any:
+        writes_blocks = output.new_block_ids_to_zero or output.kv_cache_block_copies
+        if writes_blocks and output.kv_connector_metadata is not None:
+            _wait_for_stores(kv_transfer.get_kv_transfer_group(), output.kv_connector_metadata)
+        return update_requests(runner, output, *args, **kwargs)
+
+    vars(wait_and_update)["waits_for_stores"] = True
+    return wait_and_update
+
+
+def _wait_for_stores(connector: Any, metadata: Any) -> None:
+    if isinstance(connector, OffloadingConnector):
+        connector.handle_preemptions(metadata)  # vLLM's own, later call finds nothing left to do
+    elif children := getattr(connector, "_connectors", None):  # a `MultiConnector`
+        for child, child_metadata in zip(children, metadata.metadata, strict=True):
+            _wait_for_stores(child, child_metadata)
+
+
+def report_unfilled_blocks(scheduler: Any, blocks: Any) -> None:
+    """Report a request's new blocks, which another connector may be about to load into."""
+    new = (block.block_id for group in blocks.blocks for block in group if block.block_hash is None)
+    _report_allocated_blocks(scheduler, new)
+
+
+def report_blocks_of_other_groups(scheduler: Any, scheduler_output: Any) -> None:
+    """Report the new blocks of KV cache groups that are not offloaded, but share the memory."""
+    offloaded = {group.group_idx for group in scheduler.config.kv_group_configs}
+    for _, groups, _ in yield_req_data(scheduler_output):
+        for index, block_ids in enumerate(groups or ()):
+            if index not in offloaded:
+                _report_allocated_blocks(scheduler, block_ids)
+
+
+def _report_allocated_blocks(scheduler: Any, block_ids: Iterable[int]) -> None:
+    if not hasattr(scheduler, "_groups_sharing_offload_pool"):  # vLLM 0.35 reports them itself
+        scheduler._current_batch_allocated_block_ids.update(filter(None, block_ids))

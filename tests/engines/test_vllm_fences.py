@@ -1,0 +1,60 @@
+"""vLLM waits for pending stores before it overwrites their blocks.
+
+`test_newest.py` repeats the fast tests on the newest vLLM.
+"""
+
+from importlib import import_module
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import pytest
+
+from tests.engines.forked import make_prompt, start_engine
+from tests.engines.helpers import SLOW, require_engine
+
+pytestmark = require_engine("vllm")
+
+
+@pytest.mark.parametrize("is_child", [False, True], ids=["alone", "in a MultiConnector"])
+def test_v2_runner_waits_for_stores_before_it_zeroes_blocks(monkeypatch, is_child):
+    """The runner needs a GPU, so only its real `update_requests` runs."""
+    from pinfold.engines.vllm import PinfoldConnector, fences
+
+    runner_class = import_module("vllm.v1.worker.gpu.model_runner").GPUModelRunner
+    monkeypatch.setattr(runner_class, "update_requests", runner_class.update_requests)
+    calls, runner, output = [], MagicMock(), MagicMock()
+    monkeypatch.setattr("numpy.minimum", MagicMock())
+    runner.kv_block_zeroer.zero_block_ids = calls.append
+    group = connector = MagicMock(PinfoldConnector, handle_preemptions=calls.append)
+    output.configure_mock(
+        new_block_ids_to_zero=[7], kv_cache_block_copies=None, kv_connector_metadata="flush"
+    )
+    if is_child:
+        group = SimpleNamespace(_connectors=[object(), connector])
+        output.kv_connector_metadata = SimpleNamespace(metadata=("other", "flush"))
+    monkeypatch.setattr("vllm.distributed.kv_transfer.get_kv_transfer_group", lambda: group)
+    for _ in range(2):
+        fences.patch_model_runners()
+    runner_class.update_requests(runner, output)
+    assert calls == ["flush", [7]]
+
+
+def allocate_for_another_connector(engine):
+    """Allocate one new block, and return the blocks that vLLM then knows to be reallocated."""
+    connector = engine.core.scheduler.connector
+    new, cached = (
+        SimpleNamespace(block_id=5, block_hash=None),
+        SimpleNamespace(block_id=6, block_hash=b"hit"),
+    )
+    connector.update_state_after_alloc(
+        SimpleNamespace(request_id="other"), SimpleNamespace(blocks=([cached, new],)), 0
+    )
+    reported = connector.scheduler._current_batch_allocated_block_ids
+    return [reported.pop() for _ in range(len(reported))]
+
+
+@SLOW
+def test_blocks_loaded_by_another_connector_count_as_reallocated(cluster, model):
+    with start_engine(model, cluster.endpoint) as llm:
+        llm.ask(make_prompt(1))
+        assert llm.run(allocate_for_another_connector) == [5]
