@@ -109,6 +109,10 @@ def test_handoff_is_exact_and_survives_prefill_crash(cluster, model):
         print(f"computed {time.monotonic() - started:.2f} s after the prefill engine was killed")
 
 
+def count_tracked_event_chunks(engine):
+    return len(engine.core.scheduler.connector.scheduler._events_tracker._pending_event_metadata)
+
+
 def test_kv_events_are_published_and_outage_is_logged_once(cluster, model, tmp_path_factory):
     import msgspec
     import zmq
@@ -151,6 +155,7 @@ def test_kv_events_are_published_and_outage_is_logged_once(cluster, model, tmp_p
             lambda: published_hashes("BlockRemoved") == published_hashes("BlockStored"),
             "the removals are published",
         )
+        assert llm.run(count_tracked_event_chunks) == 0
         cluster.kill("directory")
         assert llm.check(make_prompt(6)) == 0
         cluster.restart("directory")

@@ -125,6 +125,18 @@ def test_stores_to_a_frozen_cluster_are_dropped_and_counted(cluster, model):
         )
 
 
+def reset_twice(engine):
+    return [engine.llm.reset_prefix_cache(reset_connector=True) for _ in range(2)]
+
+
+@SLOW
+def test_cache_can_be_reset_twice_while_a_store_is_pending(cluster, model):
+    with start_engine(model, cluster.endpoint) as llm:
+        llm.ask(make_prompt(1), tokens=1, settle=False)
+        assert llm.run(reset_twice) == [True, True]
+        assert llm.check(make_prompt(1)) == 0
+
+
 def test_engine_with_a_wrong_copy_path_does_not_start(model, unreachable_endpoint):
     with start_engine(model, unreachable_endpoint) as llm:
         assert "the self-test passed" in llm.read_log(), "the self-test needs no cluster"

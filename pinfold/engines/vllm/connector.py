@@ -6,6 +6,7 @@ staging pool make the scheduler transfer it instead, as a secondary tier (`tier.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -147,6 +148,12 @@ class PinfoldConnector(OffloadingConnector):
             if self._manager is not None:
                 self._manager.record_failed_load(request_id)
 
+    def take_events(self) -> Iterator[Any]:
+        yield from super().take_events()
+        # vLLM keeps a chunk's token IDs until its CPU cache removes the chunk, which never happens.
+        for chunk in self._manager.take_removed_chunks() if self._manager else ():
+            self.scheduler._events_tracker._pending_event_metadata.pop(chunk, None)
+
     def on_new_request(self, request: Any) -> None:
         super().on_new_request(request)
         if self._manager is not None and request.block_hashes:
@@ -199,7 +206,13 @@ class PinfoldConnector(OffloadingConnector):
 
     def reset_cache(self) -> Any:
         """Switch to a new identity, because the weights may have changed."""
+        # vLLM 0.32 asserts that a step has run since the last reset.
+        to_flush, self.scheduler._current_batch_jobs_to_flush = (
+            self.scheduler._current_batch_jobs_to_flush,
+            set(),
+        )
         result = super().reset_cache()
+        self.scheduler._current_batch_jobs_to_flush |= to_flush
         # vLLM kept the old KV of running requests, and will offer it for storing again.
         if self._kv_cache_manager.usage > 0:
             self._catalog.identity.switch_to_private_name(

@@ -82,6 +82,7 @@ class WorkerManager(Catalog, OffloadingManager):
         self._asking: dict[str, Any] = {}
         """The contexts of the requests with wanted chunks."""
         self._storing: dict[bytes, KeyTemplate] = {}
+        self._removed: set[bytes] = set()
         self.scheduler: Any = None
         """vLLM's `OffloadingConnectorScheduler`, which knows each request's blocks."""
         self._closed = Event()
@@ -216,6 +217,16 @@ class WorkerManager(Catalog, OffloadingManager):
         self._publish_chunk_stored_events(template, [chunk for chunk in chunks if stored[chunk]])
         if failed := [chunk for chunk in chunks if not stored[chunk]]:
             self._queue_kv_event(True, failed, [])  # or vLLM keeps their token IDs forever
+
+    def take_events(self) -> list[Any]:
+        events = list(super().take_events())
+        self._removed.update(key for event in events if event.removed for key in event.keys)
+        return events
+
+    def take_removed_chunks(self) -> list[bytes]:
+        """Return the chunks whose removal was published, unless they are being stored again."""
+        removed, self._removed = self._removed, set()
+        return [chunk for chunk in removed if chunk not in self._storing]
 
     def reset_cache(self) -> None:
         self._storing.clear()  # vLLM forgets the jobs in flight
