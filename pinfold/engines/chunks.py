@@ -100,6 +100,8 @@ class Chunks:
         self._parents: OrderedDict[GroupId, GroupId] = OrderedDict()
         self._pinned_bytes: dict[str, int] = {}
         """The bytes pinned for each active request."""
+        self._pinning: set[str] = set()
+        """Active requests that may have pins. A lookup that timed out can still have pinned."""
         self._unreleased: set[str] = set()
         """Finished requests whose pins may not have been released yet."""
         self._counts: Counter[str] = Counter()
@@ -131,7 +133,6 @@ class Chunks:
         """
         with self._lock:
             free_bytes = max(0, self._keep_bytes - sum(self._pinned_bytes.values()))
-            # Count at least one byte, so that `end` releases chunks of unknown size.
             chunk_bytes = max(1, size_bytes // max(1, len(groups)))
             to_pin = min(len(groups), free_bytes // chunk_bytes) * (request in self._pinned_bytes)
             if to_pin:
@@ -171,20 +172,29 @@ class Chunks:
         ids = list(map(to_group_id, groups))
         if chain:
             self.link(ids)
+        may_have_pins = True
         try:
             routes = self._cache.locate_chain(
                 ids, request=request, new_request=chain, timeout_ms=LOOKUP_MS
             )
+            may_have_pins = any(route is not None for route in routes)
         except CallFailed as failed:
             self.count_outcomes([reason(failed)])
             self._health.note([failed])
             return [False] * len(groups)
         finally:
-            if request and request not in self._pinned_bytes:
-                self.submit(self._release_pins, request)  # the request ended during the lookup
+            if request and may_have_pins:
+                self._record_pins(request)
         self._health.note(routes)
         self._warm_up_connections(filter(None, routes))
         return [route is not None for route in routes]
+
+    def _record_pins(self, request: str) -> None:
+        with self._lock:
+            if request in self._pinned_bytes:
+                self._pinning.add(request)
+                return
+        self.submit(self._release_pins, request)  # the request ended during the lookup
 
     def peek(self, groups: Sequence[GroupId]) -> list[bool] | None:
         """Return which chunks are readable, without pinning them or counting a use.
@@ -224,13 +234,15 @@ class Chunks:
     def end(self, request: str) -> None:
         """Finish a request, and release its pins in the background."""
         with self._lock:
-            pinned_bytes = self._pinned_bytes.pop(request, 0)
-        if pinned_bytes:
+            self._pinned_bytes.pop(request, None)
+            has_pins = request in self._pinning
+            self._pinning.discard(request)
+        if has_pins:
             self.submit(self._release_pins, request)
 
     def release(self, request: str) -> None:
         """Release the pins of a request that goes on, in the background."""
-        if self._pinned_bytes.get(request):
+        if request in self._pinning:
             self.end(request)
             self.begin(request)
 

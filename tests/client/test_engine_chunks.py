@@ -87,6 +87,21 @@ def test_hits_stay_pinned_up_to_the_limit_until_request_end(make_engine, cache, 
     wait_until(lambda: cache.status().holds == 0, "both requests are released")
 
 
+def test_pins_of_a_lookup_that_timed_out_are_released(make_engine, cache, monkeypatch):
+    chunks, locate_chain = make_engine(), cache.locate_chain
+
+    def pin_and_time_out(*args, **kwargs):
+        locate_chain(*args, **kwargs)
+        raise_deadline_reached()
+
+    chunks.store(random_chunks())
+    chunks.begin("r")
+    monkeypatch.setattr(cache, "locate_chain", pin_and_time_out)
+    assert (chunks.find(KEYS, 4 * SIZE, "r"), cache.status().holds) == ([False] * 4, 4)
+    chunks.end("r")
+    wait_until(lambda: cache.status().holds == 0, "the pins are released")
+
+
 def test_misses_do_not_count_against_the_pin_limit(make_engine, cache):
     chunks = make_engine(keep=f"{5 * SIZE}B")
     for request in ("r1", "r2"):

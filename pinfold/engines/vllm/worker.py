@@ -147,8 +147,13 @@ class TransferWorker(OffloadingWorker):
         while present is not None and chunks:
             rows = self._store_window.take(min(len(chunks), self._batch_rows), is_cancelled)
             batch = chunks[: len(rows)]
-            if not self._copy_batch(job, batch, rows, self._downloader.copy_blocks_to_host):
-                self._store_window.release(rows)
+            is_copied = False
+            try:
+                is_copied = self._copy_batch(job, batch, rows, self._downloader.copy_blocks_to_host)
+            finally:
+                if not is_copied:
+                    self._store_window.release(rows)
+            if not is_copied:
                 break
             job.steps.append(self._chunks.submit(self._send_batch_to_cluster, batch, rows))
             chunks = chunks[len(rows) :]
