@@ -68,14 +68,14 @@ def all_obligations() -> tuple[Obligation, ...]:
     )
 
 
-def contract_function_name(name: str, view: str) -> str:
+def make_contract_name(name: str, view: str) -> str:
     return f"{name.lower().replace('/', '_')}__{view.lower()}"
 
 
 def all_contracts() -> tuple[Contract, ...]:
     """Return the contracts of all real transitions, then those of the deliberately faulty ones."""
     proofs = [
-        Contract(contract_function_name(transition.name, view), transition.name, view)
+        Contract(make_contract_name(transition.name, view), transition.name, view)
         for transition in TRANSITIONS
         for view in ("Any", "Named")
     ]
@@ -86,7 +86,7 @@ def all_contracts() -> tuple[Contract, ...]:
 
 
 def _make_mutant_contract(index: int, mutant: Canary) -> Contract:
-    name = f"canary_{contract_function_name(mutant.transition.name, mutant.name)}"
+    name = f"canary_{make_contract_name(mutant.transition.name, mutant.name)}"
     return Contract(name, mutant.transition.name, mutant.view, mutant.breaks, index)
 
 

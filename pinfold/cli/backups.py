@@ -142,7 +142,7 @@ def restore(
     cluster = (
         (settings.directory.cluster or _read_cluster_id_from_marks(settings)) if from_nodes else ""
     )
-    remote = _connect_etcd_if_unused(settings) if settings.etcd.endpoints else None
+    remote = _connect_etcd_unless_directory_runs(settings) if settings.etcd.endpoints else None
     previous = remote and _back_up_etcd(settings, remote, required=not (source or from_nodes))
     backup_source = None if from_nodes else source or previous or data
     with (
@@ -220,7 +220,7 @@ def move_metadata(cli: CliContext, to: str) -> None:
     from pinfold.backends.base import StoreCopied, StoreDamaged, StoreForeign, StoreMissing
 
     settings = cli.config.settings
-    data, remote = settings.directory.data, _connect_etcd_if_unused(settings)
+    data, remote = settings.directory.data, _connect_etcd_unless_directory_runs(settings)
     occupied_message = (
         "the destination already holds a metadata store; use another "
         f"{'etcd.prefix' if to == 'etcd' else 'folder'}"
@@ -261,7 +261,7 @@ def move_metadata(cli: CliContext, to: str) -> None:
     cli.print_result({"data": location}, lambda: [f"moved the metadata to {location}"])
 
 
-def _connect_etcd_if_unused(settings: Settings) -> EtcdClient:
+def _connect_etcd_unless_directory_runs(settings: Settings) -> EtcdClient:
     """Connect to etcd. Raises StoreBusy if a leader or standby is using the store."""
     from pinfold.backends.base import StoreBusy
     from pinfold.backends.metadata.election import is_store_in_use

@@ -167,7 +167,8 @@ def find_round_trip_copy_error(
     """
     sources = list(range(1, blocks + 1))
     targets = sources[::-1]
-    regions = [layer[: blocks + 2] for layer in layers.values()]  # with a neighbor on each side
+    # Also compare the blocks before and after the copied ones, to detect stray writes.
+    regions = [layer[: blocks + 2] for layer in layers.values()]
     rng = torch.Generator().manual_seed(0)
 
     def fill_with_pattern() -> list[Any]:

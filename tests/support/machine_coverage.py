@@ -130,11 +130,11 @@ def explain_why_item_is_unreachable(item: str) -> str:
 
 
 def measure_test_coverage() -> dict[str, dict[str, list[str]]]:
-    """Run the tests in `AREAS`, and return the test areas that cover each item, by kind and item.
+    """Run the tests in `AREAS`, and return which of these test areas cover what.
 
-    An item is a transition, precondition, refusal reason or event. For a refusal reason, the list
-    has the state machines that return it, each with its areas. Test failures are ignored here,
-    because the normal test run reports them.
+    The result is `{kind: {name: areas}}`, where the kinds are transitions, preconditions, refusal
+    reasons and events. For a refusal reason, each entry of the list also names the state machine
+    that returned it. Test failures are ignored here, because the normal test run reports them.
     """
     files = [f"tests/{name}.py" for names in AREAS.values() for name in names]
     environment = {

@@ -69,7 +69,7 @@ class Record:
     def copies(self) -> tuple[Copy, ...]:
         return self.state.copies[self.name]
 
-    def make_context(self) -> StepContext:
+    def make_step_context(self) -> StepContext:
         return StepContext(self.state, DirectoryConfig(), NOW, revision=REVISION)
 
 
@@ -299,7 +299,9 @@ def gather_record_facts(
     """
     if transition.event in proof_view.NO_SCAN_EVENTS:
         return Facts(REVISION + 1, NOW, **overrides)
-    return ledger.gather_transition_inputs(record.make_context(), record.group, copy, **overrides)
+    return ledger.gather_transition_inputs(
+        record.make_step_context(), record.group, copy, **overrides
+    )
 
 
 MISSING_COPY = CopyBefore(0, proof_view.FREEING, 0, 0, 0, 0, False, False)
@@ -359,7 +361,7 @@ def _build_common_view_fields(
     group = record.group
     # A view always summarizes the group's copies, but `facts` lacks that summary for events in
     # `NO_SCAN_EVENTS`. So gather it here.
-    read = ledger.gather_transition_inputs(record.make_context(), group, copy)
+    read = ledger.gather_transition_inputs(record.make_step_context(), group, copy)
     others = [other_copy for other_copy in record.copies if other_copy.id != copy.id]
     return {
         "epoch": group.epoch,

@@ -59,7 +59,7 @@ def test_items_declared_unreachable_are_never_reached(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_coverage_page_matches_items_and_tests(
+def test_coverage_page_matches_measured_coverage(
     kind: str, reached_coverage_items: dict[str, dict[str, list[str]]]
 ) -> None:
     documented = read_page()[kind]

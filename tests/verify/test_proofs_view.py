@@ -92,7 +92,7 @@ def apply_transition_to_record(
 ) -> Record:
     """Apply a transition with the real ledger, on a copy of the record's state."""
     after = Record(record.state.copy())
-    ctx = after.make_context()
+    ctx = after.make_step_context()
     ctx.next_revision()
     ledger.apply_transition(ctx, after.group, transition, copy, facts)
     meta = after.state.meta

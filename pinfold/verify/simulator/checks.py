@@ -223,7 +223,7 @@ def check_lease_expiries(
 
 
 def check_recorded_copies(world: World) -> None:
-    """Check that each registered node has its recorded copies, verified (COPY-2, USE-1).
+    """Check that registered nodes hold their recorded copies in verified state (COPY-2, USE-1).
 
     Copies that an injected fault damaged are exempt.
     """

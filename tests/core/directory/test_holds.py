@@ -264,7 +264,9 @@ def test_lost_hold_does_not_keep_group_or_pin_count(world: DirectoryHarness) -> 
     assert not world.state.pinned
 
 
-def test_lost_hold_ends_with_its_session_or_request(world: DirectoryHarness) -> None:
+def test_hold_on_lost_copy_is_dropped_on_request_release_or_session_end(
+    world: DirectoryHarness,
+) -> None:
     copy, other = world.put("A"), world.open_session()
     world.pin("A", request="r")
     world.pin("A", other)

@@ -295,7 +295,7 @@ def test_large_store_listing_is_split_into_several_messages(world: NodeHarness) 
     assert {message.facts[0].parts for message in scan_reports} == {len(scan_reports)}
 
 
-def test_large_store_object_specs_are_split_into_several_messages(world: NodeHarness) -> None:
+def test_long_description_of_shared_store_object_is_sent_in_parts(world: NodeHarness) -> None:
     world.send_order(orders.Scan(STORE))
     listing = world.oldest_operation(ListStore)
     del world.operations[listing.job]
