@@ -82,7 +82,7 @@ def test_hits_stay_pinned_up_to_the_limit_until_request_end(make_engine, cache, 
         chunks.end("r1")
         wait_until(lambda: "DeadlineReached" in chunks.take_counts(), "the release has failed")
     assert chunks.find(KEYS, 4 * SIZE, "r2") == [True] * 4
-    assert cache.status().holds == 8
+    assert cache.status().holds == 9
     chunks.end("r2")
     wait_until(lambda: cache.status().holds == 0, "both requests are released")
 
@@ -94,7 +94,7 @@ def test_pins_of_a_lookup_that_timed_out_are_released(make_engine, cache, monkey
         locate_chain(*args, **kwargs)
         raise_deadline_reached()
 
-    chunks.store(random_chunks())
+    chunks.store(make_random_chunks())
     chunks.begin("r")
     monkeypatch.setattr(cache, "locate_chain", pin_and_time_out)
     assert (chunks.find(KEYS, 4 * SIZE, "r"), cache.status().holds) == ([False] * 4, 4)

@@ -25,7 +25,7 @@ MIB = 2**20
 class BlockingExecutor(InlineExecutor):
     """An executor that blocks the node's loop while it copies, as DRAM and socket copies do."""
 
-    next_ms = None
+    next_completion_ms = None
 
     def fileno(self):
         return -1

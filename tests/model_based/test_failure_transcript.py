@@ -21,7 +21,7 @@ ONCE = settings(max_examples=1, phases=(Phase.generate,))
 
 NODE_STEPS = (
     "put blocks=2 tier=DRAM",
-    "complete_all_io",
+    "complete_all",
     "acquire number=0 stay=true",
     "free number=0",
 )
@@ -81,7 +81,7 @@ def test_model_transcript_replays_each_rule(name: str) -> None:
         "node": [
             "put blocks=2 tier=DRAM",
             "read_wanted number=0",
-            "complete_all_io",
+            "complete_all",
             "late_order number=0 incarnation=-1",
             "rest",
         ],

@@ -73,7 +73,7 @@ def test_borrowed_buffer_is_copied_only_when_the_caller_takes_it_back(server, cl
     client.lend(server.address, make_write(1, block))
     client.poll(0)
     if reclaimed:
-        client.stop_using_caller_buffers(server.address, "1")
+        client.reclaim(server.address, "1")
     block[-1] = 1
     ((_, message),) = poll_until(client, server, until=make_message_count_condition(1))
     assert message.data[0][-1] == (not reclaimed)

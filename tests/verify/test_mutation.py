@@ -97,7 +97,7 @@ SCRIPT = """\
 import json, sys
 from pathlib import Path
 import pytest
-from tests.mutants.forked import run_all
+from tests.mutants.forked import run_jobs_in_forked_processes as run_all
 from tests.mutation import trial
 from tests.mutation.mutants import generate_mutants
 
@@ -158,7 +158,7 @@ def test_module_level_mutant_is_tested_by_fresh_import(tmp_path: Path) -> None:
     script = """\
 import json, sys
 from pathlib import Path
-from tests.mutants.forked import run_all
+from tests.mutants.forked import run_jobs_in_forked_processes as run_all
 from tests.mutation.fresh import make_fresh_import_job
 from tests.mutation.mutants import generate_mutants
 from tests.mutation.trial import parse_mutant_outcome

@@ -270,7 +270,8 @@ class CandidateNode:
 Placement = Callable[[list[CandidateNode], int, Sequence[NodeName]], CandidateNode]
 """A placement policy: `(views, number, prefer) -> one of views`.
 
-`views` is not empty and is sorted by name, and each of its nodes can accept the copy.
+`views` lists the candidate nodes. It is not empty and is sorted by name, and each node can accept
+the copy. `number` rises with each placement, so that a policy can rotate among the nodes.
 """
 
 

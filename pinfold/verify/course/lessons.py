@@ -102,7 +102,7 @@ def _make_edit_that_breaks_copy_retirement(replacement: str) -> tuple[str, str]:
     head = (
         "    group: Group, copy: Copy, other: Copy, held: bool, facts: Facts\n) -> Copy | None:\n"
     )
-    head = f"def retire_authority(\n{head}    return "
+    head = f"def retire_authoritative_copy(\n{head}    return "
     return f"{head}{right}\n", f"{head}{replacement}\n"
 
 
