@@ -110,7 +110,7 @@ def body(tests, session):
     for done in run_all((session.job(tests, one, str(root / "toy.py")) for one in mutants), 1):
         found[f"{done.key.function}: {done.key.change}"] = trial.parse_mutant_outcome(done)
 
-session = trial.Session(trial.Calls(root, ["toy.py"]), root / "kept.json", body)
+session = trial.Session(trial.CallTracer(root, ["toy.py"]), root / "kept.json", body)
 args = ["-q", "-p", "no:cacheprovider", "-c", str(root / "pytest.ini"), str(root)]
 code = pytest.main(args, plugins=[session])
 assert code == 0, code
