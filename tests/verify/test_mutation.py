@@ -107,7 +107,8 @@ mutants = generate_mutants("toy.py", (root / "toy.py").read_text())
 found = {}
 
 def body(tests, session):
-    for done in run_all((session.job(tests, one, str(root / "toy.py")) for one in mutants), 1):
+    jobs = (session.make_mutant_job(tests, one, str(root / "toy.py")) for one in mutants)
+    for done in run_all(jobs, 1):
         found[f"{done.key.function}: {done.key.change}"] = trial.parse_mutant_outcome(done)
 
 session = trial.Session(trial.CallTracer(root, ["toy.py"]), root / "kept.json", body)
