@@ -75,7 +75,7 @@ TABLE = [
     make_cache_sharing_case(
         "PYTHONHASHSEED", {}, {"environment": {"PYTHONHASHSEED": "4711"}}, 0, SLOW
     ),
-    make_cache_sharing_case("sliding window", GEMMA, {}, 576),  # chunks of one block
+    make_cache_sharing_case("sliding window", GEMMA, {}, 512),  # chunks of 128 tokens
     make_cache_sharing_case("MLA", MLA, {}, ALL, SLOW),
 ]
 
