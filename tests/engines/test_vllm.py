@@ -18,6 +18,7 @@ from pinfold.backends.tiers.runfiles import parse_hard_link_name
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_tier_config, require_engine, run_upstream_tests
+from tests.engines.probes import count_tracked_event_chunks
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("vllm")
@@ -107,10 +108,6 @@ def test_handoff_is_exact_and_survives_prefill_crash(cluster, model):
         assert second.check(make_prompt(6), params=ticket) == 0
         assert time.monotonic() - started >= 2
         print(f"computed {time.monotonic() - started:.2f} s after the prefill engine was killed")
-
-
-def count_tracked_event_chunks(engine):
-    return len(engine.core.scheduler.connector.scheduler._events_tracker._pending_event_metadata)
 
 
 def test_kv_events_are_published_and_outage_is_logged_once(cluster, model, tmp_path_factory):

@@ -11,6 +11,7 @@ import pytest
 
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, require_engine
+from tests.engines.probes import allocate_for_another_connector
 
 pytestmark = require_engine("vllm")
 
@@ -37,20 +38,6 @@ def test_v2_runner_waits_for_stores_before_it_zeroes_blocks(monkeypatch, is_chil
         fences.patch_model_runners()
     runner_class.update_requests(runner, output)
     assert calls == ["flush", [7]]
-
-
-def allocate_for_another_connector(engine):
-    """Allocate one new block, and return the blocks that vLLM then knows to be reallocated."""
-    connector = engine.core.scheduler.connector
-    new, cached = (
-        SimpleNamespace(block_id=5, block_hash=None),
-        SimpleNamespace(block_id=6, block_hash=b"hit"),
-    )
-    connector.update_state_after_alloc(
-        SimpleNamespace(request_id="other"), SimpleNamespace(blocks=([cached, new],)), 0
-    )
-    reported = connector.scheduler._current_batch_allocated_block_ids
-    return [reported.pop() for _ in range(len(reported))]
 
 
 @SLOW

@@ -8,6 +8,7 @@ from pinfold import connect
 from tests.engines.differential import ENGINE_OPTIONS, LAYOUTS
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_model, require_engine
+from tests.engines.probes import reset_twice
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("vllm")
@@ -56,7 +57,11 @@ def test_prompt_of_twenty_windows_loads_all_whole_chunks(cluster, model):
         answer = llm.ask(prompt, tokens=1)
         assert (answer["cached"], answer["tokens"]) == (20 * 4 * 32, expected["tokens"])
         assert "transfers through 4 chunks" in llm.read_log()
-        assert llm.read_log().count("a node runs on this host") == 1
+        wait_until(
+            lambda: llm.read_log().count("a node runs on this host") == 1,
+            "the local node is logged once",
+            wait_s=30,
+        )
 
 
 @SLOW
@@ -123,10 +128,6 @@ def test_stores_to_a_frozen_cluster_are_dropped_and_counted(cluster, model):
             lambda: llm.ask([5]) and llm.read_metrics().get(("chunks", "dropped")),
             "dropped stores are counted",
         )
-
-
-def reset_twice(engine):
-    return [engine.llm.reset_prefix_cache(reset_connector=True) for _ in range(2)]
 
 
 @SLOW

@@ -1,0 +1,25 @@
+"""Functions that tests run inside an engine's process, with `Engine.run`."""
+
+from types import SimpleNamespace
+
+
+def count_tracked_event_chunks(engine):
+    return len(engine.core.scheduler.connector.scheduler._events_tracker._pending_event_metadata)
+
+
+def reset_twice(engine):
+    return [engine.llm.reset_prefix_cache(reset_connector=True) for _ in range(2)]
+
+
+def allocate_for_another_connector(engine):
+    """Allocate one new block, and return the blocks that vLLM then knows to be reallocated."""
+    connector = engine.core.scheduler.connector
+    new, cached = (
+        SimpleNamespace(block_id=5, block_hash=None),
+        SimpleNamespace(block_id=6, block_hash=b"hit"),
+    )
+    connector.update_state_after_alloc(
+        SimpleNamespace(request_id="other"), SimpleNamespace(blocks=([cached, new],)), 0
+    )
+    reported = connector.scheduler._current_batch_allocated_block_ids
+    return [reported.pop() for _ in range(len(reported))]
