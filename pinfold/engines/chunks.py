@@ -65,6 +65,7 @@ class Chunks:
     loaded. `threads` is the number of concurrent loads, and of concurrent stores. `label` is a
     model name under which `--model` finds the stored chunks, in addition to `Key.model`. `log`
     receives outage warnings. If `endpoint` is a cell list, `cell` names the home cell.
+    Connections that share a `health` log each outage only once.
     """
 
     def __init__(
@@ -78,6 +79,7 @@ class Chunks:
         label: str = "",
         log: logging.Logger = LOG,
         cell: str = "",
+        health: Health | None = None,
     ) -> None:
         if str(tier).upper() not in Tier.__members__:
             raise ValueError(f'pinfold: the option tier must be "dram" or "ssd", not {tier!r}')
@@ -88,7 +90,7 @@ class Chunks:
             )
         sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_S))
         self._label = label and MODEL_LABEL + label
-        self._health = Health(endpoint, log)
+        self._health = health or Health(endpoint, log)
         self._tier = Tier[tier.upper()]
         self._keep_bytes = parse_size_bytes(keep)
         self._warmed_up_at: dict[str, float] = {}

@@ -6,7 +6,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 from attrs import define, field, frozen
@@ -14,7 +14,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import Offl
 from vllm.v1.kv_offload.base import Locality, Medium, OffloadingCounterMetadata, OffloadingEvent
 
 from pinfold.core.ids import Key, Layout, group_id
-from pinfold.engines.chunks import Chunks, count_chunk_blocks
+from pinfold.engines.chunks import Chunks, Health, count_chunk_blocks
 from pinfold.engines.identity import Identity, check_options_are_strings
 from pinfold.engines.inventory import Entry, Inventory
 from pinfold.engines.vllm.model import (
@@ -77,7 +77,14 @@ class Options:
             label=self.model or path,
             log=log,
             cell=self.cell,
+            health=_get_shared_health(str(self.endpoint)),
         )
+
+
+@cache
+def _get_shared_health(endpoint: str) -> Health:
+    """Return one outage log for a scheduler and a worker that run in the same process."""
+    return Health(endpoint, log)
 
 
 @frozen

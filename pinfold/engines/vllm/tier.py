@@ -86,8 +86,8 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         cell: str = "",
         **newer: Any,
     ) -> None:
-        super().__init__(
-            offloading_spec, primary_kv_view, tier_type, backpressure_detector, **newer
+        SecondaryTierManager.__init__(
+            self, offloading_spec, primary_kv_view, tier_type, backpressure_detector, **newer
         )
         self._standalone = vllm_config is None
         if self._standalone:
