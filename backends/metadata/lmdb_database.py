@@ -217,6 +217,12 @@ class Database:
     def map_bytes(self) -> int:
         return int(self._env.info()["map_size"])
 
+    @property
+    def synced(self) -> bool:
+        """Whether LMDB syncs data and meta pages at each commit."""
+        flags = self._env.flags()
+        return bool(flags["sync"] and flags["metasync"] and not flags["writemap"])
+
     def check(self, *, writing: bool = False) -> None:
         """Raise StoreClosed or StoreUncertain if this handle cannot be used.
 

@@ -98,6 +98,11 @@ class DramTier(VolatileTier):
         self._block_pieces: dict[tuple[CopyId, Runs], tuple[Pieces, ...]] = {}
         _tiers.add(self)
 
+    @property
+    def slab_bytes(self) -> int:
+        """The size of the tier's memory."""
+        return self.slots * SLOT_BYTES
+
     def expose(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
     ) -> tuple[list[memoryview], Payload]:
