@@ -45,7 +45,7 @@ def test_tokens_equal_those_without_a_cache(make_scenario, seed, tmp_path):
 
 @SLOW
 @pytest.mark.parametrize(
-    "seed", [8, 12, 13], ids=["two hosts", "unequal stages", "partly filled chunk"]
+    "seed", [8, 12, 45], ids=["two hosts", "unequal stages", "partly filled chunk"]
 )
 def test_scenarios_detect_the_wrong_tokens_of_release_0_3(
     make_scenario, seed, tmp_path, monkeypatch

@@ -111,6 +111,22 @@ def test_frozen_cluster_fails_no_request(cluster, model, frozen):
         assert list_tokens(answers) == list_tokens(expected)
 
 
+@SLOW
+def test_slow_directory_loses_no_store_that_fits_into_the_window(cluster, model):
+    """The second prompt takes the blocks of the first while the directory is paused."""
+    with start_engine(model, cluster.endpoint, num_gpu_blocks_override=33) as llm:
+        llm.ask(make_prompt(99))
+        cluster.pause("directory")
+        try:
+            llm.ask(make_prompt(1), tokens=1, settle=False)
+            llm.ask(make_prompt(2, 1_000), tokens=1, params={"max_load_tokens": 0}, settle=False)
+        finally:
+            cluster.resume("directory")
+        with connect(cluster.endpoint) as cache:
+            wait_until(lambda: len(cache.list_groups().groups) >= 4, "the first prompt is stored")
+        assert llm.check(make_prompt(1)) == 512
+
+
 def test_stores_to_a_frozen_cluster_are_dropped_and_counted(cluster, model):
     """The device cache is so small that each prompt needs the blocks of the previous one."""
     extra, options = {"cpu_bytes_to_use": 2 * CHUNK_BYTES}, {"num_gpu_blocks_override": 40}

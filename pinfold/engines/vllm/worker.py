@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from threading import Event, Lock
 from typing import Any, Final
 
@@ -33,6 +34,8 @@ class Job:
     """The event behind the engine's last use of the blocks, or None on a CPU."""
     started_s: float = field(factory=time.monotonic)
     size_bytes: int = 0
+    is_urgent: bool = False
+    """An engine step is waiting for the blocks."""
     is_dropped: bool = False
     """The engine has taken its blocks back, so they must not be accessed any more."""
     block_lock: Lock = field(factory=Lock)
@@ -66,6 +69,7 @@ class TransferWorker(OffloadingWorker):
         self._timeout_ms = 0 if options.timeout is None else parse_duration_ms(options.timeout)
         self._chunks = options.connect(path)
         self._store_thread = ThreadPoolExecutor(1, "pinfold-copy")
+        self._lookup_thread = ThreadPoolExecutor(1, "pinfold-peek")
         self._jobs: dict[int, Job] = {}
         self._stalled_until_s = 0.0
         self.failed_requests: set[str] = set()
@@ -140,7 +144,7 @@ class TransferWorker(OffloadingWorker):
         def is_cancelled() -> bool:
             return job.is_dropped or time.monotonic() > job.started_s + timeout_s
 
-        present = None if is_cancelled() else self._chunks.peek([group_id(k) for k, _ in chunks])
+        present = None if is_cancelled() else self._find_cached_chunks(job, chunks)
         if present is not None:
             self._chunks.count_outcomes(["existed"] * sum(present))
             chunks = [chunk for chunk, found in zip(chunks, present, strict=True) if not found]
@@ -159,6 +163,20 @@ class TransferWorker(OffloadingWorker):
             chunks = chunks[len(rows) :]
         self._chunks.count_outcomes(["dropped"] * len(chunks))
         return not chunks
+
+    def _find_cached_chunks(self, job: Job, chunks: list[tuple[Key, Piece]]) -> list[bool] | None:
+        """Return which chunks need no store, or None during an outage.
+
+        Once the engine needs the blocks, copying them all is better than waiting for the answer.
+        """
+        found = self._lookup_thread.submit(self._chunks.peek, [group_id(key) for key, _ in chunks])
+        while not job.is_urgent:
+            with suppress(TimeoutError):
+                return found.result(0.005)
+        if found.done():
+            return found.result()
+        found.cancel()
+        return [False] * len(chunks)
 
     def _send_batch_to_cluster(
         self, batch: Sequence[tuple[Key, Piece]], rows: Sequence[Any]
@@ -244,6 +262,8 @@ class TransferWorker(OffloadingWorker):
         jobs = [self._jobs[job_id] for job_id in job_ids if job_id in self._jobs]
         deadline_s = time.monotonic() + FLUSH_WAIT_S
         for job in jobs:
+            job.is_urgent = True
+        for job in jobs:
             job.blocks_done.wait(max(0.0, deadline_s - time.monotonic()))
         for job in jobs:
             job.is_dropped = True
@@ -257,6 +277,7 @@ class TransferWorker(OffloadingWorker):
     def shutdown(self) -> None:
         self.wait(set(self._jobs))
         self._store_thread.shutdown()
+        self._lookup_thread.shutdown(cancel_futures=True)
         self._chunks.close()
         self._load_window.close()
         self._store_window.close()
