@@ -28,8 +28,8 @@ SLICES: dict[str, tuple[int, int, int, dict[str, int], int, int]] = {
 }
 """The small configurations in which implementation and TLA+ model are compared.
 
-Each has the `nodes`, `sessions`, `copies`, `budget`, `pins` and `touch` arguments of `Slice` in
-specs/bind/slices.py. Each can be explored within the time limit for one mutant.
+Each has the `nodes`, `sessions`, `copies`, `budget`, `pins` and `touch` of a `ModelConfiguration`
+in specs/bind/slices.py. Each can be explored within the time limit for one mutant.
 """
 DRIVER = "slices"
 ORACLE = "specs/pinfold.tla"
@@ -50,7 +50,9 @@ def import_tla_binding_modules() -> Any:
 def make_tla_config(name: str) -> Any:
     _, slices, _, _ = import_tla_binding_modules()
     nodes, sessions, copies, budget, pins, touch = SLICES[name]
-    return slices.Slice(name, "of the kill matrix", nodes, sessions, copies, budget, pins, touch)
+    return slices.ModelConfiguration(
+        name, "of the kill matrix", nodes, sessions, copies, budget, pins, touch
+    )
 
 
 def list_tla_configs() -> list[str]:

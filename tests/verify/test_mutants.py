@@ -24,7 +24,7 @@ from pinfold.verify.mutants.declaration import Mutant
 from proofs.canaries import CANARIES
 from tests.cases.mutants import MUTANTS as CASE_MUTANTS
 from tests.model_based import test_mutants_die as model
-from tests.mutants import fast, from_rows, kills, matrix, model_check, more, tests_run
+from tests.mutants import fast, from_rows, kills, matrix, model_check, more, tests_run, tla_check
 from tests.mutants.checks import Check
 from tests.mutants.forked import Job, SendMessage, run_jobs_in_forked_processes
 from tests.mutants.kills import (
@@ -347,3 +347,9 @@ def test_mutant_is_injected_afresh_for_each_input() -> None:
         9.0,
     )(messages.append)
     assert messages == [{"tried": 1}, {"tried": 2}, {"tried": 3}]
+
+
+def test_each_tla_configuration_has_its_own_state_cache():
+    """`make mutants` builds these configurations only where TLC is installed."""
+    folders = {tla_check.locate_state_cache(name) for name in tla_check.SLICES}
+    assert len(folders) == len(tla_check.SLICES)
