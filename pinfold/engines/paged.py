@@ -65,6 +65,29 @@ class TransferWindow:
             _cuda.cudart().cudaHostUnregister(self._memory.data_ptr())
 
 
+def stack_evenly_spaced_layers(layers: Sequence[Any]) -> list[Any]:
+    """Return views of shape `(layers, blocks, width)`, each of as many layers as one view can hold.
+
+    Every tensor operation releases the GIL, and beside a busy engine, reacquiring it takes longer
+    than copying one layer of a chunk.
+    """
+    stacks: list[Any] = []
+    for layer in layers:
+        if stacks:
+            last = stacks[-1]
+            distance = layer.storage_offset() - last.storage_offset()
+            step = distance if len(last) == 1 else last.stride(0)
+            if (
+                layer.untyped_storage().data_ptr() == last.untyped_storage().data_ptr()
+                and (layer.shape, layer.stride()) == (last.shape[1:], last.stride()[1:])
+                and distance == len(last) * step > 0
+            ):
+                stacks[-1] = last.as_strided((len(last) + 1, *layer.shape), (step, *layer.stride()))
+                continue
+        stacks.append(layer[None])
+    return stacks
+
+
 class BlockCopier:
     """Copies chunks between KV blocks and rows of a `TransferWindow`, from any thread.
 
@@ -84,7 +107,10 @@ class BlockCopier:
             (tensor.shape[1] | tensor.stride(0) | tensor.storage_offset()) % 8 for tensor in tensors
         )
         self._dtype = torch.int64 if is_aligned else torch.int8
-        self._groups = [[tensor.view(self._dtype) for tensor in group] for group in groups]
+        self._groups = [
+            stack_evenly_spaced_layers([tensor.view(self._dtype) for tensor in group])
+            for group in groups
+        ]
         self.chunk_bytes = [
             blocks_per_chunk * sum(tensor.shape[1] for tensor in group) or PAGE_BYTES
             for group in groups
@@ -111,7 +137,7 @@ class BlockCopier:
             if not self._groups[chunk_blocks.group]:
                 chunk.zero_()
             for tensor, part in self._split_chunk_by_tensor(chunk_blocks, chunk):
-                torch.index_select(tensor, 0, index, out=part)
+                torch.index_select(tensor, 1, index, out=part)
             if self.is_cuda:
                 host_row[: len(chunk)].copy_(chunk, non_blocking=True)
 
@@ -123,7 +149,7 @@ class BlockCopier:
             if self.is_cuda:
                 chunk.copy_(host_row[: len(chunk)], non_blocking=True)
             for tensor, part in self._split_chunk_by_tensor(chunk_blocks, chunk):
-                tensor.index_copy_(0, index, part)
+                tensor.index_copy_(1, index, part)
 
     @contextmanager
     def _open_copy_context(
@@ -144,13 +170,14 @@ class BlockCopier:
                 self._stream.synchronize()
 
     def _split_chunk_by_tensor(self, chunk_blocks: Piece, chunk: Any) -> Iterator[tuple[Any, Any]]:
-        """Yield each tensor of the piece's group, with the piece's part of `chunk` for it."""
+        """Yield each stack of the piece's layers, with the piece's part of `chunk` for it."""
         chunk, start = chunk.view(self._dtype), 0
-        for tensor in self._groups[chunk_blocks.group]:
-            width = tensor.shape[1]
-            first = start + chunk_blocks.first * width
-            yield tensor, chunk[first : first + len(chunk_blocks.block_ids) * width].view(-1, width)
-            start += self._blocks_per_chunk * width
+        blocks = slice(chunk_blocks.first, chunk_blocks.first + len(chunk_blocks.block_ids))
+        for stack in self._groups[chunk_blocks.group]:
+            layers, _, width = stack.shape
+            end = start + layers * self._blocks_per_chunk * width
+            yield stack, chunk[start:end].view(layers, -1, width)[:, blocks]
+            start = end
 
 
 @torch.inference_mode()

@@ -8,7 +8,13 @@ pytest.importorskip("torch", reason="needs torch: make torch")
 
 import torch
 
-from pinfold.engines.paged import BlockCopier, Piece, TransferWindow, find_round_trip_copy_error
+from pinfold.engines.paged import (
+    BlockCopier,
+    Piece,
+    TransferWindow,
+    find_round_trip_copy_error,
+    stack_evenly_spaced_layers,
+)
 from tests.support.cuda_double import make_gpu
 
 BLOCKS, PER_CHUNK = 12, 4
@@ -46,6 +52,27 @@ def test_part_of_a_chunk_loads_into_other_blocks(widths):
     for layer, before in zip(layers, expected, strict=True):
         before[[11, 1]] = before[[2, 9]]
         assert torch.equal(layer, before)
+
+
+@pytest.mark.parametrize("is_interleaved", [False, True])
+@pytest.mark.parametrize(
+    ("order", "stack_sizes"),
+    [([0, 1, 2, 3, 4], [5]), ([0, 2, 4], [3]), ([0, 1, 3, 4], [2, 2]), ([4, 1, 0], [1, 1, 1])],
+)
+def test_layers_of_one_allocation_are_copied_together(order, stack_sizes, is_interleaved):
+    memory = torch.randint(100, (5 * BLOCKS * 64,), dtype=torch.int8)
+    cache = memory.view(BLOCKS, 5, 64).transpose(0, 1) if is_interleaved else memory.view(5, -1, 64)
+    layers, expected = [cache[layer] for layer in order], cache.clone()
+    assert list(map(len, stack_evenly_spaced_layers(layers))) == stack_sizes
+    copier = BlockCopier([layers], PER_CHUNK)
+    row = allocate_staging_buffer_row(copier)
+    copier.copy_blocks_to_host(Piece(0, 0, [7, 2, 9, 4]), row, None)
+    chunk = torch.cat([layer[[7, 2, 9, 4]].flatten() for layer in layers])
+    assert torch.equal(row[: len(chunk)], chunk)
+    copier.copy_blocks_from_host(Piece(0, 1, [11, 1]), row, None)
+    for layer in order:
+        expected[layer, [11, 1]] = expected[layer, [2, 9]]
+    assert torch.equal(cache, expected)
 
 
 def test_group_without_layers_stores_no_stale_bytes():

@@ -39,6 +39,7 @@ METADATA = {
     "numel",
     "stride",
     "storage_offset",
+    "untyped_storage",
     "dim",
     "size",
     "is_contiguous",
