@@ -84,8 +84,11 @@ class PinfoldConnector(OffloadingConnector):
             log.info("pinfold: the self-test passed")
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
+        worker = self._worker
+        if worker is not None and getattr(self._connector_metadata, "is_idle", False):
+            worker.wait_briefly_for_load()
         results = super().get_transfer_results(finished_req_ids)
-        if (worker := self._worker) is not None:
+        if worker is not None:
             results.failed_recving = results.failed_recving | worker.failed_requests
             worker.failed_requests = set()
         return results
@@ -134,6 +137,9 @@ class PinfoldConnector(OffloadingConnector):
         if self._admission is not None:
             self._admission.end_step(scheduler_output)
             return meta
+        meta.is_idle = not scheduler_output.total_num_scheduled_tokens
+        if meta.is_idle and not meta.load_jobs and self._manager is not None:
+            self._manager.wait_briefly_for_lookup()
         # vLLM 0.35 would give the workers only addresses.
         for job in meta.load_jobs.values():
             job.src_spec.assign_blocks(job.dst_spec, self.scheduler.config.blocks_per_chunk)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterator, Sequence
-from concurrent.futures import Future
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from threading import Event, Thread
 from typing import Any, Final
 
@@ -29,6 +29,11 @@ from pinfold.engines.vllm.model import layout_parts, log
 LOOKUP_WAIT_S: Final = 1.5
 """The longest time that a request waits for a lookup, including its time in the queue."""
 RETRY_S: Final = 5.0
+IDLE_WAIT_S: Final = 0.002
+"""How long a step without tokens waits for a lookup or a load.
+
+vLLM would otherwise repeat empty steps, which compete with pinfold's threads for the GIL.
+"""
 
 
 @define
@@ -150,6 +155,11 @@ class WorkerManager(Catalog, OffloadingManager):
             result = self._poller.submit(self._find_chunks, template, chunks, request, chain=False)
             lookups.wanted, lookups.running = [], (chunks, result, time.monotonic() + LOOKUP_WAIT_S)
         self._asking.clear()
+
+    def wait_briefly_for_lookup(self) -> None:
+        """Leave the GIL to the running lookups, in a step that has nothing to compute."""
+        running = [lookups.running[1] for lookups in self._lookups.values() if lookups.running]
+        wait(running, IDLE_WAIT_S, FIRST_COMPLETED)
 
     def release_pins(self, request: str) -> None:
         """Also forget the answers, so that a preempted request asks again."""

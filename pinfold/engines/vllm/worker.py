@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from threading import Event, Lock
 from typing import Any, Final
@@ -15,7 +15,7 @@ from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 from pinfold.core.ids import Key, group_id
 from pinfold.engines.paged import BlockCopier, Piece, TransferWindow, find_round_trip_copy_error
 from pinfold.engines.vllm.catalog import Options, take_connector_stats
-from pinfold.engines.vllm.manager import Transfer
+from pinfold.engines.vllm.manager import IDLE_WAIT_S, Transfer
 from pinfold.engines.vllm.model import log
 from pinfold.settings.units import parse_duration_ms
 
@@ -233,6 +233,11 @@ class TransferWorker(OffloadingWorker):
                 copy(piece, row, job.after)
             job.size_bytes += self._uploader.chunk_bytes[piece.group]
         return bool(rows)
+
+    def wait_briefly_for_load(self) -> None:
+        """Leave the GIL to the running loads, in a step that has nothing to compute."""
+        loads = [job.steps[0] for job in self._jobs.values() if job.is_load]
+        wait(loads, IDLE_WAIT_S, FIRST_COMPLETED)
 
     def get_finished(self) -> list[Any]:
         """Report finished jobs as successes, because vLLM 0.32 exits on a failure.
