@@ -31,7 +31,7 @@ def wrap_create_handler(patch: pytest.MonkeyPatch, wrapper: Any) -> None:
 @declare_bug_case_mutant(
     "C62", "capacity", "Capacity; Aborted move; CAP-1", "only eviction releases capacity"
 )
-def only_eviction_releases_capacity(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_only_eviction_releases_capacity(patch: pytest.MonkeyPatch) -> None:
     def remove_copy_without_releasing_capacity(original: Any, ctx: Any, copy: Any) -> None:
         original(ctx, copy)
         if copy.role is not ledger.FREEING:
@@ -46,7 +46,7 @@ def only_eviction_releases_capacity(patch: pytest.MonkeyPatch) -> None:
     "Capacity; CAP-1",
     "a Create reserves capacity even if the group already exists",
 )
-def existing_group_reserves_capacity(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_existing_group_reserves_capacity(patch: pytest.MonkeyPatch) -> None:
     def reserve_then_create(original: Any, ctx: Any, session: Any, hold: Any, body: Any) -> Any:
         group = ctx.state.groups.get(body.spec.group)
         if group is not None and group.state in READABLE:
@@ -63,7 +63,7 @@ def existing_group_reserves_capacity(patch: pytest.MonkeyPatch) -> None:
     "Migration; CAP-1",
     "an abort does not cancel a copy job that is storing blocks",
 )
-def abort_does_not_cancel_job_with_pending_writes(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_abort_does_not_cancel_job_with_pending_writes(patch: pytest.MonkeyPatch) -> None:
 
     def cancel_job_unless_writes_pending(original: Any, ctx: Any, copy: Any) -> None:
         job = ctx.state.jobs.get(copy)
@@ -79,7 +79,7 @@ def abort_does_not_cancel_job_with_pending_writes(patch: pytest.MonkeyPatch) -> 
     "Capacity; CAP-1",
     "an inventory entry reports its number of blocks instead of its slots",
 )
-def inventory_counts_blocks_as_slots(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_inventory_counts_blocks_as_slots(patch: pytest.MonkeyPatch) -> None:
 
     def make_inventory_entry_with_block_count(original: Any, config: Any, copy: Any) -> Any:
         return evolve(original(config, copy), slots=len(copy.spec.sizes))
@@ -93,7 +93,7 @@ def inventory_counts_blocks_as_slots(patch: pytest.MonkeyPatch) -> None:
     "Tiering within a node; Bounded work; LIVE-1",
     "a node processes completed copies between tiers only when a Reserve order arrives",
 )
-def tier_copy_completes_only_on_next_reservation(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_tier_copy_completes_only_on_next_reservation(patch: pytest.MonkeyPatch) -> None:
     pending_completions: list[Any] = []
     kind, original = node.COMPLETION_HANDLERS[events.InstanceCloned]
     reserve = node.ORDER_HANDLERS[orders.Reserve]
@@ -117,7 +117,7 @@ def tier_copy_completes_only_on_next_reservation(patch: pytest.MonkeyPatch) -> N
     "Writes; Crashed writer; LIVE-1",
     "timed-out copies are cleaned up only when a Create arrives",
 )
-def copies_expire_only_on_create_command(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_copies_expire_only_on_create_command(patch: pytest.MonkeyPatch) -> None:
     sweep = timers._expire_due_copies
     patch.setattr(timers, "_expire_due_copies", lambda ctx: None)
 
@@ -133,7 +133,7 @@ def copies_expire_only_on_create_command(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C69", "client", "Limits; Livelock", "a client retries a refused call without a pause"
 )
-def client_retries_without_backoff(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_client_retries_without_backoff(patch: pytest.MonkeyPatch) -> None:
 
     def wake_immediately(ctx: Any, record: Any, *_: Any) -> None:
         ctx.update_call(record, step="pause", waits=record.waits + 1, sleep_until=ctx.now)
@@ -148,7 +148,7 @@ def client_retries_without_backoff(patch: pytest.MonkeyPatch) -> None:
     "Capacity; Aborted move; CAP-1",
     "a node drops a copy's record when freeing starts, before it completes",
 )
-def copy_forgotten_before_free(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_copy_forgotten_before_free(patch: pytest.MonkeyPatch) -> None:
 
     def start_freeing_and_drop_copy_state(
         original: Any, ctx: Any, copy: Any, *, free_ordered: bool
@@ -165,7 +165,7 @@ def copy_forgotten_before_free(patch: pytest.MonkeyPatch) -> None:
     "Writes; Crashed writer; OWN-1",
     "a Create of a group that is being written is accepted as a second writer",
 )
-def second_writer_is_accepted(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_second_writer_is_accepted(patch: pytest.MonkeyPatch) -> None:
 
     def accept_second_writer(original: Any, ctx: Any, session: Any, hold: Any, body: Any) -> Any:
         group = ctx.state.groups.get(body.spec.group)
@@ -183,7 +183,7 @@ def second_writer_is_accepted(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C83", "writing", "Bounded work; ANSWER-1", "any write in progress blocks all waiters"
 )
-def unrelated_write_delays_waiters(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_unrelated_write_delays_waiters(patch: pytest.MonkeyPatch) -> None:
 
     def wait_while_any_group_is_writing(original: Any, ctx: Any, waiter: Any) -> str:
         if any(group.state is State.WRITING for group in ctx.state.groups.values()):
@@ -197,7 +197,7 @@ def unrelated_write_delays_waiters(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C86", "holds", "Limits; Livelock", "the directory busy-polls while a hold blocks eviction"
 )
-def blocked_eviction_busy_polls(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_blocked_eviction_busy_polls(patch: pytest.MonkeyPatch) -> None:
 
     def tick_immediately_if_eviction_blocked(original: Any, ctx: Any) -> int:
         due: int = original(ctx)
@@ -212,7 +212,7 @@ def blocked_eviction_busy_polls(patch: pytest.MonkeyPatch) -> None:
     "Migration; Lost source; MOVE-1",
     "a second move is checked against the state from before the first",
 )
-def move_checks_stale_state(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_move_checks_stale_state(patch: pytest.MonkeyPatch) -> None:
 
     def transition_from_stale_state(
         original: Any, ctx: Any, group: Any, event: Any, copy: Any, facts: Any

@@ -30,7 +30,7 @@ USES_AFTER_READ = 3
     "Holds; Overtaking release; HOLD-1",
     "ReleaseRequest releases only the groups that were read",
 )
-def unread_groups_stay_pinned(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_unread_groups_stay_pinned(patch: pytest.MonkeyPatch) -> None:
     def release_only_read_groups(ctx: Any, session: Any, request: str) -> RequestReleased:
         state, owner = ctx.state, holds.session_name_or_id(ctx.state, session)
         found = [
@@ -49,7 +49,7 @@ def unread_groups_stay_pinned(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C03", "holds", "Holds; Double release; HOLD-1", "releasing an unknown hold succeeds silently"
 )
-def unknown_hold_release_succeeds(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_unknown_hold_release_succeeds(patch: pytest.MonkeyPatch) -> None:
     def release_and_ignore_unknown_hold(
         release: Any, ctx: Any, session: Any, hold_id: Any, *args: Any
     ) -> Any:
@@ -67,7 +67,7 @@ def unknown_hold_release_succeeds(patch: pytest.MonkeyPatch) -> None:
     "Holds; Double release; HOLD-1",
     "a second release decrements another pin count, clamped at zero",
 )
-def double_release_removes_another_pin(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_double_release_removes_another_pin(patch: pytest.MonkeyPatch) -> None:
 
     def release_any_pin(release: Any, ctx: Any, session: Any, hold_id: Any, *args: Any) -> Any:
         if hold_id not in ctx.state.holds and ctx.state.pinned:
@@ -84,7 +84,7 @@ def double_release_removes_another_pin(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C09", "move", "Migration; MOVE-1", "a move whose target is gone keeps its source and its state"
 )
-def move_never_ends_after_target_is_lost(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_move_never_ends_after_target_is_lost(patch: pytest.MonkeyPatch) -> None:
     for (state, event, role), transition in list(table.TABLE.items()):
         if event is On.ENDED and state in table.MOVING and role == 0:
 
@@ -115,7 +115,7 @@ def move_never_ends_after_target_is_lost(patch: pytest.MonkeyPatch) -> None:
     "Migration; Fencing",
     "Free is sent at every change to a FREEING copy, not only when it becomes FREEING",
 )
-def free_order_is_duplicated(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_free_order_is_duplicated(patch: pytest.MonkeyPatch) -> None:
 
     def resend_free_order_on_copy_change(
         changed: Any, ctx: Any, previous: Copy, copy: Copy
@@ -134,7 +134,7 @@ def free_order_is_duplicated(patch: pytest.MonkeyPatch) -> None:
     "an eviction in a batch skips its preconditions",
     tests=("test_batched_eviction_cannot_bypass_holds",),
 )
-def batch_evict_skips_preconditions(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_batch_evict_skips_preconditions(patch: pytest.MonkeyPatch) -> None:
     def evict_unchecked(ctx: Any, session: Any, hold: Any, body: Any) -> Any:
         group = ctx.state.groups.get(body.group) if isinstance(body, Evict) else None
         transition = None if group is None else table.find_transition(group, On.EVICT, NULL_COPY)
@@ -157,7 +157,7 @@ def batch_evict_skips_preconditions(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C19", "writing", "Holds; Crashed writer; HOLD-1", "a Create does not pin the new group"
 )
-def create_takes_no_pin(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_create_takes_no_pin(patch: pytest.MonkeyPatch) -> None:
     def reserve_and_drop_hold(original: Any, ctx: Any, session: Any, hold: Any, *args: Any) -> Any:
         response = original(ctx, session, hold, *args)
         if hold in ctx.state.holds:
@@ -173,7 +173,7 @@ def create_takes_no_pin(patch: pytest.MonkeyPatch) -> None:
     "Holds; Overtaking release; HOLD-2",
     "a call releases its hold only if it ends while reading",
 )
-def holds_leak_unless_call_is_reading(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_holds_leak_unless_call_is_reading(patch: pytest.MonkeyPatch) -> None:
 
     def release_hold_only_if_reading(original: Any, ctx: Any, record: Any) -> Any:
         if record.hold is not None and record.step != "read":

@@ -44,7 +44,7 @@ from tests.cases.switches import (
     "Guards; BYTES-1",
     "a tier trusts a file's name and ignores the copy ID in its header",
 )
-def file_header_id_is_ignored(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_file_header_id_is_ignored(patch: pytest.MonkeyPatch) -> None:
 
     def read_header_without_checking_copy_id(original: Any, tier: Any, copy: Any) -> Any:
         name = filetier.published_file_name(copy)
@@ -69,7 +69,7 @@ def file_header_id_is_ignored(patch: pytest.MonkeyPatch) -> None:
     "a tier error crashes the node instead of failing one operation with WorkFailed",
     tests=("test_executor_continues_after_tier_failure",),
 )
-def tier_error_crashes_node(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_tier_error_crashes_node(patch: pytest.MonkeyPatch) -> None:
 
     def run_without_catching_errors(original: Any, tiers: Any, operation: Any) -> Any:
         return tiers._dispatch_transfer(operation)
@@ -83,7 +83,7 @@ def tier_error_crashes_node(patch: pytest.MonkeyPatch) -> None:
     "Bounded work; Livelock",
     "the circuit breaker never opens for an unresponsive peer",
 )
-def circuit_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_circuit_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(
         patch, pacing.update_breaker_after_failure, lambda breaker, now, limits: pacing.CLOSED
     )
@@ -96,7 +96,7 @@ def circuit_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
     "a write to a full device is reported as successful",
     tests=("test_write_to_full_tier_fails_with_no_space",),
 )
-def full_device_write_succeeds(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_full_device_write_succeeds(patch: pytest.MonkeyPatch) -> None:
 
     def dispatch_ignoring_full_tier(original: Any, tiers: Any, operation: Any) -> Any:
         try:
@@ -116,7 +116,7 @@ def full_device_write_succeeds(patch: pytest.MonkeyPatch) -> None:
     "a node does not reduce its advertised capacity when a device is full",
     tests=("test_node_reports_reduced_capacity_as_soon_as_disk_is_full",),
 )
-def full_device_is_not_reported(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_full_device_is_not_reported(patch: pytest.MonkeyPatch) -> None:
 
     def skip_capacity_reduction(ctx: Any, operation: Any) -> None:
         return None
@@ -131,12 +131,12 @@ def full_device_is_not_reported(patch: pytest.MonkeyPatch) -> None:
     "a block takes one slot, regardless of its size",
     tests=("test_block_sizes_round_up_to_whole_slots",),
 )
-def every_block_counts_as_one_slot(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_every_block_counts_as_one_slot(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, ids.slots_of, len)
 
 
 @declare_bug_case_mutant("C87", "move", "Limits", "a fetch requests all missing blocks at once")
-def fetch_is_not_chunked(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_fetch_is_not_chunked(patch: pytest.MonkeyPatch) -> None:
 
     def request_all_blocks(original: Any, ctx: Any, job: Any) -> None:
         config, ctx.config = ctx.config, attrs.evolve(ctx.config, fetch_chunk=1_000_000)
@@ -154,7 +154,7 @@ def fetch_is_not_chunked(patch: pytest.MonkeyPatch) -> None:
     "heartbeats report",
     slow=True,
 )
-def missed_orders_go_unnoticed(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_missed_orders_go_unnoticed(patch: pytest.MonkeyPatch) -> None:
 
     def assume_all_orders_received(ctx: Any, event: Any) -> None:
         last_order_number = ctx.state.numbers.get(event.node, 0)
@@ -171,7 +171,7 @@ def missed_orders_go_unnoticed(patch: pytest.MonkeyPatch) -> None:
     "directory",
     slow=True,
 )
-def heartbeats_skip_resync(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_heartbeats_skip_resync(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(directory._EVENT_HANDLERS, reports.Heartbeat, membership.apply_heartbeat)
     patch.setitem(node.HANDLERS, orders.HeartbeatSeen, lambda ctx, event: ctx.ignore_event())
 
@@ -183,7 +183,7 @@ def heartbeats_skip_resync(patch: pytest.MonkeyPatch) -> None:
     "a ROUTER socket silently drops messages when its pipe is full",
     slow=True,
 )
-def router_drops_when_full(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_router_drops_when_full(patch: pytest.MonkeyPatch) -> None:
 
     def init_lossy_router(original: Any, router: Any, *args: Any) -> None:
         original(router, *args)
@@ -195,7 +195,7 @@ def router_drops_when_full(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C96", "transport", "Bounded work", "a send to a full pipe blocks", slow=True
 )
-def send_blocks_when_full(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_send_blocks_when_full(patch: pytest.MonkeyPatch) -> None:
 
     def send_after_sleeping(original: Any, socket: Any, *frame_args: Any) -> bool:
         if original(socket, *frame_args):
@@ -213,7 +213,7 @@ def send_blocks_when_full(patch: pytest.MonkeyPatch) -> None:
     "Reads; BYTES-1",
     "a client matches each response to its oldest pending request instead of by token",
 )
-def responses_matched_by_arrival_order(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_responses_matched_by_arrival_order(patch: pytest.MonkeyPatch) -> None:
 
     def match_oldest_request(original: Any, ctx: Any, event: Any) -> None:
         waiting = [token for token, exchange in ctx.state.exchanges.items() if exchange.target]
@@ -225,7 +225,7 @@ def responses_matched_by_arrival_order(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C98", "transport", "Bounded work", "closing a socket waits for its unsent messages"
 )
-def sockets_linger_on_close(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_sockets_linger_on_close(patch: pytest.MonkeyPatch) -> None:
     def configure_long_linger(original: Any, socket: Any, limits: Any) -> None:
         original(socket, limits)
         socket.setsockopt(zmq.LINGER, 30_000)
@@ -234,7 +234,7 @@ def sockets_linger_on_close(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_bug_case_mutant("C99", "transport", "Limits", "any thread can use a socket")
-def socket_owner_is_not_checked(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_socket_owner_is_not_checked(patch: pytest.MonkeyPatch) -> None:
 
     def skip_thread_check(self: Any) -> None:
         if self._closed:
@@ -250,7 +250,7 @@ def socket_owner_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     "the loop waits on edge-triggered descriptors without first checking for queued messages",
     slow=True,
 )
-def polling_is_edge_triggered(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_polling_is_edge_triggered(patch: pytest.MonkeyPatch) -> None:
 
     def poll_edge_triggered(original: Any, selector: Any, wait_ms: int) -> list[int]:
         descriptors: dict[int, Any] = {}
@@ -274,7 +274,7 @@ def polling_is_edge_triggered(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C103", "transport", "Limits", "bytes from the network are unpickled", slow=True
 )
-def network_input_is_unpickled(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_network_input_is_unpickled(patch: pytest.MonkeyPatch) -> None:
 
     def unpickle_frame_before_parsing(original: Any, frame: Any, **kwargs: Any) -> Any:
         data = bytes(frame)
@@ -295,7 +295,7 @@ def network_input_is_unpickled(patch: pytest.MonkeyPatch) -> None:
     "BYTES-1",
     "a group ID omits the model revision, layers, heads, shape and order",
 )
-def group_id_ignores_layout(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_group_id_ignores_layout(patch: pytest.MonkeyPatch) -> None:
     def hash_partial_key(key: Any) -> Any:
         text = ascii((key.tenant, key.model, key.layout.dtype, key.prefix, key.blocks))
         return blake2b(text.encode(), digest_size=16).digest()
@@ -309,7 +309,7 @@ def group_id_ignores_layout(patch: pytest.MonkeyPatch) -> None:
     "DET-1",
     "a group ID comes from Python's hash(), which differs between processes",
 )
-def group_id_uses_builtin_hash(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_group_id_uses_builtin_hash(patch: pytest.MonkeyPatch) -> None:
     def hash_with_builtin(key: Any) -> Any:
         return (hash(ascii(key)) & (1 << 64) - 1).to_bytes(16, "big")
 
@@ -322,7 +322,7 @@ def group_id_uses_builtin_hash(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; Lost acknowledgment; DUR-1",
     "the LMDB map is resized while a transaction is open",
 )
-def lmdb_map_grows_during_transaction(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_lmdb_map_grows_during_transaction(patch: pytest.MonkeyPatch) -> None:
 
     def write_and_grow_in_transaction(
         original: Any, database: Any, batch: Any, only_if: Any
@@ -354,7 +354,7 @@ def lmdb_map_grows_during_transaction(patch: pytest.MonkeyPatch) -> None:
     tests=("test_store_handle_is_unusable_in_forked_child",),
     slow=True,
 )
-def database_handles_stay_usable_after_fork(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_database_handles_stay_usable_after_fork(patch: pytest.MonkeyPatch) -> None:
 
     def call_as_owning_process(original: Any, database: Any, *args: Any, **kwargs: Any) -> Any:
         database._pid = os.getpid()
@@ -371,7 +371,7 @@ def database_handles_stay_usable_after_fork(patch: pytest.MonkeyPatch) -> None:
     "a second handle can open an LMDB path that is already open",
     slow=True,
 )
-def database_can_be_opened_twice(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_database_can_be_opened_twice(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_try_flock", lambda descriptor, kind: True)
 
 
@@ -382,7 +382,7 @@ def database_can_be_opened_twice(patch: pytest.MonkeyPatch) -> None:
     "LMDB is opened with a writable memory map",
     slow=True,
 )
-def lmdb_map_is_writable(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_lmdb_map_is_writable(patch: pytest.MonkeyPatch) -> None:
     original = lmdb.open
     patch.setattr(
         lmdb,

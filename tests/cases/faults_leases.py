@@ -30,7 +30,7 @@ from tests.cases.switches import (
     "Directory restart and restore; Paused directory; HOLD-2",
     "session leases from before a directory restart never expire",
 )
-def restart_forgets_session_leases(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_restart_forgets_session_leases(patch: pytest.MonkeyPatch) -> None:
 
     def start_without_session_leases(original: Any, *args: Any, **kwargs: Any) -> Any:
         ready = original(*args, **kwargs)
@@ -46,7 +46,7 @@ def restart_forgets_session_leases(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; Paused directory; DUR-1",
     "every directory restart resets each lease to its full length",
 )
-def every_restart_renews_leases(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_every_restart_renews_leases(patch: pytest.MonkeyPatch) -> None:
 
     def reset_lease_expiries(original: Any, state: Any, config: Any) -> Any:
         state.session_leases.clear()
@@ -62,7 +62,7 @@ def every_restart_renews_leases(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; Paused directory; DUR-1",
     "the clock is not saved while a persisted lease runs, so a restart loses the elapsed time",
 )
-def lease_clock_is_not_saved(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_lease_clock_is_not_saved(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, leases.needs_clock_save, lambda ctx: False)
 
 
@@ -72,7 +72,7 @@ def lease_clock_is_not_saved(patch: pytest.MonkeyPatch) -> None:
     "Migration; BYTES-1",
     "a node serves loaded blocks without comparing their checksums",
 )
-def loaded_blocks_skip_checksums(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_loaded_blocks_skip_checksums(patch: pytest.MonkeyPatch) -> None:
 
     def trust_loaded_blocks(original: Any, ctx: Any, operation: Any, event: Any) -> None:
         expected = ctx.state.copies[operation.copy].checksums
@@ -96,7 +96,7 @@ def loaded_blocks_skip_checksums(patch: pytest.MonkeyPatch) -> None:
     "Guards; Paused reader; COPY-1",
     "a node grants reads and guards on any known copy, even an unverified or freeing one",
 )
-def unreadable_copies_are_served(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_unreadable_copies_are_served(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         guards,
         "find_read_refusal",
@@ -110,7 +110,7 @@ def unreadable_copies_are_served(patch: pytest.MonkeyPatch) -> None:
     "Reads; ROUTE-1",
     "a get reports success although the node refused its stale route",
 )
-def refused_read_reports_success(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_refused_read_reports_success(patch: pytest.MonkeyPatch) -> None:
 
     def finish_get_as_success(ctx: Any, record: Any, refusal: Any) -> None:
         route = record.route
@@ -127,7 +127,7 @@ def refused_read_reports_success(patch: pytest.MonkeyPatch) -> None:
     "a deadline is sent as a time on the directory's clock instead of a duration",
     tests=("test_fetch_order_carries_remaining_time",),
 )
-def deadline_is_absolute_time(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_deadline_is_absolute_time(patch: pytest.MonkeyPatch) -> None:
 
     def send_order_with_absolute_deadline(original: Any, ctx: Any, group: Any, copy: Any) -> None:
         before = len(ctx.send)
@@ -147,7 +147,7 @@ def deadline_is_absolute_time(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; DUR-1",
     "a directory restart erases the groups that have no hold",
 )
-def restart_drops_unheld_groups(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_restart_drops_unheld_groups(patch: pytest.MonkeyPatch) -> None:
 
     def load_only_held_groups(tables: Any) -> Any:
         held = {hold.group for hold in tables.get(effects.HOLDS, {}).values()}
@@ -166,7 +166,7 @@ def restart_drops_unheld_groups(patch: pytest.MonkeyPatch) -> None:
     "Node leases and rejoining; Brief outage; FENCE-1",
     "any registration takes over a node's name, even from a live node",
 )
-def new_process_takes_name_of_live_node(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_new_process_takes_name_of_live_node(patch: pytest.MonkeyPatch) -> None:
 
     def register_and_replace_live_node(ctx: Any, event: Any) -> None:
         current = ctx.state.nodes.get(event.node)

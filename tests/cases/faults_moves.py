@@ -21,7 +21,7 @@ from tests.cases.switches import declare_bug_case_mutant, replace_everywhere, wr
     "Reads; COPY-1",
     "Locate returns any copy in the record, even an unreadable one",
 )
-def locate_returns_unreadable_copies(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_locate_returns_unreadable_copies(patch: pytest.MonkeyPatch) -> None:
 
     def locate_any_copy(ctx: Any, event: Any) -> Any:
         def choose_first_copy(ctx: Any, group: Any, near: Any) -> Any:
@@ -42,7 +42,7 @@ def locate_returns_unreadable_copies(patch: pytest.MonkeyPatch) -> None:
     "Migration; LIVE-1",
     "an earlier target that is still being freed blocks the next move",
 )
-def copy_being_freed_at_target_blocks_move(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_copy_being_freed_at_target_blocks_move(patch: pytest.MonkeyPatch) -> None:
 
     def list_all_copies_at_target(ctx: Any, group: Any, target: Any) -> Any:
         return [copy for copy in ctx.state.copies.get(group.id, NO_COPIES) if copy.node == target]
@@ -56,7 +56,7 @@ def copy_being_freed_at_target_blocks_move(patch: pytest.MonkeyPatch) -> None:
     "Node leases and rejoining; MOVE-1; COPY-2",
     "a move's retiring source is not promoted when the new owner is lost",
 )
-def old_source_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_old_source_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
 
     def gather_facts_without_promoting_retiring_copy(
         original: Any, ctx: Any, group: Any, *args: Any, **overrides: Any
@@ -78,7 +78,7 @@ def old_source_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; DUR-1",
     "the directory commits a move in memory but does not persist it",
 )
-def move_commit_is_not_persisted(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_move_commit_is_not_persisted(patch: pytest.MonkeyPatch) -> None:
 
     def commit_without_persisting(original: Any, ctx: Any, *args: Any) -> Any:
         result = original(ctx, *args)

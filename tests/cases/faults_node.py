@@ -41,7 +41,7 @@ def wrap_completion_handler(
     "Tiering within a node; USE-1",
     "a move between tiers takes an extra guard and never releases it",
 )
-def tier_move_leaks_guard(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_tier_move_leaks_guard(patch: pytest.MonkeyPatch) -> None:
     def start_tier_move_with_extra_guard(
         original: Any, ctx: Any, copy: Any, source: Any, tier: Any
     ) -> bool:
@@ -56,7 +56,7 @@ def tier_move_leaks_guard(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C08", "capacity", "Tiering within a node; CAP-1", "a failed demotion is not cleaned up"
 )
-def failed_demotion_skips_cleanup(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_failed_demotion_skips_cleanup(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, tiering._abort_local_move, lambda ctx, copy, target: None)
 
 
@@ -66,7 +66,7 @@ def failed_demotion_skips_cleanup(patch: pytest.MonkeyPatch) -> None:
     "Capacity; CAP-1",
     "a repeated Free returns a freed copy's slots a second time",
 )
-def double_free_releases_slots_twice(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_double_free_releases_slots_twice(patch: pytest.MonkeyPatch) -> None:
     freed: dict[Any, Any] = {}
 
     def remember_released_slots(original: Any, ctx: Any, operation: Any, event: Any) -> None:
@@ -94,7 +94,7 @@ def double_free_releases_slots_twice(patch: pytest.MonkeyPatch) -> None:
     "Guards; Tiering within a node; USE-1",
     "a move between tiers releases the guard on its source as soon as it is queued",
 )
-def tier_move_source_is_unguarded(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_tier_move_source_is_unguarded(patch: pytest.MonkeyPatch) -> None:
 
     def start_tier_move_without_source_guard(
         original: Any, ctx: Any, copy: Any, source: Any, tier: Any
@@ -116,7 +116,7 @@ def tier_move_source_is_unguarded(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C24", "guards", "Guards; Paused reader; USE-1", "a copy is freed while one guard remains"
 )
-def last_guard_is_ignored(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_last_guard_is_ignored(patch: pytest.MonkeyPatch) -> None:
 
     def reclaim_with_one_guard_left(original: Any, ctx: Any, copy_id: Any) -> None:
         copy = ctx.state.copies.get(copy_id)
@@ -138,7 +138,7 @@ def last_guard_is_ignored(patch: pytest.MonkeyPatch) -> None:
     "Guards; Paused reader; LIVE-1",
     "freeing a copy waits for an I/O completion even if none is pending",
 )
-def free_waits_for_missing_completion(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_free_waits_for_missing_completion(patch: pytest.MonkeyPatch) -> None:
 
     def free_without_reclaiming(original: Any, ctx: Any, copy: Any, *, free_ordered: bool) -> None:
         with pytest.MonkeyPatch.context() as inner:
@@ -154,7 +154,7 @@ def free_waits_for_missing_completion(patch: pytest.MonkeyPatch) -> None:
     "Migration; Livelock; ANSWER-1",
     "a copy job that reaches its deadline is dropped without a failure report",
 )
-def expired_job_is_not_reported(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_expired_job_is_not_reported(patch: pytest.MonkeyPatch) -> None:
     def drop_expired_jobs(original: Any, ctx: Any) -> None:
         for job in list(ctx.state.jobs.values()):
             if job.deadline <= ctx.now:
@@ -170,7 +170,7 @@ def expired_job_is_not_reported(patch: pytest.MonkeyPatch) -> None:
     "Migration; Delayed failure; COPY-1",
     "a fetch that its source refused is reported as successful",
 )
-def refused_fetch_reports_success(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_refused_fetch_reports_success(patch: pytest.MonkeyPatch) -> None:
 
     def complete_job_on_refusal(ctx: Any, event: Any) -> None:
         job = copy_jobs._find_fetch_job(ctx, event.token, event.copy)
@@ -186,7 +186,7 @@ def refused_fetch_reports_success(patch: pytest.MonkeyPatch) -> None:
     "Capacity; Aborted move; CAP-1",
     "aborting a write returns its slots to the pool immediately",
 )
-def aborted_write_frees_slots_early(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_aborted_write_frees_slots_early(patch: pytest.MonkeyPatch) -> None:
     def abort_and_release_slots(original: Any, ctx: Any, request: Any) -> None:
         original(ctx, request)
         copy = ctx.state.copies.get(request.copy)
@@ -210,7 +210,7 @@ def aborted_write_frees_slots_early(patch: pytest.MonkeyPatch) -> None:
     "Guards; Freed source; USE-1",
     "PeerGone releases the guards of every incarnation of a node name",
 )
-def peer_loss_releases_guards_of_all_incarnations(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_peer_loss_releases_guards_of_all_incarnations(patch: pytest.MonkeyPatch) -> None:
 
     def release_guards_by_node_name(ctx: Any, event: Any) -> None:
         owner = f"peer:{event.node}/"
@@ -229,7 +229,7 @@ def peer_loss_releases_guards_of_all_incarnations(patch: pytest.MonkeyPatch) -> 
     "a staging buffer is reused as soon as its write is queued",
     tests=("test_storing_blocks_does_not_modify_input_buffers",),
 )
-def staging_buffer_reused_early(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_staging_buffer_reused_early(patch: pytest.MonkeyPatch) -> None:
     def submit_and_clear_buffers(original: Any, operation: Any, effect: Any) -> None:
         original(operation, effect)
         for buffer in getattr(effect, "data", ()):
@@ -244,7 +244,7 @@ def staging_buffer_reused_early(patch: pytest.MonkeyPatch) -> None:
     "Guards; Tiering within a node; USE-1",
     "all guards of a copy are counted on its first instance, whichever tier they access",
 )
-def guards_are_counted_on_wrong_tier(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_guards_are_counted_on_wrong_tier(patch: pytest.MonkeyPatch) -> None:
 
     def count_guard_on_first_tier(
         original: Any, ctx: Any, copy_id: Any, tier: Any, change: int
@@ -260,7 +260,7 @@ def guards_are_counted_on_wrong_tier(patch: pytest.MonkeyPatch) -> None:
     "Capacity; CAP-1",
     "disk space is counted when a file is published, not when it is created",
 )
-def disk_space_counted_late(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_disk_space_counted_late(patch: pytest.MonkeyPatch) -> None:
 
     def count_space_on_publish(original: Any, tier: Any, header: Any) -> None:
         original(tier, header)
@@ -277,7 +277,7 @@ def disk_space_counted_late(patch: pytest.MonkeyPatch) -> None:
     "Migration; COPY-1",
     "a partial fetch that ran out of space is served as complete",
 )
-def failed_fetch_is_served(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_failed_fetch_is_served(patch: pytest.MonkeyPatch) -> None:
 
     def complete_failed_fetch(ctx: Any, operation: Any, event: Any) -> None:
         job = ctx.state.jobs.get(operation.copy)

@@ -30,7 +30,7 @@ from tests.cases.switches import (
     "Migration; Delayed failure",
     "a repeated order restarts its copy job and overwrites the data",
 )
-def repeated_order_restarts_job(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_repeated_order_restarts_job(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, copy_jobs.report_if_duplicate, lambda ctx, copy_id: False)
 
 
@@ -40,7 +40,7 @@ def repeated_order_restarts_job(patch: pytest.MonkeyPatch) -> None:
     "Migration; Lost source",
     "a CopyDone for a group that is not moving fails an assertion",
 )
-def duplicate_completion_crashes(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_duplicate_completion_crashes(patch: pytest.MonkeyPatch) -> None:
     def assert_group_is_moving(
         original: Any, ctx: Any, group: Any, copy: Any, manifest: bytes
     ) -> Any:
@@ -53,7 +53,7 @@ def duplicate_completion_crashes(patch: pytest.MonkeyPatch) -> None:
 @declare_bug_case_mutant(
     "C43", "inventory", "Reconciliation; COPY-2", "a node does not report a lost copy"
 )
-def lost_copy_is_not_reported(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_lost_copy_is_not_reported(patch: pytest.MonkeyPatch) -> None:
     def report_facts_except_lost_copies(original: Any, ctx: Any, fact: Any, shard: int) -> None:
         if not isinstance(fact, reports.CopyLost):
             original(ctx, fact, shard)
@@ -67,7 +67,7 @@ def lost_copy_is_not_reported(patch: pytest.MonkeyPatch) -> None:
     "Reconciliation; Delayed inventory; INV-1",
     "an inventory's order number is derived from its count of entries",
 )
-def inventory_number_is_replaced_by_entry_count(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_inventory_number_is_replaced_by_entry_count(patch: pytest.MonkeyPatch) -> None:
 
     def compare_inventory_using_entry_count(original: Any, ctx: Any, name: Any) -> None:
         comparison = ctx.state.comparing[name]
@@ -83,7 +83,7 @@ def inventory_number_is_replaced_by_entry_count(patch: pytest.MonkeyPatch) -> No
     "Exactly-once, ordered commands; ANSWER-1",
     "a batch stops at its first refused item",
 )
-def batch_stops_at_first_refusal(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_batch_stops_at_first_refusal(patch: pytest.MonkeyPatch) -> None:
     def apply_batch_until_refusal(ctx: Any, session: Any, first: Any, batch: Any) -> Any:
         responses: list[Any] = []
         for ordinal, body in enumerate(batch.items):
@@ -106,7 +106,7 @@ def batch_stops_at_first_refusal(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; Paused directory; HOLD-2",
     "a session whose lease expires while an Await is pending never ends",
 )
-def waiter_sessions_never_expire(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_waiter_sessions_never_expire(patch: pytest.MonkeyPatch) -> None:
 
     def end_session_unless_waiters_exist(original: Any, ctx: Any, number: Any) -> int:
         if ctx.state.waiters:
@@ -125,7 +125,7 @@ def waiter_sessions_never_expire(patch: pytest.MonkeyPatch) -> None:
     "a node accepts orders only from the first term that it saw",
     tests=("test_node_resets_order_numbers_and_sends_inventory_in_new_term",),
 )
-def node_rejects_newer_terms(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_node_rejects_newer_terms(patch: pytest.MonkeyPatch) -> None:
 
     def accept_first_term_only(original: Any, ctx: Any, order: Any) -> bool:
         link = ctx.state.links[order.shard]
@@ -140,14 +140,14 @@ def node_rejects_newer_terms(patch: pytest.MonkeyPatch) -> None:
     "Guards; Reused mapping; Freed source; USE-1",
     "a possibly live writer's slots are reused",
 )
-def slots_are_reused_while_writer_may_still_write(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_slots_are_reused_while_writer_may_still_write(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(node.HANDLERS, events.WriterUncertain, lambda ctx, event: ctx.ignore_event())
 
 
 @declare_bug_case_mutant(
     "C60", "writing", "Writes; Crashed writer", "any client can end another client's write"
 )
-def any_client_can_end_write(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_any_client_can_end_write(patch: pytest.MonkeyPatch) -> None:
     def treat_client_as_writer(original: Any, copy: Any, client: str) -> Any:
         return original(copy, client if copy is None else copy.writer)
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from pinfold.verify.mutants.declaration import Mutant
+from pinfold.verify.mutants.declaration import Mutant, derive_mutant_name
 from tests.mutants.record import declare_test_mutant
 
 MUTANT_ENV_VAR = "PINFOLD_CASE_MUTANT"
@@ -27,17 +27,19 @@ def declare_bug_case_mutant(
     It works like `declare_test_mutant`, and also passes the mutant's name to child processes.
     """
 
-    def decorator(apply: Callable[[pytest.MonkeyPatch], None]) -> Mutant:
+    def make_mutant(apply: Callable[[pytest.MonkeyPatch], None]) -> Mutant:
+        name = options.get("name") or derive_mutant_name(apply)
+
         @wraps(apply)
         def apply_and_set_env_var(patch: pytest.MonkeyPatch) -> None:
-            patch.setenv(MUTANT_ENV_VAR, apply.__name__)
+            patch.setenv(MUTANT_ENV_VAR, name)
             apply(patch)
 
         return declare_test_mutant(family, breaks, what, case=case, **options)(
             apply_and_set_env_var
         )
 
-    return decorator
+    return make_mutant
 
 
 def replace_everywhere(

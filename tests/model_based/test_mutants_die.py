@@ -53,7 +53,7 @@ def patch_module_function(
     "Node leases and rejoining; Brief outage; COPY-2",
     "lease expiry removes readable copies from the record instead of marking them absent",
 )
-def lease_expiry_drops_copies(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_lease_expiry_drops_copies(patch: pytest.MonkeyPatch) -> None:
 
     def drop_expired_copy(ctx: Any, copy_id: CopyId, group_id: Any, limit_ms: int) -> None:
         group = ctx.state.groups[group_id]
@@ -72,7 +72,7 @@ def lease_expiry_drops_copies(patch: pytest.MonkeyPatch) -> None:
     "Node leases and rejoining; Brief outage; LIVE-1",
     "absent copies are never dropped",
 )
-def absent_copies_never_expire(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_absent_copies_never_expire(patch: pytest.MonkeyPatch) -> None:
 
     def make_replacement(original: Any) -> Any:
         def expire_unless_absent(ctx: Any, copy: Any, group: Any) -> None:
@@ -87,7 +87,7 @@ def absent_copies_never_expire(patch: pytest.MonkeyPatch) -> None:
 @declare_test_mutant(
     "move", "Reused copy ID; COPY-3", "copy IDs are drawn from a small set, and so are reused"
 )
-def copy_ids_are_reused(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_copy_ids_are_reused(patch: pytest.MonkeyPatch) -> None:
     for module in (creation, migration):
         patch.setattr(
             module,
@@ -101,7 +101,7 @@ def copy_ids_are_reused(patch: pytest.MonkeyPatch) -> None:
     "Writes; Crashed writer; COPY-1",
     "an aborted write becomes readable when a delayed Sealed report arrives",
 )
-def late_seal_revives_write(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_late_seal_revives_write(patch: pytest.MonkeyPatch) -> None:
     transition = Transition(
         State.EVICTING,
         On.SEALED,
@@ -116,7 +116,7 @@ def late_seal_revives_write(patch: pytest.MonkeyPatch) -> None:
 @declare_test_mutant(
     "writing", "Writes; Incomplete write; BYTES-1", "a rewritten group keeps its previous manifest"
 )
-def rewrite_keeps_old_manifest(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_rewrite_keeps_old_manifest(patch: pytest.MonkeyPatch) -> None:
     first_manifests: dict[Any, bytes] = {}
     transition = next(
         transition for transition in table.TRANSITIONS if transition.event is On.SEALED
@@ -144,7 +144,7 @@ def rewrite_keeps_old_manifest(patch: pytest.MonkeyPatch) -> None:
 @declare_test_mutant(
     "move", "Lost source; MOVE-1", "no replica is promoted when the authoritative copy is lost"
 )
-def replica_is_not_promoted(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_replica_is_not_promoted(patch: pytest.MonkeyPatch) -> None:
 
     def make_replacement(original: Any) -> Any:
         def gather_facts_without_promotion(*args: Any, **overrides: Any) -> Any:
@@ -162,7 +162,7 @@ def replica_is_not_promoted(patch: pytest.MonkeyPatch) -> None:
     "Epoch race; EPOCH-1; OWN-1",
     "ownership and lifecycle decisions do not raise the epoch",
 )
-def epoch_never_rises(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_epoch_never_rises(patch: pytest.MonkeyPatch) -> None:
 
     def make_replacement(original: Any) -> Any:
         def transition_without_raising_epoch(
@@ -182,7 +182,7 @@ def epoch_never_rises(patch: pytest.MonkeyPatch) -> None:
     "Capacity; Aborted move; CAP-1",
     "capacity is released when a copy becomes FREEING, before it is freed",
 )
-def capacity_released_before_free(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_capacity_released_before_free(patch: pytest.MonkeyPatch) -> None:
 
     def make_replacement(original: Any) -> Any:
         def release_capacity_when_freeing(ctx: Any, previous: Any, copy: Any) -> None:
@@ -200,7 +200,7 @@ def capacity_released_before_free(patch: pytest.MonkeyPatch) -> None:
     "Exactly-once, ordered commands; Repeated command; ONCE-1",
     "a stored response is dropped at the next command, before the client acknowledges it",
 )
-def responses_dropped_before_ack(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_responses_dropped_before_ack(patch: pytest.MonkeyPatch) -> None:
 
     def make_replacement(original: Any) -> Any:
         return lambda ctx, command, answered: original(
@@ -215,7 +215,7 @@ def responses_dropped_before_ack(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; Lost acknowledgment; DUR-1",
     "the driver sends outputs before it commits their writes",
 )
-def driver_sends_before_commit(patcher: Patcher) -> None:
+def inject_bug_driver_sends_before_commit(patcher: Patcher) -> None:
 
     def send_then_commit(self: Any) -> None:
         held, self._buffered = self._buffered, []
@@ -229,7 +229,7 @@ def driver_sends_before_commit(patcher: Patcher) -> None:
 @declare_test_mutant(
     "client", "Holds; Overtaking release; HOLD-2", "a completed get does not release its pin"
 )
-def client_never_releases_pins(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_client_never_releases_pins(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(call_lifecycle, "release_hold", lambda ctx, hold: None)
 
 
@@ -280,13 +280,13 @@ TARGETED_RUNS: dict[str, tuple[ActionTable, dict[str, Any]]] = {
         ),
         {},
     ),
-    absent_copies_never_expire.name: (
+    inject_bug_absent_copies_never_expire.name: (
         build_action_table(
             _BASE_WEIGHTS | {actions.wait: 3, fault_actions.crash_node: 2}, length=range(7, 8)
         ),
         {},
     ),
-    late_seal_revives_write.name: (
+    inject_bug_late_seal_revives_write.name: (
         build_action_table(
             _BASE_WEIGHTS | {actions.evict: 1, actions.close_session: 2},
             timeout=range(1),
@@ -294,13 +294,13 @@ TARGETED_RUNS: dict[str, tuple[ActionTable, dict[str, Any]]] = {
         ),
         {"wire": LOSSY_NETWORK},
     ),
-    replica_is_not_promoted.name: (
+    inject_bug_replica_is_not_promoted.name: (
         build_action_table(
             _BASE_WEIGHTS | {actions.replicate: 16, fault_actions.crash_node: 2}, length=range(2, 5)
         ),
         {},
     ),
-    driver_sends_before_commit.name: (
+    inject_bug_driver_sends_before_commit.name: (
         build_action_table(_BASE_WEIGHTS | {fault_actions.commit_fault: 3}, kind=range(3, 4)),
         {},
     ),

@@ -22,7 +22,7 @@ from tests.mutants.record import declare_test_mutant
     "the whole length of a directory pause counts against leases",
     tests=("test_clock_caps_pauses_and_ignores_downtime",),
 )
-def pause_advances_lease_clock(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_pause_advances_lease_clock(patch: pytest.MonkeyPatch) -> None:
 
     def step_without_time_limit(original: Any, directory: Directory, event: Any, now: int) -> Any:
         directory.config = evolve(directory.config, max_step_ms=10**12)
@@ -36,7 +36,7 @@ def pause_advances_lease_clock(patch: pytest.MonkeyPatch) -> None:
     "Bounded work; Livelock; LIVE-1",
     "a group's next move can start immediately, however many have failed",
 )
-def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
 
     def gather_facts_without_backoff(original: Any, *args: Any, **overrides: Any) -> Any:
         facts = original(*args, **overrides)
@@ -52,7 +52,7 @@ def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
     "the directory accepts sequence numbers beyond a session's window",
     tests=("[window_full]", "test_command_beyond_window_does_not_use_its_sequence_number"),
 )
-def sequence_window_is_unbounded(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_sequence_window_is_unbounded(patch: pytest.MonkeyPatch) -> None:
 
     def check_command_without_window_limit(original: Any, ctx: Any, command: Any) -> Any:
         ctx.config, before = evolve(ctx.config, window=10**9), ctx.config
@@ -69,7 +69,7 @@ def sequence_window_is_unbounded(patch: pytest.MonkeyPatch) -> None:
     "Exactly-once, ordered commands; REFUSE-1",
     "a refused command counts as a use of its group",
 )
-def refusal_counts_as_group_access(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_refusal_counts_as_group_access(patch: pytest.MonkeyPatch) -> None:
 
     def record_group_access_then_refuse(original: Any, ctx: Any, group: Any, *args: Any) -> Any:
         pinning.record_group_use(ctx, group.id)
@@ -84,7 +84,7 @@ def refusal_counts_as_group_access(patch: pytest.MonkeyPatch) -> None:
     "a superseded directory keeps responding, and clients accept its stale responses",
     tests=("test_superseded_directory_cannot_resume_old_session",),
 )
-def stale_responses_are_accepted(patch: pytest.MonkeyPatch) -> None:
+def inject_bug_stale_responses_are_accepted(patch: pytest.MonkeyPatch) -> None:
 
     def accept_stale_response(original: Any, ctx: Any, event: Any) -> Any:
         state = ctx.state

@@ -18,7 +18,7 @@ from tests.mutants.from_rows import make_faulty_transition_mutants
 # The bug "send before commit" needs two patches: one for the driver, and one for the model checker,
 # which steps the state machines without the driver.
 CHECKER_HALF = SHIPPED["speaks_before_the_commit"]
-DRIVER_HALF = model.driver_sends_before_commit
+DRIVER_HALF = model.inject_bug_driver_sends_before_commit
 
 
 def apply_send_before_commit_patches(patcher: Patcher) -> None:

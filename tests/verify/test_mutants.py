@@ -102,7 +102,7 @@ def test_registry_has_each_declared_mutant_once() -> None:
     names = {each.name for each in declared} | {
         from_rows.format_faulty_transition_name(each) for each in CANARIES
     }
-    assert names - set(registry) == {model.driver_sends_before_commit.name}, (
+    assert names - set(registry) == {model.inject_bug_driver_sends_before_commit.name}, (
         "the one exception is the driver's half of `speaks_before_the_commit`"
     )
     assert {name for name in SHIPPED if name not in registry} == set()
@@ -117,7 +117,7 @@ def test_mutant_patch_is_located_and_undone() -> None:
         load_mutants()["aborts_keep_the_epoch"]
     )
     assert "core/directory/records/transitions.py:with_new_epoch" in find_replaced_functions(
-        load_mutants()[model.epoch_never_rises.name]
+        load_mutants()[model.inject_bug_epoch_never_rises.name]
     )
     assert find_replaced_functions(NULL_MUTANT) == set()
     assert dict(vars(transitions)) == before
@@ -156,7 +156,8 @@ def test_oracle_of_a_mutant_kill_is_the_file_that_raised_the_error() -> None:
     assert identify_oracle_of_action(lambda: transitions.with_new_version(None)) == CRASH  # type: ignore[arg-type]
     assert identify_oracle_of_action(raise_violation) == "tests/verify/test_mutants.py"
     assert (
-        identify_oracle_of_action(lambda: more.sequence_window_is_unbounded.apply(None)) == CRASH
+        identify_oracle_of_action(lambda: more.inject_bug_sequence_window_is_unbounded.apply(None))
+        == CRASH
     ), "an error in a mutant's own code is a crash"
 
 
@@ -217,7 +218,7 @@ def replay_mutant_against_check(check: Check) -> list[str]:
     """Replay two checks against one mutant, a working check and `check`, and return the reported
     problems.
     """
-    mutant = load_mutants()[model.epoch_never_rises.name]
+    mutant = load_mutants()[model.inject_bug_epoch_never_rises.name]
     shipped = transitions.with_new_epoch
     good = make_fake_check("good", "a", "a.py", lambda: transitions.with_new_epoch is not shipped)
     killers = {

@@ -48,17 +48,25 @@ class Mutant:
 
 
 def declare_mutant(
-    family: str, breaks: str, what: str, **options: Any
+    family: str, breaks: str, what: str, *, name: str = "", **options: Any
 ) -> Callable[[Callable[[Any], None]], Mutant]:
-    """Return a decorator that turns a patching function into a `Mutant` of the same name.
+    """Return a decorator that turns a patching function into a `Mutant`.
+
+    The function `inject_bug_NAME` declares the mutant NAME, unless `name` is given. Users pass the
+    names of shipped mutants on the command line, so those must not change.
 
     `options` sets the optional fields of `Mutant`.
     """
 
-    def declare(apply: Callable[[Any], None]) -> Mutant:
-        return Mutant(apply.__name__, family, breaks, what, apply, **options)
+    def make_mutant(apply: Callable[[Any], None]) -> Mutant:
+        return Mutant(name or derive_mutant_name(apply), family, breaks, what, apply, **options)
 
-    return declare
+    return make_mutant
+
+
+def derive_mutant_name(apply: Callable[[Any], None]) -> str:
+    """Return the default name of the mutant that a patching function declares."""
+    return apply.__name__.removeprefix("inject_bug_")
 
 
 def find_mutants(*namespaces: Mapping[str, object]) -> list[Mutant]:

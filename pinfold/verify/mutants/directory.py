@@ -29,9 +29,10 @@ from pinfold.verify.mutants.patching import Patcher
     "fencing",
     "Fencing; FENCE-1",
     "the directory accepts reports of an older incarnation",
+    name="reports_of_any_incarnation",
     case="C61",
 )
-def reports_of_any_incarnation(patcher: Patcher) -> None:
+def inject_bug_old_incarnation_reports_are_accepted(patcher: Patcher) -> None:
     def find_node_by_name_only(ctx: StepContext, name: Any, incarnation: int) -> Node | None:
         return ctx.state.nodes.get(name)
 
@@ -39,7 +40,7 @@ def reports_of_any_incarnation(patcher: Patcher) -> None:
 
 
 @declare_mutant("holds", "Holds; HOLD-2", "holds remain after their session ends")
-def holds_outlive_sessions(patcher: Patcher) -> None:
+def inject_bug_holds_outlive_sessions(patcher: Patcher) -> None:
     patcher.replace_function(holds.release_session_holds, lambda ctx, owner, taker=0: 0)
     patcher.replace_function(holds.start_releasing_holds, lambda ctx, owner: 0)
 
@@ -48,8 +49,9 @@ def holds_outlive_sessions(patcher: Patcher) -> None:
     "holds",
     "Holds; Double release; HOLD-1",
     "a lost hold's record is deleted before its holder is notified",
+    name="lost_holds_vanish",
 )
-def lost_holds_vanish(patcher: Patcher) -> None:
+def inject_bug_lost_hold_is_deleted_before_notice(patcher: Patcher) -> None:
     lose = holds.mark_hold_lost
 
     def lose_and_delete_hold(ctx: StepContext, hold_id: Any) -> None:
@@ -60,7 +62,7 @@ def lost_holds_vanish(patcher: Patcher) -> None:
 
 
 @declare_mutant("holds", "Holds; Pinned old copy; USE-1", "a retiring copy is freed while pinned")
-def pinned_copies_are_freed(patcher: Patcher) -> None:
+def inject_bug_pinned_copies_are_freed(patcher: Patcher) -> None:
     patcher.replace_function(
         indexes.must_keep_retiring_copy,
         lambda state, group, copy: (
@@ -70,15 +72,20 @@ def pinned_copies_are_freed(patcher: Patcher) -> None:
     patcher.disable_precondition(transitions.no_pins_on_it)
 
 
-@declare_mutant("holds", "Holds; HOLD-1", "a pinned group can be evicted")
-def evicts_ignore_pins(patcher: Patcher) -> None:
+@declare_mutant(
+    "holds", "Holds; HOLD-1", "a pinned group can be evicted", name="evicts_ignore_pins"
+)
+def inject_bug_eviction_ignores_pins(patcher: Patcher) -> None:
     patcher.disable_precondition(transitions.unpinned)
 
 
 @declare_mutant(
-    "holds", "Holds; HOLD-1", "sealing a write cancels the eviction that was waiting for it"
+    "holds",
+    "Holds; HOLD-1",
+    "sealing a write cancels the eviction that was waiting for it",
+    name="seals_forget_evicts",
 )
-def seals_forget_evicts(patcher: Patcher) -> None:
+def inject_bug_seal_cancels_deferred_eviction(patcher: Patcher) -> None:
     def seal_and_cancel_eviction(
         group: Group, copy: Copy, facts: Facts
     ) -> tuple[Group, Copy | None]:
@@ -89,20 +96,22 @@ def seals_forget_evicts(patcher: Patcher) -> None:
     patcher.replace_transition_body(original, seal_and_cancel_eviction)
 
 
-@declare_mutant("holds", "Holds; HOLD-1", "a referenced group can be evicted")
-def evicts_ignore_refs(patcher: Patcher) -> None:
+@declare_mutant(
+    "holds", "Holds; HOLD-1", "a referenced group can be evicted", name="evicts_ignore_refs"
+)
+def inject_bug_eviction_ignores_refs(patcher: Patcher) -> None:
     patcher.disable_precondition(transitions.unreferenced)
 
 
 @declare_mutant(
     "holds", "Holds; Pinned drain; HOLD-1", "a pinned group is moved without allow_pinned"
 )
-def moves_ignore_pins(patcher: Patcher) -> None:
+def inject_bug_moves_ignore_pins(patcher: Patcher) -> None:
     patcher.disable_precondition(transitions.unpinned_or_allowed)
 
 
 @declare_mutant("writing", "Writes; Crashed writer", "a write outlives its writer's session")
-def writes_outlive_sessions(patcher: Patcher) -> None:
+def inject_bug_writes_outlive_sessions(patcher: Patcher) -> None:
     end_session = sessions.end_session
 
     def end_session_keeping_writes(ctx: StepContext, number: SessionId) -> int:
@@ -120,8 +129,9 @@ def writes_outlive_sessions(patcher: Patcher) -> None:
     "move",
     "Migration; MOVE-2; USE-1",
     "a move's source is freed at the commit point, even if it is pinned",
+    name="source_goes_at_the_commit",
 )
-def source_goes_at_the_commit(patcher: Patcher) -> None:
+def inject_bug_move_source_is_freed_at_commit(patcher: Patcher) -> None:
     def free_source_immediately(
         group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
     ) -> Copy | None:
@@ -134,15 +144,25 @@ def source_goes_at_the_commit(patcher: Patcher) -> None:
     patcher.replace_transition_body(transitions.retire_authoritative_copy, free_source_immediately)
 
 
-@declare_mutant("move", "Migration; COPY-2", "the source stays authoritative after the commit")
-def two_owners(patcher: Patcher) -> None:
+@declare_mutant(
+    "move",
+    "Migration; COPY-2",
+    "the source stays authoritative after the commit",
+    name="two_owners",
+)
+def inject_bug_move_leaves_two_authoritative_copies(patcher: Patcher) -> None:
     patcher.replace_transition_body(
         transitions.retire_authoritative_copy, lambda group, copy, other, held, facts: other
     )
 
 
-@declare_mutant("move", "Free in flight; COPY-3", "a copy is reused after its Free order was sent")
-def freeing_comes_back(patcher: Patcher) -> None:
+@declare_mutant(
+    "move",
+    "Free in flight; COPY-3",
+    "a copy is reused after its Free order was sent",
+    name="freeing_comes_back",
+)
+def inject_bug_copy_is_reused_after_free_order(patcher: Patcher) -> None:
     def can_take_over(group: Group, copy: Copy, facts: Facts) -> bool:
         return (
             copy.role in (Role.REPLICA, Role.RETIRING, Role.FREEING)
@@ -163,9 +183,12 @@ def freeing_comes_back(patcher: Patcher) -> None:
 
 
 @declare_mutant(
-    "move", "Migration; MOVE-2", "the last readable copy is freed when its grace period ends"
+    "move",
+    "Migration; MOVE-2",
+    "the last readable copy is freed when its grace period ends",
+    name="last_bytes_go",
 )
-def last_bytes_go(patcher: Patcher) -> None:
+def inject_bug_last_readable_copy_is_freed(patcher: Patcher) -> None:
     patcher.disable_precondition(transitions.not_the_last)
     patcher.replace_function(indexes.is_last_intact_copy, lambda state, group, copy: False)
 
@@ -174,8 +197,9 @@ def last_bytes_go(patcher: Patcher) -> None:
     "move",
     "Migration; MOVE-1",
     "a group is declared lost although an intact retiring copy could be promoted",
+    name="retired_are_no_heirs",
 )
-def retired_are_no_heirs(patcher: Patcher) -> None:
+def inject_bug_retiring_copy_is_never_promoted(patcher: Patcher) -> None:
     original = ledger.gather_transition_inputs
 
     def gather_facts_ignoring_retiring(
@@ -190,8 +214,13 @@ def retired_are_no_heirs(patcher: Patcher) -> None:
     patcher.replace_function(original, gather_facts_ignoring_retiring)
 
 
-@declare_mutant("move", "Migration; OWN-1", "aborting a move does not raise the epoch")
-def aborts_keep_the_epoch(patcher: Patcher) -> None:
+@declare_mutant(
+    "move",
+    "Migration; OWN-1",
+    "aborting a move does not raise the epoch",
+    name="aborts_keep_the_epoch",
+)
+def inject_bug_aborted_move_keeps_epoch(patcher: Patcher) -> None:
     def abort_keeping_epoch(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
         after, new_copy = transitions.abort_move(group, copy, facts)
         after.epoch = group.epoch
@@ -204,8 +233,9 @@ def aborts_keep_the_epoch(patcher: Patcher) -> None:
     "move",
     "Migration; Lost source; MOVE-1",
     "losing a move's source loses the group, although the target may still complete",
+    name="lost_source_ends_the_move",
 )
-def lost_source_ends_the_move(patcher: Patcher) -> None:
+def inject_bug_losing_source_aborts_move(patcher: Patcher) -> None:
     def remove_source_and_abort(
         group: Group, copy: Copy, facts: Facts
     ) -> tuple[Group, Copy | None]:
@@ -227,8 +257,9 @@ def lost_source_ends_the_move(patcher: Patcher) -> None:
     "capacity",
     "Capacity; Aborted move; CAP-1",
     "an aborted move releases its capacity before the data is freed",
+    name="space_back_at_the_abort",
 )
-def space_back_at_the_abort(patcher: Patcher) -> None:
+def inject_bug_aborted_move_releases_capacity_early(patcher: Patcher) -> None:
     def abort_and_drop_target(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
         return transitions.abort_move(group, copy, facts)[0], None
 
@@ -236,9 +267,12 @@ def space_back_at_the_abort(patcher: Patcher) -> None:
 
 
 @declare_mutant(
-    "capacity", "Capacity; CAP-1", "capacity of copies that are still being freed is reallocated"
+    "capacity",
+    "Capacity; CAP-1",
+    "capacity of copies that are still being freed is reallocated",
+    name="freeing_takes_no_room",
 )
-def freeing_takes_no_room(patcher: Patcher) -> None:
+def inject_bug_capacity_ignores_copies_being_freed(patcher: Patcher) -> None:
     original = capacity.has_capacity
 
     def has_capacity_ignoring_freeing_copies(ctx: StepContext, place: Any, slots: int) -> bool:
@@ -255,9 +289,12 @@ def freeing_takes_no_room(patcher: Patcher) -> None:
 
 
 @declare_mutant(
-    "capacity", "Capacity; HOLD-1", "a tenant's held groups are evicted to enforce its quota"
+    "capacity",
+    "Capacity; HOLD-1",
+    "a tenant's held groups are evicted to enforce its quota",
+    name="quotas_ignore_holds",
 )
-def quotas_ignore_holds(patcher: Patcher) -> None:
+def inject_bug_quota_eviction_ignores_holds(patcher: Patcher) -> None:
     patcher.disable_precondition(transitions.unpinned)
     patcher.replace_function(ranking.is_evictable, lambda state, group, copies: True)
 
@@ -267,7 +304,7 @@ def quotas_ignore_holds(patcher: Patcher) -> None:
     "Exactly-once, ordered commands; Repeated command; ONCE-1",
     "a repeated command is applied again",
 )
-def commands_apply_twice(patcher: Patcher) -> None:
+def inject_bug_commands_apply_twice(patcher: Patcher) -> None:
     admit = sessions.check_sequence
 
     def admit_duplicates(ctx: StepContext, command: Command) -> Refusal | Answered | None:
@@ -281,8 +318,9 @@ def commands_apply_twice(patcher: Patcher) -> None:
     "exactly-once",
     "Exactly-once, ordered commands; Overtaking release; ONCE-1",
     "commands are applied out of order",
+    name="numbers_in_any_order",
 )
-def numbers_in_any_order(patcher: Patcher) -> None:
+def inject_bug_commands_apply_out_of_order(patcher: Patcher) -> None:
     admit = sessions.check_sequence
 
     def admit_out_of_order_commands(
@@ -298,8 +336,9 @@ def numbers_in_any_order(patcher: Patcher) -> None:
     "durability order",
     "Exactly-once, ordered commands; DUR-1",
     "a response is not committed atomically with its effect",
+    name="answers_are_not_durable",
 )
-def answers_are_not_durable(patcher: Patcher) -> None:
+def inject_bug_responses_are_not_durable(patcher: Patcher) -> None:
     record = sessions.store_response
 
     def store_response_without_persisting(
@@ -319,7 +358,7 @@ def answers_are_not_durable(patcher: Patcher) -> None:
     "Directory restart and restore; DUR-1",
     "a hold is granted but not persisted",
 )
-def holds_are_not_durable(patcher: Patcher) -> None:
+def inject_bug_holds_are_not_durable(patcher: Patcher) -> None:
     take = holds.take_hold
 
     def take_hold_without_persisting(
@@ -335,8 +374,9 @@ def holds_are_not_durable(patcher: Patcher) -> None:
     "durability order",
     "Directory restart and restore; Superseded directory; EPOCH-1",
     "a directory restart does not raise the term",
+    name="terms_do_not_rise",
 )
-def terms_do_not_rise(patcher: Patcher) -> None:
+def inject_bug_restart_keeps_term(patcher: Patcher) -> None:
     start = Directory.start
 
     def start_in_same_term(self: Directory, now: int, *_args: object) -> Ready:
@@ -350,8 +390,9 @@ def terms_do_not_rise(patcher: Patcher) -> None:
     "durability order",
     "Directory restart and restore; Lost acknowledgment; DUR-1",
     "outputs are sent before their commit completes",
+    name="speaks_before_the_commit",
 )
-def speaks_before_the_commit(patcher: Patcher) -> None:
+def inject_bug_outputs_are_sent_before_commit(patcher: Patcher) -> None:
     original = directory_model.step_directory
 
     def step_and_send_before_commit(
@@ -372,8 +413,9 @@ def speaks_before_the_commit(patcher: Patcher) -> None:
     "inventory",
     "Reconciliation; Delayed inventory; INV-1",
     "an inventory that predates an order drops the ordered copy",
+    name="absence_always_counts",
 )
-def absence_always_counts(patcher: Patcher) -> None:
+def inject_bug_stale_inventory_drops_ordered_copy(patcher: Patcher) -> None:
     compare = reconcile._reconcile_copy
     patcher.replace_function(
         compare,
@@ -387,8 +429,9 @@ def absence_always_counts(patcher: Patcher) -> None:
     "inventory",
     "Reconciliation; INV-1",
     "an inventory that predates a copy's verification makes the copy count as lost",
+    name="reserved_means_lost",
 )
-def reserved_means_lost(patcher: Patcher) -> None:
+def inject_bug_stale_inventory_marks_copy_lost(patcher: Patcher) -> None:
     compare = reconcile._reconcile_copy
 
     def treat_reserved_as_lost(
@@ -403,13 +446,20 @@ def reserved_means_lost(patcher: Patcher) -> None:
     patcher.replace_function(compare, treat_reserved_as_lost)
 
 
-@declare_mutant("inventory", "Reconciliation; LIVE-1", "an orphaned copy is never freed")
-def unknown_copies_stay(patcher: Patcher) -> None:
+@declare_mutant(
+    "inventory",
+    "Reconciliation; LIVE-1",
+    "an orphaned copy is never freed",
+    name="unknown_copies_stay",
+)
+def inject_bug_orphaned_copies_are_never_freed(patcher: Patcher) -> None:
     patcher.replace_function(reconcile._free_unknown_copy, lambda ctx, node, copy_id, entry: None)
 
 
-@declare_mutant("inventory", "Fencing; LIVE-1", "a lost order is not resent")
-def orders_are_not_repeated(patcher: Patcher) -> None:
+@declare_mutant(
+    "inventory", "Fencing; LIVE-1", "a lost order is not resent", name="orders_are_not_repeated"
+)
+def inject_bug_lost_orders_are_not_resent(patcher: Patcher) -> None:
     patcher.replace_function(reconcile._resend_order, lambda ctx, group, copy: None)
 
 
@@ -417,8 +467,9 @@ def orders_are_not_repeated(patcher: Patcher) -> None:
     "lease expiry",
     "Node leases and rejoining; Brief outage; COPY-2",
     "a copy on an unreachable node is readable",
+    name="absent_copies_are_pinned",
 )
-def absent_copies_are_pinned(patcher: Patcher) -> None:
+def inject_bug_unreachable_copies_are_readable(patcher: Patcher) -> None:
     def has_readable_role(copy: Copy) -> bool:
         return copy.role is Role.AUTHORITATIVE or copy.role is Role.REPLICA
 
@@ -436,8 +487,9 @@ def absent_copies_are_pinned(patcher: Patcher) -> None:
     "lease expiry",
     "Node leases and rejoining; HOLD-1",
     "lease expiry ends the holds on the node's copies",
+    name="lapse_breaks_holds",
 )
-def lapse_breaks_holds(patcher: Patcher) -> None:
+def inject_bug_node_lease_expiry_ends_holds(patcher: Patcher) -> None:
     original = membership._update_copy_on_expired_node
 
     def expire_and_lose_holds(
@@ -454,8 +506,9 @@ def lapse_breaks_holds(patcher: Patcher) -> None:
     "lease expiry",
     "Node leases and rejoining",
     "incoming copies stay on record after their node's lease expires",
+    name="lapse_keeps_what_was_coming",
 )
-def lapse_keeps_what_was_coming(patcher: Patcher) -> None:
+def inject_bug_lease_expiry_keeps_incoming_copies(patcher: Patcher) -> None:
     original = membership._update_copy_on_expired_node
 
     def expire_unless_incoming(
@@ -472,17 +525,21 @@ def lapse_keeps_what_was_coming(patcher: Patcher) -> None:
     "lease expiry",
     "Brief outage; COPY-2",
     "an absent copy stays authoritative after its group is recreated",
+    name="recreated_owner_stays",
 )
-def recreated_owner_stays(patcher: Patcher) -> None:
+def inject_bug_old_copy_stays_authoritative_after_recreate(patcher: Patcher) -> None:
     patcher.replace_transition_body(
         transitions.supersede_other_copy, lambda group, copy, other, held, facts: other
     )
 
 
 @declare_mutant(
-    "store", "Reconciliation; Leaked objects; LIVE-1", "an orphaned object is never deleted"
+    "store",
+    "Reconciliation; Leaked objects; LIVE-1",
+    "an orphaned object is never deleted",
+    name="stores_are_not_scanned",
 )
-def stores_are_not_scanned(patcher: Patcher) -> None:
+def inject_bug_shared_stores_are_not_scanned(patcher: Patcher) -> None:
     def resend_frees_without_scanning(ctx: StepContext) -> None:
         for store in ctx.config.stores:
             for copy_id in list(ctx.state.unfreed.get(store.name, ())):
@@ -495,8 +552,9 @@ def stores_are_not_scanned(patcher: Patcher) -> None:
     "store",
     "Reconciliation; Leaked objects; LIVE-1",
     "a lost order to free a shared-store object is not resent",
+    name="frees_of_objects_are_not_repeated",
 )
-def frees_of_objects_are_not_repeated(patcher: Patcher) -> None:
+def inject_bug_object_free_orders_are_not_resent(patcher: Patcher) -> None:
     patcher.replace_function(timers._resend_free_order, lambda ctx, copy_id: None)
 
 
@@ -504,8 +562,9 @@ def frees_of_objects_are_not_repeated(patcher: Patcher) -> None:
     "restore",
     "Directory restart and restore; COPY-2",
     "after a restore, nodes free copies that are not in the backup",
+    name="newer_copies_are_freed",
 )
-def newer_copies_are_freed(patcher: Patcher) -> None:
+def inject_bug_restore_frees_copies_newer_than_backup(patcher: Patcher) -> None:
     def free_instead_of_adopting(
         ctx: StepContext, place: Any, unknown: Any, **_: Any
     ) -> tuple[list[CopyId], list[CopyId]]:
@@ -515,7 +574,10 @@ def newer_copies_are_freed(patcher: Patcher) -> None:
 
 
 @declare_mutant(
-    "restore", "Directory restart and restore; EPOCH-1", "revisions are reused after a restore"
+    "restore",
+    "Directory restart and restore; EPOCH-1",
+    "revisions are reused after a restore",
+    name="numbers_come_again",
 )
-def numbers_come_again(patcher: Patcher) -> None:
+def inject_bug_revisions_are_reused_after_restore(patcher: Patcher) -> None:
     patcher.replace_function(restoration.revision_upper_bound_for_time, lambda seconds: 1)

@@ -29,9 +29,12 @@ def _accept_order(ctx: StepContext, order: Order) -> bool:
 
 
 @declare_mutant(
-    "fencing", "Fencing; Delayed inventory; FENCE-1", "a node accepts duplicate and delayed orders"
+    "fencing",
+    "Fencing; Delayed inventory; FENCE-1",
+    "a node accepts duplicate and delayed orders",
+    name="orders_under_any_number",
 )
-def orders_under_any_number(patcher: Patcher) -> None:
+def inject_bug_node_accepts_duplicate_orders(patcher: Patcher) -> None:
     def accept_any_order_number(ctx: StepContext, order: Order) -> bool:
         link = ctx.state.links[order.shard]
         return (
@@ -43,8 +46,13 @@ def orders_under_any_number(patcher: Patcher) -> None:
     patcher.replace_function(registration.try_accept_order, accept_any_order_number)
 
 
-@declare_mutant("fencing", "Fencing; FENCE-1", "a node accepts orders for another incarnation")
-def orders_of_any_incarnation(patcher: Patcher) -> None:
+@declare_mutant(
+    "fencing",
+    "Fencing; FENCE-1",
+    "a node accepts orders for another incarnation",
+    name="orders_of_any_incarnation",
+)
+def inject_bug_node_accepts_orders_for_other_incarnation(patcher: Patcher) -> None:
     def accept_any_incarnation(ctx: StepContext, order: Order) -> bool:
         link = ctx.state.links[order.shard]
         fresh = (order.term, order.number) > (link.term, link.number)
@@ -54,9 +62,12 @@ def orders_of_any_incarnation(patcher: Patcher) -> None:
 
 
 @declare_mutant(
-    "fencing", "Fencing; LIVE-1", "after a directory restart, a node drops the new term's orders"
+    "fencing",
+    "Fencing; LIVE-1",
+    "after a directory restart, a node drops the new term's orders",
+    name="orders_compared_without_term",
 )
-def orders_compared_without_term(patcher: Patcher) -> None:
+def inject_bug_order_numbers_are_compared_without_term(patcher: Patcher) -> None:
     def accept_order_ignoring_term(ctx: StepContext, order: Order) -> bool:
         link = ctx.state.links[order.shard]
         if ctx.state.fenced or order.incarnation != link.incarnation or order.number <= link.number:
@@ -81,7 +92,7 @@ def orders_compared_without_term(patcher: Patcher) -> None:
     "a node frees a copy that still has a guard",
     case="C21",
 )
-def free_ignores_guards(patcher: Patcher) -> None:
+def inject_bug_free_ignores_guards(patcher: Patcher) -> None:
     def reclaim_despite_guards(ctx: StepContext, copy_id: CopyId) -> None:
         copy = ctx.state.copies.get(copy_id)
         if copy is None:
@@ -98,9 +109,12 @@ def free_ignores_guards(patcher: Patcher) -> None:
 
 
 @declare_mutant(
-    "guards", "Guards; Paused reader; USE-1", "a node drops its guards when its lease expires"
+    "guards",
+    "Guards; Paused reader; USE-1",
+    "a node drops its guards when its lease expires",
+    name="guards_end_with_the_lease",
 )
-def guards_end_with_the_lease(patcher: Patcher) -> None:
+def inject_bug_lease_expiry_drops_guards(patcher: Patcher) -> None:
     register_again = registration.on_register_again
 
     def register_and_drop_guards(ctx: StepContext, event: Any) -> None:
@@ -111,13 +125,23 @@ def guards_end_with_the_lease(patcher: Patcher) -> None:
     patcher.replace_function(register_again, register_and_drop_guards)
 
 
-@declare_mutant("guards", "Guards; LIVE-1", "a node keeps the guards of a process that has exited")
-def exits_are_not_noticed(patcher: Patcher) -> None:
+@declare_mutant(
+    "guards",
+    "Guards; LIVE-1",
+    "a node keeps the guards of a process that has exited",
+    name="exits_are_not_noticed",
+)
+def inject_bug_exited_process_keeps_guards(patcher: Patcher) -> None:
     patcher.replace_function(guards.on_guard_holder_gone, lambda ctx, event: ctx.ignore_event())
 
 
-@declare_mutant("guards", "Guards; ANSWER-1", "a repeated Acquire gets a second guard")
-def acquires_are_not_remembered(patcher: Patcher) -> None:
+@declare_mutant(
+    "guards",
+    "Guards; ANSWER-1",
+    "a repeated Acquire gets a second guard",
+    name="acquires_are_not_remembered",
+)
+def inject_bug_repeated_acquire_gets_second_guard(patcher: Patcher) -> None:
     def acquire_forgetting_token(ctx: StepContext, request: requests.Acquire) -> None:
         ctx.state.guard_by_token.pop((request.client, request.token), None)
         guards.on_acquire_guard(ctx, request)
@@ -129,8 +153,9 @@ def acquires_are_not_remembered(patcher: Patcher) -> None:
     "guards",
     "Guards; Freed source; USE-1",
     "a read in progress takes no guard, so its copy can be freed",
+    name="loads_are_no_guards",
 )
-def loads_are_no_guards(patcher: Patcher) -> None:
+def inject_bug_running_read_takes_no_guard(patcher: Patcher) -> None:
     begin = StepContext.begin_storage_op
 
     def begin_load_unguarded(self: StepContext, kind: OpKind, *args: Any, **kwargs: Any) -> int:
@@ -147,9 +172,10 @@ def loads_are_no_guards(patcher: Patcher) -> None:
     "writing",
     "Writes; Incomplete write; COPY-1",
     "a write is sealed without verification",
+    name="seals_without_looking",
     case="C29",
 )
-def seals_without_looking(patcher: Patcher) -> None:
+def inject_bug_write_is_sealed_unverified(patcher: Patcher) -> None:
     verify = node_io.start_verification
 
     def seal_without_verifying(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
@@ -169,9 +195,12 @@ def seals_without_looking(patcher: Patcher) -> None:
 
 
 @declare_mutant(
-    "move", "Migration; COPY-1", "a fetch completes without verifying the stored blocks"
+    "move",
+    "Migration; COPY-1",
+    "a fetch completes without verifying the stored blocks",
+    name="done_without_looking",
 )
-def done_without_looking(patcher: Patcher) -> None:
+def inject_bug_fetch_completes_unverified(patcher: Patcher) -> None:
     verify = node_io.start_verification
 
     def complete_fetch_without_verifying(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
@@ -189,8 +218,9 @@ def done_without_looking(patcher: Patcher) -> None:
     "store",
     "Migration; Leaked objects; COPY-2",
     "a spill is reported complete before its object is written",
+    name="spill_done_at_once",
 )
-def spill_done_at_once(patcher: Patcher) -> None:
+def inject_bug_spill_is_reported_before_write(patcher: Patcher) -> None:
     on_spill = copy_jobs.on_spill
 
     def spill_and_report_done(ctx: StepContext, order: Order, body: Any) -> None:
@@ -204,8 +234,9 @@ def spill_done_at_once(patcher: Patcher) -> None:
     "capacity",
     "Guards; Paused reader; USE-1",
     "a node reuses slots before their release has completed",
+    name="slots_back_before_release",
 )
-def slots_back_before_release(patcher: Patcher) -> None:
+def inject_bug_slots_are_reused_before_release(patcher: Patcher) -> None:
     release = freeing.submit_release
 
     def release_without_waiting(ctx: StepContext, copy_id: CopyId, instance: Instance) -> None:
