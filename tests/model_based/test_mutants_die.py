@@ -237,31 +237,37 @@ LOSSY_NETWORK = Faults(loss=0.1, duplicate=0.3, reorder=0.5, reorder_ms=800, del
 DELAYED_NETWORK = Faults(duplicate=0.3, reorder=0.6, reorder_ms=3_000, delay_ms=(0, 20))
 """Network faults that delay a node's messages until well after the node has restarted."""
 FREQUENT_INVENTORIES: dict[str, Any] = {"wire": NETWORK_FAULT_LEVELS[2], "inventory_ms": 60}
-_BASE_WEIGHTS: dict[Action, int] = {actions.put: 8, actions.release_request: 3, actions.advance: 12}
+_BASE_WEIGHTS: dict[Action, int] = {
+    actions.put_group: 8,
+    actions.release_request: 3,
+    actions.advance_time_briefly: 12,
+}
 
 TARGETED_RUNS: dict[str, tuple[ActionTable, dict[str, Any]]] = {
     "orders_under_any_number": (
-        build_action_table(_BASE_WEIGHTS | {actions.move: 6, actions.evict: 2}),
+        build_action_table(_BASE_WEIGHTS | {actions.move_group: 6, actions.evict_group: 2}),
         {"wire": LOSSY_NETWORK},
     ),
     "absence_always_counts": (
         build_action_table(
-            _BASE_WEIGHTS | {actions.move: 6, actions.replicate: 6, actions.evict: 2}
+            _BASE_WEIGHTS
+            | {actions.move_group: 6, actions.replicate_group: 6, actions.evict_group: 2}
         ),
         FREQUENT_INVENTORIES,
     ),
     "reports_of_any_incarnation": (
         build_action_table(
-            _BASE_WEIGHTS | {actions.replicate: 4, fault_actions.crash_node: 4}, length=range(1, 3)
+            _BASE_WEIGHTS | {actions.replicate_group: 4, fault_actions.crash_node: 4},
+            length=range(1, 3),
         ),
         {"wire": DELAYED_NETWORK, "inventory_ms": 60},
     ),
     "cancelled_calls_are_over_at_once": (
         build_action_table(
             {
-                actions.put: 12,
+                actions.put_group: 12,
                 actions.cancel_call: 12,
-                actions.advance: 4,
+                actions.advance_time_briefly: 4,
                 actions.release_request: 2,
             },
             length=range(2),
@@ -271,10 +277,10 @@ TARGETED_RUNS: dict[str, tuple[ActionTable, dict[str, Any]]] = {
     "freeing_comes_back": (
         build_action_table(
             {
-                actions.put: 8,
+                actions.put_group: 8,
                 actions.release_request: 3,
-                actions.advance: 6,
-                actions.move: 14,
+                actions.advance_time_briefly: 6,
+                actions.move_group: 14,
                 actions.cancel_move: 4,
             }
         ),
@@ -282,13 +288,14 @@ TARGETED_RUNS: dict[str, tuple[ActionTable, dict[str, Any]]] = {
     ),
     inject_bug_absent_copies_never_expire.name: (
         build_action_table(
-            _BASE_WEIGHTS | {actions.wait: 3, fault_actions.crash_node: 2}, length=range(7, 8)
+            _BASE_WEIGHTS | {actions.advance_time_by_long_pause: 3, fault_actions.crash_node: 2},
+            length=range(7, 8),
         ),
         {},
     ),
     inject_bug_late_seal_revives_write.name: (
         build_action_table(
-            _BASE_WEIGHTS | {actions.evict: 1, actions.close_session: 2},
+            _BASE_WEIGHTS | {actions.evict_group: 1, actions.close_session: 2},
             timeout=range(1),
             which=range(1),
         ),
@@ -296,12 +303,15 @@ TARGETED_RUNS: dict[str, tuple[ActionTable, dict[str, Any]]] = {
     ),
     inject_bug_replica_is_not_promoted.name: (
         build_action_table(
-            _BASE_WEIGHTS | {actions.replicate: 16, fault_actions.crash_node: 2}, length=range(2, 5)
+            _BASE_WEIGHTS | {actions.replicate_group: 16, fault_actions.crash_node: 2},
+            length=range(2, 5),
         ),
         {},
     ),
     inject_bug_driver_sends_before_commit.name: (
-        build_action_table(_BASE_WEIGHTS | {fault_actions.commit_fault: 3}, kind=range(3, 4)),
+        build_action_table(
+            _BASE_WEIGHTS | {fault_actions.inject_commit_fault: 3}, kind=range(3, 4)
+        ),
         {},
     ),
 }

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache
 from inspect import signature
-from typing import Any
+from typing import Any, TypeVar
 
 from pinfold.core import commands, requests
 from pinfold.core.client.calls import Ask, CloseSessionOp, Do, GetGroup, ReadRoute
@@ -45,6 +45,23 @@ FAULT_DURATIONS_MS = (5, 50, 50, 200, 600, 1_500, 3_000, 6_000)
 QUERY_PEER = Peer("")
 DUPLICATE_NODE = "node/n1x"
 
+Action = Callable[..., None]
+_ActionT = TypeVar("_ActionT", bound=Action)
+
+
+def set_action_name(name: str) -> Callable[[_ActionT], _ActionT]:
+    """Return a decorator that sets an action's name in traces and scenario files.
+
+    The default is the function's name. Saved scenarios contain these names, so they must not
+    change.
+    """
+
+    def rename_action(action: _ActionT) -> _ActionT:
+        action.__name__ = name
+        return action
+
+    return rename_action
+
 
 def _select_location(run: Run, location_index: int) -> NodeName:
     """Return the location that `place` selects: a node, the shared store, or "" for any node."""
@@ -72,15 +89,20 @@ def _select_hold(run: Run, client: int, hold_index: int) -> GrantedHold | None:
 
 def _submit_command(run: Run, client: int, body: Any, timeout: int = 2) -> None:
     if CLIENTS[client] in run.world.members:
-        run.submit_call(CLIENTS[client], Do(body), run.world.shape.ms(TIMEOUTS_MS[timeout]))
+        run.submit_call(
+            CLIENTS[client], Do(body), run.world.shape.scale_duration_ms(TIMEOUTS_MS[timeout])
+        )
 
 
 def _submit_call(run: Run, client: int, op: Any, timeout: int = 2) -> None:
     if CLIENTS[client] in run.world.members:
-        run.submit_call(CLIENTS[client], op, run.world.shape.ms(TIMEOUTS_MS[timeout]))
+        run.submit_call(
+            CLIENTS[client], op, run.world.shape.scale_duration_ms(TIMEOUTS_MS[timeout])
+        )
 
 
-def put(run: Run, client: int, group: int, place: int, flag: int, timeout: int) -> None:
+@set_action_name("put")
+def put_group(run: Run, client: int, group: int, place: int, flag: int, timeout: int) -> None:
     if CLIENTS[client] in run.world.members:
         place = place if _select_location(run, place) != STORE else 0
         run.submit_put(
@@ -88,11 +110,12 @@ def put(run: Run, client: int, group: int, place: int, flag: int, timeout: int) 
             group,
             _select_location(run, place),
             bool(flag),
-            run.world.shape.ms(TIMEOUTS_MS[timeout]),
+            run.world.shape.scale_duration_ms(TIMEOUTS_MS[timeout]),
         )
 
 
-def get(
+@set_action_name("get")
+def get_group(
     run: Run, client: int, group: int, place: int, policy: int, flag: int, timeout: int
 ) -> None:
     op = GetGroup(
@@ -105,7 +128,8 @@ def get(
     _submit_call(run, client, op, timeout)
 
 
-def hot_spot(run: Run, client: int, group: int, flag: int) -> None:
+@set_action_name("hot_spot")
+def create_hot_spot(run: Run, client: int, group: int, flag: int) -> None:
     """Put a group and read it often enough to trigger automatic replication.
 
     If `flag` is set, the put requests two copies.
@@ -116,10 +140,11 @@ def hot_spot(run: Run, client: int, group: int, flag: int) -> None:
         _submit_call(run, client, GetGroup(SPECS[group].group))
         run.world.advance(30)
     if run.world.directory is not None and SPECS[group].group in run.world.directory.state.hot:
-        run.world.counts.note("hot spots replicated")
+        run.world.counts.increment("hot spots replicated")
 
 
-def pin(run: Run, client: int, group: int, policy: int, place: int) -> None:
+@set_action_name("pin")
+def pin_group(run: Run, client: int, group: int, policy: int, place: int) -> None:
     """Pin a copy of a group.
 
     If `place` selects a node, pin any copy near that node. Otherwise pin the copy from the group's
@@ -143,12 +168,14 @@ def pin_prefix(run: Run, client: int, group: int) -> None:
     )
 
 
-def ref(run: Run, client: int, group: int) -> None:
+@set_action_name("ref")
+def take_ref(run: Run, client: int, group: int) -> None:
     """Take a ref on a group."""
     _submit_command(run, client, commands.Ref(SPECS[group].group, run.make_request_id()))
 
 
-def release(run: Run, client: int, which: int) -> None:
+@set_action_name("release")
+def release_hold(run: Run, client: int, which: int) -> None:
     """Release one of the client's holds, and sometimes repeat an earlier release."""
     held = _select_hold(run, client, which)
     if held is not None and CLIENTS[client] in run.world.members:
@@ -172,7 +199,8 @@ def release_request(run: Run, client: int, which: int) -> None:
     )
 
 
-def create(run: Run, client: int, group: int, place: int) -> None:
+@set_action_name("create")
+def create_group_without_writing(run: Run, client: int, group: int, place: int) -> None:
     """Create a group and never write its data."""
     _submit_command(
         run,
@@ -184,7 +212,8 @@ def create(run: Run, client: int, group: int, place: int) -> None:
     )
 
 
-def move(run: Run, client: int, group: int, goal: int, flag: int) -> None:
+@set_action_name("move")
+def move_group(run: Run, client: int, group: int, goal: int, flag: int) -> None:
     """Move a group to a node or the shared store. `flag` allows moving a pinned group."""
     _submit_command(
         run,
@@ -199,7 +228,8 @@ def cancel_move(run: Run, client: int, which: int) -> None:
         _submit_command(run, client, commands.CancelMove(*moves[which % len(moves)]))
 
 
-def replicate(run: Run, client: int, group: int, goal: int) -> None:
+@set_action_name("replicate")
+def replicate_group(run: Run, client: int, group: int, goal: int) -> None:
     _submit_command(run, client, commands.Replicate(SPECS[group].group, _select_target(run, goal)))
 
 
@@ -212,16 +242,19 @@ def drop_replica(run: Run, client: int, group: int, which: int) -> None:
         )
 
 
-def evict(run: Run, client: int, group: int, flag: int) -> None:
+@set_action_name("evict")
+def evict_group(run: Run, client: int, group: int, flag: int) -> None:
     _submit_command(run, client, commands.Evict(SPECS[group].group, wait=bool(flag)))
 
 
-def purge(run: Run, client: int) -> None:
+@set_action_name("purge")
+def purge_groups(run: Run, client: int) -> None:
     """Purge all groups. The client then waits until all of their data is deleted."""
     _submit_command(run, client, commands.Purge(SPECS[0].key.tenant))
 
 
-def batch(run: Run, client: int, group: int, other: int, which: int) -> None:
+@set_action_name("batch")
+def send_command_batch(run: Run, client: int, group: int, other: int, which: int) -> None:
     """Send a batch of a ref, a pin and possibly an unpin."""
     held = _select_hold(run, client, which)
     items: list[Any] = [
@@ -234,20 +267,23 @@ def batch(run: Run, client: int, group: int, other: int, which: int) -> None:
     _submit_command(run, client, commands.Batch(tuple(items)))
 
 
-def drain(run: Run, client: int, node: int, flag: int) -> None:
+@set_action_name("drain")
+def drain_node(run: Run, client: int, node: int, flag: int) -> None:
     """Start draining a node if `flag` is set, or else cancel its drain."""
     names = run.world.shape.node_names
     _submit_command(run, client, commands.Drain(NodeName(names[node % len(names)]), bool(flag)))
 
 
-def locate(run: Run, client: int, group: int, flag: int) -> None:
+@set_action_name("locate")
+def locate_groups(run: Run, client: int, group: int, flag: int) -> None:
     groups = tuple(spec.group for spec in SPECS[group:])
     _submit_call(
         run, client, Ask(commands.Locate(QUERY_PEER, "", groups, prefix=bool(flag), prefetch=True))
     )
 
 
-def look(run: Run, client: int, group: int, kind: int) -> None:
+@set_action_name("look")
+def send_read_only_query(run: Run, client: int, group: int, kind: int) -> None:
     """Send the read-only query that `kind` selects."""
     group_id = SPECS[group].group
     queries = (
@@ -259,7 +295,8 @@ def look(run: Run, client: int, group: int, kind: int) -> None:
     _submit_call(run, client, Ask(queries[kind]))
 
 
-def read_kept(run: Run, client: int, which: int) -> None:
+@set_action_name("read_kept")
+def read_pinned_copy(run: Run, client: int, which: int) -> None:
     """Read a copy through the route of one of the client's pins."""
     held = _select_hold(run, client, which)
     if held is not None and held.route is not None and held.route.address:
@@ -283,7 +320,8 @@ def close_session(run: Run, client: int, which: int) -> None:
         _submit_call(run, client, CloseSessionOp(), 1)
 
 
-def guard(run: Run, node: int, which: int) -> None:
+@set_action_name("guard")
+def acquire_engine_guard(run: Run, node: int, which: int) -> None:
     """Make the simulated engine acquire a guard on a verified copy, to access it directly."""
     process = select_node_process(run, node)
     if process is not None:
@@ -302,50 +340,51 @@ def guard(run: Run, node: int, which: int) -> None:
             )
 
 
-def let(run: Run, which: int) -> None:
+@set_action_name("let")
+def release_engine_guard(run: Run, which: int) -> None:
     """Release one of the engine's guards."""
     guards = list(run.guards.values())
     if guards:
         run.release_guard(guards[which % len(guards)])
 
 
-def advance(run: Run, ms: int) -> None:
+@set_action_name("advance")
+def advance_time_briefly(run: Run, ms: int) -> None:
     """Advance virtual time by a short interval."""
-    run.world.advance(run.world.shape.ms(ms))
+    run.world.advance(run.world.shape.scale_duration_ms(ms))
 
 
-def wait(run: Run, pause: int) -> None:
+@set_action_name("wait")
+def advance_time_by_long_pause(run: Run, pause: int) -> None:
     """Advance virtual time by a long interval, which may exceed a lease."""
-    run.world.advance(run.world.shape.ms(pause))
+    run.world.advance(run.world.shape.scale_duration_ms(pause))
 
-
-Action = Callable[..., None]
 
 CLIENT_ACTIONS: dict[Action, int] = {
-    put: 16,
-    get: 10,
-    pin: 3,
+    put_group: 16,
+    get_group: 10,
+    pin_group: 3,
     pin_prefix: 1,
-    ref: 2,
-    release: 16,
+    take_ref: 2,
+    release_hold: 16,
     release_request: 4,
-    create: 1,
-    move: 12,
+    create_group_without_writing: 1,
+    move_group: 12,
     cancel_move: 2,
-    replicate: 8,
+    replicate_group: 8,
     drop_replica: 3,
-    evict: 4,
-    batch: 2,
-    drain: 1,
-    locate: 2,
-    look: 1,
-    read_kept: 3,
+    evict_group: 4,
+    send_command_batch: 2,
+    drain_node: 1,
+    locate_groups: 2,
+    send_read_only_query: 1,
+    read_pinned_copy: 3,
     cancel_call: 1,
     close_session: 1,
-    guard: 3,
-    let: 3,
-    advance: 40,
-    wait: 5,
+    acquire_engine_guard: 3,
+    release_engine_guard: 3,
+    advance_time_briefly: 40,
+    advance_time_by_long_pause: 5,
 }
 """The relative frequency of each client action in a seeded run."""
 

@@ -98,7 +98,7 @@ class ClusterShape:
     def node_names(self) -> list[str]:
         return [f"n{index + 1}" for index in range(self.nodes)]
 
-    def ms(self, short_ms: int) -> int:
+    def scale_duration_ms(self, short_ms: int) -> int:
         """Scale a duration meant for the simulator's short leases to this cluster's timeouts."""
         return short_ms * SHIPPED_TIME_FACTOR if self.shipped else short_ms
 

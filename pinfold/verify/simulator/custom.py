@@ -69,7 +69,7 @@ def _wrap_with_counter(fault: Action) -> Action:
 
     @wraps(fault)
     def count_and_inject(run: Run, *numbers: int) -> None:
-        run.world.counts.note(fault.__name__)
+        run.world.counts.increment(fault.__name__)
         fault(run, *numbers)
 
     return count_and_inject

@@ -23,9 +23,10 @@ from pinfold.verify.simulator.actions import (
     DUPLICATE_NODE,
     FAULT_DURATIONS_MS,
     Action,
-    hot_spot,
-    purge,
+    create_hot_spot,
+    purge_groups,
     select_node_process,
+    set_action_name,
 )
 from pinfold.verify.simulator.checks import make_violation
 from pinfold.verify.simulator.config import (
@@ -71,27 +72,33 @@ SLOW_MS: Final = 600
 
 def _schedule_recovery(run: Run, duration_index: int, callback: Callable[[], object]) -> None:
     """Schedule `callback` after the fault duration that `length` selects."""
-    run.world.after(run.world.shape.ms(FAULT_DURATIONS_MS[duration_index]), callback)
+    run.world.after(run.world.shape.scale_duration_ms(FAULT_DURATIONS_MS[duration_index]), callback)
 
 
-def storm(run: Run, storm: int, length: int) -> None:
+@set_action_name("storm")
+def degrade_network(run: Run, storm: int, length: int) -> None:
     """Change the network's rates of loss, duplication and reordering temporarily."""
     run.world.wire.set_all_faults(NETWORK_FAULT_LEVELS[storm])
     _schedule_recovery(run, length, lambda: run.world.wire.set_all_faults(run.world.shape.wire))
 
 
-def cut(run: Run, node: int, kind: int, peer: int, length: int) -> None:
+@set_action_name("cut")
+def partition_node(run: Run, node: int, kind: int, peer: int, length: int) -> None:
     """Partition a node from the directory, another node or a client."""
     _partition_link(run, *_select_link(run, node, kind, peer), length)
 
 
-def cut_one_way(run: Run, node: int, kind: int, peer: int, flag: int, length: int) -> None:
-    """Partition a node from a peer like `cut`, but in one direction only."""
+@set_action_name("cut_one_way")
+def partition_node_one_way(
+    run: Run, node: int, kind: int, peer: int, flag: int, length: int
+) -> None:
+    """Partition a node from a peer like `partition_node`, but in one direction only."""
     first, second = _select_link(run, node, kind, peer)
     _partition_link(run, *((first, second) if flag else (second, first)), length, one_way=True)
 
 
-def cut_client(run: Run, client: int, length: int) -> None:
+@set_action_name("cut_client")
+def partition_client(run: Run, client: int, length: int) -> None:
     """Partition a client from the directory."""
     _partition_link(run, CLIENTS[client], DIRECTORY, length)
 
@@ -104,27 +111,29 @@ def _select_link(run: Run, node: int, kind: int, peer: int) -> tuple[str, str]:
 def _partition_link(
     run: Run, first: str, second: str, duration_index: int, one_way: bool = False
 ) -> None:
-    run.world.counts.note("partitions one way" if one_way else "partitions")
+    run.world.counts.increment("partitions one way" if one_way else "partitions")
     run.world.wire.partition_peers(first, second, one_way=one_way)
     _schedule_recovery(run, duration_index, lambda: run.world.wire.heal_partition(first, second))
 
 
-def hold(run: Run, node: int, kind: int, peer: int, length: int) -> None:
+@set_action_name("hold")
+def delay_link_messages(run: Run, node: int, kind: int, peer: int, length: int) -> None:
     """Delay a link's messages in both directions for a while, then deliver them all at once."""
     first, second = _select_link(run, node, kind, peer)
-    run.world.counts.note("links that kept everything for a while")
+    run.world.counts.increment("links that kept everything for a while")
     run.world.wire.delay_messages(
-        first, second, run.world.now + run.world.shape.ms(FAULT_DURATIONS_MS[length])
+        first, second, run.world.now + run.world.shape.scale_duration_ms(FAULT_DURATIONS_MS[length])
     )
 
 
-def burst(run: Run, length: int) -> None:
+@set_action_name("burst")
+def flood_directory_with_sessions(run: Run, length: int) -> None:
     """Send the directory more `OpenSession` requests than one batch takes, while commits are slow.
 
     The sessions are never used or renewed.
     """
-    slow_commits(run, length)
-    run.world.counts.note("bursts")
+    slow_down_commits(run, length)
+    run.world.counts.increment("bursts")
     for _ in range(BURST_MESSAGES):
         run.burst_port.send(DIRECTORY, OpenSession(BURST_CLIENT, run.next_token(), lease_ms=500))
 
@@ -136,7 +145,7 @@ def crash_node(run: Run, node: int, length: int) -> None:
 
 
 def _crash_and_restart_node(run: Run, process: SimProcess, duration_index: int) -> None:
-    run.world.counts.note("node crashes")
+    run.world.counts.increment("node crashes")
     run.world.crash_node(process.address)
     if not process.address.endswith("x"):
         _schedule_recovery(
@@ -148,21 +157,23 @@ def stop_node(run: Run, node: int) -> None:
     """Stop a node gracefully: it flushes its memory-only copies to SSD, exits and is restarted."""
     process = select_node_process(run, node)
     if process is not None and not process.stop_reason:
-        run.world.counts.note("nodes asked to end")
+        run.world.counts.increment("nodes asked to end")
         process.request_stop()
 
 
-def power_cut(run: Run, length: int) -> None:
+@set_action_name("power_cut")
+def crash_all_processes(run: Run, length: int) -> None:
     """Crash every process at the same instant."""
-    run.world.counts.note("power cuts")
+    run.world.counts.increment("power cuts")
     crash_directory(run, length, 2)
     for process in run.world.nodes():
         _crash_and_restart_node(run, process, length)
     for client in range(len(CLIENTS)):
-        client_dies(run, client, length)
+        crash_client(run, client, length)
 
 
-def other_disk(run: Run, node: int, length: int) -> None:
+@set_action_name("other_disk")
+def restart_node_with_foreign_disk(run: Run, node: int, length: int) -> None:
     """Restart a node with a disk from another cluster, and restore its own disk later."""
     world, names = run.world, run.world.shape.node_names
     process = world.members.get(f"node/{names[node % len(names)]}")
@@ -191,13 +202,16 @@ def other_disk(run: Run, node: int, length: int) -> None:
             )
         world.disks[process.address] = own_disk
 
-    run.world.after(run.world.shape.ms(FAULT_DURATIONS_MS[length]), restore_own_disk, surely=True)
+    run.world.after(
+        run.world.shape.scale_duration_ms(FAULT_DURATIONS_MS[length]), restore_own_disk, surely=True
+    )
 
 
-def twin(run: Run, kind: int, length: int) -> None:
+@set_action_name("twin")
+def start_duplicate_node(run: Run, kind: int, length: int) -> None:
     """Start a duplicate node: a second process with the name n1."""
     if kind == 0 and DUPLICATE_NODE not in run.world.members:
-        run.world.counts.note("second processes of one name")
+        run.world.counts.increment("second processes of one name")
         run.world.start_node("n1", DUPLICATE_NODE)
         _schedule_recovery(
             run,
@@ -217,7 +231,7 @@ def crash_directory(run: Run, length: int, which: int) -> None:
     """
     if DIRECTORY not in run.world.members:
         return
-    run.world.counts.note("directory crashes")
+    run.world.counts.increment("directory crashes")
     run.world.crash_directory()
 
     def restart_directory() -> None:
@@ -228,7 +242,8 @@ def crash_directory(run: Run, length: int, which: int) -> None:
     _schedule_recovery(run, length, restart_directory)
 
 
-def depose(run: Run, length: int) -> None:
+@set_action_name("depose")
+def start_second_directory(run: Run, length: int) -> None:
     """Start a second directory on the same metadata store.
 
     The superseded directory is unaware of this, and keeps exchanging messages for a while.
@@ -236,12 +251,13 @@ def depose(run: Run, length: int) -> None:
     world = run.world
     if DIRECTORY not in world.members or world.deposed is not None or world.store.is_faulty:
         return
-    world.counts.note("directories deposed")
+    world.counts.increment("directories deposed")
     world.depose()
     _schedule_recovery(run, length, lambda: setattr(world, "deposed", None))
 
 
-def metadata_lost(run: Run, kind: int, length: int) -> None:
+@set_action_name("metadata_lost")
+def back_up_or_restore_metadata(run: Run, kind: int, length: int) -> None:
     """Back up the metadata, or lose and restore it.
 
     A restore uses either the backup or the contents of the nodes and shared stores.
@@ -257,13 +273,16 @@ def metadata_lost(run: Run, kind: int, length: int) -> None:
     if kind == 0 or world.backup is None:
         world.backup = world.store.copy()
         return
-    world.counts.note("metadata begun anew" if kind == 1 else "metadata put back from a backup")
+    world.counts.increment(
+        "metadata begun anew" if kind == 1 else "metadata put back from a backup"
+    )
     recovery.restore_metadata(world, None if kind == 1 else world.backup)
     run.on_metadata_restored()
     _schedule_recovery(run, length, world.revive_directory)
 
 
-def client_dies(run: Run, client: int, length: int) -> None:
+@set_action_name("client_dies")
+def crash_client(run: Run, client: int, length: int) -> None:
     """Crash a client without releasing its holds, and restart it later.
 
     The restarted `client/b` resumes its named session and recovers its holds.
@@ -271,7 +290,7 @@ def client_dies(run: Run, client: int, length: int) -> None:
     name = CLIENTS[client]
     if name not in run.world.members:
         return
-    run.world.counts.note("client crashes")
+    run.world.counts.increment("client crashes")
     run.world.crash_client(name)
     run.pending = {number: call for number, call in run.pending.items() if call.client != name}
     if client == 0:
@@ -283,7 +302,10 @@ def client_dies(run: Run, client: int, length: int) -> None:
     )
 
 
-def shell(run: Run, flag: int, group: int, kind: int, length: int) -> None:
+@set_action_name("shell")
+def start_client_with_same_session_name(
+    run: Run, flag: int, group: int, kind: int, length: int
+) -> None:
     """Start another client with the session name of `client/b`, to share or take over its session.
 
     The new client pins a group and later exits, with or without closing its session.
@@ -291,7 +313,7 @@ def shell(run: Run, flag: int, group: int, kind: int, length: int) -> None:
     name = SIBLING_CLIENTS[flag]
     if name in run.world.members:
         return
-    run.world.counts.note(
+    run.world.counts.increment(
         "shells that join a session" if flag == 0 else "second lives of a session"
     )
     run.world.start_client(name)
@@ -309,7 +331,8 @@ def shell(run: Run, flag: int, group: int, kind: int, length: int) -> None:
     _schedule_recovery(run, min(length + 1, 7), lambda: run.kill_client_that_shares_session(name))
 
 
-def dies_speaking(run: Run, kind: int, node: int, which: int, length: int) -> None:
+@set_action_name("dies_speaking")
+def crash_process_between_outputs(run: Run, kind: int, node: int, which: int, length: int) -> None:
     """Crash a process between two outputs, so that only some of them are sent.
 
     The process is the directory (after its commit), a node or a client.
@@ -332,7 +355,7 @@ def dies_speaking(run: Run, kind: int, node: int, which: int, length: int) -> No
         elif kind == 1:
             _crash_and_restart_node(run, victim, length)
         else:
-            client_dies(run, kind - 2, length)
+            crash_client(run, kind - 2, length)
 
     victim.outputs_until_crash, victim.on_crash = which % 4, crash_process
 
@@ -343,7 +366,8 @@ def pause_node(run: Run, node: int, length: int) -> None:
         _pause_temporarily(run, process, length)
 
 
-def pause_other(run: Run, kind: int, length: int) -> None:
+@set_action_name("pause_other")
+def pause_directory_or_client(run: Run, kind: int, length: int) -> None:
     """Pause the directory or a client. The directory loses no input during the pause."""
     process = run.world.members.get((DIRECTORY, *CLIENTS, DIRECTORY)[kind])
     if process is not None:
@@ -356,22 +380,25 @@ def _pause_temporarily(run: Run, process: SimProcess, duration_index: int) -> No
     _schedule_recovery(run, duration_index, lambda: run.world.resume(process))
 
 
-def clock_jumps(run: Run, node: int, which: int) -> None:
+@set_action_name("clock_jumps")
+def shift_process_clock(run: Run, node: int, which: int) -> None:
     """Set one process's clock back or forward."""
     members = list(run.world.members.values())
     if not members:
         return
-    run.world.counts.note(
+    run.world.counts.increment(
         "clocks put back"
         if CLOCK_JUMPS_MS[which % len(CLOCK_JUMPS_MS)] < 0
         else "clocks put forward"
     )
     members[(3 * which + node) % len(members)].clock.adjust(
-        run.world.now, jump=run.world.shape.ms(CLOCK_JUMPS_MS[which % len(CLOCK_JUMPS_MS)])
+        run.world.now,
+        jump=run.world.shape.scale_duration_ms(CLOCK_JUMPS_MS[which % len(CLOCK_JUMPS_MS)]),
     )
 
 
-def commit_fault(run: Run, kind: int) -> None:
+@set_action_name("commit_fault")
+def inject_commit_fault(run: Run, kind: int) -> None:
     """Make a commit fail once (it is retried), fail for good, or end with an unknown outcome."""
     faults = ((Fault.REFUSED,), (Fault.REFUSED,) * 3, (Fault.UNKNOWN_DONE,), (Fault.UNKNOWN_LOST,))[
         kind
@@ -380,20 +407,23 @@ def commit_fault(run: Run, kind: int) -> None:
         run.world.store.inject(*faults)
 
 
-def store_is_full(run: Run, length: int) -> None:
+@set_action_name("store_is_full")
+def fill_metadata_store(run: Run, length: int) -> None:
     """Fill the metadata store briefly. Each commit attempted meanwhile fails and ends a term."""
     run.world.store.full = True
     _schedule_recovery(run, length % 5, lambda: setattr(run.world.store, "full", False))
 
 
-def slow_commits(run: Run, length: int) -> None:
-    run.world.commit_ms = run.world.shape.ms(SLOW_MS)
+@set_action_name("slow_commits")
+def slow_down_commits(run: Run, length: int) -> None:
+    run.world.commit_ms = run.world.shape.scale_duration_ms(SLOW_MS)
     _schedule_recovery(
         run, length, lambda: setattr(run.world, "commit_ms", run.world.shape.commit_ms)
     )
 
 
-def tier_fails(run: Run, node: int, tier: int, kind: int, which: int) -> None:
+@set_action_name("tier_fails")
+def fail_tier_operations(run: Run, node: int, tier: int, kind: int, which: int) -> None:
     """Make a tier's next operations of one kind fail without effect."""
     target = _select_tier(run, node, tier)
     if target is not None:
@@ -405,7 +435,8 @@ def tier_fails(run: Run, node: int, tier: int, kind: int, which: int) -> None:
         )
 
 
-def device_fails(run: Run, node: int, which: int) -> None:
+@set_action_name("device_fails")
+def exhaust_or_lose_hbm_device(run: Run, node: int, which: int) -> None:
     """Make a node's HBM device run out of memory briefly, or lose the device.
 
     A lost device loses all its data, and stays unusable until the node restarts.
@@ -417,12 +448,13 @@ def device_fails(run: Run, node: int, which: int) -> None:
     if which % 4:
         device.fail("write", TierFull("out of memory"), times=which)
         return
-    run.world.counts.note("devices lost")
+    run.world.counts.increment("devices lost")
     run.world.damaged.update(dict.fromkeys(device.copies()))
     device.on_device_lost = process.request_stop
 
 
-def damage(run: Run, node: int, tier: int, which: int, flag: int) -> None:
+@set_action_name("damage")
+def corrupt_or_delete_copy(run: Run, node: int, tier: int, which: int, flag: int) -> None:
     """Corrupt a copy's data if `flag` is set, or else delete it from its tier.
 
     Authoritative copies are preferred, because they are likely to be read.
@@ -442,14 +474,15 @@ def damage(run: Run, node: int, tier: int, which: int, flag: int) -> None:
         copies = tuple(copy for copy in copies if copy in owned) or copies
     copy = copies[which % len(copies)]
     run.world.damaged[copy] = None
-    run.world.counts.note("copies rotted" if flag else "copies lost by their medium")
+    run.world.counts.increment("copies rotted" if flag else "copies lost by their medium")
     if flag:
         target.corrupt(copy)
     else:
         target.lose(copy)
 
 
-def unmounted(run: Run, node: int, tier: int, length: int) -> None:
+@set_action_name("unmounted")
+def unmount_disk_or_shared_store(run: Run, node: int, tier: int, length: int) -> None:
     """Unmount a node's disk or the shared store temporarily, leaving an empty mount point.
 
     Sometimes the node also restarts in the meantime.
@@ -457,25 +490,27 @@ def unmounted(run: Run, node: int, tier: int, length: int) -> None:
     folder = _select_tier(run, node, max(tier, 1))
     if folder is None or not folder.mark:
         return
-    run.world.counts.note("folders unmounted")
+    run.world.counts.increment("folders unmounted")
     folder.is_unmounted = True
     _schedule_recovery(run, length, lambda: setattr(folder, "is_unmounted", False))
     if tier == 0:
         crash_node(run, node, 0)
 
 
-def slow_work(run: Run, node: int, length: int) -> None:
+@set_action_name("slow_work")
+def slow_down_storage_io(run: Run, node: int, length: int) -> None:
     """Slow down a node's storage I/O temporarily."""
     process = select_node_process(run, node)
     if process is not None and process.executor is not None:
         executor = process.executor
-        executor.max_delay_ms = run.world.shape.ms(SLOW_MS)
+        executor.max_delay_ms = run.world.shape.scale_duration_ms(SLOW_MS)
         _schedule_recovery(
             run, length, lambda: setattr(executor, "max_delay_ms", run.world.shape.work_ms)
         )
 
 
-def uncertain(run: Run, node: int, which: int) -> None:
+@set_action_name("uncertain")
+def start_or_lift_copy_quarantine(run: Run, node: int, which: int) -> None:
     """Make a node quarantine a copy that a delayed write could reach, or lift a quarantine."""
     process = select_node_process(run, node)
     if process is None:
@@ -485,7 +520,7 @@ def uncertain(run: Run, node: int, which: int) -> None:
     if quarantined and which % 2:
         process.loop.step(QuarantineLifted(quarantined[which % len(quarantined)]))
     elif copies:
-        run.world.counts.note("writers uncertain")
+        run.world.counts.increment("writers uncertain")
         process.loop.step(WriterUncertain(copies[which % len(copies)]))
 
 
@@ -497,88 +532,91 @@ def _select_tier(run: Run, node: int, tier: int) -> SimTier | None:
 
 
 FAULTS: Final[dict[Action, int]] = {
-    storm: 1,
+    degrade_network: 1,
     crash_node: 2,
-    twin: 2,
+    start_duplicate_node: 2,
     pause_node: 1,
-    pause_other: 1,
-    cut: 2,
-    cut_one_way: 1,
-    cut_client: 1,
+    pause_directory_or_client: 1,
+    partition_node: 2,
+    partition_node_one_way: 1,
+    partition_client: 1,
     crash_directory: 1,
-    depose: 1,
-    client_dies: 1,
-    dies_speaking: 1,
-    clock_jumps: 1,
-    commit_fault: 1,
-    store_is_full: 1,
-    slow_commits: 1,
-    tier_fails: 2,
-    damage: 1,
-    slow_work: 1,
-    uncertain: 1,
-    hold: 1,
-    burst: 1,
+    start_second_directory: 1,
+    crash_client: 1,
+    crash_process_between_outputs: 1,
+    shift_process_clock: 1,
+    inject_commit_fault: 1,
+    fill_metadata_store: 1,
+    slow_down_commits: 1,
+    fail_tier_operations: 2,
+    corrupt_or_delete_copy: 1,
+    slow_down_storage_io: 1,
+    start_or_lift_copy_quarantine: 1,
+    delay_link_messages: 1,
+    flood_directory_with_sessions: 1,
     stop_node: 1,
-    power_cut: 1,
-    other_disk: 1,
-    shell: 1,
-    unmounted: 1,
-    metadata_lost: 2,
+    crash_all_processes: 1,
+    restart_node_with_foreign_disk: 1,
+    start_client_with_same_session_name: 1,
+    unmount_disk_or_shared_store: 1,
+    back_up_or_restore_metadata: 2,
 }
 """The default relative frequency of each fault."""
 
 FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
-    storm: (MESSAGES_LOST, MESSAGES_REPEATED, MESSAGES_OVERTAKEN),
-    cut: ("partitions", MESSAGES_CUT_OFF),
-    cut_one_way: ("partitions one way", MESSAGES_CUT_OFF),
-    cut_client: ("partitions", MESSAGES_CUT_OFF),
+    degrade_network: (MESSAGES_LOST, MESSAGES_REPEATED, MESSAGES_OVERTAKEN),
+    partition_node: ("partitions", MESSAGES_CUT_OFF),
+    partition_node_one_way: ("partitions one way", MESSAGES_CUT_OFF),
+    partition_client: ("partitions", MESSAGES_CUT_OFF),
     crash_node: ("node crashes",),
     crash_directory: ("directory crashes",),
-    depose: (
+    start_second_directory: (
         "directories deposed",
         "words of a deposed directory",
         "deposed directories stopped by the store",
     ),
-    client_dies: ("client crashes",),
-    dies_speaking: ("deaths between two outputs",),
-    twin: ("second processes of one name",),
+    crash_client: ("client crashes",),
+    crash_process_between_outputs: ("deaths between two outputs",),
+    start_duplicate_node: ("second processes of one name",),
     pause_node: ("pauses", "pauses longer than a lease", "lapses and returns in one boot"),
-    pause_other: ("pauses",),
-    clock_jumps: ("clocks put back", "clocks put forward"),
-    commit_fault: (
+    pause_directory_or_client: ("pauses",),
+    shift_process_clock: ("clocks put back", "clocks put forward"),
+    inject_commit_fault: (
         "commits refused",
         "commits done and not known",
         "commits lost and not known",
         "terms ended by a commit",
     ),
-    store_is_full: ("commits without room",),
-    slow_commits: ("commits slow",),
-    tier_fails: (
+    fill_metadata_store: ("commits without room",),
+    slow_down_commits: ("commits slow",),
+    fail_tier_operations: (
         "tier write failed",
         "tier verify failed",
         "tier load failed",
         "tier release failed",
         "tiers full",
     ),
-    device_fails: ("devices lost", "lost devices used"),
-    damage: ("copies rotted", "rotten bytes found", "copies lost by their medium"),
-    slow_work: ("byte work slow",),
-    uncertain: ("writers uncertain",),
-    hold: ("links that kept everything for a while",),
-    burst: ("bursts", "commits slow"),
+    exhaust_or_lose_hbm_device: ("devices lost", "lost devices used"),
+    corrupt_or_delete_copy: ("copies rotted", "rotten bytes found", "copies lost by their medium"),
+    slow_down_storage_io: ("byte work slow",),
+    start_or_lift_copy_quarantine: ("writers uncertain",),
+    delay_link_messages: ("links that kept everything for a while",),
+    flood_directory_with_sessions: ("bursts", "commits slow"),
     stop_node: ("nodes asked to end",),
-    power_cut: ("power cuts",),
-    other_disk: ("disks of others refused",),
-    shell: ("shells that join a session", "second lives of a session"),
-    metadata_lost: ("metadata begun anew", "metadata put back from a backup"),
-    purge: ("purges",),
-    unmounted: (
+    crash_all_processes: ("power cuts",),
+    restart_node_with_foreign_disk: ("disks of others refused",),
+    start_client_with_same_session_name: (
+        "shells that join a session",
+        "second lives of a session",
+    ),
+    back_up_or_restore_metadata: ("metadata begun anew", "metadata put back from a backup"),
+    purge_groups: ("purges",),
+    unmount_disk_or_shared_store: (
         "folders unmounted",
         "folders used while they were away",
         "folders without a mark refused",
     ),
-    hot_spot: ("hot spots replicated",),
+    create_hot_spot: ("hot spots replicated",),
 }
 """For each fault, the names of the `faulty_io.FaultCounts` counters that prove it took effect."""
 

@@ -43,7 +43,7 @@ class FaultCounts:
 
     by_name: dict[str, int] = field(factory=dict)
 
-    def note(self, name: str, times: int = 1) -> None:
+    def increment(self, name: str, times: int = 1) -> None:
         """Add `times` to the counter `name`."""
         if times:
             self.by_name[name] = self.by_name.get(name, 0) + times
@@ -106,14 +106,14 @@ class SimStore(MemoryStore):
         fault = self._faults[0] if self._faults and writes and not self.full else None
         outcome = super().commit(writes)
         if fault is not None:
-            self.counts.note(_COUNTER_BY_FAULT[fault])
+            self.counts.increment(_COUNTER_BY_FAULT[fault])
         elif outcome is Outcome.NOT_DONE:
-            self.counts.note("commits without room")
+            self.counts.increment("commits without room")
         if writes and outcome is not Outcome.NOT_DONE:
             took_ms = self.on_commit()
             self.block_caller(took_ms)
             if took_ms >= SLOW_MS:
-                self.counts.note("commits slow")
+                self.counts.increment("commits slow")
         return outcome
 
     def open_handle_for_next_directory(self) -> Self:
@@ -194,7 +194,7 @@ class SimCeiling(CeilingStore):
 
         super().__init__(
             inner,
-            on_error=lambda _: inner.counts.note("ceilings not written"),
+            on_error=lambda _: inner.counts.increment("ceilings not written"),
             headroom=self.AHEAD,
             run_in_background=start_task,
         )
@@ -238,26 +238,26 @@ class SimTier(MemoryTier):
 
     def _raise_injected_fault(self, operation: str) -> None:
         if self.is_unmounted:
-            self._counts.note("folders used while they were away")
+            self._counts.increment("folders used while they were away")
             raise TierIo("there is no mark")
         if self.on_device_lost is not None and operation in ("write", "verify", "load"):
-            self._counts.note("lost devices used")
+            self._counts.increment("lost devices used")
             self.on_device_lost()
             raise TierLost("the device is lost")
         try:
             super()._raise_injected_fault(operation)
         except TierFull:
-            self._counts.note("tiers full")
+            self._counts.increment("tiers full")
             raise
         except TierIo:
-            self._counts.note(f"tier {operation} failed")
+            self._counts.increment(f"tier {operation} failed")
             raise
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
         try:
             return super().verify(instance, spec, manifest)
         except TierCorrupt:
-            self._counts.note("rotten bytes found")
+            self._counts.increment("rotten bytes found")
             raise
 
     def load(
@@ -266,7 +266,7 @@ class SimTier(MemoryTier):
         try:
             return super().load(instance, spec, blocks)
         except TierCorrupt:
-            self._counts.note("rotten bytes found")
+            self._counts.increment("rotten bytes found")
             raise
         except TierIo:
             if self._had_read_error:  # a node may drop a copy that stays unreadable
@@ -277,14 +277,14 @@ class SimTier(MemoryTier):
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         found = self.mark
         if not self.is_unmounted and found not in ("", mark):
-            self._counts.note("disks of others refused")
+            self._counts.increment("disks of others refused")
             raise TierRefused(f"marked {found!r}, not {mark!r}")
         if (
             self.is_unmounted
             or not self._opened
             or (not found and (marked or (self._instances and not used)))
         ):
-            self._counts.note("folders without a mark refused")
+            self._counts.increment("folders without a mark refused")
             raise TierIo("there is no mark, or was none when the folder was opened")
         self.mark = mark
 
@@ -307,7 +307,7 @@ class SimTier(MemoryTier):
         if term < self._fence and any(
             found.copy == instance.copy for found in super().scan().found
         ):
-            self._counts.note("late deletions fenced")
+            self._counts.increment("late deletions fenced")
         else:
             self.release(instance)
 

@@ -493,13 +493,13 @@ class Run:
             self._record_eviction(response)
         elif isinstance(response, answers.PurgeAccepted):
             self.purges[response.purge] = response.revision
-            self.world.counts.note("purges")
+            self.world.counts.increment("purges")
             wait = commands.Await(Peer(""), "", "purged", node=NodeName(response.purge))
-            self.submit_call(client, Ask(wait), self.world.shape.ms(10_000))
+            self.submit_call(client, Ask(wait), self.world.shape.scale_duration_ms(10_000))
 
     def _check_purge_complete(self, since: int) -> None:
         """Check that no copy from before a completed purge remains, even on an unreachable node."""
-        self.world.counts.note("purges to the last byte")
+        self.world.counts.increment("purges to the last byte")
         places = {
             f"the memory of {process.address}": process.tiers[Tier.DRAM]
             for process in self.world.nodes()

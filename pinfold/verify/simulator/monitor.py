@@ -46,7 +46,7 @@ class MonitoredMachine:
             world.trace.record_event(world.now, f"{process.address} (deposed)", event, ready)
             check_progress(before, after)
             if ready.send or ready.reply:
-                world.counts.note("words of a deposed directory")
+                world.counts.increment("words of a deposed directory")
             return ready
         world.trace.record_event(world.now, process.address, event, ready)
         if kind is Directory:
@@ -79,7 +79,7 @@ def _check_directory_step(
             and current.alive
             and current.boot == previous.boot
         ):
-            world.counts.note("lapses and returns in one boot")
+            world.counts.increment("lapses and returns in one boot")
     check_losses_and_evictions(world, event, before, after)
     if type(event) is Tick:
         check_lease_expiries(process.loop, before, after)

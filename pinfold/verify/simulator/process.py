@@ -207,7 +207,7 @@ class SimExecutor:
         copies = copies_used_by(operation)
         done_ms = self._now() + self._rng.random_below(self.max_delay_ms + 1)
         if done_ms - self._now() >= SLOW_MS:
-            self._counts.note("byte work slow")
+            self._counts.increment("byte work slow")
         done_ms = max([done_ms, *(self._last_done_ms.get(copy, 0) for copy in copies)])
         for copy in copies:
             self._last_done_ms[copy] = done_ms

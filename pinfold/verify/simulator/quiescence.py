@@ -30,7 +30,7 @@ OPERATOR = "client/a"
 
 def quiesce_and_check(run: Run) -> None:
     """Stop all faults, release all holds and close all sessions, with checks after each stage."""
-    ms = run.world.shape.ms
+    ms = run.world.shape.scale_duration_ms
     run.world.heal()
     for sibling in SIBLING_CLIENTS:
         run.kill_client_that_shares_session(sibling)
@@ -61,13 +61,13 @@ def _advance_until(run: Run, goal: str, find_blockers: Any) -> None:
 
     Raises a LIVE-1 violation with the remaining blockers after `SETTLE_MS`.
     """
-    deadline = run.world.now + run.world.shape.ms(SETTLE_MS)
+    deadline = run.world.now + run.world.shape.scale_duration_ms(SETTLE_MS)
     while blockers := find_blockers(run):
         if run.world.now >= deadline:
             raise make_violation(
                 "LIVE-1", f"not reached within {SETTLE_MS} ms: {goal}: {blockers[:6]}"
             )
-        run.world.advance(run.world.shape.ms(250))
+        run.world.advance(run.world.shape.scale_duration_ms(250))
 
 
 def _directory_state(run: Run) -> DirectoryState:
@@ -220,7 +220,9 @@ def check_pinned_copies_readable(run: Run) -> None:
 
     def start_read(client: str, held: GrantedHold) -> None:
         assert held.route is not None
-        reads[run.submit_call(client, ReadRoute(held.route), run.world.shape.ms(5_000))] = (
+        reads[
+            run.submit_call(client, ReadRoute(held.route), run.world.shape.scale_duration_ms(5_000))
+        ] = (
             client,
             held,
         )
@@ -279,7 +281,7 @@ def release_all_holds(run: Run) -> None:
                     if held.kind is HoldKind.PIN
                     else commands.Unref(held.hold)
                 )
-                run.submit_call(client, Do(body), run.world.shape.ms(5_000))
+                run.submit_call(client, Do(body), run.world.shape.scale_duration_ms(5_000))
         return [f"{client} still has {hold}" for client in CLIENTS for hold in run.held[client]]
 
     _advance_until(run, "every hold is released", retry_releases)
@@ -287,8 +289,8 @@ def release_all_holds(run: Run) -> None:
 
 def close_sessions(run: Run) -> None:
     """Close one client's session cleanly, and crash the other client so that its lease expires."""
-    run.submit_call(CLIENTS[0], CloseSessionOp(), run.world.shape.ms(5_000))
-    run.world.advance(run.world.shape.ms(500))
+    run.submit_call(CLIENTS[0], CloseSessionOp(), run.world.shape.scale_duration_ms(5_000))
+    run.world.advance(run.world.shape.scale_duration_ms(500))
     for client in CLIENTS:
         run.world.crash_client(client)
         run.held[client].clear()

@@ -65,7 +65,7 @@ def make_directory_store(
     def schedule_task(task: DeferredTask) -> None:
         took_ms = world.rng.random_below(world.commit_ms + 1)
         if took_ms >= SLOW_MS:
-            world.counts.note("commits slow")
+            world.counts.increment("commits slow")
         world.after(took_ms, lambda: task.run() if world.is_alive(process) else None)
 
     return SimCeiling(store, world.on_commit, schedule_task) if world.shape.memory else store
@@ -104,7 +104,7 @@ def check_directory_start_with_empty_metadata(world: World, loaded: DirectorySta
                     f"{process.address} still relies on holds of session {session}, which has "
                     "ended long ago",
                 )
-            world.counts.note("holds given up in time")
+            world.counts.increment("holds given up in time")
 
     lease_ms = max((process.machine.config.lease_ms for process, _ in holders), default=0)
     world.after(lease_ms // 3 + RENEWAL_SLACK_MS, check_old_holds_dropped)

@@ -16,13 +16,13 @@ from pinfold.verify.simulator.actions import (
     CLIENT_ACTIONS,
     Action,
     argument_ranges,
-    drain,
-    evict,
-    get,
-    hot_spot,
-    purge,
-    put,
-    release,
+    create_hot_spot,
+    drain_node,
+    evict_group,
+    get_group,
+    purge_groups,
+    put_group,
+    release_hold,
 )
 from pinfold.verify.simulator.config import NETWORK_FAULT_LEVELS, ClusterShape, Rng, shape_for_seed
 from pinfold.verify.simulator.fault_actions import (
@@ -67,74 +67,74 @@ class Profile:
 
 _QUIET: Final = Faults(delay_ms=(0, 2))
 _NETWORK: Final[dict[Action, int]] = {
-    fault_actions.storm: 3,
-    fault_actions.cut: 6,
-    fault_actions.cut_one_way: 6,
-    fault_actions.cut_client: 3,
-    fault_actions.hold: 4,
+    fault_actions.degrade_network: 3,
+    fault_actions.partition_node: 6,
+    fault_actions.partition_node_one_way: 6,
+    fault_actions.partition_client: 3,
+    fault_actions.delay_link_messages: 4,
 }
 _CRASHES: Final[dict[Action, int]] = {
     fault_actions.crash_node: 5,
     fault_actions.crash_directory: 3,
-    fault_actions.depose: 4,
-    fault_actions.client_dies: 3,
-    fault_actions.dies_speaking: 10,
-    fault_actions.twin: 8,
+    fault_actions.start_second_directory: 4,
+    fault_actions.crash_client: 3,
+    fault_actions.crash_process_between_outputs: 10,
+    fault_actions.start_duplicate_node: 8,
     fault_actions.stop_node: 4,
-    fault_actions.power_cut: 1,
-    fault_actions.shell: 6,
+    fault_actions.crash_all_processes: 1,
+    fault_actions.start_client_with_same_session_name: 6,
 }
 _PAUSES: Final[dict[Action, int]] = {
     fault_actions.pause_node: 6,
-    fault_actions.pause_other: 4,
-    fault_actions.clock_jumps: 4,
+    fault_actions.pause_directory_or_client: 4,
+    fault_actions.shift_process_clock: 4,
 }
 _STORE: Final[dict[Action, int]] = {
-    fault_actions.commit_fault: 12,
-    fault_actions.store_is_full: 2,
-    fault_actions.slow_commits: 3,
+    fault_actions.inject_commit_fault: 12,
+    fault_actions.fill_metadata_store: 2,
+    fault_actions.slow_down_commits: 3,
     fault_actions.crash_directory: 2,
-    fault_actions.burst: 4,
-    fault_actions.metadata_lost: 4,
+    fault_actions.flood_directory_with_sessions: 4,
+    fault_actions.back_up_or_restore_metadata: 4,
 }
 _MEMORY: Final[dict[Action, int]] = {
     fault_actions.crash_directory: 8,
-    fault_actions.dies_speaking: 4,
-    fault_actions.depose: 2,
-    fault_actions.store_is_full: 4,
-    fault_actions.slow_commits: 3,
+    fault_actions.crash_process_between_outputs: 4,
+    fault_actions.start_second_directory: 2,
+    fault_actions.fill_metadata_store: 4,
+    fault_actions.slow_down_commits: 3,
     fault_actions.crash_node: 2,
 }
 _TIERS: Final[dict[Action, int]] = {
-    fault_actions.tier_fails: 16,
-    fault_actions.damage: 8,
-    fault_actions.slow_work: 3,
-    fault_actions.uncertain: 2,
+    fault_actions.fail_tier_operations: 16,
+    fault_actions.corrupt_or_delete_copy: 8,
+    fault_actions.slow_down_storage_io: 3,
+    fault_actions.start_or_lift_copy_quarantine: 2,
     fault_actions.crash_node: 2,
-    fault_actions.unmounted: 6,
-    fault_actions.other_disk: 3,
+    fault_actions.unmount_disk_or_shared_store: 6,
+    fault_actions.restart_node_with_foreign_disk: 3,
 }
 
 _PURGES: Final[dict[Action, int]] = {
-    purge: 1,
+    purge_groups: 1,
     fault_actions.crash_directory: 1,
     fault_actions.pause_node: 3,
-    fault_actions.cut: 1,
+    fault_actions.partition_node: 1,
     fault_actions.crash_node: 1,
 }
 
 _DEVICES: Final[dict[Action, int]] = {
-    fault_actions.device_fails: 8,
-    fault_actions.slow_work: 3,
-    fault_actions.tier_fails: 4,
+    fault_actions.exhaust_or_lose_hbm_device: 8,
+    fault_actions.slow_down_storage_io: 3,
+    fault_actions.fail_tier_operations: 4,
     fault_actions.crash_node: 2,
 }
 
 _HOT: Final[dict[Action, int]] = {
-    hot_spot: 6,
+    create_hot_spot: 6,
     fault_actions.crash_directory: 1,
     fault_actions.crash_node: 2,
-    fault_actions.cut: 2,
+    fault_actions.partition_node: 2,
 }
 _HOT_SHAPE: Final = {"nodes": 3, "dram": 16, "quota": 60, "balance_mib_per_s": 1}
 
@@ -248,13 +248,19 @@ def build_action_table_favoring_faults(fault_counter_names: Sequence[str]) -> Ac
     Puts and gets are frequent, so that faults take effect and are detected. No drain is started,
     and existing drains are canceled.
     """
-    calls: dict[Action, int] = CLIENT_ACTIONS | {put: 30, get: 30, evict: 15, release: 25, drain: 0}
+    calls: dict[Action, int] = CLIENT_ACTIONS | {
+        put_group: 30,
+        get_group: 30,
+        evict_group: 15,
+        release_hold: 25,
+        drain_node: 0,
+    }
     faults = {
         action: 20
         for action, counters in FAULT_COUNTERS.items()
         if not set(counters).isdisjoint(fault_counter_names)
     }
-    return build_action_table(calls | faults) + build_action_table({drain: 4}, flag=range(1))
+    return build_action_table(calls | faults) + build_action_table({drain_node: 4}, flag=range(1))
 
 
 @define

@@ -27,8 +27,8 @@ def describe_step(step: Step, shape: ClusterShape) -> str:
         "place": [*shape.node_names, "any", STORE],
         "goal": [*shape.node_names, STORE],
         "policy": [policy.name for policy in MovePolicy],
-        "timeout": [f"{shape.ms(ms)}ms" for ms in TIMEOUTS_MS],
-        "length": [f"{shape.ms(ms)}ms" for ms in FAULT_DURATIONS_MS],
+        "timeout": [f"{shape.scale_duration_ms(ms)}ms" for ms in TIMEOUTS_MS],
+        "length": [f"{shape.scale_duration_ms(ms)}ms" for ms in FAULT_DURATIONS_MS],
     }
     name, numbers = step
     parts = [name.replace("_", " ")]

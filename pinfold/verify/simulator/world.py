@@ -195,7 +195,7 @@ class World(VirtualTime):
 
     def _reopen_store(self, process: SimProcess) -> SimStore | SimCeiling:
         """Reopen the metadata store after an uncertain commit, to learn if it was applied."""
-        self.counts.note("terms ended by a commit")
+        self.counts.increment("terms ended by a commit")
         store = process.loop.store.inner if self.shape.memory else process.loop.store
         store.sync()
         store.reopen()
@@ -208,7 +208,7 @@ class World(VirtualTime):
         EPOCH-1.
         """
         if process is self.deposed:
-            self.counts.note("deposed directories stopped by the store")
+            self.counts.increment("deposed directories stopped by the store")
         elif isinstance(error, StoreFenced):
             raise InvariantViolation(
                 "EPOCH-1", f"no other directory is active, but {error}"
@@ -360,12 +360,12 @@ class World(VirtualTime):
         """Resume a paused process, which then receives all queued messages at once."""
         if process.paused and self.is_alive(process):
             if self.now - process.paused_at > self.config.node_lease_ms:
-                self.counts.note("pauses longer than a lease")
+                self.counts.increment("pauses longer than a lease")
             process.paused = False
 
     def pause(self, process: SimProcess) -> None:
         """Pause a process. Messages to it are queued."""
-        self.counts.note("pauses")
+        self.counts.increment("pauses")
         process.paused, process.paused_at = True, self.now
 
     def after(self, ms: int, what: Callable[[], object], *, surely: bool = False) -> None:
@@ -432,7 +432,7 @@ class World(VirtualTime):
         except (TermEnded, StoreError) as error:
             self._on_directory_exit(process, error)
         except TierError:
-            self.counts.note("nodes without their disk")
+            self.counts.increment("nodes without their disk")
             self._on_node_exit(process)
 
     def _finish_iteration(self, process: SimProcess) -> None:
@@ -441,7 +441,7 @@ class World(VirtualTime):
         if self.members.get(DIRECTORY) is process and process.exit_code is None:
             self._confirm_commit()
         if not process.flush_outputs():
-            self.counts.note("deaths between two outputs")
+            self.counts.increment("deaths between two outputs")
         elif process.exit_code is not None:
             self._on_process_exit(process)
 
