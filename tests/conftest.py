@@ -73,14 +73,14 @@ def pytest_terminal_summary(terminalreporter, config):
         )
 
 
-@pytest.fixture
-def record(request: pytest.FixtureRequest) -> bool:
+@pytest.fixture(name="record")
+def record_transcripts_flag_fixture(request: pytest.FixtureRequest) -> bool:
     """Whether `--record` is set, which rewrites transcripts instead of comparing them."""
     return bool(request.config.getoption("--record"))
 
 
-@pytest.fixture
-def mutant(request: pytest.FixtureRequest) -> Iterator[str]:
+@pytest.fixture(name="mutant")
+def injected_mutant_fixture(request: pytest.FixtureRequest) -> Iterator[str]:
     """Activate the mutant given by `--mutant` during the test. Yield its name, or "" if none."""
     name = str(request.config.getoption("--mutant"))
     if name and name not in MUTANTS:
@@ -89,8 +89,8 @@ def mutant(request: pytest.FixtureRequest) -> Iterator[str]:
         yield name
 
 
-@pytest.fixture
-def traces(request: pytest.FixtureRequest) -> Path:
+@pytest.fixture(name="traces")
+def trace_folder_fixture(request: pytest.FixtureRequest) -> Path:
     """The folder of the public request traces.
 
     Tests must reach the traces only through this fixture, so that `--require-traces` detects every

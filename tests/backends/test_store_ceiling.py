@@ -62,8 +62,8 @@ class CeilingHarness:
         return found
 
 
-@pytest.fixture
-def harness() -> CeilingHarness:
+@pytest.fixture(name="harness")
+def ceiling_harness_fixture() -> CeilingHarness:
     return CeilingHarness()
 
 

@@ -181,14 +181,14 @@ def test_refusals_map_to_exit_codes() -> None:
     assert exit_code(Refusal("Pinned"), definite=True) == 1
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
+@pytest.fixture(name="cluster", scope="module")
+def cluster_fixture() -> Iterator[LocalCluster]:
     with make_small_cluster("n1", "n2") as running:
         yield running
 
 
-@pytest.fixture
-def cli(cluster: LocalCluster, capfd: pytest.CaptureFixture[str]) -> Cli:
+@pytest.fixture(name="cli")
+def cli_runner_fixture(cluster: LocalCluster, capfd: pytest.CaptureFixture[str]) -> Cli:
     return make_cli_runner(capfd, ("--config", str(cluster.config_file)))
 
 

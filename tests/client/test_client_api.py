@@ -43,8 +43,8 @@ class ConnectionHarness:
         self.cache = connect("tcp://nowhere:1", make_wire=lambda identity: self.wire, **config)
 
 
-@pytest.fixture
-def harness() -> Iterator[ConnectionHarness]:
+@pytest.fixture(name="harness")
+def connection_harness_fixture() -> Iterator[ConnectionHarness]:
     created = ConnectionHarness()
     yield created
     created.cache.close()

@@ -37,16 +37,16 @@ def make_blocks(name: str, blocks: int = 3) -> list[bytes]:
     return [f"{name}/{index}".encode().ljust(4096, b".") for index in range(blocks)]
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
+@pytest.fixture(name="cluster", scope="module")
+def cluster_fixture() -> Iterator[LocalCluster]:
     with LocalCluster(
         ClusterOptions(nodes=("n1", "n2"), values={"node.group": "128KiB"})
     ) as started:
         yield started
 
 
-@pytest.fixture
-def cache(cluster: LocalCluster) -> Iterator[Connection]:
+@pytest.fixture(name="cache")
+def cache_fixture(cluster: LocalCluster) -> Iterator[Connection]:
     # After a directory restart, `node=` is ignored until that node has sent its inventory.
     cluster.wait_ready()
     with connect(cluster.endpoint, timeout_ms=20_000) as connection:

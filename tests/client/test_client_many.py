@@ -16,8 +16,8 @@ from pinfold.transport.base import MisuseError
 from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness, wait_for_condition
 
 
-@pytest.fixture
-def harness() -> Iterator[ConnectionHarness]:
+@pytest.fixture(name="harness")
+def connection_harness_fixture() -> Iterator[ConnectionHarness]:
     created = ConnectionHarness()
     yield created
     created.cache.close()

@@ -27,13 +27,13 @@ KV = torch.randn((3, 2, 4, 61, 32), generator=torch.Generator().manual_seed(0))
 injects_faults = pytest.mark.skipif(IS_REAL, reason="injects a fault into the test double")
 
 
-@pytest.fixture
-def gpu(monkeypatch):
+@pytest.fixture(name="gpu")
+def gpu_fixture(monkeypatch):
     return make_gpu(monkeypatch)
 
 
-@pytest.fixture
-def cache(gpu):
+@pytest.fixture(name="cache")
+def cache_fixture(gpu):
     with LocalCache("8MiB", hbm="2MiB") as cache:
         yield cache
 

@@ -18,8 +18,8 @@ SIZE = 4_096
 KEYS = [Key("t", "m", "r", Layout(), str(number), 1) for number in range(4)]
 
 
-@pytest.fixture
-def cache():
+@pytest.fixture(name="cache")
+def cache_fixture():
     with LocalCache("256MiB") as cache:
         yield cache
 

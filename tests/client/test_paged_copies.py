@@ -14,8 +14,8 @@ from tests.support.cuda_double import make_gpu
 BLOCKS, PER_CHUNK = 12, 4
 
 
-@pytest.fixture
-def gpu(monkeypatch):
+@pytest.fixture(name="gpu")
+def gpu_fixture(monkeypatch):
     return make_gpu(monkeypatch)
 
 

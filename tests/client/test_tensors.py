@@ -31,8 +31,8 @@ KV = torch.arange(2 * 4 * 16 * 8.0).view(2, 4, 16, 8)
 KEY = Key("t", "m", "1", Layout(KV.dtype, KV.shape), "p", 1)
 
 
-@pytest.fixture
-def cache():
+@pytest.fixture(name="cache")
+def cache_fixture():
     with LocalCache("8MiB") as cache:
         cache.put_cache(KEY, [KV])
         yield cache

@@ -51,8 +51,8 @@ def single_torch_thread():
     torch.set_num_threads(before)
 
 
-@pytest.fixture
-def cache():
+@pytest.fixture(name="cache")
+def cache_fixture():
     with pinfold.LocalCache("16MiB") as cache:
         yield cache
 

@@ -14,8 +14,8 @@ TEXT = " ".join(f"w{3 + number % 97}" for number in range(140))
 OPTIONS = {"max_new_tokens": 4, "min_new_tokens": 4, "do_sample": False}
 
 
-@pytest.fixture
-def model():
+@pytest.fixture(name="model")
+def model_fixture():
     import torch
     import transformers  # takes seconds, so not during collection
 

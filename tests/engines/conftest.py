@@ -20,8 +20,8 @@ def cpu_only_environment():
         yield
 
 
-@pytest.fixture(scope="module")
-def model(tmp_path_factory):
+@pytest.fixture(name="model", scope="module")
+def model_fixture(tmp_path_factory):
     return make_model(tmp_path_factory.mktemp("model") / "llama")
 
 

@@ -127,8 +127,8 @@ class Scenario:
         if rng.random() < 0.3:  # only the device has these, as after the loss of a node
             for prompt in batch:
                 llm.ask(prompt, tokens=1, params={"max_offload_tokens": 0})
-        requests = llm.submit(batch, NEW_TOKENS)
-        answers = llm.step(rng.choice([0, 1, 2, 3, 8]))
+        requests = llm.add_requests(batch, NEW_TOKENS)
+        answers = llm.run_steps(rng.choice([0, 1, 2, 3, 8]))
         fault = rng.choice(["none", "abort", "evict", "restart"])
         if fault == "abort":
             llm.abort(rng.choice(requests))
@@ -140,9 +140,9 @@ class Scenario:
         elif fault == "restart":
             node = rng.choice(["n1", "n2"])
             cluster.kill(node)
-            answers |= llm.step(3)
+            answers |= llm.run_steps(3)
             cluster.restart(node)
-        answers |= llm.step(None)
+        answers |= llm.run_steps(None)
         assert len(answers) >= len(requests) - (fault == "abort")
         for request, prompt in zip(requests, batch, strict=True):
             if request in answers:

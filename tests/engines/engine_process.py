@@ -97,7 +97,7 @@ class Engine:
             self.settle()
         return describe_output(output)
 
-    def submit(self, prompts, tokens):
+    def add_requests(self, prompts, tokens):
         """Add requests without running them, and return their IDs."""
         names = [f"submitted-{next(self._request_ids)}" for _ in prompts]
         for name, prompt in zip(names, prompts, strict=True):
@@ -106,7 +106,7 @@ class Engine:
         self._requests += self.core.scheduler.requests.values()
         return names
 
-    def step(self, steps):
+    def run_steps(self, steps):
         """Run some steps, or with None until all requests have ended. Return the ended ones."""
         answers = {}
         for _ in count() if steps is None else range(steps):
@@ -119,8 +119,8 @@ class Engine:
         return answers
 
     def ask_together(self, prompts, tokens=1):
-        names = self.submit(prompts, tokens)
-        answers = self.step(None)
+        names = self.add_requests(prompts, tokens)
+        answers = self.run_steps(None)
         return [answers[name] for name in names]
 
     def abort(self, request):
@@ -160,12 +160,12 @@ class Engine:
             self.llm.llm_engine.step()
             time.sleep(0.002)
 
-    def update(self, weights):
+    def reload_weights(self, weights):
         """Reload the weights and reset the caches. Return whether the reset succeeded."""
         self.llm.collective_rpc("reload_weights", kwargs={"weights_path": str(weights)})
         return self.llm.reset_prefix_cache(reset_connector=True)
 
-    def begin(self, prompt):
+    def start_request(self, prompt):
         """Start a request and leave it running."""
         sampling = SamplingParams(max_tokens=16, ignore_eos=True, detokenize=False)
         self.llm.llm_engine.add_request("running", {"prompt_token_ids": prompt}, sampling)

@@ -65,8 +65,8 @@ def list_listener_events(server):
     ]
 
 
-@pytest.fixture
-def adapter():
+@pytest.fixture(name="adapter")
+def adapter_fixture():
     return import_module("pinfold.engines.lmcache")
 
 

@@ -115,7 +115,7 @@ def engine_pair_runner(tmp_path_factory):
                 == 1
             )
             if reload:
-                assert llm.update(make_model(folder / "trained", reload))
+                assert llm.reload_weights(make_model(folder / "trained", reload))
             # The second engine of a case stores nothing, so cases can share a tenant.
             params = {"max_offload_tokens": 0} if tenant in tenants.values() else None
             return llm.check(PROMPT, lora=adapter, salt=salt, params=params)
@@ -150,17 +150,17 @@ def test_documented_training_loop_never_loads_stale_kv(cluster, model, tmp_path)
     ):
         assert (one.check(PROMPT), other.check(PROMPT)) == (0, ALL)
         file.write_text("step-2\n")
-        assert one.update(trained)
+        assert one.reload_weights(trained)
         assert (other.check(make_prompt(6)), one.check(make_prompt(6)), one.check(PROMPT)) == (
             0,
             0,
             0,
         ), "other has the old weights"
-        other.begin(make_prompt(7))
-        assert not other.update(trained), "a running request keeps the old KV in the engine"
+        other.start_request(make_prompt(7))
+        assert not other.reload_weights(trained), "a running request keeps the old KV in the engine"
         other.settle()
         assert one.check(make_prompt(7)) == 0
-        assert other.update(trained)
+        assert other.reload_weights(trained)
         with connect(cluster.endpoint) as cache:
             assert cache.list_groups(model="policy", revision="step-1").groups
             cache.purge("default", "policy", revision="step-1")
@@ -168,7 +168,7 @@ def test_documented_training_loop_never_loads_stale_kv(cluster, model, tmp_path)
                 lambda: not cache.list_groups(revision="step-1").groups, "the old version is purged"
             )
         assert other.check(PROMPT) == ALL
-        assert other.update(model)
+        assert other.reload_weights(model)
         assert other.check(PROMPT) == 0, "these weights have no revision name"
 
 

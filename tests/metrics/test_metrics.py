@@ -107,8 +107,8 @@ def test_metric_names_and_labels_are_stable() -> None:
     )
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
+@pytest.fixture(name="cluster", scope="module")
+def cluster_fixture() -> Iterator[LocalCluster]:
     """A cluster without shared memory, so that every read goes through a node."""
     with make_small_cluster(
         "n1",
@@ -120,8 +120,8 @@ def cluster() -> Iterator[LocalCluster]:
         yield running
 
 
-@pytest.fixture
-def cache(cluster: LocalCluster) -> Iterator[Connection]:
+@pytest.fixture(name="cache")
+def cache_fixture(cluster: LocalCluster) -> Iterator[Connection]:
     with connect(cluster.endpoint, timeout_ms=15_000) as connection:
         yield connection
 

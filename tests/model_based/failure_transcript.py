@@ -1,8 +1,8 @@
 """Print a Hypothesis state machine's steps as a transcript for tests/scenarios, and replay them.
 
-  model node                    start the state machine with this name
-  reserve blocks=3 tier=DRAM    run one rule, then check the invariants
-  rest                          release everything, then check the final state
+  model node                         start the state machine with this name
+  reserve_copy blocks=3 tier=DRAM    run one rule, then check the invariants
+  rest                               release everything, then check the final state
 
 A rule whose precondition is false does nothing, so the transcript of a bug also replays on correct
 code.

@@ -58,7 +58,7 @@ class ClientModel(RecordingMachine):
         batch=st.sampled_from([1, 2, 256]),
         seed=st.integers(0, 2**32),
     )
-    def begin(self, window: int, mode: Degradation, batch: int, seed: int) -> None:
+    def create_client(self, window: int, mode: Degradation, batch: int, seed: int) -> None:
         """Create the client and the fake cluster."""
         self.harness = ClientHarness(
             window=window,
@@ -79,30 +79,30 @@ class ClientModel(RecordingMachine):
         self.caller_holds: list[HoldId] = []
         self.checked_calls: set[int] = set()
 
-    def submit(self, op: Op, timeout_ms: int) -> None:
+    def submit_call(self, op: Op, timeout_ms: int) -> None:
         self.calls += 1
         self.submitted[self.calls] = op
         self.step(Call(self.calls, op, timeout_ms))
 
     @rule(group=GROUPS, timeout_ms=st.sampled_from([50, 1_000, 8_000]), keep=st.booleans())
-    def put(self, group: str, timeout_ms: int, keep: bool) -> None:
+    def put_group(self, group: str, timeout_ms: int, keep: bool) -> None:
         put = make_put_op(group, blocks=3, keep_pin=keep, request=f"put {self.calls + 1}")
-        self.submit(put, timeout_ms)
+        self.submit_call(put, timeout_ms)
 
     @rule(group=GROUPS, timeout_ms=st.sampled_from([50, 1_000, 8_000]), keep=st.booleans())
-    def get(self, group: str, timeout_ms: int, keep: bool) -> None:
-        self.submit(
+    def get_group(self, group: str, timeout_ms: int, keep: bool) -> None:
+        self.submit_call(
             GetGroup(GROUP[group], request=f"get {self.calls + 1}", keep_pin=keep), timeout_ms
         )
 
     @rule(group=GROUPS, timeout_ms=st.sampled_from([50, 1_000]))
-    def ref(self, group: str, timeout_ms: int) -> None:
-        self.submit(Do(commands.Ref(GROUP[group], f"ref {self.calls + 1}")), timeout_ms)
+    def take_ref(self, group: str, timeout_ms: int) -> None:
+        self.submit_call(Do(commands.Ref(GROUP[group], f"ref {self.calls + 1}")), timeout_ms)
 
     @rule(group=GROUPS, other=GROUPS)
-    def batch(self, group: str, other: str) -> None:
+    def send_command_batch(self, group: str, other: str) -> None:
         request = f"batch {self.calls + 1}"
-        self.submit(
+        self.submit_call(
             Do(
                 commands.Batch(
                     (
@@ -115,25 +115,27 @@ class ClientModel(RecordingMachine):
         )
 
     @rule(number=PICK)
-    def release(self, number: int) -> None:
+    def release_caller_hold(self, number: int) -> None:
         if self.caller_holds:
             hold = self.caller_holds.pop(number % len(self.caller_holds))
             kind = self.cluster.holds.get(hold, ("ref",))[0]
-            self.submit(Do(commands.Unref(hold) if kind == "ref" else commands.Unpin(hold)), 1_000)
+            self.submit_call(
+                Do(commands.Unref(hold) if kind == "ref" else commands.Unpin(hold)), 1_000
+            )
 
     @rule(groups=st.lists(GROUPS, min_size=1, max_size=3).map(tuple))
-    def locate(self, groups: tuple[str, ...]) -> None:
-        self.submit(
+    def locate_groups(self, groups: tuple[str, ...]) -> None:
+        self.submit_call(
             Ask(commands.Locate(Peer(""), "", tuple(GROUP[name] for name in groups))), 1_000
         )
 
     @rule(number=PICK)
-    def cancel(self, number: int) -> None:
+    def cancel_call(self, number: int) -> None:
         if self.calls:
             self.step(CancelCall(1 + number % self.calls))
 
     @rule(numbers=st.lists(PICK, min_size=1, max_size=6))
-    def deliver(self, numbers: list[int]) -> None:
+    def deliver_chosen_messages(self, numbers: list[int]) -> None:
         for number in numbers:
             if self.wire:
                 self.deliver_message(*self.wire.pop(number % len(self.wire)))
@@ -145,24 +147,24 @@ class ClientModel(RecordingMachine):
                 self.deliver_message(*self.wire.pop(0))
 
     @rule(number=PICK)
-    def lose(self, number: int) -> None:
+    def drop_message(self, number: int) -> None:
         """Drop one message in flight."""
         if self.wire:
             self.wire.pop(number % len(self.wire))
 
     @rule(number=PICK)
-    def repeat(self, number: int) -> None:
+    def duplicate_message(self, number: int) -> None:
         """Duplicate one message in flight."""
         if self.wire:
             self.wire.append(self.wire[number % len(self.wire)])
 
     @rule(peer=st.sampled_from([str(DIRECTORY), str(NODE)]))
-    def unreachable(self, peer: str) -> None:
+    def report_peer_unreachable(self, peer: str) -> None:
         """Report to the client that a peer is unreachable."""
         self.step(PeerUnreachable(Peer(peer)))
 
     @rule(peer=st.sampled_from([str(DIRECTORY), str(NODE)]))
-    def returned(self, peer: str) -> None:
+    def report_peer_reachable(self, peer: str) -> None:
         """Report to the client that a peer is reachable again."""
         self.step(PeerReturned(Peer(peer)))
 
@@ -172,23 +174,23 @@ class ClientModel(RecordingMachine):
         self.step(Tick())
 
     @rule()
-    def alarm(self) -> None:
+    def advance_to_next_alarm(self) -> None:
         """Advance the clock to the client's next alarm."""
         if self.harness.alarm is not None:
             self.harness.now = max(self.harness.now, self.harness.alarm)
             self.step(Tick())
 
     @rule(group=GROUPS)
-    def evict(self, group: str) -> None:
+    def evict_group(self, group: str) -> None:
         self.cluster.evict(GROUP[group])
 
     @rule()
-    def overload(self) -> None:
+    def overload_cluster(self) -> None:
         """Make the cluster refuse the next two commands and the next create."""
         self.cluster.overloaded, self.cluster.full = 2, 1
 
     @rule()
-    def expire(self) -> None:
+    def expire_sessions(self) -> None:
         """Expire every session at the directory."""
         for session in list(self.cluster.sessions):
             self.cluster.end_session(session)

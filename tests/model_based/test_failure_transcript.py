@@ -20,18 +20,18 @@ from tests.support.transcript import TranscriptRunner, format_transcript, replay
 ONCE = settings(max_examples=1, phases=(Phase.generate,))
 
 NODE_STEPS = (
-    "put blocks=2 tier=DRAM",
-    "complete_all",
-    "acquire number=0 stay=true",
-    "free number=0",
+    "put_copy blocks=2 tier=DRAM",
+    "complete_all_io",
+    "acquire_guard number=0 stay=true",
+    "free_copy number=0",
 )
 CLIENT_STEPS = (
-    "begin window=3 mode=RECOMPUTE batch=1 seed=7",
-    "put group=a timeout_ms=8000 keep=true",
+    "create_client window=3 mode=RECOMPUTE batch=1 seed=7",
+    "put_group group=a timeout_ms=8000 keep=true",
     *["deliver_in_order count=20"] * 3,
-    "get group=a timeout_ms=8000 keep=true",
+    "get_group group=a timeout_ms=8000 keep=true",
     *["deliver_in_order count=1"] * 2,
-    "cancel number=1",
+    "cancel_call number=1",
 )
 
 
@@ -79,16 +79,16 @@ def test_model_transcript_replays_each_rule(name: str) -> None:
     runner.execute_line(["model", name])
     steps: dict[str, list[str]] = {
         "node": [
-            "put blocks=2 tier=DRAM",
-            "read_wanted number=0",
-            "complete_all",
-            "late_order number=0 incarnation=-1",
+            "put_copy blocks=2 tier=DRAM",
+            "read_readable_copy number=0",
+            "complete_all_io",
+            "send_stale_order number=0 incarnation=-1",
             "rest",
         ],
         "client": [
-            "begin window=3 mode=RECOMPUTE batch=256 seed=7",
-            "locate groups=a,c",
-            "deliver numbers=0,5",
+            "create_client window=3 mode=RECOMPUTE batch=256 seed=7",
+            "locate_groups groups=a,c",
+            "deliver_chosen_messages numbers=0,5",
             "rest",
         ],
     }
@@ -101,6 +101,6 @@ def test_model_transcript_replays_each_rule(name: str) -> None:
 
 def test_rule_with_false_precondition_is_skipped() -> None:
     runner = TranscriptRunner()
-    for line in ("model node", "let number=3", "free number=0", "rest"):
+    for line in ("model node", "release_guard number=3", "free_copy number=0", "rest"):
         runner.execute_line(line.split())
     assert runner.take_output() == ["at rest"]

@@ -141,18 +141,18 @@ class NodeModel(RecordingMachine):
         return list(self.contents)[number % len(self.contents)]
 
     @rule(blocks=st.integers(1, 4), tier=LOCAL_TIERS)
-    def reserve(self, blocks: int, tier: Tier) -> None:
+    def reserve_copy(self, blocks: int, tier: Tier) -> None:
         copy = self.next_copy_id()
         self.contents[copy] = (f"content {copy}", blocks)
         self.harness.reserve(copy, f"content {copy}", blocks, tier)
 
     @rule(blocks=st.integers(1, 4), tier=LOCAL_TIERS)
-    def put(self, blocks: int, tier: Tier) -> None:
+    def put_copy(self, blocks: int, tier: Tier) -> None:
         """Write a whole copy, so that other rules have something to read, move and lose.
 
         Other storage operations stay pending.
         """
-        self.reserve(blocks, tier)
+        self.reserve_copy(blocks, tier)
         copy = make_copy_id(self.copies)
         if self.harness.node.state.copies[copy].places:
             self.send_and_complete(
@@ -166,13 +166,13 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.list_readable_copies())
     @rule(number=PICK)
-    def read_wanted(self, number: int) -> None:
+    def read_readable_copy(self, number: int) -> None:
         """Read a copy that must be readable."""
         wanted = self.list_readable_copies()
         self.read_blocks(wanted[number % len(wanted)], 0)
 
     @rule(blocks=st.integers(1, 4), tier=LOCAL_TIERS)
-    def fetch(self, blocks: int, tier: Tier) -> None:
+    def fetch_from_peer(self, blocks: int, tier: Tier) -> None:
         copy = self.next_copy_id()
         name = f"content {copy}"
         self.contents[copy] = (name, blocks)
@@ -182,7 +182,7 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.harness.sent_messages(requests.Read))
     @rule(number=PICK, right=st.integers(0, 9))
-    def peer_answers(self, number: int, right: int) -> None:
+    def answer_read_as_peer(self, number: int, right: int) -> None:
         """Answer one of the node's recent `Read` requests, possibly twice or with wrong bytes."""
         reads = self.harness.sent_messages(requests.Read)
         read = reads[-1 - number % min(len(reads), 4)]
@@ -200,7 +200,7 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.contents)
     @rule(number=PICK)
-    def spill(self, number: int) -> None:
+    def spill_copy(self, number: int) -> None:
         source, copy = self.pick_copy(number), self.next_copy_id()
         name, blocks = self.contents[source]
         self.objects[copy] = source
@@ -223,7 +223,7 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.contents)
     @rule(number=PICK)
-    def free(self, number: int) -> None:
+    def free_copy(self, number: int) -> None:
         copy = self.pick_copy(number)
         self.may_be_refused[copy] = None
         self.harness.send_order(orders.Free(copy))
@@ -237,7 +237,7 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.contents and self.harness.order_number)
     @rule(number=PICK, incarnation=st.integers(-1, 1))
-    def late_order(self, number: int, incarnation: int) -> None:
+    def send_stale_order(self, number: int, incarnation: int) -> None:
         """Send an order with a stale number or a wrong incarnation, which must change nothing."""
         harness = self.harness
         stale = harness.order_number if incarnation == 0 else harness.order_number + 5
@@ -248,7 +248,7 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.contents)
     @rule(number=PICK, wrong=st.integers(0, 9), first=st.integers(0, 1))
-    def write(self, number: int, wrong: int, first: int) -> None:
+    def write_block(self, number: int, wrong: int, first: int) -> None:
         copy = self.pick_copy(number)
         name, blocks = self.contents[copy]
         numbers = range(first if blocks > 1 else 0, blocks)
@@ -269,7 +269,7 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.contents)
     @rule(number=PICK, block=st.integers(0, 3))
-    def read(self, number: int, block: int) -> None:
+    def read_block(self, number: int, block: int) -> None:
         self.read_blocks(self.pick_copy(number), block)
 
     def read_blocks(self, copy: CopyId, block: int) -> None:
@@ -281,7 +281,7 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.contents)
     @rule(number=PICK, stay=st.booleans())
-    def acquire(self, number: int, stay: bool) -> None:
+    def acquire_guard(self, number: int, stay: bool) -> None:
         token = self.next_token()
         self.send_request(
             requests.Acquire(READER, token, "process:1/1", self.pick_copy(number), False, stay)
@@ -297,31 +297,31 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.mapped)
     @rule(number=PICK)
-    def let(self, number: int) -> None:
+    def release_guard(self, number: int) -> None:
         """Release one guard."""
         guard = list(self.mapped)[number % len(self.mapped)]
         del self.mapped[guard]
         self.send_request(requests.Let(READER, self.next_token(), guard))
 
     @rule()
-    def process_exits(self) -> None:
+    def report_process_exit(self) -> None:
         self.mapped.clear()
         self.harness.step(events.ProcessExited("process:1/1"))
 
     @precondition(lambda self: self.harness.operations)
     @rule(number=PICK)
-    def complete(self, number: int) -> None:
+    def complete_one_io(self, number: int) -> None:
         operations = list(self.harness.operations.values())
         self.harness.complete_io(operations[number % len(operations)])
 
     @precondition(lambda self: self.harness.operations)
     @rule()
-    def complete_all(self) -> None:
+    def complete_all_io(self) -> None:
         self.harness.complete_all_io()
 
     @precondition(lambda self: self.harness.operations)
     @rule(number=PICK, reason=FAILURES)
-    def fail(self, number: int, reason: Reason) -> None:
+    def fail_one_io(self, number: int, reason: Reason) -> None:
         operations = list(self.harness.operations.values())
         operation = operations[number % len(operations)]
         if isinstance(operation, CloneInstance):
@@ -333,7 +333,7 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.harness.bytes)
     @rule(number=PICK)
-    def damage(self, number: int) -> None:
+    def corrupt_and_read_copy(self, number: int) -> None:
         """Corrupt a stored copy that no process has mapped, then read it."""
         guarded_keys = [key for _, snapshot in self.mapped.values() for key, _ in snapshot]
         for copy in list(self.harness.node.state.copies.values()):
@@ -349,12 +349,12 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.contents)
     @rule(number=PICK)
-    def writer_is_uncertain(self, number: int) -> None:
+    def quarantine_copy(self, number: int) -> None:
         self.harness.step(events.WriterUncertain(self.pick_copy(number)))
 
     @precondition(lambda self: self.contents)
     @rule(number=PICK)
-    def quarantine_is_lifted(self, number: int) -> None:
+    def lift_quarantine(self, number: int) -> None:
         self.harness.step(events.QuarantineLifted(self.pick_copy(number)))
 
     @rule(after_ms=st.sampled_from([0, 50, 1_000, 25_000]))
@@ -362,7 +362,7 @@ class NodeModel(RecordingMachine):
         self.harness.tick(after_ms)
 
     @rule()
-    def lapse_and_return(self) -> None:
+    def expire_lease_and_register_again(self) -> None:
         """Expire the node's lease, then register the node again in a new term."""
         harness = self.harness
         harness.step(orders.RegisterAgain(0, harness.term, harness.incarnation))
@@ -390,7 +390,7 @@ class NodeModel(RecordingMachine):
 
     @precondition(lambda self: self.harness.node.state.copies)
     @rule(sure=st.integers(0, 3))
-    def restart(self, sure: int) -> None:
+    def crash_or_stop_node(self, sure: int) -> None:
         """Crash and restart the node if `sure` is 0, losing its memory and unfinished files.
 
         If `sure` is 3, ask for a graceful stop, during which the node must keep serving. Other
@@ -464,7 +464,7 @@ class NodeModel(RecordingMachine):
     def check_final_state(self) -> None:
         """Stop all faults, release everything, and check for unanswered requests and leaks."""
         harness = self.harness
-        self.process_exits()
+        self.report_process_exit()
         harness.complete_all_io()
         for copy in list(harness.node.state.copies):
             harness.send_order(orders.Free(copy))

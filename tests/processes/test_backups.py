@@ -40,8 +40,8 @@ def test_restore_drops_sessions_and_never_reuses_ids() -> None:
     assert (copy.id, copy.absent) == (first, True)
 
 
-@pytest.fixture
-def cluster() -> Iterator[LocalCluster]:
+@pytest.fixture(name="cluster")
+def cluster_fixture() -> Iterator[LocalCluster]:
     with make_small_cluster() as running:
         running.wait_ready()
         yield running

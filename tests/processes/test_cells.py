@@ -52,20 +52,20 @@ def connect(endpoint, **options):
     return pinfold.connect(endpoint, **{"cell_wait_ms": 2_000, **options})
 
 
-@pytest.fixture(scope="module")
-def fleet():
+@pytest.fixture(name="fleet", scope="module")
+def multi_cell_cluster_fixture():
     with LocalCells(2, OPTIONS) as cells:
         yield cells
 
 
-@pytest.fixture
-def client1(fleet):
+@pytest.fixture(name="client1")
+def first_client_fixture(fleet):
     with connect(fleet.endpoint, home="c1") as cache:
         yield cache
 
 
-@pytest.fixture
-def client2(fleet):
+@pytest.fixture(name="client2")
+def second_client_fixture(fleet):
     with connect(fleet.endpoint, home="c2") as cache:
         yield cache
 

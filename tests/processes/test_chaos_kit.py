@@ -20,14 +20,14 @@ NUMBERS = count()
 VALUES = {"node.dram": "16MiB", "node.ssd": "16MiB", "directory.node_lease": "60s"}
 
 
-@pytest.fixture(scope="module")
-def cluster():
+@pytest.fixture(name="cluster", scope="module")
+def cluster_fixture():
     with ChaosCluster(ClusterOptions(nodes=("n1", "n2"), values=VALUES)) as running:
         yield running
 
 
-@pytest.fixture
-def cache(cluster):
+@pytest.fixture(name="cache")
+def cache_fixture(cluster):
     cluster.wait_until(
         lambda: all(
             line.ready and all(symptom.subject for symptom in line.symptoms)

@@ -41,19 +41,19 @@ ROOT = Path(__file__).resolve().parents[2]
 LAYOUT = Layout()
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
+@pytest.fixture(name="cluster", scope="module")
+def cluster_fixture() -> Iterator[LocalCluster]:
     with make_small_cluster("n1", "n2") as running:
         yield running
 
 
-@pytest.fixture
-def cli(cluster: LocalCluster, capfd: pytest.CaptureFixture[str]) -> Cli:
+@pytest.fixture(name="cli")
+def cli_runner_fixture(cluster: LocalCluster, capfd: pytest.CaptureFixture[str]) -> Cli:
     return make_cli_runner(capfd, ("--config", str(cluster.config_file)))
 
 
-@pytest.fixture
-def cache(cluster: LocalCluster) -> Iterator[Connection]:
+@pytest.fixture(name="cache")
+def cache_fixture(cluster: LocalCluster) -> Iterator[Connection]:
     with connect(cluster.endpoint, timeout_ms=15_000) as connection:
         yield connection
 

@@ -30,8 +30,8 @@ def connect(cluster):
     return pinfold.connect(cluster.endpoint, timeout_ms=60_000)
 
 
-@pytest.fixture(scope="module")
-def cluster():
+@pytest.fixture(name="cluster", scope="module")
+def cluster_fixture():
     with make_cluster("128MiB", "0") as started:
         yield started
 

@@ -24,14 +24,14 @@ LAYOUT = Layout()
 STORE = "shared"
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
+@pytest.fixture(name="cluster", scope="module")
+def cluster_fixture() -> Iterator[LocalCluster]:
     with make_small_cluster("n1", "n2", directory__store="memory") as running:
         yield running
 
 
-@pytest.fixture
-def cache(cluster: LocalCluster) -> Iterator[Connection]:
+@pytest.fixture(name="cache")
+def cache_fixture(cluster: LocalCluster) -> Iterator[Connection]:
     with connect(cluster.endpoint, timeout_ms=15_000, lease_ms=3_000) as connection:
         yield connection
 

@@ -25,8 +25,8 @@ def running_cluster():
         yield cluster
 
 
-@pytest.fixture
-def cluster(running_cluster):
+@pytest.fixture(name="cluster")
+def cluster_fixture(running_cluster):
     running_cluster.heal()
     running_cluster.wait_until(
         lambda: not any(line.symptoms for line in running_cluster.status().nodes)

@@ -53,8 +53,8 @@ def run_build_hook(hook: str, source: Path, out: Path) -> Path:
     return artifact
 
 
-@pytest.fixture(scope="module")
-def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(name="sdist", scope="module")
+def sdist_fixture(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The unpacked sdist, built from a copy of the source tree.
 
     In that copy, symlinks are replaced by text files, as they are in a ZIP download.
@@ -87,8 +87,8 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpacked
 
 
-@pytest.fixture(scope="module")
-def wheel(sdist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(name="wheel", scope="module")
+def wheel_fixture(sdist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel built from the sdist, which is how most users get it."""
     return run_build_hook("build_wheel", sdist, tmp_path_factory.mktemp("packaging") / "wheel")
 

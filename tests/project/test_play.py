@@ -92,8 +92,8 @@ class QuietHandler(SimpleHTTPRequestHandler):
         pass
 
 
-@pytest.fixture
-def address(request) -> Iterator[str]:
+@pytest.fixture(name="address")
+def page_server_address_fixture(request) -> Iterator[str]:
     folder = getattr(request, "param", PLAY)
     with ThreadingHTTPServer(
         ("127.0.0.1", 0), partial(QuietHandler, directory=str(folder))

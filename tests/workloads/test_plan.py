@@ -7,8 +7,8 @@ import pytest
 from pinfold.cli.root import run
 
 
-@pytest.fixture
-def trace(tmp_path):
+@pytest.fixture(name="trace")
+def trace_file_fixture(tmp_path):
     """The path of a trace in which four prompts are requested round-robin, five times each.
 
     Each prompt has two full chunks of 256 tokens and a partial one. The trace has one hash per 16

@@ -19,8 +19,8 @@ pytestmark = NEEDS_ETCD
 LEASE = 120
 
 
-@pytest.fixture
-def candidates(etcd_server, monkeypatch):
+@pytest.fixture(name="candidates")
+def election_candidates_fixture(etcd_server, monkeypatch):
     """Return two candidates on one etcd, of which `a` is the leader."""
     etcd = etcd_server.client()
     state = SimpleNamespace(

@@ -14,8 +14,8 @@ from tests.support.directory_harness import CLIENT, N1, DirectoryHarness, group_
 PUT = commands.Create(make_spec("C"), wait=True)
 
 
-@pytest.fixture
-def world():
+@pytest.fixture(name="world")
+def directory_harness_fixture():
     world = DirectoryHarness(N1, capacity=2, high=1000, low=1000)
     world.put("A")
     world.put("B")

@@ -29,8 +29,8 @@ from tests.support.directory_harness import (
 )
 
 
-@pytest.fixture
-def world() -> DirectoryHarness:
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
     return DirectoryHarness()
 
 

@@ -15,8 +15,8 @@ from pinfold.loops.stats import DirectoryStats
 from tests.support.directory_harness import CLIENT, N1, N2, N3, DirectoryHarness, group_id_of
 
 
-@pytest.fixture
-def world() -> DirectoryHarness:
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
     return DirectoryHarness(N1, N2, N3)
 
 

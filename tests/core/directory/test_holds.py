@@ -19,8 +19,8 @@ from pinfold.verify.simulator import simulate
 from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of
 
 
-@pytest.fixture
-def world() -> DirectoryHarness:
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
     return DirectoryHarness()
 
 

@@ -14,8 +14,8 @@ from tests.support.directory_harness import N1, N2, DirectoryHarness
 from tests.support.node_harness import NodeHarness
 
 
-@pytest.fixture
-def world() -> DirectoryHarness:
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
     return DirectoryHarness(N1, N2)
 
 

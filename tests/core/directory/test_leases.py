@@ -26,8 +26,8 @@ from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, gr
 LEASE_MS = 2_000
 
 
-@pytest.fixture
-def world() -> DirectoryHarness:
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
     world = DirectoryHarness()
     world.put("A")
     return world

@@ -17,8 +17,8 @@ from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness
 DISK = (TierFill(Tier.DRAM, 8), TierFill(Tier.SSD, 8))
 
 
-@pytest.fixture
-def world() -> DirectoryHarness:
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
     """A directory restarted as cluster c1, whose node n1 and shared store have no marks yet."""
     world = DirectoryHarness(N1, stores=10)
     world.cluster = "c1"

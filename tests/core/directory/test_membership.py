@@ -26,8 +26,8 @@ from tests.support.directory_harness import (
 from tests.support.node_harness import NodeHarness
 
 
-@pytest.fixture
-def world() -> DirectoryHarness:
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
     return DirectoryHarness(N1, N2, N3)
 
 

@@ -33,8 +33,8 @@ With a shorter one, the old copy would help only if a node reported the loss or 
 """
 
 
-@pytest.fixture
-def world() -> DirectoryHarness:
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
     return DirectoryHarness(N1, N2, N3, stores=100, absent_limit_ms=10_000, grace_ms=GRACE_MS)
 
 

@@ -15,8 +15,8 @@ from tests.support.directory_harness import CLIENT, N2, DirectoryHarness, group_
 NAMES = "ABCDE"
 
 
-@pytest.fixture
-def world() -> DirectoryHarness:
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
     world = DirectoryHarness()
     for name in NAMES:
         world.put(name)

@@ -23,8 +23,8 @@ from pinfold.core.ids import HoldKind, Peer, State
 from tests.support.directory_harness import CLIENT, N1, DirectoryHarness, group_id_of
 
 
-@pytest.fixture
-def world() -> DirectoryHarness:
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
     return DirectoryHarness()
 
 

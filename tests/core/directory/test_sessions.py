@@ -23,8 +23,8 @@ from pinfold.core.ids import NO_COPY, HoldId, SessionId, State
 from tests.support.directory_harness import CLIENT, N1, DirectoryHarness, group_id_of, make_spec
 
 
-@pytest.fixture
-def world() -> DirectoryHarness:
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
     return DirectoryHarness()
 
 

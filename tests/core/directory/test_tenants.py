@@ -42,8 +42,8 @@ class TwoTenants(DirectoryHarness):
         )
 
 
-@pytest.fixture
-def world() -> TwoTenants:
+@pytest.fixture(name="world")
+def two_tenants_fixture() -> TwoTenants:
     return TwoTenants()
 
 

@@ -34,8 +34,8 @@ from tests.support.node_harness import (
 C1, C2, C3, C9 = make_copy_id(1), make_copy_id(2), make_copy_id(3), make_copy_id(9)
 
 
-@pytest.fixture
-def world() -> NodeHarness:
+@pytest.fixture(name="world")
+def node_harness_fixture() -> NodeHarness:
     world = NodeHarness()
     world.register()
     return world

@@ -29,8 +29,8 @@ C1, C2, C3 = make_copy_id(1), make_copy_id(2), make_copy_id(3)
 ENGINE = "process:17/400"
 
 
-@pytest.fixture
-def world() -> NodeHarness:
+@pytest.fixture(name="world")
+def node_harness_fixture() -> NodeHarness:
     world = NodeHarness(make_config(guards_max=2))
     world.register()
     world.put(C1, "a")
