@@ -193,8 +193,8 @@ def format_api_entry(name: str, value: Any) -> Blocks:
         )
 
 
-def python() -> Blocks:
-    """Yield python.md. Like every function in `PAGES`, this one is named after its page."""
+def generate_python_page() -> Blocks:
+    """Yield python.md."""
     yield "# Python API"
     yield (
         "Every class and function below can be imported from `pinfold`. For examples, see the "
@@ -227,7 +227,7 @@ def format_api_directives(*names: str) -> Blocks:
     yield from (f"::: pinfold.{name}" for name in names)
 
 
-def testing() -> Blocks:
+def generate_testing_page() -> Blocks:
     """Yield testing.md, the reference of the backend interfaces and conformance suites."""
     yield "# Backend and testing API"
     yield "The interfaces and conformance test suites for [custom backends](../backends.md)."
@@ -240,7 +240,7 @@ def testing() -> Blocks:
     )
 
 
-def core() -> Blocks:
+def generate_core_page() -> Blocks:
     """Yield core.md, the reference of the state machines and their messages."""
     yield "# Core API"
     yield "The state machines and their messages, for [embedding](../embedding.md)."
@@ -290,7 +290,7 @@ def format_command(cli_command: click.Command, parent: click.Context) -> Blocks:
             yield from format_command(each, context)
 
 
-def cli() -> Blocks:
+def generate_cli_page() -> Blocks:
     """Yield cli.md, the reference of the commands and their options."""
     context = click.Context(root, info_name="pinfold")
     yield "# Command line (CLI)"
@@ -412,7 +412,7 @@ def format_settings_table(paths: Iterable[str]) -> str:
     return format_table(("Setting", "Type and range", "Default", "Description"), rows)
 
 
-def configuration() -> Blocks:
+def generate_configuration_page() -> Blocks:
     """Yield configuration.md, the reference of all settings."""
     yield from (CONFIGURATION, "## Essential settings", format_settings_table(ESSENTIAL))
     for section in [*SCHEMA, "stores"]:
@@ -445,7 +445,7 @@ def format_limits_table(cls: type[attrs.AttrsInstance]) -> str:
     return format_table(("Limit", "Value", "Description"), rows)
 
 
-def limits() -> Blocks:
+def generate_limits_page() -> Blocks:
     """Yield limits.md, the reference of the configurable and fixed limits."""
     yield "# Limits"
     yield (
@@ -473,7 +473,7 @@ def limits() -> Blocks:
     yield format_limits_table(BreakerLimits)
 
 
-def metrics() -> Blocks:
+def generate_metrics_page() -> Blocks:
     """Yield metrics.md, the reference of the Prometheus metrics."""
     yield "# Prometheus metrics"
     yield (
@@ -498,28 +498,28 @@ def metrics() -> Blocks:
         )
 
 
-def errors() -> Blocks:
+def generate_errors_page() -> Blocks:
     """Yield errors.md, the reference of refusals and exit codes."""
     yield exit_codes.format_errors_page().rstrip()
 
 
-PAGES: tuple[Callable[[], Blocks], ...] = (
-    python,
-    cli,
-    configuration,
-    metrics,
-    errors,
-    limits,
-    testing,
-    core,
-)
+PAGES: dict[str, Callable[[], Blocks]] = {
+    "python.md": generate_python_page,
+    "cli.md": generate_cli_page,
+    "configuration.md": generate_configuration_page,
+    "metrics.md": generate_metrics_page,
+    "errors.md": generate_errors_page,
+    "limits.md": generate_limits_page,
+    "testing.md": generate_testing_page,
+    "core.md": generate_core_page,
+}
 
 
 def main(folder: Path = FOLDER) -> None:
     folder.mkdir(exist_ok=True)
-    for page in PAGES:
-        (folder / f"{page.__name__}.md").write_text(
-            "\n\n".join([*filter(None, page()), NOTICE]) + "\n", encoding="utf-8"
+    for file_name, generate_page in PAGES.items():
+        (folder / file_name).write_text(
+            "\n\n".join([*filter(None, generate_page()), NOTICE]) + "\n", encoding="utf-8"
         )
 
 

@@ -55,8 +55,10 @@ class ClientWire(Dialer):
             self.store_id = ""
         return not self._has_fixed_store
 
-    def lend(self, target: str, write: Write) -> None:
-        """Send a write without copying it. The transport may read the payload until `reclaim`.
+    def send_zero_copy_write(self, target: str, write: Write) -> None:
+        """Send a write without copying it.
+
+        The transport may read the payload until a call of `reclaim_write_buffers`.
 
         Other messages may overtake the write.
         """
@@ -71,8 +73,8 @@ class ClientWire(Dialer):
         elif target not in self._senders or not self._senders[target].is_sending_write(write.token):
             self._borrowed_writes.setdefault(target, {})[write.token] = write, blocks
 
-    def reclaim(self, target: str, token: str) -> None:
-        """Stop reading the caller's buffers for a write that was passed to `lend`.
+    def reclaim_write_buffers(self, target: str, token: str) -> None:
+        """Stop reading the caller's buffers for a write that was passed to `send_zero_copy_write`.
 
         A write that has not started is dropped. The remainder of a partly sent write is copied.
         """

@@ -238,7 +238,7 @@ class LmdbStore(MetadataStore):
         return self._codec.validator.tables
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
-        self._database.check(writing=True)
+        self._database.check_usable(writing=True)
         batch = self._encode_writes(writes)
         if not batch:
             return Outcome.DONE
@@ -262,11 +262,11 @@ class LmdbStore(MetadataStore):
         return outcome
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
-        self._database.check()
+        self._database.check_usable()
         return self._codec.decode(self._scan_entries())
 
     def fence(self, term: int) -> None:
-        self._database.check(writing=True)
+        self._database.check_usable(writing=True)
         if self._needs_opening_commit:
             self._commit_on_open(new=False, copied=True)
             if self.failure is not None:
@@ -313,7 +313,7 @@ class LmdbStore(MetadataStore):
         built next to `path` and renamed once durable, so `path` never holds a partial backup.
         Raises StoreForeign if `path` exists, StoreFull or StoreDamaged.
         """
-        self._database.check()
+        self._database.check_usable()
         target = Path(os.path.realpath(path))
         if target.exists():
             raise StoreForeign(f"{target} already exists; choose a new path for the backup")
@@ -344,7 +344,9 @@ class LmdbStore(MetadataStore):
             shutil.rmtree(partial, ignore_errors=True)
 
     def _scan_entries(self) -> Iterator[tuple[bytes, bytes]]:
-        return iter_entries_with_journal_applied(chain.from_iterable(self._database.batches()))
+        return iter_entries_with_journal_applied(
+            chain.from_iterable(self._database.iter_entry_batches())
+        )
 
     def _encode_writes(self, writes: Sequence[Write]) -> Batch:
         """Encode the last write to each key as a batch."""

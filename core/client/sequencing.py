@@ -82,7 +82,10 @@ def send_queued_commands(ctx: StepContext) -> None:
         blocked_until = rpc.get_breaker_retry_time(ctx, DIRECTORY)
         if blocked_until:
             ctx.schedule_wakeup(blocked_until)
-        if blocked_until or state.next_sequence >= state.low + ctx.config.window:
+        if (
+            blocked_until
+            or state.next_sequence >= state.lowest_unanswered_sequence + ctx.config.window
+        ):
             return
         sequence = state.next_sequence
         state.next_sequence += 1
@@ -144,7 +147,11 @@ def _send_command(ctx: StepContext, pending: PendingCommand) -> None:
     state = ctx.state
     body = commands.Cancel() if pending.cancelled else pending.body
     message = commands.Command(
-        ctx.config.client, state.session.id, pending.sequence, state.low, body
+        ctx.config.client,
+        state.session.id,
+        pending.sequence,
+        state.lowest_unanswered_sequence,
+        body,
     )
     ctx.send(DIRECTORY, message)
 
@@ -304,7 +311,7 @@ def _resend_out_of_order_command(ctx: StepContext) -> None:
 
     Its predecessors have all been answered, so the directory can now apply it.
     """
-    pending = ctx.state.numbers.get(ctx.state.low)
+    pending = ctx.state.numbers.get(ctx.state.lowest_unanswered_sequence)
     if pending is not None and pending.early and not rpc.get_breaker_retry_time(ctx, DIRECTORY):
         _set_command_timer(
             ctx,

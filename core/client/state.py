@@ -467,7 +467,7 @@ class ClientState:
         return new
 
     @property
-    def low(self) -> int:
+    def lowest_unanswered_sequence(self) -> int:
         """The lowest unanswered sequence number."""
         return next(iter(self.numbers), self.next_sequence)
 
@@ -519,7 +519,7 @@ def audit_client_state(state: ClientState, config: ClientConfig) -> tuple[str, .
         n >= state.next_sequence for n in state.numbers
     ):
         violations.append("sequence numbers out of order")
-    if state.numbers and state.next_sequence - state.low > config.window:
+    if state.numbers and state.next_sequence - state.lowest_unanswered_sequence > config.window:
         violations.append("more sequence numbers in flight than the window allows")
     queued = [item.owner for item in state.queue]
     for call, record in state.calls.items():

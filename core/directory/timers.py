@@ -134,7 +134,7 @@ def _maintain_stores(ctx: StepContext) -> None:
     """Resend deletion orders to each shared store's steward, and order a scan when one is due."""
     state, now = ctx.state, ctx.now
     for store in ctx.config.stores:
-        steward = ledger.steward_of(state, store.name)
+        steward = ledger.choose_node_to_maintain_store(state, store.name)
         if not steward:
             continue
         unfreed = state.unfreed.get(store.name, {})
@@ -161,7 +161,9 @@ def _track_unreachable_stores(ctx: StepContext) -> None:
     stores = [location for location in state.copies_at if location not in state.nodes]
     has_live_node = any(node.alive for node in state.nodes.values())
     unreachable = [
-        store for store in stores if has_live_node and not ledger.steward_of(state, store)
+        store
+        for store in stores
+        if has_live_node and not ledger.choose_node_to_maintain_store(state, store)
     ]
     state.unreachable_stores = {
         location: state.unreachable_stores.get(location, now) for location in unreachable

@@ -56,13 +56,13 @@ def open_lmdb_store(
     )
 
 
-@click.command()
+@click.command("backup")
 @click.argument("target", type=click.Path(path_type=Path))
 @setting_option("directory.data", "--data", metavar="FOLDER")
 @ETCD_OPTION
 @add_global_options
 @pass_cli
-def backup(cli: CliContext, target: Path) -> None:
+def run_backup_command(cli: CliContext, target: Path) -> None:
     """Back up the directory's metadata.
 
     Copies it to the new folder TARGET. The directory can keep running.
@@ -82,7 +82,7 @@ def backup(cli: CliContext, target: Path) -> None:
     )
 
 
-@click.command()
+@click.command("restore")
 @click.argument("source", metavar="[BACKUP]", required=False, type=click.Path(path_type=Path))
 @click.option(
     "--from-nodes",
@@ -111,7 +111,7 @@ def backup(cli: CliContext, target: Path) -> None:
 @ETCD_OPTION
 @add_global_options
 @pass_cli
-def restore(
+def run_restore_command(
     cli: CliContext, source: Path | None, from_nodes: bool, free_newer: bool, after: int
 ) -> None:
     """Restore or rebuild the directory's metadata.
@@ -210,7 +210,7 @@ def restore(
 @ETCD_OPTION
 @add_global_options
 @pass_cli
-def move_metadata(cli: CliContext, to: str) -> None:
+def run_move_metadata_command(cli: CliContext, to: str) -> None:
     """Move the metadata between LMDB and etcd.
 
     Stop all directories first. Nodes and clients can keep running, and sessions and pins are kept.
@@ -446,4 +446,4 @@ def _install_store(staged: Path, data: Path) -> Path | None:
     return previous
 
 
-COMMANDS = (backup, restore, move_metadata)
+COMMANDS = (run_backup_command, run_restore_command, run_move_metadata_command)

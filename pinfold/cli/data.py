@@ -57,7 +57,7 @@ RANGE_OPTION_ARGS = {
 }
 
 
-@click.command()
+@click.command("put")
 @click.argument("source", default="-", type=click.File("rb"), metavar="[FILE]")
 @click.option("--tenant", default="default", show_default=True, help="Tenant that owns the data.")
 @click.option("--model", default="bytes", show_default=True, help="Model that produced the data.")
@@ -119,7 +119,7 @@ RANGE_OPTION_ARGS = {
 )
 @add_global_options
 @pass_cli
-def put(cli: CliContext, /, source: BinaryIO, **options: Any) -> None:
+def run_put_command(cli: CliContext, /, source: BinaryIO, **options: Any) -> None:
     """Store a file or stdin as block groups.
 
     Prints the ID of each group, in order.
@@ -232,7 +232,7 @@ def _read_full_block(source: BinaryIO, size: int) -> bytes:
     return b"".join(parts)
 
 
-@click.command()
+@click.command("get")
 @click.argument("groups", nargs=-1, required=True, type=GROUP, metavar="GROUP...")
 @click.option(
     "--output",
@@ -249,7 +249,7 @@ def _read_full_block(source: BinaryIO, size: int) -> bytes:
 @click.option("--near", default="", help="Preferred node to read from.")
 @add_global_options
 @pass_cli
-def get(
+def run_get_command(
     cli: CliContext, groups: tuple[GroupId, ...], output: Path | None, policy: str, near: str
 ) -> None:
     """Read groups to stdout or a file.
@@ -325,11 +325,11 @@ def describe_group(conn: CliConnection, group: GroupId) -> answers.Described:
     return answer
 
 
-@click.command()
+@click.command("stat")
 @click.argument("group", type=GROUP)
 @add_global_options
 @pass_cli
-def stat(cli: CliContext, group: GroupId) -> None:
+def run_stat_command(cli: CliContext, group: GroupId) -> None:
     """Show a group's state, copies and holds."""
     with CliConnection(cli) as conn:
         record = describe_group(conn, group)
@@ -387,7 +387,7 @@ def iter_groups(conn: CliConnection, limit: int, **filters: Any) -> Iterator[ans
         after = page.last
 
 
-@click.command()
+@click.command("ls")
 @click.option("--tenant", default="", help="Filter by tenant.")
 @click.option("--model", default="", help="Filter by model.")
 @click.option(
@@ -401,7 +401,7 @@ def iter_groups(conn: CliConnection, limit: int, **filters: Any) -> Iterator[ans
 )
 @add_global_options
 @pass_cli
-def ls(cli: CliContext, /, limit: int, **filters: Any) -> None:
+def run_ls_command(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List groups in ID order."""
     with CliConnection(cli) as conn:
         groups = list(iter_groups(conn, limit, **filters))
@@ -419,7 +419,7 @@ def format_group_line(line: answers.GroupLine) -> str:
     return f"{line.group.hex()}  {line.state.name:13}  {location:16}  {details}"
 
 
-@click.command()
+@click.command("locate")
 @click.argument("groups", nargs=-1, required=True, type=GROUP, metavar="GROUP...")
 @click.option(
     "--each", is_flag=True, help="Locate every group, not just the longest readable prefix."
@@ -427,7 +427,7 @@ def format_group_line(line: answers.GroupLine) -> str:
 @click.option("--near", default="", help="Preferred node to read from.")
 @add_global_options
 @pass_cli
-def locate(cli: CliContext, groups: tuple[GroupId, ...], each: bool, near: str) -> None:
+def run_locate_command(cli: CliContext, groups: tuple[GroupId, ...], each: bool, near: str) -> None:
     """Show where groups can be read.
 
     Exits with 6 if the first group (with --each, any group) is not readable.
@@ -464,4 +464,4 @@ def _format_route(route: answers.Route) -> str:
     )
 
 
-COMMANDS = (put, get, stat, ls, locate)
+COMMANDS = (run_put_command, run_get_command, run_stat_command, run_ls_command, run_locate_command)

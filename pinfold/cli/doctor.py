@@ -454,7 +454,7 @@ def _diagnose_port(settings: Settings, reachable: bool) -> Finding:
     return Finding("port", FAIL, f"{bind} is in use, or is not an address of this host")
 
 
-@click.command()
+@click.command("doctor")
 @click.option(
     "--backups",
     type=click.Path(path_type=Path),
@@ -462,7 +462,7 @@ def _diagnose_port(settings: Settings, reachable: bool) -> Finding:
 )
 @add_global_options
 @pass_cli
-def doctor(cli: CliContext, backups: Path | None) -> int:
+def run_doctor_command(cli: CliContext, backups: Path | None) -> int:
     """Diagnose the host, configuration and cluster.
 
     Prints one line per check. Exits with 1 if any check fails.
@@ -482,16 +482,16 @@ def doctor(cli: CliContext, backups: Path | None) -> int:
     return 1 if failed else 0
 
 
-@click.group()
-def config() -> None:
+@click.group("config")
+def config_command_group() -> None:
     """Inspect the configuration."""
 
 
-@config.command()
+@config_command_group.command("show")
 @click.option("--origin", is_flag=True, help="Show where each value was set.")
 @add_global_options
 @pass_cli
-def show(cli: CliContext, origin: bool) -> None:
+def run_config_show_command(cli: CliContext, origin: bool) -> None:
     """Print the effective settings as TOML.
 
     The output can be passed to --config.
@@ -519,4 +519,4 @@ def _format_config(cli: CliContext, origin: bool) -> list[str]:
     return lines
 
 
-COMMANDS = (doctor, config)
+COMMANDS = (run_doctor_command, config_command_group)

@@ -52,7 +52,7 @@ def _add_hold_options(command: F) -> F:
     return SESSION_OPTION(LEASE_OPTION(request(command)))
 
 
-@click.command()
+@click.command("pin")
 @click.argument("group", type=GROUP)
 @click.option(
     "--copy", "copy_id", default=None, type=COPY, help="Copy to pin.  [default: any readable copy]"
@@ -68,7 +68,7 @@ def _add_hold_options(command: F) -> F:
 @_add_hold_options
 @add_global_options
 @pass_cli
-def pin(
+def run_pin_command(
     cli: CliContext,
     group: GroupId,
     copy_id: CopyId | None,
@@ -88,12 +88,14 @@ def pin(
     _take_hold(cli, session, lease, body, commands.Unpin)
 
 
-@click.command()
+@click.command("ref")
 @click.argument("group", type=GROUP)
 @_add_hold_options
 @add_global_options
 @pass_cli
-def ref(cli: CliContext, group: GroupId, session: str, lease: int, request: str) -> None:
+def run_ref_command(
+    cli: CliContext, group: GroupId, session: str, lease: int, request: str
+) -> None:
     """Protect a group from eviction.
 
     The group can still migrate. Prints the hold ID.
@@ -190,22 +192,22 @@ def _add_release_options(command: F) -> F:
     return click.argument("hold", required=False, type=HOLD)(session(everything(command)))
 
 
-@click.command()
+@click.command("unpin")
 @_add_release_options
 @add_global_options
 @pass_cli
-def unpin(cli: CliContext, hold: HoldId | None, session: str, everything: bool) -> None:
+def run_unpin_command(cli: CliContext, hold: HoldId | None, session: str, everything: bool) -> None:
     """Release a pin of a named session."""
     _release_holds(cli, session, hold, everything, commands.Unpin)
 
 
-@click.command()
+@click.command("unref")
 @_add_release_options
 @add_global_options
 @pass_cli
-def unref(cli: CliContext, hold: HoldId | None, session: str, everything: bool) -> None:
+def run_unref_command(cli: CliContext, hold: HoldId | None, session: str, everything: bool) -> None:
     """Release a ref of a named session."""
     _release_holds(cli, session, hold, everything, commands.Unref)
 
 
-COMMANDS = (pin, unpin, ref, unref)
+COMMANDS = (run_pin_command, run_unpin_command, run_ref_command, run_unref_command)

@@ -70,21 +70,21 @@ class _KeyArgumentCommand(click.Command):
         )
 
 
-@click.group()
-def keys() -> None:
+@click.group("keys")
+def keys_command_group() -> None:
     """Manage access keys for authentication.
 
     The directory applies changes to its allowlist immediately.
     """
 
 
-@keys.command()
+@keys_command_group.command("new")
 @click.argument("folder", type=click.Path(path_type=Path))
 @ROLE_OPTION
 @click.option("--name", default="", help="Key file name.  [default: derived from the role]")
 @add_global_options
 @pass_cli
-def new(cli: CliContext, folder: Path, role: str, name: str) -> None:
+def run_keys_new_command(cli: CliContext, folder: Path, role: str, name: str) -> None:
     """Create an access key in FOLDER.
 
     Adds it to the allowlist in that folder, unless it is a directory's key.
@@ -96,13 +96,13 @@ def new(cli: CliContext, folder: Path, role: str, name: str) -> None:
     cli.print_result(document, lambda: [str(file), hint])
 
 
-@keys.command()
+@keys_command_group.command("cluster")
 @click.argument("folder", type=click.Path(path_type=Path))
 @NODES_OPTION
 @ETCD_OPTION
 @add_global_options
 @pass_cli
-def cluster(cli: CliContext, folder: Path, nodes: tuple[str, ...]) -> None:
+def run_keys_cluster_command(cli: CliContext, folder: Path, nodes: tuple[str, ...]) -> None:
     """Create all access keys for a cluster.
 
     Writes to FOLDER a key for each process, an admin key, and a pinfold.toml with the directory's
@@ -132,14 +132,14 @@ def cluster(cli: CliContext, folder: Path, nodes: tuple[str, ...]) -> None:
     )
 
 
-@keys.command(cls=_KeyArgumentCommand)
+@keys_command_group.command("add", cls=_KeyArgumentCommand)
 @click.argument("public", metavar="KEY")
 @ROLE_OPTION
 @LIST_OPTION
 @ETCD_OPTION
 @add_global_options
 @pass_cli
-def add(cli: CliContext, public: str, role: str) -> None:
+def run_keys_add_command(cli: CliContext, public: str, role: str) -> None:
     """Add a public key to the allowlist."""
     try:
         decode_key(public := public.strip())
@@ -153,13 +153,13 @@ def add(cli: CliContext, public: str, role: str) -> None:
     _print_roles(cli, {public: role})
 
 
-@keys.command(cls=_KeyArgumentCommand)
+@keys_command_group.command("remove", cls=_KeyArgumentCommand)
 @click.argument("who", metavar="KEY|ROLE")
 @LIST_OPTION
 @ETCD_OPTION
 @add_global_options
 @pass_cli
-def remove(cli: CliContext, who: str) -> None:
+def run_keys_remove_command(cli: CliContext, who: str) -> None:
     """Revoke a key, or all keys of a role.
 
     Their connections are closed within a second.
@@ -176,12 +176,12 @@ def remove(cli: CliContext, who: str) -> None:
     _print_roles(cli, revoked)
 
 
-@keys.command("list")
+@keys_command_group.command("list")
 @LIST_OPTION
 @ETCD_OPTION
 @add_global_options
 @pass_cli
-def list_(cli: CliContext) -> None:
+def run_keys_list_command(cli: CliContext) -> None:
     """Print the allowlist."""
     in_etcd = etcd.read_etcd_allowlist(cli.config.settings)
     _print_roles(
@@ -215,4 +215,4 @@ def _print_roles(cli: CliContext, roles: dict[str, str]) -> None:
     cli.print_result(document, lambda: [f"{key} {role}" for key, role in roles.items()])
 
 
-COMMANDS = (keys,)
+COMMANDS = (keys_command_group,)

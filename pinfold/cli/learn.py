@@ -32,7 +32,7 @@ from pinfold.verify.course.lessons import LESSONS, SECONDS_MAX, STEPS_MAX, Lesso
     help="Verify that each lesson fails with its bug and passes without it.",
 )
 @pass_cli
-def learn(cli: CliContext, number: int | None, broken: bool, check: bool) -> int:
+def run_learn_command(cli: CliContext, number: int | None, broken: bool, check: bool) -> int:
     """Learn the protocol by introducing bugs.
 
     Without a number, lists the lessons. With a number, shows the edit to make and model-checks the
@@ -200,4 +200,4 @@ def _verify_lessons(cli: CliContext, chosen: tuple[Lesson, ...]) -> int:
     return int(bool(failed))
 
 
-COMMANDS = (learn,)
+COMMANDS = (run_learn_command,)

@@ -16,7 +16,7 @@ from pinfold.settings.units import format_rounded_size
 COUNT = click.IntRange(0, 2**60)
 
 
-@click.command()
+@click.command("limits")
 @click.argument("tenant", required=False)
 @click.option("--read", "read_bytes_per_s", type=RATE, help="Read bandwidth, such as 1GiB/s.")
 @click.option("--write", "write_bytes_per_s", type=RATE, help="Write bandwidth.")
@@ -39,7 +39,7 @@ COUNT = click.IntRange(0, 2**60)
 @click.option("--clear", is_flag=True, help="Remove the limits that are not given.")
 @add_global_options
 @pass_cli
-def limits(cli: CliContext, /, tenant: str | None, clear: bool, **changes: Any) -> None:
+def run_limits_command(cli: CliContext, /, tenant: str | None, clear: bool, **changes: Any) -> None:
     """Show or change tenant limits.
 
     Changes are durable and need no restart. 0 removes a limit. The tenant `*` holds the defaults
@@ -96,4 +96,4 @@ def format_limits(cell: str, tenant_limits: TenantLimits) -> str:
     return f"{tenant_limits.tenant:12} limits    {', '.join([part for part in parts if part])}"
 
 
-COMMANDS = (limits,)
+COMMANDS = (run_limits_command,)

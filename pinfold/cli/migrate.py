@@ -9,7 +9,7 @@ import click
 from pinfold.cli.common import CliContext, add_global_options, pass_cli
 
 
-@click.command()
+@click.command("migrate")
 @click.option(
     "--data",
     required=True,
@@ -18,7 +18,7 @@ from pinfold.cli.common import CliContext, add_global_options, pass_cli
 )
 @add_global_options
 @pass_cli
-def migrate(cli: CliContext, data: Path) -> None:
+def run_migrate_command(cli: CliContext, data: Path) -> None:
     """Convert data of the first release, offline.
 
     Converts all metadata of record format 2 and all block files of format 1 in the folder. Stop the
@@ -34,4 +34,4 @@ def migrate(cli: CliContext, data: Path) -> None:
     )
 
 
-COMMANDS = (migrate,)
+COMMANDS = (run_migrate_command,)

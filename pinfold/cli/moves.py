@@ -33,7 +33,7 @@ POLL_MS = 100
 """The polling interval, used because the directory sends no event when a replica is complete."""
 
 
-@click.command()
+@click.command("move")
 @click.argument("group", type=GROUP)
 @click.argument("target", required=False, metavar="[NODE|STORE]")
 @click.option(
@@ -59,7 +59,7 @@ POLL_MS = 100
 @WAIT_OPTION
 @add_global_options
 @pass_cli
-def move(
+def run_move_command(
     cli: CliContext,
     group: GroupId,
     target: str | None,
@@ -112,7 +112,7 @@ def _wait_for_move(conn: CliConnection, accepted: answers.MoveAccepted) -> str:
     return record.reason.name.lower() if record.reason else "the source has it"
 
 
-@click.command()
+@click.command("evict")
 @click.argument("group", required=False, type=GROUP)
 @click.option(
     "--tenant", default="", help="Purge all groups of this tenant. Only --timeout limits the wait."
@@ -131,7 +131,7 @@ def _wait_for_move(conn: CliConnection, accepted: answers.MoveAccepted) -> str:
 @WAIT_OPTION
 @add_global_options
 @pass_cli
-def evict(
+def run_evict_command(
     cli: CliContext,
     group: GroupId | None,
     tenant: str,
@@ -232,7 +232,7 @@ def _purge_tenant(cli: CliContext, tenant: str, model: str, revision: str, wait:
     cli.print_result(document, lambda: [f"{tenant} {model}{revision and '@'}{revision} {outcome}"])
 
 
-@click.command()
+@click.command("replicate")
 @click.argument("group", type=GROUP)
 @click.argument("target", required=False, metavar="[NODE|STORE]")
 @click.option(
@@ -252,7 +252,7 @@ def _purge_tenant(cli: CliContext, tenant: str, model: str, revision: str, wait:
 @WAIT_OPTION
 @add_global_options
 @pass_cli
-def replicate(
+def run_replicate_command(
     cli: CliContext,
     group: GroupId,
     target: str | None,
@@ -303,7 +303,7 @@ def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> s
         time.sleep(POLL_MS / 1_000)
 
 
-@click.command()
+@click.command("drain")
 @click.argument("node", required=False, default="")
 @click.option("--off", is_flag=True, help="Return the node to service.")
 @click.option(
@@ -313,7 +313,7 @@ def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> s
 )
 @add_global_options
 @pass_cli
-def drain(cli: CliContext, node: str, off: bool, wait: bool) -> None:
+def run_drain_command(cli: CliContext, node: str, off: bool, wait: bool) -> None:
     """Move all groups off a node.
 
     No new groups are placed on a draining node. The default node is node.name.
@@ -369,4 +369,4 @@ def _request_drain(
             time.sleep(POLL_MS / 1_000)
 
 
-COMMANDS = (move, evict, replicate, drain)
+COMMANDS = (run_move_command, run_evict_command, run_replicate_command, run_drain_command)

@@ -19,7 +19,7 @@ CHUNK_TOKENS: Final = 256
 POSITIVE: Final = click.IntRange(1, 2**40)
 
 
-@click.command()
+@click.command("plan")
 @click.argument("trace")
 @click.option(
     "--model",
@@ -64,7 +64,7 @@ POSITIVE: Final = click.IntRange(1, 2**40)
 )
 @add_global_options
 @pass_cli
-def plan(
+def run_plan_command(
     cli: CliContext,
     trace: str,
     model: str,
@@ -117,4 +117,4 @@ def plan(
         click.echo(f"report: {report}", err=True)
 
 
-COMMANDS = (plan,)
+COMMANDS = (run_plan_command,)

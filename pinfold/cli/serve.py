@@ -59,7 +59,7 @@ def _add_process_options(command: F) -> F:
     return STORE_OPTION(ready(parent(command)))
 
 
-@click.command()
+@click.command("directory")
 @setting_option("directory.bind", "--bind")
 @setting_option("directory.advertise", "--advertise")
 @setting_option("directory.metrics", "--metrics", metavar="HOST:PORT")
@@ -71,7 +71,7 @@ def _add_process_options(command: F) -> F:
 @_add_process_options
 @add_global_options
 @pass_cli
-def directory(cli: CliContext, ready_file: str, parent_fd: int) -> int:
+def run_directory_command(cli: CliContext, ready_file: str, parent_fd: int) -> int:
     """Run a directory (metadata server).
 
     Serves until SIGTERM or Ctrl-C. Prints one JSON line when it is ready. With --etcd it is a
@@ -85,7 +85,7 @@ def directory(cli: CliContext, ready_file: str, parent_fd: int) -> int:
     )
 
 
-@click.command()
+@click.command("node")
 @setting_option("node.name", "--name")
 @setting_option("node.bind", "--bind")
 @setting_option("node.advertise", "--advertise")
@@ -97,7 +97,7 @@ def directory(cli: CliContext, ready_file: str, parent_fd: int) -> int:
 @_add_process_options
 @add_global_options
 @pass_cli
-def node(cli: CliContext, ready_file: str, parent_fd: int) -> int:
+def run_node_command(cli: CliContext, ready_file: str, parent_fd: int) -> int:
     """Run a storage node.
 
     Serves until SIGTERM or Ctrl-C. Prints one JSON line once it has registered with the directory.
@@ -114,7 +114,7 @@ def node(cli: CliContext, ready_file: str, parent_fd: int) -> int:
     )
 
 
-@click.command()
+@click.command("up")
 @NODES_OPTION
 @click.option(
     "--cells",
@@ -155,7 +155,7 @@ def node(cli: CliContext, ready_file: str, parent_fd: int) -> int:
 @click.option("--parent-fd", default=-1, hidden=True)
 @add_global_options
 @pass_cli
-def up(
+def run_up_command(
     cli: CliContext,
     nodes: tuple[str, ...],
     data: Path | None,
@@ -334,4 +334,4 @@ def _supervise_processes(supervisors: list[Supervisor], host: ProcessHost) -> in
     return 0
 
 
-COMMANDS = (up, directory, node)
+COMMANDS = (run_up_command, run_directory_command, run_node_command)

@@ -86,7 +86,7 @@ def collect_counters(
     }
 
 
-@click.command()
+@click.command("status")
 @click.option("--node", default="", help="Query this node instead of the directory.")
 @click.option(
     "--during",
@@ -96,7 +96,7 @@ def collect_counters(
 )
 @add_global_options
 @pass_cli
-def status(cli: CliContext, node: str, during: int) -> None:
+def run_status_command(cli: CliContext, node: str, during: int) -> None:
     """Show cluster health, usage, hit rate and latency."""
     with CliConnection(cli) as conn:
         report = _fetch_status(conn)
@@ -303,7 +303,7 @@ def _format_node_status(node_status: requests.NodeStatus) -> list[str]:
     return lines + [f"job {job}" for job in node_status.jobs]
 
 
-@click.command()
+@click.command("top")
 @click.option(
     "--interval", default="1s", show_default=True, type=DURATION, help="Sampling interval."
 )
@@ -315,7 +315,7 @@ def _format_node_status(node_status: requests.NodeStatus) -> list[str]:
 )
 @add_global_options
 @pass_cli
-def top(cli: CliContext, interval: int, looks: int) -> None:
+def run_top_command(cli: CliContext, interval: int, looks: int) -> None:
     """Show a live dashboard in the terminal.
 
     Displays tier usage, hit rate, holds, migrations, latency, refusals and the hottest chains.
@@ -345,7 +345,7 @@ def top(cli: CliContext, interval: int, looks: int) -> None:
         Top(take_sample, max(interval, 100) / 1_000).run()
 
 
-@click.command()
+@click.command("watch")
 @click.argument("groups", nargs=-1, type=GROUP, metavar="[GROUP...]")
 @click.option("--node", default="", help="Only groups with a copy at this node or store.")
 @click.option(
@@ -363,7 +363,7 @@ def top(cli: CliContext, interval: int, looks: int) -> None:
 )
 @add_global_options
 @pass_cli
-def watch(
+def run_watch_command(
     cli: CliContext,
     groups: tuple[GroupId, ...],
     node: str,
@@ -455,8 +455,8 @@ def _make_change_formatter(key: Any, value: Any) -> Callable[[], list[str]]:
     return format_lines
 
 
-@click.group()
-def explain() -> None:
+@click.group("explain")
+def explain_command_group() -> None:
     """Explain whether a command would be refused.
 
     A dry run that shows each precondition, its result, and any holds that block the command.
@@ -502,7 +502,7 @@ def _register_explain_subcommand(
     for argument in reversed(arguments):
         run_explain = argument(run_explain)
     run_explain.__doc__ = f"Dry-run `pinfold {name}`."
-    explain.command(name)(run_explain)
+    explain_command_group.command(name)(run_explain)
 
 
 _GROUP_ARGUMENT = click.argument("group", type=GROUP)
@@ -566,4 +566,4 @@ _register_explain_subcommand("ref", commands.Ref, _GROUP_ARGUMENT)
 _register_explain_subcommand("unpin", _make_unpin_command, click.argument("hold", type=HOLD))
 _register_explain_subcommand("unref", _make_unref_command, click.argument("hold", type=HOLD))
 
-COMMANDS = (status, top, watch, explain)
+COMMANDS = (run_status_command, run_top_command, run_watch_command, explain_command_group)

@@ -96,7 +96,7 @@ def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str |
     help="Write the first counterexample here, in the Informal Trace Format.",
 )
 @pass_cli
-def check_command(
+def run_check_command(
     cli: CliContext,
     worlds: tuple[str, ...],
     every: bool,
@@ -302,7 +302,7 @@ def _parse_seeds(text: str) -> range:
     help="Write the client history here.",
 )
 @pass_cli
-def simulate(
+def run_simulate_command(
     cli: CliContext,
     seed: int | None,
     seeds: str | None,
@@ -401,12 +401,12 @@ EXIT_CODES: Final = {"ok": 0, "violated": 12, "unknown": 3}
 """Exit codes by verdict, as in `pinfold check`: 12 for a violation, and 3 if inconclusive."""
 
 
-@click.group()
-def history() -> None:
+@click.group("history")
+def history_command_group() -> None:
     """Check recorded client histories."""
 
 
-@history.command()
+@history_command_group.command("check")
 @click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path))
 @click.option(
     "--budget",
@@ -415,7 +415,7 @@ def history() -> None:
 )
 @add_global_options
 @pass_cli
-def check(cli: CliContext, files: tuple[Path, ...], budget: int | None) -> int:
+def run_history_check_command(cli: CliContext, files: tuple[Path, ...], budget: int | None) -> int:
     """Check history files for linearizability.
 
     Exit codes: 0 passed, 3 inconclusive (search limit reached), 12 violation. See specs/history.md.
@@ -438,4 +438,4 @@ def check(cli: CliContext, files: tuple[Path, ...], budget: int | None) -> int:
     return EXIT_CODES[("ok", "unknown", "violated")[worst]]
 
 
-COMMANDS = (check_command, simulate, history)
+COMMANDS = (run_check_command, run_simulate_command, history_command_group)

@@ -207,7 +207,7 @@ def _format_problems(report: Report) -> list[str]:
     ]
 
 
-@click.command()
+@click.command("demo")
 @click.option(
     "--clients",
     type=click.IntRange(1, 16),
@@ -219,7 +219,7 @@ def _format_problems(report: Report) -> list[str]:
 @_add_workload_options
 @add_global_options
 @pass_cli
-def demo(
+def run_demo_command(
     cli: CliContext,
     seed: int,
     trace: str,
@@ -281,7 +281,7 @@ def _run_workload(
         return _print_report(cli, report, html_file)
 
 
-@click.command()
+@click.command("replay")
 @click.option(
     "--embedded", is_flag=True, help="Run in one process with one client, for exact hit counts."
 )
@@ -309,7 +309,7 @@ def _run_workload(
 @_add_workload_options
 @add_global_options
 @pass_cli
-def replay(
+def run_replay_command(
     cli: CliContext,
     seed: int,
     trace: str,
@@ -402,7 +402,7 @@ def _replay_embedded(
     return _print_report(cli, report, html_file)
 
 
-@click.command()
+@click.command("soak")
 @click.option(
     "--minutes",
     type=click.FloatRange(0.1, 100_000),
@@ -442,7 +442,7 @@ def _replay_embedded(
 )
 @add_global_options
 @pass_cli
-def soak(
+def run_soak_command(
     cli: CliContext,
     minutes: float,
     seed: int,
@@ -493,4 +493,4 @@ def soak(
     )
 
 
-COMMANDS = (demo, replay, soak)
+COMMANDS = (run_demo_command, run_replay_command, run_soak_command)

@@ -181,7 +181,7 @@ class Chunks:
             )
             may_have_pins = any(route is not None for route in routes)
         except CallFailed as failed:
-            self.count_outcomes([reason(failed)])
+            self.count_outcomes([refusal_reason_of(failed)])
             self._health.note([failed])
             return [False] * len(groups)
         finally:
@@ -259,7 +259,7 @@ class Chunks:
             try:
                 self._cache.release_request(finished)
             except CallFailed as failed:
-                self.count_outcomes([reason(failed)])
+                self.count_outcomes([refusal_reason_of(failed)])
                 return
             with self._lock:
                 self._unreleased.discard(finished)
@@ -270,14 +270,14 @@ class Chunks:
         The buffers must not change during the call.
         """
         with self._measure_time("store"):
-            groups = [(key, split(key, buffers)) for key, buffers in chunks]
+            groups = [(key, split_buffers_into_blocks(key, buffers)) for key, buffers in chunks]
             parents = [self._parents.get(group_id(key)) for key, _ in groups]
             results = self._cache.put_many(
                 groups, parents=parents, tier=self._tier, request=self._label
             )
         self._health.note(results)
         outcomes = [
-            reason(each)
+            refusal_reason_of(each)
             if isinstance(each, CallFailed)
             else "stored"
             if each.created
@@ -311,13 +311,19 @@ class Chunks:
         with self._measure_time("load"):
             results = self._cache.get_into_many(
                 [
-                    (key, split(key, target) if isinstance(target, list) else target)
+                    (
+                        key,
+                        split_buffers_into_blocks(key, target)
+                        if isinstance(target, list)
+                        else target,
+                    )
                     for key, target in chunks
                 ],
                 timeout_ms=timeout_ms,
             )
         self.count_outcomes(
-            reason(each) if isinstance(each, CallFailed) else "loaded" for each in results
+            refusal_reason_of(each) if isinstance(each, CallFailed) else "loaded"
+            for each in results
         )
         return [not isinstance(each, CallFailed) for each in results]
 
@@ -329,7 +335,7 @@ class Chunks:
             try:
                 responses = self._cache.batch(bodies)
             except CallFailed as failed:
-                self.count_outcomes([reason(failed)])
+                self.count_outcomes([refusal_reason_of(failed)])
                 return gone + [False] * (len(groups) - first)
             gone += [
                 not isinstance(response, Refused) or response.refusal.reason in GONE
@@ -397,9 +403,12 @@ class Health:
 
     def note(self, results: Sequence[object]) -> None:
         """Record the results of one batch of calls, and log outages and misconfiguration."""
-        failures = {reason(each): each for each in results if isinstance(each, CallFailed)}
+        failures = {
+            refusal_reason_of(each): each for each in results if isinstance(each, CallFailed)
+        }
         responded = any(
-            not isinstance(each, CallFailed) or reason(each) not in NO_RESPONSE for each in results
+            not isinstance(each, CallFailed) or refusal_reason_of(each) not in NO_RESPONSE
+            for each in results
         )
         with self._lock:
             if responded and self._is_down:
@@ -428,7 +437,7 @@ def count_chunk_blocks(*sizes_bytes: int) -> int:
     return len(sizes_bytes) * max(1, -(-max(sizes_bytes) // BLOCK_BYTES))
 
 
-def split(key: Key, buffers: Sequence[Any]) -> Sequence[Any]:
+def split_buffers_into_blocks(key: Key, buffers: Sequence[Any]) -> Sequence[Any]:
     """Split each buffer into the same number of views, `key.blocks` in total, without copying."""
     pieces = key.blocks // max(1, len(buffers))
     if pieces <= 1:
@@ -461,6 +470,6 @@ _view_from_memory.argtypes = (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)
 _view_from_memory.restype = ctypes.py_object
 
 
-def reason(failed: CallFailed) -> str:
+def refusal_reason_of(failed: CallFailed) -> str:
     """Return the refusal reason of a failed call."""
     return failed.refusal.reason

@@ -102,7 +102,12 @@ class Identity:
         check_options_are_strings(model=model, revision=revision, revision_file=revision_file)
         if revision and revision_file:
             raise ValueError("pinfold: set either revision or revision_file, not both")
-        self._model, self._digest, self._file, self._log = model, digest(parts), revision_file, log
+        self._model, self._digest, self._file, self._log = (
+            model,
+            hash_json_value(parts),
+            revision_file,
+            log,
+        )
         self._last_read = self._read_revision_file()
         file_revision, written_ns = self._last_read
         log.info(
@@ -255,7 +260,7 @@ def _hash_files(file_stats: Stamps) -> str:
             return file_digest(file, "sha256").hexdigest()
 
     with ThreadPoolExecutor(8) as threads:
-        return digest(
+        return hash_json_value(
             [
                 [each[0] for each in file_stats],
                 list(threads.map(hash_file, [each[1] for each in file_stats])),
@@ -269,7 +274,7 @@ def _hash_files_cached(file_stats: Stamps) -> str:
         os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache",
         "pinfold",
         "fingerprints",
-        digest(file_stats),
+        hash_json_value(file_stats),
     )
     with suppress(OSError, UnicodeError):
         if re.fullmatch("[0-9a-f]{32}", cached := entry.read_text(encoding="ascii")):
@@ -301,7 +306,7 @@ def read_present_attributes(source: Any, *names: str) -> dict[str, Any]:
     return {name: value for name in names if (value := getattr(source, name, None)) is not None}
 
 
-def digest(value: Any) -> str:
+def hash_json_value(value: Any) -> str:
     """Return a 128-bit hash of JSON-like data that is the same in every process."""
     return sha256(json.dumps(value, sort_keys=True, default=_to_json_value).encode()).hexdigest()[
         :32

@@ -46,7 +46,7 @@ class Inventory:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def add(self, entries: Mapping[Any, Entry]) -> int:
+    def add_stored_chunks(self, entries: Mapping[Any, Entry]) -> int:
         """Record stored chunks. Returns the total size of those that are new."""
         with self._lock:
             new = {
@@ -60,18 +60,18 @@ class Inventory:
                 )
             if new:
                 self._stored(list(new), list(new.values()))
-            self.remove(
+            self.remove_entries(
                 dict(islice(self._entries.items(), max(0, len(self._entries) - self._limit)))
             )
         return sum(new.values())
 
-    def select(self, names: Iterable[Any]) -> dict[Any, Entry]:
+    def get_tracked_entries(self, names: Iterable[Any]) -> dict[Any, Entry]:
         """Return the entries of those named chunks that are tracked."""
         with self._lock:
             return {name: self._entries[name] for name in names if name in self._entries}
 
-    def remove(self, entries: Mapping[Any, Entry]) -> None:
-        """Drop entries that `select` returned, except for chunks that were stored again since."""
+    def remove_entries(self, entries: Mapping[Any, Entry]) -> None:
+        """Drop entries from `get_tracked_entries`, except for chunks stored again since."""
         with self._lock:
             names = [name for name, entry in entries.items() if self._entries.get(name) is entry]
             if names:
@@ -79,16 +79,16 @@ class Inventory:
 
     def clear(self) -> None:
         """Report every chunk as removed."""
-        self.remove(self._entries)
+        self.remove_entries(self._entries)
 
-    def poll(self) -> None:
+    def drop_missing_chunks(self) -> None:
         """Check that the next batch of chunks still exists, and remove those that do not.
 
         Nothing is removed while the directory is unreachable.
         """
         with self._lock:
             self._unpolled = self._unpolled or list(reversed(self._entries))
-            batch = self.select(self._unpolled[-POLL_CHUNKS:])
+            batch = self.get_tracked_entries(self._unpolled[-POLL_CHUNKS:])
             del self._unpolled[-POLL_CHUNKS:]
         shards = [
             (name, group)
@@ -98,11 +98,11 @@ class Inventory:
         present = self._chunks.peek([group for _, group in shards])
         if present is not None:
             results = zip(shards, present, strict=True)
-            self.remove({name: batch[name] for (name, _), found in results if not found})
+            self.remove_entries({name: batch[name] for (name, _), found in results if not found})
 
     def _poll_until_closed(self) -> None:
         while not self._closed.wait(POLL_S):
-            self.poll()
+            self.drop_missing_chunks()
 
     def close(self) -> None:
         """Stop polling."""

@@ -12,7 +12,7 @@ from typing import Any, Final
 import torch
 
 from pinfold.backends.tensors import Streams, is_dense
-from pinfold.engines.identity import Unidentified, digest
+from pinfold.engines.identity import Unidentified, hash_json_value
 
 SAMPLES: Final = 16
 """The number of values per tensor that are compared on each call.
@@ -72,7 +72,7 @@ class LiveWeights:
                     zip(changed, threads.map(_hash_tensor, changed.values()), strict=True)
                 )
         self._hashes = {stamp: hashes[stamp] for stamp in stamps.values()}
-        return digest([modules, {name: hashes[stamp] for name, stamp in stamps.items()}])
+        return hash_json_value([modules, {name: hashes[stamp] for name, stamp in stamps.items()}])
 
 
 def _make_change_stamp(tensor: Any) -> tuple[Any, ...]:

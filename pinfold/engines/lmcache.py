@@ -30,7 +30,7 @@ from lmcache.v1.platform import create_event_notifier
 
 from pinfold.core.ids import Key, Layout, group_id
 from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
-from pinfold.engines.identity import check_options_are_strings, check_version, digest
+from pinfold.engines.identity import check_options_are_strings, check_version, hash_json_value
 from pinfold.engines.inventory import Entry, Inventory
 
 TESTED: Final = ("0.5.7.post1",)
@@ -54,7 +54,7 @@ class BackgroundJobs:
         self.results: dict[int, Any] = {}
         self._submit, self._job_ids = submit, numbers
 
-    def begin(self, failure_result: Any, work: Callable[..., Any], *args: Any) -> int:
+    def start_job(self, failure_result: Any, work: Callable[..., Any], *args: Any) -> int:
         """Start a job and return its ID. `failure_result` is the result if `work` raises or is
         cancelled.
         """
@@ -129,7 +129,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         bytes.
         """
         layout = self._layout or [list(map(list, shapes)), list(map(str, dtypes))]
-        variant = digest(
+        variant = hash_json_value(
             [self._engine, chunk.kv_rank, chunk.object_group_id, chunk.cache_salt, layout]
         )
         blocks = (
@@ -160,7 +160,9 @@ class PinfoldL2Adapter(L2AdapterInterface):
         ]
 
     def submit_store_task(self, keys: list[Any], objects: list[Any]) -> int:
-        return self._store_jobs.begin(L2StoreResult(False, 0), self._store_chunks, keys, objects)
+        return self._store_jobs.start_job(
+            L2StoreResult(False, 0), self._store_chunks, keys, objects
+        )
 
     def _store_chunks(self, chunks: list[Any], objects: list[Any]) -> L2StoreResult:
         buffers = self._make_keys_and_buffers(chunks, objects)
@@ -169,7 +171,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         stored = {
             chunk: Entry(group_id(key), len(memory)) for chunk, (key, [memory]), ok in results if ok
         }
-        return L2StoreResult(all(is_stored), self._inventory.add(stored))
+        return L2StoreResult(all(is_stored), self._inventory.add_stored_chunks(stored))
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
         return {
@@ -180,7 +182,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
     def submit_lookup_and_lock_task(
         self, keys: list[Any], group_layout_descs: dict[int, Any]
     ) -> int:
-        return self._lookup_jobs.begin(
+        return self._lookup_jobs.start_job(
             Bitmap(len(keys)), self._look_up_and_lock, keys, group_layout_descs
         )
 
@@ -226,7 +228,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
             self._chunks.end(request)
 
     def submit_load_task(self, keys: list[Any], objects: list[Any]) -> int:
-        return self._load_jobs.begin(Bitmap(len(keys)), self._load_chunks, keys, objects)
+        return self._load_jobs.start_job(Bitmap(len(keys)), self._load_chunks, keys, objects)
 
     def _load_chunks(self, chunks: list[Any], objects: list[Any]) -> Bitmap:
         buffers = self._make_keys_and_buffers(chunks, objects)
@@ -261,9 +263,9 @@ class PinfoldL2Adapter(L2AdapterInterface):
 
         Locked chunks, and chunks that only other servers stored, are not evicted.
         """
-        tracked = self._inventory.select(keys)
+        tracked = self._inventory.get_tracked_entries(keys)
         gone = self._chunks.evict([entry.group for entry in tracked.values()])
-        self._inventory.remove(
+        self._inventory.remove_entries(
             {
                 chunk: entry
                 for (chunk, entry), is_gone in zip(tracked.items(), gone, strict=True)

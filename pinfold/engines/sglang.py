@@ -30,9 +30,9 @@ from pinfold.engines.identity import (
     Unidentified,
     Weights,
     check_version,
-    digest,
     extract_model_config_fields,
     find_cached_hub_commit,
+    hash_json_value,
     identify_model_weights,
     read_present_attributes,
 )
@@ -132,7 +132,7 @@ class PinfoldStorage(HiCacheStorage):
                 if type(host_pool).__name__.startswith("MLA")
                 else (self._config.tp_rank, self._config.tp_size)
             )
-            layout = digest([_collect_pool_identity_fields(host_pool), rank])
+            layout = hash_json_value([_collect_pool_identity_fields(host_pool), rank])
             self._pools[name] = (
                 f".{name}.{layout}",
                 count_chunk_blocks(host_pool.get_dummy_flat_data_page().nbytes),
@@ -311,7 +311,7 @@ class _ServerIdentity(Identity):
     def switch_to_private_name(self, reason: str) -> None:
         log.warning("pinfold: not sharing KV with other engines: %s", reason)
         self._set_name_from_weights(
-            Weights(self._model, f"private-{digest([self._server_id, self._resets])}")
+            Weights(self._model, f"private-{hash_json_value([self._server_id, self._resets])}")
         )
 
 

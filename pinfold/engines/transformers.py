@@ -38,8 +38,8 @@ from pinfold.engines.identity import (
     Unidentified,
     Weights,
     check_options_are_strings,
-    digest,
     extract_model_config_fields,
+    hash_json_value,
 )
 from pinfold.engines.live_weights import LiveWeights
 
@@ -231,7 +231,7 @@ class PrefixCache:
                 for name, each in adapters.items()
             },
         }
-        state, model_state = digest([weights, parts, model.device]), self._model_state
+        state, model_state = hash_json_value([weights, parts, model.device]), self._model_state
         if model_state is None or model_state.state != state:
             model_state = self._model_state = _ModelState(
                 state, Identity(LOCAL, parts, lambda: weights, log=LOG), self._probe_kv_shapes()

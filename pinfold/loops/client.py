@@ -142,7 +142,7 @@ class ClientLoop:
 
     def attach_wire(self, wire: LoopWire, make_driver: Callable[..., Driver] = Driver) -> None:
         self._wire = wire
-        self._zero_copy_wire = wire if hasattr(wire, "lend") else None
+        self._zero_copy_wire = wire if hasattr(wire, "send_zero_copy_write") else None
         self.driver = make_driver(self.machine, wire=self, replies=self)
 
     def submit(
@@ -456,7 +456,7 @@ class ClientLoop:
             elif (
                 exchange := self.machine.state.exchanges.get(message.token)
             ) and exchange.owner in self._futures:
-                self._zero_copy_wire.lend(target, traced)
+                self._zero_copy_wire.send_zero_copy_write(target, traced)
                 self._borrowed_writes.setdefault(exchange.owner, []).append((target, traced.token))
         except MisuseError as error:
             state = self.machine.state
@@ -477,7 +477,7 @@ class ClientLoop:
         """Stop the transport from reading the buffers of calls that are about to end (LENT-1)."""
         for call in calls:
             for target, token in self._borrowed_writes.pop(call, ()):
-                self._zero_copy_wire.reclaim(target, token)
+                self._zero_copy_wire.reclaim_write_buffers(target, token)
 
     def _find_waiting_calls(self, message: Any) -> list[Any]:
         """Return the calls that wait for the response to a query or command."""

@@ -134,14 +134,14 @@ def test_engine_inventory_is_bounded_and_reports_removals(make_engine, cache, mo
             chunks, 3, lambda names, _: stored.extend(names), lambda names, _: removed.extend(names)
         )
     ) as inventory:
-        assert inventory.add(entries) == 4 * SIZE
-        stale = inventory.select([1])
-        assert inventory.add({1: entries[1]}) == 0
-        inventory.remove(stale)
+        assert inventory.add_stored_chunks(entries) == 4 * SIZE
+        stale = inventory.get_tracked_entries([1])
+        assert inventory.add_stored_chunks({1: entries[1]}) == 0
+        inventory.remove_entries(stale)
         with monkeypatch.context() as patch:
             patch.setattr(cache, "locate", raise_deadline_reached)
-            inventory.poll()
+            inventory.drop_missing_chunks()
         assert (stored, removed, len(inventory)) == ([0, 1, 2, 3], [0], 3)
         cache.evict_cache(KEYS[3])
-        inventory.poll()
+        inventory.drop_missing_chunks()
         assert removed == [0, 3]

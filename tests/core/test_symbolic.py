@@ -150,7 +150,9 @@ def check_lru_evicts_fewest_oldest_groups(
     candidates = [
         policies.Candidate(GroupId(bytes([i])), size, touched[i]) for i, size in enumerate(sizes)
     ]
-    victims = policies.pick_victims(candidates, need, policies.lru, policies.Weights(), 0)
+    victims = policies.pick_victims(
+        candidates, need, policies.score_by_recency, policies.Weights(), 0
+    )
     order = [
         candidate.group
         for candidate in sorted(candidates, key=lambda candidate: candidate.last_touch)

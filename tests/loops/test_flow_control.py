@@ -81,7 +81,9 @@ def test_write_reaches_its_slots_only_while_reserved(server, client, node_machin
     with closing(DramTier(8_192)) as dram:
         FlowControl(node_machine, server, dram)
         (slots,), _ = dram.expose(*reserve_slots(node_machine, 32 * MIB), (0,))
-        client.lend(server.address, Write(client.name, "t", COPY, (0,), (0,), (b"x" * (32 * MIB),)))
+        client.send_zero_copy_write(
+            server.address, Write(client.name, "t", COPY, (0,), (0,), (b"x" * (32 * MIB),))
+        )
         poll_until(client, until=lambda _: server.poll(0) or client.counters.accepted)
         poll_until(server, until=lambda _: slots[0])
         del node_machine.state.copies[COPY]

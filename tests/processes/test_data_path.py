@@ -52,7 +52,9 @@ def test_stalled_writer_never_overwrites_reused_slots():
             wire.send(node, NodeStat(wire.name, "connect"))
             poll_until(wire, until=len)
             cluster.pause("n1")  # otherwise the node could receive the whole write at once
-            wire.lend(node, Write(wire.name, "t", created.copy, (0,), put.checksums, put.data))
+            wire.send_zero_copy_write(
+                node, Write(wire.name, "t", created.copy, (0,), put.checksums, put.data)
+            )
             wire.poll(2)  # the only poll, so most bytes stay unsent
             cluster.resume("n1")
             other.stat(node)

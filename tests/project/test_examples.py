@@ -12,7 +12,7 @@ import pytest
 
 from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.backends.tiers.ssd import open_node_disk
-from pinfold.core.directory.policy.policies import POLICIES, lru
+from pinfold.core.directory.policy.policies import POLICIES, score_by_recency
 from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.core.events import Tick
 from pinfold.core.ids import Key, Layout
@@ -103,7 +103,9 @@ def test_embedding_example_starts_from_empty_or_used_store() -> None:
 
 def test_backends_page_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setitem(POLICIES, "largest", lru)  # so that teardown removes the example's policy
+    monkeypatch.setitem(
+        POLICIES, "largest", score_by_recency
+    )  # so that teardown removes the example's policy
     text = (ROOT / "docs" / "backends.md").read_text(encoding="utf-8")
     programs = [part.partition("```")[0] for part in text.split("```python\n")[1:]]
     names: dict[str, Any] = {"MyStore": MemoryStore, "MyTier": open_node_disk}

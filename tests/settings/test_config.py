@@ -11,7 +11,12 @@ import pytest
 from pinfold.cli import main
 from pinfold.client import connect
 from pinfold.core.client.state import Degradation
-from pinfold.core.directory.policy.policies import PLACEMENTS, POLICIES, lru, round_robin
+from pinfold.core.directory.policy.policies import (
+    PLACEMENTS,
+    POLICIES,
+    place_round_robin,
+    score_by_recency,
+)
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.ids import Peer, Tier
 from pinfold.settings import CORE_CONFIGS, PROCESS_FIELDS, SCHEMA
@@ -207,8 +212,8 @@ def test_invalid_or_conflicting_settings_are_rejected(
 def test_custom_policy_is_selected_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     flags = {"directory.eviction": "mine", "directory.placement": "my_own"}
     assert "must be one of adaptive, lru, lfu," in load_error_message(flags)
-    monkeypatch.setitem(POLICIES, "mine", lru)
-    monkeypatch.setitem(PLACEMENTS, "my_own", round_robin)
+    monkeypatch.setitem(POLICIES, "mine", score_by_recency)
+    monkeypatch.setitem(PLACEMENTS, "my_own", place_round_robin)
     config = load(flags).settings.directory_config()
     assert (config.eviction, config.placement) == ("mine", "my_own")
 

@@ -58,7 +58,7 @@ def test_zero_copy_writes_arrive_on_any_connection(server, client):
         make_write("large", os.urandom(20 * MIB)),
     ]
     for each in sent:
-        client.lend(server.address, each)
+        client.send_zero_copy_write(server.address, each)
     assert [
         message
         for _, message in poll_until(client, server, until=make_message_count_condition(len(sent)))
@@ -70,10 +70,10 @@ def test_zero_copy_writes_arrive_on_any_connection(server, client):
 def test_borrowed_buffer_is_copied_only_when_the_caller_takes_it_back(server, client, reclaimed):
     connect_and_get_direct_socket(client, server)
     block = bytearray(32 * MIB)
-    client.lend(server.address, make_write(1, block))
+    client.send_zero_copy_write(server.address, make_write(1, block))
     client.poll(0)
     if reclaimed:
-        client.reclaim(server.address, "1")
+        client.reclaim_write_buffers(server.address, "1")
     block[-1] = 1
     ((_, message),) = poll_until(client, server, until=make_message_count_condition(1))
     assert message.data[0][-1] == (not reclaimed)
@@ -84,7 +84,7 @@ def test_receiver_without_buffers_applies_backpressure_without_loss(server, clie
     sink_calls = []
     server.sink = lambda *args: sink_calls.append(args)
     sent = make_write(1, os.urandom(MIB) * 32)
-    client.lend(server.address, sent)
+    client.send_zero_copy_write(server.address, sent)
     assert poll_until(client, server, until=lambda _: len(sink_calls) > 20) == []
     assert client._links[server.address][0].direct.unsent > 0
     server.sink = allocate_private_buffers
@@ -108,7 +108,7 @@ def test_blocks_in_shared_memory_bypass_the_socket_and_are_unmapped(shared_memor
         make_write(3, buffer[MIB : 2 * MIB]),
     ]
     for each in sent:
-        client.lend(shared_memory_server.address, each)
+        client.send_zero_copy_write(shared_memory_server.address, each)
     assert [
         message
         for _, message in poll_until(
@@ -154,10 +154,10 @@ def test_stalled_sender_is_dropped_when_others_wait(wires, client, monkeypatch):
         else None
     )
     connect_and_get_direct_socket(client, server)
-    client.lend(server.address, make_write(1, bytes(32 * MIB)))
+    client.send_zero_copy_write(server.address, make_write(1, bytes(32 * MIB)))
     client.poll(0)
     poll_until(server, until=lambda _: server.incoming_writes())
-    other.lend(server.address, make_write(2, bytes(MIB)))
+    other.send_zero_copy_write(server.address, make_write(2, bytes(MIB)))
     assert [
         source for source, _ in poll_until(other, server, until=make_message_count_condition(1))
     ] == ["client/b"]

@@ -81,33 +81,33 @@ index.
 """
 
 
-def adaptive(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
+def score_by_learned_reuse(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
     """Evict the group with the lowest `Candidate.value` first, and break ties by LRU."""
     return (candidate.value, candidate.last_touch)
 
 
-def lru(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
+def score_by_recency(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
     """Evict the least recently used group first."""
     return (candidate.last_touch,)
 
 
-def lfu(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
+def score_by_frequency(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
     """Evict the least frequently used group first, and the least recently used among equals."""
     return (candidate.accesses, candidate.last_touch)
 
 
-def fifo(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
+def score_by_creation_time(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
     """Evict the oldest group first."""
     return (candidate.created, candidate.last_touch)
 
 
-def ttl(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
+def score_by_ttl_then_recency(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
     """Evict groups whose TTL has expired first, then the least recently used."""
     expired = 0 < candidate.ttl_ms <= now_ms - candidate.last_access_ms
     return (0 if expired else 1, candidate.last_touch)
 
 
-def cost(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
+def score_by_weighted_cost(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
     """Evict the highest `eviction_score` first, and the least recently used among equals."""
     return (-eviction_score(candidate, now_ms, weights), candidate.last_touch)
 
@@ -130,12 +130,12 @@ def eviction_score(candidate: Candidate, now_ms: int, weights: Weights) -> int:
 
 
 POLICIES: Final[dict[str, Policy]] = {
-    ADAPTIVE: adaptive,
-    "lru": lru,
-    "lfu": lfu,
-    "fifo": fifo,
-    "ttl": ttl,
-    "cost": cost,
+    ADAPTIVE: score_by_learned_reuse,
+    "lru": score_by_recency,
+    "lfu": score_by_frequency,
+    "fifo": score_by_creation_time,
+    "ttl": score_by_ttl_then_recency,
+    "cost": score_by_weighted_cost,
 }
 """The eviction policies, by their names in the configuration.
 
@@ -307,20 +307,20 @@ def _rotate_candidate_nodes(views: list[CandidateNode], number: int) -> list[Can
     return [*views[start:], *views[:start]]
 
 
-def round_robin(
+def place_round_robin(
     views: list[CandidateNode], number: int, prefer: Sequence[NodeName]
 ) -> CandidateNode:
     """Choose the nodes in rotation. The caller increments `number` with each placement."""
     return views[number % len(views)]
 
 
-def least_loaded(
+def place_on_least_loaded_node(
     views: list[CandidateNode], number: int, prefer: Sequence[NodeName]
 ) -> CandidateNode:
     return min(_rotate_candidate_nodes(views, number), key=_load_sort_key)
 
 
-def power_of_two(
+def place_by_power_of_two_choices(
     views: list[CandidateNode], number: int, prefer: Sequence[NodeName]
 ) -> CandidateNode:
     """Pick two different nodes pseudorandomly, with `number` as the seed, and choose the less
@@ -338,7 +338,9 @@ def power_of_two(
     return min(views[first], views[second], key=_load_sort_key)
 
 
-def locality(views: list[CandidateNode], number: int, prefer: Sequence[NodeName]) -> CandidateNode:
+def place_near_related_data(
+    views: list[CandidateNode], number: int, prefer: Sequence[NodeName]
+) -> CandidateNode:
     """Choose the first node of `prefer` that has space, else the nearest, else the least loaded.
 
     `prefer` lists nodes with related data, such as the parent group or other groups of the request.
@@ -353,7 +355,9 @@ def locality(views: list[CandidateNode], number: int, prefer: Sequence[NodeName]
     )
 
 
-def affinity(views: list[CandidateNode], number: int, prefer: Sequence[NodeName]) -> CandidateNode:
+def place_by_load_or_coldest_victim(
+    views: list[CandidateNode], number: int, prefer: Sequence[NodeName]
+) -> CandidateNode:
     """Choose the least loaded node with free space, or else the one with the coldest victim.
 
     `placement.py` adds the preferences for a chain's node and the writer's host.
@@ -366,12 +370,12 @@ def affinity(views: list[CandidateNode], number: int, prefer: Sequence[NodeName]
 
 AFFINITY: Final = "affinity"
 PLACEMENTS: Final[dict[str, Placement]] = {
-    AFFINITY: affinity,
-    "round_robin": round_robin,
-    "least_loaded": least_loaded,
-    "power_of_two": power_of_two,
-    "locality": locality,
-    "cost": least_loaded,  # deprecated alias
+    AFFINITY: place_by_load_or_coldest_victim,
+    "round_robin": place_round_robin,
+    "least_loaded": place_on_least_loaded_node,
+    "power_of_two": place_by_power_of_two_choices,
+    "locality": place_near_related_data,
+    "cost": place_on_least_loaded_node,  # deprecated alias
 }
 """The placement policies, by their names in the configuration."""
 

@@ -54,12 +54,12 @@ CUSTOM_POLICY_WINDOW: Final = 256
 A custom policy may depend on the time, so its scores cannot be kept in a sorted index.
 """
 INDEXED_POLICIES: Final = (
-    policies.adaptive,
-    policies.lru,
-    policies.lfu,
-    policies.fifo,
-    policies.ttl,
-    policies.cost,
+    policies.score_by_learned_reuse,
+    policies.score_by_recency,
+    policies.score_by_frequency,
+    policies.score_by_creation_time,
+    policies.score_by_ttl_then_recency,
+    policies.score_by_weighted_cost,
 )
 
 
@@ -96,9 +96,9 @@ def _compute_leaf_rank(
     state: DirectoryState, config: DirectoryConfig, group: Group, slots: int
 ) -> Rank:
     policy, access = POLICIES[config.eviction], state.access.get(group.id, NEVER_USED)
-    if policy is policies.adaptive:  # the same score as `adaptive`, without building a candidate
+    if policy is policies.score_by_learned_reuse:  # the same score, without building a candidate
         return (TAIL, access[3], access[0], slots, group.id)
-    if policy is policies.ttl or policy not in INDEXED_POLICIES:
+    if policy is policies.score_by_ttl_then_recency or policy not in INDEXED_POLICIES:
         return (TAIL, access[0], slots, group.id)
     return (
         TAIL,

@@ -361,7 +361,7 @@ def must_keep_retiring_copy(state: DirectoryState, group: Group, copy: Copy) -> 
 def is_last_intact_copy(state: DirectoryState, group: Group, copy: Copy) -> bool:
     """Return whether a copy could be promoted and its group has no readable copy.
 
-    Such a RETIRING copy outlasts its grace period (see `transitions.not_the_last`).
+    Such a RETIRING copy outlasts its grace period (see `transitions.is_not_last_intact_copy`).
     """
     return (
         group.state in READABLE

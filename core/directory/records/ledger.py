@@ -333,8 +333,8 @@ def _on_copy_changed(ctx: StepContext, previous: Copy, copy: Copy) -> None:
         add_count(state.freeing, copy.node, copy.slots if copy.role is FREEING else -copy.slots)
     if copy.role is FREEING and previous.role is not FREEING:
         if previous.role is not INCOMING and copy.id in state.pinned:
-            # Defensive repeat of the precondition `no_pins_on_it`. The only pinned copy that may be
-            # freed is the INCOMING copy of an aborted write, which its writer has pinned.
+            # Defensive repeat of the precondition `copy_has_no_pins`. The only pinned copy that may
+            # be freed is the INCOMING copy of an aborted write, which its writer has pinned.
             raise InvariantViolation(
                 "USE-1",
                 f"{copy.id} would be freed under {', '.join(map(str, ctx.list_hold_ids(copy.id)))}",
@@ -426,7 +426,7 @@ def order_copy_creation(ctx: StepContext, group: Group, copy: Copy) -> None:
 def order_copy_deletion(ctx: StepContext, copy: Copy) -> None:
     """Order the deletion of a FREEING copy, by its node or by its shared store's steward."""
     if copy.store:
-        steward = steward_of(ctx.state, copy.node)
+        steward = choose_node_to_maintain_store(ctx.state, copy.node)
         if steward:
             ctx.send_order(steward, orders.FreeObject(copy.id, copy.node), copy.id)
     elif not copy.absent:
@@ -454,7 +454,7 @@ def order_scan(
     )
 
 
-def steward_of(state: DirectoryState, store: NodeName) -> NodeName:
+def choose_node_to_maintain_store(state: DirectoryState, store: NodeName) -> NodeName:
     """Return the node that scans and garbage-collects a shared store, or "" if there is none.
 
     The steward is the first live node by name that reaches the store, preferring healthy nodes.

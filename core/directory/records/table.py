@@ -98,8 +98,12 @@ class Transition:
         return f"{self.state.name}/{self.event.name}{suffix}"
 
 
-def _make_precondition(predicate: Predicate, refusal: str) -> Precondition:
-    return Precondition(predicate.__name__, predicate, refusal)
+def _make_precondition(predicate: Predicate, refusal: str, *, name: str = "") -> Precondition:
+    """Build a precondition, by default named after its predicate.
+
+    The name is sent and stored in `Refusal.check`, so it must not change.
+    """
+    return Precondition(name or predicate.__name__, predicate, refusal)
 
 
 INCOMING, AUTHORITATIVE, REPLICA, RETIRING, FREEING = Role
@@ -109,35 +113,44 @@ _IS_TARGET = _make_precondition(t.is_target, "StaleReport")
 _IS_INCOMING = _make_precondition(t.is_incoming, "StaleReport")
 _IS_ABSENT = _make_precondition(t.is_absent, "StaleReport")
 _MANIFEST_OK = _make_precondition(t.matches_manifest, "ManifestMismatch")
-_NOT_LEAVING = _make_precondition(t.not_leaving, "Leaving")
+_NOT_LEAVING = _make_precondition(t.has_no_deferred_eviction, "Leaving", name="not_leaving")
 _EPOCH_OK = _make_precondition(t.epoch_as_expected, "StaleEpoch")
 _HAS_OWNER = _make_precondition(t.authority_present, "Unreadable")
 _ANY_READABLE = _make_precondition(t.some_copy_readable, "Unreadable")
 _IS_READABLE = _make_precondition(t.copy_is_readable, "StaleCopy")
-_HAS_SPACE = _make_precondition(t.has_room, "NoSpace")
-_NOT_AT_TARGET = _make_precondition(t.not_at_target, "AlreadyThere")
+_HAS_SPACE = _make_precondition(t.target_has_capacity, "NoSpace", name="has_room")
+_NOT_AT_TARGET = _make_precondition(t.has_no_copy_at_target, "AlreadyThere", name="not_at_target")
 _TO_NODE = _make_precondition(t.target_is_node, "BadRequest")
-_PINS_OK = _make_precondition(t.unpinned_or_allowed, "Pinned")
-_BACKED_OFF = _make_precondition(t.backed_off, "MoveTooSoon")
+_PINS_OK = _make_precondition(
+    t.is_unpinned_or_pins_are_allowed, "Pinned", name="unpinned_or_allowed"
+)
+_BACKED_OFF = _make_precondition(t.is_move_backoff_over, "MoveTooSoon", name="backed_off")
 _PROMOTABLE = _make_precondition(t.can_take_over, "StaleCopy")
 _UNPINNED = _make_precondition(t.unpinned, "Pinned")
 _UNREFERENCED = _make_precondition(t.unreferenced, "Referenced")
-_COPY_UNPINNED = _make_precondition(t.no_pins_on_it, "Pinned")
-_GRACE_OVER = _make_precondition(t.grace_over, "StaleReport")
-_NOT_LAST_INTACT = _make_precondition(t.not_the_last, "LastReadable")
+_COPY_UNPINNED = _make_precondition(t.copy_has_no_pins, "Pinned", name="no_pins_on_it")
+_GRACE_OVER = _make_precondition(t.is_grace_period_over, "StaleReport", name="grace_over")
+_NOT_LAST_INTACT = _make_precondition(
+    t.is_not_last_intact_copy, "LastReadable", name="not_the_last"
+)
 _CAN_MOVE = (_EPOCH_OK, _NOT_LEAVING, _HAS_OWNER, _PINS_OK, _BACKED_OFF, _NOT_AT_TARGET, _HAS_SPACE)
-_CAN_RECREATE = (_NOT_LEAVING, _make_precondition(t.nothing_readable, "Exists"))
-_HAS_SOURCE = _make_precondition(t.not_being_brought, "Joined")
+_CAN_RECREATE = (
+    _NOT_LEAVING,
+    _make_precondition(t.has_no_readable_copy, "Exists", name="nothing_readable"),
+)
+_HAS_SOURCE = _make_precondition(t.has_authoritative_copy, "Joined", name="not_being_brought")
 _POLICY_OK = (
-    _make_precondition(t.not_recompute, "Recompute"),
+    _make_precondition(t.policy_is_not_recompute, "Recompute", name="not_recompute"),
     _make_precondition(t.policy_allows_moving, "MoveInProgress"),
 )
 _CAN_DROP = (
     _make_precondition(t.is_replica, "StaleCopy"),
-    _make_precondition(t.not_last_readable, "LastReadable"),
+    _make_precondition(
+        t.is_not_last_readable_copy_under_ref, "LastReadable", name="not_last_readable"
+    ),
 )
 _IS_NEWEST = _make_precondition(t.is_newest, "StaleCopy")
-_NO_COPIES = _make_precondition(t.list_empty, "AlreadyEvicting")
+_NO_COPIES = _make_precondition(t.has_no_copies, "AlreadyEvicting", name="list_empty")
 
 # fmt: off
 # rule                       event            copy's role    preconditions                                                     body                     other copies           effects

@@ -207,7 +207,7 @@ def matches_manifest(group: Group, copy: Copy, facts: Facts) -> bool:
     return facts.manifest == group.manifest
 
 
-def not_leaving(group: Group, copy: Copy, facts: Facts) -> bool:
+def has_no_deferred_eviction(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the group has no deferred eviction."""
     return not group.leaving
 
@@ -220,11 +220,11 @@ def some_copy_readable(group: Group, copy: Copy, facts: Facts) -> bool:
     return facts.readable > 0
 
 
-def nothing_readable(group: Group, copy: Copy, facts: Facts) -> bool:
+def has_no_readable_copy(group: Group, copy: Copy, facts: Facts) -> bool:
     return facts.readable == 0
 
 
-def not_being_brought(group: Group, copy: Copy, facts: Facts) -> bool:
+def has_authoritative_copy(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the group has an authoritative copy.
 
     A migrating group has none if its source copy was lost. The move's target is then the only copy,
@@ -237,7 +237,7 @@ def policy_allows_moving(group: Group, copy: Copy, facts: Facts) -> bool:
     return facts.policy is MOVEPOLICY_SOURCE or facts.policy is MOVEPOLICY_CANCEL
 
 
-def not_recompute(group: Group, copy: Copy, facts: Facts) -> bool:
+def policy_is_not_recompute(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the caller does not prefer recomputing to reading a moving group."""
     return facts.policy is not MOVEPOLICY_RECOMPUTE
 
@@ -250,7 +250,7 @@ def authority_present(group: Group, copy: Copy, facts: Facts) -> bool:
     return facts.authority != NO_COPY and not facts.authority_absent
 
 
-def unpinned_or_allowed(group: Group, copy: Copy, facts: Facts) -> bool:
+def is_unpinned_or_pins_are_allowed(group: Group, copy: Copy, facts: Facts) -> bool:
     return facts.allow_pinned or facts.readable_pins == 0
 
 
@@ -262,16 +262,16 @@ def unreferenced(group: Group, copy: Copy, facts: Facts) -> bool:
     return facts.refs == 0
 
 
-def backed_off(group: Group, copy: Copy, facts: Facts) -> bool:
+def is_move_backoff_over(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the backoff after the group's last move has ended."""
     return facts.now >= group.move_after
 
 
-def not_at_target(group: Group, copy: Copy, facts: Facts) -> bool:
+def has_no_copy_at_target(group: Group, copy: Copy, facts: Facts) -> bool:
     return not facts.at_target
 
 
-def has_room(group: Group, copy: Copy, facts: Facts) -> bool:
+def target_has_capacity(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the target has capacity for the new copy."""
     return facts.room
 
@@ -288,17 +288,17 @@ def is_replica(group: Group, copy: Copy, facts: Facts) -> bool:
     return copy.role is REPLICA
 
 
-def not_last_readable(group: Group, copy: Copy, facts: Facts) -> bool:
+def is_not_last_readable_copy_under_ref(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that a referenced group has a readable copy other than this one."""
     return facts.refs == 0 or facts.readable > (1 if is_readable(copy) else 0)
 
 
-def no_pins_on_it(group: Group, copy: Copy, facts: Facts) -> bool:
+def copy_has_no_pins(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the affected copy has no live pins."""
     return facts.pins == 0
 
 
-def not_the_last(group: Group, copy: Copy, facts: Facts) -> bool:
+def is_not_last_intact_copy(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the copy is not needed as a fallback for a group that has no readable copy.
 
     An intact copy of such a group must stay, so that it can be promoted if the authoritative copy
@@ -307,7 +307,7 @@ def not_the_last(group: Group, copy: Copy, facts: Facts) -> bool:
     return facts.readable > 0 or not can_be_promoted(group, copy)
 
 
-def grace_over(group: Group, copy: Copy, facts: Facts) -> bool:
+def is_grace_period_over(group: Group, copy: Copy, facts: Facts) -> bool:
     return copy.absent or facts.now >= copy.due
 
 
@@ -319,7 +319,7 @@ def is_newest(group: Group, copy: Copy, facts: Facts) -> bool:
     return copy.id.revision > facts.newest
 
 
-def list_empty(group: Group, copy: Copy, facts: Facts) -> bool:
+def has_no_copies(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the record lists no copies."""
     return facts.others == 0
 

@@ -14,8 +14,8 @@ from importlib._bootstrap_external import _code_to_hash_pyc
 import play
 for world, faults in play.WORLDS.items():
     for fault in faults:
-        play.show(world, fault, 0)
-play.walk("held_group", "evicts_ignore_pins")
+        play.describe_state_after(world, fault, 0)
+play.find_counterexample("held_group", "evicts_ignore_pins")
 used = tuple(str(getattr(module, "__file__", "")) for module in list(sys.modules.values()))
 
 def compile_archive(data, drop, optimize):

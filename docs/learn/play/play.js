@@ -149,12 +149,12 @@ async function refresh() {
   const refreshId = ++refreshCount;
   const started = performance.now();
   for (let at = trace.length; at < position.steps.length; at++) {
-    const step = (await callPython("show", position.steps.slice(0, at))).next[position.steps[at]];
+    const step = (await callPython("describe_state_after", position.steps.slice(0, at))).next[position.steps[at]];
     if (refreshId !== refreshCount) return;
     if (step === undefined) throw new Error("there is no such step");
     trace.push(step);
   }
-  const found = await callPython("show", position.steps.slice(0, position.at));
+  const found = await callPython("describe_state_after", position.steps.slice(0, position.at));
   if (refreshId !== refreshCount) return;
   view = found;
   renderPage();
@@ -194,7 +194,7 @@ async function findCounterexample() {
   $("disaster").disabled = true;
   $("verdict").textContent = "Exploring every interleaving from this state.";
   const refreshId = refreshCount;
-  const found = await callPython("walk", position.steps.slice(0, position.at));
+  const found = await callPython("find_counterexample", position.steps.slice(0, position.at));
   if (refreshId !== refreshCount) return;
   $("disaster").disabled = false;
   if (found.outcome === "FINE" || found.outcome === "INCOMPLETE") {
@@ -243,7 +243,7 @@ addEventListener("keydown", (event) => {
   else if (event.key >= "1" && event.key <= "9") $("steps").querySelectorAll("button")[event.key - 1]?.click();
 });
 
-worlds = await callPython("worlds");
+worlds = await callPython("list_worlds");
 $("world").replaceChildren(...worlds.map((world) => makeElement("option", { value: world.name }, world.name.replaceAll("_", " "))));
 $("world").disabled = false;
 await loadFromUrl();

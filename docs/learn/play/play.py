@@ -35,7 +35,7 @@ an invariant within a few steps.
 """
 
 
-def worlds() -> str:
+def list_worlds() -> str:
     """Return the worlds and their injectable bugs as JSON, for the page's menus."""
     files = [_load_world_file(name) for name in WORLDS]
     return json.dumps(
@@ -54,7 +54,7 @@ def worlds() -> str:
     )
 
 
-def show(name: str, fault: str, *steps: int) -> str:
+def describe_state_after(name: str, fault: str, *steps: int) -> str:
     """Return the state after `steps` as JSON. Raise `LookupError` if a step is invalid."""
     with _inject_fault(fault):
         return json.dumps(
@@ -62,7 +62,7 @@ def show(name: str, fault: str, *steps: int) -> str:
         )
 
 
-def walk(name: str, fault: str, *steps: int) -> str:
+def find_counterexample(name: str, fault: str, *steps: int) -> str:
     """Search for the shortest counterexample after `steps`, and return the result as JSON."""
     with _inject_fault(fault):
         return json.dumps(

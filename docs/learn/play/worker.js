@@ -13,7 +13,7 @@ const ready = (async () => {
 onmessage = async ({ data: { number, name, world, fault, steps } }) => {
   try {
     const play = await ready;
-    const text = name === "worlds" ? play.worlds() : play[name](world, fault, ...steps);
+    const text = name === "list_worlds" ? play.list_worlds() : play[name](world, fault, ...steps);
     postMessage({ number, answer: JSON.parse(text) });
   } catch (error) {
     postMessage({ number, error: String(error).trim().split("\n").pop() });

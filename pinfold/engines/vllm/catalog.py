@@ -277,7 +277,7 @@ class Catalog:
             for chunk in chunks:
                 first, *others = map(group_id, self._make_keys(template, [chunk]))
                 entries[chunk] = Entry(first, self._shard_bytes, tuple(others))
-            self._announced.add(entries)
+            self._announced.add_stored_chunks(entries)
 
     def _queue_kv_event(self, removed: bool, keys: list[Any], _sizes: list[int]) -> None:
         self._events.append(

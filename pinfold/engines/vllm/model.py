@@ -18,9 +18,9 @@ from pinfold.engines.identity import (
     Unidentified,
     Weights,
     check_version,
-    digest,
     extract_model_config_fields,
     find_cached_hub_commit,
+    hash_json_value,
     identify_model_weights,
     read_present_attributes,
 )
@@ -46,7 +46,7 @@ def layout_parts(spec: Any, chunk_bytes: int) -> dict[str, Any]:
     fields = mapper.get_run_config()
     del fields["model_name"]
     # Hash the KV cache groups: they list every layer, which is too long for the log.
-    fields["kv_cache_groups"] = digest(fields["kv_cache_groups"])
+    fields["kv_cache_groups"] = hash_json_value(fields["kv_cache_groups"])
     return {
         "engine": check_version("vLLM", __version__, TESTED, log),
         "chunk_format": CHUNK_FORMAT,
@@ -248,7 +248,7 @@ class LoraAdapterRegistry:
             )
             first_path = self._paths.setdefault(lora.lora_int_id, path)
             if first_path == path and self._weights_by_path.setdefault(path, weights) == weights:
-                return digest([weights, self._settings, lora.is_3d_lora_weight])
+                return hash_json_value([weights, self._settings, lora.is_3d_lora_weight])
             reason = "its ID or name was used for other weights before"
         except Unidentified as error:
             first_path, reason = self._paths.setdefault(lora.lora_int_id, path), str(error)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pinfold.core.audit import find_unfinished_work
-from pinfold.core.directory.records.ledger import steward_of
+from pinfold.core.directory.records.ledger import choose_node_to_maintain_store
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.ids import NodeName, Role
 from pinfold.core.reports import Condition
@@ -149,7 +149,7 @@ def find_needed_store_repair(
     """
     needed = ""
     for name in participants.stores:
-        steward = steward_of(state, NodeName(name))
+        steward = choose_node_to_maintain_store(state, NodeName(name))
         if not steward or not _can_node_accept_orders(
             state, nodes[participants.node_index[steward]]
         ):

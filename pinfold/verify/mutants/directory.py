@@ -69,7 +69,7 @@ def inject_bug_pinned_copies_are_freed(patcher: Patcher) -> None:
             copy.role is Role.RETIRING and indexes.is_last_intact_copy(state, group, copy)
         ),
     )
-    patcher.disable_precondition(transitions.no_pins_on_it)
+    patcher.disable_precondition(transitions.copy_has_no_pins)
 
 
 @declare_mutant(
@@ -107,7 +107,7 @@ def inject_bug_eviction_ignores_refs(patcher: Patcher) -> None:
     "holds", "Holds; Pinned drain; HOLD-1", "a pinned group is moved without allow_pinned"
 )
 def inject_bug_moves_ignore_pins(patcher: Patcher) -> None:
-    patcher.disable_precondition(transitions.unpinned_or_allowed)
+    patcher.disable_precondition(transitions.is_unpinned_or_pins_are_allowed)
 
 
 @declare_mutant("writing", "Writes; Crashed writer", "a write outlives its writer's session")
@@ -189,7 +189,7 @@ def inject_bug_copy_is_reused_after_free_order(patcher: Patcher) -> None:
     name="last_bytes_go",
 )
 def inject_bug_last_readable_copy_is_freed(patcher: Patcher) -> None:
-    patcher.disable_precondition(transitions.not_the_last)
+    patcher.disable_precondition(transitions.is_not_last_intact_copy)
     patcher.replace_function(indexes.is_last_intact_copy, lambda state, group, copy: False)
 
 

@@ -83,14 +83,18 @@ class Patcher:
 
     def disable_precondition(self, predicate: Callable[..., bool]) -> None:
         """Make a precondition always pass, in every transition that has it."""
+        names = {
+            check.name
+            for transition in table.TRANSITIONS
+            for check in transition.checks
+            if check.predicate is predicate
+        }
 
         def with_precondition_disabled(transition: Transition) -> Transition:
-            if not any(check.name == predicate.__name__ for check in transition.checks):
+            if not any(check.name in names for check in transition.checks):
                 return transition
             checks = [
-                Precondition(each.name, _always_true, each.refusal)
-                if each.name == predicate.__name__
-                else each
+                Precondition(each.name, _always_true, each.refusal) if each.name in names else each
                 for each in transition.checks
             ]
             return evolve(transition, checks=tuple(checks))

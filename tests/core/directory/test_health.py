@@ -6,7 +6,7 @@ Unhealthy nodes are still used if there is no alternative.
 import pytest
 
 from pinfold.core import commands as commands
-from pinfold.core.directory.records.ledger import steward_of
+from pinfold.core.directory.records.ledger import choose_node_to_maintain_store
 from pinfold.core.reports import Heartbeat, Part, Symptom
 from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, make_spec
 
@@ -46,7 +46,7 @@ def test_node_with_failing_shared_store_stops_spilling_and_scanning():
         world.put(str(number))
     world.tick(1)
     assert world.get_counter("evictions") > world.get_counter("spills") == 0
-    assert steward_of(world.state, STORE) == N2
+    assert choose_node_to_maintain_store(world.state, STORE) == N2
 
 
 def test_stalled_spills_do_not_block_eviction():

@@ -398,6 +398,6 @@ def test_last_promotable_copy_is_kept(
     promotable = role in (Role.REPLICA, Role.RETIRING) and not absent and revision == 7
     before = make_group(State.LOCAL)
     assert transitions.can_be_promoted(before, subject) is promotable
-    assert transitions.not_the_last(before, subject, make_facts(readable=readable)) is (
+    assert transitions.is_not_last_intact_copy(before, subject, make_facts(readable=readable)) is (
         readable > 0 or not promotable
     )
