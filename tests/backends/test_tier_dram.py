@@ -1,9 +1,9 @@
 """Tests of the DRAM tier, and of the checksums that all tiers share."""
 
+import mmap
 import os
 import sys
 import zlib
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -181,26 +181,18 @@ def test_blocks_are_split_into_consecutive_ranges_within_size_limit(
         assert len(run) == 1 or sum(sizes[block] for block in run) <= bytes_max
 
 
-def test_loaded_blocks_are_sent_without_copying_their_bytes() -> None:
-    """Sending avoids a memory copy only the first time, and only if all loaded blocks are sent
-    together and in order.
-    """
-    tier, sample = DramTier(4), make_sample(1, (100, 4_096, 60), slots=(0, 1, 2), tier=Tier.DRAM)
+def test_lent_blocks_are_sent_from_their_slots_until_the_release() -> None:
+    tier, sample = DramTier(4), make_sample(1, (100, 4_096, 60), slots=(2, 0, 3), tier=Tier.DRAM)
     TierConformance.put(tier, sample)
-    _, data = tier.load(sample.instance, sample.spec, (0, 1, 2))
+    checksums, data = tier.load(sample.instance, sample.spec, (2, 0, 1))
+    sealed, lent = tier.lend_blocks(sample.instance, sample.spec, (2, 0, 1))
+    (frame,) = build_payload_frames([list(lent)], 7)
 
-    def is_sent_in_place(frame: Sequence[Any]) -> bool:
-        (outgoing,) = build_payload_frames([list(frame)], 7)
-        assert parse_payload_frame(memoryview(copy_if_borrowed(outgoing))) == (
-            1,
-            7,
-            b"".join(frame),
-        )
-        return isinstance(outgoing, memoryview)
+    def parse_frame() -> Any:
+        return parse_payload_frame(memoryview(copy_if_borrowed(frame)))
 
-    assert [is_sent_in_place(frame) for frame in (data[::-1], data[:2], data, data)] == [
-        False,
-        False,
-        True,
-        False,
-    ]
+    assert {type(part.obj) for part in frame.parts[1:]} == {mmap.mmap}
+    assert (sealed, parse_frame()) == (checksums, (1, 7, b"".join(data)))
+    tier.release(sample.instance)
+    assert parse_frame() == (1, 7, bytes(4_256))
+    assert list(map(bytes, lent)) == [bytes(60), bytes(100), bytes(4_096)]
