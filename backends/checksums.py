@@ -7,6 +7,7 @@ them (`core.ids.manifest_hash`) is no stronger. This is the only module that imp
 
 from __future__ import annotations
 
+import sys
 import zlib
 from collections.abc import Callable, Iterable
 from functools import cache
@@ -20,11 +21,11 @@ Checksum = Callable[[Any], int]
 """A function that returns the checksum of a flat byte buffer."""
 
 _PIECE_BYTES: Final = 2**16
-_KEEP_GIL_BYTES_MAX: Final = 2**24
-"""Buffers up to this size are hashed in small pieces, so that xxhash does not release the GIL.
+_HASHED_BYTES_PER_S: Final = 10**10
+"""A buffer that takes less than the GIL switch interval is hashed without releasing the GIL.
 
-xxhash releases the GIL for inputs above `_PIECE_BYTES`. Reacquiring it takes 5 ms in a busy process
-such as an engine, while hashing 16 MiB takes less than 1 ms.
+Reacquiring it takes that interval in a busy process such as an engine. xxhash releases the GIL for
+inputs above `_PIECE_BYTES`, so such a buffer is hashed in pieces.
 """
 
 MASK_63: Final = 2**63 - 1
@@ -45,7 +46,7 @@ def _make_xxh3() -> Checksum:
 
     def compute_xxh3(buffer: Any) -> int:
         size = len(buffer)
-        if not _PIECE_BYTES < size <= _KEEP_GIL_BYTES_MAX:
+        if not _PIECE_BYTES < size <= sys.getswitchinterval() * _HASHED_BYTES_PER_S:
             return int(xxh3_64_intdigest(buffer)) & MASK_63
         hasher, view = xxh3_64(), memoryview(buffer)
         for offset in range(0, size, _PIECE_BYTES):

@@ -98,6 +98,8 @@ class LoadBlocks:
     instance: Instance
     spec: Spec
     blocks: tuple[int, ...]
+    unverified: bool = False
+    """Whether the tier may return its sealed checksums instead, because the reader verifies."""
 
 
 @define

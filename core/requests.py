@@ -12,6 +12,7 @@ from attrs import define
 
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import CopyId, NodeName, Peer, Runs, Tier
+from pinfold.core.plain import added_field
 from pinfold.core.reports import InventoryEntry, TierFill
 
 Payload = tuple[Any, ...]
@@ -76,6 +77,11 @@ class Read:
     blocks: tuple[int, ...]
     patient: bool = False
     """True for a low-priority read by another node that is fetching the copy."""
+    unverified: bool = added_field(False)
+    """Whether the node may send the blocks without hashing them, with the sealed checksums.
+
+    The reader must then verify them, and repeat the request without this flag after a mismatch.
+    """
 
 
 @define

@@ -12,9 +12,9 @@ A transport carries `core.events.Message` values between peers. Every implementa
 - Every queue, table and batch has a limit in `Limits`.
 
 The sender must not modify a payload buffer that it passed to `send` until the transport has
-released the buffer. A tier therefore returns private buffers, never a view of a slot that could be
-overwritten (USE-1). With ZeroMQ, a payload for a server has been sent or copied by the time `send`
-returns, because it is borrowed from the caller. Responses may be sent later.
+released the buffer. A tier therefore returns private buffers, or slots under a loan that it recalls
+before they are overwritten (LOAN-1). With ZeroMQ, a payload for a server has been sent or copied by
+the time `send` returns, because it is borrowed from the caller. Responses may be sent later.
 
 Errors:
 

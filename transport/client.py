@@ -1,12 +1,14 @@
-"""The transport of a client, which batches large writes and sends them without copying."""
+"""The transport of a client, which sends and receives large payloads in the caller's buffers."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import islice
 
 from pinfold.core.events import PeerReturned
 from pinfold.core.ids import Peer
-from pinfold.core.requests import Write
+from pinfold.core.requests import Blocks, Write
 from pinfold.transport.base import LIMITS, Limits, MisuseError, Oversize, is_endpoint
 from pinfold.transport.codec import Block, encode_message, flatten_buffers
 from pinfold.transport.dialer import Dialer
@@ -15,6 +17,14 @@ from pinfold.transport.envelope import WriteRun
 from pinfold.transport.keys import KeyPair
 from pinfold.transport.links import Link, LinkState
 from pinfold.transport.runs import RUN_WRITES_MAX, WriteBatchSender
+from pinfold.transport.sockets import Dealer
+
+ReadSink = Callable[[str, Blocks, int, Sequence[int]], memoryview | None]
+"""A callback that returns the memory for one frame of a response, or None for the transport's own.
+
+Its arguments are the node, the response without its data, the position of the frame's first block
+in the response, and the frame's block sizes.
+"""
 
 
 class ClientWire(Dialer):
@@ -40,6 +50,9 @@ class ClientWire(Dialer):
         self._borrowed_writes: dict[str, dict[str, tuple[Write, list[Block]]]] = {}
         """Zero-copy writes that wait to be sent in the next batch, by node and request token."""
         self._senders: dict[str, WriteBatchSender] = {}
+        self._read_sink: ReadSink | None = None
+        self._filling_tokens: dict[str, str] = {}
+        """For each node, the token of the last response that got a buffer from the sink."""
 
     def leave_cluster(self) -> bool:
         """Drop all connections and unsent messages, so that the client can join another cluster.
@@ -81,6 +94,32 @@ class ClientWire(Dialer):
         self._borrowed_writes.get(target, {}).pop(token, None)
         if target in self._senders:
             self._senders[target].stop_using_caller_buffers(token)
+
+    def set_read_sink(self, sink: ReadSink) -> None:
+        """Receive blocks into the buffers that `sink` chooses, until `reclaim_read_buffer`."""
+        self._read_sink = sink
+
+    def reclaim_read_buffer(self, node: str, token: str) -> None:
+        """Stop writing to the sink's buffer for a response. An incomplete one gets wrong data."""
+        if self._filling_tokens.get(node) == token:
+            del self._filling_tokens[node]
+            pipe = self._links[node][0].direct
+            assert pipe is not None
+            pipe.stop_filling_chosen_buffer()
+
+    def _choose_frame_buffer(self, node: str, header: bytes, size: int) -> memoryview | None:
+        expected = self._assembler.find_expected_frame(node, header, size)
+        if self._read_sink is None or expected is None or type(expected[0]) is not Blocks:
+            return None
+        buffer = self._read_sink(node, *expected)
+        if buffer is not None:
+            self._filling_tokens[node] = expected[0].token
+        return buffer
+
+    def _open_direct_socket(self, link: Link, dealer: Dealer, name: str) -> None:
+        super()._open_direct_socket(link, dealer, name)
+        if link.direct is not None:
+            link.direct.choose_buffer = partial(self._choose_frame_buffer, link.endpoint)
 
     def _flush_outboxes(self) -> bool:
         super()._flush_outboxes()
@@ -145,6 +184,7 @@ class ClientWire(Dialer):
 
     def _close_direct_socket(self, link: Link) -> None:
         self._senders.pop(link.endpoint, None)
+        self._filling_tokens.pop(link.endpoint, None)
         super()._close_direct_socket(link)
 
     def _report_reconnected(self, endpoint: Peer) -> None:

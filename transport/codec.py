@@ -17,10 +17,11 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Sequence
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from pinfold.core.ids import Peer
 from pinfold.core.plain import PlainError, UnknownClass
+from pinfold.loans import LentBlock
 from pinfold.packing import Dialect, Packer
 from pinfold.transport.base import (
     LIMITS,
@@ -123,8 +124,8 @@ def _flatten_buffer(buffer: Any) -> Block:
 
     Raise `MisuseError` if it is not a contiguous buffer.
     """
-    if type(buffer) is bytes:
-        return buffer
+    if type(buffer) in (bytes, LentBlock):
+        return cast(Block, buffer)
     try:
         view = memoryview(buffer)
         # `cast` fails for a view with a zero-length dimension, so treat an empty view separately.

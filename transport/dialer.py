@@ -298,7 +298,7 @@ class Dialer(Reactor):
             )
 
     def _read_direct_socket(self, link: Link, dealer: Dealer, pipe: Pipe) -> None:
-        self._read_socket(pipe, lambda frames: self._on_frames(link.endpoint, frames))
+        self._read_socket(pipe, lambda frames: self._on_pipe_frames(link.endpoint, frames))
         if pipe.memory is not None:
             self.shared, pipe.memory = (
                 SharedMappings({**self.shared, link.endpoint: pipe.memory}),

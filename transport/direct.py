@@ -25,12 +25,16 @@ import mmap
 import os
 import socket
 import struct
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from threading import Lock
 from typing import Any, Final
 
+from pinfold.loans import Loan
 from pinfold.transport.base import KIB, LIMITS, MIB
 from pinfold.transport.buffers import BUFFER_POOL
 from pinfold.transport.codec import Block
+from pinfold.transport.movers import MOVER_BYTES_MIN
 from pinfold.transport.queues import PART_HEADER_BYTES, BorrowedFrame, Outbox, OutgoingFrame
 from pinfold.transport.regions import REGIONS_MAX
 
@@ -42,6 +46,7 @@ _READ_BYTES: Final = 64 * KIB
 _BUFFER_BYTES: Final = 4 * MIB
 """Size of the kernel's socket buffer in each direction."""
 _IOV_MAX: Final = 256
+_ZEROS: Final = memoryview(bytes(256 * KIB))
 _RETRANSMITS_MAX: Final = 2
 """Consecutive unanswered TCP retransmissions after which a connection counts as broken.
 
@@ -177,6 +182,16 @@ class Pipe:
         self.descriptors: list[int] = []
         """Received file descriptors of the peer's shared memory that have not been mapped yet."""
         self.unsent = 0
+        self.choose_buffer: Callable[[bytes, int], memoryview | None] | None = None
+        """Given a payload frame's header and payload size, returns the memory to receive it in."""
+        self.start_mover: Callable[[], None] | None = None
+        """On a server's end, makes a thread call `send_available_bytes`."""
+        self.is_mover_sending = False
+        self.loan: Loan | None = None
+        """The loan of the unsent part of a payload frame, if that is in a node's slots."""
+        self._lent_bytes = 0
+        # Taken by movers and by `close`, so that a mover never uses a recycled file descriptor.
+        self._lock = Lock()
         self._shares_memory = False
         self._attached: list[int] = []  # descriptors to send with the next byte
         # Buffers that the kernel has not accepted yet. `unsent` is their total size.
@@ -186,10 +201,12 @@ class Pipe:
         # A frame that spans several reads, and the number of its bytes received so far.
         self._partial_frame: memoryview | None = None
         self._partial_bytes = 0
+        # That frame's header, if its payload is received into the buffer of `choose_buffer`.
+        self._partial_header: memoryview | None = None
 
     @property
     def is_full(self) -> bool:
-        return bool(self._unsent_parts)
+        return self.is_mover_sending or bool(self._unsent_parts)
 
     @property
     def is_unresponsive(self) -> bool:
@@ -236,6 +253,15 @@ class Pipe:
             len(frame).to_bytes(_LENGTH_BYTES, "big"),
             *(frame.parts if isinstance(frame, BorrowedFrame) else (frame,)),
         ]
+        is_borrowed = isinstance(frame, BorrowedFrame)
+        if (len(frame) >= MOVER_BYTES_MIN and self.start_mover) or (is_borrowed and frame.loan):
+            self._unsent_parts, self.unsent = parts, _LENGTH_BYTES + len(frame)
+            self.loan, self._lent_bytes = (
+                getattr(frame, "loan", None),
+                len(frame) - PART_HEADER_BYTES,
+            )
+            self._finish_sending_frame()
+            return True
         try:
             sent = self.socket.sendmsg(parts)
         except BlockingIOError:
@@ -246,7 +272,7 @@ class Pipe:
         if sent < _LENGTH_BYTES + len(frame):
             _drop_leading_bytes(parts, sent)
             self._unsent_parts, self.unsent = parts, _LENGTH_BYTES + len(frame) - sent
-            if isinstance(frame, BorrowedFrame):
+            if is_borrowed and self.start_mover is None:  # a server owns its responses' blocks
                 self.copy_unsent_bytes()
         return True
 
@@ -268,35 +294,75 @@ class Pipe:
 
     def _finish_sending_frame(self) -> bool:
         """Continue sending the last frame, and return whether it has been sent completely."""
-        while self._unsent_parts:
-            try:
+        if self.is_mover_sending:
+            return False
+        if self.unsent >= MOVER_BYTES_MIN and self.start_mover is not None:
+            self.is_mover_sending = True
+            self.start_mover()
+            return False
+        return not (self._unsent_parts and self.send_available_bytes())
+
+    def send_available_bytes(self) -> bool:
+        """Send what the socket accepts of the last frame, and return whether bytes remain."""
+        while True:
+            with self._lock, self.loan or nullcontext(True) as is_valid:
+                if not self._unsent_parts:
+                    self.loan = None
+                    return False
+                if not is_valid:
+                    self._replace_lent_bytes_with_zeros()
                 parts = self._unsent_parts[:_IOV_MAX]
-                sent = (
-                    socket.send_fds(self.socket, parts, self._attached)
-                    if self._attached
-                    else self.socket.sendmsg(parts)
-                )
-            except BlockingIOError:
-                return False
-            except OSError:
-                self.is_closed, self._unsent_parts, self.unsent = True, [], 0
-            else:
-                _drop_leading_bytes(self._unsent_parts, sent)
-                self.is_connecting, self._attached, self.unsent = False, [], self.unsent - sent
-        return True
+                try:
+                    sent = (
+                        socket.send_fds(self.socket, parts, self._attached)
+                        if self._attached
+                        else self.socket.sendmsg(parts)
+                    )
+                except BlockingIOError:
+                    return True
+                except OSError:
+                    self.is_closed, self._unsent_parts, self.unsent = True, [], 0
+                else:
+                    _drop_leading_bytes(self._unsent_parts, sent)
+                    self.is_connecting, self._attached, self.unsent = False, [], self.unsent - sent
+
+    def _replace_lent_bytes_with_zeros(self) -> None:
+        lent = min(self.unsent, self._lent_bytes)
+        head, parts = b"", iter(self._unsent_parts)
+        while len(head) < self.unsent - lent:  # the frame's length and header stay
+            head += next(parts)
+        self._unsent_parts = [
+            head,
+            *[_ZEROS[: lent - offset] for offset in range(0, lent, len(_ZEROS))],
+        ]
+        self.loan = None
 
     def receive(self) -> list[memoryview] | None:
-        """Return the next frame as a one-item list, or None if no complete frame has arrived."""
+        """Return the next frame as a one-item list, or None if no complete frame has arrived.
+
+        A frame that was received into the buffer of `choose_buffer` is a header and that buffer.
+        """
         if self.is_raw:
             return None
         frame = self._parse_frame()
         while frame is None and self._fill_buffer():
             frame = self._parse_frame()
-        return None if frame is None else [frame]
+        if frame is None or self._partial_header is None:
+            return None if frame is None else [frame]
+        header, self._partial_header = self._partial_header, None
+        return [header, frame]
+
+    def stop_filling_chosen_buffer(self) -> None:
+        """Receive the rest of a frame into other memory than that of `choose_buffer`."""
+        if self._partial_header is not None and self._partial_frame is not None:
+            self._partial_frame = BUFFER_POOL.acquire(len(self._partial_frame))
 
     def has_input(self) -> bool:
         """Return whether the read buffer may hold another frame."""
-        return len(self._read_buffer) >= _LENGTH_BYTES and not self.is_raw
+        if len(self._read_buffer) < _LENGTH_BYTES or self.is_raw:
+            return False
+        size = int.from_bytes(self._read_buffer[:_LENGTH_BYTES], "big")
+        return len(self._read_buffer) >= _LENGTH_BYTES + min(size, PART_HEADER_BYTES)
 
     def read_into(self, views: list[memoryview]) -> int:
         """Fill `views` with the raw bytes that have arrived, and return the byte count.
@@ -314,12 +380,14 @@ class Pipe:
                 )
             else:
                 try:
-                    count = os.readv(self.fd, views[:_IOV_MAX])
+                    with self._lock:
+                        count = 0 if self.is_closed else os.readv(self.fd, views[:_IOV_MAX])
                 except BlockingIOError:
                     break
                 except OSError:
                     count = 0
-                self.is_closed = not count
+                if not count:
+                    self.is_closed = True
             _drop_leading_bytes(views, count)
             total += count
         return total
@@ -341,14 +409,20 @@ class Pipe:
                 self._read_buffer[_LENGTH_BYTES + size :],
             )
             return frame
-        else:
-            self._partial_frame, self._partial_bytes = (
-                BUFFER_POOL.acquire(size),
-                len(self._read_buffer) - _LENGTH_BYTES,
-            )
-            self._partial_frame[: self._partial_bytes] = self._read_buffer[_LENGTH_BYTES:]
-            self._read_buffer = memoryview(b"")
+        elif len(self._read_buffer) >= _LENGTH_BYTES + PART_HEADER_BYTES:
+            self._begin_partial_frame(size)
         return None
+
+    def _begin_partial_frame(self, size: int) -> None:
+        received, self._read_buffer = self._read_buffer[_LENGTH_BYTES:], memoryview(b"")
+        header = received[:PART_HEADER_BYTES]
+        buffer = self.choose_buffer and self.choose_buffer(bytes(header), size - len(header))
+        if buffer is None:
+            buffer = BUFFER_POOL.acquire(size)
+        else:
+            self._partial_header, received = header, received[len(header) :]
+        buffer[: len(received)] = received
+        self._partial_frame, self._partial_bytes = buffer, len(received)
 
     def _fill_buffer(self) -> bool:
         """Read from the socket, and return whether any bytes arrived."""
@@ -376,7 +450,8 @@ class Pipe:
             return False
         except OSError:
             count = 0
-        self.is_closed = not count
+        if not count:
+            self.is_closed = True
         return not self.is_closed
 
     def _receive_descriptors(self) -> bytes:
@@ -394,12 +469,11 @@ class Pipe:
         return data
 
     def close(self) -> None:
-        self.is_closed, self._unsent_parts, self.unsent, self._read_buffer = (
-            True,
-            [],
-            0,
-            memoryview(b""),
-        )
+        with self._lock:
+            self.is_closed, self._unsent_parts, self.unsent = True, [], 0
+            self.socket.close()
+        self._partial_frame = self.choose_buffer = self.start_mover = None
         while self.descriptors:
             os.close(self.descriptors.pop())
-        self.socket.close()
+        if not self.is_raw:  # otherwise a mover may be reading it
+            self._read_buffer = memoryview(b"")

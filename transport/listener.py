@@ -148,8 +148,9 @@ class Listener(Dialer):
                 )
             else:
                 inbound.direct.flush_outbox(inbound.outbox)
+                is_blocked = inbound.direct.is_full or inbound.outbox.messages > 0
                 self._selector.set_write_interest(
-                    inbound.direct.fd, inbound.direct.is_full or inbound.outbox.messages > 0
+                    inbound.direct.fd, is_blocked and not inbound.direct.is_mover_sending
                 )
         except NoRoute:
             self.counters.abandoned += self._inbound.remove_link(inbound)
@@ -327,9 +328,13 @@ class Listener(Dialer):
         if self._memory >= 0 and self._can_read(inbound.identity):
             pipe.share_memory(self._memory)
         inbound.direct = pipe
+        self._on_direct_socket_attached(inbound, pipe)
         self._selector.unregister(pipe.fd)
         self._selector.register(pipe.fd, lambda: self._read_inbound_pipe(inbound, pipe))
         self._read_inbound_pipe(inbound, pipe)
+
+    def _on_direct_socket_attached(self, inbound: InboundLink, pipe: Pipe) -> None:
+        """A hook for `ServerWire`."""
 
     def _close_pipe(self, pipe: Pipe) -> None:
         self._unidentified.pop(pipe.fd, None)

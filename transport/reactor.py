@@ -138,6 +138,22 @@ class Reactor(PolledBase):
             # epoll will not report frames that are already in the pipe's read buffer.
             self._selector.mark_for_recheck(sock.fd)
 
+    def _on_pipe_frames(self, connection: ConnectionKey, frames: list[memoryview]) -> None:
+        """Decode what `Pipe.receive` has returned."""
+        if len(frames) == 1:
+            self._on_frames(connection, frames)
+            return
+        self.counters.bytes_received += sum(map(len, frames))
+        index, number, _ = parse_payload_frame(frames[0]) or (0, 0, None)
+        self._add_payload_frame(connection, index, number, frames[1])
+
+    def _add_payload_frame(
+        self, connection: ConnectionKey, index: int, number: int, payload: memoryview
+    ) -> None:
+        completed = self._assembler.add_frame(connection, index, number, payload)
+        if completed is not None:
+            self._inbox.append((Peer(completed[0]), completed[1]))
+
     def _on_frames(self, connection: ConnectionKey, frames: list[memoryview]) -> None:
         """Decode one ZeroMQ message.
 
@@ -150,9 +166,7 @@ class Reactor(PolledBase):
                 raise BadBytes("unexpected multipart message")
             part = parse_payload_frame(frames[0])
             if part is not None:
-                completed = self._assembler.add_frame(connection, *part)
-                if completed is not None:
-                    self._inbox.append((Peer(completed[0]), completed[1]))
+                self._add_payload_frame(connection, *part)
                 return
             envelopes = split_batch(frames[0], limits=self.limits)
             self._batch_version = frames[0][len(MAGIC)]

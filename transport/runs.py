@@ -9,16 +9,20 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Final
 
 from attrs import define
 
 from pinfold.core.ids import Peer
 from pinfold.core.requests import Payload, Write
+from pinfold.loans import Loan
 from pinfold.transport.base import MIB, BadBytes, Limits, Oversize
 from pinfold.transport.codec import Block
 from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import RunItem, WriteRun
+from pinfold.transport.movers import MOVER_BYTES_MIN
+from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.regions import (
     LIVE_REGIONS,
     REGIONS_MAX,
@@ -41,13 +45,20 @@ _DISCARD: Final = memoryview(bytearray(MIB // 4))
 class Destination:
     """The buffers that receive the bytes of one write.
 
-    `views` are filled in order, and `data` becomes the write's payload. `is_valid` is called before
-    every socket read. Once it is false, the remaining bytes are discarded and the payload is empty.
+    `views` are filled in order, and `data` becomes the write's payload. The event loop calls
+    `is_valid` before it reads the socket or starts a mover. Once that is false or `loan` is
+    recalled, the remaining bytes are discarded and the payload is empty.
     """
 
     views: list[memoryview]
     data: Payload
     is_valid: Callable[[], bool] = lambda: True
+    loan: Loan | None = None
+
+    def discard_remaining_bytes(self) -> None:
+        remaining = sum(map(len, self.views))
+        self.views = [_DISCARD[: remaining - at] for at in range(0, remaining, len(_DISCARD))]
+        self.data, self.loan = (), None
 
 
 Sink = Callable[[Peer, Write, Sequence[int], int], Destination | None]
@@ -144,9 +155,12 @@ class WriteBatchReceiver:
     """Receives batches of writes (`WriteRun`) on the node's end of one direct socket.
 
     `memory` is any memfd of the node. `map_region` needs it to validate a client's shared memory.
+    `start_mover` makes a thread call `receive_available_bytes`.
     """
 
-    def __init__(self, pipe: Pipe, source: Peer, limits: Limits, memory: int) -> None:
+    def __init__(
+        self, pipe: Pipe, source: Peer, limits: Limits, memory: int, start_mover: Callable[[], None]
+    ) -> None:
         self.pipe = pipe
         self.source = source
         self.items: deque[RunItem] = deque()
@@ -156,6 +170,8 @@ class WriteBatchReceiver:
         """When bytes last arrived, or when the sender last had to wait for the node to find a
         buffer.
         """
+        self.is_mover_receiving = False
+        self._start_mover = start_mover
         self._limits = limits
         self._memory = memory
         self._regions: dict[int, memoryview] = {}
@@ -227,6 +243,8 @@ class WriteBatchReceiver:
                 ]
             )
             return True
+        if self.is_mover_receiving:
+            return False
         destination = self._destination
         if destination is None:
             destination = self._destination = sink(
@@ -236,14 +254,27 @@ class WriteBatchReceiver:
             if destination is None:
                 return False
         elif not destination.is_valid():
-            remaining = sum(map(len, destination.views))
-            destination = self._destination = Destination(
-                [_DISCARD[: remaining - offset] for offset in range(0, remaining, len(_DISCARD))],
-                (),
-            )
-        if self.pipe.read_into(destination.views):
-            self.active_ms = now_ms
-        if destination.views:
+            destination.discard_remaining_bytes()
+        if sum(map(len, destination.views)) >= MOVER_BYTES_MIN:
+            self.is_mover_receiving = True
+            self._start_mover()
+            return False
+        if self.receive_available_bytes() or destination.views:
             return False
         item.write.data, self._destination = destination.data, None
         return True
+
+    def receive_available_bytes(self) -> bool:
+        """Read what has arrived of the current write, and return whether more is expected."""
+        destination = self._destination
+        assert destination is not None
+        with destination.loan or nullcontext(True) as is_valid:
+            if not is_valid:
+                destination.discard_remaining_bytes()
+            if self.pipe.read_into(destination.views):
+                self.active_ms = monotonic_ms()
+        return bool(destination.views) and not self.pipe.is_closed
+
+    @property
+    def awaits_bytes(self) -> bool:
+        return self._destination is not None and bool(self._destination.views)

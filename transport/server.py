@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, partial
+from select import POLLIN, POLLOUT
 
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import Peer
@@ -10,6 +11,7 @@ from pinfold.transport.base import BadBytes
 from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import Envelope, WriteRun
 from pinfold.transport.listener import Listener
+from pinfold.transport.movers import Movers
 from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import InboundLink
 from pinfold.transport.reactor import ConnectionKey
@@ -43,6 +45,22 @@ class ServerWire(Listener):
     def _sending_clients(self) -> dict[str, InboundLink]:
         return {}
 
+    @cached_property
+    def _movers(self) -> Movers:
+        movers = Movers()
+        self._selector.register(movers.fd, movers.finish_turns)
+        return movers
+
+    def count_lent_bytes(self) -> int:
+        """Return the part of `unsent_bytes` that is still in the node's slots."""
+        return sum(
+            [
+                inbound.outbox.lent_bytes
+                + (inbound.direct.unsent if inbound.direct and inbound.direct.loan else 0)
+                for inbound in self._sending_clients.values()
+            ]
+        )
+
     def unsent_bytes(self) -> dict[str, int]:
         """Return the size of the unsent responses of each client."""
         sizes = {
@@ -68,6 +86,39 @@ class ServerWire(Listener):
         if inbound.direct is not None:
             self._detach_direct_socket(inbound, inbound.direct)
 
+    def _on_direct_socket_attached(self, inbound: InboundLink, pipe: Pipe) -> None:
+        def end_turn() -> None:
+            pipe.is_mover_sending = False
+            if inbound.direct is not pipe:
+                return
+            if pipe.is_closed:
+                self._detach_direct_socket(inbound, pipe)
+            elif pipe.is_full:
+                self._selector.set_write_interest(pipe.fd, True)
+            else:
+                self._flush_inbound_link(inbound)
+            self._has_events |= self.wakes_on_send
+
+        pipe.start_mover = lambda: self._movers.start_turn(
+            pipe.fd, POLLOUT, pipe.send_available_bytes, end_turn
+        )
+
+    def _start_receiving_mover(self, inbound: InboundLink, pipe: Pipe) -> None:
+        receiver = self._write_receivers_by_pipe[pipe]
+
+        def end_turn() -> None:
+            receiver.is_mover_receiving = False
+            if pipe not in self._write_receivers_by_pipe:
+                return
+            if pipe.is_closed:
+                self._detach_direct_socket(inbound, pipe)
+            elif receiver.awaits_bytes:
+                self._selector.set_paused(pipe.fd, False)
+            else:
+                self._read_inbound_pipe(inbound, pipe)
+
+        self._movers.start_turn(pipe.fd, POLLIN, receiver.receive_available_bytes, end_turn)
+
     def _flush_inbound_link(self, inbound: InboundLink) -> None:
         bytes_before = inbound.outbox.bytes
         super()._flush_inbound_link(inbound)
@@ -90,7 +141,11 @@ class ServerWire(Listener):
         pipe = inbound.direct
         if pipe not in self._write_receivers_by_pipe:
             self._write_receivers_by_pipe[pipe] = WriteBatchReceiver(
-                pipe, source, self.limits, self._memory
+                pipe,
+                source,
+                self.limits,
+                self._memory,
+                partial(self._start_receiving_mover, inbound, pipe),
             )
         try:
             self._write_receivers_by_pipe[pipe].begin_write_batch(envelope.message, self._now_ms)
@@ -114,7 +169,7 @@ class ServerWire(Listener):
             self._paused_pipes[pipe] = inbound
         else:
             self._paused_pipes.pop(pipe, None)
-        self._selector.set_paused(pipe.fd, receiver.is_paused)
+        self._selector.set_paused(pipe.fd, receiver.is_paused or receiver.is_mover_receiving)
 
     def _read_inbound_pipe(self, inbound: InboundLink, pipe: Pipe) -> None:
         if pipe.is_raw:
@@ -154,4 +209,7 @@ class ServerWire(Listener):
     def _close_inbound_connections(self) -> int:
         self.sink = None
         self._write_receivers_by_pipe.clear()
-        return super()._close_inbound_connections()
+        unsent = super()._close_inbound_connections()
+        if "_movers" in vars(self):
+            self._movers.close()
+        return unsent

@@ -16,7 +16,7 @@ from itertools import accumulate, pairwise
 from mmap import mmap
 from threading import Thread, get_native_id
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 import numpy
 
@@ -27,10 +27,7 @@ from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import SLOT_BYTES, CopyId, NodeName, Runs
 from pinfold.core.requests import Payload
-
-HEADROOM: Final = 64
-"""The number of unused bytes before loaded blocks, into which the transport writes its header."""
-
+from pinfold.loans import LentBlock, Loan
 
 KEEP_GIL_BYTES_MAX: Final = 2**18
 """Copies up to this size keep the GIL, because releasing and reacquiring it would take longer."""
@@ -38,32 +35,6 @@ KEEP_GIL_BYTES_MAX: Final = 2**18
 MADV_POPULATE_WRITE: Final = 23
 """The `madvise` flag that faults pages in without changing their contents (Linux 5.14+)."""
 PREFAULT_BYTES: Final = 2**24
-
-
-def array_address(array: numpy.ndarray[Any, Any]) -> int:
-    return int(array.__array_interface__["data"][0])  # `ctypes.data` is ten times slower
-
-
-class Roomy(numpy.ndarray[Any, Any]):
-    """A buffer of loaded blocks whose first `headroom` bytes are unused.
-
-    The transport writes its header there, so that it need not copy the blocks again.
-    """
-
-    headroom = HEADROOM
-
-    def is_all(self, blocks: Sequence[Any]) -> bool:
-        """Return whether `blocks` are exactly this buffer's contents, contiguous and in order."""
-        offset = begin = array_address(self)
-        offset += HEADROOM
-        for block in blocks:
-            if (
-                not len(block)
-                or array_address(numpy.frombuffer(block, dtype=numpy.uint8)) != offset
-            ):
-                return False
-            offset += len(block)
-        return offset == begin + self.nbytes
 
 
 class InPlacePayload(tuple[None, ...]):
@@ -96,6 +67,7 @@ class DramTier(VolatileTier):
         )
         self._prefault_thread.start()
         self._block_pieces: dict[tuple[CopyId, Runs], tuple[Pieces, ...]] = {}
+        self._loans = WeakValueDictionary[tuple[CopyId, Runs], Loan]()
         _tiers.add(self)
 
     @property
@@ -108,8 +80,8 @@ class DramTier(VolatileTier):
     ) -> tuple[list[memoryview], Payload]:
         """Return writable views of blocks of an unsealed instance, for zero-copy writes.
 
-        Also return the payload to pass to `write` once the views are filled. The caller must stop
-        using the views before the instance is verified or released.
+        Also return the payload to pass to `write` once the views are filled. The views are valid
+        under the loan of `lend_slots`.
         """
         block_pieces, slab_data = (
             self._block_pieces.get((instance.copy, instance.slots))
@@ -118,6 +90,37 @@ class DramTier(VolatileTier):
         )
         pieces = merge_adjacent_ranges([piece for block in blocks for piece in block_pieces[block]])
         return [slab_data[start:end] for start, end in pieces], InPlacePayload([None] * len(blocks))
+
+    def lend_slots(self, instance: Instance) -> Loan:
+        """Return a loan that is recalled when the instance is verified or released."""
+        with self._lock:
+            key = instance.copy, instance.slots
+            return self._loans.get(key) or self._loans.setdefault(key, Loan())
+
+    def _recall_loan(self, instance: Instance) -> None:
+        with self._lock:
+            loan = self._loans.pop((instance.copy, instance.slots), None)
+        if loan is not None:
+            loan.recall()
+
+    def lend_blocks(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[tuple[int, ...], Payload]:
+        """Like `load`, without copying or hashing: return the sealed checksums and `LentBlock`s."""
+        stored = self._find_verified_instance(instance, spec, blocks)
+        pieces, data = self._block_pieces[instance.copy, instance.slots], self._shared_slab.data
+        loan = self.lend_slots(instance)
+        return tuple([stored.checksums[block] or 0 for block in blocks]), tuple(
+            [LentBlock([data[start:end] for start, end in pieces[block]], loan) for block in blocks]
+        )
+
+    def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
+        self._recall_loan(instance)  # a late writer must not change what is verified
+        return super().verify(instance, spec, manifest)
+
+    def release(self, instance: Instance) -> None:
+        self._recall_loan(instance)  # the slots get a new owner
+        super().release(instance)
 
     def write(
         self,
@@ -180,14 +183,13 @@ class DramTier(VolatileTier):
     ) -> Payload:
         """Copy blocks out of the slab, with one copy operation per contiguous range."""
         block_pieces = self._block_pieces[instance.copy, instance.slots]
-        buffer = numpy.empty(HEADROOM + sum(sizes), dtype=numpy.uint8).view(Roomy)
-        offset = HEADROOM
+        buffer, offset = numpy.empty(sum(sizes), dtype=numpy.uint8), 0
         for start, end in merge_adjacent_ranges(
             [piece for block in blocks for piece in block_pieces[block]]
         ):
             buffer[offset : offset + end - start] = self._slab[start:end]
             offset += end - start
-        view = buffer.data[HEADROOM:].toreadonly()
+        view = buffer.data.toreadonly()
         return tuple([view[start:end] for start, end in pairwise(accumulate(sizes, initial=0))])
 
     def _on_instance_verified(self, stored: StoredInstance) -> None:

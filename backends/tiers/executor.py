@@ -1,9 +1,9 @@
 """Executors of storage I/O: they run a node's transfers on its tiers and return completion events.
 
 Both implement the driver's `ByteWork` port. `InlineExecutor` runs each transfer immediately in the
-caller's thread. `ThreadedExecutor` passes transfers that wait for a disk or a shared store to
-worker threads, so that a slow tier delays only its own transfers. Both deliver completions only
-through `poll`, so the state machine is never reentered from its own step.
+caller's thread. `ThreadedExecutor` passes transfers that wait for a disk or a shared store, or that
+copy or hash many bytes, to worker threads, so that they delay no other work. Both deliver
+completions only through `poll`, so the state machine is never reentered from its own step.
 
 A `TierError` becomes a `WorkFailed` event. Any other exception is a bug, and `poll` re-raises it.
 """
@@ -49,7 +49,20 @@ BATCH_BYTES: Final = 32 << 20
 BATCH_TASKS: Final = 64
 """The limits of a batch of SSD writes that share one sync."""
 YIELD_S: Final = 0.002
+INLINE_BYTES_MAX: Final = 2 << 20
+"""The most memory that a transfer copies or hashes in the submitting thread."""
+MEMORY_LANE: Final = "/memory"
+MEMORY_WORKERS_MAX: Final = 16
 _BY_DEADLINE: Final = attrgetter("due_ns")
+
+
+def _count_bytes_to_process(transfer: Transfer) -> int:
+    """Return how many bytes a transfer on a memory tier has to copy or hash."""
+    if isinstance(transfer, StoreBlocks):  # a block that was received in place is None
+        return sum([len(block) for block in transfer.data if block is not None])
+    if isinstance(transfer, LoadBlocks) and not transfer.unverified:
+        return transfer.spec.size_bytes * len(transfer.blocks) // max(1, len(transfer.spec.sizes))
+    return transfer.spec.size_bytes if isinstance(transfer, VerifyInstance) else 0
 
 
 class InlineExecutor:
@@ -149,11 +162,11 @@ class _Task:
 
 
 class ThreadedExecutor:
-    """An executor that runs transfers on memory tiers inline, and all others on worker threads.
+    """An executor that runs small transfers on memory tiers inline, and all others in threads.
 
     Transfers of one copy run in submission order. Local reads and releases, local writes, and each
     shared store have `workers` threads each, so a sync or a hung store delays no read. SSD writes
-    that are queued together run as one batch.
+    that are queued together run as one batch. Large memory transfers have one thread per CPU.
 
     At most `limit` tasks are queued or running locally, and as many per shared store. Any further
     task except a release fails immediately with `WorkFailed`. `inline` names the tiers whose I/O
@@ -223,9 +236,15 @@ class ThreadedExecutor:
 
     def submit(self, work: Transfer) -> None:
         if isinstance(work, _SINGLE_INSTANCE_TRANSFERS) and self._can_run_inline(work.instance):
-            self._run_inline(work)
-            return
-        task = self._make_task(work)
+            # With a full queue, blocking the caller is better than failing the transfer.
+            is_full = self._task_counts[MEMORY_LANE] >= self._limit
+            if is_full or _count_bytes_to_process(work) <= INLINE_BYTES_MAX:
+                self._run_inline(work)
+                return
+            lane = self._lanes[MEMORY_LANE, False]
+            task = _Task(work, {work.instance.copy}, lane, False, 0, MEMORY_LANE)
+        else:
+            task = self._make_task(work)
         delay_ms, task.is_bulk = (0, False) if self.urgency is None else self.urgency(work)
         task.due_ns = task.submitted_ns + delay_ms * 1_000_000
         with self._lock:
@@ -380,7 +399,8 @@ class ThreadedExecutor:
         lane.wakeup.notify()
         if not lane.is_started:
             lane.is_started = True
-            for _ in range(self._lane_workers):
+            memory_workers = min(MEMORY_WORKERS_MAX, os.cpu_count() or 1)
+            for _ in range(memory_workers if task.store == MEMORY_LANE else self._lane_workers):
                 # Daemon threads, so that a worker stuck in the kernel (on a dead network file
                 # system) cannot keep the process from exiting.
                 name = f"pinfold-bytework-{len(self._workers)}"

@@ -113,9 +113,9 @@ class TierSet:
             )
             return BlocksStored(transfer.job, transfer.instance.copy)
         if isinstance(transfer, LoadBlocks):
-            checksums, data = self.tier_of(transfer.instance).load(
-                transfer.instance, transfer.spec, transfer.blocks
-            )
+            tier = self.tier_of(transfer.instance)
+            load = getattr(tier, "lend_blocks", tier.load) if transfer.unverified else tier.load
+            checksums, data = load(transfer.instance, transfer.spec, transfer.blocks)
             return BlocksLoaded(transfer.job, transfer.instance.copy, checksums, data)
         if isinstance(transfer, VerifyInstance):
             manifest = self.tier_of(transfer.instance).verify(

@@ -119,6 +119,11 @@ class GetGroup:
     blocks: tuple[int, ...] = ()
     request: str = ""
     keep_pin: bool = False
+    buffers: Payload = ()
+    """Writable byte views that the transport may fill: one for all blocks, or one for each.
+
+    Only for a read of all blocks. The state machine does not look at them.
+    """
 
 
 @define

@@ -2,7 +2,7 @@
 
 A write ends by sealing: the node rereads the stored data and compares it with the writer's manifest
 before it marks the copy verified (see "Incomplete write" in why.md). A read returns either data
-whose checksums were verified or an error (BYTES-1).
+whose checksums were verified or an error (BYTES-1). A reader can ask to verify the data itself.
 """
 
 from __future__ import annotations
@@ -413,7 +413,15 @@ def on_read(ctx: StepContext, request: Read) -> None:
     elif is_at_op_limit(ctx, OpKind.LOAD, ctx.config.reads_max):
         ctx.reject_request(request, "Overloaded", check="reads_max")
     else:
-        start_load(ctx, copy, request.client, request.token, request.blocks, request.patient)
+        start_load(
+            ctx,
+            copy,
+            request.client,
+            request.token,
+            request.blocks,
+            request.patient,
+            unverified=request.unverified,
+        )
 
 
 def start_load(
@@ -423,6 +431,8 @@ def start_load(
     token: str,
     blocks: tuple[int, ...],
     low_priority: bool = False,
+    *,
+    unverified: bool = False,
 ) -> None:
     """Start loading blocks of a readable copy.
 
@@ -445,7 +455,7 @@ def start_load(
         loaded=loaded,
         low_priority=low_priority,
     )
-    ctx.submit_io(LoadBlocks(job, place.instance, copy.spec, loaded))
+    ctx.submit_io(LoadBlocks(job, place.instance, copy.spec, loaded, unverified))
 
 
 def on_blocks_loaded(ctx: StepContext, op: StorageOp, event: BlocksLoaded) -> None:

@@ -196,7 +196,9 @@ class AsyncConnection(ConnectionBase):
     ) -> list[T | CallFailed]:
         local = await self._read_locally(requests)
         misses = [request for request, got in zip(requests, local, strict=True) if got is None]
-        fetched = await self._run_requests_remotely(misses, timeout_ms) if misses else []
+        fetched: list[T | CallFailed] = []
+        for batch, remaining_ms in self._schedule_batches(misses, timeout_ms):
+            fetched += await self._run_requests_remotely(batch, remaining_ms)
         remote = iter(fetched)
         return [next(remote) if got is None else got for got in local]
 

@@ -179,6 +179,9 @@ class ReadTarget:
                     layout, is_target=True, block_count=0 if self.is_list else blocks
                 )
             block.check_writable()
+        views = [block.view for block in self.blocks if block.view is not None]
+        self.views = tuple(views) if len(views) == len(self.blocks) else ()
+        """The buffers as byte views, or () unless all are contiguous host memory."""
         self._staged_tensors = [
             block for block in self.blocks if block.is_torch and block.view is None
         ]

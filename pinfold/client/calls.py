@@ -6,6 +6,7 @@ Each `Request` pairs an operation of the client state machine with the conversio
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import cycle
 from operator import index
 from typing import Any, Generic, TypeVar
 
@@ -45,6 +46,7 @@ from pinfold.core.ids import (
     group_id,
 )
 from pinfold.core.requests import NodeStat, NodeStatus
+from pinfold.loops.reads import VerifiedPayload
 from pinfold.settings.units import parse_rate, parse_size_bytes
 
 T = TypeVar("T")
@@ -52,6 +54,7 @@ Group = Key | GroupId | bytes
 """A group's key, or its 16-byte ID."""
 CLIENT_PLACEHOLDER = Peer("")
 """A placeholder for the client address in a query. The client state machine fills in its own."""
+STAGED_BYTES_MAX = 16 << 20
 KEY_LISTENERS: list[Callable[[GroupId, Key], None]] = []
 """Callbacks that receive every cache key that is converted to a group ID.
 
@@ -209,7 +212,7 @@ def make_limits_command(
 
 
 def make_get_into_request(group: Group, buffer: Any, near: str) -> Request[GotGroup]:
-    """Build a read request that copies the verified blocks into `buffer` (see `ReadTarget`).
+    """Build a read request that puts the verified blocks into `buffer` (see `ReadTarget`).
 
     The result's `data` are views of `buffer`.
     """
@@ -218,18 +221,42 @@ def make_get_into_request(group: Group, buffer: Any, near: str) -> Request[GotGr
         if isinstance(group, Key)
         else ReadTarget(buffer, None)
     )
-    request = make_get_request(group, near=near)
+    op = make_get_request(group, near=near).op
+    assert isinstance(op, GetGroup)
+    op.buffers = target.views
 
     def copy_to_target(value: Any) -> GotGroup:
-        got = request.finish(value)
+        got = verify_checksums(value)
         data = [memoryview(block) for block in got.data]
         if mismatch := target.describe_size_mismatch(list(map(len, data))):
             raise ValueError(mismatch)
+        if target.views and all(
+            block.obj is view.obj for block, view in zip(data, cycle(target.views), strict=False)
+        ):
+            return got  # received in place
         views = target.copy_blocks([[block] for block in data])
         target.flush_staging()
         return evolve(got, data=() if target.is_staged else views)
 
-    return Request(request.op, copy_to_target, reads_data=True, target=target)
+    return Request(op, copy_to_target, reads_data=True, target=target)
+
+
+def split_by_staged_bytes(requests: Sequence[Request[T]]) -> list[list[Request[T]]]:
+    """Split a batch, so that few of its bytes wait for a copy into the caller's buffers.
+
+    Strided and GPU buffers cannot be filled while the bytes arrive.
+    """
+    batches: list[list[Request[T]]] = []
+    staged = 0
+    for request in requests:
+        target = request.target
+        size = sum([block.size for block in target.blocks]) if target and not target.views else 0
+        if not batches or (size and staged and staged + size > STAGED_BYTES_MAX):
+            batches.append([])
+            staged = 0
+        batches[-1].append(request)
+        staged += size
+    return batches
 
 
 def make_read_request(route: answers.Route, blocks: Sequence[int]) -> Request[GotGroup]:
@@ -257,8 +284,9 @@ def verify_checksums(value: Any) -> GotGroup:
     algorithm that is not available here.
     """
     got = _make_result_type_check(GotGroup)(value)
-    # A read may return no block data.
-    sums = compute_checksums(got.checksum, got.data) if got.data else ()
+    if not got.data or type(got.data) is VerifiedPayload:
+        return got
+    sums = compute_checksums(got.checksum, got.data)
     for block, actual, expected in zip(got.blocks, sums, got.checksums, strict=False):
         if actual != expected:
             detail = f"checksum mismatch in block {block} of {got.route.copy} from {got.route.node}"

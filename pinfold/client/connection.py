@@ -31,7 +31,7 @@ from pinfold.client.calls import Group, Request
 from pinfold.client.cells.loop import CellLocalReader, CellLoop
 from pinfold.client.device import choose_checksum
 from pinfold.client.futures import BufferFuture
-from pinfold.client.loop import GRACE_MS, Loop
+from pinfold.client.loop import GRACE_MS, Loop, clock_ms
 from pinfold.client.shared_memory import LocalReader
 from pinfold.client.writer import Writer
 from pinfold.core import answers, commands
@@ -286,6 +286,18 @@ class ConnectionBase:
             raise ValueError("this connection has no cell list: connect with NAME=tcp://HOST:PORT")
         self._loop.set_cells(split_endpoints(endpoints))
 
+    def _schedule_batches(
+        self, requests: Sequence[Request[T]], timeout_ms: int
+    ) -> Iterator[tuple[list[Request[T]], int]]:
+        """Yield the parts of a batch to run in turn, each with the remaining timeout."""
+        started_ms = clock_ms()
+        for number, batch in enumerate(calls.split_by_staged_bytes(requests)):
+            if number:
+                allowed_ms = timeout_ms or self.config.timeout_ms
+                yield batch, max(1, started_ms + allowed_ms - clock_ms())
+            else:
+                yield batch, timeout_ms
+
     def _make_locate_request_for_advice(self, groups: Sequence[Group]) -> Request[answers.Located]:
         request = calls.make_locate_request(groups, False, False, "")
         if isinstance(self._loop, CellLoop) and isinstance(request.op, Ask):
@@ -402,7 +414,9 @@ class Connection(ConnectionBase):
         """Return a result or a `CallFailed` for each request. An interrupt cancels them all."""
         local = list(map(self._local_reader.read, requests))
         misses = [request for request, got in zip(requests, local, strict=True) if got is None]
-        fetched = self._run_requests_remotely(misses, timeout_ms) if misses else []
+        fetched: list[T | CallFailed] = []
+        for batch, remaining_ms in self._schedule_batches(misses, timeout_ms):
+            fetched += self._run_requests_remotely(batch, remaining_ms)
         remote = iter(fetched)
         return [next(remote) if got is None else got for got in local]
 

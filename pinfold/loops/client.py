@@ -2,10 +2,10 @@
 
     caller --submit--> inbox --wake--> [state machine, transport] --reply--> future --> caller
 
-Only the loop completes a future, and after that the call no longer reads the caller's buffers
-(LENT-1). `cancel` therefore only requests the end of a call. If a response still arrives, its holds
-are released. Every call ends by its deadline (ANSWER-1), so no caller waits forever. If the loop
-itself fails, all futures fail with the cause.
+Only the loop completes a future, and after that the call no longer uses the caller's buffers
+(LENT-1, LENT-2). `cancel` therefore only requests the end of a call. If a response still arrives,
+its holds are released. Every call ends by its deadline (ANSWER-1), so no caller waits forever. If
+the loop itself fails, all futures fail with the cause.
 """
 
 from __future__ import annotations
@@ -50,12 +50,13 @@ from pinfold.core.errors import Refusal
 from pinfold.core.events import ClientMessage, PeerReturned, PeerUnreachable, Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, Peer
-from pinfold.core.requests import HaveRead, Write
+from pinfold.core.requests import Blocks, HaveRead, Read, Write
 from pinfold.loops.future import CallFailed as CallFailed
 from pinfold.loops.future import CallFuture as CallFuture
 from pinfold.loops.future import ConnectionEnded as ConnectionEnded
 from pinfold.loops.future import make_timeout_message_readable
 from pinfold.loops.host import POLL_MS_MAX
+from pinfold.loops.reads import ReadReceiver
 from pinfold.loops.traces import Span, Tracer, attach_trace, strip_trace
 from pinfold.loops.windows import BatchWindows, LongBatch, is_long_batch
 from pinfold.transport.base import MisuseError, Problem, UnknownKey, WrongStore, WrongVersion
@@ -130,6 +131,8 @@ class ClientLoop:
         """For each call, the writes whose buffers the transport may still read, as `(node,
         token)`.
         """
+        self._reads: ReadReceiver | None = None
+        """None unless the transport can receive directly into the caller's buffers."""
         self._rejected_by: set[str] = set()
         """Directories that have rejected this client since the last message from any server."""
         self._version_mismatches: dict[str, str] = {}
@@ -143,6 +146,7 @@ class ClientLoop:
     def attach_wire(self, wire: LoopWire, make_driver: Callable[..., Driver] = Driver) -> None:
         self._wire = wire
         self._zero_copy_wire = wire if hasattr(wire, "send_zero_copy_write") else None
+        self._reads = ReadReceiver(self.machine, wire) if hasattr(wire, "set_read_sink") else None
         self.driver = make_driver(self.machine, wire=self, replies=self)
 
     def submit(
@@ -301,6 +305,9 @@ class ClientLoop:
         self._is_awake = True
         for source, message in received:
             self._version_mismatches.pop(source, None)
+            reads = self._reads if type(message) is Blocks else None
+            if reads is not None and not reads.accept_response(source, message):
+                continue
             if type(message) in (
                 CLIENT_MESSAGE_TYPES if source in self.config.directories else NODE_RESPONSE_TYPES
             ):
@@ -451,11 +458,16 @@ class ClientLoop:
         """
         try:
             traced = self._attach_trace(message) if self._spans else message
-            if type(message) is not Write or self._zero_copy_wire is None:
+            is_read = type(message) is Read and self._reads is not None
+            if not (is_read or (type(message) is Write and self._zero_copy_wire is not None)):
                 self._wire.send(target, traced)
-            elif (
-                exchange := self.machine.state.exchanges.get(message.token)
-            ) and exchange.owner in self._futures:
+                return
+            exchange = self.machine.state.exchanges.get(message.token)
+            if exchange is None or exchange.owner not in self._futures:
+                return
+            if is_read and self._reads is not None:
+                self._reads.send(exchange.owner, target, traced)
+            else:
                 self._zero_copy_wire.send_zero_copy_write(target, traced)
                 self._borrowed_writes.setdefault(exchange.owner, []).append((target, traced.token))
         except MisuseError as error:
@@ -473,9 +485,11 @@ class ClientLoop:
                     future.set_exception(error)
                     self._inbox.append(CancelCall(call))
 
-    def _reclaim_buffers(self, *calls: Any) -> None:
-        """Stop the transport from reading the buffers of calls that are about to end (LENT-1)."""
+    def _reclaim_buffers(self, *calls: Any, result: Any = None) -> None:
+        """Stop the transport from using the buffers of calls that are about to end."""
         for call in calls:
+            if self._reads is not None:
+                self._reads.end_call(call, result)
             for target, token in self._borrowed_writes.pop(call, ()):
                 self._zero_copy_wire.reclaim_write_buffers(target, token)
 
@@ -504,7 +518,7 @@ class ClientLoop:
 
     def reply(self, target: Any, message: Done | Failed) -> None:
         """Complete a call's future. If the caller has canceled, release the result's holds."""
-        self._reclaim_buffers(target)
+        self._reclaim_buffers(target, result=getattr(message, "value", None))
         self._windows.on_call_ended(target)
         span = self._spans.pop(target, None)
         if span is not None:

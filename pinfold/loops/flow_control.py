@@ -1,8 +1,8 @@
 """Flow control at a node: where incoming writes are received, and when reads start.
 
-A write is normally received directly into its DRAM slots. All other payloads need buffers, which
-are limited in each direction. Beyond the limit, writes stay in their sockets and reads wait in a
-queue, so overload causes no repeated work.
+A write is normally received directly into its DRAM slots, and a read is sent from them. All other
+payloads need buffers, which are limited in each direction. Beyond the limit, writes stay in their
+sockets and reads wait in a queue, so overload causes no repeated work.
 """
 
 from __future__ import annotations
@@ -35,6 +35,11 @@ READ_BUFFER_BYTES: Final = 64 * MIB
 
 Each limit may be exceeded by the size of one request.
 """
+LENT_BYTES_DIVISOR: Final = 8
+"""Responses that are sent from the slots need no buffer, so their size is divided by this.
+
+They must still stay below the transport's limit on all outboxes.
+"""
 CLIENT_BUFFER_BYTES: Final = 8 * MIB
 """The most read buffer space that one client may use."""
 QUEUE_MAX: Final = 4_096
@@ -65,8 +70,7 @@ class _BufferedPayload(tuple[Any, ...]):
 class FlowControl:
     """Chooses the buffers for a node's incoming writes, and admits its queued reads.
 
-    It runs in the thread that steps `machine`, so the state cannot change between a check and a
-    socket read.
+    It runs in the thread that steps `machine`. Other threads write to slots only under a loan.
     """
 
     def __init__(self, machine: Node, wire: ServerWire, dram: DramTier | None) -> None:
@@ -136,7 +140,9 @@ class FlowControl:
                     )
 
                 return Destination(
-                    *self._dram.expose(instance, spec, write.blocks), is_still_reserved
+                    *self._dram.expose(instance, spec, write.blocks),
+                    is_still_reserved,
+                    self._dram.lend_slots(instance),
                 )
         if waited_ms < SLOT_WAIT_MS.get(check, 0):
             return None
@@ -178,7 +184,9 @@ class FlowControl:
         held = Counter(unsent)
         for operation in loads:
             held[operation.client] += self._sum_block_bytes(operation.copy, operation.loaded)
-        total, free_reads = held.total(), self._machine.config.reads_max - len(loads)
+        lent = self._wire.count_lent_bytes() if unsent else 0
+        total = held.total() - lent + lent // LENT_BYTES_DIVISOR
+        free_reads = self._machine.config.reads_max - len(loads)
         if total != self._held_bytes or total < READ_BUFFER_BYTES or loads:
             self._held_bytes, self._last_progress_ms = total, now_ms
         elif now_ms - self._last_progress_ms >= STALL_MS:

@@ -13,6 +13,7 @@ Exit codes:
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -68,6 +69,10 @@ READ_RETRY_S = 1.0
 def make_boot_id(name: str) -> str:
     """Return a unique, human-readable boot ID, which identifies one node process and its memory."""
     return f"{name}-{time.time_ns():x}-{os.urandom(8).hex()}"
+
+
+SWITCH_S = 0.0001
+"""The GIL switch interval. With the default of 5 ms, a busy event loop starves the byte movers."""
 
 
 class NodeProcess:
@@ -332,6 +337,7 @@ class NodeProcess:
 
 def main(settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1) -> int:
     """Run a node until it stops, and return the exit code."""
+    sys.setswitchinterval(SWITCH_S)
     return NodeProcess(
         settings, log.bind(node=settings.node.name), ready_file=ready_file, parent_fd=parent_fd
     ).run()

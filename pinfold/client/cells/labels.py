@@ -16,7 +16,9 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, in_cell
 
 NODE_FIELDS: Final = frozenset({"node", "nodes", "target", "near"})
-SKIPPED_FIELDS: Final = frozenset({"data", "spec", "checksums", "blocks", "counters", "missing"})
+SKIPPED_FIELDS: Final = frozenset(
+    {"data", "buffers", "spec", "checksums", "blocks", "counters", "missing"}
+)
 """Fields that are skipped when adding or removing cell names, because they are large and contain no
 ID or node name.
 """
