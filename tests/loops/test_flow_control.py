@@ -86,6 +86,7 @@ def test_write_reaches_its_slots_only_while_reserved(server, client, node_machin
         )
         poll_until(client, until=lambda _: server.poll(0) or client.counters.accepted)
         poll_until(server, until=lambda _: slots[0])
+        server.poll(100)  # a mover empties the socket; test_loans.py covers one that is running
         del node_machine.state.copies[COPY]
         slots[:] = bytes(32 * MIB)
         ((_, write),) = poll_until(client, server, until=make_message_count_condition(1))
