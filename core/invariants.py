@@ -117,7 +117,9 @@ def _build_invariants() -> dict[str, Invariant]:
             "a lease does not end while its renewal waits to be read", (), "simulator"
         ),
         "LENT-1": Invariant(
-            "a buffer that was lent to a call is not read after the call has ended", (), "simulator"
+            "a buffer that was lent to a call is not read or written after the call has ended",
+            (),
+            "simulator",
         ),
         "ROUTE-1": Invariant(
             "a stale route costs bounded attempts and never wrong bytes",

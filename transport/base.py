@@ -13,7 +13,7 @@ A transport carries `core.events.Message` values between peers. Every implementa
 
 The sender must not modify a payload buffer that it passed to `send` until the transport has
 released the buffer. A tier therefore returns private buffers, or slots under a loan that it recalls
-before they are overwritten (LOAN-1). With ZeroMQ, a payload for a server has been sent or copied by
+before they are overwritten (USE-1). With ZeroMQ, a payload for a server has been sent or copied by
 the time `send` returns, because it is borrowed from the caller. Responses may be sent later.
 
 Errors:

@@ -3,7 +3,7 @@
     caller --submit--> inbox --wake--> [state machine, transport] --reply--> future --> caller
 
 Only the loop completes a future, and after that the call no longer uses the caller's buffers
-(LENT-1, LENT-2). `cancel` therefore only requests the end of a call. If a response still arrives,
+(LENT-1). `cancel` therefore only requests the end of a call. If a response still arrives,
 its holds are released. Every call ends by its deadline (ANSWER-1), so no caller waits forever. If
 the loop itself fails, all futures fail with the cause.
 """

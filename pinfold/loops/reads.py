@@ -129,7 +129,7 @@ class ReadReceiver:
         return True
 
     def end_call(self, call_id: CallId, result: Any = None) -> None:
-        """Stop writing to a call's buffers (LENT-2), and mark its result if it is verified."""
+        """Stop writing to a call's buffers (LENT-1), and mark its result if it is verified."""
         call = self._calls.pop(call_id, None)
         if call is not None:
             for token in list(call.requests):

@@ -1,0 +1,169 @@
+"""Loads over a socket from a real node: in place, verified once, and safe under stalls."""
+
+import asyncio
+import mmap
+import os
+import time
+import tracemalloc
+from concurrent.futures import wait
+from itertools import count
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import pinfold
+from pinfold.backends import checksums
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.testing import ChaosCluster
+from pinfold.transport.base import KIB, MIB
+from pinfold.transport.buffers import BUFFER_POOL
+
+NUMBERS = count()
+
+
+def make_key(blocks=1):
+    return pinfold.Key("team", "model", "1", pinfold.Layout(), str(next(NUMBERS)), blocks)
+
+
+def make_options(dram, nodes=("n1",)):
+    values = {"node.dram": dram, "node.ssd": "0", "node.group": "32MiB", "node.share": "false"}
+    return ClusterOptions(nodes, values=values, stores=())
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(make_options("256MiB", ("n1", "n2"))) as started:
+        yield started
+
+
+@pytest.fixture
+def cache(cluster):
+    with pinfold.connect(cluster.endpoint, timeout_ms=60_000) as connection:
+        yield connection
+
+
+@pytest.fixture(scope="module")
+def small_cluster():
+    with ChaosCluster(make_options("48MiB")) as started:
+        yield started
+
+
+async def load_with_asyncio(endpoint, key, buffer):
+    async with pinfold.connect_async(endpoint) as cache:
+        return await cache.get_into(key, buffer)
+
+
+@pytest.mark.parametrize("is_list", [False, True])
+@pytest.mark.parametrize(
+    "sizes",
+    [(100,), (5 * MIB,), (3 * MIB, 1, 70 * KIB, 5, MIB), (40 * KIB,) * 100],
+    ids=["inline", "one large block", "uneven blocks", "many requests"],
+)
+def test_every_call_fills_the_buffer_and_hashes_it_once(
+    cluster, cache, monkeypatch, sizes, is_list
+):
+    key, blocks, hashed = make_key(len(sizes)), list(map(os.urandom, sizes)), []
+    cache.put_cache(key, blocks)
+    hash_block = checksums.get_checksum_function("xxh3")
+    monkeypatch.setitem(
+        checksums._functions, "xxh3", lambda block: hashed.append(len(block)) or hash_block(block)
+    )
+    for load in (
+        lambda buffer: cache.get_into(key, buffer),
+        lambda buffer: cache.load_prefix([key], [buffer])[0],
+        lambda buffer: cache.submit_get_into(key, buffer).result(),
+        lambda buffer: asyncio.run(load_with_asyncio(cluster.endpoint, key, buffer)),
+    ):
+        hashed.clear()
+        buffers = list(map(bytearray, sizes if is_list else [sum(sizes) + 7]))
+        got = load(buffers if is_list else buffers[0])
+        assert b"".join(buffers) == b"".join(blocks) + bytes(0 if is_list else 7)
+        assert (list(got.data), sum(hashed)) == (blocks, sum(sizes))
+
+
+@pytest.mark.parametrize(("is_strided", "limit"), [(False, MIB), (True, 64 * MIB)])
+def test_memory_of_a_load_does_not_grow_with_the_prompt(cache, is_strided, limit):
+    chain, block = [make_key() for _ in range(16)], os.urandom(8 * MIB)
+    if is_strided:
+        torch = pytest.importorskip("torch", reason="needs torch: make torch")
+        buffers = [torch.zeros(len(block), 2, dtype=torch.uint8)[:, 0] for _ in chain]
+    else:
+        buffers = [bytearray(len(block)) for _ in chain]
+    cache.store_chain(chain, [[block]] * len(chain))
+    BUFFER_POOL.__init__(BUFFER_POOL._bytes_max)  # spare buffers would hide an allocation
+    tracemalloc.start()
+    try:
+        assert len(cache.load_prefix(chain, buffers)) == len(chain)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < limit
+    assert all(np.asarray(buffer).tobytes() == block for buffer in buffers)
+
+
+def flip_bit_in_memory(cluster, node, pattern):
+    folder = Path(f"/proc/{cluster.nodes[node].pid}/fd")
+    slab = next(path for path in folder.iterdir() if "memfd:pinfold " in str(path.readlink()))
+    with slab.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+        memory[memory.find(pattern) + 1_000] ^= 1
+
+
+@pytest.mark.parametrize("size", [4 * KIB, 4 * MIB])
+def test_corrupt_memory_is_discarded_and_another_copy_is_read(cluster, cache, size):
+    key, block, buffer = make_key(), os.urandom(size), bytearray(size)
+    cache.put_cache(key, [block], copies=2)
+    flip_bit_in_memory(cluster, "n1", block[:64])
+    assert cache.get_into(key, buffer, near="n1").route.node == "n2"
+    assert buffer == block
+    flip_bit_in_memory(cluster, "n2", block[:64])
+    with pytest.raises(pinfold.CallFailed, match="Corrupt"):
+        cache.get_into(key, buffer, near="n2")
+
+
+def start_stalled_load(cluster, key, buffer):
+    """Return a connection, a load that has begun to fill `buffer`, and the fault that stalls it."""
+    reader = cluster.connect(f"reader{next(NUMBERS)}", timeout_ms=60_000)
+    with cluster.limit_bandwidth("n1", bytes_per_s=4 * MIB, one_way=True):
+        load = reader.submit_get_into(key, buffer)
+        cluster.wait_until(lambda: buffer[0])
+        return reader, load, cluster.limit_bandwidth("n1", bytes_per_s=MIB, one_way=True)
+
+
+def test_ended_load_never_writes_to_the_buffer(small_cluster):
+    key, buffer = make_key(), bytearray(16 * MIB)
+    small_cluster.connect().put_cache(key, [b"a" * len(buffer)])
+    reader, load, stall = start_stalled_load(small_cluster, key, buffer)
+    with stall:
+        assert load.cancel()
+        wait([load])
+        buffer[:] = bytes(len(buffer))
+    reader.stat(small_cluster.nodes["n1"].endpoint)  # its response follows the rest of the load
+    assert buffer.count(0) == len(buffer)
+
+
+def test_slow_reader_of_an_evicted_group_gets_a_miss(small_cluster):
+    key, buffer, cache = make_key(), bytearray(32 * MIB), small_cluster.connect(timeout_ms=60_000)
+    cache.put_cache(key, [b"a" * len(buffer)])
+    _, load, stall = start_stalled_load(small_cluster, key, buffer)
+    with stall:
+        cache.evict_cache(key)
+        cache.put_cache(make_key(), [b"b" * len(buffer)])
+        assert not load.done(), "the slow reader delayed neither the eviction nor the put"
+    with pytest.raises(pinfold.CallFailed, match="UnknownGroup"):
+        load.result()
+    assert buffer.count(b"b") == 0
+
+
+def test_slow_writer_never_overwrites_the_next_group(small_cluster):
+    key, after, size = make_key(), make_key(), 32 * MIB
+    writer, cache = small_cluster.connect("writer"), small_cluster.connect(timeout_ms=60_000)
+    with small_cluster.limit_bandwidth("writer", "n1", bytes_per_s=MIB, one_way=True):
+        writer.submit_put(key, [b"w" * size])
+        small_cluster.wait_until(lambda: writer._loop._wire.counters.bytes_sent > size)
+        time.sleep(0.2)
+        writer.close(timeout_ms=100)
+        cache.put_cache(after, [b"n" * size])
+    # The relay still delivers what it has buffered, and then closes the connection.
+    small_cluster.wait_until(lambda: small_cluster.figures()["node/n1"]["wire.incomplete"])
+    assert bytes(cache.get_cache(after).data[0]).count(b"n") == size
