@@ -30,6 +30,10 @@ from pinfold.processes.probe import find_free_port
 ROOT = Path(__file__).resolve().parent.parent
 START_S = 20.0
 STOP_S = 10.0
+REDIS_MALLOC_CONF = "oversize_threshold:0,dirty_decay_ms:-1"
+"""By default, jemalloc returns each large value's memory to the kernel, and Redis then spends most
+of its time in page faults.
+"""
 T = TypeVar("T")
 
 
@@ -68,14 +72,20 @@ def import_library(name: str) -> Any:
 
 
 @contextmanager
-def _run_child(program: str, package: str, arguments: Sequence[str]) -> Iterator[int]:
+def _run_child(
+    program: str, package: str, arguments: Sequence[str], **environment: str
+) -> Iterator[int]:
     if shutil.which(program) is None:
         raise NotInstalledError(f"{program} is missing: on Debian, apt install {package}")
     # The kernel kills the child if this process dies. The child has its own process group, so
     # Ctrl-C does not reach it.
     command = ["setpriv", "--pdeathsig", "KILL", program, *arguments]
     process = subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, process_group=0
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        env=os.environ | environment,
+        process_group=0,
     )
     try:
         yield process.pid
@@ -123,9 +133,25 @@ def start_redis(folder: Path, *flags: str, durable: bool) -> Iterator[Any]:
         *persistence,
         *flags,
     )
-    with _run_child("redis-server", "redis-server", arguments), redis.Redis(port=port) as client:
+    # The jemalloc that Redis bundles reads the prefixed name. Debian's reads the plain one.
+    tuning = dict.fromkeys(("MALLOC_CONF", "JE_MALLOC_CONF"), REDIS_MALLOC_CONF)
+    with (
+        _run_child("redis-server", "redis-server", arguments, **tuning),
+        redis.Redis(port=port) as client,
+    ):
         _wait_until_up(client.ping, redis.ConnectionError)
         yield client
+
+
+def check_redis_allocator(client: Any) -> None:
+    """Raise `NotInstalledError` unless the server's allocator reports `REDIS_MALLOC_CONF`."""
+    report = client.memory_malloc_stats().decode()
+    for option in REDIS_MALLOC_CONF.split(","):
+        if f"opt.{option.replace(':', ': ')}" not in report:
+            raise NotInstalledError(
+                f"Redis ignores the allocator option {option}: install a build with jemalloc 5.2 "
+                "or later"
+            )
 
 
 @define
