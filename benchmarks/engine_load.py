@@ -1,24 +1,28 @@
-"""Engine processes that replay a trace against one cache.
+"""Engine processes that send requests with a fixed hit share to one full cache.
 
 For each prompt, an engine looks up the chain, loads the cached prefix and stores the other chunks.
+A prompt is one of a few hot prefixes and a suffix that never repeats. Every eviction policy that
+considers use keeps the prefixes, so all systems move the same mix of loads and stores.
 """
 
 from __future__ import annotations
 
 import multiprocessing
-import os
+import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from itertools import takewhile
+from itertools import cycle, takewhile
+from math import ceil, inf
 from multiprocessing.connection import Connection
 from pathlib import Path
+from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from attrs import define
+from attrs import define, evolve
 
 import pinfold
 from benchmarks import peers
@@ -26,14 +30,53 @@ from benchmarks.bytes_rate import RemoteClientWire
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.buffers import buffer_address, configure_malloc_to_reuse_frames
 
-REDIS, MOONCAKE = "Redis, TCP", "Mooncake Store, TCP"
-TCP, HOST, SHARED, SSD = (
-    "pinfold, TCP",
-    "pinfold, same host",
-    "pinfold, `shared_buffer`",
-    "pinfold, DRAM + SSD",
-)
+KIB, MIB = 1 << 10, 1 << 20
+REDIS_PY, REDIS_ZERO_COPY, MOONCAKE = "redis-py", "redis-zero-copy", "mooncake"
+HOST, SHARED, TCP = "host", "shared", "tcp"
+ENGINES = 2
+STAMP_BYTES = 8
+WARM_UP_PASSES_MAX = 4
 Buffers = Sequence[memoryview]
+
+
+@define(frozen=True)
+class Workload:
+    """Chunks of `size` bytes on a cache of `capacity` bytes.
+
+    With the default capacity, the hot prefixes and each engine's buffers are several times as large
+    as a 32 MiB L3 cache.
+    """
+
+    size: int
+    capacity: int = 1_024 * MIB
+
+    @property
+    def chain_length(self) -> int:
+        """The chunks per prompt: a multiple of five, so that 20% and 80% are whole chunks."""
+        return 20 if self.size * 200 <= self.capacity else 5
+
+    @property
+    def buffer_count(self) -> int:
+        """The chunk buffers per engine, which its requests use in rotation."""
+        return self.chain_length * ceil(self.capacity / 8 / self.size / self.chain_length)
+
+    def count_prefix_chunks(self, hit_percent: int) -> int:
+        return self.chain_length * hit_percent // 100
+
+    def count_hot_prefixes(self, hit_percent: int) -> int:
+        """Return the number of prefixes that fill an eighth of the cache.
+
+        At 20% hits, five eighths of the capacity are then used between two hits of a prefix, so LRU
+        keeps it.
+        """
+        return ceil(self.capacity / 8 / self.size / max(1, self.count_prefix_chunks(hit_percent)))
+
+    def make_chain(self, hit_percent: int, request: int) -> list[int]:
+        """Return the chunk IDs of a request's prompt."""
+        hits = self.count_prefix_chunks(hit_percent)
+        prefix = 1 << 56 | hit_percent << 48 | request % self.count_hot_prefixes(hit_percent) << 8
+        suffix = 2 << 56 | request << 8
+        return [(prefix if index < hits else suffix) | index for index in range(self.chain_length)]
 
 
 def make_key(name: str) -> pinfold.Key:
@@ -74,13 +117,21 @@ class PinfoldClient:
         self.request += 1
 
 
-class RedisClient:
-    """An engine's Redis client.
+def split_batches(names: list[str], buffers: Buffers) -> list[list[tuple[str, memoryview]]]:
+    """Pair names with buffers, in batches of at most 8 MiB or one chunk.
 
-    A batch carries at most 8 MiB, because Redis counts its socket buffers against `maxmemory`.
+    Redis counts its socket buffers against `maxmemory`, so larger batches would evict values.
     """
+    pairs, count = list(zip(names, buffers, strict=False)), max(1, 8 * MIB // len(buffers[0]))
+    return [pairs[offset : offset + count] for offset in range(0, len(pairs), count)]
+
+
+class RedisPyClient:
+    """An engine's redis-py client."""
 
     def __init__(self, system: str, port: int, memory: memoryview) -> None:
+        # Reuse heap memory, or redis-py would page-fault on every value.
+        configure_malloc_to_reuse_frames()
         self.redis = peers.import_library("redis").Redis("127.0.0.1", port, socket_timeout=60)
 
     def _run_pipeline(self, commands: list[tuple[Any, ...]]) -> Any:
@@ -89,13 +140,6 @@ class RedisClient:
             pipeline.execute_command(*command)
         return pipeline.execute(raise_on_error=False)
 
-    def _split_batches(self, start: int, buffers: Buffers) -> list[list[tuple[str, memoryview]]]:
-        pairs, batch_size = (
-            list(zip(self.names[start:], buffers, strict=False)),
-            max(1, (8 << 20) // len(buffers[0])),
-        )
-        return [pairs[offset : offset + batch_size] for offset in range(0, len(pairs), batch_size)]
-
     def find_prefix(self, names: list[str]) -> int:
         self.names = names
         return [*self._run_pipeline([("TOUCH", name) for name in names]), 0].index(0)
@@ -103,7 +147,7 @@ class RedisClient:
     def load(self, buffers: Buffers) -> int:
         values = (
             value
-            for batch in self._split_batches(0, buffers)
+            for batch in split_batches(self.names, buffers)
             for value in self.redis.mget([name for name, _ in batch])
         )
         count = 0
@@ -114,10 +158,57 @@ class RedisClient:
     def store(self, start: int, buffers: Buffers) -> list[str]:
         results = [
             each
-            for batch in self._split_batches(start, buffers)
+            for batch in split_batches(self.names[start:], buffers)
             for each in self._run_pipeline([("SET", *pair) for pair in batch])
         ]
         return ["stored" if each is True else "lost" for each in results]
+
+    def end_request(self) -> None:
+        pass
+
+
+class ZeroCopyRedisClient:
+    """An engine's pipelined RESP client, which sends from and receives into the given buffers."""
+
+    def __init__(self, system: str, port: int, memory: memoryview) -> None:
+        self.socket = socket.create_connection(("127.0.0.1", port))
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # `readinto` bypasses this small buffer for all but the edges of a value.
+        self.responses = self.socket.makefile("rb", 512)
+
+    def _send_commands(self, command: str, names: list[str]) -> None:
+        head = f"*2\r\n${len(command)}\r\n{command}\r\n"
+        self.socket.sendall("".join(f"{head}${len(n)}\r\n{n}\r\n" for n in names).encode())
+
+    def _receive_value(self, buffer: memoryview) -> bool:
+        if (header := self.responses.readline()) == b"$-1\r\n":
+            return False
+        assert header == b"$%d\r\n" % len(buffer), header
+        received, end = self.responses.readinto(buffer), self.responses.read(2)
+        assert (received, end) == (len(buffer), b"\r\n")
+        return True
+
+    def find_prefix(self, names: list[str]) -> int:
+        self.names = names
+        self._send_commands("TOUCH", names)
+        return [*(self.responses.readline() == b":1\r\n" for _ in names), False].index(False)
+
+    def load(self, buffers: Buffers) -> int:
+        found: list[bool] = []
+        for batch in split_batches(self.names, buffers):
+            self._send_commands("GET", [name for name, _ in batch])
+            found += [self._receive_value(buffer) for _, buffer in batch]
+        return [*found, False].index(False)
+
+    def store(self, start: int, buffers: Buffers) -> list[str]:
+        parts: list[bytes | memoryview] = []
+        for name, buffer in zip(self.names[start:], buffers, strict=False):
+            head = f"*3\r\n$3\r\nSET\r\n${len(name)}\r\n{name}\r\n${len(buffer)}\r\n"
+            parts += [head.encode(), buffer, b"\r\n"]
+        # The socket is blocking, so one call sends everything.
+        sent = self.socket.sendmsg(parts)
+        assert sent == sum(map(len, parts))
+        return ["stored" if self.responses.readline() == b"+OK\r\n" else "lost" for _ in buffers]
 
     def end_request(self) -> None:
         pass
@@ -170,88 +261,140 @@ class MooncakeClient:
         pass
 
 
-def _run_engine(
-    system: str, address: Any, size: int, chains: list[list[int]], cursor: Any, pipe: Connection
-) -> None:
-    # Reuse heap memory, or redis-py would page-fault on every value.
-    configure_malloc_to_reuse_frames()
-    total, content = size * max(map(len, chains)), bytes(range(256)) * (size // 256)
-    memory = pinfold.shared_buffer(total) if system == SHARED else memoryview(bytearray(total))
-    buffers = [memory[index : index + size] for index in range(0, total, size)]
+CLIENTS: dict[str, Any] = {
+    REDIS_PY: RedisPyClient,
+    REDIS_ZERO_COPY: ZeroCopyRedisClient,
+    MOONCAKE: MooncakeClient,
+    HOST: PinfoldClient,
+    SHARED: PinfoldClient,
+    TCP: PinfoldClient,
+}
+
+
+def make_buffers(size: int, count: int, *, shared: bool = False) -> tuple[memoryview, Buffers]:
+    """Return memory that is already faulted in, and its `count` chunks of equal random content."""
+    total, content = size * count, Random(0).randbytes(size)
+    memory = pinfold.shared_buffer(total) if shared else memoryview(bytearray(total))
+    buffers = [memory[offset : offset + size] for offset in range(0, total, size)]
     for buffer in buffers:
         buffer[:] = content
-    cache = {REDIS: RedisClient, MOONCAKE: MooncakeClient}.get(system, PinfoldClient)(
-        system, address, memory
+    return memory, buffers
+
+
+def write_stamps(buffer: memoryview, chunk: int) -> None:
+    """Write a chunk's ID to both ends of its buffer."""
+    buffer[:STAMP_BYTES] = buffer[-STAMP_BYTES:] = chunk.to_bytes(STAMP_BYTES)
+
+
+def check_stamps(buffer: memoryview, chunk: int) -> None:
+    assert buffer[:STAMP_BYTES] == buffer[-STAMP_BYTES:] == chunk.to_bytes(STAMP_BYTES), (
+        f"chunk {chunk:x} was loaded with wrong bytes"
     )
-    cache.find_prefix([f"connect {os.getpid()}"])
-    cache.store(0, [memory[:64]])
-    pipe.send("ready")
-    for end, deadline in iter(pipe.recv, None):
-        store_ms, counts = [], Counter[str]()
-        while time.monotonic() < deadline:
+
+
+@define(frozen=True)
+class Phase:
+    """Requests that end before the number `end`, or at the monotonic time `deadline`.
+
+    Engines always check the stamps of loaded chunks. With `checks_all_bytes` they also compare the
+    content, which is too slow for a timed phase.
+    """
+
+    hit_percent: int
+    end: float = inf
+    deadline: float = inf
+    checks_all_bytes: bool = False
+
+
+def _serve_request(
+    cache: Any, chain: list[int], buffers: Buffers, content: bytes | None
+) -> Counter[str]:
+    matched = cache.find_prefix([f"{chunk:064x}" for chunk in chain])
+    for buffer in buffers[:matched]:
+        # The buffer may still hold this chunk from an earlier request.
+        write_stamps(buffer, 0)
+        if content:
+            buffer[:] = bytes(len(buffer))
+    hits = matched and cache.load(buffers[:matched])
+    for index, (chunk, buffer) in enumerate(zip(chain, buffers, strict=True)):
+        if index < hits:
+            check_stamps(buffer, chunk)
+            assert not content or bytes(buffer[STAMP_BYTES:-STAMP_BYTES]) == content, "wrong bytes"
+        else:
+            write_stamps(buffer, chunk)
+            if content:
+                buffer[STAMP_BYTES:-STAMP_BYTES] = content
+    counts = Counter(cache.store(hits, buffers[hits:]) if hits < len(chain) else ())
+    cache.end_request()
+    counts.update(asked=len(chain), loaded=hits)
+    return counts
+
+
+def _run_engine(
+    system: str, address: Any, workload: Workload, cursor: Any, pipe: Connection
+) -> None:
+    memory, buffers = make_buffers(workload.size, workload.buffer_count, shared=system == SHARED)
+    content, length = bytes(buffers[0][STAMP_BYTES:-STAMP_BYTES]), workload.chain_length
+    windows = cycle([buffers[index : index + length] for index in range(0, len(buffers), length)])
+    cache = CLIENTS[system](system, address, memory)
+    for phase in iter(pipe.recv, None):
+        counts, started = Counter[str](), time.monotonic()
+        while time.monotonic() < phase.deadline:
             with cursor.get_lock():
-                if (number := cursor.value) >= end:
+                if (request := cursor.value) >= phase.end:
                     break
                 cursor.value += 1
-            chain = chains[number]
-            matched = cache.find_prefix([f"{block:064x}" for block in chain])
-            hits = matched and cache.load(buffers[:matched])
-            for index, block in enumerate(chain):
-                assert index >= hits or buffers[index][:8] == block.to_bytes(8), "wrong bytes"
-                buffers[index][:8] = block.to_bytes(8)
-            if hits < len(chain):
-                started = time.perf_counter()
-                counts.update(cache.store(hits, buffers[hits : len(chain)]))
-                store_ms.append((time.perf_counter() - started) * 1e3)
-            cache.end_request()
-            counts.update(asked=len(chain), loaded=hits)
-        pipe.send((store_ms, counts))
+            chain = workload.make_chain(phase.hit_percent, request)
+            counts += _serve_request(
+                cache, chain, next(windows), content if phase.checks_all_bytes else None
+            )
+        pipe.send((counts, time.monotonic() - started))
 
 
 @define
 class Servers:
     address: Any
     pids: dict[str, int]
-    counters: Callable[[], Counter[str]] = Counter
 
 
 @contextmanager
 def start_servers(system: str, capacity: int) -> Iterator[Servers]:
-    """Start the servers of `system` with default settings, except for the capacity in bytes.
+    """Start the servers of `system` with `capacity` bytes of memory and no disk tier.
 
     Raise `peers.NotInstalledError` if the system is missing.
     """
     if system == MOONCAKE:
-        with peers.start_mooncake_servers(capacity, "--default_kv_lease_ttl", "200") as (
-            port,
-            master,
-            node,
-        ):
+        # Mooncake cannot evict a value during its read lease, which by default lasts seconds.
+        lease = ("--default_kv_lease_ttl", "200")
+        with peers.start_mooncake_servers(capacity, *lease) as (port, master, node):
             yield Servers(port, {"directory": master, "node": node})
-    elif system == REDIS:
-        limit = ("--maxmemory", str(capacity), "--maxmemory-policy", "allkeys-lru")
+    elif system in (REDIS_PY, REDIS_ZERO_COPY):
+        # The LRU clock of Redis counts seconds. The whole cache is replaced faster than that, so
+        # LRU would evict hot prefixes at random.
+        limit = ("--maxmemory", str(capacity), "--maxmemory-policy", "allkeys-lfu")
+        # With the default counters, a prefix ranks like a new chunk once a minute.
+        counters = ("--lfu-log-factor", "0", "--lfu-decay-time", "0")
         with (
             TemporaryDirectory() as folder,
-            peers.start_redis(Path(folder, "redis"), *limit, durable=False) as redis,
+            peers.start_redis(Path(folder, "redis"), *limit, *counters, durable=False) as redis,
         ):
+            peers.check_redis_allocator(redis)
             yield Servers(redis.info()["tcp_port"], {"node": redis.info()["process_id"]})
     else:
-        dram = capacity // 9 if system == SSD else capacity  # the ratio of the default tier sizes
-        values = {"node.dram": f"{dram}B", "node.ssd": f"{capacity - dram}B"}
+        values = {"node.dram": f"{capacity}B", "node.ssd": "0B"}
         with LocalCluster(ClusterOptions(("n1",), values=values, stores=())) as cluster:
-            pids, deadline = (
-                {"directory": cluster.directory.pid, "node": cluster.nodes["n1"].pid},
-                time.monotonic() + 5,
-            )
-            while (
-                read_proc_field(pids["node"], "status", "RssShmem") << 10 < dram
-                and time.monotonic() < deadline
-            ):
-                time.sleep(0.02)  # the node is still faulting its memory in
-            with pinfold.connect(cluster.endpoint) as cache:
-                yield Servers(
-                    cluster.endpoint, pids, lambda: Counter(dict(cache.status().counters))
-                )
+            pids = {"directory": cluster.directory.pid, "node": cluster.nodes["n1"].pid}
+            wait_for_dram(pids["node"], capacity)
+            yield Servers(cluster.endpoint, pids)
+
+
+def wait_for_dram(node: int, capacity: int) -> None:
+    """Wait until a new node has faulted its memory in, which it does in the background."""
+    deadline = time.monotonic() + 5
+    while (
+        read_proc_field(node, "status", "RssShmem") * KIB < capacity and time.monotonic() < deadline
+    ):
+        time.sleep(0.02)
 
 
 def read_proc_field(pid: int, file: str, field: str) -> int:
@@ -264,101 +407,102 @@ def read_cpu_us(pid: int) -> int:
     return time.clock_gettime_ns(~pid << 3 | 2) // 1_000
 
 
-@define
-class PhaseMeasurements:
-    """The measurements of one phase of a replay.
+def read_main_thread_cpu_us(pid: int) -> int:
+    """Return the user and system time of the main thread, which runs a server's event loop."""
+    return int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) // 1_000
 
-    `counts` has chunks by outcome, the directory's counters, and the CPU time and disk writes of
-    each role.
-    """
+
+@define
+class Measurement:
+    """The result of one phase. `counts` has chunks by outcome, and `cpu_us` has time by role."""
 
     size: int
-    seconds: float
+    throughput: float
+    """Loaded and stored bytes, in GB/s."""
     counts: Counter[str]
-    store_ms: list[float]
-    node_peak: int
+    cpu_us: Counter[str]
 
     @property
-    def gigabytes_transferred(self) -> float:
-        return (self.counts["stored"] + self.counts["loaded"]) * self.size / 1e9
+    def hit_share(self) -> float:
+        return self.counts["loaded"] / self.counts["asked"]
 
-    @property
-    def throughput(self) -> float:
-        return self.gigabytes_transferred / self.seconds
-
-    @property
-    def cpu_per_gb(self) -> float:
-        return (
-            sum(value for name, value in self.counts.items() if name.startswith("cpu "))
-            / 1e6
-            / self.gigabytes_transferred
-        )
-
-    def count_per_stored_chunk(self, *names: str) -> float:
-        return sum(self.counts[name] for name in names) / self.counts["stored"]
+    def compute_cpu_per_gb(self, *roles: str) -> float:
+        """Return the CPU seconds of `roles` per GB loaded or stored."""
+        moved = (self.counts["stored"] + self.counts["loaded"]) * self.size
+        return sum(self.cpu_us[role] for role in roles) * 1e3 / moved
 
 
-def replay_chains(
-    system: str, size: int, capacity: int, chains: list[list[int]], engines: int, limit_s: float
-) -> tuple[PhaseMeasurements, PhaseMeasurements]:
-    """Replay `chains` with `engines` processes. Return the measurements on the filling cache and on
-    the full cache.
+@define
+class Engines:
+    """Running engines. `pids` has the role and the ID of each engine and server process."""
 
-    The first covers the requests until 80% of `capacity` chunks are stored. The second starts at
-    100% and lasts at most `limit_s`.
-    """
-    seen = set[int]()
-    fill_levels = [len(seen := seen.union(chain)) / capacity for chain in chains]
-    phase_ends = (
-        sum(fill <= 0.8 for fill in fill_levels),
-        sum(fill < 1 for fill in fill_levels) + 1,
-        len(chains),
-    )
+    workload: Workload
+    pids: list[tuple[str, int]]
+    pipes: list[Connection]
+    cursor: Any
+
+    def _read_cpu_us(self) -> Counter[str]:
+        times = Counter(loop=read_main_thread_cpu_us(dict(self.pids)["node"]))
+        for role, pid in self.pids:
+            times[role] += read_cpu_us(pid)
+        return times
+
+    def _run_phase(self, phase: Phase) -> Measurement:
+        before, size = self._read_cpu_us(), self.workload.size
+        for pipe in self.pipes:
+            pipe.send(phase)
+        results = [pipe.recv() for pipe in self.pipes]
+        # Each engine has its own duration, because their last requests end at different times.
+        chunks_per_s = sum((each["stored"] + each["loaded"]) / took for each, took in results)
+        counts = sum((each for each, _ in results), Counter[str]())
+        return Measurement(size, chunks_per_s * size / 1e9, counts, self._read_cpu_us() - before)
+
+    def _run_requests(self, count: int, phase: Phase) -> Measurement:
+        return self._run_phase(evolve(phase, end=self.cursor.value + count))
+
+    def fill_cache(self) -> None:
+        """Store more than the capacity, so that every later store evicts."""
+        workload = self.workload
+        new_bytes = (workload.chain_length - workload.count_prefix_chunks(20)) * workload.size
+        self._run_requests(ceil(workload.capacity / new_bytes), Phase(20))
+
+    def measure_mix(self, hit_percent: int, seconds: float) -> Measurement:
+        """Warm up until all prefixes hit, run for `seconds`, and then check some loads in full."""
+        # A full cache may evict a new prefix before its first hit, so one pass is not enough.
+        requests = self.workload.count_hot_prefixes(hit_percent) * max(1, hit_percent // 20)
+        for _ in range(WARM_UP_PASSES_MAX):
+            if self._run_requests(requests, Phase(hit_percent)).hit_share >= hit_percent / 100:
+                break
+        result = self._run_phase(Phase(hit_percent, deadline=time.monotonic() + seconds))
+        self._run_requests(ENGINES, Phase(hit_percent, checks_all_bytes=True))
+        return result
+
+
+def get_process_context() -> Any:
+    """Return a context whose processes start quickly and inherit no threads or heap."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__])
-    cursor, pipes, phases = context.Value("i", 0), [], []
-    with start_servers(system, capacity * size) as running, ExitStack() as stack:
-        pids = list(running.pids.items())
-        for _ in range(engines):
+    return context
+
+
+@contextmanager
+def start_engines(system: str, workload: Workload) -> Iterator[Engines]:
+    """Start the servers of `system` and the engines, and fill the cache."""
+    context = get_process_context()
+    with start_servers(system, workload.capacity) as servers, ExitStack() as stack:
+        engines = Engines(workload, list(servers.pids.items()), [], context.Value("i", 0))
+        for _ in range(ENGINES):
             parent_pipe, child_pipe = context.Pipe()
             process = context.Process(
                 target=_run_engine,
-                args=(system, running.address, size, chains, cursor, child_pipe),
+                args=(system, servers.address, workload, engines.cursor, child_pipe),
                 daemon=True,
             )
             process.start()
             stack.callback(process.join)
             stack.callback(process.kill)
             child_pipe.close()
-            pipes.append(parent_pipe)
-            pids.append(("engines", process.pid or 0))
-
-        def read_counters_and_resource_usage() -> Counter[str]:
-            counts = running.counters()
-            for role, pid in pids:
-                counts.update(
-                    {
-                        f"cpu {role}": read_cpu_us(pid),
-                        f"wrote {role}": read_proc_field(pid, "io", "write_bytes"),
-                    }
-                )
-            return counts
-
-        for pipe in pipes:
-            pipe.recv()
-        for end, seconds in zip(phase_ends, (60, 60, limit_s), strict=True):
-            before, started = read_counters_and_resource_usage(), time.monotonic()
-            for pipe in pipes:
-                pipe.send((end, started + seconds))
-            results = [pipe.recv() for pipe in pipes]
-            elapsed_s, counts = (
-                time.monotonic() - started,
-                sum((counts for _, counts in results), read_counters_and_resource_usage() - before),
-            )
-            peak = read_proc_field(running.pids["node"], "status", "VmHWM") << 10
-            phases.append(
-                PhaseMeasurements(
-                    size, elapsed_s, counts, [ms for times, _ in results for ms in times], peak
-                )
-            )
-    return phases[0], phases[2]
+            engines.pipes.append(parent_pipe)
+            engines.pids.append(("engines", process.pid))
+        engines.fill_cache()
+        yield engines

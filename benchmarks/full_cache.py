@@ -1,274 +1,241 @@
 """The headline benchmark: engines on a full cache, against Redis and Mooncake Store.
 
-The engines store and load the chunks of prompts from a public trace.
+To profile, run one measurement alone. It prints the process IDs first, and CPU time by role last:
+
+    python -m benchmarks.full_cache tcp 2MiB 80 --seconds 10
 """
 
 from __future__ import annotations
 
-import json
+import argparse
 import os
-import zlib
-from collections import defaultdict
-from collections.abc import Callable
-from itertools import count, islice
-from operator import attrgetter
+import time
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
 from statistics import median
-
-from attrs import define
 
 import pinfold
 from benchmarks import peers
+from benchmarks.bytes_rate import RemoteClientWire
 from benchmarks.engine_load import (
     HOST,
+    KIB,
+    MIB,
     MOONCAKE,
-    REDIS,
+    REDIS_PY,
+    REDIS_ZERO_COPY,
     SHARED,
-    SSD,
     TCP,
-    PhaseMeasurements,
+    Measurement,
+    Servers,
+    Workload,
+    check_stamps,
+    get_process_context,
+    make_buffers,
     make_key,
-    read_cpu_us,
-    replay_chains,
+    read_main_thread_cpu_us,
+    read_proc_field,
+    start_engines,
     start_servers,
+    write_stamps,
 )
 from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
+from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
+from pinfold.settings.units import parse_size_bytes
 
-KIB, MIB = 1 << 10, 1 << 20
-LIMIT_S = 3.0
-COMMITS = [f"process.commit/{step}" for step in range(32)]
-THROUGHPUT, CPU = attrgetter("throughput"), attrgetter("cpu_per_gb")
+SIZES = {256 * KIB: "256 KiB", 2 * MIB: "2 MiB", 16 * MIB: "16 MiB"}
+HIT_PERCENTS = 20, 80
+SYSTEMS = {
+    REDIS_PY: "Redis, redis-py",
+    HOST: "pinfold, same host",
+    SHARED: "pinfold, `shared_buffer`",
+    REDIS_ZERO_COPY: "Redis, zero-copy client",
+    TCP: "pinfold, remote",
+    MOONCAKE: "Mooncake Store",
+}
+REDIS = REDIS_PY, REDIS_ZERO_COPY
+ROLES = "engines", "node", "directory"
+MIX_S = 1.25
+LOAD_CHUNKS, LOAD_REPEATS = 16, 4
+Runs = dict[tuple[str, int, int], list[Measurement]]
+"""One measurement per round, by system, chunk size and hit percentage."""
 
 
-@define(frozen=True)
-class Workload:
-    """A workload for a cache of `capacity` chunks of `size` bytes.
+def list_hit_percents(system: str, size: int) -> Sequence[int]:
+    """Return the mixes that the tables need. `shared_buffer` matters only for stores."""
+    if system in (SHARED, MOONCAKE) and size < MIB:
+        return ()
+    return HIT_PERCENTS[:1] if system == SHARED else HIT_PERCENTS
 
-    It replays a fraction 1 / `sample` of the trace's conversations.
-    """
 
-    name: str
-    size: int
-    capacity: int
-    sample: int
-    requests: int
-    systems: tuple[str, ...]
+def measure_floor(size: int) -> float:
+    """Return the GB/s at which one core copies and hashes chunks that are not in its caches."""
+    checksum = get_checksum_function(fastest_checksum_name())
+    count = Workload(size).buffer_count
+    buffers, started = make_buffers(size, 2 * count)[1], time.perf_counter()
+    pairs = list(zip(buffers[:count], buffers[count:], strict=True)) * 8
+    for source, target in pairs:
+        target[:] = source
+        checksum(target)
+    return len(pairs) * size / 1e9 / (time.perf_counter() - started)
 
-    def sample_chains(self) -> list[list[int]]:
-        """Return the sampled prompts as chains, with one chunk per whole block of the trace.
 
-        A sample that is too short is repeated with new IDs.
-        """
-        lines = map(
-            json.loads, peers.find_trace("conversation_trace.jsonl").read_text().splitlines()
+def _load_over_tcp(servers: Servers, keys: list[pinfold.Key], size: int) -> tuple[float, ...]:
+    """Return GB/s, the node loop's CPU s/GB, and the growth of this process's memory in MiB."""
+    buffers, node = make_buffers(size, len(keys))[1], servers.pids["node"]
+    with pinfold.connect(servers.address, make_wire=RemoteClientWire) as cache:
+        Path("/proc/self/clear_refs").write_text("5")  # resets the peak, VmHWM
+        resident_kib = read_proc_field(os.getpid(), "status", "VmRSS")
+        before_us, started = read_main_thread_cpu_us(node), time.monotonic()
+        for _ in range(LOAD_REPEATS):
+            assert len(cache.load_prefix(keys, buffers)) == len(keys)
+            for chunk, buffer in enumerate(buffers, 1):
+                check_stamps(buffer, chunk)
+                write_stamps(buffer, 0)
+        gigabytes = LOAD_REPEATS * len(keys) * size / 1e9
+        return (
+            gigabytes / (time.monotonic() - started),
+            (read_main_thread_cpu_us(node) - before_us) / 1e6 / gigabytes,
+            (read_proc_field(os.getpid(), "status", "VmHWM") - resident_kib) / KIB,
         )
-        prompts = (
-            line["hash_ids"][: min(line["input_length"] // 512, self.capacity // 2)]
-            for line in lines
-        )
-        sampled = [
-            chain
-            for chain in prompts
-            if len(chain) > 1 and zlib.crc32(b"%d" % chain[1]) % self.sample == 0
-        ]
-        return list(
-            islice(
-                ([lap << 32 | block for block in chain] for lap in count() for chain in sampled),
-                self.requests,
-            )
-        )
 
 
-SMALL = Workload("256 KiB", 256 * KIB, 1_024, 16, 240, (REDIS, HOST, TCP, MOONCAKE))
-MEDIUM = Workload("2 MiB", 2 * MIB, 512, 32, 390, (REDIS, HOST, TCP, SHARED, SSD, MOONCAKE))
-LARGE = Workload("32 MiB", 32 * MIB, 64, 64, 40, (REDIS, HOST))
-WORKLOADS = SMALL, MEDIUM, LARGE
-Runs = dict[tuple[Workload, str], list[PhaseMeasurements]]
-
-
-def measure_store_chain_scaling(chunks: int) -> float:
-    """Return the CPU time per chunk of a `store_chain` of `chunks` chunks, divided by that of one
-    with a tenth as many.
-
-    The time includes the client and all servers.
-    """
-    costs, block = [], bytes(4 * KIB)
-    with (
-        start_servers(HOST, 128 * MIB) as running,
-        pinfold.connect(running.address, timeout_ms=120_000) as cache,
-    ):
-        pids = [os.getpid(), *running.pids.values()]
-        for length in (1, chunks // 10, chunks):
-            keys = [make_key(f"{length}/{index}") for index in range(length)]
-            before = sum(map(read_cpu_us, pids))
-            assert not any(
-                isinstance(each, Exception) for each in cache.store_chain(keys, [[block]] * length)
-            )
-            costs.append((sum(map(read_cpu_us, pids)) - before) / length)
-    return costs[2] / costs[1]
-
-
-def store_latency_percentile_ms(phases: list[PhaseMeasurements], percentile: int) -> float:
-    times = sorted(ms for phase in phases for ms in phase.store_ms)
-    return times[len(times) * percentile // 100]
-
-
-def format_ratio(
-    metric: Callable[[PhaseMeasurements], float],
-    ours: list[PhaseMeasurements],
-    baseline: list[PhaseMeasurements],
-) -> str:
-    return (
-        f"{median(metric(a) / metric(b) for a, b in zip(ours, baseline, strict=True)):.2f}"
-        if ours and baseline
-        else "-"
-    )
-
-
-def build_summary_tables(full: Runs, empty: Runs) -> list[Table]:
-    def build_ratio_to_redis_row(
-        name: str, metric: Callable[[PhaseMeasurements], float], system: str
-    ) -> tuple[str, ...]:
-        return name, *[
-            format_ratio(metric, full[workload, system], full[workload, REDIS])
-            for workload in WORKLOADS
-        ]
-
-    def build_per_chunk_row(name: str, counters: list[str], unit: int = 1) -> tuple[str, ...]:
-        medians = [
-            median(run.count_per_stored_chunk(*counters) for run in full[workload, HOST])
-            for workload in WORKLOADS
-        ]
-        return name, *[f"{value / unit:.2f}" for value in medians]
-
-    ours, redis = full[MEDIUM, HOST], full[MEDIUM, REDIS]
-    tail = (
-        f"{store_latency_percentile_ms(ours, 99) / store_latency_percentile_ms(redis, 99):.2f}"
-        if redis
-        else "-"
-    )
-    compared = [
-        build_ratio_to_redis_row("Throughput, same host", THROUGHPUT, HOST),
-        build_ratio_to_redis_row("Throughput, TCP", THROUGHPUT, TCP),
-        build_ratio_to_redis_row("CPU per GB, same host", CPU, HOST),
-        build_ratio_to_redis_row("CPU per GB, `shared_buffer`", CPU, SHARED),
-        build_ratio_to_redis_row("CPU per GB, TCP", CPU, TCP),
-        build_ratio_to_redis_row("CPU per GB, DRAM + SSD", CPU, SSD),
-        (
-            f"Store p99, same host, {sum(len(each.store_ms) for each in ours):,} requests",
-            "-",
-            tail,
-            "-",
-        ),
-    ]
-    costs = [
-        (
-            "CPU per GB, full / empty cache",
-            *[
-                format_ratio(CPU, full[workload, HOST], empty[workload, HOST])
-                for workload in WORKLOADS
-            ],
-        ),
-        build_per_chunk_row("Metadata written per stored chunk, KB", ["wrote directory"], 1_000),
-        build_per_chunk_row("Commits per stored chunk", COMMITS),
-        build_per_chunk_row("`NoSpace` responses per stored chunk", ["refused_NoSpace"]),
-    ]
-    head = ("Chunk size", *[workload.name for workload in WORKLOADS])
-    return [Table("pinfold / Redis", head, compared), Table("Cost of a full cache", head, costs)]
-
-
-def build_details_table(full: Runs) -> Table:
-    rows = [
-        (
-            system,
-            workload.name,
-            f"{median(map(THROUGHPUT, phases)):.2f}",
-            f"{median(map(CPU, phases)):.2f}",
-            (
-                f"{store_latency_percentile_ms(phases, 50):.0f} / "
-                f"{store_latency_percentile_ms(phases, 99):.0f}"
-            ),
-            f"{median(each.counts['loaded'] / each.counts['asked'] for each in phases):.0%}",
-            sum(each.counts["lost"] for each in phases),
-        )
-        for (workload, system), phases in full.items()
-        if phases
-    ]
+def measure_tcp_loads(rounds: int, size: int = 32 * MIB) -> Table:
+    keys = [make_key(str(chunk)) for chunk in range(LOAD_CHUNKS)]
+    with start_servers(TCP, 2 * LOAD_CHUNKS * size) as servers:
+        with pinfold.connect(servers.address) as cache:
+            buffer = make_buffers(size, 1)[0]
+            for chunk, key in enumerate(keys, 1):
+                write_stamps(buffer, chunk)
+                cache.put_cache(key, [buffer])
+        # Each round has a new process, because a used heap would hide the load's allocations.
+        with ProcessPoolExecutor(1, get_process_context(), max_tasks_per_child=1) as pool:
+            runs = [
+                pool.submit(_load_over_tcp, servers, keys, size).result() for _ in range(rounds)
+            ]
+    rate, loop, memory = map(median, zip(*runs, strict=True))
     return Table(
-        "Absolute figures",
-        ("System", "Chunk", "GB/s", "CPU s/GB", "Store p50 / p99, ms", "Loaded", "Lost"),
-        rows,
+        f"One remote client loads {LOAD_CHUNKS} chunks of {size // MIB} MiB per call",
+        ("Measure", "Result"),
+        [
+            ("Throughput, GB/s", f"{rate:.2f}"),
+            ("CPU of the node's event-loop thread, s/GB", f"{loop:.3f}"),
+            ("Peak client memory beyond its buffers, MiB", f"{memory:.0f}"),
+        ],
     )
 
 
-def measure_overload(runs: int, chunks: int) -> Table:
-    log_progress("  overload")
-    crowded = Workload("", SMALL.size, 8_192, 2, 620, ())
-    two_engines, eight_engines = (
-        replay_chains(
-            HOST, crowded.size, crowded.capacity, crowded.sample_chains(), engines, LIMIT_S
-        )[1]
-        for engines in (2, 8)
-    )
-    tiered = replay_chains(SSD, MEDIUM.size, 9 * 32, MEDIUM.sample_chains(), 8, LIMIT_S)[1]
+def format_ratio(runs: Runs, system: str, baselines: Sequence[str], size: int, percent: int) -> str:
+    """Return the median throughput of `system` relative to each round's fastest baseline."""
+    columns = [runs.get((name, size, percent), []) for name in (system, *baselines)]
+    if not all(columns):
+        return "-"
+    ratios = [
+        ours.throughput / max(each.throughput for each in others)
+        for ours, *others in zip(*columns, strict=True)
+    ]
+    return f"{median(ratios):.2f}"
+
+
+def build_ratio_table(
+    title: str, runs: Runs, baselines: Sequence[str], systems: Sequence[str]
+) -> Table:
     rows = [
         (
-            f"CPU per 4 KiB chunk, {chunks:,} / {chunks // 10:,} in one call",
-            f"{median(map(measure_store_chain_scaling, [chunks] * runs)):.2f}",
-        ),
-        (
-            "Throughput, 8 / 2 engines (256 KiB, 2 GiB, one run)",
-            format_ratio(THROUGHPUT, [eight_engines], [two_engines]),
-        ),
-        (
-            "Stores lost with 8 engines",
-            (
-                f"{eight_engines.counts['lost']} of "
-                f"{eight_engines.counts['lost'] + eight_engines.counts['stored']:,}"
-            ),
-        ),
-        (
-            "Peak memory of a node with 64 MiB of DRAM and an SSD, 8 engines",
-            f"{tiered.node_peak // MIB} MiB",
-        ),
+            f"{percent}% hits, {SYSTEMS[system].removeprefix('pinfold, ')}",
+            *[format_ratio(runs, system, baselines, size, percent) for size in SIZES],
+        )
+        for percent in reversed(HIT_PERCENTS)
+        for system in systems
+        if percent in list_hit_percents(system, max(SIZES))
     ]
-    return Table("Overload", ("Measure", "Result"), rows)
+    return Table(title, ("Chunk size", *SIZES.values()), rows)
+
+
+def format_rate(rounds: Sequence[Measurement]) -> str:
+    if not rounds:
+        return "-"
+    lost = sum(each.counts["lost"] for each in rounds)
+    return (
+        f"{median(each.throughput for each in rounds):.2f} "
+        f"({median(each.hit_share for each in rounds):.0%}{f', {lost} lost' if lost else ''})"
+    )
+
+
+def build_rate_table(runs: Runs, floors: dict[int, list[float]]) -> Table:
+    rows = [
+        (
+            f"{percent}% hits, {SYSTEMS[system]}",
+            *[format_rate(runs.get((system, size, percent), [])) for size in SIZES],
+        )
+        for percent in reversed(HIT_PERCENTS)
+        for system in (HOST, SHARED, TCP, *REDIS, MOONCAKE)
+        if percent in list_hit_percents(system, max(SIZES))
+    ]
+    floor = [f"{median(floors[size]):.2f}" for size in SIZES]
+    rows.append(("Floor: one copy and one hash on one core", *floor))
+    return Table("GB/s (achieved hit share)", ("Chunk size", *SIZES.values()), rows)
 
 
 def run(size: RunSize) -> SectionResult:
-    runs = 3 if size is FULL else 1
-    result = SectionResult(
-        "Two engines, one node, full cache; "
-        f"{'medians of three interleaved runs' if runs > 1 else 'one run'}."
+    rounds = 3 if size is FULL else 1
+    runs: Runs = {}
+    floors: dict[int, list[float]] = {chunk_size: [] for chunk_size in SIZES}
+    missing = set[str]()
+    for chunk_size, label in SIZES.items():
+        for number in range(rounds):
+            floors[chunk_size].append(measure_floor(chunk_size))
+            # The order alternates, so that a drift in the host's speed favors no system.
+            for system in reversed(SYSTEMS) if number % 2 else SYSTEMS:
+                if not (percents := list_hit_percents(system, chunk_size)):
+                    continue
+                log_progress(f"  {label}: {SYSTEMS[system]}")
+                try:
+                    with start_engines(system, Workload(chunk_size)) as engines:
+                        for percent in percents:
+                            result = engines.measure_mix(percent, MIX_S if rounds > 1 else 0.3)
+                            runs.setdefault((system, chunk_size, percent), []).append(result)
+                except peers.NotInstalledError as error:
+                    missing.add(str(error))
+    return SectionResult(
+        "Two engines, one node, a full cache of 1 GiB; "
+        f"{'medians of three interleaved runs' if rounds > 1 else 'one run'}.",
+        tables=[
+            build_ratio_table(
+                "Throughput relative to the best Redis", runs, REDIS, (HOST, SHARED, TCP)
+            ),
+            build_ratio_table(
+                "Throughput relative to Mooncake Store over TCP", runs, [MOONCAKE], (HOST, TCP)
+            ),
+            build_rate_table(runs, floors),
+            measure_tcp_loads(rounds),
+        ],
+        missing=sorted(missing),
     )
-    full: Runs = defaultdict(list)
-    empty: Runs = defaultdict(list)
-    try:
-        chains = {workload: workload.sample_chains() for workload in WORKLOADS}
-    except peers.NotInstalledError as error:
-        return SectionResult(result.about, missing=[str(error)])
-    for workload in WORKLOADS:
-        for system in workload.systems * runs:
-            log_progress(f"  {workload.name}: {system}")
-            # Raise the time limit for the runs that report p99 latency, so that all requests finish
-            # and there are enough samples.
-            needs_all = runs > 1 and workload is MEDIUM and system in (REDIS, HOST)
-            try:
-                phases = replay_chains(
-                    system,
-                    workload.size,
-                    workload.capacity,
-                    chains[workload],
-                    2,
-                    20 if needs_all else LIMIT_S,
-                )
-            except peers.NotInstalledError as error:
-                result.missing = sorted({*result.missing, str(error)})
-            else:
-                empty[workload, system].append(phases[0])
-                full[workload, system].append(phases[1])
-    result.tables = [
-        *build_summary_tables(full, empty),
-        build_details_table(full),
-        measure_overload(runs, size.churn),
-    ]
-    return result
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        "benchmarks.full_cache",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("system", choices=SYSTEMS, help="host, shared and tcp are pinfold")
+    parser.add_argument("size", type=parse_size_bytes, help="chunk size, such as 2MiB")
+    parser.add_argument("hits", type=int, choices=range(0, 101, 20), help="percent of chunks")
+    parser.add_argument("--seconds", type=float, default=MIX_S)
+    args = parser.parse_args()
+    with start_engines(args.system, Workload(args.size)) as engines:
+        log_progress("PIDs: " + ", ".join(f"{role} {pid}" for role, pid in engines.pids))
+        result = engines.measure_mix(args.hits, args.seconds)
+    costs = ", ".join(f"{role} {result.compute_cpu_per_gb(role):.3f}" for role in ROLES)
+    print(
+        f"GB/s (hits): {format_rate([result])}; CPU s/GB: {costs}, total "
+        f"{result.compute_cpu_per_gb(*ROLES):.3f}; node's main thread "
+        f"{result.compute_cpu_per_gb('loop'):.3f}"
+    )
+
+
+if __name__ == "__main__":
+    main()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections import Counter
 from importlib import import_module
 
 import pytest
@@ -67,12 +68,43 @@ def test_benchmark_without_comparison_system_reports_only_pinfold() -> None:
 
 
 @pytest.mark.processes
-def test_engine_benchmark_counts_chunks_with_empty_and_full_cache():
-    chains = [[0, *range(8 * number + 1, 8 * number + 8)] for number in range(20)]
-    empty, full = engine_load.replay_chains(engine_load.TCP, 128 << 10, 64, chains, 1, 60)
-    assert (empty.counts["stored"], empty.counts["loaded"]) == (50, 6)
-    assert (full.counts["stored"], full.counts["loaded"], full.counts["lost"]) == (77, 11, 0)
-    assert full.cpu_per_gb > 0 < full.count_per_stored_chunk(*full_cache.COMMITS)
+def test_engines_reach_the_requested_hit_share_on_a_full_cache() -> None:
+    workload = engine_load.Workload(128 << 10, 32 << 20)
+    with engine_load.start_engines(engine_load.TCP, workload) as engines:
+        for percent in full_cache.HIT_PERCENTS:
+            result = engines.measure_mix(percent, 0.2)
+            assert result.hit_share == pytest.approx(percent / 100, abs=0.05)
+            assert result.counts["lost"] == 0
+            assert result.compute_cpu_per_gb("loop") > 0
+
+
+def test_engine_rejects_a_chunk_whose_end_was_not_loaded() -> None:
+    buffer = memoryview(bytearray(64))
+    engine_load.write_stamps(buffer, 7)
+    engine_load.check_stamps(buffer, 7)
+    buffer[-1] = 0
+    with pytest.raises(AssertionError, match="wrong bytes"):
+        engine_load.check_stamps(buffer, 7)
+
+
+def test_full_cache_compares_with_the_faster_redis_client_of_each_round() -> None:
+    rates = {
+        engine_load.HOST: (2, 3, 8),
+        engine_load.REDIS_PY: (1, 1, 2),
+        engine_load.REDIS_ZERO_COPY: (4, 2, 1),
+    }
+    runs = {
+        (system, 1, 20): [engine_load.Measurement(1, rate, Counter(), Counter()) for rate in each]
+        for system, each in rates.items()
+    }
+    assert full_cache.format_ratio(runs, engine_load.HOST, full_cache.REDIS, 1, 20) == "1.50"
+    assert full_cache.format_ratio(runs, engine_load.HOST, [engine_load.MOONCAKE], 1, 20) == "-"
+
+
+@pytest.mark.processes
+def test_tcp_load_benchmark_reports_loop_cpu_and_client_memory() -> None:
+    table = full_cache.measure_tcp_loads(1, 1 << 20)
+    assert all(float(value) >= 0 for _, value in table.rows)
 
 
 @pytest.mark.processes
