@@ -3,7 +3,8 @@
     python -m benchmarks [SECTION ...] [--quick] [--json] [--plot FOLDER] [--write PAGE]
 
 full_cache      engines on a full cache, against Redis and Mooncake Store (the headline; five
-                minutes)
+                minutes). For one measurement, see `python -m benchmarks.full_cache --help`
+ssd_rate        the SSD tier's writes and cold reads, against fio with direct I/O
 cache_rate      groups of 4 KiB, against Redis
 bytes_rate      groups of up to 64 MiB, against raw TCP and Mooncake Store
 metadata_rate   durable commands, against etcd
@@ -37,6 +38,7 @@ from benchmarks.measure import FULL, QUICK, SectionResult, describe_python, log_
 
 QUICK_SECTIONS = (
     "full_cache",
+    "ssd_rate",
     "cache_rate",
     "bytes_rate",
     "metadata_rate",

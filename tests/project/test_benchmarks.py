@@ -12,7 +12,7 @@ from importlib import import_module
 
 import pytest
 
-from benchmarks import engine_load, full_cache, peers, show
+from benchmarks import engine_load, full_cache, peers, show, ssd_rate
 from benchmarks.measure import (
     MeasuredSystem,
     RunSize,
@@ -105,6 +105,14 @@ def test_full_cache_compares_with_the_faster_redis_client_of_each_round() -> Non
 def test_tcp_load_benchmark_reports_loop_cpu_and_client_memory() -> None:
     table = full_cache.measure_tcp_loads(1, 1 << 20)
     assert all(float(value) >= 0 for _, value in table.rows)
+
+
+@pytest.mark.processes
+def test_ssd_benchmark_runs_and_names_missing_fio(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ssd_rate.shutil, "which", lambda _: None)
+    result = ssd_rate.run(TINY, chunk_size=256 << 10)
+    assert "apt install fio" in result.missing[0]
+    assert [row[-1] for row in result.tables[0].rows] == ["-", "-"]
 
 
 @pytest.mark.processes
