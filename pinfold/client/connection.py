@@ -16,7 +16,7 @@ import select
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
@@ -425,6 +425,10 @@ class Connection(ConnectionBase):
     ) -> list[T | CallFailed]:
         pending, results = self._submit_requests(requests, timeout_ms), list[T | CallFailed]()
         try:
+            if all(request.target and request.target.views for request in requests):
+                # Such reads leave this thread nothing to copy, so do not wake it for each one.
+                with suppress(CallFailed):
+                    self._loop.wait(pending[-1], timeout_ms)
             for answer in pending:
                 try:
                     results.append(self._loop.wait(answer, timeout_ms))
