@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
 from mmap import mmap
 from threading import Thread, get_native_id
@@ -20,7 +20,8 @@ from weakref import WeakSet, WeakValueDictionary
 
 import numpy
 
-from pinfold.backends.tier import TierIo, TierRefused
+from pinfold.backends.tier import TierCorrupt, TierError, TierIo, TierRefused
+from pinfold.backends.tiers.direct import allocate_aligned_buffer
 from pinfold.backends.tiers.slab import Pieces, create_slab, locate_blocks, merge_adjacent_ranges
 from pinfold.backends.tiers.volatile import StoredInstance, VolatileTier
 from pinfold.core.commands import Spec
@@ -90,6 +91,28 @@ class DramTier(VolatileTier):
         )
         pieces = merge_adjacent_ranges([piece for block in blocks for piece in block_pieces[block]])
         return [slab_data[start:end] for start, end in pieces], InPlacePayload([None] * len(blocks))
+
+    def fill_in_place(
+        self,
+        instance: Instance,
+        spec: Spec,
+        manifest: bytes,
+        read: Callable[[list[memoryview]], None],
+    ) -> bool:
+        self._check_open()
+        self._check_instance(instance, spec)
+        # Claim the slots before writing to them (USE-1).
+        stored = self._get_or_create_instance(instance, spec)
+        stored.checksums[:] = [0] * len(spec.sizes)  # sealing computes the real ones
+        try:
+            read(self.expose(instance, spec, range(len(spec.sizes)))[0])
+            self.verify(instance, spec, manifest)
+        except TierError as error:
+            self.release(instance)
+            if isinstance(error, TierCorrupt):
+                return False
+            raise
+        return True
 
     def lend_slots(self, instance: Instance) -> Loan:
         """Return a loan that is recalled when the instance is verified or released."""
@@ -176,7 +199,12 @@ class DramTier(VolatileTier):
         if len(pieces) == 1:
             start, end = pieces[0]
             return self._shared_slab.data[start:end]
-        return self._copy_blocks(instance, (block,), (size,))[0]
+        # Aligned, so that a demotion can write the block with direct I/O.
+        view = allocate_aligned_buffer(size)
+        if pieces:
+            parts = [self._slab[start:end] for start, end in pieces]
+            numpy.concatenate(parts, out=numpy.frombuffer(view, dtype=numpy.uint8))
+        return view
 
     def _copy_blocks(
         self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]

@@ -26,6 +26,7 @@ from pinfold.backends.tiers.memory_tier import PhantomTier
 from pinfold.backends.tiers.tierset import TierSet as TierSet
 from pinfold.backends.tiers.tierset import copies_used_by as copies_used_by
 from pinfold.backends.tiers.tierset import get_copy_id_for_completion as get_copy_id_for_completion
+from pinfold.backends.tiers.tierset import is_promotion_from_ssd
 from pinfold.core.effects import (
     CloneInstance,
     Instance,
@@ -159,6 +160,8 @@ class _Task:
     submitted_ns: int = field(factory=monotonic_ns)
     due_ns: int = 0
     is_bulk: bool = False
+    joined_ns: int = 0
+    """For a load, the start of the promotion that read the file for it, or 0."""
 
 
 class ThreadedExecutor:
@@ -446,14 +449,23 @@ class ThreadedExecutor:
             for task, completion in zip(tasks, completions, strict=True):
                 transfer, task.transfer = task.transfer, None
                 if self.on_timing is not None and transfer is not None:
-                    waited_ns = 0 if task.inline else started_ns - task.submitted_ns
+                    since_ns = task.joined_ns or started_ns
+                    waited_ns = 0 if task.inline else max(0, since_ns - task.submitted_ns)
                     self.on_timing(
-                        transfer, waited_ns // 1_000, (monotonic_ns() - started_ns) // 1_000
+                        transfer, waited_ns // 1_000, (monotonic_ns() - since_ns) // 1_000
                     )
+                if isinstance(transfer, CloneInstance) and is_promotion_from_ssd(transfer):
+                    self._charge_promotion_to_loads(transfer.source, started_ns)
                 del transfer  # release the buffers before the completion is delivered
                 self._task_counts[task.store] -= 1
                 self._unblock_next_tasks(task)
                 self._add_completion(completion)
+
+    def _charge_promotion_to_loads(self, source: Instance, started_ns: int) -> None:
+        """Count a promotion's run time toward the waiting loads, to keep a slow disk visible."""
+        for task in self._copy_queues[source.copy]:
+            if isinstance(task.transfer, LoadBlocks) and task.transfer.instance == source:
+                task.joined_ns = started_ns
 
     def _unblock_next_tasks(self, task: _Task) -> None:
         for copy in task.copies:

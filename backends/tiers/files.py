@@ -54,6 +54,15 @@ def translate_os_errors(action: str, *, definite: bool = True) -> Iterator[None]
         raise to_tier_error(error, action, definite=definite) from error
 
 
+def skip_bytes(views: list[memoryview], count: int) -> list[memoryview]:
+    """Return what remains of `views` after a system call has transferred `count` bytes."""
+    for index, view in enumerate(views):
+        if count < view.nbytes:
+            return [view[count:], *views[index + 1 :]]
+        count -= view.nbytes
+    return []
+
+
 class Files:
     """The files of one folder, which is created if necessary (its parent must exist).
 
@@ -195,10 +204,17 @@ class Files:
         Raises TierCorrupt if the file is too short, or TierLost if it does not exist.
         """
         with self.opened(name) as read:
-            return read(offset, length)
+            return bytes(read(offset, length))
+
+    def read_into(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
+        """Fill `buffers` with consecutive bytes from `offset` of a file. Raises like `read`."""
+        with self.opened(name) as read:
+            for view in buffers:
+                view[:] = read(offset, len(view))
+                offset += len(view)
 
     @contextmanager
-    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
+    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes | memoryview]]:
         """Open a file for several reads, and yield a `read(offset, length)` function."""
         with self._translate_lookup_errors(f"reading {name}"):
             fd = self._open_files.get(name)
@@ -272,11 +288,7 @@ class Files:
         with translate_os_errors(f"writing {name}"):
             while queue:
                 count = os.pwritev(fd, queue[:IOV_MAX], offset)
-                offset += count
-                while queue and count >= queue[0].nbytes:
-                    count -= queue.pop(0).nbytes
-                if count:
-                    queue[0] = queue[0][count:]
+                offset, queue = offset + count, skip_bytes(queue, count)
 
     def sync(self, name: str) -> None:
         """Make the contents of a file that `create` opened durable.

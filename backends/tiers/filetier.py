@@ -1,8 +1,9 @@
 """The base of file system tiers, which store one file per copy.
 
-A file is written under a temporary name and published atomically: read every block back, write the
+A file is written under a temporary name and published atomically: verify every block, write the
 header, fsync the file, rename it, and fsync the folder. Each step depends on the previous one, so a
-published name always refers to complete, verified and durable data.
+published name always refers to complete, verified and durable data. `verify` reads the blocks back;
+a demotion hashes them in memory instead (`SsdTier.publish_verified`).
 """
 
 from __future__ import annotations

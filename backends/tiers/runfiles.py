@@ -22,7 +22,8 @@ from attrs import define, field
 
 from pinfold.backends.tier import TierError, TierIo
 from pinfold.backends.tiers.blockfile import ALIGN_BYTES
-from pinfold.backends.tiers.files import Files, translate_os_errors
+from pinfold.backends.tiers.direct import DirectFiles, align_up
+from pinfold.backends.tiers.files import translate_os_errors
 
 _LINK: Final = re.compile(r"(c[\d.]+)@(\d+)\+(\d+)(\.blocks\d*)")
 _OPEN_RUN: Final = re.compile(r"run-[0-9a-f]{16}\.part")
@@ -67,7 +68,7 @@ class _Batch(threading.local):
     file = ""
 
 
-class PackedFiles(Files):
+class PackedFiles(DirectFiles):
     """A `Files` implementation that packs the block files of each batch into one file on disk.
 
     On a file system without hard links or hole punching, each block file remains a separate file.
@@ -136,10 +137,14 @@ class PackedFiles(Files):
         return super().exists(self._get_backing_file(name))
 
     @contextmanager
-    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
+    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes | memoryview]]:
         extent = self._extents.get(name) or Extent(name, 0, 0)
         with super().opened(extent.file) as read:
             yield lambda offset, length: read(extent.offset + offset, length)
+
+    def read_into(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
+        extent = self._extents.get(name) or Extent(name, 0, 0)
+        super().read_into(extent.file, extent.offset + offset, buffers)
 
     def create(self, name: str, size: int) -> None:
         batch = self._batch
@@ -156,7 +161,7 @@ class PackedFiles(Files):
                 os.ftruncate(self._open_files[batch.file], run.end)
                 raise
         self._extents[name] = Extent(batch.file, run.end, size)
-        run.end += _align_up(size)
+        run.end += align_up(size)
         run.users += 1
 
     def write(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
@@ -247,13 +252,9 @@ def _make_batch_file_name() -> str:
     return f"run-{os.urandom(8).hex()}.part"
 
 
-def _align_up(size: int) -> int:
-    return -(-size // ALIGN_BYTES) * ALIGN_BYTES
-
-
 def _punch_hole(fd: int, extent: Extent) -> bool:
     """Deallocate an extent of a file, and return whether that succeeded.
 
     After a failure, the space is freed when the last link to the file is deleted.
     """
-    return not _fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, extent.offset, _align_up(extent.length))
+    return not _fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, extent.offset, align_up(extent.length))

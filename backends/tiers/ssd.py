@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
@@ -15,8 +15,9 @@ from attrs import evolve
 from pinfold.backends.tier import ScanReport, TierError, TierFull, TierIo, TierRefused
 from pinfold.backends.tiers.blockfile import BlockFileHeader
 from pinfold.backends.tiers.files import Files
-from pinfold.backends.tiers.filetier import FileTier, parse_file_name
+from pinfold.backends.tiers.filetier import FileTier, parse_file_name, published_file_name
 from pinfold.backends.tiers.runfiles import PackedFiles
+from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Tier
 
@@ -35,8 +36,8 @@ class SsdTier(FileTier):
     folder may belong to another owner.
 
     Headers of published copies are cached in memory. Blocks are read and verified at every load.
-    Reads go through the page cache, so verification before publishing checks only the kernel's copy
-    of the data. For the disk itself, the tier relies on the fsync that follows.
+    Verification before publishing checks the bytes that the kernel was given. For the disk itself,
+    the tier relies on the fsync that follows. No synced data stays in the page cache (`direct.py`).
     """
 
     def __init__(
@@ -78,6 +79,23 @@ class SsdTier(FileTier):
                 "verified"
             )
         super().release(instance)
+
+    def read_unverified(self, copy: CopyId, spec: Spec, buffers: Sequence[memoryview]) -> None:
+        """Fill `buffers` with all blocks of a published copy. The caller must verify them."""
+        self._check_open()
+        layout = self._get_matching_header(copy, spec).layout
+        self._files.read_into(published_file_name(copy), layout.data_offset, buffers)
+
+    def publish_verified(self, copy: CopyId, checksums: Sequence[int], manifest: bytes) -> None:
+        """Publish a completely written copy without reading it back.
+
+        The caller has computed `checksums` from the buffers that it wrote, which nothing could
+        modify, and has compared them with `manifest`.
+        """
+        self._check_open()
+        pending = self._pending_files[copy]
+        header = BlockFileHeader(copy, pending.spec, tuple(checksums), manifest, pending.layout)
+        self._publish_file(copy, pending, header)
 
     @contextmanager
     def together(self) -> Iterator[None]:

@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from functools import partial
 from typing import Any, Final
 
 from pinfold.backends.tier import (
@@ -19,6 +20,7 @@ from pinfold.backends.tier import (
 )
 from pinfold.backends.tiers.fence import FencedStore
 from pinfold.backends.tiers.shared import SharedStore, try_read_metadata
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.backends.tiers.volatile import VolatileTier
 from pinfold.core.effects import (
     CloneInstance,
@@ -53,6 +55,8 @@ class TierSet:
     def __init__(self, tiers: Mapping[Tier, ByteTier], stores: Mapping[NodeName, ByteTier]) -> None:
         self.tiers = dict(tiers)
         self.stores = dict(stores)
+        self._promoted: dict[CopyId, Instance] = {}
+        """The memory instances that were filled from the SSD tier, until they are released."""
 
     def tier_of(self, instance: Instance) -> ByteTier:
         """Return the tier or shared store of `instance`, or raise TierRefused if it is absent."""
@@ -113,10 +117,13 @@ class TierSet:
             )
             return BlocksStored(transfer.job, transfer.instance.copy)
         if isinstance(transfer, LoadBlocks):
-            tier = self.tier_of(transfer.instance)
-            load = getattr(tier, "lend_blocks", tier.load) if transfer.unverified else tier.load
-            checksums, data = load(transfer.instance, transfer.spec, transfer.blocks)
-            return BlocksLoaded(transfer.job, transfer.instance.copy, checksums, data)
+            # Transfers of one copy run in order, so a load that was submitted during a promotion
+            # finds the bytes in memory. If they are corrupt there, the file decides.
+            promoted = self._promoted.get(transfer.instance.copy)
+            if promoted is not None and transfer.instance.tier is Tier.SSD:
+                with suppress(TierError):
+                    return self._load_blocks(transfer, promoted)
+            return self._load_blocks(transfer, transfer.instance)
         if isinstance(transfer, VerifyInstance):
             manifest = self.tier_of(transfer.instance).verify(
                 transfer.instance, transfer.spec, transfer.manifest
@@ -127,8 +134,13 @@ class TierSet:
                 raise TierCorrupt(f"{transfer.instance.copy} does not match its manifest")
             return InstanceVerified(transfer.job, transfer.instance.copy, manifest)
         if isinstance(transfer, CloneInstance):
-            return self._clone_instance(transfer)
+            cloned = self._clone_instance(transfer)
+            if is_promotion_from_ssd(transfer):
+                self._promoted[transfer.source.copy] = transfer.target
+            return cloned
         if isinstance(transfer, ReleaseInstance):
+            if self._promoted.get(transfer.instance.copy) == transfer.instance:
+                del self._promoted[transfer.instance.copy]
             tier = self.tier_of(transfer.instance)
             if transfer.term and isinstance(tier, FencedStore):
                 tier.release_in(transfer.term, transfer.instance)
@@ -159,6 +171,12 @@ class TierSet:
             more,
         )
 
+    def _load_blocks(self, transfer: LoadBlocks, instance: Instance) -> BlocksLoaded:
+        tier = self.tier_of(instance)
+        load = getattr(tier, "lend_blocks", tier.load) if transfer.unverified else tier.load
+        checksums, data = load(instance, transfer.spec, transfer.blocks)
+        return BlocksLoaded(transfer.job, instance.copy, checksums, data)
+
     def _clone_instance(self, transfer: CloneInstance) -> InstanceCloned:
         """Copy the source instance to the target in pieces, then verify the target.
 
@@ -170,6 +188,12 @@ class TierSet:
             self.tier_of(transfer.target),
             transfer.spec,
         )
+        # The shortcuts here and below would bypass the `load` and `verify` of a subclass. After a
+        # mismatch, copying in pieces finds out which tier is at fault.
+        if type(source) is SsdTier and isinstance(target, VolatileTier):
+            read = partial(source.read_unverified, transfer.source.copy, spec)
+            if target.fill_in_place(transfer.target, spec, transfer.manifest, read):
+                return InstanceCloned(transfer.job, transfer.target.copy, transfer.manifest, ())
         load = source.peek if isinstance(source, VolatileTier) else source.load
         piece_bytes = source.run_bytes if isinstance(source, SharedStore) else CLONE_BYTES_MAX
         has_started = False
@@ -195,8 +219,9 @@ class TierSet:
                     f"{transfer.source.copy} does not match the manifest of the requested clone"
                 )
             try:
-                manifest = target.verify(transfer.target, spec, transfer.manifest)
-                if manifest != transfer.manifest:
+                if type(target) is SsdTier and isinstance(source, VolatileTier):
+                    target.publish_verified(transfer.target.copy, checksums, transfer.manifest)
+                elif target.verify(transfer.target, spec, transfer.manifest) != transfer.manifest:
                     raise TierCorrupt(f"{transfer.target.copy} does not match its manifest")
             except TierError as error:
                 raise _convert_target_error(error) from error
@@ -207,7 +232,7 @@ class TierSet:
         return InstanceCloned(
             transfer.job,
             transfer.target.copy,
-            manifest,
+            transfer.manifest,
             tuple(checksums) if transfer.source.place else (),
         )
 
@@ -251,6 +276,10 @@ def _convert_target_error(error: TierError) -> TierError:
     if isinstance(error, TierCorrupt | TierLost):
         return TierError(f"at the target: {error}", definite=error.definite)
     return error
+
+
+def is_promotion_from_ssd(clone: CloneInstance) -> bool:
+    return clone.source.tier is Tier.SSD and clone.target.tier < Tier.SSD
 
 
 def get_copy_id_for_completion(transfer: Transfer) -> CopyId:

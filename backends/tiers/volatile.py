@@ -5,7 +5,7 @@ Subclasses store the bytes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from threading import Lock
 from typing import Any
 
@@ -151,6 +151,20 @@ class VolatileTier:
         The caller must stop using the buffers before the instance is released.
         """
         return self.load(instance, spec, blocks)
+
+    def fill_in_place(
+        self,
+        instance: Instance,
+        spec: Spec,
+        manifest: bytes,
+        read: Callable[[list[memoryview]], None],
+    ) -> bool:
+        """Let `read` put all blocks into a new instance's memory, and seal the instance.
+
+        Return False, leaving no instance, if the tier cannot expose its memory or the bytes do not
+        match `manifest`.
+        """
+        return False
 
     def release(self, instance: Instance) -> None:
         self._check_open()

@@ -80,7 +80,7 @@ class FailingFiles(RecordingFiles):
     failing = False
 
     @contextmanager
-    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
+    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes | memoryview]]:
         if self.failing:
             raise TierIo(f"reading {name}: disk failure (injected fault)")
         with super().opened(name) as read:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +15,6 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from pinfold import CallFailed, Key, Layout, LocalCache
-from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import commands
 from pinfold.core.client.calls import Do
 from pinfold.core.ids import NodeName, Peer, Tier
@@ -70,7 +70,7 @@ def test_read_trace_reaches_the_storage_tier() -> None:
 
 
 def test_slow_ssd_load_shows_in_its_span(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    load = SsdTier.load
+    load = os.preadv
 
     def slow_load(*arguments: Any) -> Any:
         time.sleep(0.2)
@@ -79,7 +79,7 @@ def test_slow_ssd_load_shows_in_its_span(monkeypatch: pytest.MonkeyPatch, tmp_pa
     with LocalCache("1MiB", ssd="1MiB", path=tmp_path) as cache:
         cache.put_cache(KEY, [b"x" * 4_096], tier=Tier.SSD)
         route = cache.locate([KEY]).routes[0]
-        monkeypatch.setattr(SsdTier, "load", slow_load)
+        monkeypatch.setattr(os, "preadv", slow_load)
         spans = collect_spans(lambda: cache.read(route))
     disk, node = spans["pinfold storage.load.SSD"], spans["pinfold node Read"]
     assert disk.end_time - disk.start_time >= 200_000_000
