@@ -5,14 +5,19 @@ This makes the writes sequential and needs only one sync. Each block file starts
 `COPY@OFFSET+LENGTH.blocks`. Removing it deletes the link and punches a hole. The folder listing is
 therefore the index, and no compaction is needed. The SSD tier still sees each block file as a
 separate file.
+
+A tool that does not keep hard links, such as `cp -r`, turns each link into a whole run file.
+Opening the folder therefore erases the bytes that no link to their file names.
 """
 
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import re
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -28,6 +33,7 @@ from pinfold.backends.tiers.files import translate_os_errors
 _LINK: Final = re.compile(r"(c[\d.]+)@(\d+)\+(\d+)(\.blocks\d*)")
 _OPEN_RUN: Final = re.compile(r"run-[0-9a-f]{16}\.part")
 _PUNCH_HOLE_KEEP_SIZE: Final = 3
+_PIECE_BYTES: Final = 8 << 20
 _fallocate = ctypes.CDLL(None).fallocate
 _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
@@ -112,6 +118,45 @@ class PackedFiles(DirectFiles):
             elif _OPEN_RUN.fullmatch(entry):
                 with suppress(TierError):
                     super().remove(entry)
+        links = defaultdict[int, list[Extent]](list)
+        for extent in self._extents.values():
+            with suppress(OSError):
+                links[os.stat(self._path_of(extent.file)).st_ino].append(extent)
+        for extents in links.values():
+            # One unusable file must not keep the others from being recovered.
+            with suppress(OSError, TierError):
+                self._erase_unnamed_bytes(extents)
+
+    def _erase_unnamed_bytes(self, extents: list[Extent]) -> None:
+        """Deallocate all of a run file except `extents`, which are those of the links to it."""
+        path = self._path_of(extents[0].file)
+        status = os.stat(path)
+        gaps = _find_gaps(extents, status.st_size)
+        # An unknown link may name the other bytes.
+        if not gaps or status.st_nlink != len(extents):
+            return
+        with open(path, "r+b", buffering=0) as file:
+            fd = file.fileno()
+            if all(_punch_hole(fd, gap) for gap in gaps if _has_data(fd, gap)):
+                return
+        # A file system that cannot punch holes may not report them either, so compare the space.
+        # The smallest block file takes two pages.
+        named_bytes = sum([align_up(extent.length) for extent in extents])
+        if status.st_blocks * 512 >= named_bytes + 2 * ALIGN_BYTES:
+            for extent in extents:
+                self._replace_link_with_sparse_file(extent)
+
+    def _replace_link_with_sparse_file(self, extent: Extent) -> None:
+        temporary, end = _make_batch_file_name(), extent.offset + extent.length
+        super().create(temporary, 0)
+        try:
+            for offset in range(extent.offset, end, _PIECE_BYTES):
+                data = self.read(extent.file, offset, min(_PIECE_BYTES, end - offset))
+                super().write(temporary, offset, [memoryview(data)])
+            super().sync(temporary)
+            super().rename(temporary, extent.file)
+        finally:
+            super().remove(temporary)
 
     def names(self) -> list[str]:
         published = {
@@ -212,7 +257,8 @@ class PackedFiles(DirectFiles):
                         # Remove the link first, so that a crash never leaves a name without its
                         # data.
                         super().remove(extent.file)
-                        _punch_hole(file.fileno(), extent)
+                        if not _punch_hole(file.fileno(), extent):
+                            _overwrite_if_linked(file.fileno(), extent)
                 except FileNotFoundError:
                     self.vouch()
         del self._extents[name]
@@ -250,6 +296,31 @@ class PackedFiles(DirectFiles):
 
 def _make_batch_file_name() -> str:
     return f"run-{os.urandom(8).hex()}.part"
+
+
+def _find_gaps(extents: list[Extent], file_bytes: int) -> list[Extent]:
+    """Return the ranges of a run file that lie outside `extents`."""
+    gaps, position, file = [], 0, extents[0].file
+    ranges = sorted([(each.offset, each.offset + align_up(each.length)) for each in extents])
+    for start, end in (*ranges, (file_bytes, file_bytes)):
+        if position < start:
+            gaps.append(Extent(file, position, start - position))
+        position = max(position, end)
+    return gaps
+
+
+def _has_data(fd: int, extent: Extent) -> bool:
+    try:
+        return os.lseek(fd, extent.offset, os.SEEK_DATA) < extent.offset + extent.length
+    except OSError as error:
+        return error.errno != errno.ENXIO
+
+
+def _overwrite_if_linked(fd: int, extent: Extent) -> None:
+    """Zero an extent if other links keep its file alive, so that a purge leaves no bytes."""
+    position, end = extent.offset, extent.offset + extent.length
+    while position < end and os.fstat(fd).st_nlink:
+        position += os.pwrite(fd, bytes(min(_PIECE_BYTES, end - position)), position)
 
 
 def _punch_hole(fd: int, extent: Extent) -> bool:

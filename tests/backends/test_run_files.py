@@ -13,6 +13,7 @@ import pytest
 
 from pinfold import Key, Layout, Tier
 from pinfold.backends.tier import TierCorrupt, TierIo
+from pinfold.backends.tiers import runfiles
 from pinfold.backends.tiers.executor import ThreadedExecutor, TierSet
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import SsdTier
@@ -173,3 +174,53 @@ def test_slow_sync_batches_later_writes_and_does_not_block_reads(tier_set, monke
     finally:
         unblocked.set()
         executor.close()
+
+
+def read_folder(folder):
+    return b"".join([path.read_bytes() for path in folder.iterdir()])
+
+
+@pytest.mark.parametrize("can_punch", [True, False])
+def test_folder_copied_without_links_keeps_each_copy_once(
+    tier_set, tmp_path, monkeypatch, can_punch
+):
+    tier_set.run_batch(CLONES)
+    folder = shutil.copytree(tmp_path / "ssd", tmp_path / "copy")
+    if not can_punch:
+        monkeypatch.setattr(runfiles, "_fallocate", lambda *_: -1)
+    tier = SsdTier(folder)
+    assert sum([path.stat().st_blocks for path in folder.iterdir()]) * 512 < 1.05 * tier.used_bytes
+    tier.release(CLONES[3].target)
+    tier.close()
+    stored = read_folder(folder)
+    assert [stored.count(put.data[0][:64]) for put in PUTS] == [1, 1, 1, 0, 1, 1, 1, 1]
+    assert scan_after_restart(folder) == [0, 1, 2, 4, 5, 6, 7]
+
+
+def test_reopening_erases_bytes_whose_release_was_interrupted(tier_set, ssd_tier, tmp_path):
+    tier_set.run_batch(CLONES)
+    ssd_tier.close()
+    next(tmp_path.glob("ssd/c0.1.3@*")).unlink()
+    assert scan_after_restart(tmp_path / "ssd") == [0, 1, 2, 4, 5, 6, 7]
+    assert bytes(PUTS[3].data[0][:64]) not in read_folder(tmp_path / "ssd")
+
+
+def test_reopening_keeps_bytes_that_a_link_elsewhere_names(tier_set, ssd_tier, tmp_path):
+    tier_set.run_batch(CLONES)
+    ssd_tier.close()
+    link = next(tmp_path.glob("ssd/c0.1.3@*"))
+    moved = link.rename(tmp_path / link.name)
+    scan_after_restart(tmp_path / "ssd")
+    moved.rename(link)
+    assert scan_after_restart(tmp_path / "ssd") == list(range(8))
+
+
+def test_release_erases_bytes_where_holes_cannot_be_punched(
+    tier_set, ssd_tier, tmp_path, monkeypatch
+):
+    tier_set.run_batch(CLONES)
+    monkeypatch.setattr(runfiles, "_fallocate", lambda *_: -1)
+    ssd_tier.release(CLONES[3].target)
+    ssd_tier.close()
+    assert bytes(PUTS[3].data[0][:64]) not in read_folder(tmp_path / "ssd")
+    assert scan_after_restart(tmp_path / "ssd") == [0, 1, 2, 4, 5, 6, 7]
