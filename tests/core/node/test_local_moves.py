@@ -202,6 +202,9 @@ def test_hot_copies_are_promoted_on_a_full_node(high):
         world.complete_all_io()
     assert {world.read(copy).tier for copy in copies[:12]} == {Tier.SSD}
     world.complete_all_io()
+    for copy in copies[:12]:  # the second read makes them hot
+        world.read(copy)
+    world.complete_all_io()
     assert {world.read(copy).tier for copy in copies[:12]} == {Tier.DRAM}
 
 
