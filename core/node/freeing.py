@@ -199,6 +199,7 @@ def release_unguarded_instances(ctx: StepContext, copy_id: CopyId) -> None:
     if not copy.places and copy.condition is Condition.FREEING:
         del ctx.state.copies[copy_id]
         ctx.state.unreadable_since.pop(copy_id, None)
+        ctx.state.recent_reads.pop(copy_id, None)
         if copy.free_ordered:
             ctx.report_fact(Freed(copy_id), copy_id.shard)
 

@@ -30,7 +30,7 @@ from pinfold.core.node.state import (
     find_readable_instance,
     make_block_mask,
 )
-from pinfold.core.node.tiering import queue_promotion
+from pinfold.core.node.tiering import promote_after_read, promote_before_read, record_read
 from pinfold.core.reports import Condition, CopyFailed, Sealed
 from pinfold.core.requests import (
     AbortWrite,
@@ -413,6 +413,8 @@ def on_read(ctx: StepContext, request: Read) -> None:
     elif is_at_op_limit(ctx, OpKind.LOAD, ctx.config.reads_max):
         ctx.reject_request(request, "Overloaded", check="reads_max")
     else:
+        if not request.patient:
+            promote_before_read(ctx, copy, request.blocks)
         start_load(
             ctx,
             copy,
@@ -500,13 +502,13 @@ def on_blocks_loaded(ctx: StepContext, op: StorageOp, event: BlocksLoaded) -> No
         data,
     )
     ctx.reply(op.client, response, copy.id)
+    if op.client and not op.low_priority:
+        _count_reads(ctx, copy.id, 0 in op.blocks)
     place = find_instance_in_tier(copy, op.tier)
     if op.client and place is not None and place.stage is Stage.VERIFIED:
         ctx.state.lru[op.tier].move_to_end(copy.id)
         if not op.low_priority:
-            queue_promotion(ctx, copy)
-    if op.client and not op.low_priority:
-        _count_reads(ctx, copy.id, 0 in op.blocks)
+            promote_after_read(ctx, copy, op.tier)
     release_unguarded_instances(ctx, op.copy)
 
 
@@ -527,6 +529,8 @@ def _count_reads(ctx: StepContext, copy: CopyId, count: int) -> None:
 
     A read that is split into several requests counts once, for the request with block 0.
     """
+    if count:
+        record_read(ctx.state, copy, count)
     reads = ctx.state.reads
     reads[copy] = reads.pop(copy, 0) + count
     if len(reads) > ctx.config.reads_told_max:

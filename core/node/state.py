@@ -474,6 +474,12 @@ class NodeState:
     """Tiers whose device has been lost."""
     shared_reads: dict[CopyId, int] = Factory(dict[CopyId, int])
     """Per copy, how many of the counted `reads` used shared memory."""
+    recent_reads: dict[CopyId, bool] = Factory(dict[CopyId, bool])
+    """The copies with a file that clients read last, as many as there are copies in memory, oldest
+    first. The value is True for a *hot* copy: one that was read again while it was listed.
+    """
+    split_reads: dict[CopyId, int] = Factory(dict[CopyId, int])
+    """The slots of each promoted copy whose first block was requested, but not yet its last."""
 
     def copy(self) -> NodeState:
         """Return an independent state. Dicts are copied, and the immutable records are shared."""
@@ -510,6 +516,8 @@ class NodeState:
             dict(self.promotions),
             self.lost_tiers,
             dict(self.shared_reads),
+            dict(self.recent_reads),
+            dict(self.split_reads),
         )
 
 

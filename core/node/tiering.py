@@ -12,6 +12,9 @@ becomes SPARE instead of RETIRING. A spare returns its slots, so it does not cou
 oldest spares are released as soon as their space is needed. Demoting a copy that still has a spare
 needs no write. On shutdown, a node writes spares for the copies that are only in memory.
 
+On a full node, writing a copy to a file displaces a spare, whose copy must later be written again.
+So the copy that has the spare is demoted instead, unless it is hot (`NodeState.recent_reads`).
+
 See Tiering within a node in protocol.md.
 """
 
@@ -184,12 +187,7 @@ def _flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
         if place.instance.tier in state.spares:
             continue
         for tier in state.spares:
-            slots = state.slots[tier]
-            available = slots.free_slots - slots.spare - state.shortfall.get(tier, 0)
-            available -= _count_header_slots(
-                ctx, tier, len(state.spares[tier]) + len(state.moves) + 1
-            )
-            if available >= copy.spec.slots and _start_local_move(
+            if _count_unoccupied_slots(ctx, tier) >= copy.spec.slots and _start_local_move(
                 ctx, copy, place, tier, exempt=True
             ):
                 break
@@ -270,9 +268,40 @@ def _demote_coldest_copy(
             revert_to_spare(ctx, copy, place, spare)
             return True
         for tier, slots in free.items():
-            if copy.spec.slots <= slots and _start_local_move(ctx, copy, place, tier):
+            if copy.spec.slots <= slots and (
+                _demote_instead_of_losing_spare(ctx, tier_config.tier, tier, copy.spec.slots)
+                or _start_local_move(ctx, copy, place, tier)
+            ):
                 return True
     return False
+
+
+def _demote_instead_of_losing_spare(ctx: StepContext, source: Tier, tier: Tier, slots: int) -> bool:
+    """Revert the copy whose spare a write of `slots` to `tier` would displace, unless it is hot.
+
+    Return whether a copy was demoted from `source`.
+    """
+    state = ctx.state
+    if tier not in state.spares or slots <= _count_unoccupied_slots(ctx, tier):
+        return False
+    for copy_id in islice(state.spares[tier], MOVE_CANDIDATES_MAX):
+        if state.recent_reads.get(copy_id):
+            return False
+        copy = state.copies[copy_id]
+        place, spare = find_instance_in_tier(copy, source), find_spare(copy)
+        is_read = (copy_id, source) in state.guard_counts or (copy_id, tier) in state.guard_counts
+        if place is not None and spare is not None and len(copy.places) == 2 and not is_read:
+            revert_to_spare(ctx, copy, place, spare)
+            return True
+    return False
+
+
+def _count_unoccupied_slots(ctx: StepContext, tier: Tier) -> int:
+    """Return the slots that one more file can take in `tier` without displacing a spare."""
+    state = ctx.state
+    slots = state.slots[tier]
+    headers = _count_header_slots(ctx, tier, len(state.spares[tier]) + len(state.moves) + 1)
+    return slots.free_slots - slots.spare - state.shortfall.get(tier, 0) - headers
 
 
 def _release_spares_exceeding_free_space(ctx: StepContext, tier: Tier) -> None:
@@ -307,13 +336,82 @@ def queue_promotion(ctx: StepContext, copy: Copy) -> None:
             return
 
 
+def promote_before_read(ctx: StepContext, copy: Copy, blocks: tuple[int, ...]) -> None:
+    """Start promoting a copy whose file is about to be read, or cancel its queued promotion.
+
+    The load follows the promotion and uses its bytes, so the file is read once. A read never waits
+    for a demotion: if memory is full, it only makes space for later reads. A read that is split
+    into several requests is decided by the one with block 0.
+    """
+    state = ctx.state
+    is_finished = len(copy.spec.sizes) - 1 in blocks
+    if is_finished:
+        state.split_reads.pop(copy.id, None)
+    if not any(place.instance.tier in state.spares for place in copy.places):
+        return
+    state.promotions.pop(copy.id, None)
+    if 0 not in blocks:
+        return
+    # A client interleaves the requests of many groups. Promoting them all would displace the first
+    # ones before their remaining blocks are read.
+    state.split_reads = {
+        other: slots for other, slots in state.split_reads.items() if _has_two_places(state, other)
+    }
+    unfinished = sum(state.split_reads.values())
+    if unfinished and 2 * (unfinished + copy.spec.slots) > _count_promotion_space(ctx):
+        return
+    if len(copy.places) == 1:
+        queued, state.promotions = state.promotions, {}
+        queue_promotion(ctx, copy)
+        _start_promotions(ctx)
+        start_demotions(ctx)
+        state.promotions = queued
+    if not is_finished and _has_two_places(state, copy.id):
+        state.split_reads[copy.id] = copy.spec.slots
+
+
+def _has_two_places(state: NodeState, copy: CopyId) -> bool:
+    return copy in state.copies and len(state.copies[copy].places) == 2
+
+
+def _count_promotion_space(ctx: StepContext) -> int:
+    """Return the slots that promoted copies can take before they displace each other."""
+    state = ctx.state
+    space = sum([tier_config.slots for tier_config in ctx.config.tiers[:-1]])
+    if state.spares:
+        space = min(space, max(1, sum([slots.free_slots for slots in state.slots.values()])))
+    return space
+
+
+def promote_after_read(ctx: StepContext, copy: Copy, tier: Tier) -> None:
+    """Queue the promotion of a copy that was read from `tier`.
+
+    This reads a file for a second time, which only a hot copy is worth.
+    """
+    if tier not in ctx.state.spares or ctx.state.recent_reads.get(copy.id):
+        queue_promotion(ctx, copy)
+
+
+def record_read(state: NodeState, copy: CopyId, count: int) -> None:
+    """Add `count` reads of a copy to `recent_reads`, if it has a file and memory to compete for."""
+    places = state.copies[copy].places
+    if len(state.slots) == 1 or not any(place.instance.tier in state.spares for place in places):
+        return
+    recent = state.recent_reads
+    recent[copy] = recent.pop(copy, None) is not None or count > 1
+    in_memory = sum([len(lru) for tier, lru in state.lru.items() if tier not in state.spares])
+    while len(recent) > max(1, in_memory):
+        del recent[next(iter(recent))]
+
+
 def on_prefetch(ctx: StepContext, hint: Prefetch) -> None:
     """Promote the leading copies of a prefetch hint, up to half of the faster tiers' capacity.
 
-    The limit keeps a long chain from displacing its own first groups.
+    The limit keeps a long chain from displacing its own first groups. On a full node, they
+    displace each other sooner, so the limit is half of the node's free space.
     """
     state = ctx.state
-    budget = sum([tier_config.slots for tier_config in ctx.config.tiers[:-1]])
+    budget = _count_promotion_space(ctx)
     for copy in filter(None, map(state.copies.get, hint.copies)):
         if budget <= 0:
             return

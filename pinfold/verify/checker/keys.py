@@ -266,6 +266,8 @@ def make_node_key(state: NodeState) -> Key:
             ]
         ),
         tuple([tuple(copy) for copy in state.promotions]),
+        tuple([(*copy, is_hot) for copy, is_hot in state.recent_reads.items()]),
+        tuple([tuple(copy) for copy in state.split_reads]),
         tuple(
             [
                 (*copy, int(tier), unreleased.tries)
