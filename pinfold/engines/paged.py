@@ -180,7 +180,6 @@ class BlockCopier:
             start = end
 
 
-@torch.inference_mode()
 def find_round_trip_copy_error(
     layers: Mapping[str, Any],
     blocks: int,
@@ -204,17 +203,18 @@ def find_round_trip_copy_error(
         # Read back only now, because layers can share memory.
         return [region.to("cpu", copy=True) for region in regions]
 
-    saved = [region.to("cpu", copy=True) for region in regions]
-    stored = fill_with_pattern()
-    store(sources)
-    expected = fill_with_pattern()
-    load(targets)
-    wrong = ""
-    for name, region, before, after in zip(layers, regions, stored, expected, strict=True):
-        for source, target in zip(sources, targets, strict=True):
-            after[target] = before[source]
-        if not wrong and not torch.equal(region.cpu().float(), after.float()):
-            wrong = name
-    for region, original in zip(regions, saved, strict=True):
-        region.copy_(original)
+    with torch.inference_mode():
+        saved = [region.to("cpu", copy=True) for region in regions]
+        stored = fill_with_pattern()
+        store(sources)
+        expected = fill_with_pattern()
+        load(targets)
+        wrong = ""
+        for name, region, before, after in zip(layers, regions, stored, expected, strict=True):
+            for source, target in zip(sources, targets, strict=True):
+                after[target] = before[source]
+            if not wrong and not torch.equal(region.cpu().float(), after.float()):
+                wrong = name
+        for region, original in zip(regions, saved, strict=True):
+            region.copy_(original)
     return wrong
