@@ -40,8 +40,8 @@ LENT_BYTES_DIVISOR: Final = 8
 
 They must still stay below the transport's limit on all outboxes.
 """
-CLIENT_BUFFER_BYTES: Final = 8 * MIB
-"""The most read buffer space that one client may use."""
+CLIENT_BUFFER_BYTES: Final = 32 * MIB
+"""The most read buffer space that one client may use, so that its disk reads overlap its sends."""
 QUEUE_MAX: Final = 4_096
 """Maximum queued reads per client."""
 SLOT_WAIT_MS: Final = {"copy_known": 50, "has_space": 500}
