@@ -54,6 +54,7 @@ INLINE_BYTES_MAX: Final = 2 << 20
 """The most memory that a transfer copies or hashes in the submitting thread."""
 MEMORY_LANE: Final = "/memory"
 MEMORY_WORKERS_MAX: Final = 16
+WAKEUP_DELAY_S: Final = 0.02
 _BY_DEADLINE: Final = attrgetter("due_ns")
 
 
@@ -220,6 +221,7 @@ class ThreadedExecutor:
         self._closing = False
         self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._is_signaled = False
+        self._wake_by_s = 0.0
         self._polling_thread = get_ident()  # the submitting thread also polls
         self._lane_workers = workers
         self._workers: list[Thread] = []
@@ -459,7 +461,19 @@ class ThreadedExecutor:
                 del transfer  # release the buffers before the completion is delivered
                 self._task_counts[task.store] -= 1
                 self._unblock_next_tasks(task)
-                self._add_completion(completion)
+                if task.store == MEMORY_LANE and self._can_delay_wakeup():
+                    self._completions.append(completion)
+                else:
+                    self._add_completion(completion)
+
+    def _can_delay_wakeup(self) -> bool:
+        """Return whether another memory task will wake the poller soon enough.
+
+        The writes of a batch then share one report to the directory, and one commit there.
+        """
+        if not self._completions:
+            self._wake_by_s = monotonic() + WAKEUP_DELAY_S
+        return self._task_counts[MEMORY_LANE] > 0 and monotonic() < self._wake_by_s
 
     def _charge_promotion_to_loads(self, source: Instance, started_ns: int) -> None:
         """Count a promotion's run time toward the waiting loads, to keep a slow disk visible."""

@@ -1,5 +1,7 @@
 """Tests of both storage I/O executors, inline and threaded: completions, failures, delays, bugs."""
 
+import select
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -488,3 +490,24 @@ def test_driver_accepts_either_executor(make_executor: Callable[..., AnyExecutor
     assert executor.poll() == []
     driver.flush()
     assert wait_for_completions(executor, 1) == [BlocksStored(7, sample.copy)]
+
+
+def test_large_memory_transfers_leave_the_submitting_thread() -> None:
+    size, threads = 4 << 20, []
+
+    class ThreadRecordingTier(DramTier):
+        def _compute_checksums(self, stored):
+            threads.append(threading.get_ident())
+            return super()._compute_checksums(stored)
+
+    tier = ThreadRecordingTier(2 * size // 4_096)
+    executor = ThreadedExecutor({Tier.DRAM: tier})
+    for number, slots in enumerate([range(1), range(1, 1 + size // 4_096)], 1):
+        sample = make_sample(number, (4_096 * len(slots),), slots=tuple(slots), tier=Tier.DRAM)
+        tier.write(sample.instance, sample.spec, (0,), sample.checksums, sample.data)
+        executor.submit(VerifyInstance(number, sample.instance, sample.spec, sample.manifest))
+    assert select.select([executor], [], [], 10)[0]
+    assert [type(each) for each in executor.poll()] == [InstanceVerified] * 2
+    assert [thread == threading.get_ident() for thread in threads] == [True, False]
+    assert executor.close()
+    tier.close()
