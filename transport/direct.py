@@ -253,13 +253,10 @@ class Pipe:
             len(frame).to_bytes(_LENGTH_BYTES, "big"),
             *(frame.parts if isinstance(frame, BorrowedFrame) else (frame,)),
         ]
-        is_borrowed = isinstance(frame, BorrowedFrame)
-        if (len(frame) >= MOVER_BYTES_MIN and self.start_mover) or (is_borrowed and frame.loan):
+        loan = frame.loan if isinstance(frame, BorrowedFrame) else None
+        if loan or (len(frame) >= MOVER_BYTES_MIN and self.start_mover):
             self._unsent_parts, self.unsent = parts, _LENGTH_BYTES + len(frame)
-            self.loan, self._lent_bytes = (
-                getattr(frame, "loan", None),
-                len(frame) - PART_HEADER_BYTES,
-            )
+            self.loan, self._lent_bytes = loan, len(frame) - PART_HEADER_BYTES
             self._finish_sending_frame()
             return True
         try:
@@ -272,7 +269,8 @@ class Pipe:
         if sent < _LENGTH_BYTES + len(frame):
             _drop_leading_bytes(parts, sent)
             self._unsent_parts, self.unsent = parts, _LENGTH_BYTES + len(frame) - sent
-            if is_borrowed and self.start_mover is None:  # a server owns its responses' blocks
+            # A server owns the blocks of its responses, so only other senders copy them.
+            if isinstance(frame, BorrowedFrame) and self.start_mover is None:
                 self.copy_unsent_bytes()
         return True
 
@@ -381,7 +379,7 @@ class Pipe:
             else:
                 try:
                     with self._lock:
-                        count = 0 if self.is_closed else os.readv(self.fd, views[:_IOV_MAX])
+                        count = os.readv(self.socket.fileno(), views[:_IOV_MAX])  # -1 once closed
                 except BlockingIOError:
                     break
                 except OSError:

@@ -416,7 +416,8 @@ class Connection(ConnectionBase):
         misses = [request for request, got in zip(requests, local, strict=True) if got is None]
         fetched: list[T | CallFailed] = []
         for batch, remaining_ms in self._schedule_batches(misses, timeout_ms):
-            fetched += self._run_requests_remotely(batch, remaining_ms)
+            results = self._run_requests_remotely(batch, remaining_ms)
+            fetched += results
         remote = iter(fetched)
         return [next(remote) if got is None else got for got in local]
 
