@@ -64,7 +64,7 @@ fixed, odd, pseudorandom weights and summed modulo 2**64. The host hashes these 
 """
 
 
-def make_dot63_checksum_weights() -> bytearray:
+def make_gpu_checksum_weights() -> bytearray:
     """Return the multipliers of the GPU checksum `dot63`.
 
     There is one little-endian int64 for each int32 word of a slot.
@@ -78,7 +78,7 @@ def hash_per_slot_checksums(sums: bytes) -> int:
     return int.from_bytes(blake2b(sums, digest_size=8).digest(), "little") & MASK_63
 
 
-def _make_dot63_checksum() -> Checksum:
+def _make_gpu_checksum_function() -> Checksum:
     try:
         import numpy
     except ImportError:
@@ -86,7 +86,7 @@ def _make_dot63_checksum() -> Checksum:
             f"the checksum {DEVICE_CHECKSUM!r} needs the package numpy: pip install "
             "'pinfold[tiers]'"
         ) from None
-    weights = numpy.frombuffer(make_dot63_checksum_weights(), "<i8")
+    weights = numpy.frombuffer(make_gpu_checksum_weights(), "<i8")
 
     def compute_slot_sums(slots: Any) -> bytes:
         return bytes(
@@ -111,7 +111,7 @@ def _make_dot63_checksum() -> Checksum:
 _FACTORIES: Final[dict[str, Callable[[], Checksum]]] = {
     "crc32": _make_crc32,
     "xxh3": _make_xxh3,
-    DEVICE_CHECKSUM: _make_dot63_checksum,
+    DEVICE_CHECKSUM: _make_gpu_checksum_function,
 }
 _functions: dict[str, Checksum] = {}
 

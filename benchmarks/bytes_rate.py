@@ -51,8 +51,8 @@ UNVERIFIED = "no checksums"
 class RemoteClientWire(ClientWire):
     """A client transport that ignores Unix sockets, as if the client were on another host."""
 
-    def _open_direct_socket(self, link: Any, dealer: Any, name: str) -> None:
-        super()._open_direct_socket(link, dealer, " " + name.partition(" ")[2])
+    def _switch_to_unix_or_tcp_socket(self, link: Any, dealer: Any, name: str) -> None:
+        super()._switch_to_unix_or_tcp_socket(link, dealer, " " + name.partition(" ")[2])
 
 
 def serve_raw_tcp(pipe: Connection) -> None:

@@ -76,7 +76,7 @@ def run(size: RunSize) -> SectionResult:
             ("groups", size.transfers, GROUPS_IN_FLIGHT),
         ):
 
-            def make_measured_system(
+            def make_request_benchmark(
                 name: str,
                 pair: ClientServerPair,
                 label: str = label,
@@ -98,16 +98,16 @@ def run(size: RunSize) -> SectionResult:
             result.lines.append(
                 compare_systems(
                     label,
-                    make_measured_system("with keys", encrypted),
-                    make_measured_system("without", keyless),
+                    make_request_benchmark("with keys", encrypted),
+                    make_request_benchmark("without", keyless),
                     size.rounds,
                 )
             )
             result.lines.append(
                 compare_systems(
                     f"{label}, keys.plain",
-                    make_measured_system("", authenticated_only),
-                    make_measured_system("without", keyless),
+                    make_request_benchmark("", authenticated_only),
+                    make_request_benchmark("without", keyless),
                     size.rounds,
                 )
             )

@@ -50,7 +50,7 @@ class Timer:
             print(f"| {step} | {wall:.3f} s | {cpu:.3f} s | {speedup} |")
 
 
-def run_store_or_timing_phase(folder: str, is_store_phase: bool) -> bool:
+def store_prompt_or_time_first_token(folder: str, is_store_phase: bool) -> bool:
     """Store the prompt's KV if `is_first`, otherwise time the first token with and without the
     cache.
 
@@ -106,7 +106,7 @@ def main() -> int:
         for is_first in (True, False):
             print("Storing the prompt" if is_first else "Loading it in a new process", flush=True)
             with ProcessPoolExecutor(1, get_context("spawn")) as process:
-                if not process.submit(run_store_or_timing_phase, folder, is_first).result():
+                if not process.submit(store_prompt_or_time_first_token, folder, is_first).result():
                     return 1
     return 0
 

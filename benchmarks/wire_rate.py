@@ -102,7 +102,9 @@ def time_pipelined_requests(
             sent += 1
         responses = wire.poll(RESPONSE_TIMEOUT_MS)
         if not responses:
-            raise TimeoutError(f"no response in {RESPONSE_TIMEOUT_MS} ms: {wire.take_problems()}")
+            raise TimeoutError(
+                f"no response in {RESPONSE_TIMEOUT_MS} ms: {wire.take_transport_errors()}"
+            )
         received += len(responses)
     return TimedInterval(count, perf_counter() - started)
 

@@ -316,7 +316,7 @@ def group_id(key: Key) -> GroupId:
     chain are hashed once.
     """
     layout = key.layout
-    shared_hash = _hash_shared_fields(
+    shared_hash = _hash_fields_common_to_model_keys(
         key.tenant,
         key.model,
         key.model_revision,
@@ -351,7 +351,7 @@ def _hash_group_fields(
 
 
 @lru_cache(maxsize=1_024)
-def _hash_shared_fields(*common: object) -> blake2b:
+def _hash_fields_common_to_model_keys(*common: object) -> blake2b:
     return blake2b(ascii(common).encode("ascii"), digest_size=14, person=b"pinfold-group-2")
 
 

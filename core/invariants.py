@@ -29,12 +29,12 @@ def _build_invariants() -> dict[str, Invariant]:
     return {
         "OWN-1": Invariant(
             "at most one accepted owner per (group, epoch)",
-            (directory.check_single_owner, directory.check_progress),
+            (directory.check_single_owner, directory.check_state_never_regresses),
             "every step; two states",
         ),
         "EPOCH-1": Invariant(
             "epoch, version, revision, term and incarnation never decrease",
-            (directory.check_epoch_and_version, directory.check_progress),
+            (directory.check_epoch_and_version_in_range, directory.check_state_never_regresses),
             "every step; two states",
         ),
         "FENCE-1": Invariant(
@@ -59,7 +59,7 @@ def _build_invariants() -> dict[str, Invariant]:
         ),
         "COPY-3": Invariant(
             "a copy ID is never reused",
-            (directory.check_unique_copy_ids, directory.check_progress),
+            (directory.check_unique_copy_ids, directory.check_state_never_regresses),
             "every step; two states",
         ),
         "BYTES-1": Invariant(
@@ -74,7 +74,7 @@ def _build_invariants() -> dict[str, Invariant]:
         ),
         "HOLD-1": Invariant(
             "counts equal live hold records; each ends exactly once",
-            (directory.check_deferred_eviction, directory.check_hold_counts),
+            (directory.check_deferred_eviction_has_live_group, directory.check_hold_counts),
             "every step; whole state",
         ),
         "HOLD-2": Invariant(
@@ -84,7 +84,7 @@ def _build_invariants() -> dict[str, Invariant]:
         ),
         "ONCE-1": Invariant(
             "a repeated command gets the same response and has no second effect",
-            (directory.check_stored_responses,),
+            (directory.check_stored_responses_match_window,),
             "whole state; tests",
         ),
         "REFUSE-1": Invariant(
@@ -94,18 +94,22 @@ def _build_invariants() -> dict[str, Invariant]:
         ),
         "MOVE-1": Invariant(
             "a move is all or nothing",
-            (directory.check_move_roles, directory.check_progress),
+            (directory.check_move_source_and_target_roles, directory.check_state_never_regresses),
             "every step; two states",
         ),
         "MOVE-2": Invariant(
             "source bytes are freed only after commit, durable FREEING, and release of holds and "
             "guards",
-            (directory.check_pinned_not_freed, directory.check_progress),
+            (directory.check_pinned_not_freed, directory.check_state_never_regresses),
             "every step; two states; Hypothesis cluster model",
         ),
         "DUR-1": Invariant(
             "no output is sent before the state that it depends on is durable",
-            (directory.check_indexes, directory.check_lease_tracking, directory.check_progress),
+            (
+                directory.check_indexes,
+                directory.check_lease_tracking,
+                directory.check_state_never_regresses,
+            ),
             "whole state; two states; store crash points",
         ),
         "CAP-1": Invariant(

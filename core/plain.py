@@ -111,7 +111,7 @@ def trim_defaults(packed: tuple[Any, ...], defaults: tuple[Any, ...]) -> tuple[A
     return packed[:end]
 
 
-def pack_added_field_defaults(kind: type) -> tuple[Any, ...]:
+def pack_defaults_of_optional_fields(kind: type) -> tuple[Any, ...]:
     """Return the plain form of the defaults of the fields declared with `added_field`."""
     hints = dict(serialized_fields(kind))
     return tuple(
@@ -231,7 +231,7 @@ def _make_class_packer(kind: Any) -> Convert:
             ]
         )
 
-    defaults = pack_added_field_defaults(kind)
+    defaults = pack_defaults_of_optional_fields(kind)
     return (lambda value: trim_defaults(pack_fields(value), defaults)) if defaults else pack_fields
 
 

@@ -14,7 +14,7 @@ groups by path.
 """
 
 
-def model_filters_matching_spec(spec: Spec) -> tuple[str, ...]:
+def list_model_filters_matching_group(spec: Spec) -> tuple[str, ...]:
     """Return the model filters that match a group. The empty filter matches every group."""
     labels = (
         (spec.request.removeprefix(MODEL_LABEL),) if spec.request.startswith(MODEL_LABEL) else ()
@@ -32,6 +32,6 @@ def revision_filters_matching_spec(spec: Spec) -> tuple[str, ...]:
 
 def matches_filters(spec: Spec, model: str, revision: str) -> bool:
     """Return whether a group passes the model and revision filters. An empty filter passes all."""
-    return (not model or model in model_filters_matching_spec(spec)) and (
+    return (not model or model in list_model_filters_matching_group(spec)) and (
         not revision or revision in revision_filters_matching_spec(spec)
     )

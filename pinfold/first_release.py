@@ -97,7 +97,7 @@ def migrate(data: Path) -> tuple[int, int]:
             shutil.rmtree(folder, ignore_errors=True)
             cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
         try:
-            files, stores = _stage_conversions(paths)
+            files, stores = _write_converted_files_to_staging(paths)
         except OSError as error:
             raise CannotMigrate(f"cannot convert {data}: {error}. Nothing was changed") from error
         for path in (*files, *stores):
@@ -113,7 +113,7 @@ def _staging_path(path: Path) -> Path:
     return path.parent / STAGING / path.name
 
 
-def _stage_conversions(paths: list[Path]) -> tuple[list[Path], list[Path]]:
+def _write_converted_files_to_staging(paths: list[Path]) -> tuple[list[Path], list[Path]]:
     headers = {
         path: header
         for path in paths
@@ -128,7 +128,7 @@ def _stage_conversions(paths: list[Path]) -> tuple[list[Path], list[Path]]:
     specs += [
         record[0][1] for _, tables in stores.values() for record in tables[effects.GROUPS].values()
     ]
-    ids = _map_group_ids([_convert_group_spec(spec) for spec in specs])
+    ids = _map_old_group_ids_to_new([_convert_group_spec(spec) for spec in specs])
     converted = dict([_convert_file(path, header, ids) for path, header in headers.items()])
     for path, (identity, tables) in stores.items():
         _convert_metadata_store(path, identity, tables, converted)
@@ -144,7 +144,7 @@ def _convert_group_spec(old: Any) -> Spec:
     return unpack(Spec, [old[0], [*old[1], ""], *old[2:], fastest_checksum_name()])
 
 
-def _map_group_ids(specs: list[Spec]) -> dict[GroupId | None, GroupId]:
+def _map_old_group_ids_to_new(specs: list[Spec]) -> dict[GroupId | None, GroupId]:
     old: dict[GroupId, GroupId] = {}
     for spec in specs:
         if old.setdefault(group_id(spec.key), spec.group) != spec.group:

@@ -87,17 +87,19 @@ EFFECT_DESCRIPTIONS: Final[dict[str, str]] = {
 }
 
 OTHER_COPY_DESCRIPTIONS: Final[dict[str, str]] = {
-    "supersede_other_copy": (
+    "retire_or_free_outdated_copy": (
         "incoming copies become FREEING; readable ones become RETIRING and are never promoted"
     ),
-    "promote_after_abort": "unchanged; if the source was lost, the same as `supersede_other_copy`",
+    "promote_after_abort": (
+        "unchanged; if the source was lost, the same as `retire_or_free_outdated_copy`"
+    ),
     "retire_authoritative_copy": "the authoritative copy becomes RETIRING for its grace period",
-    "evict_other_copy": (
+    "retire_or_free_copy_of_evicted_group": (
         "held copies become RETIRING, absent ones are dropped, and the rest become FREEING"
     ),
     "promote_after_loss": (
         "a promoted replica becomes AUTHORITATIVE and a move's target FREEING; otherwise the "
-        "same as `supersede_other_copy`"
+        "same as `retire_or_free_outdated_copy`"
     ),
 }
 

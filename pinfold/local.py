@@ -182,7 +182,7 @@ class _InMemoryTransport:
         lost, self._unreachable_peers = self._unreachable_peers, {}
         return [PeerUnreachable(peer) for peer in lost]
 
-    def take_problems(self) -> list[Problem]:
+    def take_transport_errors(self) -> list[Problem]:
         return []
 
 
@@ -216,7 +216,7 @@ class _LocalWire(_InMemoryTransport):
         log = make_log("local", level="error" if path is None else "warning")
         with ExitStack() as stack:
             stack.callback(self._close_wakeup_fd)
-            self._directory = self._make_directory(settings, path, ports, log)
+            self._directory = self._start_directory_loop(settings, path, ports, log)
             self._directory.stats.tracer = make_tracer()
             stack.callback(self._close_metadata_store)
             self._node = self._make_node(settings, path, ports, log, stack)
@@ -224,7 +224,7 @@ class _LocalWire(_InMemoryTransport):
             self._wait_for_node_ready()
             self._stack = stack.pop_all()
 
-    def _make_directory(
+    def _start_directory_loop(
         self, settings: Settings, path: Path | None, ports: dict[str, _InMemoryTransport], log: Log
     ) -> DirectoryLoop:
         def open_store() -> MetadataStore:

@@ -176,12 +176,12 @@ MOVED: Final = {
 """For each current package, maps a module's old name to its current path below that package."""
 
 
-def resolve_path(name: str) -> str:
+def resolve_moved_module_path(name: str) -> str:
     """Return the current path of a module, including one whose parent package has moved."""
     parent, _, last = name.rpartition(".")
     if not parent:
         return name
-    parent = resolve_path(parent)
+    parent = resolve_moved_module_path(parent)
     return DEPRECATED.get(name) or f"{parent}.{MOVED.get(parent, {}).get(last, last)}"
 
 
@@ -191,7 +191,7 @@ class AliasFinder:
     def find_spec(self, fullname: str, path: object, target: object = None) -> ModuleSpec | None:
         if not fullname.startswith("pinfold."):
             return None
-        current = resolve_path(fullname)
+        current = resolve_moved_module_path(fullname)
         if current == fullname or find_spec(current) is None:
             return None
         return ModuleSpec(fullname, cast(Any, self))
@@ -200,7 +200,7 @@ class AliasFinder:
         """Use the default module object."""
 
     def exec_module(self, module: ModuleType) -> None:
-        old, current = module.__name__, resolve_path(module.__name__)
+        old, current = module.__name__, resolve_moved_module_path(module.__name__)
         if old in DEPRECATED:
             warnings.warn(
                 f"{old} is deprecated: import {current}", DeprecationWarning, stacklevel=2

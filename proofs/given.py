@@ -2,8 +2,8 @@
 
 There are three kinds of assumptions: the invariants hold, the `Facts` agree with the list of
 copies, and the callers of `ledger.try_transition` have ensured certain conditions
-(`meets_caller_guarantees`). The first two must be true of every record that the invariants allow.
-`tests/verify/test_proofs_view.py` checks this against real lists of copies.
+(`meets_try_transition_preconditions`). The first two must be true of every record that the
+invariants allow. `tests/verify/test_proofs_view.py` checks this against real lists of copies.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from proofs.view import (
     CopyBefore,
     Named,
     View,
-    do_authority_successor_and_target_copies_exist,
+    do_copies_with_special_roles_exist,
     has_write_or_move_target,
-    is_copy_in_record,
+    is_affected_copy_already_recorded,
     is_moving,
     role_before_transition,
 )
 
 
-def is_stored_remotely(state: State) -> bool:
+def is_authoritative_copy_in_shared_store(state: State) -> bool:
     """Return whether, in this state, the authoritative copy is in a shared store."""
     return state in (State.REMOTE, State.MIGRATING_IN)
 
@@ -40,7 +40,9 @@ def is_readable_copy(role: int, absent: bool) -> bool:
     return all_of(any_of(role == AUTHORITATIVE, role == REPLICA), negate(absent))
 
 
-def is_promotable_retiring_copy(state: State, view: BaseView, copy: CopyBefore, role: int) -> bool:
+def can_retiring_copy_become_authoritative(
+    state: State, view: BaseView, copy: CopyBefore, role: int
+) -> bool:
     """Return whether a copy is RETIRING and could still be promoted to authoritative."""
     return all_of(role == RETIRING, negate(copy.absent), copy.id >= view.created, state in READABLE)
 
@@ -57,10 +59,10 @@ def precondition(transition: Transition, view: View) -> bool:
     """
     common = all_of(
         is_group_valid(transition.state, view),
-        meets_caller_guarantees(transition, view),
-        are_facts_consistent(transition, view),
+        meets_try_transition_preconditions(transition, view),
+        are_copy_counts_and_ids_consistent(transition, view),
     )
-    if is_copy_in_record(transition):
+    if is_affected_copy_already_recorded(transition):
         common = all_of(
             common,
             is_copy_valid(
@@ -68,8 +70,8 @@ def precondition(transition: Transition, view: View) -> bool:
             ),
         )
     if isinstance(view, Any):
-        return all_of(common, implies(view.others >= 1, is_other_copy_valid(transition, view)))
-    return all_of(common, are_authority_successor_and_target_copies_valid(transition, view))
+        return all_of(common, implies(view.others >= 1, is_unaffected_copy_valid(transition, view)))
+    return all_of(common, are_copies_with_special_roles_valid(transition, view))
 
 
 def is_group_valid(state: State, view: BaseView) -> bool:
@@ -115,7 +117,8 @@ def is_copy_valid(state: State, view: BaseView, copy: CopyBefore, role: int) -> 
             implies(
                 authority,
                 all_of(
-                    copy.absent == view.authority_absent, copy.store == is_stored_remotely(state)
+                    copy.absent == view.authority_absent,
+                    copy.store == is_authoritative_copy_in_shared_store(state),
                 ),
             ),
             implies(incoming, copy.pins == 0),
@@ -133,18 +136,18 @@ def is_copy_valid(state: State, view: BaseView, copy: CopyBefore, role: int) -> 
     return all_of(*parts)
 
 
-def are_facts_consistent(transition: Transition, view: BaseView) -> bool:
+def are_copy_counts_and_ids_consistent(transition: Transition, view: BaseView) -> bool:
     """Return whether the counts and IDs that summarize a group's copies agree with each other.
 
     These conditions are true for any list of copies.
     """
-    listed = is_copy_in_record(transition)
+    listed = is_affected_copy_already_recorded(transition)
     copy_readable = (
         is_readable_copy(role_before_transition(transition, view.copy), view.copy.absent)
         if listed
         else False
     )
-    authority, promote, target = do_authority_successor_and_target_copies_exist(transition, view)
+    authority, promote, target = do_copies_with_special_roles_exist(transition, view)
     authority_readable = all_of(authority, negate(view.authority_absent))
     known_readable = copy_readable + authority_readable
     unnamed = view.others - authority - target
@@ -188,14 +191,14 @@ def are_facts_consistent(transition: Transition, view: BaseView) -> bool:
     )
 
 
-def is_other_copy_valid(transition: Transition, view: Any) -> bool:
+def is_unaffected_copy_valid(transition: Transition, view: Any) -> bool:
     """Return whether `view.other` satisfies the invariants and agrees with `Facts`.
 
     That copy stands for any copy of the group other than the one that the event applies to.
     """
     other = view.other
-    listed = is_copy_in_record(transition)
-    authority, promote, target = do_authority_successor_and_target_copies_exist(transition, view)
+    listed = is_affected_copy_already_recorded(transition)
+    authority, promote, target = do_copies_with_special_roles_exist(transition, view)
     copy_readable = (
         is_readable_copy(role_before_transition(transition, view.copy), view.copy.absent)
         if listed
@@ -203,7 +206,7 @@ def is_other_copy_valid(transition: Transition, view: Any) -> bool:
     )
     other_readable = is_readable_copy(other.role, other.absent)
     replica = all_of(other.role == REPLICA, negate(other.absent))
-    spare = is_promotable_retiring_copy(transition.state, view, other, other.role)
+    spare = can_retiring_copy_become_authoritative(transition.state, view, other, other.role)
     distinct_authority = all_of(authority, other.id != view.authority)
     distinct_promote = all_of(promote, other.id != view.promote)
     distinct_target = all_of(target, other.id != view.target)
@@ -237,12 +240,12 @@ def is_other_copy_valid(transition: Transition, view: Any) -> bool:
     )
 
 
-def are_authority_successor_and_target_copies_valid(transition: Transition, view: Named) -> bool:
+def are_copies_with_special_roles_valid(transition: Transition, view: Named) -> bool:
     """Return whether the authoritative copy, the copy to promote and the target are valid.
 
     The copy that the event applies to is checked separately.
     """
-    authority, promote, target = do_authority_successor_and_target_copies_exist(transition, view)
+    authority, promote, target = do_copies_with_special_roles_exist(transition, view)
     state = transition.state
     return all_of(
         implies(
@@ -261,7 +264,7 @@ def are_authority_successor_and_target_copies_valid(transition: Transition, view
                 implies(negate(view.spare), view.promote_copy.role == REPLICA),
                 implies(
                     view.spare,
-                    is_promotable_retiring_copy(
+                    can_retiring_copy_become_authoritative(
                         state, view, view.promote_copy, view.promote_copy.role
                     ),
                 ),
@@ -278,7 +281,7 @@ def are_authority_successor_and_target_copies_valid(transition: Transition, view
     )
 
 
-def meets_caller_guarantees(transition: Transition, view: BaseView) -> bool:
+def meets_try_transition_preconditions(transition: Transition, view: BaseView) -> bool:
     """Return the conditions that callers of `ledger.try_transition` ensure before each event."""
     event, copy = transition.event, view.copy
     role = role_before_transition(transition, copy)

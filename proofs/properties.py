@@ -15,9 +15,9 @@ from typing import Final, cast
 from pinfold.core.directory.records.table import MOVING, READABLE, On, Transition
 from pinfold.core.ids import Role, State
 from proofs.given import (
-    is_promotable_retiring_copy,
+    can_retiring_copy_become_authoritative,
+    is_authoritative_copy_in_shared_store,
     is_readable_copy,
-    is_stored_remotely,
     survives_eviction,
 )
 from proofs.logic import all_of, any_of, at_most_one, implies, negate
@@ -35,9 +35,9 @@ from proofs.view import (
     Named,
     RecordAfter,
     View,
-    do_authority_successor_and_target_copies_exist,
+    do_copies_with_special_roles_exist,
     has_write_or_move_target,
-    is_copy_in_record,
+    is_affected_copy_already_recorded,
     role_before_transition,
 )
 
@@ -66,7 +66,7 @@ def _is_readable(copy_after: CopyAfter) -> bool:
     return all_of(copy_after.listed, is_readable_copy(copy_after.role, copy_after.absent))
 
 
-def _copies_in_view(
+def _list_copies_before_and_after(
     transition: Transition, view: View, after: RecordAfter
 ) -> tuple[tuple[CopyBefore, int, bool, CopyAfter], ...]:
     """Return `(before, role before, whether it was listed, after)` for each copy in the view.
@@ -80,7 +80,7 @@ def _copies_in_view(
     return (
         view.copy,
         role_before_transition(transition, view.copy),
-        is_copy_in_record(transition),
+        is_affected_copy_already_recorded(transition),
         after.copy,
     ), other
 
@@ -106,7 +106,7 @@ def readable_implies_sealed(transition: Transition, view: View, after: RecordAft
     readable = group.state in READABLE
     copies = [
         implies(_is_readable(copy_after), readable)
-        for _, _, _, copy_after in _copies_in_view(transition, view, after)
+        for _, _, _, copy_after in _list_copies_before_and_after(transition, view, after)
     ]
     if transition.event is On.CREATE:
         return all_of(*copies, not readable)
@@ -127,13 +127,18 @@ def roles_match_group_state(transition: Transition, view: View, after: RecordAft
     """
     assert isinstance(view, Any)
     state = after.group.state
-    copies_after = [copy_after for _, _, _, copy_after in _copies_in_view(transition, view, after)]
+    copies_after = [
+        copy_after for _, _, _, copy_after in _list_copies_before_and_after(transition, view, after)
+    ]
     other = after.others[0]
     return all_of(
         *[
             implies(
                 _has_role(copy_after, AUTHORITATIVE),
-                all_of(state in READABLE, copy_after.store == is_stored_remotely(state)),
+                all_of(
+                    state in READABLE,
+                    copy_after.store == is_authoritative_copy_in_shared_store(state),
+                ),
             )
             for copy_after in copies_after
         ],
@@ -154,7 +159,7 @@ def copy_changes_are_legal(transition: Transition, view: View, after: RecordAfte
     A new copy starts as INCOMING.
     """
     parts = []
-    for before, role, _, copy_after in _copies_in_view(transition, view, after):
+    for before, role, _, copy_after in _list_copies_before_and_after(transition, view, after):
         legal = [
             all_of(role == old_role, copy_after.role == new_role)
             for old_role, new_role in ROLE_CHANGES
@@ -174,7 +179,7 @@ def copy_changes_are_legal(transition: Transition, view: View, after: RecordAfte
 def has_one_owner_per_epoch(transition: Transition, view: View, after: RecordAfter) -> bool:
     """OWN-1: the state, the authoritative copy and its incarnation are fixed within an epoch."""
     parts = [after.group.state is transition.state]
-    for before, role, listed, copy_after in _copies_in_view(transition, view, after):
+    for before, role, listed, copy_after in _list_copies_before_and_after(transition, view, after):
         was_authority = all_of(listed, role == AUTHORITATIVE)
         parts += [
             was_authority == _has_role(copy_after, AUTHORITATIVE),
@@ -216,13 +221,13 @@ def move_fields_match_state(transition: Transition, view: View, after: RecordAft
     assert isinstance(view, Any)
     intact = any_of(
         all_of(view.other.role == REPLICA, negate(view.other.absent)),
-        is_promotable_retiring_copy(transition.state, view, view.other, view.other.role),
+        can_retiring_copy_become_authoritative(transition.state, view, view.other, view.other.role),
     )
     if transition.state in READABLE and transition.event is not On.EVICT:
         parts.append(
             implies(all_of(view.others >= 1, intact), state not in (State.EVICTING, State.EVICTED))
         )
-    for _, _, _, copy_after in _copies_in_view(transition, view, after):
+    for _, _, _, copy_after in _list_copies_before_and_after(transition, view, after):
         parts += [
             implies(
                 all_of(copy_after.listed, copy_after.id == target),
@@ -256,7 +261,7 @@ def move_source_is_retained(transition: Transition, view: View, after: RecordAft
     on a node can be absent.
     """
     parts = []
-    for before, role, listed, copy_after in _copies_in_view(transition, view, after):
+    for before, role, listed, copy_after in _list_copies_before_and_after(transition, view, after):
         parts.append(
             implies(
                 all_of(copy_after.listed, copy_after.absent),
@@ -276,7 +281,7 @@ def move_source_is_retained(transition: Transition, view: View, after: RecordAft
         last = all_of(
             listed,
             view.readable == 0,
-            is_promotable_retiring_copy(transition.state, view, before, role),
+            can_retiring_copy_become_authoritative(transition.state, view, before, role),
         )
         parts.append(
             implies(all_of(last, _has_role(copy_after, FREEING)), transition.event is On.EVICT)
@@ -291,7 +296,7 @@ def pinned_copy_is_not_freed(transition: Transition, view: View, after: RecordAf
     """
     parts = []
     for i, (before, role, listed, copy_after) in enumerate(
-        _copies_in_view(transition, view, after)
+        _list_copies_before_and_after(transition, view, after)
     ):
         held = all_of(listed, before.pins > 0, role != INCOMING)
         lost = transition.event is On.GONE and i == 0
@@ -304,14 +309,14 @@ def pinned_copy_is_not_freed(transition: Transition, view: View, after: RecordAf
     return all_of(*parts)
 
 
-def holds_are_consistent(transition: Transition, view: View, after: RecordAfter) -> bool:
+def are_holds_counted_and_permitted(transition: Transition, view: View, after: RecordAfter) -> bool:
     """HOLD-1: a new pin is counted, and only the writer can hold an incoming copy.
 
     An EVICTING or EVICTED group has no deferred eviction.
     """
     state = after.group.state
     parts = [implies(after.group.leaving, state not in (State.EVICTING, State.EVICTED))]
-    for _, _, _, copy_after in _copies_in_view(transition, view, after):
+    for _, _, _, copy_after in _list_copies_before_and_after(transition, view, after):
         parts.append(
             implies(
                 all_of(_has_role(copy_after, INCOMING), copy_after.pins > 0), state is State.WRITING
@@ -336,7 +341,9 @@ def copies_have_current_content(transition: Transition, view: View, after: Recor
         if adopts_unrecorded_copy_as_authoritative(transition)
         else view.created
     )
-    copies_after = [copy_after for _, _, _, copy_after in _copies_in_view(transition, view, after)]
+    copies_after = [
+        copy_after for _, _, _, copy_after in _list_copies_before_and_after(transition, view, after)
+    ]
     return all_of(
         *[
             implies(
@@ -360,7 +367,7 @@ def capacity_is_conserved(transition: Transition, view: View, after: RecordAfter
     assert isinstance(view, Any)
     parts = [
         all_of(copy_after.slots == before.slots, copy_after.store == before.store)
-        for before, _, _, copy_after in _copies_in_view(transition, view, after)
+        for before, _, _, copy_after in _list_copies_before_and_after(transition, view, after)
     ]
     removed = all_of(view.others >= 1, negate(after.others[0].listed))
     parts.append(
@@ -368,7 +375,7 @@ def capacity_is_conserved(transition: Transition, view: View, after: RecordAfter
             removed, all_of(transition.event is On.EVICT, view.other.absent, view.other.pins == 0)
         )
     )
-    if is_copy_in_record(transition):
+    if is_affected_copy_already_recorded(transition):
         may_be_removed = transition.event is On.GONE or (
             view.gone
             if transition.event is On.ENDED
@@ -466,12 +473,12 @@ def last_readable_copy_is_kept(transition: Transition, view: View, after: Record
     assert isinstance(view, Named)
     if transition.event in (On.GONE, On.LAPSE):
         return True
-    exists = do_authority_successor_and_target_copies_exist(transition, view)
+    exists = do_copies_with_special_roles_exist(transition, view)
     was_readable = [
         all_of(exists[0], negate(view.authority_copy.absent)),
         all_of(exists[1], negate(view.spare)),
     ]
-    if is_copy_in_record(transition):
+    if is_affected_copy_already_recorded(transition):
         was_readable.append(
             is_readable_copy(role_before_transition(transition, view.copy), view.copy.absent)
         )
@@ -490,7 +497,7 @@ UNIVERSAL: Final[dict[str, Property]] = {
     "COPY-3": copy_changes_are_legal,
     "BYTES-1": copies_have_current_content,
     "USE-1": pinned_copy_is_not_freed,
-    "HOLD-1": holds_are_consistent,
+    "HOLD-1": are_holds_counted_and_permitted,
     "MOVE-1": move_fields_match_state,
     "MOVE-2": move_source_is_retained,
     "CAP-1": capacity_is_conserved,

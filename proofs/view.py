@@ -207,7 +207,7 @@ class RecordAfter:
     others: tuple[CopyAfter, ...]
 
 
-def is_copy_in_record(transition: Transition) -> bool:
+def is_affected_copy_already_recorded(transition: Transition) -> bool:
     """Return whether the record contains the affected copy before the transition."""
     return (
         transition.event not in CREATING_EVENTS
@@ -348,15 +348,15 @@ def apply_transition(transition: Transition, view: View) -> RecordAfter:
             after,
             affected,
             (
-                _update_other_copy(
+                _apply_transition_to_unaffected_copy(
                     transition, group, copy, view.other, None, view.others >= 1, facts
                 ),
             ),
         )
-    exists = do_authority_successor_and_target_copies_exist(transition, view)
+    exists = do_copies_with_special_roles_exist(transition, view)
     roles = (Role.AUTHORITATIVE, None, Role.INCOMING)
     others_after = [
-        _update_other_copy(transition, group, copy, before, role, present, facts)
+        _apply_transition_to_unaffected_copy(transition, group, copy, before, role, present, facts)
         for before, role, present in zip(
             (view.authority_copy, view.promote_copy, view.target_copy), roles, exists, strict=True
         )
@@ -364,14 +364,14 @@ def apply_transition(transition: Transition, view: View) -> RecordAfter:
     return RecordAfter(after, affected, tuple(others_after))
 
 
-def do_authority_successor_and_target_copies_exist(
+def do_copies_with_special_roles_exist(
     transition: Transition, view: BaseView
 ) -> tuple[bool, bool, bool]:
     """Return whether each of the authoritative copy, the copy to promote and the target exists.
 
     The copy that the event applies to does not count.
     """
-    if is_copy_in_record(transition):
+    if is_affected_copy_already_recorded(transition):
         return (
             (view.authority >= 0) & (view.authority != view.copy.id),
             view.promote >= 0,
@@ -380,7 +380,7 @@ def do_authority_successor_and_target_copies_exist(
     return view.authority >= 0, view.promote >= 0, view.target >= 0
 
 
-def _update_other_copy(
+def _apply_transition_to_unaffected_copy(
     transition: Transition,
     group: Group,
     copy: Copy,

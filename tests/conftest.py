@@ -74,7 +74,7 @@ def pytest_terminal_summary(terminalreporter, config):
 
 
 @pytest.fixture(name="record")
-def record_transcripts_flag_fixture(request: pytest.FixtureRequest) -> bool:
+def should_rewrite_transcripts_fixture(request: pytest.FixtureRequest) -> bool:
     """Whether `--record` is set, which rewrites transcripts instead of comparing them."""
     return bool(request.config.getoption("--record"))
 

@@ -75,7 +75,7 @@ class ClientWire(Dialer):
 
         Other messages may overtake the write.
         """
-        self._check_owner()
+        self._check_open_and_in_owner_thread()
         link = (self._links.get(target) or self._open_link(Peer(target)))[0]
         blocks = flatten_buffers(write.data)
         if (
@@ -116,8 +116,8 @@ class ClientWire(Dialer):
             self._filling_tokens[node] = expected[0].token
         return buffer
 
-    def _open_direct_socket(self, link: Link, dealer: Dealer, name: str) -> None:
-        super()._open_direct_socket(link, dealer, name)
+    def _switch_to_unix_or_tcp_socket(self, link: Link, dealer: Dealer, name: str) -> None:
+        super()._switch_to_unix_or_tcp_socket(link, dealer, name)
         if link.direct is not None:
             link.direct.choose_buffer = partial(self._choose_frame_buffer, link.endpoint)
 
@@ -133,7 +133,9 @@ class ClientWire(Dialer):
                 for write, _ in writes.values():
                     self.send(target, write)
                 writes.clear()
-            while writes and link is not None and (pipe := self._find_idle_direct_socket(link)):
+            while (
+                writes and link is not None and (pipe := self._find_idle_unix_or_tcp_socket(link))
+            ):
                 self._send_write_batch(
                     link,
                     pipe,
@@ -143,7 +145,7 @@ class ClientWire(Dialer):
                 del self._borrowed_writes[target]
         return False
 
-    def _find_idle_direct_socket(self, link: Link) -> Pipe | None:
+    def _find_idle_unix_or_tcp_socket(self, link: Link) -> Pipe | None:
         """Return the link's direct socket if it is free to send a batch of writes, else None."""
         pipe = link.direct
         return (
@@ -175,7 +177,7 @@ class ClientWire(Dialer):
     def _run_timers(self, now_ms: int) -> None:
         super()._run_timers(now_ms)
         for target, sender in self._senders.items():
-            if sender.has_freed_regions() and self._find_idle_direct_socket(
+            if sender.has_peer_mapped_freed_shared_memory() and self._find_idle_unix_or_tcp_socket(
                 link := self._links[target][0]
             ):
                 # Send an empty batch of writes, whose header makes the node unmap the shared memory

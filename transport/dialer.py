@@ -51,7 +51,7 @@ class Dialer(Reactor):
 
         Raise `MisuseError` if the message cannot be serialized.
         """
-        self._check_owner()
+        self._check_open_and_in_owner_thread()
         packed = self._encode_outgoing(target, message, self.protocol_version_of(target))
         if packed is not None:
             if is_endpoint(target):
@@ -162,7 +162,7 @@ class Dialer(Reactor):
                 self._flush_link(link, dealer)
             else:
                 self._links_to_flush[endpoint] = link, dealer
-            link.outbox.copy_borrowed_frames(len(frames))
+            link.outbox.copy_frames_out_of_caller_buffers(len(frames))
 
     def _open_link(self, endpoint: Peer) -> tuple[Link, Dealer] | tuple[None, None]:
         """Open a connection to a server.
@@ -195,7 +195,7 @@ class Dialer(Reactor):
         if resolve is not None:
             link.lookup = DnsLookup(resolve, self._on_dns_resolved)
             link.lookup.refresh(link.last_used_ms)
-        dealer.on_send = self._selector.mark_for_recheck
+        dealer.on_send = self._selector.recheck_socket_before_next_wait
         self._selector.register(dealer.socket, lambda: self._read_zmq_socket(link, dealer))
         self._selector.register(
             dealer.monitor, lambda: self._process_connection_events(link, dealer)
@@ -257,7 +257,7 @@ class Dialer(Reactor):
                 link.direct.fd, link.direct.is_full or link.outbox.messages > 0
             )
 
-    def _open_direct_socket(self, link: Link, dealer: Dealer, name: str) -> None:
+    def _switch_to_unix_or_tcp_socket(self, link: Link, dealer: Dealer, name: str) -> None:
         """Switch to the server's direct Unix or TCP socket, if it offers a usable one.
 
         Only handshakes have been sent over ZeroMQ so far, so message order is preserved.
@@ -340,7 +340,9 @@ class Dialer(Reactor):
         if link.state is LinkState.UP and link.outbox.has_frames:
             self._flush_link(link, dealer)
 
-    def _admit_envelope(self, connection: ConnectionKey, envelope: Envelope) -> Peer | None:
+    def _screen_message_and_identify_sender(
+        self, connection: ConnectionKey, envelope: Envelope
+    ) -> Peer | None:
         """Return the sender of a message, or None for a control message, which is handled here.
 
         Raise `PeerError` if the server presents the wrong access key.
@@ -356,7 +358,7 @@ class Dialer(Reactor):
                 # If the server's own name differs from the address that was dialed, a proxy or
                 # tunnel is in between, so do not try a direct socket.
                 if previous_state is not LinkState.UP and envelope.source == link.endpoint:
-                    self._open_direct_socket(link, dealer, message.near)
+                    self._switch_to_unix_or_tcp_socket(link, dealer, message.near)
                 link.server_name = envelope.source
                 self.store_id = self.store_id or envelope.store
                 if link.was_lost:

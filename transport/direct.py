@@ -227,7 +227,8 @@ class Pipe:
     def send_with_payload(self, frame: bytes, raw: list[Block], descriptors: list[int]) -> None:
         """Send a frame with file descriptors, followed by `raw` bytes. The pipe must be idle.
 
-        The buffers in `raw` stay in use until they are sent or `copy_unsent_bytes` is called.
+        The buffers in `raw` stay in use until they are sent or `detach_from_caller_buffers` is
+        called.
         """
         self._unsent_parts, self._attached = (
             [len(frame).to_bytes(_LENGTH_BYTES, "big"), frame, *raw],
@@ -236,7 +237,7 @@ class Pipe:
         self.unsent = sum(map(len, self._unsent_parts))
         self._finish_sending_frame()
 
-    def copy_unsent_bytes(self) -> None:
+    def detach_from_caller_buffers(self) -> None:
         """Copy the unsent bytes, so that the caller can reuse its buffers."""
         self._unsent_parts = [b"".join(self._unsent_parts)]
 
@@ -271,7 +272,7 @@ class Pipe:
             self._unsent_parts, self.unsent = parts, _LENGTH_BYTES + len(frame) - sent
             # A server owns the blocks of its responses, so only other senders copy them.
             if isinstance(frame, BorrowedFrame) and self.start_mover is None:
-                self.copy_unsent_bytes()
+                self.detach_from_caller_buffers()
         return True
 
     def share_memory(self, descriptor: int) -> None:
@@ -431,7 +432,7 @@ class Pipe:
                 count = self.socket.recv_into(self._partial_frame[self._partial_bytes :])
                 self._partial_bytes += count
             elif self.awaits_first_bytes:
-                data = self._receive_first_bytes()
+                data = self._receive_bytes_and_shared_memory_fd()
                 count = len(data)
                 self._read_buffer = memoryview(data.removeprefix(_EMPTY_FRAME))
             else:
@@ -457,7 +458,7 @@ class Pipe:
         self.descriptors += descriptors
         return data if len(self.descriptors) <= 2 * REGIONS_MAX else b""
 
-    def _receive_first_bytes(self) -> bytes:
+    def _receive_bytes_and_shared_memory_fd(self) -> bytes:
         data, descriptors, _, _ = socket.recv_fds(self.socket, _READ_BYTES, 1)
         self.awaits_first_bytes = False
         for descriptor in descriptors:

@@ -95,7 +95,7 @@ class Listener(Dialer):
         self.address = Peer(self.name)
         self._inbound = InboundTable(limits, self._queued_total)
         self._backlog: dict[str, InboundLink] = {}
-        self._router.on_send = self._selector.mark_for_recheck
+        self._router.on_send = self._selector.recheck_socket_before_next_wait
         self._selector.register(self._router.socket, self._read_router_socket)
         self._selector.register(
             self._router.monitor, lambda: self._router.track_connections(monotonic_ms())
@@ -208,7 +208,7 @@ class Listener(Dialer):
 
     def _answer_auth_requests(self) -> None:
         if self._router.zap_handler is not None:
-            self._selector.mark_for_recheck(self._router.zap_handler.socket)
+            self._selector.recheck_socket_before_next_wait(self._router.zap_handler.socket)
             self._router.zap_handler.answer_requests(self._now_ms)
 
     def _check_sender_key(self, source: str) -> None:
@@ -275,7 +275,7 @@ class Listener(Dialer):
         if self._key is not None and now_ms >= self._next_refresh_ms:
             self._refresh_allowlist(now_ms)
         self._answer_auth_requests()
-        reason = self._router.probe_accept_error()
+        reason = self._router.diagnose_why_accept_fails()
         if reason:
             self._record_problem(
                 self.name,
@@ -309,9 +309,9 @@ class Listener(Dialer):
         pipe = Pipe(sock, len(self._routing_secret))
         pipe.socket.setblocking(False)
         self._unidentified[pipe.fd] = pipe, self._now_ms
-        self._selector.register(pipe.fd, lambda: self._identify_direct_socket(pipe))
+        self._selector.register(pipe.fd, lambda: self._attach_socket_to_peer_by_routing_id(pipe))
 
-    def _identify_direct_socket(self, pipe: Pipe) -> None:
+    def _attach_socket_to_peer_by_routing_id(self, pipe: Pipe) -> None:
         """Attach a direct socket to the admitted peer whose routing ID is its first frame.
 
         The routing ID authenticates the socket, because no other peer knows the ID.
@@ -380,14 +380,16 @@ class Listener(Dialer):
                 return
         self._on_frames(routing_id, frames)
 
-    def _admit_envelope(self, connection: ConnectionKey, envelope: Envelope) -> Peer | None:
+    def _screen_message_and_identify_sender(
+        self, connection: ConnectionKey, envelope: Envelope
+    ) -> Peer | None:
         if isinstance(connection, str):
             if isinstance(envelope.message, KeysTold) and connection == self._allowlist.upstream:
                 if self._allowlist.replace_roles(dict(envelope.message.roles)):
                     self._disconnect_revoked_peers()
                     self._answer_auth_requests()
                 return None
-            return super()._admit_envelope(connection, envelope)
+            return super()._screen_message_and_identify_sender(connection, envelope)
         source, message = envelope.source, envelope.message
         inbound = self._inbound.find_by_routing_id(connection)
         is_handshake = type(message) in CONTROL_TYPES and type(message) is not WriteRun

@@ -82,7 +82,7 @@ class PolledBase(ABC):
         peers, self._unreachable = self._unreachable, {}
         return [PeerUnreachable(peer) for peer in peers]
 
-    def take_problems(self) -> list[Problem]:
+    def take_transport_errors(self) -> list[Problem]:
         """Return the problems recorded since the last call, for logging.
 
         Beyond `problems_max`, the oldest ones are dropped and appear only in the counters.
@@ -116,7 +116,7 @@ class PolledBase(ABC):
                 self._wake_requested = True
                 os.eventfd_write(self._wake_fd, 1)
 
-    def _check_owner(self) -> None:
+    def _check_open_and_in_owner_thread(self) -> None:
         """Raise `WireClosed` after closing, and `MisuseError` outside the owner thread."""
         if self._closed:
             raise WireClosed("the transport is closed")

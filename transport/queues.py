@@ -44,7 +44,7 @@ OutgoingFrame = bytes | memoryview | BorrowedFrame
 """One outgoing ZeroMQ message: a batch of envelopes, or a payload frame with its header."""
 
 
-def copy_if_borrowed(frame: OutgoingFrame) -> bytes | memoryview:
+def copy_if_in_caller_buffer(frame: OutgoingFrame) -> bytes | memoryview:
     """Return a frame that does not borrow the caller's buffers, copying them if necessary."""
     if not isinstance(frame, BorrowedFrame):
         return frame
@@ -98,7 +98,7 @@ def _prepend_header(header: bytes, blocks: list[Any]) -> OutgoingFrame:
     if type(blocks[0]) is LentBlock:
         frame.parts[1:] = [piece for block in blocks for piece in block.pieces]
         frame.loan = blocks[0].loan
-    return frame if len(blocks) < _PARTS_MAX else copy_if_borrowed(frame)
+    return frame if len(blocks) < _PARTS_MAX else copy_if_in_caller_buffer(frame)
 
 
 @define
@@ -162,14 +162,14 @@ class Outbox:
         self._total.bytes += size
         return True
 
-    def copy_borrowed_frames(self, frame_count: int) -> None:
+    def copy_frames_out_of_caller_buffers(self, frame_count: int) -> None:
         """Copy the last message's unsent frames, so that the caller can reuse its buffers.
 
         `frame_count` is the number of payload frames in that message.
         """
         queued = self._frames
         for index in range(-min(frame_count, len(queued)), 0):
-            queued[index] = copy_if_borrowed(queued[index][0]), queued[index][1]
+            queued[index] = copy_if_in_caller_buffer(queued[index][0]), queued[index][1]
 
     def _finish_batch(self) -> None:
         if self._envelopes:

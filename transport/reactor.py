@@ -58,7 +58,9 @@ class Reactor(PolledBase):
         """Handle timeouts and other periodic connection maintenance."""
 
     @abstractmethod
-    def _admit_envelope(self, connection: ConnectionKey, envelope: Envelope) -> Peer | None:
+    def _screen_message_and_identify_sender(
+        self, connection: ConnectionKey, envelope: Envelope
+    ) -> Peer | None:
         """Return a message's sender, or None if the transport has consumed the message.
 
         Raise `PeerError` to refuse the message.
@@ -73,7 +75,7 @@ class Reactor(PolledBase):
 
         Raise `IdentityTaken` once the identity conflict is certain, and `WireClosed` after a close.
         """
-        self._check_owner()
+        self._check_open_and_in_owner_thread()
         self._selector.watch_descriptors(tuple(fds))
         self._now_ms = monotonic_ms()
         until_ms = self._now_ms + timeout_ms
@@ -136,7 +138,7 @@ class Reactor(PolledBase):
                 break
         if isinstance(sock, Pipe) and sock.has_input():
             # epoll will not report frames that are already in the pipe's read buffer.
-            self._selector.mark_for_recheck(sock.fd)
+            self._selector.recheck_socket_before_next_wait(sock.fd)
 
     def _on_pipe_frames(self, connection: ConnectionKey, frames: list[memoryview]) -> None:
         """Decode what `Pipe.receive` has returned."""
@@ -189,7 +191,7 @@ class Reactor(PolledBase):
                 "address. If the directory has lost its metadata, stop it and run `pinfold "
                 "restore` with a backup or --from-nodes"
             )
-        source = self._admit_envelope(connection, envelope)
+        source = self._screen_message_and_identify_sender(connection, envelope)
         if source is None:
             return
         if envelope.groups:

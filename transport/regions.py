@@ -70,7 +70,7 @@ def shared_buffer(size_bytes: int) -> memoryview:
     return memoryview(region)
 
 
-def find_region(block: Any) -> tuple[SharedRegion, int] | None:
+def find_shared_memory_region_of_buffer(block: Any) -> tuple[SharedRegion, int] | None:
     """Return the shared region that contains a flat buffer and the offset in it, or None."""
     address = buffer_address(block)
     for reference in LIVE_REGIONS.valuerefs():

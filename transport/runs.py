@@ -27,7 +27,7 @@ from pinfold.transport.regions import (
     LIVE_REGIONS,
     REGIONS_MAX,
     SharedRegion,
-    find_region,
+    find_shared_memory_region_of_buffer,
     map_region,
 )
 
@@ -69,7 +69,7 @@ batch began to arrive.
 """
 
 
-def allocate_private_buffers(
+def allocate_new_buffer_per_block(
     source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
 ) -> Destination:
     """Allocate a new buffer for each block of a write. This is the default `Sink`."""
@@ -90,7 +90,7 @@ class WriteBatchSender:
         # For each write in the last batch, by request token: how many bytes of the batch follow it.
         self._bytes_after: dict[str, int] = {}
 
-    def has_freed_regions(self) -> bool:
+    def has_peer_mapped_freed_shared_memory(self) -> bool:
         if not self.pipe.is_full:
             self._attached = []
         return any(number not in LIVE_REGIONS for number in self._regions)
@@ -101,7 +101,7 @@ class WriteBatchSender:
     def stop_using_caller_buffers(self, token: str) -> None:
         """Stop using the caller's buffers for the write with this token."""
         if self.is_sending_write(token):
-            self.pipe.copy_unsent_bytes()
+            self.pipe.detach_from_caller_buffers()
             self._bytes_after = {}
 
     def send(
@@ -120,7 +120,11 @@ class WriteBatchSender:
         for write, blocks in writes:
             sizes = tuple(map(len, blocks))
             locations = (
-                [location for block in blocks if (location := find_region(block))]
+                [
+                    location
+                    for block in blocks
+                    if (location := find_shared_memory_region_of_buffer(block))
+                ]
                 if share and LIVE_REGIONS
                 else []
             )

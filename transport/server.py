@@ -15,7 +15,7 @@ from pinfold.transport.movers import Movers
 from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import InboundLink
 from pinfold.transport.reactor import ConnectionKey
-from pinfold.transport.runs import Sink, WriteBatchReceiver, allocate_private_buffers
+from pinfold.transport.runs import Sink, WriteBatchReceiver, allocate_new_buffer_per_block
 
 STALL_MS = 2_000
 """A client that stalls mid-write for this long is disconnected if others are waiting for a
@@ -42,7 +42,7 @@ class ServerWire(Listener):
         return {}
 
     @cached_property
-    def _sending_clients(self) -> dict[str, InboundLink]:
+    def _clients_with_write_in_progress(self) -> dict[str, InboundLink]:
         return {}
 
     @cached_property
@@ -57,7 +57,7 @@ class ServerWire(Listener):
             [
                 inbound.outbox.lent_bytes
                 + (inbound.direct.unsent if inbound.direct and inbound.direct.loan else 0)
-                for inbound in self._sending_clients.values()
+                for inbound in self._clients_with_write_in_progress.values()
             ]
         )
 
@@ -65,13 +65,13 @@ class ServerWire(Listener):
         """Return the size of the unsent responses of each client."""
         sizes = {
             name: inbound.outbox.bytes + (inbound.direct.unsent if inbound.direct else 0)
-            for name, inbound in self._sending_clients.items()
+            for name, inbound in self._clients_with_write_in_progress.items()
         }
         for name in [name for name, size in sizes.items() if not size]:
-            del self._sending_clients[name]
+            del self._clients_with_write_in_progress[name]
         return sizes
 
-    def incoming_writes(self) -> dict[Peer, str]:
+    def get_in_progress_write_token_by_client(self) -> dict[Peer, str]:
         """Return the token of the write that each client is currently sending."""
         return {
             receiver.source: receiver.items[0].write.token
@@ -81,7 +81,7 @@ class ServerWire(Listener):
 
     def drop_responses(self, client: str) -> None:
         """Drop the queued responses of a client that `unsent_bytes` lists."""
-        inbound = self._sending_clients.pop(client)
+        inbound = self._clients_with_write_in_progress.pop(client)
         self.counters.abandoned += inbound.outbox.clear()
         if inbound.direct is not None:
             self._detach_direct_socket(inbound, inbound.direct)
@@ -125,12 +125,14 @@ class ServerWire(Listener):
         if self.sink is not None and (
             inbound.outbox.bytes or (inbound.direct and inbound.direct.unsent)
         ):
-            self._sending_clients[inbound.identity] = inbound
+            self._clients_with_write_in_progress[inbound.identity] = inbound
         if self.wakes_on_send and (inbound.outbox.bytes < bytes_before or not bytes_before):
             self._has_events = True
 
-    def _admit_envelope(self, connection: ConnectionKey, envelope: Envelope) -> Peer | None:
-        source = super()._admit_envelope(connection, envelope)
+    def _screen_message_and_identify_sender(
+        self, connection: ConnectionKey, envelope: Envelope
+    ) -> Peer | None:
+        source = super()._screen_message_and_identify_sender(connection, envelope)
         if source is None or not isinstance(envelope.message, WriteRun):
             return source
         inbound = (
@@ -162,7 +164,9 @@ class ServerWire(Listener):
         receiver = self._write_receivers_by_pipe[pipe]
         self._inbox += [
             (receiver.source, write)
-            for write in receiver.receive(self.sink or allocate_private_buffers, monotonic_ms())
+            for write in receiver.receive(
+                self.sink or allocate_new_buffer_per_block, monotonic_ms()
+            )
         ]
         pipe.is_raw = bool(receiver.items)
         if receiver.is_paused:
@@ -194,7 +198,7 @@ class ServerWire(Listener):
             if receiver.items:
                 # Force another read of the socket. If the sender has stalled mid-batch, that read
                 # delivers the writes that have already arrived completely.
-                self._selector.mark_for_recheck(pipe.fd)
+                self._selector.recheck_socket_before_next_wait(pipe.fd)
                 if now_ms - receiver.active_ms >= (
                     STALL_MS if self._paused_pipes else self.limits.assembly_ms
                 ):

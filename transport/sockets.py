@@ -43,7 +43,7 @@ from pinfold.transport.queues import (
     PART_HEADER_BYTES,
     InFlightFrames,
     OutgoingFrame,
-    copy_if_borrowed,
+    copy_if_in_caller_buffer,
 )
 
 _Socket = zmq.Socket[bytes]
@@ -274,7 +274,7 @@ class _ZmqSocket:
             if routing_id:
                 self.socket.send(routing_id, zmq.NOBLOCK | zmq.SNDMORE)
             tracker = self.socket.send(
-                copy_if_borrowed(frame),
+                copy_if_in_caller_buffer(frame),
                 zmq.NOBLOCK,
                 copy=not is_large,
                 track=is_large and in_flight is not None,
@@ -466,7 +466,7 @@ class Router(_ZmqSocket):
                 self._unidentified.pop(fd, None)
                 self._identified.pop(fd, None)
 
-    def probe_accept_error(self) -> str:
+    def diagnose_why_accept_fails(self) -> str:
         """Return why another connection cannot be accepted, or "" if it can."""
         try:
             os.close(os.dup(self.socket.fileno()))
@@ -575,7 +575,7 @@ class Selector:
             self._epoll.register(fd, select.EPOLLIN)
             self._to_recheck[key] = None
 
-    def mark_for_recheck(self, key: Any) -> None:
+    def recheck_socket_before_next_wait(self, key: Any) -> None:
         """Check a socket's readiness again before the next wait, because epoll may not report it.
 
         Call this after sending on a ZeroMQ socket, or if a handler leaves input unprocessed.

@@ -98,7 +98,7 @@ class CeilingStore(MetadataStore):
         The cached term is reliable only if no other directory can open the store. A store that
         several directories share raises StoreUncertain instead.
         """
-        self._poll_ceiling_write()
+        self._poll_revision_ceiling_write()
         if self._inner.shared or self._in_flight is None or not self._in_flight.outcome.done():
             self._last_term = self._inner.term
         return self._last_term
@@ -119,27 +119,31 @@ class CeilingStore(MetadataStore):
             elif write[0] in (MARKS, PURGES, TENANTS):
                 self._pending_writes[write[:2]] = write
                 self._renew_at_revision = 0
-        self._poll_ceiling_write()
+        self._poll_revision_ceiling_write()
         while urgent_keys := [key for key in self._pending_writes if key[0] != MARKS]:
             if (
-                outcome := self._await_ceiling_write(self._start_ceiling_write())
+                outcome := self._wait_for_revision_ceiling_write(
+                    self._start_persisting_revision_ceiling()
+                )
             ) is not Outcome.DONE:
                 for key in urgent_keys:
                     self._pending_writes.pop(key, None)
                 return outcome
         while self._meta.revision > self._ceiling:
             if (
-                outcome := self._await_ceiling_write(self._start_ceiling_write())
+                outcome := self._wait_for_revision_ceiling_write(
+                    self._start_persisting_revision_ceiling()
+                )
             ) is not Outcome.DONE:
                 return outcome
         if self._meta.revision >= self._renew_at_revision:
-            self._start_ceiling_write()
+            self._start_persisting_revision_ceiling()
         return Outcome.DONE
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
         """Yield the persisted records from which the next term starts."""
         if self._in_flight is not None:
-            self._await_ceiling_write(self._in_flight)
+            self._wait_for_revision_ceiling_write(self._in_flight)
         for table, key, record in self._inner.scan():
             if table not in (META, MARKS, RESTORED, PURGES, TENANTS):
                 problem = (
@@ -159,7 +163,7 @@ class CeilingStore(MetadataStore):
         self._executor.shutdown()
         self._inner.close()
 
-    def _start_ceiling_write(self) -> _CeilingWrite:
+    def _start_persisting_revision_ceiling(self) -> _CeilingWrite:
         """Start writing the next ceiling unless a write is in flight, and return the write."""
         if self._in_flight is None:
             meta = self._meta
@@ -177,12 +181,12 @@ class CeilingStore(MetadataStore):
             )
         return self._in_flight
 
-    def _poll_ceiling_write(self) -> None:
+    def _poll_revision_ceiling_write(self) -> None:
         """Process the result of the ceiling write if it has finished."""
         if self._in_flight is not None and self._in_flight.outcome.done():
-            self._await_ceiling_write(self._in_flight)
+            self._wait_for_revision_ceiling_write(self._in_flight)
 
-    def _await_ceiling_write(self, write: _CeilingWrite) -> Outcome:
+    def _wait_for_revision_ceiling_write(self, write: _CeilingWrite) -> Outcome:
         """Wait for a ceiling write to finish, and return its outcome.
 
         After a failure, the next attempt starts halfway between the current revision and the

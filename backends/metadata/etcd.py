@@ -258,7 +258,7 @@ class EtcdStore(MetadataStore):
             self._replica = None
             raise
 
-    def mark_outdated(self) -> None:
+    def mark_store_as_outdated_copy(self) -> None:
         """Mark the store as an outdated copy, so that no directory starts on it."""
         self.etcd.run_transaction([], [self.etcd.make_put(ID, _encode_identity(self._identity, 0))])
 

@@ -150,7 +150,7 @@ class LmdbStore(MetadataStore):
             raise
         try:
             if not readonly:
-                self._commit_on_open(new=stored_identity is None, copied=copied)
+                self._make_initial_durable_commit(new=stored_identity is None, copied=copied)
             # Reject a store with an unreadable term now, instead of at its first commit.
             _ = self.term
         except BaseException:
@@ -184,7 +184,7 @@ class LmdbStore(MetadataStore):
             f"{self._path} holds an LMDB database that is not a pinfold store; use another folder"
         )
 
-    def _commit_on_open(self, *, new: bool, copied: bool) -> None:
+    def _make_initial_durable_commit(self, *, new: bool, copied: bool) -> None:
         """Make the durable commit that is required whenever the store is opened for writing.
 
         The previous process may have left a commit that is visible but not durable. This commit
@@ -192,7 +192,7 @@ class LmdbStore(MetadataStore):
         existing store opens for reading, and `fence` makes this commit later.
         """
         inode = self._read_inode()
-        if self.is_copy and not copied:
+        if self.is_data_file_copied and not copied:
             problem = f"the store in {self._path} is a copy and may be out of date"
             raise StoreCopied(f"{problem}; run `pinfold restore` before using it")
         opens = verify_checksum(OPENS_KEY, self._database.get(OPENS_KEY) or b"") or b"0"
@@ -244,7 +244,7 @@ class LmdbStore(MetadataStore):
             return Outcome.DONE
         outcome = Outcome.NOT_DONE
         for transaction in (
-            self._journal.iter_alternative_transactions(batch)
+            self._journal.iter_transactions_cheapest_first(batch)
             if self._uses_journal
             else [self._journal.make_merge_transaction(batch)]
         ):
@@ -268,7 +268,7 @@ class LmdbStore(MetadataStore):
     def fence(self, term: int) -> None:
         self._database.check_usable(writing=True)
         if self._needs_opening_commit:
-            self._commit_on_open(new=False, copied=True)
+            self._make_initial_durable_commit(new=False, copied=True)
             if self.failure is not None:
                 raise self.failure
         stored = self.term
@@ -299,7 +299,7 @@ class LmdbStore(MetadataStore):
             self._lock = None
 
     @property
-    def is_copy(self) -> bool:
+    def is_data_file_copied(self) -> bool:
         """Whether the data file is a copy, whose original may have newer state."""
         return verify_checksum(FILE_KEY, self._database.get(FILE_KEY) or b"") not in (
             None,

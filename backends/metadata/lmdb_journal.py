@@ -50,7 +50,7 @@ class Journal:
         while (value := database.get(_entry_key(self._count))) is not None:
             self._add_entry(_decode_entry(self._count, value), value)
 
-    def iter_alternative_transactions(self, batch: Batch) -> Iterator[Batch]:
+    def iter_transactions_cheapest_first(self, batch: Batch) -> Iterator[Batch]:
         """Yield alternative transactions that each commit `batch`, the cheapest first.
 
         One appends to the journal, and the other merges the journal into the tables. On a nearly

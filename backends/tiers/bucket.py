@@ -103,9 +103,9 @@ class BucketStore(SharedStore):
         return max([int(term) for term in terms if term.isdecimal()], default=0)
 
     def release(self, instance: Instance) -> None:
-        self.release_in(0, instance)
+        self.release_unless_fenced(0, instance)
 
-    def release_in(self, term: int, instance: Instance) -> None:
+    def release_unless_fenced(self, term: int, instance: Instance) -> None:
         """Delete the object unless a term after `term` has fenced the store (see `FencedStore`)."""
         copy, intent = instance.copy, partial_file_name(instance.copy)
         self._pending_files.pop(copy, None)
@@ -123,7 +123,7 @@ class BucketStore(SharedStore):
         self._objects.remove(intent)
         self._headers.cache_clear()
 
-    def adoptable(self, copies: Sequence[CopyId]) -> Iterator[Found | None]:
+    def iter_adoptable_object_metadata(self, copies: Sequence[CopyId]) -> Iterator[Found | None]:
         """Yield each object's metadata, or None if it is unusable or a node may be deleting it."""
         return map_in_parallel(
             lambda copy: (

@@ -238,9 +238,9 @@ class DramTier(VolatileTier):
     def close(self) -> None:
         super().close()
         self._prefault_thread.join()
-        self.let_go()
+        self.drop_shared_memory_references()
 
-    def let_go(self) -> None:
+    def drop_shared_memory_references(self) -> None:
         """Drop this process's references to the shared memory.
 
         The kernel frees the memory once every process has done so.
@@ -279,7 +279,7 @@ def _after_fork_in_child() -> None:
     The child would otherwise keep their memory allocated after the parent closes them.
     """
     for tier in _tiers:
-        tier.let_go()
+        tier.drop_shared_memory_references()
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -213,7 +213,7 @@ class ThreadedExecutor:
         self._lanes: defaultdict[tuple[str, bool], _WorkerQueue] = defaultdict(
             lambda: _WorkerQueue(Condition(self._lock))
         )
-        self._can_batch = hasattr(tiers.get(Tier.SSD), "together")
+        self._can_batch = hasattr(tiers.get(Tier.SSD), "batch_writes")
         self._completions: deque[Completion] = deque()
         # Task counts by shared store; "" counts local tasks.
         self._task_counts: Counter[str] = Counter()

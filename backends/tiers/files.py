@@ -120,7 +120,7 @@ class Files:
             return
         marker = self.marked()
         if not marker:
-            raise self._make_unmarked_error()
+            raise self._make_missing_ownership_marker_error()
         if marker != self.owner:
             raise TierRefused(
                 f"{self.directory} is marked {marker!r}, expected {self.owner!r}: it belongs to "
@@ -135,7 +135,7 @@ class Files:
                 "the node"
             )
 
-    def _make_unmarked_error(self) -> TierIo:
+    def _make_missing_ownership_marker_error(self) -> TierIo:
         return TierIo(
             f"{self.directory} has no ownership marker. If a disk belongs there, mount it. To use "
             f"the folder as it is, run: echo '{self.owner}' > '{self.directory / MARK_NAME}'"
@@ -177,7 +177,7 @@ class Files:
         # Require the mark in this same listing. A separate check could pass because a disk was
         # mounted just after the empty mount point was listed.
         if self.owner and not has_mark:
-            raise self._make_unmarked_error()
+            raise self._make_missing_ownership_marker_error()
 
     def start(self, name: str, length: int) -> tuple[bytes, int]:
         """Return up to `length` bytes from the start of a file, and the file's size."""

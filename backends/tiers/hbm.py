@@ -23,7 +23,7 @@ from typing import Any, Final, Protocol
 from pinfold.backends.checksums import (
     DEVICE_CHECKSUM,
     hash_per_slot_checksums,
-    make_dot63_checksum_weights,
+    make_gpu_checksum_weights,
 )
 from pinfold.backends.tier import (
     DeviceBuffer,
@@ -158,7 +158,7 @@ class HbmTier(VolatileTier):
             self.device = self._slab.device
             self._weights = torch.empty(SLOT_BYTES // 4, dtype=torch.int64, device=self.device)
             self._weights.copy_(
-                torch.frombuffer(make_dot63_checksum_weights(), dtype=torch.int64),
+                torch.frombuffer(make_gpu_checksum_weights(), dtype=torch.int64),
                 non_blocking=True,
             )
             if on_device:
@@ -210,7 +210,7 @@ class HbmTier(VolatileTier):
                     for region, part in split_bytes_by_tensor_sizes(flat, parts):
                         pack_tensor(region, part)
                 return tuple(map(DeviceBuffer, flats)), _hash_block_sums(
-                    self._compute_slot_sums(scratch).cpu(), sizes
+                    self._checksum_slots(scratch).cpu(), sizes
                 )
         except torch.OutOfMemoryError:
             return None
@@ -236,7 +236,7 @@ class HbmTier(VolatileTier):
             with streams.make_current_and_sync_on_exit():
                 scratch = torch.cat(_get_slot_range_views(slab, stored.instance))
                 flats = _get_block_views(scratch, sizes)
-                if _hash_block_sums(self._compute_slot_sums(scratch).cpu(), sizes) != expected:
+                if _hash_block_sums(self._checksum_slots(scratch).cpu(), sizes) != expected:
                     return False
                 if len(targets) != len(flats):
                     flats = [scratch if scratch.nbytes == sum(sizes) else torch.cat(flats)]
@@ -245,7 +245,7 @@ class HbmTier(VolatileTier):
             return False
         return True
 
-    def _compute_slot_sums(self, slots: Any) -> Any:
+    def _checksum_slots(self, slots: Any) -> Any:
         """Compute the per-slot sums of the GPU checksum (`dot63`) on the device.
 
         The slots are processed in batches to bound temporary memory.
@@ -322,7 +322,7 @@ class HbmTier(VolatileTier):
             sums = torch.empty(
                 spec.slots, dtype=torch.int64, device="cpu", pin_memory=self._slab.is_cuda
             )
-            sums.copy_(torch.cat(list(map(self._compute_slot_sums, runs))), non_blocking=True)
+            sums.copy_(torch.cat(list(map(self._checksum_slots, runs))), non_blocking=True)
         device_checksums = _hash_block_sums(sums, spec.sizes)
         if not stored.sealed_manifest:
             self._device_checksums[instance.copy, instance.slots] = device_checksums

@@ -133,7 +133,7 @@ class BucketFiles(Files):
     def put_mark(self, mark: str) -> None:
         self.put_object(MARK_NAME, f"{mark}\n".encode())
 
-    def _make_unmarked_error(self) -> TierIo:
+    def _make_missing_ownership_marker_error(self) -> TierIo:
         remedy = f"echo '{self.owner}' | aws s3 cp - '{self.directory}/{MARK_NAME}'"
         return TierIo(
             f"{self.directory} has no ownership marker. Check the URL. To use the prefix as it "

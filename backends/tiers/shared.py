@@ -95,7 +95,7 @@ class SharedStore(FileTier):
         self._cursor = number, names, remaining_names
         return number, len(names) == NAMES_PER_PAGE, tuple(sorted(listed))
 
-    def adoptable(self, copies: Sequence[CopyId]) -> Iterator[Found | None]:
+    def iter_adoptable_object_metadata(self, copies: Sequence[CopyId]) -> Iterator[Found | None]:
         """Yield the metadata of each object that can be adopted, and None for the others.
 
         An object can be adopted if it is intact and no earlier term can still delete it.

@@ -98,7 +98,7 @@ class SsdTier(FileTier):
         self._publish_file(copy, pending, header)
 
     @contextmanager
-    def together(self) -> Iterator[None]:
+    def batch_writes(self) -> Iterator[None]:
         """Batch the copies that this thread writes and verifies in the `with` block.
 
         They share one file and one sync, and are durable only when the block ends. If the block

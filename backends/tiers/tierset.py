@@ -96,7 +96,7 @@ class TierSet:
         """
         ssd: Any = self.tiers.get(Tier.SSD)
         try:
-            with ssd.together() if len(transfers) > 1 else nullcontext():
+            with ssd.batch_writes() if len(transfers) > 1 else nullcontext():
                 return [self.run(transfer) for transfer in transfers]
         except TierError as error:
             return [
@@ -143,7 +143,7 @@ class TierSet:
                 del self._promoted[transfer.instance.copy]
             tier = self.tier_of(transfer.instance)
             if transfer.term and isinstance(tier, FencedStore):
-                tier.release_in(transfer.term, transfer.instance)
+                tier.release_unless_fenced(transfer.term, transfer.instance)
             else:
                 tier.release(transfer.instance)
             return InstanceReleased(transfer.job, transfer.instance.copy)
@@ -253,7 +253,7 @@ def _read_inventory_entries(
     Their blocks are verified later, when they are read.
     """
     headers = (
-        store.adoptable(sought)
+        store.iter_adoptable_object_metadata(sought)
         if isinstance(store, SharedStore)
         else [try_read_metadata(store, copy) for copy in sought]
     )

@@ -9,7 +9,7 @@ from pinfold.core import answers, commands, requests
 from pinfold.core.client import rpc
 from pinfold.core.client.calls import CallId, Done, Failed, GetGroup, ReadRoute
 from pinfold.core.client.holds import abort_write, release_hold
-from pinfold.core.client.routes import apply_degradation_mode
+from pinfold.core.client.routes import build_failure_with_fallback_advice
 from pinfold.core.client.rpc import DIRECTORY, StepContext
 from pinfold.core.client.sequencing import (
     detach_call_from_command,
@@ -78,7 +78,7 @@ def fail_call(
 
 
 def make_failure(ctx: StepContext, op: Any, refusal: Refusal, definite: bool) -> Failed:
-    return apply_degradation_mode(
+    return build_failure_with_fallback_advice(
         ctx.config.degradation, refusal, definite, isinstance(op, GetGroup | ReadRoute)
     )
 
@@ -137,7 +137,7 @@ def pause_call(
     ctx.schedule_wakeup(until)
 
 
-def send_long_poll(
+def long_poll_for_copy_condition(
     ctx: StepContext,
     record: CallRecord,
     want: str,

@@ -31,9 +31,9 @@ from pinfold.core.client.call_lifecycle import (
     extract_refusal,
     fail_call,
     finish_call,
+    long_poll_for_copy_condition,
     pause_call,
     release_call_resources,
-    send_long_poll,
     wait_for_send_window,
 )
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, ReadRoute
@@ -88,7 +88,7 @@ def start_read_attempt(ctx: StepContext, record: CallRecord) -> None:
     cached_route = None if record.attempt else find_usable_cached_route(ctx, op)
     if cached_route is not None:
         routes.get_cached_route(ctx, op.group)
-        replica_choice.count_route_read(ctx, ctx.state.routes[op.group])
+        replica_choice.count_read_and_refresh_route_if_due(ctx, ctx.state.routes[op.group])
         start_read(ctx, record, cached_route)
     elif needs_pin(op):
         record = ctx.update_call(record, step="pin", sleep_until=0)
@@ -156,7 +156,7 @@ def requested_blocks(record: CallRecord) -> tuple[int, ...]:
     return op.blocks or tuple(range(record.route.blocks))
 
 
-def _can_use_any_copy(ctx: StepContext, record: CallRecord) -> bool:
+def _is_read_free_to_choose_replica(ctx: StepContext, record: CallRecord) -> bool:
     """Whether the read may use any of the group's copies. A pinned read uses the pinned copy."""
     is_local_only = ctx.config.degradation is Degradation.LOCAL_ONLY and rpc.is_breaker_open(
         ctx, DIRECTORY
@@ -167,7 +167,7 @@ def _can_use_any_copy(ctx: StepContext, record: CallRecord) -> bool:
 def start_read(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
     if (
         route.replicas
-        and _can_use_any_copy(ctx, record)
+        and _is_read_free_to_choose_replica(ctx, record)
         and route.node != (getattr(record.op, "near", "") or ctx.config.near)
     ):
         route = replica_choice.choose_copy(ctx, route)
@@ -274,7 +274,7 @@ def on_stale_route(ctx: StepContext, record: CallRecord, refusal: Refusal) -> No
     if refusal.reason in CORRUPTION_REASONS:
         ctx.count_event("rotten_reads")
         record = ctx.update_call(record, rotten=record.rotten or refusal)
-    if route is not None and route.replicas and _can_use_any_copy(ctx, record):
+    if route is not None and route.replicas and _is_read_free_to_choose_replica(ctx, record):
         start_read(ctx, record, replica_choice.route_to_next_copy(route))
         return
     if isinstance(record.op, ReadRoute):
@@ -407,7 +407,7 @@ def _wait_for_group_state(ctx: StepContext, record: CallRecord, want: str, copy:
     op = record.op
     assert isinstance(op, GetGroup)
     record = ctx.update_call(record, step="await")
-    send_long_poll(ctx, record, want, op.group, copy)
+    long_poll_for_copy_condition(ctx, record, want, op.group, copy)
 
 
 def resume_get(ctx: StepContext, record: CallRecord) -> None:

@@ -138,7 +138,7 @@ def apply_command_response(
                 for hold_id, held in holds.items()
                 if held.request == answer.request and hold_id[:2] < current
             ]
-            forget_holds(ctx, tuple(ended))
+            forget_already_ended_holds(ctx, tuple(ended))
             for earlier in [
                 other for other in ctx.state.numbers.values() if other.sequence < pending.sequence
             ]:
@@ -152,7 +152,7 @@ def get_hold_if_active(ctx: StepContext, hold: HoldId | None) -> HoldId | None:
     return hold if hold in ctx.state.holds else None
 
 
-def forget_holds(ctx: StepContext, ended: tuple[HoldId, ...]) -> None:
+def forget_already_ended_holds(ctx: StepContext, ended: tuple[HoldId, ...]) -> None:
     """Drop holds that have already ended at the directory, without releasing them.
 
     A call that was using one of them continues without it.
@@ -172,7 +172,7 @@ def release_hold(ctx: StepContext, hold: HoldId) -> None:
         )
 
 
-def release_grants_of_ended_call(
+def release_holds_and_writes_of_ended_call(
     ctx: StepContext, answer: answers.ItemAnswer | answers.BatchAnswer
 ) -> None:
     """Release the holds and abort the writes that a response grants, because its call has ended."""

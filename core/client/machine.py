@@ -141,7 +141,7 @@ def on_call(ctx: StepContext, event: Call) -> None:
     if refusal is not None:
         if isinstance(event.op, PutGroup) and event.op.begun is not None:
             # Abort the write that `BeginGroup` started, because no other call will end it.
-            holds.release_grants_of_ended_call(ctx, event.op.begun)
+            holds.release_holds_and_writes_of_ended_call(ctx, event.op.begun)
         ctx.reply(event.call, make_failure(ctx, event.op, refusal, refusal.info.definite))
         ctx.count_event(f"failed.{refusal.reason}")
         return
@@ -239,7 +239,7 @@ def deliver_completions(ctx: StepContext) -> None:
             _dispatch_completion(ctx, record, completion)
         elif isinstance(completion.answer, answers.ItemAnswer | answers.BatchAnswer):
             # The call ended earlier in this step, so release what this response grants.
-            holds.release_grants_of_ended_call(ctx, completion.answer)
+            holds.release_holds_and_writes_of_ended_call(ctx, completion.answer)
 
 
 def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
@@ -317,7 +317,7 @@ def on_node_answer(ctx: StepContext, event: requests.NodeAnswer) -> None:
         return
     if isinstance(event, requests.NodeRefused) and (
         event.refusal.reason == "Overloaded"
-        or _is_abort_before_reservation(ctx, exchange, event.refusal)
+        or _may_write_abort_have_arrived_early(ctx, exchange, event.refusal)
     ):
         rpc.schedule_request_resend(ctx, exchange, event.refusal)
         return
@@ -336,7 +336,9 @@ def on_node_answer(ctx: StepContext, event: requests.NodeAnswer) -> None:
         )
 
 
-def _is_abort_before_reservation(ctx: StepContext, exchange: Exchange, refusal: Refusal) -> bool:
+def _may_write_abort_have_arrived_early(
+    ctx: StepContext, exchange: Exchange, refusal: Refusal
+) -> bool:
     """Whether a refused `AbortWrite` may have reached the node before the copy's reservation.
 
     Such an abort is retried, because nothing else would end the write.

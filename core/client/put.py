@@ -27,9 +27,9 @@ from pinfold.core.client.call_lifecycle import (
     extract_refusal,
     fail_call,
     finish_call,
+    long_poll_for_copy_condition,
     pause_call,
     release_call_resources,
-    send_long_poll,
     wait_for_send_window,
 )
 from pinfold.core.client.calls import BeginGroup, Done, PutDone, PutGroup, WriteBlocks
@@ -210,7 +210,7 @@ def _on_created(ctx: StepContext, record: CallRecord, answer: answers.Created) -
 def _await_readable(ctx: StepContext, record: CallRecord, copy: CopyId) -> None:
     """Wait for the directory's notification that the copy is readable or its write was aborted."""
     after_ms = ctx.config.await_slice_ms
-    send_long_poll(
+    long_poll_for_copy_condition(
         ctx,
         record,
         "readable",
@@ -282,7 +282,7 @@ def _on_write_ended(ctx: StepContext, record: CallRecord, answer: requests.Write
             ctx, record, Refusal("ManifestMismatch", f"{answer.node} sealed different data")
         )
         return
-    _record_write_time(ctx, record, record.route)
+    _record_write_duration(ctx, record, record.route)
     for token in record.tokens:
         # Stop resending write requests whose acknowledgments were lost.
         if token != record.promise:
@@ -291,13 +291,13 @@ def _on_write_ended(ctx: StepContext, record: CallRecord, answer: requests.Write
     rpc.reschedule_request(ctx, record.promise, ctx.config.attempt_ms)
 
 
-def _record_write_time(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
+def _record_write_duration(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
     """Record how long the write took, to detect slow nodes.
 
     Only the first confirmation counts, whether it comes from the node or from the directory.
     """
     if record.write_began is not None:
-        slow_nodes.record_write(ctx, route.node, route.size_bytes, record.write_began)
+        slow_nodes.record_node_write_latency(ctx, route.node, route.size_bytes, record.write_began)
         record.write_began = None
 
 
@@ -317,7 +317,7 @@ def _on_long_poll_result(
 ) -> None:
     op = _get_put_operation(record)
     if answer.outcome == "timeout":
-        send_long_poll(ctx, record, "readable", op.spec.group, record.copy or NO_COPY)
+        long_poll_for_copy_condition(ctx, record, "readable", op.spec.group, record.copy or NO_COPY)
     elif answer.outcome != "readable" and record.step == "join" and record.avoid:
         # The write that this put waited for was most likely its own previous, aborted attempt. So
         # retry without counting another attempt.
@@ -330,7 +330,7 @@ def _on_long_poll_result(
         assert record.copy is not None
         assert record.route is not None
         route = evolve(record.route, epoch=answer.epoch)
-        _record_write_time(ctx, record, route)
+        _record_write_duration(ctx, record, route)
         routes.cache_route(ctx, route, ctx.config.near, completion.term, completion.revision)
         _complete_put(ctx, record, record.copy, True, completion)
     elif op.keep_pin:

@@ -13,9 +13,9 @@ from pinfold.core.client.call_lifecycle import (
     extract_refusal,
     fail_call,
     finish_call,
+    long_poll_for_copy_condition,
     pause_call,
     release_call_resources,
-    send_long_poll,
 )
 from pinfold.core.client.calls import Done, PutGroup
 from pinfold.core.client.rpc import Completion, StepContext
@@ -70,7 +70,7 @@ def on_completion(
     elif isinstance(answer, answers.ReplicaAccepted) and answer.enough:
         finish_call(ctx, ctx.update_call(record, hold=None), stored)
     elif isinstance(answer, answers.ReplicaAccepted):
-        send_long_poll(ctx, record, "readable", answer.group, answer.copy)
+        long_poll_for_copy_condition(ctx, record, "readable", answer.group, answer.copy)
     elif isinstance(answer, answers.Awaited):
         (pause_call if answer.outcome == "gone" else request_replica)(ctx, record)
     else:

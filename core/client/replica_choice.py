@@ -74,7 +74,7 @@ def discard_failed_copy(ctx: StepContext, failed: Route) -> None:
         )
 
 
-def count_route_read(ctx: StepContext, cached: CachedRoute) -> None:
+def count_read_and_refresh_route_if_due(ctx: StepContext, cached: CachedRoute) -> None:
     """Count a read of a cached route, and send the background refresh when it is due.
 
     No read waits for the refresh, and a lost refresh is not resent.

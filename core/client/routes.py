@@ -195,7 +195,7 @@ UNREADABLE_REASONS: Final = frozenset(
 """Failures in which the peer responded, but the group is not readable now."""
 
 
-def apply_degradation_mode(
+def build_failure_with_fallback_advice(
     mode: Degradation, refusal: Refusal, definite: bool, reading: bool
 ) -> Failed:
     """Build the failure that the caller receives, with the degradation mode's advice.

@@ -159,7 +159,7 @@ def record_peer_response(ctx: StepContext, target: Peer) -> None:
             del last_seen[next(iter(last_seen))]
 
 
-def record_failure(ctx: StepContext, target: Peer) -> None:
+def record_peer_failure_in_breaker(ctx: StepContext, target: Peer) -> None:
     """Count a timeout or transport failure against the peer's circuit breaker.
 
     If the directory has several addresses, switch to the next one.
@@ -185,7 +185,7 @@ def fire_retry_timer(
     The circuit breaker and the retry budget only delay the send.
     """
     if timer.waiting:
-        record_failure(ctx, target)
+        record_peer_failure_in_breaker(ctx, target)
         return make_retry_timer(ctx, timer), False
     until = get_breaker_retry_time(ctx, target)
     if until:
@@ -404,7 +404,7 @@ def on_peer_unreachable(ctx: StepContext, peer: Peer) -> None:
     Requests to the peer stop waiting for a response, and are resent after a backoff.
     """
     to_directory = peer == ctx.resolve_peer(DIRECTORY)
-    record_failure(ctx, DIRECTORY if to_directory else peer)
+    record_peer_failure_in_breaker(ctx, DIRECTORY if to_directory else peer)
     for exchange in list(ctx.state.exchanges.values()):
         is_affected = to_directory if exchange.target == DIRECTORY else exchange.target == peer
         if is_affected and exchange.timer.waiting:

@@ -20,7 +20,7 @@ from pinfold.core.client.calls import CallId, Do, SendApart
 from pinfold.core.client.holds import (
     apply_command_response,
     is_valid_response,
-    release_grants_of_ended_call,
+    release_holds_and_writes_of_ended_call,
 )
 from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
 from pinfold.core.client.session import (
@@ -298,7 +298,7 @@ def _deliver_response(ctx: StepContext, pending: PendingCommand, event: answers.
         parts = answer.items
     for item, part in zip(pending.items, parts, strict=True):
         if item.owner == BACKGROUND:
-            release_grants_of_ended_call(ctx, part)
+            release_holds_and_writes_of_ended_call(ctx, part)
         else:
             ctx.update_call(ctx.state.calls[item.owner], sequence=0)
             ctx.completions.append(

@@ -13,7 +13,7 @@ from typing import Final
 
 from pinfold.core import answers, commands
 from pinfold.core.client import rpc
-from pinfold.core.client.holds import forget_holds, release_hold
+from pinfold.core.client.holds import forget_already_ended_holds, release_hold
 from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
 from pinfold.core.client.state import BACKGROUND, Exchange, HoldInfo, Session, SessionPhase
 from pinfold.core.errors import Refusal
@@ -164,7 +164,7 @@ def on_keepalive_response(
                 # Only holds of earlier sessions are released here. For an unknown hold of the
                 # current session, the response that grants it may still arrive.
                 state.releases.append(commands.Unpin(hold))
-        forget_holds(ctx, answer.lost)
+        forget_already_ended_holds(ctx, answer.lost)
         mark_holds_lost(ctx, answer.lost)
     elif isinstance(answer, answers.Refused) and exchange.message.session == state.session.id:
         end_session(ctx, answer.refusal)

@@ -24,7 +24,7 @@ The first write after that period measures the node again.
 """
 
 
-def record_write(ctx: StepContext, node: NodeName, size: int, began: int) -> None:
+def record_node_write_latency(ctx: StepContext, node: NodeName, size: int, began: int) -> None:
     """Record a finished write. Time spent behind this client's earlier writes does not count."""
     writes = ctx.state.slow_writes
     count, previous = writes.pop(node, (0, began))

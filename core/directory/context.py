@@ -113,7 +113,7 @@ class StepContext:
         )
         return tuple(sorted(holds))
 
-    def pick_example_hold_id(self, target: CopyId | GroupId) -> HoldId:
+    def pick_hold_id_to_cite_in_refusal(self, target: CopyId | GroupId) -> HoldId:
         """Return the ID of one hold on a copy or group, which a refusal can cite as the cause.
 
         The result is the lowest ID among the first `HOLD_SAMPLE_MAX` hold records.

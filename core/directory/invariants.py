@@ -2,7 +2,7 @@
 
 - `check_group` checks one record, after every step that changed it.
 - `check_all` checks a whole directory, every N steps and at the end of a run.
-- `check_progress` checks that nothing regressed between two states of one directory.
+- `check_state_never_regresses` checks that nothing regressed between two states of one directory.
 
 Each raises `InvariantViolation` with the invariant's ID. The exception is never caught.
 """
@@ -15,11 +15,11 @@ from itertools import chain
 from typing import Any, Final
 
 from pinfold.core.answers import Refused
-from pinfold.core.directory.policy.ranking import compute_ranks
-from pinfold.core.directory.records.holds import expand_hold_record
+from pinfold.core.directory.policy.ranking import compute_eviction_index_entries
+from pinfold.core.directory.records.holds import iter_holds_in_record
 from pinfold.core.directory.records.indexes import (
-    compute_pending_work,
-    is_in_shared_store_or_absent,
+    compute_group_deadlines_and_work,
+    is_group_in_shared_store_or_unreachable,
     make_route,
 )
 from pinfold.core.directory.records.ledger import NO_COPIES, find_authoritative_copy, find_copy
@@ -101,7 +101,9 @@ def check_single_owner(state: DirectoryState, group: Group, copies: tuple[Copy, 
         _raise_violation("OWN-1", f"owners {sorted(owners)}", state, group.id)
 
 
-def check_move_roles(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
+def check_move_source_and_target_roles(
+    state: DirectoryState, group: Group, copies: tuple[Copy, ...]
+) -> None:
     """MOVE-1: a move's target is INCOMING and its source is AUTHORITATIVE.
 
     Only a moving group has a source, and only a moving or WRITING group has a target.
@@ -163,7 +165,9 @@ def check_pinned_not_freed(state: DirectoryState, group: Group, copies: tuple[Co
             _raise_violation("MOVE-2", f"{copy.id} is {copy.role.name} and absent", state, group.id)
 
 
-def check_epoch_and_version(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
+def check_epoch_and_version_in_range(
+    state: DirectoryState, group: Group, copies: tuple[Copy, ...]
+) -> None:
     """EPOCH-1: the epoch does not exceed the current revision, and the version is at least 1."""
     if not 0 <= group.epoch <= state.meta.revision or group.version < 1:
         _raise_violation(
@@ -171,7 +175,9 @@ def check_epoch_and_version(state: DirectoryState, group: Group, copies: tuple[C
         )
 
 
-def check_deferred_eviction(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
+def check_deferred_eviction_has_live_group(
+    state: DirectoryState, group: Group, copies: tuple[Copy, ...]
+) -> None:
     """HOLD-1: only a readable or WRITING group can have a deferred eviction."""
     if group.leaving and group.state in (State.EVICTING, State.EVICTED):
         _raise_violation("HOLD-1", f"leaving in {group.state.name}", state, group.id)
@@ -180,12 +186,12 @@ def check_deferred_eviction(state: DirectoryState, group: Group, copies: tuple[C
 RECORD_CHECKS: Final = (
     check_one_authoritative_copy,
     check_single_owner,
-    check_move_roles,
+    check_move_source_and_target_roles,
     check_readable_copy_has_manifest,
     check_unique_copy_ids,
     check_pinned_not_freed,
-    check_epoch_and_version,
-    check_deferred_eviction,
+    check_epoch_and_version_in_range,
+    check_deferred_eviction_has_live_group,
 )
 
 
@@ -237,7 +243,7 @@ def check_hold_counts(state: DirectoryState, config: DirectoryConfig) -> None:
         for copy in record.run:
             if copy != NO_COPY and copy not in state.group_of:
                 _raise_violation("HOLD-1", f"{record.id} names unknown copy {copy}", state)
-        for hold in expand_hold_record(state, record):
+        for hold in iter_holds_in_record(state, record):
             holds_per_owner[hold.owner] += 1
             if hold.lost:
                 continue
@@ -263,7 +269,7 @@ def check_hold_counts(state: DirectoryState, config: DirectoryConfig) -> None:
         _raise_violation("HOLD-1", "counts differ from live hold records", state)
 
 
-def check_stored_responses(state: DirectoryState, config: DirectoryConfig) -> None:
+def check_stored_responses_match_window(state: DirectoryState, config: DirectoryConfig) -> None:
     """ONCE-1: each session stores exactly the responses from `low` to its last applied command.
 
     No stored response is a refusal that tells the client to retry the same sequence number.
@@ -306,7 +312,7 @@ def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
         for copy in copies:
             copies_at.setdefault(copy.node, {})[copy.id] = group_id
             group_of[copy.id] = group_id
-        pending = compute_pending_work(state, group, copies)
+        pending = compute_group_deadlines_and_work(state, group, copies)
         if pending is not None:
             unsettled[group_id] = pending
         elif len(copies) == 1 and _can_pin_sole_copy(group, copies[0]):
@@ -349,7 +355,7 @@ def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
                 [
                     group.spec.parent
                     for group in with_parent
-                    if is_in_shared_store_or_absent(group, state.copies[group.id])
+                    if is_group_in_shared_store_or_unreachable(group, state.copies[group.id])
                 ]
             ),
             state.offloaded,
@@ -460,9 +466,9 @@ def _check_eviction_order(state: DirectoryState, config: DirectoryConfig) -> Non
     }:
         _raise_violation("DUR-1", "index order differs from the ranks", state)
     for group in [group for group in state.groups.values() if group.id not in state.unranked]:
-        for scope, _ in set(compute_ranks(state, config, group)).symmetric_difference(
-            state.ranks.get(group.id, ())
-        ):
+        for scope, _ in set(
+            compute_eviction_index_entries(state, config, group)
+        ).symmetric_difference(state.ranks.get(group.id, ())):
             if (
                 isinstance(scope, str)
                 or not scope
@@ -527,7 +533,7 @@ def _check_lease_table(
 GLOBAL_CHECKS: Final = (
     check_space_accounting,
     check_hold_counts,
-    check_stored_responses,
+    check_stored_responses_match_window,
     check_indexes,
     check_lease_tracking,
 )
@@ -541,7 +547,7 @@ def check_all(state: DirectoryState, config: DirectoryConfig) -> None:
         check(state, config)
 
 
-def check_progress(before: DirectoryState, after: DirectoryState) -> None:
+def check_state_never_regresses(before: DirectoryState, after: DirectoryState) -> None:
     """Check that nothing regressed between two states of one metadata store, even across restarts.
 
     Covers EPOCH-1, OWN-1, HOLD-1, COPY-3, MOVE-1, MOVE-2 and DUR-1.
@@ -587,7 +593,7 @@ def check_progress(before: DirectoryState, after: DirectoryState) -> None:
         if (
             earlier_copy is None
             and copy_id.revision <= before.meta.revision
-            and not _can_be_adopted(before, copy_id, later_copy)
+            and not _may_copy_reappear_after_restore(before, copy_id, later_copy)
         ):
             _raise_violation("COPY-3", f"{copy_id} reappeared after its removal", after, group_id)
         if (
@@ -599,7 +605,9 @@ def check_progress(before: DirectoryState, after: DirectoryState) -> None:
             _raise_violation("COPY-3", f"{copy_id} is live again after FREEING", after, group_id)
 
 
-def _can_be_adopted(state: DirectoryState, copy_id: CopyId, copy: Copy | None) -> bool:
+def _may_copy_reappear_after_restore(
+    state: DirectoryState, copy_id: CopyId, copy: Copy | None
+) -> bool:
     """Return whether a copy from before a restore may reappear in the records.
 
     This is allowed only while the copy's node or store has not yet reported all of its contents.

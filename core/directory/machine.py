@@ -111,7 +111,7 @@ class Directory:
             if not indexes.has_no_pending_work(group, group_copies):
                 unsettled.append(group_id)
         for session in tables.get(effects.SESSIONS, {}).values():
-            sessions.index_session(state, session, 0, 1)
+            sessions.add_session_to_tables(state, session, 0, 1)
         for (session_id, sequence), answered in sorted(tables.get(effects.ANSWERS, {}).items()):
             state.answers[(session_id, sequence)] = answered
             if session_id not in state.progress:
@@ -128,7 +128,7 @@ class Directory:
             state.sorted_copies[location] = indexes.split_into_sublists(oldest_first)
             copies_at[location] = {copy_id: group_of[copy_id] for copy_id in oldest_first}
         for group_id in unsettled:
-            indexes.index_pending_work(state, group_id)
+            indexes.refresh_group_background_work(state, group_id)
             for copy in [copy for copy in copies[group_id] if copy.role is FREEING]:
                 indexes.add_count(state.freeing, copy.node, copy.slots)
         state.nodes.update(tables.get(effects.NODES, {}))
@@ -191,13 +191,17 @@ class Directory:
         far (see `restoration.revision_upper_bound_for_time`). With `adopt`, unrecorded data on
         nodes and shared stores is recovered; otherwise it is freed.
         """
-        cleared = rollback.clear_skipped_ranges(self.state)
+        cleared = rollback.forget_skipped_revision_ranges(self.state)
         started = self.start(now, beyond, cluster)
         meta = self.state.meta
         ctx = StepContext(self.state, self.config, meta.clock_ms, revision=beyond)
-        (restoration.enable_adoption if adopt else restoration.disable_adoption)(ctx)
+        (
+            restoration.start_adopting_unrecorded_copies
+            if adopt
+            else restoration.stop_adopting_unrecorded_copies
+        )(ctx)
         restoration.fence_sessions_and_nodes(ctx)
-        restoration.renew_epochs(ctx)
+        restoration.assign_new_epoch_to_every_group(ctx)
         self.state.meta = Meta(
             meta.store_id, meta.shard, meta.shards, meta.term, ctx.revision, meta.clock_ms
         )
@@ -245,7 +249,9 @@ class Directory:
             state.alarm_at = timers.next_tick_time(ctx)
         if ctx.touched:
             state.futile_visits.clear()
-        commits = bool(ctx.persist) or (type(event) is Tick and leases.needs_clock_save(ctx))
+        commits = bool(ctx.persist) or (
+            type(event) is Tick and leases.should_persist_lease_clock(ctx)
+        )
         if commits or elapsed or ctx.revision != meta.revision:
             state.meta = Meta(
                 meta.store_id, meta.shard, meta.shards, meta.term, ctx.revision, clock
@@ -349,7 +355,7 @@ _COMMAND_HANDLERS: Final[
     commands.Replicate: lambda ctx, session, hold, body: redundancy.handle_replicate(ctx, body),
     commands.DropReplica: lambda ctx, session, hold, body: migration.handle_drop_replica(ctx, body),
     commands.Evict: lambda ctx, session, hold, body: migration.handle_evict(ctx, body),
-    commands.ReleaseRequest: lambda ctx, session, hold, body: holds.handle_release_request(
+    commands.ReleaseRequest: lambda ctx, session, hold, body: holds.release_holds_of_request(
         ctx, session, body.request
     ),
     commands.Drain: lambda ctx, session, hold, body: membership.handle_drain(ctx, body),
@@ -404,7 +410,7 @@ def _make_query_handler(
     return on_query
 
 
-def _on_tenant_event(ctx: StepContext, event: ForTenant) -> None:
+def _dispatch_event_as_tenant(ctx: StepContext, event: ForTenant) -> None:
     """Dispatch an event on behalf of one tenant.
 
     Session names get the prefix `tenant/`, so that two tenants can use the same name. The prefix is
@@ -418,7 +424,7 @@ def _on_tenant_event(ctx: StepContext, event: ForTenant) -> None:
 
 
 _EVENT_HANDLERS: Final[dict[type, Callable[[StepContext, Any], None]]] = {
-    ForTenant: _on_tenant_event,
+    ForTenant: _dispatch_event_as_tenant,
     Tick: lambda ctx, event: timers.on_tick(ctx),
     Command: _on_command,
     commands.OpenSession: sessions.on_open_session,

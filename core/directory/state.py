@@ -402,7 +402,7 @@ class NodeLink:
     """The numbers of two orders sent to the node: the last order of any type except `Identify`, and
     the last `Identify` order.
 
-    See `adoption.last_mutating_order_number`.
+    See `adoption.last_mutating_order_sequence_number`.
     """
     has_unknown_copies: bool = False
     """The node's last full inventory had unrecorded copies, which are to be freed."""
@@ -779,7 +779,7 @@ class DirectoryState:
         return copied
 
 
-def is_location_awaited(state: DirectoryState, location: NodeName) -> bool:
+def is_post_restore_inventory_pending(state: DirectoryState, location: NodeName) -> bool:
     """Return whether a node or store has yet to report all its contents since a restore."""
     restore = state.restored.get(SELF_KEY)
     return restore is not None and state.restored.get(location) != restore

@@ -50,7 +50,7 @@ def on_tick(ctx: StepContext) -> None:
     for owner in tuple(state.orphaned_owners):
         holds.release_orphaned_holds(ctx, owner, ctx.config.housekeeping_items)
     for name in tuple(state.expiring_nodes):
-        membership.update_expired_node_copies(ctx, name)
+        membership.mark_or_remove_copies_of_expired_node(ctx, name)
     for name in [name for name, due in state.node_due.items() if due <= now]:
         membership.expire_node_lease(ctx, state.nodes[name])
     for name in tuple(state.comparing):
@@ -59,7 +59,7 @@ def on_tick(ctx: StepContext) -> None:
     purging.advance_purges(ctx, is_repair_due)
     _finish_evictions(ctx)
     if state.recounting is not None:
-        quotas.recount_quota_usage_batch(ctx, state.recounting)
+        quotas.recount_quota_usage_of_next_groups(ctx, state.recounting)
     eviction.run_eviction(ctx)
     for node in [node for node in state.nodes.values() if node.draining]:
         draining.advance_drain(ctx, node)
@@ -68,7 +68,7 @@ def on_tick(ctx: StepContext) -> None:
     prefetch.advance_prefetches(ctx)
     usage.persist_last_access_times(ctx)
     if is_repair_due:
-        _maintain_stores(ctx)
+        _send_due_store_deletions_and_scans(ctx)
         _track_unreachable_stores(ctx)
         _remove_idle_nodes(ctx)
         tenants.expire_write_reservations(ctx)
@@ -130,7 +130,7 @@ def _finish_evictions(ctx: StepContext) -> None:
             ctx.increment_counter("evictions_asked")
 
 
-def _maintain_stores(ctx: StepContext) -> None:
+def _send_due_store_deletions_and_scans(ctx: StepContext) -> None:
     """Resend deletion orders to each shared store's steward, and order a scan when one is due."""
     state, now = ctx.state, ctx.now
     for store in ctx.config.stores:
@@ -143,7 +143,7 @@ def _maintain_stores(ctx: StepContext) -> None:
             _resend_free_order(ctx, copy_id)
         scan = state.scans.get(store.name)
         if scan is None or scan.due <= now:
-            ledger.order_scan(ctx, store.name, steward, now + ctx.config.scan_ms)
+            ledger.send_store_scan_order(ctx, store.name, steward, now + ctx.config.scan_ms)
 
 
 def _resend_free_order(ctx: StepContext, copy_id: CopyId) -> None:

@@ -22,7 +22,7 @@ def on_reserve_or_fetch(ctx: StepContext, _order: Order, body: Reserve | Fetch) 
     A queued copy is RESERVED and has no instance yet.
     """
     state = ctx.state
-    if copy_jobs.report_if_duplicate(ctx, body.copy):
+    if copy_jobs.resend_result_if_order_is_duplicate(ctx, body.copy):
         return
     if len(state.copies) >= ctx.config.copies_max or body.spec.slots > ctx.config.group_slots:
         copy_jobs.start_copy(ctx, body, None)

@@ -76,7 +76,7 @@ class StepContext:
         if not self.state.fenced:
             self._sends.append(Send(target, message))
 
-    def report_fact(self, fact: Fact, shard: int) -> None:
+    def queue_report_to_directory(self, fact: Fact, shard: int) -> None:
         """Add a fact to this step's report to the directory of `shard`.
 
         Facts from before registration are discarded, because the first inventory covers them.
@@ -135,7 +135,7 @@ class StepContext:
     def submit_io(self, op: Transfer) -> None:
         self._transfers.append(op)
 
-    def flush_facts(self, link: DirectoryLink) -> None:
+    def send_queued_reports_to_directory(self, link: DirectoryLink) -> None:
         """Send this step's facts for one shard, in order, and keep them until acknowledged."""
         facts = self._facts.pop(link.shard, None)
         if not facts:
@@ -171,7 +171,7 @@ class StepContext:
             for fill, tier_config in zip(get_tier_usage(self.state), config.tiers, strict=True)
         )
 
-    def allocate_id(self) -> int:
+    def allocate_process_unique_id(self) -> int:
         """Return an ID that is unique in this process, for an operation, guard or fetch token."""
         number = self.state.next_id
         self.state.next_id = number + 1
@@ -181,7 +181,7 @@ class StepContext:
         self.state.copies[copy.id] = copy
         return copy
 
-    def update_instance(self, copy: Copy, place: Place) -> Copy:
+    def replace_copy_instance_in_tier(self, copy: Copy, place: Place) -> Copy:
         """Replace the copy's instance in `place`'s tier, and update the LRU and spare lists."""
         tier = place.instance.tier
         lru = self.state.lru.get(tier)
@@ -268,7 +268,7 @@ class StepContext:
 
         Return the operation's ID, which the caller puts in the `job` field of the I/O request.
         """
-        job = self.allocate_id()
+        job = self.allocate_process_unique_id()
         self.state.ops[job] = StorageOp(
             job,
             kind,
@@ -287,16 +287,16 @@ class StepContext:
             low_priority,
         )
         for guarded_copy, guarded_tier in guarded:
-            self.adjust_guard_count(guarded_copy, guarded_tier, 1)
+            self.adjust_access_guard_count(guarded_copy, guarded_tier, 1)
         return job
 
     def end_storage_op(self, op: StorageOp) -> None:
         """Remove a completed storage operation, and release its guards."""
         del self.state.ops[op.job]
         for guarded_copy, guarded_tier in op.guarded:
-            self.adjust_guard_count(guarded_copy, guarded_tier, -1)
+            self.adjust_access_guard_count(guarded_copy, guarded_tier, -1)
 
-    def adjust_guard_count(self, copy_id: CopyId, tier: Tier, change: int) -> None:
+    def adjust_access_guard_count(self, copy_id: CopyId, tier: Tier, change: int) -> None:
         """Add `change` to the guard count of an instance, which must exist (USE-1)."""
         if find_instance_in_tier(self.state.copies[copy_id], tier) is None:
             raise InvariantViolation("USE-1", f"{copy_id} has no instance in {tier.name} to guard")

@@ -15,7 +15,7 @@ from pinfold.core.ids import CopyId, Peer, Reason, Tier
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.freeing import (
     discard_bad_instance,
-    release_unguarded_instances,
+    release_retired_instances_not_in_use,
     start_freeing,
 )
 from pinfold.core.node.io import (
@@ -55,7 +55,7 @@ def start_copy(ctx: StepContext, body: Reserve | Fetch, tier: Tier | None) -> No
     place = None if tier is None else ctx.allocate_instance(body.copy, body.spec, tier)
     if tier is not None and tier is not body.tier and len(ctx.config.tiers) > 1:
         # Report the actual tier, because the directory uses it to decide what to prefetch.
-        ctx.report_fact(TierChanged(body.copy, tier), body.copy.shard)
+        ctx.queue_report_to_directory(TierChanged(body.copy, tier), body.copy.shard)
     if place is None:
         _reject_order(ctx, body, Reason.NO_SPACE)
     elif isinstance(body, Reserve):
@@ -72,7 +72,9 @@ def _start_fetch(ctx: StepContext, body: Fetch, place: Place) -> None:
     job = _make_copy_job(ctx, body)
     if body.source_address:
         job = evolve(
-            job, source_address=body.source_address, token=f"{ctx.boot}/fetch/{ctx.allocate_id()}"
+            job,
+            source_address=body.source_address,
+            token=f"{ctx.boot}/fetch/{ctx.allocate_process_unique_id()}",
         )
         ctx.state.fetch_tokens[job.token] = body.copy
         ctx.state.jobs[body.copy] = job
@@ -90,7 +92,7 @@ def on_spill(ctx: StepContext, order: Order, body: Spill) -> None:
 
     The clone operation guards the local data. The new object occupies no local slots.
     """
-    if report_if_duplicate(ctx, body.copy):
+    if resend_result_if_order_is_duplicate(ctx, body.copy):
         return
     source = ctx.state.copies.get(body.source_copy)
     place = None if source is None else find_readable_instance(source, ctx.config)
@@ -103,7 +105,7 @@ def on_spill(ctx: StepContext, order: Order, body: Spill) -> None:
         reason = Reason.CORRUPT
     if place is None or reason:
         _record_failed_spill(ctx, body.copy, reason)
-        ctx.report_fact(CopyFailed(body.copy, reason), order.shard)
+        ctx.queue_report_to_directory(CopyFailed(body.copy, reason), order.shard)
         return
     target = Place(Instance(body.copy, Tier.REMOTE_SSD, (), body.store), (), Stage.FILLING)
     ctx.set_copy_record(Copy(body.copy, body.spec, Condition.RESERVED, (target,), store=body.store))
@@ -118,7 +120,7 @@ def _make_copy_job(ctx: StepContext, body: Fetch | Spill) -> CopyJob:
     return CopyJob(body.copy, body.manifest, deadline, body.source_copy)
 
 
-def report_if_duplicate(ctx: StepContext, copy_id: CopyId) -> bool:
+def resend_result_if_order_is_duplicate(ctx: StepContext, copy_id: CopyId) -> bool:
     """Return whether `copy_id` was ordered before, and if so report its result again.
 
     A duplicate order must have no second effect, but the first report may have been lost.
@@ -126,22 +128,22 @@ def report_if_duplicate(ctx: StepContext, copy_id: CopyId) -> bool:
     failed = ctx.state.failed_spills.get(copy_id)
     copy = ctx.state.copies.get(copy_id)
     if failed is not None:
-        ctx.report_fact(CopyFailed(copy_id, failed), copy_id.shard)
+        ctx.queue_report_to_directory(CopyFailed(copy_id, failed), copy_id.shard)
     elif copy is not None:
-        resend_copy_result(ctx, copy)
+        resend_write_or_transfer_result(ctx, copy)
     return failed is not None or copy is not None
 
 
-def resend_copy_result(ctx: StepContext, copy: Copy) -> None:
+def resend_write_or_transfer_result(ctx: StepContext, copy: Copy) -> None:
     """Report a copy's result again, if it has one, in case the first report was lost.
 
     A completed write is reported as `Sealed`, and a completed copy job as `CopyDone`.
     """
     if copy.failed:
-        ctx.report_fact(CopyFailed(copy.id, copy.failed), copy.id.shard)
+        ctx.queue_report_to_directory(CopyFailed(copy.id, copy.failed), copy.id.shard)
     elif copy.condition is Condition.VERIFIED:
         done = Sealed(copy.id, copy.manifest) if copy.writer else CopyDone(copy.id, copy.manifest)
-        ctx.report_fact(done, copy.id.shard)
+        ctx.queue_report_to_directory(done, copy.id.shard)
 
 
 def _reject_order(ctx: StepContext, body: Reserve | Fetch, reason: Reason) -> None:
@@ -150,7 +152,7 @@ def _reject_order(ctx: StepContext, body: Reserve | Fetch, reason: Reason) -> No
     The failure is remembered as a copy without instances until `Free` arrives. A resent order must
     not succeed after the directory may have received the failure.
     """
-    ctx.report_fact(CopyFailed(body.copy, reason), body.copy.shard)
+    ctx.queue_report_to_directory(CopyFailed(body.copy, reason), body.copy.shard)
     if body.copy in ctx.state.copies or len(ctx.state.copies) < ctx.config.copies_max:
         ctx.set_copy_record(Copy(body.copy, body.spec, Condition.RESERVED, (), failed=reason))
 
@@ -167,7 +169,7 @@ def fail_copy_job(ctx: StepContext, copy_id: CopyId, reason: Reason) -> None:
         return
     ctx.state.fetch_tokens.pop(job.token, None)
     copy = ctx.set_copy_record(evolve(ctx.state.copies[copy_id], failed=reason))
-    ctx.report_fact(CopyFailed(copy_id, reason), copy_id.shard)
+    ctx.queue_report_to_directory(CopyFailed(copy_id, reason), copy_id.shard)
     if copy.store:
         _record_failed_spill(ctx, copy_id, reason)
         start_freeing(ctx, copy, free_ordered=False)
@@ -185,7 +187,7 @@ def _record_failed_spill(ctx: StepContext, copy_id: CopyId, reason: Reason) -> N
 def _complete_copy_job(ctx: StepContext, job: CopyJob) -> None:
     del ctx.state.jobs[job.copy]
     ctx.state.fetch_tokens.pop(job.token, None)
-    ctx.report_fact(CopyDone(job.copy, job.manifest), job.copy.shard)
+    ctx.queue_report_to_directory(CopyDone(job.copy, job.manifest), job.copy.shard)
 
 
 def on_shared_store_copy_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -> None:
@@ -222,7 +224,7 @@ def on_shared_store_copy_failed(ctx: StepContext, op: StorageOp, event: WorkFail
 
 def _reclaim_copies_after_op(ctx: StepContext, op: StorageOp) -> None:
     for guarded_copy, _ in op.guarded:
-        release_unguarded_instances(ctx, guarded_copy)
+        release_retired_instances_not_in_use(ctx, guarded_copy)
 
 
 def request_missing_blocks(ctx: StepContext, job: CopyJob) -> None:
@@ -369,7 +371,7 @@ def on_fetch_stored(ctx: StepContext, op: StorageOp) -> None:
         ctx.state.jobs[job.copy] = job
         if not job.storing_mask and copy.stored_mask.bit_count() == len(copy.spec.sizes):
             request_missing_blocks(ctx, job)
-    release_unguarded_instances(ctx, op.copy)
+    release_retired_instances_not_in_use(ctx, op.copy)
 
 
 def on_fetch_verified(ctx: StepContext, op: StorageOp, event: InstanceVerified) -> None:
@@ -383,13 +385,13 @@ def on_fetch_verified(ctx: StepContext, op: StorageOp, event: InstanceVerified) 
     elif job is not None:
         mark_verified(ctx, ctx.state.copies[op.copy], event.manifest)
         _complete_copy_job(ctx, job)
-    release_unguarded_instances(ctx, op.copy)
+    release_retired_instances_not_in_use(ctx, op.copy)
 
 
 def on_fetch_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
     """Fail a fetch whose blocks could not be stored or verified."""
     fail_copy_job(ctx, op.copy, event.reason)
-    release_unguarded_instances(ctx, op.copy)
+    release_retired_instances_not_in_use(ctx, op.copy)
 
 
 def on_node_refused(ctx: StepContext, event: NodeRefused) -> None:

@@ -41,7 +41,7 @@ from pinfold.core.node.state import (
     StorageOp,
     find_instance_in_tier,
     find_readable_instance,
-    find_spare,
+    find_spare_instance_of_copy,
 )
 from pinfold.core.orders import Free, FreeObject, Order, Scan
 from pinfold.core.reports import (
@@ -65,7 +65,7 @@ def on_free_order(ctx: StepContext, order: Order, body: Free) -> None:
     copy = ctx.state.copies.get(body.copy)
     ctx.state.failed_spills.pop(body.copy, None)
     if copy is None:
-        ctx.report_fact(Freed(body.copy), order.shard)
+        ctx.queue_report_to_directory(Freed(body.copy), order.shard)
     else:
         start_freeing(ctx, copy, free_ordered=True)
 
@@ -170,8 +170,8 @@ def start_freeing(ctx: StepContext, copy: Copy, *, free_ordered: bool) -> None:
     ctx.set_copy_record(copy)
     for place in copy.places:
         if place.stage < Stage.RETIRING:
-            copy = ctx.update_instance(copy, evolve(place, stage=Stage.RETIRING))
-    release_unguarded_instances(ctx, copy.id)
+            copy = ctx.replace_copy_instance_in_tier(copy, evolve(place, stage=Stage.RETIRING))
+    release_retired_instances_not_in_use(ctx, copy.id)
 
 
 def cancel_copy_job(ctx: StepContext, copy: CopyId) -> None:
@@ -181,7 +181,7 @@ def cancel_copy_job(ctx: StepContext, copy: CopyId) -> None:
         ctx.state.fetch_tokens.pop(job.token, None)
 
 
-def release_unguarded_instances(ctx: StepContext, copy_id: CopyId) -> None:
+def release_retired_instances_not_in_use(ctx: StepContext, copy_id: CopyId) -> None:
     """Release a copy's unguarded RETIRING instances, and delete a FREEING copy that has none left.
 
     Call this whenever a guard or storage operation on the copy has ended.
@@ -194,14 +194,14 @@ def release_unguarded_instances(ctx: StepContext, copy_id: CopyId) -> None:
             place.stage is Stage.RETIRING
             and (copy_id, place.instance.tier) not in ctx.state.guard_counts
         ):
-            copy = ctx.update_instance(copy, evolve(place, stage=Stage.RELEASING))
+            copy = ctx.replace_copy_instance_in_tier(copy, evolve(place, stage=Stage.RELEASING))
             submit_release(ctx, copy_id, place.instance)
     if not copy.places and copy.condition is Condition.FREEING:
         del ctx.state.copies[copy_id]
         ctx.state.unreadable_since.pop(copy_id, None)
         ctx.state.recent_reads.pop(copy_id, None)
         if copy.free_ordered:
-            ctx.report_fact(Freed(copy_id), copy_id.shard)
+            ctx.queue_report_to_directory(Freed(copy_id), copy_id.shard)
 
 
 def submit_release(ctx: StepContext, copy_id: CopyId, instance: Instance) -> None:
@@ -229,7 +229,7 @@ def on_instance_released(ctx: StepContext, op: StorageOp, event: InstanceRelease
         evolve(copy, places=tuple([old for old in copy.places if old is not place]))
     )
     state.moves.pop(op.copy, None)
-    release_unguarded_instances(ctx, op.copy)
+    release_retired_instances_not_in_use(ctx, op.copy)
 
 
 def on_release_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
@@ -301,20 +301,20 @@ def discard_bad_instance(ctx: StepContext, copy_id: CopyId, tier: Tier, reason: 
     place = None if copy is None else find_instance_in_tier(copy, tier)
     if copy is None or place is None or copy.condition is not Condition.VERIFIED:
         return
-    spare = find_spare(copy)
+    spare = find_spare_instance_of_copy(copy)
     if place.stage is Stage.VERIFIED and spare is not None:
-        revert_to_spare(ctx, copy, place, spare, bad=True)
+        fall_back_to_spare_instance(ctx, copy, place, spare, bad=True)
         return
     if place.stage in (Stage.VERIFIED, Stage.SPARE):
-        copy = ctx.update_instance(copy, evolve(place, stage=Stage.RETIRING))
+        copy = ctx.replace_copy_instance_in_tier(copy, evolve(place, stage=Stage.RETIRING))
     if find_readable_instance(copy, ctx.config) is None:
-        ctx.report_fact(CopyLost(copy_id, reason), copy_id.shard)
+        ctx.queue_report_to_directory(CopyLost(copy_id, reason), copy_id.shard)
         start_freeing(ctx, copy, free_ordered=False)
     else:
-        release_unguarded_instances(ctx, copy_id)
+        release_retired_instances_not_in_use(ctx, copy_id)
 
 
-def revert_to_spare(
+def fall_back_to_spare_instance(
     ctx: StepContext, copy: Copy, place: Place, spare: Place, *, bad: bool = False
 ) -> None:
     """Make the spare the readable instance of a copy, and start releasing the instance `place`.
@@ -327,7 +327,9 @@ def revert_to_spare(
     if allocation is None:
         raise InvariantViolation("CAP-1", f"the spare of {copy.id} overlaps another copy's slots")
     ctx.state.moves[copy.id] = LocalMove(copy.id, source, target, exempt=bad, slots=copy.spec.slots)
-    copy = ctx.update_instance(copy, evolve(spare, slots=allocation.slots, stage=Stage.VERIFIED))
-    ctx.update_instance(copy, evolve(place, stage=Stage.RETIRING))
-    ctx.report_fact(TierChanged(copy.id, target), copy.id.shard)
-    release_unguarded_instances(ctx, copy.id)
+    copy = ctx.replace_copy_instance_in_tier(
+        copy, evolve(spare, slots=allocation.slots, stage=Stage.VERIFIED)
+    )
+    ctx.replace_copy_instance_in_tier(copy, evolve(place, stage=Stage.RETIRING))
+    ctx.queue_report_to_directory(TierChanged(copy.id, target), copy.id.shard)
+    release_retired_instances_not_in_use(ctx, copy.id)

@@ -13,7 +13,7 @@ from pinfold.core.events import ProcessExited, RegistrationWithdrawn
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, NodeName, Tier
 from pinfold.core.node.context import StepContext
-from pinfold.core.node.freeing import release_unguarded_instances
+from pinfold.core.node.freeing import release_retired_instances_not_in_use
 from pinfold.core.node.state import (
     Copy,
     Guard,
@@ -107,7 +107,7 @@ def on_acquire_guard(ctx: StepContext, request: Acquire) -> None:
         if place is None:
             ctx.reject_request(request, "NotVerified", check="verified")
             return
-        guard_id, tier = ctx.allocate_id(), place.instance.tier
+        guard_id, tier = ctx.allocate_process_unique_id(), place.instance.tier
         guard = Guard(
             guard_id,
             copy.id,
@@ -121,7 +121,7 @@ def on_acquire_guard(ctx: StepContext, request: Acquire) -> None:
         )
         state.guards[guard_id] = guard
         state.guard_by_token[(request.client, request.token)] = guard_id
-        ctx.adjust_guard_count(copy.id, tier, 1)
+        ctx.adjust_access_guard_count(copy.id, tier, 1)
         if request.write:
             ctx.set_copy_record(evolve(state.copies[copy.id], mapped=True))
         _reply_guard_granted(ctx, guard)
@@ -149,8 +149,8 @@ def on_release_guard(ctx: StepContext, request: Let) -> None:
 def release_guard(ctx: StepContext, guard: Guard) -> None:
     del ctx.state.guards[guard.guard]
     del ctx.state.guard_by_token[(guard.client, guard.token)]
-    ctx.adjust_guard_count(guard.copy, guard.tier, -1)
-    release_unguarded_instances(ctx, guard.copy)
+    ctx.adjust_access_guard_count(guard.copy, guard.tier, -1)
+    release_retired_instances_not_in_use(ctx, guard.copy)
 
 
 def on_guard_holder_gone(ctx: StepContext, event: ProcessExited | RegistrationWithdrawn) -> None:
@@ -180,7 +180,7 @@ def on_peer_gone(ctx: StepContext, event: PeerGone) -> None:
     ctx.no_op = not gone
 
 
-def list_guarding_peers(state: NodeState, shard: int) -> tuple[tuple[NodeName, int], ...]:
+def list_peers_reading_copies(state: NodeState, shard: int) -> tuple[tuple[NodeName, int], ...]:
     """Return the distinct `(node, incarnation)` of the peers that guard copies of `shard`."""
     peers: dict[tuple[NodeName, int], None] = {}
     for guard in state.guards.values():
@@ -199,7 +199,7 @@ def find_write_guard(state: NodeState, copy: CopyId) -> Guard | None:
     return None
 
 
-def is_tier_locked(state: NodeState, copy: CopyId) -> bool:
+def is_copy_locked_in_its_tier(state: NodeState, copy: CopyId) -> bool:
     """Return whether a guard forbids moving the copy to another tier (`Guard.stay`)."""
     return any(guard.stay and guard.copy == copy for guard in state.guards.values())
 
@@ -214,7 +214,7 @@ def format_guards(state: NodeState) -> tuple[str, ...]:
     return (*guards, *ops)
 
 
-def format_stuck_items(
+def describe_overdue_and_failing_operations(
     state: NodeState, now: int, guard_stuck_ms: int, lines_max: int
 ) -> tuple[str, ...]:
     """Describe overdue guards and operations, and failing tiers and releases, for a heartbeat."""

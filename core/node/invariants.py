@@ -138,7 +138,7 @@ def check_slot_counters(state: NodeState, _config: NodeConfig) -> None:
         )
 
 
-def check_local_moves(state: NodeState, config: NodeConfig) -> None:
+def check_tier_moves_within_limit(state: NodeState, config: NodeConfig) -> None:
     """CAP-1: check that only moving copies occupy two tiers, within the `local_moves_max` limit."""
     limited = sum(not move.exempt for move in state.moves.values())
     _require(limited <= config.local_moves_max, "CAP-1", f"{limited} local moves")
@@ -152,7 +152,7 @@ def check_local_moves(state: NodeState, config: NodeConfig) -> None:
             )
 
 
-def check_spare_accounting(state: NodeState, _config: NodeConfig) -> None:
+def check_spare_instances_fit_free_space(state: NodeState, _config: NodeConfig) -> None:
     """CAP-1: check that spares own no slots, are listed, and fit in their tier's free space."""
     found: dict[Tier, dict[CopyId, int]] = {tier: {} for tier in state.spares}
     for copy in state.copies.values():
@@ -198,7 +198,7 @@ def check_readable_is_verified(state: NodeState, _config: NodeConfig) -> None:
             )
 
 
-def check_verified_instances(state: NodeState, _config: NodeConfig) -> None:
+def check_verified_copies_match_lru_lists(state: NodeState, _config: NodeConfig) -> None:
     """COPY-2: check that each verified copy has a verified instance.
 
     The LRU lists must contain exactly the verified instances.
@@ -260,7 +260,7 @@ def check_no_order_before_registration(state: NodeState, _config: NodeConfig) ->
         )
 
 
-def check_pending_work(state: NodeState, config: NodeConfig) -> None:
+def check_pending_operations_can_finish(state: NodeState, config: NodeConfig) -> None:
     """ANSWER-1: check that pending work is bounded, refers to existing records and can finish."""
     _require(len(state.guards) <= config.guards_max, "ANSWER-1", "guards above their limit")
     _require(len(state.jobs) <= config.jobs_max, "ANSWER-1", "jobs above their limit")
@@ -329,13 +329,17 @@ def check_fencing_tokens_monotonic(before: NodeState, after: NodeState) -> None:
 
 NODE_INVARIANTS: Final[dict[str, tuple[NodeCheck, ...]]] = {
     "USE-1": (check_guard_counts, check_no_guarded_instance_is_released, check_slot_ownership),
-    "CAP-1": (check_slot_counters, check_local_moves, check_spare_accounting),
+    "CAP-1": (
+        check_slot_counters,
+        check_tier_moves_within_limit,
+        check_spare_instances_fit_free_space,
+    ),
     "COPY-1": (check_readable_is_verified,),
-    "COPY-2": (check_verified_instances,),
+    "COPY-2": (check_verified_copies_match_lru_lists,),
     "COPY-3": (check_freeing_is_final,),
     "BYTES-1": (check_checksums_match_manifest,),
     "FENCE-1": (check_no_order_before_registration,),
-    "ANSWER-1": (check_pending_work, check_admission_queue),
+    "ANSWER-1": (check_pending_operations_can_finish, check_admission_queue),
 }
 
 

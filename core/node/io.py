@@ -13,7 +13,7 @@ from pinfold.core.events import BlocksLoaded, InstanceVerified, WorkFailed
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Peer, Reason, manifest_hash
 from pinfold.core.node.context import StepContext
-from pinfold.core.node.freeing import discard_bad_instance, release_unguarded_instances
+from pinfold.core.node.freeing import discard_bad_instance, release_retired_instances_not_in_use
 from pinfold.core.node.guards import (
     find_read_refusal,
     find_write_guard,
@@ -189,8 +189,8 @@ def on_write_stored(ctx: StepContext, op: StorageOp) -> None:
             )
         else:
             ctx.reply(op.client, Written(ctx.config.name, op.token, copy.id, op.blocks), copy.id)
-        verify_write_once_blocks_stored(ctx, copy)
-    release_unguarded_instances(ctx, op.copy)
+        verify_copy_if_all_blocks_are_stored(ctx, copy)
+    release_retired_instances_not_in_use(ctx, op.copy)
 
 
 def on_write_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
@@ -205,8 +205,8 @@ def on_write_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
         copy = ctx.set_copy_record(
             evolve(copy, stored_mask=copy.stored_mask & ~make_block_mask(op.blocks))
         )
-        verify_write_once_blocks_stored(ctx, copy)
-    release_unguarded_instances(ctx, op.copy)
+        verify_copy_if_all_blocks_are_stored(ctx, copy)
+    release_retired_instances_not_in_use(ctx, op.copy)
 
 
 def _is_duplicate_end_write(pending_seal: PendingSeal | None, request: EndWrite | Write) -> bool:
@@ -225,7 +225,7 @@ def on_end_write(ctx: StepContext, request: EndWrite | Write) -> None:
     copy = ctx.state.copies.get(request.copy)
     if copy is not None and copy.condition is Condition.VERIFIED and not copy.store:
         if copy.manifest == request.manifest:
-            ctx.report_fact(Sealed(copy.id, copy.manifest), copy.id.shard)
+            ctx.queue_report_to_directory(Sealed(copy.id, copy.manifest), copy.id.shard)
             ctx.reply(
                 request.client, WriteEnded(ctx.config.name, request.token, copy.id, copy.manifest)
             )
@@ -257,7 +257,7 @@ def on_end_write(ctx: StepContext, request: EndWrite | Write) -> None:
         )
     else:
         pending_seal = PendingSeal(request.client, request.token, request.manifest)
-        verify_write_once_blocks_stored(
+        verify_copy_if_all_blocks_are_stored(
             ctx, ctx.set_copy_record(evolve(copy, pending_seal=pending_seal))
         )
 
@@ -278,7 +278,7 @@ def _find_end_write_refusal(copy: Copy, manifest: bytes) -> str:
     return ""
 
 
-def verify_write_once_blocks_stored(ctx: StepContext, copy: Copy) -> None:
+def verify_copy_if_all_blocks_are_stored(ctx: StepContext, copy: Copy) -> None:
     """Verify a copy whose writer has asked to finish, once no blocks are still being stored."""
     pending_seal = copy.pending_seal
     if pending_seal is None or list_running_writes(ctx.state, copy.id):
@@ -325,7 +325,7 @@ def mark_verified(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
         checksums=known_checksums,
         pending_seal=None,
     )
-    ctx.update_instance(copy, evolve(copy.places[0], stage=Stage.VERIFIED))
+    ctx.replace_copy_instance_in_tier(copy, evolve(copy.places[0], stage=Stage.VERIFIED))
     if ctx.state.flush_queue is not None:
         ctx.state.flush_queue.append(copy.id)
 
@@ -336,7 +336,7 @@ def on_write_verified(ctx: StepContext, op: StorageOp, event: InstanceVerified) 
     pending_seal = copy.pending_seal
     if pending_seal is not None and event.manifest == pending_seal.manifest:
         mark_verified(ctx, copy, event.manifest)
-        ctx.report_fact(Sealed(copy.id, event.manifest), copy.id.shard)
+        ctx.queue_report_to_directory(Sealed(copy.id, event.manifest), copy.id.shard)
         response = WriteEnded(ctx.config.name, pending_seal.token, copy.id, event.manifest)
         ctx.reply(pending_seal.client, response, copy.id)
     elif pending_seal is not None:
@@ -348,7 +348,7 @@ def on_write_verified(ctx: StepContext, op: StorageOp, event: InstanceVerified) 
             "ManifestMismatch",
             check="manifest_equal",
         )
-    release_unguarded_instances(ctx, op.copy)
+    release_retired_instances_not_in_use(ctx, op.copy)
 
 
 def on_write_verify_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
@@ -362,7 +362,7 @@ def on_write_verify_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -
         reason = "ManifestMismatch" if event.reason is Reason.CORRUPT else "TierFailed"
         ctx.set_copy_record(evolve(copy, pending_seal=None))
         ctx.send_refusal(pending_seal.client, pending_seal.token, copy.id, reason, event.detail)
-    release_unguarded_instances(ctx, op.copy)
+    release_retired_instances_not_in_use(ctx, op.copy)
 
 
 def on_abort_write(ctx: StepContext, request: AbortWrite) -> None:
@@ -391,7 +391,7 @@ def on_abort_write(ctx: StepContext, request: AbortWrite) -> None:
     copy = ctx.set_copy_record(
         evolve(copy, pending_seal=None, failed=copy.failed or Reason.CANCELLED)
     )
-    ctx.report_fact(CopyFailed(copy.id, copy.failed), copy.id.shard)
+    ctx.queue_report_to_directory(CopyFailed(copy.id, copy.failed), copy.id.shard)
     ctx.reply(request.client, WriteAborted(ctx.config.name, request.token, copy.id), copy.id)
 
 
@@ -509,7 +509,7 @@ def on_blocks_loaded(ctx: StepContext, op: StorageOp, event: BlocksLoaded) -> No
         ctx.state.lru[op.tier].move_to_end(copy.id)
         if not op.low_priority:
             promote_after_read(ctx, copy, op.tier)
-    release_unguarded_instances(ctx, op.copy)
+    release_retired_instances_not_in_use(ctx, op.copy)
 
 
 def on_shared_memory_reads(ctx: StepContext, request: HaveRead) -> None:
@@ -555,7 +555,7 @@ def on_load_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
         ctx.send_refusal(
             op.client, op.token, op.copy, "TierFailed", event.detail, retry_after_ms=retry
         )
-        release_unguarded_instances(ctx, op.copy)
+        release_retired_instances_not_in_use(ctx, op.copy)
 
 
 def _record_read_failure_and_check_timeout(ctx: StepContext, op: StorageOp) -> bool:
@@ -611,4 +611,4 @@ def _discard_instance_and_retry_read(
     else:
         refusal = "Corrupt" if reason is Reason.CORRUPT else "StaleCopy"
         ctx.send_refusal(op.client, op.token, op.copy, refusal, detail)
-    release_unguarded_instances(ctx, op.copy)
+    release_retired_instances_not_in_use(ctx, op.copy)

@@ -124,7 +124,7 @@ def on_tick(ctx: StepContext, _event: events.Tick) -> None:
         registration.run_directory_link_timers(ctx)
 
 
-def on_instance_found(ctx: StepContext, event: events.InstanceFound) -> None:
+def recover_copy_found_at_startup(ctx: StepContext, event: events.InstanceFound) -> None:
     """Recover a copy that the startup scan found in a file tier.
 
     A duplicate, or an instance that no longer fits because the tier was shrunk, is released.
@@ -154,7 +154,7 @@ def on_instance_found(ctx: StepContext, event: events.InstanceFound) -> None:
         places = (surplus,) if existing is None else (*existing.places, surplus)
         copy = existing or Copy(event.copy, event.spec, Condition.FREEING, ())
         ctx.set_copy_record(evolve(copy, places=places))
-        freeing.release_unguarded_instances(ctx, event.copy)
+        freeing.release_retired_instances_not_in_use(ctx, event.copy)
         return
     copy = ctx.set_copy_record(
         Copy(
@@ -166,7 +166,7 @@ def on_instance_found(ctx: StepContext, event: events.InstanceFound) -> None:
             checksums=event.checksums,
         )
     )
-    ctx.update_instance(copy, evolve(place, stage=Stage.VERIFIED))
+    ctx.replace_copy_instance_in_tier(copy, evolve(place, stage=Stage.VERIFIED))
     if not event.compared:
         state.scrub_queue[copy.id] = bool(event.checksums)
 
@@ -322,7 +322,7 @@ def on_op_failed(ctx: StepContext, event: events.WorkFailed) -> None:
         event = evolve(event, reason=Reason.FAILED)
     ctx.end_storage_op(op)
     if event.reason is Reason.NO_SPACE:
-        tiering.reduce_capacity(ctx, op)
+        tiering.reduce_capacity_of_full_tier(ctx, op)
     FAILURE_HANDLERS[op.kind](ctx, op, event)
 
 
@@ -354,7 +354,7 @@ HANDLERS: Final[dict[type, Handler]] = {
     events.RegistrationWithdrawn: guards.on_guard_holder_gone,
     events.WriterUncertain: freeing.mark_copy_for_quarantine,
     events.QuarantineLifted: freeing.on_quarantine_lifted,
-    events.InstanceFound: on_instance_found,
+    events.InstanceFound: recover_copy_found_at_startup,
     events.TierWithdrawn: tiering.on_tier_lost,
     events.EndAsked: tiering.on_shutdown_requested,
     events.InstanceUnread: on_instance_unreadable,

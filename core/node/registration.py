@@ -12,8 +12,12 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, Tier
 from pinfold.core.node.allocator import count_slots
 from pinfold.core.node.context import StepContext
-from pinfold.core.node.copy_jobs import resend_copy_result
-from pinfold.core.node.guards import format_guards, format_stuck_items, list_guarding_peers
+from pinfold.core.node.copy_jobs import resend_write_or_transfer_result
+from pinfold.core.node.guards import (
+    describe_overdue_and_failing_operations,
+    format_guards,
+    list_peers_reading_copies,
+)
 from pinfold.core.node.state import (
     SPEC_CHARS_MAX,
     Copy,
@@ -22,7 +26,7 @@ from pinfold.core.node.state import (
     NodeState,
     find_readable_instance,
 )
-from pinfold.core.node.tiering import restore_capacity
+from pinfold.core.node.tiering import restore_configured_tier_capacity
 from pinfold.core.orders import (
     FencedOff,
     HeartbeatSeen,
@@ -56,7 +60,7 @@ def on_registered(ctx: StepContext, event: Registered) -> None:
     if link.registered and (event.term, event.incarnation) == (link.term, link.incarnation):
         ctx.ignore_event()
         return
-    adopt_registration(ctx, link, event.term, event.incarnation)
+    switch_to_new_term_or_incarnation(ctx, link, event.term, event.incarnation)
     link = ctx.state.links[event.shard]
     heartbeat_at = ctx.now + ctx.config.heartbeat_ms
     ctx.state.links[event.shard] = evolve(
@@ -119,7 +123,9 @@ def on_cluster_id_mismatch(ctx: StepContext, event: OtherCluster) -> None:
         _send_register(ctx, ctx.state.links[event.shard])
 
 
-def adopt_registration(ctx: StepContext, link: DirectoryLink, term: int, incarnation: int) -> None:
+def switch_to_new_term_or_incarnation(
+    ctx: StepContext, link: DirectoryLink, term: int, incarnation: int
+) -> None:
     """Switch a link to a new term or incarnation. Do nothing if both are unchanged.
 
     Order numbering restarts, and a full inventory is sent.
@@ -140,7 +146,7 @@ def on_heartbeat_ack(ctx: StepContext, event: HeartbeatSeen) -> None:
     pause_ms = len(ctx.state.copies) // 1_000 * INVENTORY_IN_FLIGHT_MS
     is_in_flight = pause_ms > 0 and ctx.now < link.inventory_at - ctx.config.inventory_ms + pause_ms
     if event.term > link.term or (event.inventory and not is_in_flight):
-        adopt_registration(ctx, link, event.term, event.incarnation)
+        switch_to_new_term_or_incarnation(ctx, link, event.term, event.incarnation)
         ctx.inventories_due[event.shard] = None
     elif not event.heard:
         ctx.ignore_event()
@@ -198,7 +204,7 @@ def try_accept_order(ctx: StepContext, order: Order) -> bool:
         return False
     if (order.term, order.number) <= (link.term, link.number):
         return False
-    adopt_registration(ctx, link, order.term, order.incarnation)
+    switch_to_new_term_or_incarnation(ctx, link, order.term, order.incarnation)
     ctx.state.links[order.shard] = evolve(ctx.state.links[order.shard], number=order.number)
     return True
 
@@ -215,7 +221,7 @@ def run_directory_link_timers(ctx: StepContext) -> None:
             _send_heartbeat(ctx, link)
         if link.inventory_at <= ctx.now:
             ctx.inventories_due[link.shard] = None
-            restore_capacity(ctx)
+            restore_configured_tier_capacity(ctx)
 
 
 def _send_register(ctx: StepContext, link: DirectoryLink) -> None:
@@ -251,7 +257,9 @@ def send_final_heartbeats(ctx: StepContext) -> None:
 
 def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False) -> None:
     config = ctx.config
-    stuck = format_stuck_items(ctx.state, ctx.now, config.guard_stuck_ms, config.stuck_max)
+    stuck = describe_overdue_and_failing_operations(
+        ctx.state, ctx.now, config.guard_stuck_ms, config.stuck_max
+    )
     unacked = tuple(
         [fact for copy, fact in ctx.state.unacked_facts.items() if copy.shard == link.shard]
     )
@@ -276,7 +284,7 @@ def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False
             ctx.get_advertised_tier_usage(),
             stuck,
             config.address,
-            list_guarding_peers(ctx.state, link.shard),
+            list_peers_reading_copies(ctx.state, link.shard),
             last,
             unacked,
             reads,
@@ -300,10 +308,10 @@ def flush_reports(ctx: StepContext) -> None:
                 if copy.id.shard == link.shard and copy.failed:
                     # Report failed copies separately, because an inventory entry cannot express
                     # failure.
-                    resend_copy_result(ctx, copy)
+                    resend_write_or_transfer_result(ctx, copy)
         if ctx.heartbeat_due and link.registered:
             _send_heartbeat(ctx, link)
-        ctx.flush_facts(link)
+        ctx.send_queued_reports_to_directory(link)
         if inventory_due:
             _send_inventory(ctx, ctx.state.links[link.shard])
 

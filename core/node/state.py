@@ -580,7 +580,7 @@ def find_readable_instance(copy: Copy, config: NodeConfig) -> Place | None:
     return None
 
 
-def find_spare(copy: Copy) -> Place | None:
+def find_spare_instance_of_copy(copy: Copy) -> Place | None:
     """Return the copy's SPARE instance, or None."""
     return next((place for place in copy.places if place.stage is Stage.SPARE), None)
 

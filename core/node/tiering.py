@@ -32,10 +32,10 @@ from pinfold.core.node.allocator import count_slots, release_slots
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.freeing import (
     discard_bad_instance,
-    release_unguarded_instances,
-    revert_to_spare,
+    fall_back_to_spare_instance,
+    release_retired_instances_not_in_use,
 )
-from pinfold.core.node.guards import is_tier_locked
+from pinfold.core.node.guards import is_copy_locked_in_its_tier
 from pinfold.core.node.state import (
     Copy,
     LocalMove,
@@ -47,7 +47,7 @@ from pinfold.core.node.state import (
     TierRoom,
     find_instance_in_tier,
     find_readable_instance,
-    find_spare,
+    find_spare_instance_of_copy,
 )
 from pinfold.core.orders import Prefetch
 from pinfold.core.reports import Condition, TierChanged
@@ -69,7 +69,7 @@ def rebalance_tiers(ctx: StepContext) -> None:
     """
     state = ctx.state
     for tier in state.spares:
-        _release_spares_exceeding_free_space(ctx, tier)
+        _release_spare_instances_that_do_not_fit(ctx, tier)
     if state.fenced:
         return
     if state.flush_queue is not None:
@@ -136,7 +136,7 @@ def on_shutdown_requested(ctx: StepContext, _event: EndAsked) -> None:
     underestimating their space would now lose data.
     """
     if ctx.state.flush_queue is None:
-        restore_capacity(ctx)
+        restore_configured_tier_capacity(ctx)
         ctx.state.flush_queue = list_memory_only_copies(ctx.state)
     else:
         ctx.ignore_event()
@@ -162,7 +162,7 @@ def list_memory_only_copies(state: NodeState) -> list[CopyId]:
         copy
         for lru in reversed(memory_lrus)
         for copy in lru
-        if find_spare(state.copies[copy]) is None
+        if find_spare_instance_of_copy(state.copies[copy]) is None
     ]
 
 
@@ -261,11 +261,14 @@ def _demote_coldest_copy(
         if (copy_id, tier_config.tier) in state.guard_counts:
             continue
         copy = state.copies[copy_id]
-        place, spare = find_instance_in_tier(copy, tier_config.tier), find_spare(copy)
+        place, spare = (
+            find_instance_in_tier(copy, tier_config.tier),
+            find_spare_instance_of_copy(copy),
+        )
         if place is None or len(copy.places) > (1 if spare is None else 2):
             continue
         if spare is not None:
-            revert_to_spare(ctx, copy, place, spare)
+            fall_back_to_spare_instance(ctx, copy, place, spare)
             return True
         for tier, slots in free.items():
             if copy.spec.slots <= slots and (
@@ -288,10 +291,10 @@ def _demote_instead_of_losing_spare(ctx: StepContext, source: Tier, tier: Tier, 
         if state.recent_reads.get(copy_id):
             return False
         copy = state.copies[copy_id]
-        place, spare = find_instance_in_tier(copy, source), find_spare(copy)
+        place, spare = find_instance_in_tier(copy, source), find_spare_instance_of_copy(copy)
         is_read = (copy_id, source) in state.guard_counts or (copy_id, tier) in state.guard_counts
         if place is not None and spare is not None and len(copy.places) == 2 and not is_read:
-            revert_to_spare(ctx, copy, place, spare)
+            fall_back_to_spare_instance(ctx, copy, place, spare)
             return True
     return False
 
@@ -304,7 +307,7 @@ def _count_unoccupied_slots(ctx: StepContext, tier: Tier) -> int:
     return slots.free_slots - slots.spare - state.shortfall.get(tier, 0) - headers
 
 
-def _release_spares_exceeding_free_space(ctx: StepContext, tier: Tier) -> None:
+def _release_spare_instances_that_do_not_fit(ctx: StepContext, tier: Tier) -> None:
     """Release the oldest spares of `tier` until the rest fit in its usable free space."""
     state = ctx.state
     spares, short = state.spares.get(tier), state.shortfall.get(tier, 0)
@@ -314,13 +317,13 @@ def _release_spares_exceeding_free_space(ctx: StepContext, tier: Tier) -> None:
         > state.slots[tier].free_slots
     ):
         copy = state.copies[next(iter(spares))]
-        spare = find_spare(copy)
+        spare = find_spare_instance_of_copy(copy)
         if spare is None:
             raise InvariantViolation(
                 "CAP-1", f"{copy.id} is wrongly listed as a spare of {tier.name}"
             )
-        ctx.update_instance(copy, evolve(spare, stage=Stage.RETIRING))
-        release_unguarded_instances(ctx, copy.id)
+        ctx.replace_copy_instance_in_tier(copy, evolve(spare, stage=Stage.RETIRING))
+        release_retired_instances_not_in_use(ctx, copy.id)
 
 
 def queue_promotion(ctx: StepContext, copy: Copy) -> None:
@@ -434,7 +437,7 @@ def _start_promotions(ctx: StepContext) -> None:
             is_slower = tier_order.index(place.instance.tier) > tier_order.index(tier)
             if (
                 is_slower
-                and not is_tier_locked(state, copy_id)
+                and not is_copy_locked_in_its_tier(state, copy_id)
                 and not _start_local_move(ctx, copy, place, tier)
             ):
                 return
@@ -447,7 +450,7 @@ def _start_local_move(
     target = ctx.allocate_instance(copy.id, copy.spec, tier)
     if target is None:
         return False
-    _release_spares_exceeding_free_space(ctx, tier)
+    _release_spare_instances_that_do_not_fit(ctx, tier)
     copy_id, source_tier = copy.id, source.instance.tier
     ctx.set_copy_record(evolve(copy, places=(*copy.places, target)))
     ctx.state.moves[copy_id] = LocalMove(copy_id, source_tier, tier, exempt, copy.spec.slots)
@@ -476,28 +479,28 @@ def on_local_move_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -
         if event.manifest != copy.manifest:
             _abort_local_move(ctx, copy, target)
         elif ctx.state.flush_queue is not None and move.target in ctx.state.spares:
-            _convert_to_spare(ctx, copy, target)
-        elif source.stage is Stage.VERIFIED and is_tier_locked(ctx.state, copy.id):
+            _keep_instance_as_spare(ctx, copy, target)
+        elif source.stage is Stage.VERIFIED and is_copy_locked_in_its_tier(ctx.state, copy.id):
             _abort_local_move(ctx, copy, target)
         else:
-            copy = ctx.update_instance(copy, evolve(target, stage=Stage.VERIFIED))
+            copy = ctx.replace_copy_instance_in_tier(copy, evolve(target, stage=Stage.VERIFIED))
             if (
                 source.stage is Stage.VERIFIED
                 and move.target < move.source
                 and move.source in ctx.state.spares
             ):
-                _convert_to_spare(ctx, copy, source)
+                _keep_instance_as_spare(ctx, copy, source)
             elif source.stage is Stage.VERIFIED:
-                ctx.update_instance(copy, evolve(source, stage=Stage.RETIRING))
-            ctx.report_fact(TierChanged(copy.id, move.target), copy.id.shard)
-    release_unguarded_instances(ctx, op.copy)
+                ctx.replace_copy_instance_in_tier(copy, evolve(source, stage=Stage.RETIRING))
+            ctx.queue_report_to_directory(TierChanged(copy.id, move.target), copy.id.shard)
+    release_retired_instances_not_in_use(ctx, op.copy)
 
 
-def _convert_to_spare(ctx: StepContext, copy: Copy, place: Place) -> None:
+def _keep_instance_as_spare(ctx: StepContext, copy: Copy, place: Place) -> None:
     """Turn an instance into a spare, which frees its slots and ends the move between tiers."""
     tier = place.instance.tier
     ctx.state.slots[tier] = release_slots(ctx.state.slots[tier], place.slots)
-    ctx.update_instance(copy, evolve(place, slots=(), stage=Stage.SPARE))
+    ctx.replace_copy_instance_in_tier(copy, evolve(place, slots=(), stage=Stage.SPARE))
     del ctx.state.moves[copy.id]
 
 
@@ -514,11 +517,11 @@ def on_local_move_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> 
         _abort_local_move(ctx, copy, target)
     if event.reason in (Reason.LOST, Reason.CORRUPT):
         discard_bad_instance(ctx, op.copy, move.source, event.reason)
-    release_unguarded_instances(ctx, op.copy)
+    release_retired_instances_not_in_use(ctx, op.copy)
 
 
 def _abort_local_move(ctx: StepContext, copy: Copy, target: Place) -> None:
-    ctx.update_instance(copy, evolve(target, stage=Stage.RETIRING))
+    ctx.replace_copy_instance_in_tier(copy, evolve(target, stage=Stage.RETIRING))
     ctx.state.move_retry_at = ctx.now + ctx.config.move_retry_ms
 
 
@@ -530,7 +533,7 @@ def is_local_move(op: StorageOp, copy: CopyId) -> bool:
     return len(op.guarded) == 2 and all(guarded_copy == copy for guarded_copy, _ in op.guarded)
 
 
-def reduce_capacity(ctx: StepContext, op: StorageOp) -> None:
+def reduce_capacity_of_full_tier(ctx: StepContext, op: StorageOp) -> None:
     """Lower a tier's advertised capacity after a write found its device full."""
     state = ctx.state
     slots = state.slots.get(op.tier)
@@ -546,7 +549,7 @@ def reduce_capacity(ctx: StepContext, op: StorageOp) -> None:
             ]
         )
         occupied = slots.used + slots.spare + _count_header_slots(ctx, op.tier, 0) - unwritten
-        _set_capacity_shortfall(
+        _set_tier_missing_slot_count(
             ctx,
             op.tier,
             max(state.shortfall.get(op.tier, 0), slots.capacity - occupied),
@@ -554,13 +557,13 @@ def reduce_capacity(ctx: StepContext, op: StorageOp) -> None:
         )
 
 
-def restore_capacity(ctx: StepContext) -> None:
+def restore_configured_tier_capacity(ctx: StepContext) -> None:
     """Advertise the full configured capacity again, after a device was found full.
 
     This lets new writes arrive, which are the only way to learn whether the device has space again.
     """
     for tier in tuple(ctx.state.shortfall):
-        _set_capacity_shortfall(ctx, tier, 0)
+        _set_tier_missing_slot_count(ctx, tier, 0)
 
 
 def raise_capacity_after_write(ctx: StepContext, op: StorageOp) -> None:
@@ -571,7 +574,7 @@ def raise_capacity_after_write(ctx: StepContext, op: StorageOp) -> None:
     short = ctx.state.shortfall.get(op.tier, 0)
     if short:
         slots = ctx.state.slots[op.tier]
-        _set_capacity_shortfall(ctx, op.tier, min(short, slots.free_slots - slots.spare))
+        _set_tier_missing_slot_count(ctx, op.tier, min(short, slots.free_slots - slots.spare))
 
 
 def _count_instance_slots(ctx: StepContext, op: StorageOp) -> int:
@@ -581,7 +584,9 @@ def _count_instance_slots(ctx: StepContext, op: StorageOp) -> int:
     return count_slots(place.slots) if place is not None else 0
 
 
-def _set_capacity_shortfall(ctx: StepContext, tier: Tier, short: int, keep_slots: int = 0) -> None:
+def _set_tier_missing_slot_count(
+    ctx: StepContext, tier: Tier, short: int, keep_slots: int = 0
+) -> None:
     """Record that the device of `tier` lacks `short` of its configured slots.
 
     The node still advertises at least `keep_slots` of capacity, so that later writes can test

@@ -140,7 +140,9 @@ def run_restore_command(
     if data.is_dir() and is_locked(data):
         raise StoreBusy(f"a directory has the store in {data} open; stop it first")
     cluster = (
-        (settings.directory.cluster or _read_cluster_id_from_marks(settings)) if from_nodes else ""
+        (settings.directory.cluster or _read_cluster_id_from_marker_files(settings))
+        if from_nodes
+        else ""
     )
     remote = _connect_etcd_unless_directory_runs(settings) if settings.etcd.endpoints else None
     previous = remote and _back_up_etcd(settings, remote, required=not (source or from_nodes))
@@ -232,7 +234,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
         ):
             raise StoreForeign(occupied_message)
         with open_lmdb_store(settings, data) as source:
-            if source.is_copy:
+            if source.is_data_file_copied:
                 raise StoreCopied(
                     f"the store in {data} is a copy and may be out of date; run `pinfold restore "
                     f"{data}` instead"
@@ -246,7 +248,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
             _install_store(staged, data)
     else:
         with suppress(StoreMissing), open_lmdb_store(settings, data) as existing:
-            if not existing.is_copy:
+            if not existing.is_data_file_copied:
                 raise StoreForeign(occupied_message)
         with (
             etcd.open_etcd_store(settings, remote, create=False) as store,
@@ -256,7 +258,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
             _download_from_etcd(settings, remote, staged)
             open_lmdb_store(settings, staged, copied=True).close()
             _install_store(staged, data)
-            store.mark_outdated()
+            store.mark_store_as_outdated_copy()
     location = remote.name if to == "etcd" else str(data)
     cli.print_result({"data": location}, lambda: [f"moved the metadata to {location}"])
 
@@ -345,7 +347,7 @@ def _read_cluster_id_from_incompatible_store(settings: Settings) -> list[str]:
     return []
 
 
-def _read_cluster_id_from_marks(settings: Settings) -> str:
+def _read_cluster_id_from_marker_files(settings: Settings) -> str:
     """Return the cluster ID from the mark files of the configured disk and shared stores.
 
     Raises ConfigError if there is no ID, or more than one.

@@ -30,7 +30,7 @@ from pinfold.core.directory.state import FORMAT
 from pinfold.core.effects import META
 from pinfold.core.errors import WorldError
 from pinfold.settings import Settings
-from pinfold.settings.cells import is_cell_list, parse_cell_endpoints
+from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
 from pinfold.settings.keys import load_client_key
 from pinfold.settings.memory import describe_memory_overcommit
 from pinfold.settings.sources import Config, ConfigError
@@ -204,7 +204,7 @@ def _diagnose_metadata_store(settings: Settings) -> Finding:
             tables = (
                 store if directory_settings.store == "lmdb" else CeilingStore(store, on_error=str)
             ).load()
-            if store.is_copy:
+            if store.is_data_file_copied:
                 message = (
                     f"{directory_settings.data} is a copy and may be out of date: run `pinfold "
                     "restore` before starting the directory"
@@ -361,7 +361,7 @@ def _diagnose_cluster(
     """
     from pinfold.processes import probe
 
-    if is_cell_list(settings.client.endpoints):
+    if does_endpoint_list_name_cells(settings.client.endpoints):
         try:
             cells = parse_cell_endpoints(settings.client.endpoints)
         except ValueError as error:

@@ -85,7 +85,7 @@ def run_pin_command(
     body = commands.Pin(
         group, copy_id or NO_COPY, MovePolicy[policy.upper()], request, NodeName(near)
     )
-    _take_hold(cli, session, lease, body, commands.Unpin)
+    _take_pin_or_ref(cli, session, lease, body, commands.Unpin)
 
 
 @click.command("ref")
@@ -100,10 +100,10 @@ def run_ref_command(
 
     The group can still migrate. Prints the hold ID.
     """
-    _take_hold(cli, session, lease, commands.Ref(group, request), commands.Unref)
+    _take_pin_or_ref(cli, session, lease, commands.Ref(group, request), commands.Unref)
 
 
-def _take_hold(
+def _take_pin_or_ref(
     cli: CliContext, session: str, lease_ms: int, body: Any, make_release: Callable[[HoldId], Any]
 ) -> None:
     if session:

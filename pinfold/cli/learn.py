@@ -47,7 +47,7 @@ def run_learn_command(cli: CliContext, number: int | None, broken: bool, check: 
         cli.print_result([_describe_lesson(lesson) for lesson in LESSONS], _format_lesson_list)
         return 0
     lesson = LESSONS[number]
-    code_status, line = lessons.detect_lesson_edit_status(lesson)
+    code_status, line = lessons.detect_whether_lesson_code_is_edited(lesson)
     results = (
         lessons.check_lesson_in_temp_package(lesson)
         if broken

@@ -36,11 +36,11 @@ from pinfold.loops.stats import TENANT_PREFIX
 from pinfold.metrics import DIRECTORY, NODE, ProcessCounters
 from pinfold.metrics.latency import (
     StageLatency,
+    compute_counter_increases,
     compute_hit_rate,
     compute_prefix_hit_rate,
     compute_stage_latencies,
     find_slowest_stage,
-    subtract_samples,
 )
 from pinfold.metrics.summary import ClusterSummary, SummaryWindow, format_node_status
 from pinfold.processes.serving import NO_AUTH_WARNING, ProcessHost, clock_ms
@@ -105,7 +105,7 @@ def run_status_command(cli: CliContext, node: str, during: int) -> None:
             if during:
                 time.sleep(during / 1_000)
                 report = _fetch_status(conn)
-                counters = subtract_samples(collect_counters(conn, report), counters)
+                counters = compute_counter_increases(collect_counters(conn, report), counters)
             latencies = compute_stage_latencies(counters)
             unresponsive = [
                 line.node
@@ -119,7 +119,7 @@ def run_status_command(cli: CliContext, node: str, during: int) -> None:
                 "steps": latencies,
             }
             summary["reserve_bytes"] = {
-                line.node: _count_node_reserve_slots(line) * SLOT_BYTES
+                line.node: _count_slots_kept_in_reserve(line) * SLOT_BYTES
                 for line in report.nodes
                 if not line.store
             }
@@ -222,7 +222,7 @@ def _format_status(report: answers.StatusReport, performance_lines: list[str]) -
             for fill in line.tiers
         )
         fill = f"{_format_usage(line.used, line.capacity)} in {line.copies} copies"
-        reserve = _count_node_reserve_slots(line)
+        reserve = _count_slots_kept_in_reserve(line)
         tiers += f" ({format_rounded_size(reserve * SLOT_BYTES)} reserve)" if reserve > 0 else ""
         lines.append(f"{line.node:12} {node_state:9} {fill}  {tiers}  {line.address}".rstrip())
         shortfalls = [
@@ -278,7 +278,7 @@ def _format_failover_status(counters: ProcessCounters) -> list[str]:
     return lines
 
 
-def _count_node_reserve_slots(line: answers.NodeLine) -> int:
+def _count_slots_kept_in_reserve(line: answers.NodeLine) -> int:
     return max(0, sum(fill.capacity for fill in line.tiers) - line.capacity)
 
 

@@ -137,7 +137,7 @@ def run_check_command(
             click.echo(text, err=cli.as_json)
         (sys.stderr if cli.as_json else sys.stdout).flush()
 
-    def print_world_result(checked: checker.WorldResult, is_saved: bool = False) -> None:
+    def print_model_check_result(checked: checker.WorldResult, is_saved: bool = False) -> None:
         print_lines(
             *checker.format_counterexample(checked),
             checker.format_result(checked) + (" (saved from an earlier run)" if is_saved else ""),
@@ -153,13 +153,17 @@ def run_check_command(
             jobs=jobs,
             saved=full_run.SavedResults(keep),
             fresh=fresh,
-            on_result=print_world_result,
+            on_result=print_model_check_result,
         )
         if write_results is not None:
             write_section(write_results, results, jobs)
     else:
         results = checker.check_worlds(
-            names, mutant=mutant, states_max=max_states, jobs=jobs, on_result=print_world_result
+            names,
+            mutant=mutant,
+            states_max=max_states,
+            jobs=jobs,
+            on_result=print_model_check_result,
         )
     _write_counterexample(results, scenario, itf)
     cli.print_result(checker.build_json_report(results), lambda: checker.format_summary(results))

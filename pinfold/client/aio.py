@@ -605,21 +605,25 @@ class AsyncConnection(ConnectionBase):
 
     async def await_readable(self, group: Group, *, timeout_ms: int = 0) -> answers.Awaited:
         return await self._run_request(
-            calls.make_await_request("readable", group=group), timeout_ms
+            calls.make_long_poll_request("readable", group=group), timeout_ms
         )
 
     async def await_settled(
         self, group: Group, move: CopyId = NO_COPY, *, timeout_ms: int = 0
     ) -> answers.Awaited:
         return await self._run_request(
-            calls.make_await_request("settled", group=group, copy=move), timeout_ms
+            calls.make_long_poll_request("settled", group=group, copy=move), timeout_ms
         )
 
     async def await_gone(self, group: Group, *, timeout_ms: int = 0) -> answers.Awaited:
-        return await self._run_request(calls.make_await_request("gone", group=group), timeout_ms)
+        return await self._run_request(
+            calls.make_long_poll_request("gone", group=group), timeout_ms
+        )
 
     async def await_drained(self, node: str, *, timeout_ms: int = 0) -> answers.Awaited:
-        return await self._run_request(calls.make_await_request("drained", node=node), timeout_ms)
+        return await self._run_request(
+            calls.make_long_poll_request("drained", node=node), timeout_ms
+        )
 
     async def set_limits(
         self,
@@ -657,7 +661,9 @@ class AsyncConnection(ConnectionBase):
         )
 
     async def await_purged(self, purge: str, *, timeout_ms: int = 0) -> answers.Awaited:
-        return await self._run_request(calls.make_await_request("purged", node=purge), timeout_ms)
+        return await self._run_request(
+            calls.make_long_poll_request("purged", node=purge), timeout_ms
+        )
 
     async def describe(self, group: Group, *, timeout_ms: int = 0) -> answers.Described:
         return await self._run_request(

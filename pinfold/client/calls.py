@@ -341,7 +341,7 @@ def make_locate_request(
     )
 
 
-def make_await_request(
+def make_long_poll_request(
     want: str, *, group: Group = b"", copy: CopyId = NO_COPY, node: str = ""
 ) -> Request[answers.Awaited]:
     return make_query_request(

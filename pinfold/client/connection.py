@@ -43,8 +43,12 @@ from pinfold.core.requests import NodeStatus
 from pinfold.loops.client import CallFailed, CallFuture, LoopWire
 from pinfold.settings import SCHEMA, ClientSettings
 from pinfold.settings.addresses import normalize_address
-from pinfold.settings.cells import is_cell_list, parse_cell_endpoints, split_endpoints
-from pinfold.settings.host import read_host_identifier
+from pinfold.settings.cells import (
+    does_endpoint_list_name_cells,
+    parse_cell_endpoints,
+    split_endpoints,
+)
+from pinfold.settings.host import read_short_kernel_boot_id
 from pinfold.settings.keys import load_client_key
 from pinfold.transport.base import LIMITS as TRANSPORT_LIMITS
 from pinfold.transport.keys import KeyPair, make_client_identity, public_key_of
@@ -114,7 +118,9 @@ def start_client_loop(
                 f"invalid endpoint: {error}; expected tcp://HOST:PORT, as printed by `pinfold up`"
             ) from None
     directories = (
-        sum(parse_cell_endpoints(addresses).values(), ()) if is_cell_list(addresses) else addresses
+        sum(parse_cell_endpoints(addresses).values(), ())
+        if does_endpoint_list_name_cells(addresses)
+        else addresses
     )
     key_pair = load_client_key(key) if key or any(map(public_key_of, directories)) else None
     identity = make_client_identity(token, key_pair)
@@ -122,7 +128,9 @@ def start_client_loop(
     options = ClientSettings(
         **{name: config[name] for name in CONNECTION_SETTINGS if name in config}
     )
-    if not is_cell_list(addresses) and options != ClientSettings(links_max=options.links_max):
+    if not does_endpoint_list_name_cells(addresses) and options != ClientSettings(
+        links_max=options.links_max
+    ):
         raise ValueError(
             "a home cell and routing options need a cell list as the endpoint: "
             "NAME=tcp://HOST:PORT,NAME=..."
@@ -147,7 +155,7 @@ def open_loop(
 
     return (
         CellLoop(config, config.directories, options, open_single_cell_loop)
-        if is_cell_list(config.directories)
+        if does_endpoint_list_name_cells(config.directories)
         else open_single_cell_loop(config)
     )
 
@@ -209,7 +217,7 @@ def build_client_config(
     values = {
         "seed": int.from_bytes(os.urandom(8), "big"),
         **values,
-        "host": values.get("host") or read_host_identifier(),
+        "host": values.get("host") or read_short_kernel_boot_id(),
     }
     if isinstance(values.get("degradation"), str):
         values["degradation"] = Degradation[values["degradation"].upper()]
@@ -1028,7 +1036,7 @@ class Connection(ConnectionBase):
 
         `outcome` is "readable", or "gone" if it can no longer become readable.
         """
-        return self._run_request(calls.make_await_request("readable", group=group), timeout_ms)
+        return self._run_request(calls.make_long_poll_request("readable", group=group), timeout_ms)
 
     def await_settled(
         self, group: Group, move: CopyId = NO_COPY, *, timeout_ms: int = 0
@@ -1038,23 +1046,23 @@ class Connection(ConnectionBase):
         Use `describe` or `locate` for the result.
         """
         return self._run_request(
-            calls.make_await_request("settled", group=group, copy=move), timeout_ms
+            calls.make_long_poll_request("settled", group=group, copy=move), timeout_ms
         )
 
     def await_gone(self, group: Group, *, timeout_ms: int = 0) -> answers.Awaited:
         """Wait until an evicted group's space has been freed."""
-        return self._run_request(calls.make_await_request("gone", group=group), timeout_ms)
+        return self._run_request(calls.make_long_poll_request("gone", group=group), timeout_ms)
 
     def await_drained(self, node: str, *, timeout_ms: int = 0) -> answers.Awaited:
         """Wait until a draining node has no copies left."""
-        return self._run_request(calls.make_await_request("drained", node=node), timeout_ms)
+        return self._run_request(calls.make_long_poll_request("drained", node=node), timeout_ms)
 
     def await_purged(self, purge: str, *, timeout_ms: int = 0) -> answers.Awaited:
         """Wait until a purge has deleted all its data.
 
         `purge` is the name returned in `PurgeAccepted`.
         """
-        return self._run_request(calls.make_await_request("purged", node=purge), timeout_ms)
+        return self._run_request(calls.make_long_poll_request("purged", node=purge), timeout_ms)
 
     def describe(self, group: Group, *, timeout_ms: int = 0) -> answers.Described:
         """Return a group's metadata, copies and holds."""

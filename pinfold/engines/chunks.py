@@ -26,7 +26,7 @@ from pinfold.core.commands import Evict
 from pinfold.core.ids import GroupId, Key, Tier, group_id
 from pinfold.core.selection import MODEL_LABEL
 from pinfold.loops.client import CallFailed
-from pinfold.settings.cells import is_cell_list, split_endpoints
+from pinfold.settings.cells import does_endpoint_list_name_cells, split_endpoints
 from pinfold.settings.units import parse_duration_ms, parse_size_bytes
 
 T = TypeVar("T")
@@ -83,7 +83,7 @@ class Chunks:
     ) -> None:
         if str(tier).upper() not in Tier.__members__:
             raise ValueError(f'pinfold: the option tier must be "dram" or "ssd", not {tier!r}')
-        if not cell and is_cell_list(split_endpoints(endpoint)):
+        if not cell and does_endpoint_list_name_cells(split_endpoints(endpoint)):
             raise ValueError(
                 "pinfold: with a cell list as the endpoint, the option cell must name this "
                 "engine's home cell"

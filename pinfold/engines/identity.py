@@ -114,9 +114,11 @@ class Identity:
             "pinfold: identity parts: %s", json.dumps(parts, sort_keys=True, default=_to_json_value)
         )
         if dummy:
-            self.switch_to_private_name("the weights are random (load format dummy)")
+            self.switch_to_unshared_identity("the weights are random (load format dummy)")
         elif 0 < loaded_ns < written_ns:
-            self.switch_to_private_name(f"{revision_file} changed while the engine was starting")
+            self.switch_to_unshared_identity(
+                f"{revision_file} changed while the engine was starting"
+            )
         else:
             try:
                 self._set_name_from_weights(
@@ -125,7 +127,7 @@ class Identity:
                     else find()
                 )
             except Unidentified as error:
-                self.switch_to_private_name(
+                self.switch_to_unshared_identity(
                     f"cannot identify the weights: {error}; set the option revision"
                 )
 
@@ -144,11 +146,11 @@ class Identity:
                 if self._file
                 else "set the option revision_file"
             )
-            self.switch_to_private_name(
+            self.switch_to_unshared_identity(
                 f"the cache was reset and the weights' version is unknown; {remedy}"
             )
 
-    def switch_to_private_name(self, reason: str) -> None:
+    def switch_to_unshared_identity(self, reason: str) -> None:
         """Switch to a unique name, so that no other engine shares this engine's chunks."""
         self._log.warning("pinfold: not sharing KV with other engines: %s", reason)
         self._set_name_from_weights(Weights(self._model, f"private-{uuid4().hex}"))
@@ -298,7 +300,7 @@ def extract_model_config_fields(config: Any) -> Any:
     )
 
 
-def read_present_attributes(source: Any, *names: str) -> dict[str, Any]:
+def read_non_none_attributes(source: Any, *names: str) -> dict[str, Any]:
     """Return those of the named attributes that `source` has and that are not None.
 
     The available attributes differ between engine versions.

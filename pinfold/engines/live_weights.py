@@ -60,7 +60,10 @@ class LiveWeights:
             for each in tensors.values()
         ):
             raise Unidentified("the weights are offloaded, sharded or quantized")
-        stamps = {name: _make_change_stamp(tensor) for name, tensor in tensors.items()}
+        stamps = {
+            name: _fingerprint_tensor_for_change_detection(tensor)
+            for name, tensor in tensors.items()
+        }
         hashes = self._hashes
         if changed := {
             stamp: tensors[name] for name, stamp in stamps.items() if stamp not in hashes
@@ -75,7 +78,7 @@ class LiveWeights:
         return hash_json_value([modules, {name: hashes[stamp] for name, stamp in stamps.items()}])
 
 
-def _make_change_stamp(tensor: Any) -> tuple[Any, ...]:
+def _fingerprint_tensor_for_change_detection(tensor: Any) -> tuple[Any, ...]:
     sample = tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLES | 1]
     version = 0 if tensor.is_inference() else tensor._version
     return (

@@ -34,7 +34,7 @@ from pinfold.engines.identity import (
     find_cached_hub_commit,
     hash_json_value,
     identify_model_weights,
-    read_present_attributes,
+    read_non_none_attributes,
 )
 
 log = logging.getLogger(__name__)
@@ -93,7 +93,7 @@ class PinfoldStorage(HiCacheStorage):
         self._buffers_per_page, self._blocks_per_page = len(sizes), count_chunk_blocks(*sizes)
         is_replicated = getattr(config, "is_rank_replicated", config.is_mla_model)
         heads = () if is_replicated else ("tp_rank", "tp_size")
-        ranks = read_present_attributes(
+        ranks = read_non_none_attributes(
             config,
             *heads,
             "pp_rank",
@@ -308,7 +308,7 @@ class _ServerIdentity(Identity):
         self._resets += 1
         super().reset()
 
-    def switch_to_private_name(self, reason: str) -> None:
+    def switch_to_unshared_identity(self, reason: str) -> None:
         log.warning("pinfold: not sharing KV with other engines: %s", reason)
         self._set_name_from_weights(
             Weights(self._model, f"private-{hash_json_value([self._server_id, self._resets])}")
@@ -334,7 +334,7 @@ def _collect_pool_identity_fields(pool: Any) -> dict[str, Any]:
         "end_layer",
         "storage_format_tag",
     )
-    return {"type": type(pool).__name__} | read_present_attributes(pool, *names)
+    return {"type": type(pool).__name__} | read_non_none_attributes(pool, *names)
 
 
 def _is_running_in_sglang_server() -> bool:
@@ -380,7 +380,7 @@ def _build_identity(
     parts = layout | {
         "engine": check_version("SGLang", __version__, TESTED, log),
         "config": extract_model_config_fields(runtime_context.process_model_config().hf_config),
-        "model": read_present_attributes(
+        "model": read_non_none_attributes(
             args,
             "load_format",
             "model_loader_extra_config",
@@ -395,7 +395,7 @@ def _build_identity(
             "is_embedding",
         ),
         "attention": runtime_context.attention_backends(),
-        "draft": read_present_attributes(
+        "draft": read_non_none_attributes(
             draft,
             "speculative_algorithm",
             "speculative_draft_model_quantization",
@@ -445,7 +445,7 @@ def _build_identity(
         {"weight_version", "model_path"} & fields.keys()
         for _, fields in runtime_context.get_context().overrides_log()
     ):
-        identity.switch_to_private_name(
+        identity.switch_to_unshared_identity(
             "the weights were updated before the storage backend was attached"
         )
     return identity

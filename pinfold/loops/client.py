@@ -58,7 +58,7 @@ from pinfold.loops.future import make_timeout_message_readable
 from pinfold.loops.host import POLL_MS_MAX
 from pinfold.loops.reads import ReadReceiver
 from pinfold.loops.traces import Span, Tracer, attach_trace, strip_trace
-from pinfold.loops.windows import BatchWindows, LongBatch, is_long_batch
+from pinfold.loops.windows import BatchWindows, LongBatch, does_batch_exceed_in_flight_limit
 from pinfold.transport.base import MisuseError, Problem, UnknownKey, WrongStore, WrongVersion
 
 PROBLEMS_MAX: Final = 64
@@ -91,7 +91,7 @@ class LoopWire(Protocol):
 
     def unreachable(self) -> Sequence[PeerUnreachable]: ...
 
-    def take_problems(self) -> Sequence[Problem]: ...
+    def take_transport_errors(self) -> Sequence[Problem]: ...
 
     def wake(self) -> None: ...
 
@@ -177,7 +177,7 @@ class ClientLoop:
                 f"timeout_ms must be an integer number of milliseconds, got {timeout_ms!r}"
             )
         new_futures, batch = [], None
-        if timeout_ms >= 0 and is_long_batch([op for op, _ in ops]):
+        if timeout_ms >= 0 and does_batch_exceed_in_flight_limit([op for op, _ in ops]):
             batch = LongBatch(
                 OrderedDict(), self._clock_ms() + (timeout_ms or self.config.timeout_ms)
             )
@@ -229,7 +229,7 @@ class ClientLoop:
 
     def release_holds(self, done: Done) -> None:
         """Release the holds in a call's result, in the background."""
-        for op in make_release_ops(done.value):
+        for op in make_ops_to_release_result_holds(done.value):
             with suppress(ConnectionEnded):
                 self.submit(op, closing=True)
 
@@ -319,14 +319,14 @@ class ClientLoop:
         driver.flush()
         if received:
             self._rejected_by.clear()
-        for problem in self._wire.take_problems():
+        for problem in self._wire.take_transport_errors():
             self.problems.append(problem)
             if problem.kind == WrongVersion.__name__:
                 self._version_mismatches[problem.peer] = (
                     f"{problem.kind} at {problem.peer}: {problem.detail}"
                 )
             if problem.kind == WrongStore.__name__:
-                self._switch_cluster(problem.peer)
+                self._switch_to_redeployed_cluster(problem.peer)
             refusal = self._find_permanent_refusal(problem)
             if refusal is not None and problem.peer in self.config.directories:
                 self._rejected_by.add(problem.peer)
@@ -364,7 +364,7 @@ class ClientLoop:
                 )
         self._start_calls(calls)
 
-    def _switch_cluster(self, peer: str) -> None:
+    def _switch_to_redeployed_cluster(self, peer: str) -> None:
         """Handle a directory address that now belongs to a different cluster.
 
         Switch to that cluster, unless another directory address may still reach the original one.
@@ -556,7 +556,7 @@ class ClientLoop:
         )
 
 
-def make_release_ops(value: Any) -> list[Do]:
+def make_ops_to_release_result_holds(value: Any) -> list[Do]:
     """Return the operations that release the holds in a call's result.
 
     A write that was started is not aborted here. It ends at its deadline.
@@ -564,7 +564,7 @@ def make_release_ops(value: Any) -> list[Do]:
     if isinstance(value, GotGroup | PutDone):
         return [] if value.hold is None else [Do(Unpin(value.hold))]
     if isinstance(value, BatchAnswer):
-        return [op for item in value.items for op in make_release_ops(item)]
+        return [op for item in value.items for op in make_ops_to_release_result_holds(item)]
     if isinstance(value, Created | Exists | Pinned | PrefixPinned | Referred):
         held: list[HoldId] = list_granted_holds(value)
         return [Do(Unref(hold) if isinstance(value, Referred) else Unpin(hold)) for hold in held]

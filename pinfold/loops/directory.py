@@ -119,7 +119,7 @@ def is_exempt_from_shedding(message: Any) -> bool:
     return not isinstance(message, commands.Query | commands.OpenSession)
 
 
-def needs_store_space(message: Any) -> bool:
+def would_grow_metadata_store(message: Any) -> bool:
     """Return whether a message would permanently grow the metadata store."""
     body = message.body if isinstance(message, commands.Command) else None
     items = body.items if isinstance(body, commands.Batch) else (body,)
@@ -398,7 +398,7 @@ class DirectoryLoop:
             )
         for peer in wire.unreachable():
             self.log.debug("peer unreachable", peer=peer.peer)
-        for problem in wire.take_problems():
+        for problem in wire.take_transport_errors():
             self._count_event(f"problem_{problem.kind}")
             self.log.warn_rate_limited(
                 problem.kind, "refused a message", peer=problem.peer, detail=problem.detail
@@ -421,7 +421,7 @@ class DirectoryLoop:
             self._on_message(source, message, now)
         alarm = self.driver.alarm if self.has_term else None
         if alarm is not None and alarm <= now:
-            self._record_step(events.Tick(), self.driver.handle(events.Tick(), now))
+            self._log_event_and_responses(events.Tick(), self.driver.handle(events.Tick(), now))
         if self.driver.holding:
             self._commit_and_send()
             self.stats.record_responses("renewal", renewals, self._host.clock_us())
@@ -533,11 +533,13 @@ class DirectoryLoop:
         elif self._store_failure and self._is_blocked_by_store_failure(message, now):
             self._refuse_for_store_failure(source, message)
         elif isinstance(message, commands.Status):
-            self.driver.hold(self._add_status_counters(self.driver.machine.step(event, now)))
+            self.driver.hold(
+                self._add_process_counters_to_status(self.driver.machine.step(event, now))
+            )
         else:
             counters = self.machine.state.counters
             before = counters.get(CROSS_TENANT_COUNTER)
-            self._record_step(message, self.driver.handle(event, now))
+            self._log_event_and_responses(message, self.driver.handle(event, now))
             if counters.get(CROSS_TENANT_COUNTER) != before:
                 self.log.warn_rate_limited(
                     CROSS_TENANT_COUNTER,
@@ -549,7 +551,7 @@ class DirectoryLoop:
         """Return whether a failing metadata store prevents stepping this message."""
         if not self.has_term:
             return not isinstance(message, commands.Query)
-        if not needs_store_space(message):
+        if not would_grow_metadata_store(message):
             return False
         self._is_probing_store = now >= self._store_retry_ms
         return not self._is_probing_store
@@ -599,7 +601,7 @@ class DirectoryLoop:
             type(message).__name__, "dropped a message", why=reason, peer=source
         )
 
-    def _add_status_counters(self, ready: Ready) -> Ready:
+    def _add_process_counters_to_status(self, ready: Ready) -> Ready:
         """Add the process's and the transport's counters to a status response.
 
         The state machine's own state is not modified.
@@ -611,7 +613,9 @@ class DirectoryLoop:
                 response.answer, answers.StatusReport
             ):
                 session_prefix = (
-                    "" if self._roles is None else self._roles.session_prefix_of(reply.target)
+                    ""
+                    if self._roles is None
+                    else self._roles.get_visible_session_name_prefix(reply.target)
                 )
                 holders = self.stats.find_oldest_holders(
                     self.machine.state, self._host.clock_us(), session_prefix
@@ -652,8 +656,8 @@ class DirectoryLoop:
             | self.extra_counters()
         )
 
-    def _record_step(self, event: Any, ready: Ready) -> None:
-        self.stats.observe_step(event, ready, self._host.clock_us())
+    def _log_event_and_responses(self, event: Any, ready: Ready) -> None:
+        self.stats.observe_state_machine_step(event, ready, self._host.clock_us())
         for table, _, record in ready.persist:
             if table == NODES and record is not None:
                 log_event = (

@@ -245,7 +245,7 @@ class FlowControl:
         self._notice_ms, self.has_io_progress = now_ms + NOTICE_MS, False
         tokens = {
             client: next(iter(reads)) for client, reads in self._reads.items()
-        } | self._wire.incoming_writes()
+        } | self._wire.get_in_progress_write_token_by_client()
         for client, token in tokens.items():
             if self._wire.protocol_version_of(client) == VERSION:
                 self._send_overloaded_refusal(client, token, QUEUED)

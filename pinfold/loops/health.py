@@ -66,9 +66,9 @@ class FailureDetector:
         if type(message) is Heartbeat:
             self._heartbeat_sent_ms.setdefault(target, self._now())
             symptoms = (
-                *self._detect_directory_symptoms(target),
-                *self._detect_storage_symptoms(),
-                *self._detect_peer_symptoms(),
+                *self._detect_directory_link_failures(target),
+                *self._detect_disk_and_store_failures(),
+                *self._detect_unresponsive_peers(),
             )
             demands = self.demands(self._now())
             message = evolve(
@@ -88,7 +88,7 @@ class FailureDetector:
             if source in self._heartbeat_sent_ms:
                 self._round_trips.append(now - self._heartbeat_sent_ms.pop(source))
 
-    def observe_step(self, event: Any, ready: Ready, now: int) -> None:
+    def observe_state_machine_step(self, event: Any, ready: Ready, now: int) -> None:
         for operation in ready.transfer:
             if isinstance(operation, ListStore):
                 self._listings[operation.job] = operation.store
@@ -116,7 +116,7 @@ class FailureDetector:
         )
         return "the disk is not responding" if now - since_ms >= HUNG_MS else ""
 
-    def _detect_directory_symptoms(self, directory: str) -> Iterator[Symptom]:
+    def _detect_directory_link_failures(self, directory: str) -> Iterator[Symptom]:
         now = self._now()
         if (
             now - self._renewed_ms.get(directory, now) > self._lease_ms
@@ -152,7 +152,7 @@ class FailureDetector:
             if each[0] or (job in storage_ops and storage_ops[job].copy not in blocked)
         )
 
-    def _detect_storage_symptoms(self) -> Iterator[Symptom]:
+    def _detect_disk_and_store_failures(self) -> Iterator[Symptom]:
         now = self._now()
         stalled = {
             medium: now - since_ms
@@ -173,7 +173,7 @@ class FailureDetector:
                     else Symptom(Part.DISK, "", f"disk {description}")
                 )
 
-    def _detect_peer_symptoms(self) -> Iterator[Symptom]:
+    def _detect_unresponsive_peers(self) -> Iterator[Symptom]:
         """Yield a `Symptom` for each node that does not answer this node's reads, and probe it.
 
         The probe is an empty read. A responsive node refuses it, and that response ends the

@@ -49,7 +49,7 @@ class TenantIsolation:
             dict(response.shares),
         )
 
-    def take_tenant_demands(self, now: int) -> tuple[tuple[str, int, int], ...]:
+    def take_tenant_read_limit_usage(self, now: int) -> tuple[tuple[str, int, int], ...]:
         """Return `(tenant, demand, delayed requests)` for the next heartbeat, and reset the counts.
 
         The demand is the fraction of the tenant's read limit that it used at this node, in

@@ -139,7 +139,7 @@ class NodeLoop:
         self._damaged: tuple[Damage, ...] = ()
         self._isolation = isolation = TenantIsolation(machine, self._refuse_request)
         self._detector.demands, storage_io.urgency = (
-            isolation.take_tenant_demands,
+            isolation.take_tenant_read_limit_usage,
             isolation.prioritize_io,
         )
         if flow_control is not None:
@@ -225,7 +225,7 @@ class NodeLoop:
                 )
         self._damaged = ()
 
-    def _claim_data_folders(self, message: orders.OtherCluster) -> None:
+    def _verify_data_folder_ownership(self, message: orders.OtherCluster) -> None:
         """Check the marks of the node's folders against the cluster that it is about to join.
 
         Raise TierError if a folder belongs to another cluster, or if the node's disk is
@@ -342,7 +342,7 @@ class NodeLoop:
             self._start_request(source, message)
         for unreachable in wire.unreachable():
             self.step(unreachable)
-        for problem in wire.take_problems():
+        for problem in wire.take_transport_errors():
             self.log.warn_rate_limited(
                 problem.kind, "refused a message", peer=problem.peer, detail=problem.detail
             )
@@ -440,7 +440,7 @@ class NodeLoop:
             return
         else:
             if isinstance(message, orders.OtherCluster) and message.boot == self.machine.boot:
-                self._claim_data_folders(message)
+                self._verify_data_folder_ownership(message)
             if source in self._last_seen_ms:
                 # If another process has registered this node's name, the node does not contact the
                 # directory again until that process's lease ends (`left_ms`). Expect no message
@@ -506,7 +506,9 @@ class NodeLoop:
         shard = event.shard if kind is orders.Order else None
         previous_link = links.get(-1 if shard is None else shard)
         if kind is requests.NodeStat:
-            ready = self._add_status_counters(self.driver.machine.step(event, now_us // 1_000))
+            ready = self._add_process_counters_to_status(
+                self.driver.machine.step(event, now_us // 1_000)
+            )
             self.driver.hold(ready)
         else:
             ready = self.driver.handle(event, now_us // 1_000)
@@ -514,8 +516,8 @@ class NodeLoop:
         # unchanged, the order was rejected as stale (fenced).
         if shard is not None and links.get(shard) is previous_link:
             self.stats.count_event("fenced.order")
-        self.stats.observe_step(event, ready, now_us)
-        self._detector.observe_step(event, ready, now_us // 1_000)
+        self.stats.observe_state_machine_step(event, ready, now_us)
+        self._detector.observe_state_machine_step(event, ready, now_us // 1_000)
         if kind not in ROUTINE_EVENTS or self._is_verbose:
             self._log_step(event, ready)
 
@@ -569,7 +571,7 @@ class NodeLoop:
         }
         return merge_counters(counters, self._wire.counters)
 
-    def _add_status_counters(self, ready: Ready) -> Ready:
+    def _add_process_counters_to_status(self, ready: Ready) -> Ready:
         """Add the process's counters to a `NodeStatus` response."""
         counters = tuple(sorted(self.collect_counters().items()))
         replies = [

@@ -73,13 +73,13 @@ class Roles:
     def __init__(self, allowlist: Allowlist) -> None:
         self._allowlist = allowlist
 
-    def _split_role(self, source: str) -> tuple[str, str]:
+    def _get_peer_role_kind_and_name(self, source: str) -> tuple[str, str]:
         kind, _, name = self._allowlist.role_of(source).partition(":")
         return kind, name
 
     def authorize_at_directory(self, source: str, message: Any) -> Any:
         """Return the event to pass to the directory, or None if the sender's role forbids it."""
-        kind, name = self._split_role(source)
+        kind, name = self._get_peer_role_kind_and_name(source)
         if isinstance(message, NODE_MESSAGES):
             return message if (kind, name) == (NODE, message.node) else None
         if kind == CLIENT:
@@ -98,7 +98,7 @@ class Roles:
         A report of shared-memory reads is reduced to the copies of the sender's tenant. `tenant_of`
         returns a copy's tenant, or None if the copy does not exist.
         """
-        kind, name = self._split_role(source)
+        kind, name = self._get_peer_role_kind_and_name(source)
         if kind == ADMIN or (kind == NODE and isinstance(message, requests.Read)):
             return message
         if kind != CLIENT:
@@ -116,18 +116,18 @@ class Roles:
 
         `tenant` is the only tenant whose groups that memory holds, or "" if it holds any tenant's.
         """
-        return self._split_role(source) in ((ADMIN, ""), (CLIENT, tenant))
+        return self._get_peer_role_kind_and_name(source) in ((ADMIN, ""), (CLIENT, tenant))
 
     def tenant_of(self, source: str) -> str:
         """Return the tenant of a client's access key, or "" for other roles."""
-        kind, name = self._split_role(source)
+        kind, name = self._get_peer_role_kind_and_name(source)
         return name if kind == CLIENT else ""
 
-    def session_prefix_of(self, source: str) -> str:
+    def get_visible_session_name_prefix(self, source: str) -> str:
         """Return the prefix of the session names that a peer may see, or "" for all sessions."""
-        kind, name = self._split_role(source)
+        kind, name = self._get_peer_role_kind_and_name(source)
         return "" if kind == ADMIN else f"{name}/"
 
     def is_admin(self, source: str) -> bool:
         """Return whether a peer may see other clients' activity, instead of only totals."""
-        return self._split_role(source)[0] == ADMIN
+        return self._get_peer_role_kind_and_name(source)[0] == ADMIN

@@ -55,7 +55,7 @@ from pinfold.core.node.state import NodeState, get_tier_usage
 from pinfold.core.orders import Fetch, HeartbeatSeen, Order, Spill
 from pinfold.core.reports import CopyDone, CopyFailed, Heartbeat
 from pinfold.core.requests import Blocks, HaveRead, NodeRefused, Read
-from pinfold.loops.traces import Tracer, derive_move_trace, extract_trace
+from pinfold.loops.traces import Tracer, derive_traceparent_for_move, extract_trace
 from pinfold.transport.base import Counters
 
 BUCKET_BOUNDS_US: Final = tuple(digit * 10**power for power in range(1, 8) for digit in (1, 2, 5))
@@ -187,7 +187,7 @@ class DirectoryStats(Stats):
                     f"directory {request_name}", extract_trace(message), now_us - arrived_us
                 )
 
-    def observe_step(self, event: Any, ready: Ready, now_us: int) -> None:
+    def observe_state_machine_step(self, event: Any, ready: Ready, now_us: int) -> None:
         """Record the hits and misses of one step, and its changes to holds and moves."""
         if type(event) is Locate and ready.reply:
             response = ready.reply[0].message.answer
@@ -239,7 +239,7 @@ class DirectoryStats(Stats):
             self.record_latency("move", now_us - since_us)
             if self.tracer is not None:
                 self.tracer.record_span(
-                    "move", derive_move_trace(previous_target), now_us - since_us
+                    "move", derive_traceparent_for_move(previous_target), now_us - since_us
                 )
             self.count_event("moved_bytes", record.group.spec.size_bytes)
 
@@ -339,7 +339,7 @@ class NodeStats(Stats):
         """
         self._heartbeat_sent_us = 0
 
-    def observe_step(self, event: Any, ready: Ready, now_us: int) -> None:
+    def observe_state_machine_step(self, event: Any, ready: Ready, now_us: int) -> None:
         """Record the statistics of one state machine step, from its event and outputs."""
         kind = type(event)
         if kind is Read:
@@ -375,7 +375,7 @@ class NodeStats(Stats):
             self._fetches[event.body.copy] = now_us
         for operation in ready.transfer:
             trace = extract_trace(event) or (
-                derive_move_trace(get_copy_id_for_completion(operation))
+                derive_traceparent_for_move(get_copy_id_for_completion(operation))
                 if get_copy_id_for_completion(operation) in self._fetches
                 else ""
             )
@@ -386,7 +386,7 @@ class NodeStats(Stats):
                 if isinstance(fact, CopyDone | CopyFailed) and fact.copy in self._fetches:
                     tracer.record_span(
                         "node Fetch",
-                        derive_move_trace(fact.copy),
+                        derive_traceparent_for_move(fact.copy),
                         now_us - self._fetches.pop(fact.copy),
                     )
 

@@ -72,6 +72,6 @@ def extract_trace(message: Any) -> str:
     )
 
 
-def derive_move_trace(copy: CopyId) -> str:
+def derive_traceparent_for_move(copy: CopyId) -> str:
     digest = blake2b(str(copy).encode(), digest_size=24).hexdigest()
     return f"00-{digest[:32]}-{digest[32:]}-01"

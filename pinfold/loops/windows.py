@@ -18,7 +18,7 @@ WINDOW_CALLS: Final = 512
 WINDOW_BYTES: Final = 256 << 20
 
 
-def _compute_call_weight(op: Op) -> int:
+def _count_in_flight_bytes_of_call(op: Op) -> int:
     """Return how many bytes a call counts toward its batch's in-flight limit, `WINDOW_BYTES`.
 
     A minimum per call ensures that at most `WINDOW_CALLS` calls are in flight.
@@ -26,8 +26,8 @@ def _compute_call_weight(op: Op) -> int:
     return max(WINDOW_BYTES // WINDOW_CALLS, op.spec.size_bytes if isinstance(op, PutGroup) else 0)
 
 
-def is_long_batch(ops: Sequence[Op]) -> bool:
-    return len(ops) > 1 and sum(map(_compute_call_weight, ops)) > WINDOW_BYTES
+def does_batch_exceed_in_flight_limit(ops: Sequence[Op]) -> bool:
+    return len(ops) > 1 and sum(map(_count_in_flight_bytes_of_call, ops)) > WINDOW_BYTES
 
 
 @define(eq=False)
@@ -71,8 +71,8 @@ class BatchWindows:
                 batch.waiting.clear()
             while batch.waiting and batch.running_weight < WINDOW_BYTES:
                 call, op = batch.waiting.popitem(last=False)
-                self._running[call] = batch, _compute_call_weight(op)
-                batch.running_weight += _compute_call_weight(op)
+                self._running[call] = batch, _count_in_flight_bytes_of_call(op)
+                batch.running_weight += _count_in_flight_bytes_of_call(op)
                 started.append(Call(call, op, batch.deadline - now))
             if not batch.waiting:
                 self.batches.remove(batch)

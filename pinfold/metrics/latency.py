@@ -1,6 +1,6 @@
 """Latency breakdown by request stage, and the stage that dominates callers' waiting time.
 
-    # Counters by process: cumulative, or the result of `subtract_samples`.
+    # Counters by process: cumulative, or the result of `compute_counter_increases`.
     stages = compute_stage_latencies({"directory": counters, "node/n1": counters})
     find_slowest_stage(stages)  # StageLatency("storage SSD", "node/n1", count=..., ...)
 
@@ -47,7 +47,7 @@ class StageLatency:
     p999_us: int
 
 
-def subtract_samples(
+def compute_counter_increases(
     now: Mapping[str, ProcessCounters], before: Mapping[str, ProcessCounters]
 ) -> dict[str, ProcessCounters]:
     """Return the increase of each counter between two samples.

@@ -16,11 +16,11 @@ from pinfold.core.answers import Holder, HotChain, NodeLine, StatusReport
 from pinfold.metrics.definitions import METRICS, ProcessCounters
 from pinfold.metrics.latency import (
     StageLatency,
+    compute_counter_increases,
     compute_hit_rate,
     compute_prefix_hit_rate,
     compute_stage_latencies,
     find_slowest_stage,
-    subtract_samples,
 )
 
 WINDOW_S: Final = 10.0
@@ -63,7 +63,7 @@ class SummaryWindow:
         while len(history) > 2 and history[1][0] <= now_s - WINDOW_S:
             history.popleft()
         elapsed_s = max(now_s - history[0][0], 0.001)
-        deltas = subtract_samples(samples, history[0][1])
+        deltas = compute_counter_increases(samples, history[0][1])
         stages = compute_stage_latencies(deltas)
 
         def compute_rates(*names: str) -> Rates:

@@ -166,7 +166,7 @@ def _format_items(values: Iterable[str]) -> str:
     return "".join([f"{value}, " for value in values])
 
 
-def _emit_identity(builder: _FunctionBuilder, value: str) -> str:
+def _emit_value_unchanged(builder: _FunctionBuilder, value: str) -> str:
     return value
 
 
@@ -188,8 +188,8 @@ class _Schema:
     """
 
     raw_type: Any
-    pack: Emitter = _emit_identity
-    build: Emitter = _emit_identity
+    pack: Emitter = _emit_value_unchanged
+    build: Emitter = _emit_value_unchanged
 
 
 def _check_type(value: Any, kind: type) -> Any:
@@ -252,7 +252,9 @@ def _build_schema(hint: Any, dialect: Dialect) -> _Schema:
         parts = _build_tuple_schema(
             [_get_schema(part, dialect) for part in get_type_hints(hint).values()], hint
         )
-        return _Schema(parts.raw_type, parts.pack, _make_named_tuple_emitter(hint, parts.build))
+        return _Schema(
+            parts.raw_type, parts.pack, _make_named_tuple_code_generator(hint, parts.build)
+        )
     if get_origin(hint) is tuple:
         schemas = [_get_schema(kind, dialect) for kind in get_args(hint) if kind is not ...]
         return (
@@ -263,14 +265,14 @@ def _build_schema(hint: Any, dialect: Dialect) -> _Schema:
     return _SCALAR_SCHEMAS.get(hint) or _Schema(hint)
 
 
-def _make_named_tuple_emitter(kind: type, build: Emitter) -> Emitter:
+def _make_named_tuple_code_generator(kind: type, build: Emitter) -> Emitter:
     return lambda builder, value: (
         f"{builder.bind_global_constant(tuple.__new__)}({builder.bind_global_constant(kind)}, "
         f"{build(builder, value)})"
     )
 
 
-def _make_tuple_type(*kinds: Any) -> Any:
+def _make_parameterized_tuple_type(*kinds: Any) -> Any:
     return tuple.__class_getitem__(kinds)
 
 
@@ -283,10 +285,18 @@ def _build_sequence_schema(item: _Schema) -> _Schema:
             f"tuple([{builder.bind_global_constant(convert)}(item) for item in {value}])"
         )
 
-    pack = _emit_identity if item.pack is _emit_identity else make_loop_emitter(item.pack)
-    build = _emit_identity if item.build is _emit_identity else make_loop_emitter(item.build)
+    pack = (
+        _emit_value_unchanged
+        if item.pack is _emit_value_unchanged
+        else make_loop_emitter(item.pack)
+    )
+    build = (
+        _emit_value_unchanged
+        if item.build is _emit_value_unchanged
+        else make_loop_emitter(item.build)
+    )
     return _Schema(
-        _make_tuple_type(item.raw_type, ...),
+        _make_parameterized_tuple_type(item.raw_type, ...),
         lambda builder, value: pack(builder, builder.emit_type_check(value, tuple)),
         build,
     )
@@ -311,10 +321,10 @@ def _build_tuple_schema(parts: Sequence[_Schema], kind: type = tuple) -> _Schema
     )
     build = (
         make_items_emitter(builders)
-        if any(build is not _emit_identity for build in builders)
-        else _emit_identity
+        if any(build is not _emit_value_unchanged for build in builders)
+        else _emit_value_unchanged
     )
-    raw_type = _make_tuple_type(*[part.raw_type for part in parts])
+    raw_type = _make_parameterized_tuple_type(*[part.raw_type for part in parts])
     return _Schema(
         raw_type, lambda builder, value: pack(builder, builder.emit_type_check(value, kind)), build
     )
@@ -334,7 +344,7 @@ def _build_class_schema(
         for field in attrs.fields(kind)
         if isinstance(field.default, tuple) and field.default
     }
-    defaults = plain.pack_added_field_defaults(kind)
+    defaults = plain.pack_defaults_of_optional_fields(kind)
     required = fields[: len(fields) - len(defaults)]
     encoded = required if dialect is Dialect.PROTOCOL_8 else fields
 
@@ -419,8 +429,8 @@ def _build_union_schema(members: Sequence[Any], dialect: Dialect) -> _Schema:
             forbid_unknown_fields=True,
             gc=False,
         )
-        packs[kind] = _make_tag_emitter(name, schema.pack)
-        builders[tagged] = _make_tag_removal_emitter(schema.build)
+        packs[kind] = _make_union_tagging_code_generator(name, schema.pack)
+        builders[tagged] = _make_union_untagging_code_generator(schema.build)
     raw_type: Any = reduce(or_, builders)
     if NoneType not in members:
         return _Schema(raw_type, _make_dispatch_emitter(packs), _make_dispatch_emitter(builders))
@@ -431,11 +441,11 @@ def _build_union_schema(members: Sequence[Any], dialect: Dialect) -> _Schema:
     )
 
 
-def _make_tag_emitter(name: str, pack: Emitter) -> Emitter:
+def _make_union_tagging_code_generator(name: str, pack: Emitter) -> Emitter:
     return lambda builder, value: f"({name!r}, {pack(builder, value)})"
 
 
-def _make_tag_removal_emitter(build: Emitter) -> Emitter:
+def _make_union_untagging_code_generator(build: Emitter) -> Emitter:
     return lambda builder, value: build(builder, f"{value}.value")
 
 
@@ -465,7 +475,7 @@ def _make_dispatch_emitter(emitters: dict[type, Emitter]) -> Emitter:
 
 
 def _make_optional_emitter(emit: Emitter) -> Emitter:
-    if emit is _emit_identity:
+    if emit is _emit_value_unchanged:
         return emit
     convert = _compile_emitter(emit)
 

@@ -88,7 +88,7 @@ class DirectoryProcess:
             store.close()
             raise
 
-        def compute_revision_floor() -> int:
+        def compute_lowest_usable_revision() -> int:
             """Return the lowest revision to use: 0 for a new cluster, else one based on the
             clock.
             """
@@ -110,7 +110,7 @@ class DirectoryProcess:
                     directory_settings.shard,
                     directory_settings.shards,
                     directory_settings.cluster or store.identity.store_id,
-                    compute_revision_floor,
+                    compute_lowest_usable_revision,
                 ),
                 roles=None if self._allowlist is None else Roles(self._allowlist),
             )
@@ -151,10 +151,10 @@ class DirectoryProcess:
         return (
             store
             if directory_settings.store == "lmdb"
-            else CeilingStore(store, on_error=self._log_ceiling_write_failure)
+            else CeilingStore(store, on_error=self._log_revision_ceiling_write_failure)
         )
 
-    def _log_ceiling_write_failure(self, reason: str) -> None:
+    def _log_revision_ceiling_write_failure(self, reason: str) -> None:
         self.log.warn_rate_limited(
             "ceiling",
             "failed to persist the next revision range; changes will be refused when the current "

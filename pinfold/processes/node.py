@@ -53,7 +53,7 @@ from pinfold.processes.serving import (
     open_metrics_endpoint,
 )
 from pinfold.settings import Settings, StoreSettings, make_transport_limits
-from pinfold.settings.cells import is_cell_list
+from pinfold.settings.cells import does_endpoint_list_name_cells
 from pinfold.settings.keys import KeyFileError, load_server_key
 from pinfold.settings.memory import describe_memory_overcommit
 from pinfold.settings.sources import ConfigError
@@ -114,7 +114,9 @@ class NodeProcess:
         node_settings = self.settings.node
         if problem := describe_memory_overcommit(node_settings.dram_bytes):
             raise ConfigError(problem)
-        if len(node_settings.directories) > 1 or is_cell_list(node_settings.directories):
+        if len(node_settings.directories) > 1 or does_endpoint_list_name_cells(
+            node_settings.directories
+        ):
             raise ConfigError(
                 "a node belongs to one directory, so node.directories takes a single address. To "
                 "shard, run cells with their own nodes (docs/operations/cells.md); --cell "

@@ -138,7 +138,7 @@ class ElectedDirectory:
         follower = self._start_periodic_thread(self._replicate_from_etcd, 2 * POLL_S, stop)
         try:
             while not host.stop_reason:
-                self._record_loop_iteration()
+                self._record_liveness_and_raise_fatal_error()
                 store = self._store
                 if self._is_warm and store is not None and not self._announced:
                     self._announced = True
@@ -213,7 +213,7 @@ class ElectedDirectory:
             idle_budget_ms -= min(
                 POLL_MS_MAX, 1_000 * (seconds_since_host_boot() - self._last_iteration_s)
             )
-            self._record_loop_iteration()
+            self._record_liveness_and_raise_fatal_error()
             if not self._election.leading:
                 raise StoreFenced("another directory was elected")
             if inputs != (inputs := loop.stats.counts.get("inputs", 0)):
@@ -240,7 +240,7 @@ class ElectedDirectory:
             limits=make_transport_limits(directory_settings),
         )
 
-    def _record_loop_iteration(self) -> None:
+    def _record_liveness_and_raise_fatal_error(self) -> None:
         self._last_iteration_s = seconds_since_host_boot()
         if self._fatal is not None:
             raise self._fatal

@@ -27,7 +27,7 @@ def split_endpoints(endpoints: str | Iterable[str]) -> list[str]:
     ]
 
 
-def is_cell_list(entries: Iterable[str]) -> bool:
+def does_endpoint_list_name_cells(entries: Iterable[str]) -> bool:
     return any(entry.startswith("@") or CELL_PREFIX.match(entry) for entry in entries)
 
 

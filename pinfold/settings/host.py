@@ -8,7 +8,7 @@ from pathlib import Path
 
 
 @cache
-def read_host_identifier() -> str:
+def read_short_kernel_boot_id() -> str:
     """Return a label for this host: the first characters of the kernel's boot ID.
 
     Containers on one host share the boot ID, although their host names differ.

@@ -249,7 +249,7 @@ class AllowlistFile:
         Raises KeyFileError once if the file becomes unreadable. The last version then stays in
         effect.
         """
-        stamp = self._read_file_stamp()
+        stamp = self._read_inode_ctime_and_size()
         if stamp == self._last_stamp:
             return None
         is_first_read, self._last_stamp = self._last_stamp is None, stamp
@@ -259,7 +259,7 @@ class AllowlistFile:
             )
         return read_allowlist(self.file)
 
-    def _read_file_stamp(self) -> tuple[int, ...]:
+    def _read_inode_ctime_and_size(self) -> tuple[int, ...]:
         try:
             stat = self.file.stat()
         except OSError:

@@ -35,7 +35,7 @@ from pinfold.loops import directory as directory_loop
 from pinfold.loops import node as node_loop
 from pinfold.settings.cells import ROUTE_BY, ROUTINGS
 from pinfold.settings.docstrings import read_field_docstrings
-from pinfold.settings.host import read_host_identifier
+from pinfold.settings.host import read_short_kernel_boot_id
 from pinfold.settings.units import parse_size_bytes
 from pinfold.transport.base import LIMITS as TRANSPORT_LIMITS
 from pinfold.transport.base import Limits
@@ -506,7 +506,7 @@ class Settings:
             "tenant": node.tenant,
             **self.node_limits,
         }
-        limits["host"] = limits.get("host") or read_host_identifier()
+        limits["host"] = limits.get("host") or read_short_kernel_boot_id()
         return NodeConfig(NodeName(node.name), address, directories, tiers, stores, **limits)
 
     def build_directory_loop_limits(self) -> directory_loop.Limits:
@@ -533,7 +533,7 @@ class Settings:
             **self.client_limits,
             **overrides,
         }
-        values["host"] = values.get("host") or read_host_identifier()
+        values["host"] = values.get("host") or read_short_kernel_boot_id()
         return ClientConfig(**values)
 
 
@@ -654,7 +654,7 @@ def strip_unit_suffix(name: str) -> str:
     return name.replace("_ms", "").removesuffix("_bytes") if name != "bytes" else name
 
 
-def _make_process_setting(section: str, attribute: Any) -> SettingSpec:
+def _make_setting_spec_from_attribute(section: str, attribute: Any) -> SettingSpec:
     return SettingSpec(
         section,
         strip_unit_suffix(attribute.name),
@@ -686,7 +686,8 @@ def _make_state_machine_setting(section: str, attribute: Any) -> SettingSpec:
 def build_section_schema(section: str) -> dict[str, SettingSpec]:
     """Return the definition of every setting in a section, by name."""
     specs = [
-        _make_process_setting(section, attribute) for attribute in attrs.fields(SECTIONS[section])
+        _make_setting_spec_from_attribute(section, attribute)
+        for attribute in attrs.fields(SECTIONS[section])
     ]
     core_config = CORE_CONFIGS.get(section)
     if core_config is not None:
@@ -702,14 +703,14 @@ SCHEMA: Final[dict[str, dict[str, SettingSpec]]] = {
     section: build_section_schema(section) for section in SECTIONS
 }
 STORE_SCHEMA: Final[dict[str, SettingSpec]] = {
-    strip_unit_suffix(attribute.name): _make_process_setting("stores", attribute)
+    strip_unit_suffix(attribute.name): _make_setting_spec_from_attribute("stores", attribute)
     for attribute in attrs.fields(StoreSettings)
 }
 
 WATERMARKS: Final = (("directory.low", "directory.high"), ("node.low_percent", "node.high_percent"))
 
 
-def derive_defaults(values: dict[str, Any], explicit: Collection[str]) -> None:
+def adjust_dependent_setting_defaults(values: dict[str, Any], explicit: Collection[str]) -> None:
     """Adjust the defaults that depend on other settings."""
     if "directory.spill" not in explicit:
         values["directory.spill"] = any(

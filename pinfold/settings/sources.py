@@ -48,7 +48,7 @@ from pinfold.settings.schema import (
     Settings,
     SettingSpec,
     StoreSettings,
-    derive_defaults,
+    adjust_dependent_setting_defaults,
     parse_quotas,
 )
 from pinfold.settings.stores import parse_store_location
@@ -325,7 +325,7 @@ class _CollectedSettings:
             )
 
 
-def _collect_flags(
+def _parse_command_line_settings(
     collected: _CollectedSettings, flags: Mapping[str, str | None], names: Mapping[str, str]
 ) -> None:
     for path, text in flags.items():
@@ -414,7 +414,7 @@ def load(
     """
     collected = _CollectedSettings()
     environment = environment or {}
-    _collect_flags(collected, flags or {}, flag_names or {})
+    _parse_command_line_settings(collected, flags or {}, flag_names or {})
     _collect_environment(collected, environment)
     file = file or environment.get(FILE_VARIABLE)
     if file:
@@ -430,7 +430,7 @@ def load(
                 raise ConfigError(f"store {name!r} needs a path: set stores.{name}.path")
             values[path] = collected.values.get(path, spec.default)
             origins[path] = collected.origins.get(path, "default")
-    derive_defaults(values, explicit=collected.values)
+    adjust_dependent_setting_defaults(values, explicit=collected.values)
     _check_consistency(values, origins)
     return Config(_build_settings(values, list(collected.stores)), values, origins)
 

@@ -70,7 +70,7 @@ class ServiceScore:
             f"{', '.join(self.named) or 'none'}"
         )
 
-    def list_problems(self, faulty: str = "") -> list[str]:
+    def list_missed_service_targets(self, faulty: str = "") -> list[str]:
         """Describe each availability or latency target that was missed.
 
         It is also a problem if `pinfold status` did not report the component `faulty` as unhealthy.

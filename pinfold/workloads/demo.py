@@ -348,7 +348,7 @@ class WorkloadRun:
                 self._last_progress_at = time.monotonic()
                 self._progress.set_completed_requests(self._done)
                 for helper in (each for each in pool.workers if each.task):
-                    helper.queue_work_for_helper_process()
+                    helper.queue_task_for_helper_process()
                 self._sample_progress(cluster, pool, poller)
 
     def _sample_progress(

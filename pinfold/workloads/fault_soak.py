@@ -203,7 +203,9 @@ class FaultSoak(SoakRun):
         poller.poll_status()
         for name in ("evictions", "demotions", "moves_committed", "moves_aborted"):
             setattr(report, name, poller.total_counters().get(name, 0))
-        for problem in score_availability(self._baseline, self._baseline, ()).list_problems():
+        for problem in score_availability(
+            self._baseline, self._baseline, ()
+        ).list_missed_service_targets():
             self._record_violation(f"between faults: {problem}")
 
     def _run_scenario(
@@ -228,7 +230,7 @@ class FaultSoak(SoakRun):
         service.named = _list_unhealthy_components(cluster)
         self.report.service.append({"fault": fault.name} | asdict(service))
         self._log(f"{fault.name}: {service}")
-        for problem in service.list_problems(faulty if scenario.detectable else ""):
+        for problem in service.list_missed_service_targets(faulty if scenario.detectable else ""):
             self._record_violation(f"{fault.name}: {problem}")
         healed = time.monotonic()
         cluster.heal()

@@ -300,13 +300,13 @@ def make_payload(group: GroupId, block: int, block_bytes: int) -> bytes:
     seed = shake_128(b"pinfold-bytes-1" + block.to_bytes(8, "big") + group)
     if block_bytes <= _BODY_BYTES:
         return seed.digest(block_bytes)
-    return seed.digest(_BODY_BYTES).join(_make_payload_counters(-(-block_bytes // _PIECE_BYTES)))[
-        :block_bytes
-    ]
+    return seed.digest(_BODY_BYTES).join(
+        _make_per_kib_counter_suffixes(-(-block_bytes // _PIECE_BYTES))
+    )[:block_bytes]
 
 
 @lru_cache(maxsize=16)
-def _make_payload_counters(pieces: int) -> list[bytes]:
+def _make_per_kib_counter_suffixes(pieces: int) -> list[bytes]:
     """Return the counters that end each 1 KiB of a payload, preceded by an empty item for
     `bytes.join`.
     """

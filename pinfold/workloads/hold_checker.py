@@ -81,7 +81,7 @@ class HoldChecker(ReplayingClient):
         self.refs |= dict.fromkeys(acknowledged)
         self.read_order |= dict.fromkeys(acknowledged)
         self._replace_pins_with_refs()
-        self.verify_groups(
+        self.find_intact_groups(
             dict.fromkeys(
                 [
                     *islice(self.unreadable_since, CALLS_IN_FLIGHT_MAX),
@@ -90,11 +90,11 @@ class HoldChecker(ReplayingClient):
             )
         )
         self._release_groups(
-            self.verify_groups(islice(self.refs, max(0, len(self.refs) - HELD_GROUPS_MAX)))
+            self.find_intact_groups(islice(self.refs, max(0, len(self.refs) - HELD_GROUPS_MAX)))
         )
         return len(acknowledged)
 
-    def verify_groups(self, groups: Iterable[GroupId]) -> list[GroupId]:
+    def find_intact_groups(self, groups: Iterable[GroupId]) -> list[GroupId]:
         """Read the groups and return those that are intact.
 
         The others are either lost or temporarily unreadable because of a fault.
@@ -202,9 +202,9 @@ def main() -> int:
                 }
                 | checker.take_statistics()
             )
-        checker.verify_groups(checker.refs)
+        checker.find_intact_groups(checker.refs)
         while checker.unreadable_since:
-            checker.verify_groups(checker.unreadable_since)
+            checker.find_intact_groups(checker.unreadable_since)
         send_to_parent({"kept": 0} | checker.take_statistics())
     return 0
 

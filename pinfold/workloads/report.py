@@ -401,7 +401,7 @@ class Report:
             ("time", f"{self.seconds:.1f} s"),
         ]
 
-    def _make_fault_event_lines(self) -> list[plot.EventLine]:
+    def _make_fault_chart_markers(self) -> list[plot.EventLine]:
         return [plot.EventLine(fault.requests, fault.name) for fault in self.faults]
 
     def _render_hit_rate_chart(self) -> str:
@@ -421,7 +421,7 @@ class Report:
             "requests done",
             1.0,
             percent=True,
-            marks=self._make_fault_event_lines(),
+            marks=self._make_fault_chart_markers(),
         )
 
     def _recent_hit_rates(self) -> list[plot.Point]:
@@ -456,13 +456,13 @@ class Report:
             "requests done",
             1.0,
             percent=True,
-            marks=self._make_fault_event_lines(),
+            marks=self._make_fault_chart_markers(),
         )
 
     def _render_resource_usage_charts(self) -> list[str]:
         return render_usage_charts(
             [(sample.requests, sample.usage) for sample in self.samples if sample.usage],
-            self._make_fault_event_lines(),
+            self._make_fault_chart_markers(),
         )
 
     def _render_fault_table(self) -> str:

@@ -392,9 +392,9 @@ class SoakRun(WorkloadRun):
     def _collect_counters(self, poller: StatusPoller, injector: FaultInjector) -> None:
         assert isinstance(injector, SoakFaultInjector)
         super()._collect_counters(poller, injector)
-        self.record_losses(self._lost, self._held_count, injector.risks)
+        self.report_lost_held_groups(self._lost, self._held_count, injector.risks)
 
-    def record_losses(
+    def report_lost_held_groups(
         self, lost: Sequence[GroupId], held_count: int, risks: Mapping[GroupId, str]
     ) -> None:
         """Report the `lost` groups out of `held_count` held ones, and fail on an unexplained loss.

@@ -80,7 +80,7 @@ class Worker:
             self.process.stdin.write(json.dumps(message).encode() + b"\n")
             self.process.stdin.flush()
 
-    def queue_work_for_helper_process(self) -> None:
+    def queue_task_for_helper_process(self) -> None:
         """Queue one unit of work, such as one move, for a helper process, and send the queued work
         if the helper is idle.
 

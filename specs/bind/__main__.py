@@ -163,7 +163,7 @@ def check_recorded_traces(report: RunReport, folder: Path, small: bool) -> None:
         report.add_failure(f"no accepted trace has {', '.join(unseen)}")
 
 
-def check_random_walks(report: RunReport, folder: Path, small: bool) -> None:
+def check_code_reproduces_tlc_walks(report: RunReport, folder: Path, small: bool) -> None:
     """Check that the state machines can reproduce TLC's random walks."""
     for model_slice in WALKS[:1] if small else WALKS:
         result = replay_random_walks(
@@ -184,7 +184,7 @@ PARTS = {
     "spoilt": check_model_mutants,
     "equality": check_model_and_code_reach_same_states,
     "traces": check_recorded_traces,
-    "walks": check_random_walks,
+    "walks": check_code_reproduces_tlc_walks,
 }
 """The function that runs each check, by the name that `--only` accepts."""
 

@@ -22,9 +22,9 @@ from world import (
     SPEC,
     Projection,
     World,
+    map_fetch_tokens_to_model_copies,
     node_name,
-    track_directory_ids,
-    track_fetch_tokens,
+    record_ids_issued_by_directory,
 )
 
 from pinfold.backends.metadata.memory import MemoryStore
@@ -236,7 +236,7 @@ class RecordedCluster(EmbeddedCluster):
         if any(number not in world.sessions for number in self.state.sessions):
             self.trace.end_reason = "a new session"
             return
-        world = track_directory_ids(world, ready)
+        world = record_ids_issued_by_directory(world, ready)
         if len(world.copy_ids) > self._projection.slice.copies:
             self.trace.end_reason = "the model's copy limit was reached"
             return
@@ -379,7 +379,7 @@ class RecordedCluster(EmbeddedCluster):
     def _record_node_step(
         self, world: World, node_number: int, event: Any, before: dict[str, Any], ready: Ready
     ) -> None:
-        world = track_fetch_tokens(world, self.node(str(node_name(node_number))))
+        world = map_fetch_tokens_to_model_copies(world, self.node(str(node_name(node_number))))
         after = self._node_model_state(world, node_number)
         self._world, fresh = self._add_sent_messages(world, ready)
         if before == after and not fresh:

@@ -67,7 +67,7 @@ def replay_walk(model_slice: ModelConfiguration, path: Path, result: ReplayResul
     projection = Projection(model_slice, states)
     steps = StepGenerator(projection)
     world = make_initial_world(model_slice)
-    for index, expected in enumerate(read_walk(states, path), 1):
+    for index, expected in enumerate(read_tlc_trace_states(states, path), 1):
         current = projection.project_world(world)
         if expected == current:
             continue
@@ -91,7 +91,7 @@ def replay_walk(model_slice: ModelConfiguration, path: Path, result: ReplayResul
         result.labels[label] = result.labels.get(label, 0) + 1
 
 
-def read_walk(states: StatePool, path: Path) -> Iterator[View]:
+def read_tlc_trace_states(states: StatePool, path: Path) -> Iterator[View]:
     """Yield the states of the TLC walk in the file `path`."""
     for text in re.split(r"^STATE_\d+ == *$", path.read_text(), flags=re.MULTILINE)[1:]:
         texts = tlc.split_state_into_variables(text.split("\n====")[0].strip())

@@ -25,16 +25,16 @@ from world import (
     apply_writes,
     client_name,
     make_node_config,
+    map_fetch_tokens_to_model_copies,
     model_phase_of_copy,
     node_name,
-    track_directory_ids,
-    track_fetch_tokens,
+    record_ids_issued_by_directory,
 )
 
 from pinfold.core import commands, events, orders, reports, requests
 from pinfold.core.commands import Body, Command
 from pinfold.core.directory import Directory
-from pinfold.core.directory.records.indexes import index_pending_work
+from pinfold.core.directory.records.indexes import refresh_group_background_work
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
@@ -84,7 +84,7 @@ class StepGenerator:
             left=decrement_action_budget(world.left, budget_name),
             parts=[-1, world.parts[1]],
         )
-        return self._add_sent_messages(track_directory_ids(after, ready), ready)
+        return self._add_sent_messages(record_ids_issued_by_directory(after, ready), ready)
 
     def _step_node(
         self,
@@ -105,7 +105,7 @@ class StepGenerator:
             left=decrement_action_budget(world.left, budget_name),
             parts=[world.parts[0], -1],
         )
-        return self._add_sent_messages(track_fetch_tokens(after, node), ready)
+        return self._add_sent_messages(map_fetch_tokens_to_model_copies(after, node), ready)
 
     def _add_sent_messages(self, world: World, ready: Any) -> World:
         sent = self.projection.project_messages(world, ready)
@@ -323,7 +323,7 @@ class StepGenerator:
         for copy in state.copies.values():
             copy_phase = model_phase_of_copy(state, copy)
             if copy_phase in WRITE_PHASES:
-                yield from self._iter_writer_steps(
+                yield from self._iter_client_write_steps(
                     world, node_number, copy.id, copy_phase, copy.writer
                 )
             elif copy_phase == "verified" and has_action_budget(world, "twist"):
@@ -336,7 +336,7 @@ class StepGenerator:
                         world,
                         node_number,
                         Tick(),
-                        lambda x, i=copy.id: expire_copy_job(x, i),
+                        lambda x, i=copy.id: expire_transfer_deadline(x, i),
                         "twist",
                     ),
                 )
@@ -388,7 +388,7 @@ class StepGenerator:
             evolve(world, nodes=replace_node(world.nodes, node_number, node)), heartbeat
         )
 
-    def _iter_writer_steps(
+    def _iter_client_write_steps(
         self, world: World, node_number: int, copy: CopyId, copy_phase: str, writer: Any
     ) -> Iterator[Step]:
         write = requests.Write(writer, f"w{copy}", copy, (0,), CHECKSUMS)
@@ -498,8 +498,8 @@ def expire_copy_timer(state: DirectoryState, copy: CopyId) -> None:
     state.copies[SPEC.group] = tuple(
         [evolve(each, due=NOW) if each.id == copy else each for each in listed]
     )
-    index_pending_work(state, SPEC.group)
+    refresh_group_background_work(state, SPEC.group)
 
 
-def expire_copy_job(state: NodeState, copy: CopyId) -> None:
+def expire_transfer_deadline(state: NodeState, copy: CopyId) -> None:
     state.jobs[copy] = evolve(state.jobs[copy], deadline=NOW)

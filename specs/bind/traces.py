@@ -242,9 +242,9 @@ class RandomWorkload:
             return Do(commands.Ref(SPEC.group, request="r"))
         if kind == "pin":
             return Do(commands.Pin(SPEC.group, near=node, request="r"))
-        return self._choose_release()
+        return self._choose_unpin_or_unref()
 
-    def _choose_release(self) -> Any:
+    def _choose_unpin_or_unref(self) -> Any:
         holds = sorted(self.cluster.state.holds)
         if not holds or self.rng.random() < 0.4:
             return Do(commands.ReleaseRequest("r"))

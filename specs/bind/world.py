@@ -261,7 +261,7 @@ class Projection:
         """
         messages: dict[int, tuple[str, Any]] = {}
         for output in (*ready.send, *ready.reply):
-            for target, message in split_report_by_fact(output.target, output.message):
+            for target, message in split_report_into_single_items(output.target, output.message):
                 projected = self._project_message(world, target, message)
                 if projected is not None:
                     messages[self.states.messages.intern_value(projected)] = (target, message)
@@ -371,7 +371,7 @@ class Projection:
         )
 
 
-def split_report_by_fact(target: str, message: Any) -> list[tuple[str, Any]]:
+def split_report_into_single_items(target: str, message: Any) -> list[tuple[str, Any]]:
     """Split a report into one report per fact.
 
     This allows more delivery orders than any real transport produces.
@@ -472,7 +472,7 @@ def apply_writes(
     return after
 
 
-def track_directory_ids(world: World, ready: Ready) -> World:
+def record_ids_issued_by_directory(world: World, ready: Ready) -> World:
     """Add the copy IDs, epochs and incarnations that a directory step has issued to the world.
 
     Only epochs in committed writes count, in the order of the writes.
@@ -503,7 +503,7 @@ def track_directory_ids(world: World, ready: Ready) -> World:
     )
 
 
-def track_fetch_tokens(world: World, node: Node) -> World:
+def map_fetch_tokens_to_model_copies(world: World, node: Node) -> World:
     """Add a node's new fetch tokens to the world, each mapped to its copy's model number."""
     tokens = dict(world.tokens)
     for token, copy in node.state.fetch_tokens.items():

@@ -45,10 +45,10 @@ from pinfold.testing.tiers import TierConformance, expect_error
 from tests.support.executor_harness import (
     STORE,
     AnyExecutor,
-    make_clone_to_ssd,
-    make_dram_sample,
-    make_instance,
+    make_copy_to_ssd_operation,
+    make_sample_copy_in_dram,
     make_ssd_write,
+    make_tier_instance_of_copy,
     run_operation,
     wait_for_completions,
 )
@@ -85,7 +85,7 @@ def test_group_round_trips_through_all_tiers(
 ) -> None:
     ssd, store = SsdTier(tmp_path / "ssd"), RemoteDirectoryStore(tmp_path / "store")
     executor = make_executor({Tier.DRAM: DramTier(8), Tier.SSD: ssd}, {STORE: store})
-    sample = make_dram_sample(1)
+    sample = make_sample_copy_in_dram(1)
     copy, spec = sample.copy, sample.spec
     remote_copy = CopyId(0, 2, 0)
     assert run_operation(
@@ -97,14 +97,16 @@ def test_group_round_trips_through_all_tiers(
     assert run_operation(
         executor, VerifyInstance(3, sample.instance, spec, sample.manifest)
     ) == InstanceVerified(3, copy, sample.manifest)
-    demote = CloneInstance(4, sample.instance, make_instance(copy, Tier.SSD), spec, sample.manifest)
+    demote = CloneInstance(
+        4, sample.instance, make_tier_instance_of_copy(copy, Tier.SSD), spec, sample.manifest
+    )
     assert run_operation(executor, demote) == InstanceCloned(4, copy, sample.manifest)
     assert run_operation(executor, ReleaseInstance(5, sample.instance)) == InstanceReleased(5, copy)
     assert run_operation(executor, ReleaseInstance(6, sample.instance)) == InstanceReleased(6, copy)
     spill = CloneInstance(
         7,
-        make_instance(copy, Tier.SSD),
-        make_instance(remote_copy, Tier.REMOTE_SSD),
+        make_tier_instance_of_copy(copy, Tier.SSD),
+        make_tier_instance_of_copy(remote_copy, Tier.REMOTE_SSD),
         spec,
         sample.manifest,
     )
@@ -116,8 +118,8 @@ def test_group_round_trips_through_all_tiers(
     ), "a sought object that exists is listed with its metadata"
     fetch = CloneInstance(
         9,
-        make_instance(remote_copy, Tier.REMOTE_SSD),
-        make_instance(copy, Tier.DRAM, ((5, 1), (3, 1))),
+        make_tier_instance_of_copy(remote_copy, Tier.REMOTE_SSD),
+        make_tier_instance_of_copy(copy, Tier.DRAM, ((5, 1), (3, 1))),
         spec,
         sample.manifest,
     )
@@ -125,7 +127,8 @@ def test_group_round_trips_through_all_tiers(
         9, copy, sample.manifest, sample.checksums
     )
     loaded = run_operation(
-        executor, LoadBlocks(10, make_instance(copy, Tier.DRAM, ((5, 1), (3, 1))), spec, (1, 0))
+        executor,
+        LoadBlocks(10, make_tier_instance_of_copy(copy, Tier.DRAM, ((5, 1), (3, 1))), spec, (1, 0)),
     )
     assert isinstance(loaded, BlocksLoaded)
     assert (loaded.job, loaded.copy, loaded.checksums) == (
@@ -140,7 +143,7 @@ def test_group_round_trips_through_all_tiers(
 
 def test_executor_that_stores_no_data_gives_same_manifests() -> None:
     executor = InlineExecutor.without_payloads([Tier.DRAM, Tier.SSD], [STORE])
-    sample = make_dram_sample(1)
+    sample = make_sample_copy_in_dram(1)
     remote_copy = CopyId(0, 2, 0)
     run_operation(
         executor, StoreBlocks(1, sample.instance, sample.spec, sample.blocks, sample.checksums)
@@ -151,20 +154,23 @@ def test_executor_that_stores_no_data_gives_same_manifests() -> None:
     spill = CloneInstance(
         3,
         sample.instance,
-        make_instance(remote_copy, Tier.REMOTE_SSD),
+        make_tier_instance_of_copy(remote_copy, Tier.REMOTE_SSD),
         sample.spec,
         sample.manifest,
     )
     assert run_operation(executor, spill) == InstanceCloned(3, remote_copy, sample.manifest)
     loaded = run_operation(
-        executor, LoadBlocks(4, make_instance(remote_copy, Tier.REMOTE_SSD), sample.spec, (1,))
+        executor,
+        LoadBlocks(4, make_tier_instance_of_copy(remote_copy, Tier.REMOTE_SSD), sample.spec, (1,)),
     )
     assert loaded == BlocksLoaded(4, remote_copy, sample.checksums[1:], ())
     assert run_operation(executor, ListStore(5, STORE)) == StoreListed(5, STORE, (remote_copy,))
     shared = {STORE: PhantomTier()}
     run_operation(
         InlineExecutor.without_payloads([], shared),
-        StoreBlocks(1, make_instance(remote_copy, Tier.REMOTE_SSD), sample.spec, (), ()),
+        StoreBlocks(
+            1, make_tier_instance_of_copy(remote_copy, Tier.REMOTE_SSD), sample.spec, (), ()
+        ),
     )
     assert run_operation(
         InlineExecutor.without_payloads([], shared), ListStore(2, STORE)
@@ -184,7 +190,7 @@ def test_executor_that_stores_no_data_gives_same_manifests() -> None:
 def test_tier_error_becomes_failure_with_reason(
     make_executor: Callable[..., AnyExecutor], error: Any, reason: Reason
 ) -> None:
-    tier, sample = MemoryTier(), make_dram_sample(1)
+    tier, sample = MemoryTier(), make_sample_copy_in_dram(1)
     executor = make_executor({Tier.DRAM: tier})
     put(tier, sample)
     tier.fail("load", error)
@@ -212,7 +218,7 @@ def test_executor_continues_after_tier_failure(
 
     It is never raised to the caller, and later operations still run.
     """
-    tier, first, second = MemoryTier(), make_dram_sample(1), make_dram_sample(2, 2)
+    tier, first, second = MemoryTier(), make_sample_copy_in_dram(1), make_sample_copy_in_dram(2, 2)
     executor = make_executor({Tier.DRAM: tier})
     put(tier, second)
     effects: dict[str, Any] = {
@@ -238,7 +244,7 @@ def test_write_to_full_tier_fails_with_no_space(make_executor: Callable[..., Any
 
     A full device must give `NO_SPACE` instead, and the copy must not be readable.
     """
-    first, second = make_dram_sample(1), make_dram_sample(2, 2)
+    first, second = make_sample_copy_in_dram(1), make_sample_copy_in_dram(2, 2)
     tier = MemoryTier(capacity_bytes=sum(first.spec.sizes))
     executor = make_executor({Tier.DRAM: tier})
     completions = [
@@ -277,7 +283,7 @@ def test_storing_blocks_does_not_modify_input_buffers(
 def test_failed_verification_names_the_corrupt_block(
     make_executor: Callable[..., AnyExecutor],
 ) -> None:
-    tier, sample = MemoryTier(), make_dram_sample(1)
+    tier, sample = MemoryTier(), make_sample_copy_in_dram(1)
     executor = make_executor({Tier.DRAM: tier})
     run_operation(
         executor,
@@ -293,13 +299,17 @@ def test_failed_verification_names_the_corrupt_block(
 
 
 def test_operation_on_missing_tier_fails(make_executor: Callable[..., AnyExecutor]) -> None:
-    executor, sample = make_executor({Tier.DRAM: MemoryTier()}), make_dram_sample(1)
+    executor, sample = make_executor({Tier.DRAM: MemoryTier()}), make_sample_copy_in_dram(1)
     ssd = run_operation(
         executor,
-        VerifyInstance(1, make_instance(sample.copy, Tier.SSD), sample.spec, sample.manifest),
+        VerifyInstance(
+            1, make_tier_instance_of_copy(sample.copy, Tier.SSD), sample.spec, sample.manifest
+        ),
     )
     assert ssd == WorkFailed(1, sample.copy, Reason.FAILED, "this node has no SSD")
-    store = run_operation(executor, ReleaseInstance(2, make_instance(sample.copy, Tier.REMOTE_SSD)))
+    store = run_operation(
+        executor, ReleaseInstance(2, make_tier_instance_of_copy(sample.copy, Tier.REMOTE_SSD))
+    )
     assert store == WorkFailed(2, sample.copy, Reason.FAILED, "this node has no store")
     listed = run_operation(executor, ListStore(3, STORE))
     assert listed == WorkFailed(3, NO_COPY, Reason.FAILED, "this node has no store store")
@@ -317,16 +327,16 @@ def test_operation_on_missing_tier_fails(make_executor: Callable[..., AnyExecuto
 def test_failed_clone_leaves_nothing_at_target(
     make_executor: Callable[..., AnyExecutor], operation: str, error: Any, reason: Reason
 ) -> None:
-    source, target, sample = MemoryTier(), MemoryTier(), make_dram_sample(1)
+    source, target, sample = MemoryTier(), MemoryTier(), make_sample_copy_in_dram(1)
     executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
     put(source, sample)
     target.fail(operation, error)
-    failed = run_operation(executor, make_clone_to_ssd(1, sample))
+    failed = run_operation(executor, make_copy_to_ssd_operation(1, sample))
     assert isinstance(failed, WorkFailed)
     assert (failed.copy, failed.reason) == (sample.copy, reason)
     assert target.copies() == ()
     assert_readable(source, sample)
-    assert run_operation(executor, make_clone_to_ssd(2, sample)) == InstanceCloned(
+    assert run_operation(executor, make_copy_to_ssd_operation(2, sample)) == InstanceCloned(
         2, sample.copy, sample.manifest
     )
 
@@ -335,21 +345,25 @@ def test_clone_reports_corrupt_or_lost_source(make_executor: Callable[..., AnyEx
     source, target, first, second = (
         MemoryTier(),
         MemoryTier(),
-        make_dram_sample(1),
-        make_dram_sample(2, 2),
+        make_sample_copy_in_dram(1),
+        make_sample_copy_in_dram(2, 2),
     )
     executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
     put(source, first)
     other = CloneInstance(
-        1, first.instance, make_instance(first.copy, Tier.SSD), first.spec, second.manifest
+        1,
+        first.instance,
+        make_tier_instance_of_copy(first.copy, Tier.SSD),
+        first.spec,
+        second.manifest,
     )
     failed = run_operation(executor, other)
     assert isinstance(failed, WorkFailed)
     assert (failed.reason, target.copies()) == (Reason.CORRUPT, ())
     source.corrupt(first.copy, 1)
     for effect, reason in [
-        (make_clone_to_ssd(2, first), Reason.CORRUPT),
-        (make_clone_to_ssd(3, second), Reason.LOST),
+        (make_copy_to_ssd_operation(2, first), Reason.CORRUPT),
+        (make_copy_to_ssd_operation(3, second), Reason.LOST),
     ]:
         failed = run_operation(executor, effect)
         assert isinstance(failed, WorkFailed)
@@ -360,23 +374,25 @@ def test_clone_reports_corrupt_or_lost_source(make_executor: Callable[..., AnyEx
 def test_clone_does_not_overwrite_an_already_published_target(
     make_executor: Callable[..., AnyExecutor],
 ) -> None:
-    source, target, sample = MemoryTier(), MemoryTier(), make_dram_sample(1)
+    source, target, sample = MemoryTier(), MemoryTier(), make_sample_copy_in_dram(1)
     executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
     put(source, sample)
-    assert isinstance(run_operation(executor, make_clone_to_ssd(1, sample)), InstanceCloned)
-    again = run_operation(executor, make_clone_to_ssd(2, sample))
+    assert isinstance(
+        run_operation(executor, make_copy_to_ssd_operation(1, sample)), InstanceCloned
+    )
+    again = run_operation(executor, make_copy_to_ssd_operation(2, sample))
     assert isinstance(again, WorkFailed)
     assert again.reason is Reason.FAILED
     assert target.scan().found[0].manifest == sample.manifest
 
 
 def test_failed_clone_reports_cleanup_error_too(make_executor: Callable[..., AnyExecutor]) -> None:
-    source, target, sample = MemoryTier(), MemoryTier(), make_dram_sample(1)
+    source, target, sample = MemoryTier(), MemoryTier(), make_sample_copy_in_dram(1)
     executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
     put(source, sample)
     target.fail("verify", TierIo("no verify"))
     target.fail("release", TierIo("no release"))
-    failed = run_operation(executor, make_clone_to_ssd(1, sample))
+    failed = run_operation(executor, make_copy_to_ssd_operation(1, sample))
     assert isinstance(failed, WorkFailed)
     assert "no verify" in failed.detail
     assert "no release" in failed.detail
@@ -390,7 +406,9 @@ def test_large_clone_is_split_into_bounded_writes(
     sample = make_sample(1, (100,) * 7 + (400,), tier=Tier.DRAM)
     put(source, sample)
     executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
-    assert isinstance(run_operation(executor, make_clone_to_ssd(1, sample)), InstanceCloned)
+    assert isinstance(
+        run_operation(executor, make_copy_to_ssd_operation(1, sample)), InstanceCloned
+    )
     assert target.writes == [(0, 1), (2, 3), (4, 5), (6,), (7,)]
 
 
@@ -416,7 +434,10 @@ def test_invariant_violation_is_raised_by_every_poll(
 ) -> None:
     tier = MemoryTier()
     executor = make_executor({Tier.DRAM: tier})
-    first, second = make_dram_sample(1), make_dram_sample(2)  # both copies use the same slots
+    first, second = (
+        make_sample_copy_in_dram(1),
+        make_sample_copy_in_dram(2),
+    )  # both copies use the same slots
     run_operation(
         executor,
         StoreBlocks(1, first.instance, first.spec, (0,), first.checksums[:1], first.data[:1]),
@@ -434,24 +455,26 @@ def test_wrong_manifest_from_tier_is_rejected(make_executor: Callable[..., AnyEx
         def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
             return b"something else"
 
-    sample, source = make_dram_sample(1), PhantomTier()
+    sample, source = make_sample_copy_in_dram(1), PhantomTier()
     put(source, sample)
     executor = make_executor({Tier.DRAM: source, Tier.SSD: WrongManifestTier()})
     failed = run_operation(
         executor,
-        VerifyInstance(1, make_instance(sample.copy, Tier.SSD), sample.spec, sample.manifest),
+        VerifyInstance(
+            1, make_tier_instance_of_copy(sample.copy, Tier.SSD), sample.spec, sample.manifest
+        ),
     )
     assert isinstance(failed, WorkFailed)
     assert failed.reason is Reason.CORRUPT
-    assert isinstance(run_operation(executor, make_clone_to_ssd(2, sample)), WorkFailed)
+    assert isinstance(run_operation(executor, make_copy_to_ssd_operation(2, sample)), WorkFailed)
 
 
 def test_delaying_one_tier_does_not_delay_completions_of_others() -> None:
-    slow, fast, sample = MemoryTier(), MemoryTier(), make_dram_sample(1)
+    slow, fast, sample = MemoryTier(), MemoryTier(), make_sample_copy_in_dram(1)
     executor = InlineExecutor({Tier.DRAM: fast, Tier.SSD: slow})
     put(fast, sample)
     slow.delay()
-    executor.submit(make_clone_to_ssd(1, sample))
+    executor.submit(make_copy_to_ssd_operation(1, sample))
     executor.submit(LoadBlocks(2, sample.instance, sample.spec, ()))
     assert [completion.job for completion in executor.poll()] == [2]
     assert (executor.poll(), executor.pending) == ([], 1)
@@ -462,7 +485,7 @@ def test_delaying_one_tier_does_not_delay_completions_of_others() -> None:
 
 def test_memory_tier_simulates_loss_and_crash() -> None:
     durable, volatile = MemoryTier(durable=True), MemoryTier(capacity_bytes=1000)
-    first, second = make_dram_sample(1), make_dram_sample(2, 2)
+    first, second = make_sample_copy_in_dram(1), make_sample_copy_in_dram(2, 2)
     for tier in (durable, volatile):
         put(tier, first)
         TierConformance.write(tier, second)

@@ -19,10 +19,10 @@ from pinfold.core.requests import Payload
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
 from tests.support.executor_harness import (
-    make_clone_to_ssd,
-    make_dram_sample,
-    make_instance,
+    make_copy_to_ssd_operation,
+    make_sample_copy_in_dram,
     make_ssd_write,
+    make_tier_instance_of_copy,
     wait_for_completions,
 )
 
@@ -57,7 +57,7 @@ class BlockableTier(MemoryTier):
 
 
 @pytest.fixture
-def gated_tier() -> Iterator[BlockableTier]:
+def blockable_tier() -> Iterator[BlockableTier]:
     tier = BlockableTier()
     yield tier
     tier.open.set()
@@ -77,10 +77,10 @@ def make_executor() -> Iterator[Callable[..., ThreadedExecutor]]:
 
 
 def test_slow_disk_does_not_delay_dram_writes(
-    make_executor: Callable[..., ThreadedExecutor], gated_tier: BlockableTier
+    make_executor: Callable[..., ThreadedExecutor], blockable_tier: BlockableTier
 ) -> None:
-    memory, sample = MemoryTier(), make_dram_sample(9)
-    executor = make_executor({Tier.DRAM: memory, Tier.SSD: gated_tier})
+    memory, sample = MemoryTier(), make_sample_copy_in_dram(9)
+    executor = make_executor({Tier.DRAM: memory, Tier.SSD: blockable_tier})
     executor.submit(make_ssd_write(1, 1))
     executor.submit(
         StoreBlocks(2, sample.instance, sample.spec, sample.blocks, sample.checksums, sample.data)
@@ -88,29 +88,29 @@ def test_slow_disk_does_not_delay_dram_writes(
     # The DRAM write completed inside `submit`.
     assert executor.poll() == [BlocksStored(2, sample.copy)]
     assert executor.pending == 1
-    gated_tier.open.set()
+    blockable_tier.open.set()
     assert wait_for_completions(executor, 1) == [BlocksStored(1, CopyId(0, 1, 0))]
 
 
 def test_operations_on_one_copy_keep_order_across_tiers(
-    make_executor: Callable[..., ThreadedExecutor], gated_tier: BlockableTier
+    make_executor: Callable[..., ThreadedExecutor], blockable_tier: BlockableTier
 ) -> None:
-    memory, sample = MemoryTier(), make_dram_sample(1)
+    memory, sample = MemoryTier(), make_sample_copy_in_dram(1)
     put(memory, sample)
-    executor = make_executor({Tier.DRAM: memory, Tier.SSD: gated_tier}, workers=3)
-    executor.submit(make_clone_to_ssd(1, sample))
+    executor = make_executor({Tier.DRAM: memory, Tier.SSD: blockable_tier}, workers=3)
+    executor.submit(make_copy_to_ssd_operation(1, sample))
     # A DRAM release normally runs inline, but this one must wait for the clone that reads the
     # instance.
     executor.submit(ReleaseInstance(2, sample.instance))
-    executor.submit(ReleaseInstance(3, make_instance(sample.copy, Tier.SSD)))
+    executor.submit(ReleaseInstance(3, make_tier_instance_of_copy(sample.copy, Tier.SSD)))
     # This release is for a different copy, so it does not wait for the clone.
-    executor.submit(ReleaseInstance(4, make_instance(CopyId(0, 5, 0), Tier.SSD)))
+    executor.submit(ReleaseInstance(4, make_tier_instance_of_copy(CopyId(0, 5, 0), Tier.SSD)))
     assert wait_for_completions(executor, 1) == [InstanceReleased(4, CopyId(0, 5, 0))]
     assert executor.poll() == []
     assert_readable(memory, sample)
-    gated_tier.open.set()
+    blockable_tier.open.set()
     assert [completion.job for completion in wait_for_completions(executor, 3)] == [1, 2, 3]
-    assert gated_tier.order == ["release 5", "write 1", "release 1"]
+    assert blockable_tier.order == ["release 5", "write 1", "release 1"]
     assert memory.copies() == ()
 
 
@@ -119,14 +119,14 @@ def test_many_copies_complete_on_few_workers(
 ) -> None:
     memory, ssd = MemoryTier(), MemoryTier()
     executor = make_executor({Tier.DRAM: memory, Tier.SSD: ssd}, workers=3)
-    samples = [make_dram_sample(number, 2 * number) for number in range(40)]
+    samples = [make_sample_copy_in_dram(number, 2 * number) for number in range(40)]
     for sample in samples:
         put(memory, sample)
-        executor.submit(make_clone_to_ssd(sample.copy.revision, sample))
+        executor.submit(make_copy_to_ssd_operation(sample.copy.revision, sample))
         executor.submit(
             LoadBlocks(
                 100 + sample.copy.revision,
-                make_instance(sample.copy, Tier.SSD),
+                make_tier_instance_of_copy(sample.copy, Tier.SSD),
                 sample.spec,
                 sample.blocks,
             )
@@ -140,16 +140,16 @@ def test_many_copies_complete_on_few_workers(
 
 
 def test_full_io_queue_refuses_writes_but_not_releases(
-    make_executor: Callable[..., ThreadedExecutor], gated_tier: BlockableTier
+    make_executor: Callable[..., ThreadedExecutor], blockable_tier: BlockableTier
 ) -> None:
-    executor = make_executor({Tier.SSD: gated_tier}, workers=1, limit=2)
+    executor = make_executor({Tier.SSD: blockable_tier}, workers=1, limit=2)
     for number in (1, 2, 3):
         executor.submit(make_ssd_write(number, number))
     assert executor.poll() == [
         WorkFailed(3, CopyId(0, 3, 0), Reason.FAILED, "the I/O queue is full (2 jobs)")
     ]
-    executor.submit(ReleaseInstance(4, make_instance(CopyId(0, 8, 0), Tier.SSD)))
-    gated_tier.open.set()
+    executor.submit(ReleaseInstance(4, make_tier_instance_of_copy(CopyId(0, 8, 0), Tier.SSD)))
+    blockable_tier.open.set()
     assert sorted(
         done.job for done in wait_for_completions(executor, 3) if not isinstance(done, WorkFailed)
     ) == [1, 2, 4]
@@ -158,14 +158,14 @@ def test_full_io_queue_refuses_writes_but_not_releases(
 
 
 def test_executor_wakes_poll_loop_once_per_batch(
-    make_executor: Callable[..., ThreadedExecutor], gated_tier: BlockableTier
+    make_executor: Callable[..., ThreadedExecutor], blockable_tier: BlockableTier
 ) -> None:
     woken: list[int] = []
-    executor = make_executor({Tier.SSD: gated_tier}, workers=1, wake=lambda: woken.append(1))
+    executor = make_executor({Tier.SSD: blockable_tier}, workers=1, wake=lambda: woken.append(1))
     assert select.select([executor], [], [], 0)[0] == []
     executor.submit(make_ssd_write(1, 1))
     executor.submit(make_ssd_write(2, 2))
-    gated_tier.open.set()
+    blockable_tier.open.set()
     while executor.pending:
         select.select([executor], [], [], 1)
     assert select.select([executor], [], [], 5)[0] == [executor]
@@ -175,7 +175,7 @@ def test_executor_wakes_poll_loop_once_per_batch(
 
 
 def test_buffers_are_released_before_completion(
-    make_executor: Callable[..., ThreadedExecutor], gated_tier: BlockableTier
+    make_executor: Callable[..., ThreadedExecutor], blockable_tier: BlockableTier
 ) -> None:
     sample = make_sample(1)
     memory = [bytearray(block) for block in sample.data]
@@ -184,7 +184,7 @@ def test_buffers_are_released_before_completion(
         for block in memory:
             block.clear()  # raises BufferError while any view of the block exists
 
-    executor = make_executor({Tier.SSD: gated_tier}, workers=1, wake=reuse_buffers)
+    executor = make_executor({Tier.SSD: blockable_tier}, workers=1, wake=reuse_buffers)
     executor.submit(
         StoreBlocks(
             1,
@@ -195,7 +195,7 @@ def test_buffers_are_released_before_completion(
             tuple(map(memoryview, memory)),
         )
     )
-    gated_tier.open.set()
+    blockable_tier.open.set()
     assert wait_for_completions(executor, 1) == [BlocksStored(1, sample.copy)]
     assert memory == [b""] * len(memory)
 
@@ -208,25 +208,25 @@ def test_worker_exception_wakes_loop_and_is_raised(
             raise ZeroDivisionError("a bug")
 
     executor = make_executor({Tier.SSD: BrokenTier()})
-    executor.submit(ReleaseInstance(1, make_instance(CopyId(0, 1, 0), Tier.SSD)))
+    executor.submit(ReleaseInstance(1, make_tier_instance_of_copy(CopyId(0, 1, 0), Tier.SSD)))
     assert select.select([executor], [], [], 10)[0] == [executor]
     with pytest.raises(ZeroDivisionError, match="a bug"):
         executor.poll()
 
 
-def test_close_skips_stuck_worker_and_drops_queue(gated_tier: BlockableTier) -> None:
-    executor = ThreadedExecutor({Tier.SSD: gated_tier}, workers=1)
+def test_close_skips_stuck_worker_and_drops_queue(blockable_tier: BlockableTier) -> None:
+    executor = ThreadedExecutor({Tier.SSD: blockable_tier}, workers=1)
     executor.submit(make_ssd_write(1, 1))
     executor.submit(make_ssd_write(2, 2))
-    assert gated_tier.reached.wait(20)
+    assert blockable_tier.reached.wait(20)
     started = monotonic()
     assert not executor.close(timeout_s=0.1)
     assert monotonic() - started < 5
     expect_error(TierRefused, executor.submit, make_ssd_write(3, 3))
-    gated_tier.open.set()
+    blockable_tier.open.set()
     assert executor.close(timeout_s=10)
     assert [completion.job for completion in executor.poll()] == [1]
-    assert gated_tier.order == ["write 1"]
+    assert blockable_tier.order == ["write 1"]
 
 
 def test_executor_refuses_zero_workers_or_limit() -> None:
@@ -234,11 +234,11 @@ def test_executor_refuses_zero_workers_or_limit() -> None:
     expect_error(TierRefused, lambda: ThreadedExecutor({}, limit=0))
 
 
-def test_hung_shared_store_does_not_block_local_io(gated_tier, make_executor):
+def test_hung_shared_store_does_not_block_local_io(blockable_tier, make_executor):
     """The hung store neither fills the local queue nor blocks reads of the clone's source."""
     memory, sample = MemoryTier(), make_sample(1, tier=Tier.SSD)
     put(memory, sample)
-    executor = make_executor({Tier.SSD: memory}, stores={"s": gated_tier}, limit=1)
+    executor = make_executor({Tier.SSD: memory}, stores={"s": blockable_tier}, limit=1)
     executor.submit(
         CloneInstance(
             1,
@@ -248,7 +248,7 @@ def test_hung_shared_store_does_not_block_local_io(gated_tier, make_executor):
             sample.manifest,
         )
     )
-    assert gated_tier.reached.wait(20)
+    assert blockable_tier.reached.wait(20)
     executor.submit(LoadBlocks(2, sample.instance, sample.spec, sample.blocks))
     assert [type(done) for done in wait_for_completions(executor, 1)] == [BlocksLoaded]
-    gated_tier.open.set()
+    blockable_tier.open.set()

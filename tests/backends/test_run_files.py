@@ -113,7 +113,7 @@ def test_failed_sync_fails_whole_batch_and_leaves_no_files(
 
 
 def test_no_copy_is_published_after_failed_sync(ssd_tier, monkeypatch):
-    with ssd_tier.together():
+    with ssd_tier.batch_writes():
         for op, clone in zip(PUTS, CLONES, strict=True):
             ssd_tier.write(clone.target, op.spec, (0, 1), op.checksums, op.data)
     monkeypatch.setattr(os, "fsync", raise_eio)

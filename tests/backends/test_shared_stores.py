@@ -78,9 +78,9 @@ class SharedStoreChecks:
         steward.fence(0, 9)
         assert list_store_page(steward, fence=(0, 10), sought=(sample.copy,)).found
         expect_error(TierIo, late.fence, 0, 9)
-        late.release_in(9, sample.instance)
+        late.release_unless_fenced(9, sample.instance)
         self.assert_readable(steward, sample)
-        late.release_in(10, sample.instance)
+        late.release_unless_fenced(10, sample.instance)
         self.assert_gone(steward, sample)
 
     def test_compressed_and_raw_objects_are_read_and_verified(self):
@@ -119,7 +119,7 @@ class TestCompressedFolder(SharedStoreChecks, FileTierConformance):
 
 
 @pytest.mark.parametrize("stalls_before", range(5))
-def test_late_deletion_never_removes_adopted_object(stalls_before, monkeypatch):
+def test_deletion_from_old_term_spares_object_reused_by_new_term(stalls_before, monkeypatch):
     """The deletion, which comes from an earlier term, is stalled before each of its S3 requests in
     turn.
     """
@@ -134,18 +134,18 @@ def test_late_deletion_never_removes_adopted_object(stalls_before, monkeypatch):
                 steward.fence(0, 5)
                 if stalls_before == 2:
                     adopted.extend(list_store_page(steward, sought=(sample.copy,)).found)
-                    other.release_in(4, sample.instance)
+                    other.release_unless_fenced(4, sample.instance)
                 adopted.extend(list_store_page(steward, sought=(sample.copy,)).found)
             return getattr(memory, name)
 
     late._objects._s3 = StallingBucket()
-    late.release_in(4, sample.instance)
+    late.release_unless_fenced(4, sample.instance)
     assert bool(adopted) == (stalls_before == 0)
     if stalls_before < 2:
         TierConformance.assert_readable(steward, sample)
     else:
         expect_error(TierLost, steward.find, sample.copy)
-    steward.release_in(5, sample.instance)
+    steward.release_unless_fenced(5, sample.instance)
     assert steward.copies() == ()
 
 

@@ -27,7 +27,7 @@ from pinfold.testing.tiers import TierConformance
 NODE = Peer("tcp://127.0.0.1:1")
 
 
-def make_dram_sample(number: int, *slots: int) -> Sample:
+def make_sample_copy_in_dram(number: int, *slots: int) -> Sample:
     return make_sample(number, (40,) * len(slots), slots=slots, tier=Tier.DRAM)
 
 
@@ -59,7 +59,11 @@ def read_from_slab(slab: Slab, wanted: Sample) -> GotGroup | None:
 
 
 def test_published_copy_is_readable_in_slab_until_released(dram_tier: DramTier) -> None:
-    slab, first, second = map_slab(dram_tier), make_dram_sample(1, 2, 0), make_dram_sample(2, 1)
+    slab, first, second = (
+        map_slab(dram_tier),
+        make_sample_copy_in_dram(1, 2, 0),
+        make_sample_copy_in_dram(2, 1),
+    )
     TierConformance.write(dram_tier, first)
     assert read_from_slab(slab, first) is None
     dram_tier.verify(first.instance, first.spec, first.manifest)
@@ -79,14 +83,14 @@ def test_published_copy_is_readable_in_slab_until_released(dram_tier: DramTier) 
 
 
 def test_slab_read_of_corrupt_bytes_returns_nothing(dram_tier: DramTier) -> None:
-    slab, sample = map_slab(dram_tier), make_dram_sample(1, 3)
+    slab, sample = map_slab(dram_tier), make_sample_copy_in_dram(1, 3)
     TierConformance.put(dram_tier, sample)
     dram_tier._slab[3 * SLOT_BYTES] ^= 1
     assert read_from_slab(slab, sample) is None
 
 
 def test_slab_lookup_finds_newest_copy(dram_tier: DramTier) -> None:
-    slab, old = map_slab(dram_tier), make_dram_sample(1, 0)
+    slab, old = map_slab(dram_tier), make_sample_copy_in_dram(1, 0)
     new = evolve(
         old, instance=evolve(old.instance, copy=old.copy._replace(revision=9), slots=((1, 1),))
     )
@@ -107,8 +111,8 @@ def test_slab_works_without_os_memfd_create(monkeypatch: pytest.MonkeyPatch) -> 
     """For example, conda-forge's Python lacks `os.memfd_create`."""
     monkeypatch.delattr(os, "memfd_create")
     with closing(DramTier(4, "n1")) as tier:
-        TierConformance.put(tier, make_dram_sample(1, 0, 1))
-        assert read_from_slab(map_slab(tier), make_dram_sample(1, 0, 1))
+        TierConformance.put(tier, make_sample_copy_in_dram(1, 0, 1))
+        assert read_from_slab(map_slab(tier), make_sample_copy_in_dram(1, 0, 1))
 
 
 def test_memory_without_slab_layout_is_refused() -> None:
@@ -118,7 +122,7 @@ def test_memory_without_slab_layout_is_refused() -> None:
 
 def test_slab_index_has_capacity_for_one_group_per_slot() -> None:
     tier = DramTier(512)
-    samples = [make_dram_sample(number, number) for number in range(512)]
+    samples = [make_sample_copy_in_dram(number, number) for number in range(512)]
     for each in samples:
         TierConformance.put(tier, each)
     slab = map_slab(tier)
@@ -173,9 +177,9 @@ def run_interleaved(
         sys.settrace(before)
 
 
-OLD_SAMPLE, NEW_SAMPLE = make_dram_sample(1, 0, 1), make_dram_sample(2, 1, 0)
+OLD_SAMPLE, NEW_SAMPLE = make_sample_copy_in_dram(1, 0, 1), make_sample_copy_in_dram(2, 1, 0)
 SMALL, FRAGMENTED = (
-    make_dram_sample(1, 0),
+    make_sample_copy_in_dram(1, 0),
     make_sample(2, (SLOT_BYTES + 40,), slots=(0, 2), tier=Tier.DRAM),
 )
 
@@ -223,7 +227,7 @@ def test_concurrent_changes_never_tear_a_slab_read(
 WITHDRAW = Slab.unpublish_instance
 
 
-def withdraw_instance_without_clearing_stamps(slab: Slab, instance: Instance) -> None:
+def withdraw_instance_but_leave_it_visible(slab: Slab, instance: Instance) -> None:
     """Withdraw an instance, but leave its stamps and index entries visible to readers."""
     rows, index = bytes(slab._rows), slab._index.tolist()
     WITHDRAW(slab, instance)
@@ -235,10 +239,10 @@ def withdraw_instance_without_clearing_stamps(slab: Slab, instance: Instance) ->
     ("name", "fault"),
     [
         ("is_still_valid", lambda *_: True),
-        ("unpublish_instance", withdraw_instance_without_clearing_stamps),
+        ("unpublish_instance", withdraw_instance_but_leave_it_visible),
     ],
 )
-def test_slab_read_tears_without_stamp_check(
+def test_slab_read_is_torn_if_overwrite_detection_is_disabled(
     dram_tier: DramTier, name: str, fault: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(

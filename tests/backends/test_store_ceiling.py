@@ -40,12 +40,12 @@ class CeilingHarness:
             self.inner,
             on_error=self.errors.append,
             headroom=HEADROOM,
-            run_in_background=self.defer_write,
+            run_in_background=self.defer_background_write,
         )
         self.store.fence(1)
         assert self.commit(0) is Outcome.DONE
 
-    def defer_write(self, write: Callable[[], Outcome]) -> DeferredTask:
+    def defer_background_write(self, write: Callable[[], Outcome]) -> DeferredTask:
         self.background_tasks.append(DeferredTask(write))
         return self.background_tasks[-1]
 
@@ -63,11 +63,11 @@ class CeilingHarness:
 
 
 @pytest.fixture(name="harness")
-def ceiling_harness_fixture() -> CeilingHarness:
+def revision_ceiling_harness_fixture() -> CeilingHarness:
     return CeilingHarness()
 
 
-def test_only_first_commit_of_term_waits_for_ceiling(harness: CeilingHarness) -> None:
+def test_only_first_commit_waits_for_revision_ceiling_write(harness: CeilingHarness) -> None:
     assert harness.persisted_revision_ceiling == HEADROOM
     for revision in range(1, HEADROOM + 1):
         assert harness.commit(revision, (NODES, NodeName("n"), None)) is Outcome.DONE
@@ -93,14 +93,14 @@ def test_purge_is_durable_before_commit_returns(harness: CeilingHarness) -> None
     )
 
 
-def test_commit_above_ceiling_waits_for_higher_ceiling(harness: CeilingHarness) -> None:
+def test_commit_above_revision_ceiling_waits_for_higher_ceiling(harness: CeilingHarness) -> None:
     assert harness.commit(10 * HEADROOM) is Outcome.DONE
     assert harness.persisted_revision_ceiling == 20 * HEADROOM, (
         "the headroom equals the revisions used in this term"
     )
 
 
-def test_failing_disk_blocks_commits_only_at_ceiling(harness: CeilingHarness) -> None:
+def test_failing_disk_blocks_commits_only_at_revision_ceiling(harness: CeilingHarness) -> None:
     """Each failed write is reported, and commits succeed up to the ceiling."""
     harness.inner.full = True
     for revision in range(1, HEADROOM + 1):
@@ -116,7 +116,7 @@ def test_failing_disk_blocks_commits_only_at_ceiling(harness: CeilingHarness) ->
     assert harness.commit(HEADROOM + 1) is Outcome.DONE
 
 
-def test_uncertain_ceiling_write_affects_only_commits_above_the_ceiling(
+def test_unconfirmed_ceiling_write_affects_only_higher_revisions(
     harness: CeilingHarness,
 ) -> None:
     harness.inner.inject(Fault.UNKNOWN_LOST)
@@ -127,14 +127,14 @@ def test_uncertain_ceiling_write_affects_only_commits_above_the_ceiling(
     assert harness.commit(HEADROOM + 1) is Outcome.UNKNOWN
 
 
-def test_later_term_fences_ceiling_store(harness: CeilingHarness) -> None:
+def test_later_term_fences_commits_above_revision_ceiling(harness: CeilingHarness) -> None:
     harness.inner.rival().fence(2)
     assert harness.store.term == 2
     with pytest.raises(StoreFenced):
         harness.commit(HEADROOM + 1)
 
 
-def test_later_term_is_noticed_during_ceiling_write(harness: CeilingHarness) -> None:
+def test_ceiling_write_that_finds_later_term_fences_commits(harness: CeilingHarness) -> None:
     harness.commit(HEADROOM // 2)
     harness.inner.rival().fence(2)
     assert harness.store.term == 2
@@ -150,7 +150,7 @@ def test_reading_term_does_not_wait_for_disk(tmp_path: Path) -> None:
             assert pool.submit(lambda: store.term).result(10) == 0
 
 
-def test_folder_marks_are_written_in_background(harness: CeilingHarness) -> None:
+def test_folder_ownership_records_are_written_in_background(harness: CeilingHarness) -> None:
     one, two = NodeName("n1"), NodeName("n2")
     harness.commit(1, (MARKS, one, Mark("c")))
     harness.commit(2, (MARKS, two, Mark("c")))
@@ -162,7 +162,7 @@ def test_folder_marks_are_written_in_background(harness: CeilingHarness) -> None
     assert harness.inner.load()[MARKS] == {one: Mark("c"), two: Mark("c")}
 
 
-def test_folder_marks_survive_failed_ceiling_write(harness: CeilingHarness) -> None:
+def test_folder_ownership_records_survive_a_failed_write(harness: CeilingHarness) -> None:
     harness.inner.inject(Fault.REFUSED)
     harness.commit(1, (MARKS, NodeName("n1"), Mark("c")))
     harness.run_background_writes()
@@ -171,7 +171,7 @@ def test_folder_marks_survive_failed_ceiling_write(harness: CeilingHarness) -> N
     assert harness.inner.load()[MARKS] == {NodeName("n1"): Mark("c")}
 
 
-def test_ceiling_store_loads_as_restored_metadata_without_groups(harness: CeilingHarness) -> None:
+def test_directory_can_start_from_revision_ceiling_alone(harness: CeilingHarness) -> None:
     """A directory can start from the loaded state, whether it keeps its metadata in memory or on
     disk.
     """
@@ -182,7 +182,7 @@ def test_ceiling_store_loads_as_restored_metadata_without_groups(harness: Ceilin
     assert not state.groups
 
 
-def test_ceiling_store_refuses_store_with_records(harness: CeilingHarness) -> None:
+def test_in_memory_mode_refuses_existing_on_disk_metadata(harness: CeilingHarness) -> None:
     harness.inner.commit([(NODES, NodeName("n"), Node(NodeName("n"), Peer("a"), "b", 1, 1, ()))])
     with pytest.raises(StoreForeign, match="pinfold restore --from-nodes"):
         harness.store.load()

@@ -105,7 +105,7 @@ def test_closed_folder_is_unlocked_despite_forked_child(
 
 
 @pytest.fixture
-def small_disk() -> Iterator[Path]:
+def one_mib_filesystem_path() -> Iterator[Path]:
     """Mount a file system of 1 MiB, and return its path."""
     with tempfile.TemporaryDirectory() as folder:
         mount = shutil.which("mount")
@@ -126,43 +126,43 @@ def small_disk() -> Iterator[Path]:
             subprocess.run(["umount", folder], check=True)
 
 
-def test_commits_fail_on_full_disk_until_space_is_freed(small_disk: Path) -> None:
+def test_commits_fail_on_full_disk_until_space_is_freed(one_mib_filesystem_path: Path) -> None:
     """Fill a real file system, instead of simulating a full disk (case C92)."""
-    (small_disk / "ballast").write_bytes(bytes(300_000))
-    store = LmdbStore(small_disk / "s", KIT_SCHEMA)
+    (one_mib_filesystem_path / "ballast").write_bytes(bytes(300_000))
+    store = LmdbStore(one_mib_filesystem_path / "s", KIT_SCHEMA)
     done = 0
     while store.commit(make_batch(done)) is Outcome.DONE:
         done += 1
     assert isinstance(store.failure, StoreFull)
     assert len(store.load()["small"]) == 8 * done > 0
     assert store.commit(make_batch(done)) is Outcome.NOT_DONE
-    (small_disk / "ballast").unlink()
+    (one_mib_filesystem_path / "ballast").unlink()
     assert store.commit(make_batch(done)) is Outcome.DONE
     store.close()
-    with LmdbStore(small_disk / "s", KIT_SCHEMA) as store:
+    with LmdbStore(one_mib_filesystem_path / "s", KIT_SCHEMA) as store:
         assert len(store.load()["small"]) == 8 * (done + 1)
 
 
-def test_store_creation_fails_on_full_disk(small_disk: Path) -> None:
-    with (small_disk / "ballast").open("wb", buffering=0) as file, suppress(OSError):
+def test_store_creation_fails_on_full_disk(one_mib_filesystem_path: Path) -> None:
+    with (one_mib_filesystem_path / "ballast").open("wb", buffering=0) as file, suppress(OSError):
         while file.write(bytes(4096)):
             pass
     with pytest.raises(StoreFull):
-        LmdbStore(small_disk / "s", KIT_SCHEMA)
+        LmdbStore(one_mib_filesystem_path / "s", KIT_SCHEMA)
 
 
-def test_existing_store_opens_on_full_disk(small_disk):
+def test_existing_store_opens_on_full_disk(one_mib_filesystem_path):
     """A term can be claimed once there is free space again."""
-    with LmdbStore(small_disk / "s", KIT_SCHEMA) as store:
+    with LmdbStore(one_mib_filesystem_path / "s", KIT_SCHEMA) as store:
         store.fence(1)
-    with (small_disk / "ballast").open("wb", buffering=0) as file, suppress(OSError):
+    with (one_mib_filesystem_path / "ballast").open("wb", buffering=0) as file, suppress(OSError):
         while file.write(bytes(4096)):
             pass
-    with LmdbStore(small_disk / "s", KIT_SCHEMA) as store:
+    with LmdbStore(one_mib_filesystem_path / "s", KIT_SCHEMA) as store:
         assert store.load()["small"] == {}
         with pytest.raises(StoreFull):
             store.fence(2)
-        (small_disk / "ballast").unlink()
+        (one_mib_filesystem_path / "ballast").unlink()
         store.fence(2)
         assert store.commit(make_batch(0)) is Outcome.DONE
 
@@ -200,11 +200,11 @@ def test_torn_commit_opens_in_old_or_new_state(tmp_path: Path) -> None:
         torn = bytearray(before.ljust(len(after), b"\0"))
         for page in written:
             torn[4096 * page : 4096 * (page + 1)] = after[4096 * page : 4096 * (page + 1)]
-        assert load_file_image(tmp_path, bytes(torn)) == old
-    assert load_file_image(tmp_path, after) == new
+        assert load_tables_from_database_bytes(tmp_path, bytes(torn)) == old
+    assert load_tables_from_database_bytes(tmp_path, after) == new
 
 
-def load_file_image(tmp_path: Path, data: bytes) -> dict[str, dict[Any, Any]]:
+def load_tables_from_database_bytes(tmp_path: Path, data: bytes) -> dict[str, dict[Any, Any]]:
     """Open `data` as a store's database file, and return its tables."""
     folder = Path(tempfile.mkdtemp(dir=tmp_path))
     (folder / "data.mdb").write_bytes(data)

@@ -143,7 +143,9 @@ def test_object_truncated_after_header_read_is_corrupt(bucket_url):
     expect_error(TierCorrupt, store.load, sample.instance, sample.spec, sample.blocks)
 
 
-def test_bucket_that_hangs_at_startup_gets_its_mark_file_later(bucket_url, s3_server, monkeypatch):
+def test_bucket_that_hangs_at_startup_gets_ownership_marker_later(
+    bucket_url, s3_server, monkeypatch
+):
     monkeypatch.setattr(bucket, "STARTUP_TIMEOUT_S", 0.1)
     store = BucketStore(bucket_url)
     with pause_server(s3_server), pytest.raises(TierIo, match="did not respond"):

@@ -21,7 +21,11 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import Runs, Tier
 from pinfold.testing.samples import Sample, make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
-from pinfold.transport.queues import build_payload_frames, copy_if_borrowed, parse_payload_frame
+from pinfold.transport.queues import (
+    build_payload_frames,
+    copy_if_in_caller_buffer,
+    parse_payload_frame,
+)
 
 
 class TestDramTier(TierConformance):
@@ -44,12 +48,16 @@ class TestDramTierWithXxh3(TestDramTier):
     checksum = "xxh3"
 
 
-def make_dram_sample(number: int, slots: tuple[int, ...]) -> Sample:
+def make_sample_copy_in_dram(number: int, slots: tuple[int, ...]) -> Sample:
     return make_sample(number, (100, 60), slots=slots, tier=Tier.DRAM)
 
 
 def test_occupied_dram_slot_is_never_reassigned() -> None:
-    tier, first, second = DramTier(4), make_dram_sample(1, (0, 1)), make_dram_sample(2, (1, 2))
+    tier, first, second = (
+        DramTier(4),
+        make_sample_copy_in_dram(1, (0, 1)),
+        make_sample_copy_in_dram(2, (1, 2)),
+    )
     TierConformance.put(tier, first)
     with pytest.raises(InvariantViolation, match="USE-1"):
         TierConformance.write(tier, second)
@@ -62,19 +70,19 @@ def test_occupied_dram_slot_is_never_reassigned() -> None:
 def test_duplicate_slot_raises_and_reserves_nothing() -> None:
     tier = DramTier(4)
     with pytest.raises(InvariantViolation, match="USE-1"):
-        TierConformance.write(tier, make_dram_sample(1, (3, 3)))
-    TierConformance.put(tier, make_dram_sample(2, (3, 2)))
+        TierConformance.write(tier, make_sample_copy_in_dram(1, (3, 3)))
+    TierConformance.put(tier, make_sample_copy_in_dram(2, (3, 2)))
 
 
 @pytest.mark.parametrize(
     ("sample", "message"),
     [
-        (make_dram_sample(1, (0,)), "need 2 slots, not 1"),
-        (make_dram_sample(1, (0, 4)), "slots 4 to 4 are not in a slab of 4"),
+        (make_sample_copy_in_dram(1, (0,)), "need 2 slots, not 1"),
+        (make_sample_copy_in_dram(1, (0, 4)), "slots 4 to 4 are not in a slab of 4"),
         (make_sample(1, (4_097,), slots=(0,)), "need 2 slots, not 1"),
     ],
 )
-def test_instance_that_does_not_fit_slab_is_refused(sample: Sample, message: str) -> None:
+def test_copy_that_does_not_fit_its_dram_slots_is_refused(sample: Sample, message: str) -> None:
     tier = DramTier(4)
     assert message in str(expect_error(TierRefused, TierConformance.write, tier, sample))
     assert tier.copies() == ()
@@ -189,7 +197,7 @@ def test_lent_blocks_are_sent_from_their_slots_until_the_release() -> None:
     (frame,) = build_payload_frames([list(lent)], 7)
 
     def parse_frame() -> Any:
-        return parse_payload_frame(memoryview(copy_if_borrowed(frame)))
+        return parse_payload_frame(memoryview(copy_if_in_caller_buffer(frame)))
 
     assert {type(part.obj) for part in frame.parts[1:]} == {mmap.mmap}
     assert (sealed, parse_frame()) == (checksums, (1, 7, b"".join(data)))

@@ -60,7 +60,7 @@ class DelayedCopyEngine(CpuCopyEngine):
         return not self.waiting
 
 
-def make_hbm_sample(number: int) -> Sample:
+def make_sample_copy_in_hbm(number: int) -> Sample:
     return make_sample(number, (100, 60), slots=(2 * number, 2 * number + 1), tier=Tier.HBM)
 
 
@@ -81,7 +81,7 @@ def test_release_waits_for_in_flight_device_copy() -> None:
     transfer.
     """
     engine = DelayedCopyEngine()
-    tier, sample = HbmTier(8, engine=lambda: engine, device="cpu"), make_hbm_sample(1)
+    tier, sample = HbmTier(8, engine=lambda: engine, device="cpu"), make_sample_copy_in_hbm(1)
     executor = ThreadedExecutor({Tier.HBM: tier})
     executor.submit(
         StoreBlocks(1, sample.instance, sample.spec, (0,), sample.checksums[:1], sample.data[:1])
@@ -106,7 +106,7 @@ def test_hung_device_is_lost_with_all_its_copies() -> None:
     tier = HbmTier(
         8, engine=lambda: engine, device="cpu", timeout_s=0.05, on_device_lost=loss_reasons.append
     )
-    first, second = make_hbm_sample(1), make_hbm_sample(2)
+    first, second = make_sample_copy_in_hbm(1), make_sample_copy_in_hbm(2)
     TierConformance.put(tier, first)
     engine.held = True
     executor = ThreadedExecutor({Tier.HBM: tier})

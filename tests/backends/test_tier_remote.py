@@ -69,22 +69,22 @@ def test_dead_writers_partial_object_can_be_released(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("own_version", "other_version"), [(2, 3), (3, 2)])
-def test_steward_ignores_objects_of_other_format_version(
+def test_store_scan_ignores_objects_of_other_format_version(
     own_version: int, other_version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The steward neither lists nor deletes such objects."""
 
-    def use_format_version(version: int) -> None:
+    def set_block_file_format_version(version: int) -> None:
         for module in (blockfile, filetier):
             monkeypatch.setattr(module, "VERSION", version)
 
     store, sample = RemoteDirectoryStore(tmp_path / "store"), make_sample(1)
-    use_format_version(other_version)
+    set_block_file_format_version(other_version)
     put(store, sample)
-    use_format_version(own_version)
+    set_block_file_format_version(own_version)
     assert (store.copies(), len(store.scan().foreign)) == ((), 1)
     store.release(sample.instance)
-    use_format_version(other_version)
+    set_block_file_format_version(other_version)
     assert_readable(store, sample)
 
 

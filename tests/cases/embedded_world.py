@@ -129,7 +129,7 @@ class Cluster(EmbeddedCluster):
         assert isinstance(machine, Client)
         return machine
 
-    def settle_and_audit(self, ms: int = 3_000) -> None:
+    def run_to_quiescence_and_check_consistency(self, ms: int = 3_000) -> None:
         """Advance time, then assert that directory, nodes and clients agree.
 
         No holds and no operations in flight may remain.

@@ -18,7 +18,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, State
 from pinfold.core.node import freeing
 from pinfold.core.node import registration as registration
-from tests.cases.switches import declare_bug_case_mutant, replace_everywhere, wrap_function
+from tests.cases.switches import declare_mutant_for_known_bug, replace_everywhere, wrap_function
 
 
 def wrap_create_handler(patch: pytest.MonkeyPatch, wrapper: Any) -> None:
@@ -28,7 +28,7 @@ def wrap_create_handler(patch: pytest.MonkeyPatch, wrapper: Any) -> None:
     )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C62", "capacity", "Capacity; Aborted move; CAP-1", "only eviction releases capacity"
 )
 def inject_bug_only_eviction_releases_capacity(patch: pytest.MonkeyPatch) -> None:
@@ -40,7 +40,7 @@ def inject_bug_only_eviction_releases_capacity(patch: pytest.MonkeyPatch) -> Non
     wrap_function(patch, ledger._on_copy_removed, remove_copy_without_releasing_capacity)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C63",
     "capacity",
     "Capacity; CAP-1",
@@ -57,7 +57,7 @@ def inject_bug_existing_group_reserves_capacity(patch: pytest.MonkeyPatch) -> No
     wrap_create_handler(patch, reserve_then_create)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C65",
     "capacity",
     "Migration; CAP-1",
@@ -73,7 +73,7 @@ def inject_bug_abort_does_not_cancel_job_with_pending_writes(patch: pytest.Monke
     wrap_function(patch, freeing.cancel_copy_job, cancel_job_unless_writes_pending)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C66",
     "capacity",
     "Capacity; CAP-1",
@@ -87,7 +87,7 @@ def inject_bug_inventory_counts_blocks_as_slots(patch: pytest.MonkeyPatch) -> No
     wrap_function(patch, registration._make_inventory_entry, make_inventory_entry_with_block_count)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C67",
     "capacity",
     "Tiering within a node; Bounded work; LIVE-1",
@@ -111,7 +111,7 @@ def inject_bug_tier_copy_completes_only_on_next_reservation(patch: pytest.Monkey
     patch.setitem(node.ORDER_HANDLERS, orders.Reserve, process_completions_then_reserve)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C68",
     "writing",
     "Writes; Crashed writer; LIVE-1",
@@ -130,7 +130,7 @@ def inject_bug_copies_expire_only_on_create_command(patch: pytest.MonkeyPatch) -
     wrap_create_handler(patch, expire_copies_then_create_group)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C69", "client", "Limits; Livelock", "a client retries a refused call without a pause"
 )
 def inject_bug_client_retries_without_backoff(patch: pytest.MonkeyPatch) -> None:
@@ -142,7 +142,7 @@ def inject_bug_client_retries_without_backoff(patch: pytest.MonkeyPatch) -> None
     replace_everywhere(patch, call_lifecycle.pause_call, wake_immediately)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C73",
     "capacity",
     "Capacity; Aborted move; CAP-1",
@@ -159,7 +159,7 @@ def inject_bug_copy_forgotten_before_free(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, freeing.start_freeing, start_freeing_and_drop_copy_state)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C83",
     "writing",
     "Writes; Crashed writer; OWN-1",
@@ -180,7 +180,7 @@ def inject_bug_second_writer_is_accepted(patch: pytest.MonkeyPatch) -> None:
     wrap_create_handler(patch, accept_second_writer)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C83", "writing", "Bounded work; ANSWER-1", "any write in progress blocks all waiters"
 )
 def inject_bug_unrelated_write_delays_waiters(patch: pytest.MonkeyPatch) -> None:
@@ -194,7 +194,7 @@ def inject_bug_unrelated_write_delays_waiters(patch: pytest.MonkeyPatch) -> None
     wrap_function(patch, queries._evaluate_wait, wait_while_any_group_is_writing)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C86", "holds", "Limits; Livelock", "the directory busy-polls while a hold blocks eviction"
 )
 def inject_bug_blocked_eviction_busy_polls(patch: pytest.MonkeyPatch) -> None:
@@ -206,7 +206,7 @@ def inject_bug_blocked_eviction_busy_polls(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, timers.next_tick_time, tick_immediately_if_eviction_blocked)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C105",
     "move",
     "Migration; Lost source; MOVE-1",

@@ -18,13 +18,13 @@ from pinfold.core.directory.records.transitions import NULL_COPY
 from pinfold.core.directory.state import Copy
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId
-from tests.cases.switches import declare_bug_case_mutant, wrap_function
+from tests.cases.switches import declare_mutant_for_known_bug, wrap_function
 
 USES_AFTER_READ = 3
 """The directory's access count for a group that was put, pinned and then read once."""
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C01",
     "holds",
     "Holds; Overtaking release; HOLD-1",
@@ -43,10 +43,10 @@ def inject_bug_unread_groups_stay_pinned(patch: pytest.MonkeyPatch) -> None:
             holds.release_hold(ctx, session, hold.id, hold.kind)
         return RequestReleased(request, len(read), ctx.revision)
 
-    patch.setattr(holds, "handle_release_request", release_only_read_groups)
+    patch.setattr(holds, "release_holds_of_request", release_only_read_groups)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C03", "holds", "Holds; Double release; HOLD-1", "releasing an unknown hold succeeds silently"
 )
 def inject_bug_unknown_hold_release_succeeds(patch: pytest.MonkeyPatch) -> None:
@@ -61,7 +61,7 @@ def inject_bug_unknown_hold_release_succeeds(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, holds.release_hold, release_and_ignore_unknown_hold)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C05",
     "holds",
     "Holds; Double release; HOLD-1",
@@ -81,7 +81,7 @@ def inject_bug_double_release_removes_another_pin(patch: pytest.MonkeyPatch) -> 
     wrap_function(patch, holds.release_hold, release_any_pin)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C09", "move", "Migration; MOVE-1", "a move whose target is gone keeps its source and its state"
 )
 def inject_bug_move_never_ends_after_target_is_lost(patch: pytest.MonkeyPatch) -> None:
@@ -109,7 +109,7 @@ def inject_bug_move_never_ends_after_target_is_lost(patch: pytest.MonkeyPatch) -
             )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C13",
     "move",
     "Migration; Fencing",
@@ -127,7 +127,7 @@ def inject_bug_free_order_is_duplicated(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, ledger._on_copy_changed, resend_free_order_on_copy_change)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C16",
     "holds",
     "Holds; Pinned drain; HOLD-1",
@@ -154,7 +154,7 @@ def inject_bug_batch_evict_skips_preconditions(patch: pytest.MonkeyPatch) -> Non
     wrap_function(patch, directory.apply_batch, apply_batch_unchecked)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C19", "writing", "Holds; Crashed writer; HOLD-1", "a Create does not pin the new group"
 )
 def inject_bug_create_takes_no_pin(patch: pytest.MonkeyPatch) -> None:
@@ -167,7 +167,7 @@ def inject_bug_create_takes_no_pin(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, creation._reserve_copy, reserve_and_drop_hold)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C108",
     "client",
     "Holds; Overtaking release; HOLD-2",

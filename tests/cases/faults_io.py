@@ -31,14 +31,14 @@ from pinfold.transport import codec, sockets
 from pinfold.transport.base import WireClosed
 from pinfold.transport.polled import PolledBase
 from tests.cases.switches import (
-    declare_bug_case_mutant,
+    declare_mutant_for_known_bug,
     replace_everywhere,
     wrap_function,
     wrap_method,
 )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C74",
     "tier",
     "Guards; BYTES-1",
@@ -62,7 +62,7 @@ def inject_bug_file_header_id_is_ignored(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, filetier.FileTier, "_read_header", read_header_without_checking_copy_id)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C79",
     "tier",
     "Bounded work",
@@ -77,7 +77,7 @@ def inject_bug_tier_error_crashes_node(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, executor.TierSet, "run", run_without_catching_errors)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C81",
     "client",
     "Bounded work; Livelock",
@@ -89,7 +89,7 @@ def inject_bug_circuit_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C82",
     "tier",
     "Migration; COPY-1",
@@ -109,7 +109,7 @@ def inject_bug_full_device_write_succeeds(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, executor.TierSet, "_dispatch_transfer", dispatch_ignoring_full_tier)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C82",
     "tier",
     "Capacity; CAP-1",
@@ -121,10 +121,10 @@ def inject_bug_full_device_is_not_reported(patch: pytest.MonkeyPatch) -> None:
     def skip_capacity_reduction(ctx: Any, operation: Any) -> None:
         return None
 
-    replace_everywhere(patch, tiers.reduce_capacity, skip_capacity_reduction)
+    replace_everywhere(patch, tiers.reduce_capacity_of_full_tier, skip_capacity_reduction)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C100",
     "capacity",
     "Capacity; BYTES-1",
@@ -135,7 +135,9 @@ def inject_bug_every_block_counts_as_one_slot(patch: pytest.MonkeyPatch) -> None
     replace_everywhere(patch, ids.slots_of, len)
 
 
-@declare_bug_case_mutant("C87", "move", "Limits", "a fetch requests all missing blocks at once")
+@declare_mutant_for_known_bug(
+    "C87", "move", "Limits", "a fetch requests all missing blocks at once"
+)
 def inject_bug_fetch_is_not_chunked(patch: pytest.MonkeyPatch) -> None:
 
     def request_all_blocks(original: Any, ctx: Any, job: Any) -> None:
@@ -146,7 +148,7 @@ def inject_bug_fetch_is_not_chunked(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, copy_jobs.request_missing_blocks, request_all_blocks)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C47",
     "transport",
     "Reconciliation; INV-1; LIVE-1",
@@ -163,7 +165,7 @@ def inject_bug_missed_orders_go_unnoticed(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(directory._EVENT_HANDLERS, reports.Heartbeat, assume_all_orders_received)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C48",
     "fencing",
     "Fencing; Superseded directory; LIVE-1",
@@ -176,7 +178,7 @@ def inject_bug_heartbeats_skip_resync(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(node.HANDLERS, orders.HeartbeatSeen, lambda ctx, event: ctx.ignore_event())
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C94",
     "transport",
     "Limits; ANSWER-1",
@@ -192,7 +194,7 @@ def inject_bug_router_drops_when_full(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, sockets.Router, "__init__", init_lossy_router)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C96", "transport", "Bounded work", "a send to a full pipe blocks", slow=True
 )
 def inject_bug_send_blocks_when_full(patch: pytest.MonkeyPatch) -> None:
@@ -207,7 +209,7 @@ def inject_bug_send_blocks_when_full(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, sockets._ZmqSocket, "_send_frame", send_after_sleeping)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C97",
     "client",
     "Reads; BYTES-1",
@@ -222,7 +224,7 @@ def inject_bug_responses_matched_by_arrival_order(patch: pytest.MonkeyPatch) -> 
     wrap_function(patch, client.on_node_answer, match_oldest_request)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C98", "transport", "Bounded work", "closing a socket waits for its unsent messages"
 )
 def inject_bug_sockets_linger_on_close(patch: pytest.MonkeyPatch) -> None:
@@ -233,17 +235,17 @@ def inject_bug_sockets_linger_on_close(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, sockets._configure_socket, configure_long_linger)
 
 
-@declare_bug_case_mutant("C99", "transport", "Limits", "any thread can use a socket")
+@declare_mutant_for_known_bug("C99", "transport", "Limits", "any thread can use a socket")
 def inject_bug_socket_owner_is_not_checked(patch: pytest.MonkeyPatch) -> None:
 
     def skip_thread_check(self: Any) -> None:
         if self._closed:
             raise WireClosed("the wire is closed")
 
-    patch.setattr(PolledBase, "_check_owner", skip_thread_check)
+    patch.setattr(PolledBase, "_check_open_and_in_owner_thread", skip_thread_check)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C71",
     "transport",
     "Bounded work; LIVE-1",
@@ -271,7 +273,7 @@ def inject_bug_polling_is_edge_triggered(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, sockets.Selector, "run_once", poll_edge_triggered)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C103", "transport", "Limits", "bytes from the network are unpickled", slow=True
 )
 def inject_bug_network_input_is_unpickled(patch: pytest.MonkeyPatch) -> None:
@@ -289,7 +291,7 @@ def inject_bug_network_input_is_unpickled(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, codec.split_batch, unpickle_frame_before_parsing)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C100",
     "transport",
     "BYTES-1",
@@ -303,7 +305,7 @@ def inject_bug_group_id_ignores_layout(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, ids.group_id, hash_partial_key)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C102",
     "transport",
     "DET-1",
@@ -316,7 +318,7 @@ def inject_bug_group_id_uses_builtin_hash(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, ids.group_id, hash_with_builtin)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C88",
     "store",
     "Directory restart and restore; Lost acknowledgment; DUR-1",
@@ -346,7 +348,7 @@ def inject_bug_lmdb_map_grows_during_transaction(patch: pytest.MonkeyPatch) -> N
     wrap_method(patch, lmdb_database.Database, "_write_transaction", write_and_grow_in_transaction)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C89",
     "store",
     "Directory restart and restore; DUR-1",
@@ -364,7 +366,7 @@ def inject_bug_database_handles_stay_usable_after_fork(patch: pytest.MonkeyPatch
         wrap_method(patch, lmdb_database.Database, name, call_as_owning_process)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C90",
     "store",
     "Directory restart and restore; Superseded directory; OWN-1",
@@ -375,7 +377,7 @@ def inject_bug_database_can_be_opened_twice(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_try_flock", lambda descriptor, kind: True)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C92",
     "store",
     "Directory restart and restore; DUR-1",

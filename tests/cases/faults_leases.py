@@ -17,14 +17,14 @@ from pinfold.core.evolve import evolve
 from pinfold.core.node import guards
 from pinfold.core.node import io as node_io
 from tests.cases.switches import (
-    declare_bug_case_mutant,
+    declare_mutant_for_known_bug,
     replace_everywhere,
     wrap_function,
     wrap_method,
 )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C52",
     "lease expiry",
     "Directory restart and restore; Paused directory; HOLD-2",
@@ -40,7 +40,7 @@ def inject_bug_restart_forgets_session_leases(patch: pytest.MonkeyPatch) -> None
     wrap_method(patch, Directory, "start", start_without_session_leases)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C52",
     "lease expiry",
     "Directory restart and restore; Paused directory; DUR-1",
@@ -56,17 +56,17 @@ def inject_bug_every_restart_renews_leases(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, leases.persist_lease_expiries, reset_lease_expiries)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C52",
     "durability order",
     "Directory restart and restore; Paused directory; DUR-1",
     "the clock is not saved while a persisted lease runs, so a restart loses the elapsed time",
 )
 def inject_bug_lease_clock_is_not_saved(patch: pytest.MonkeyPatch) -> None:
-    replace_everywhere(patch, leases.needs_clock_save, lambda ctx: False)
+    replace_everywhere(patch, leases.should_persist_lease_clock, lambda ctx: False)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C54",
     "tier",
     "Migration; BYTES-1",
@@ -90,7 +90,7 @@ def inject_bug_loaded_blocks_skip_checksums(patch: pytest.MonkeyPatch) -> None:
     assert original is node_io.on_blocks_loaded
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C55",
     "guards",
     "Guards; Paused reader; COPY-1",
@@ -104,7 +104,7 @@ def inject_bug_unreadable_copies_are_served(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C57",
     "client",
     "Reads; ROUTE-1",
@@ -120,7 +120,7 @@ def inject_bug_refused_read_reports_success(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, client_get.on_stale_route, finish_get_as_success)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C59",
     "move",
     "Fencing; Paused directory",
@@ -141,7 +141,7 @@ def inject_bug_deadline_is_absolute_time(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, ledger.order_copy_creation, send_order_with_absolute_deadline)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C56",
     "durability order",
     "Directory restart and restore; DUR-1",
@@ -160,7 +160,7 @@ def inject_bug_restart_drops_unheld_groups(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Directory, "load", staticmethod(load_only_held_groups))
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C61",
     "fencing",
     "Node leases and rejoining; Brief outage; FENCE-1",

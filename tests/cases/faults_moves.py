@@ -12,10 +12,10 @@ from pinfold.core.directory.handlers import pinning
 from pinfold.core.directory.records import ledger, migration
 from pinfold.core.directory.records.ledger import NO_COPIES, find_copy
 from pinfold.core.ids import NO_COPY, Role
-from tests.cases.switches import declare_bug_case_mutant, replace_everywhere, wrap_function
+from tests.cases.switches import declare_mutant_for_known_bug, replace_everywhere, wrap_function
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C35",
     "writing",
     "Reads; COPY-1",
@@ -36,7 +36,7 @@ def inject_bug_locate_returns_unreadable_copies(patch: pytest.MonkeyPatch) -> No
     )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C37",
     "move",
     "Migration; LIVE-1",
@@ -50,7 +50,7 @@ def inject_bug_copy_being_freed_at_target_blocks_move(patch: pytest.MonkeyPatch)
     replace_everywhere(patch, migration.list_current_copies_at_target, list_all_copies_at_target)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C38",
     "lease expiry",
     "Node leases and rejoining; MOVE-1; COPY-2",
@@ -58,7 +58,7 @@ def inject_bug_copy_being_freed_at_target_blocks_move(patch: pytest.MonkeyPatch)
 )
 def inject_bug_old_source_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
 
-    def gather_facts_without_promoting_retiring_copy(
+    def gather_inputs_without_promoting_old_source(
         original: Any, ctx: Any, group: Any, *args: Any, **overrides: Any
     ) -> Any:
         facts = original(ctx, group, *args, **overrides)
@@ -68,11 +68,11 @@ def inject_bug_old_source_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
         return facts
 
     wrap_function(
-        patch, ledger.gather_transition_inputs, gather_facts_without_promoting_retiring_copy
+        patch, ledger.gather_transition_inputs, gather_inputs_without_promoting_old_source
     )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C38",
     "durability order",
     "Directory restart and restore; DUR-1",
@@ -85,4 +85,4 @@ def inject_bug_move_commit_is_not_persisted(patch: pytest.MonkeyPatch) -> None:
         ctx.persist[:] = [write for write in ctx.persist if write[0] != effects.GROUPS]
         return result
 
-    wrap_function(patch, migration.on_copy_done, commit_without_persisting)
+    wrap_function(patch, migration.on_copy_transfer_completed, commit_without_persisting)

@@ -16,7 +16,7 @@ from pinfold.core.node.allocator import count_slots, release_slots
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.state import Stage, find_instance_in_tier
 from tests.cases.switches import (
-    declare_bug_case_mutant,
+    declare_mutant_for_known_bug,
     replace_everywhere,
     wrap_function,
     wrap_method,
@@ -35,7 +35,7 @@ def wrap_completion_handler(
     )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C07",
     "guards",
     "Tiering within a node; USE-1",
@@ -47,20 +47,20 @@ def inject_bug_tier_move_leaks_guard(patch: pytest.MonkeyPatch) -> None:
     ) -> bool:
         started: bool = original(ctx, copy, source, tier)
         if started:
-            ctx.adjust_guard_count(copy.id, source.instance.tier, 1)
+            ctx.adjust_access_guard_count(copy.id, source.instance.tier, 1)
         return started
 
     wrap_function(patch, tiering._start_local_move, start_tier_move_with_extra_guard)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C08", "capacity", "Tiering within a node; CAP-1", "a failed demotion is not cleaned up"
 )
 def inject_bug_failed_demotion_skips_cleanup(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, tiering._abort_local_move, lambda ctx, copy, target: None)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C12",
     "capacity",
     "Capacity; CAP-1",
@@ -88,7 +88,7 @@ def inject_bug_double_free_releases_slots_twice(patch: pytest.MonkeyPatch) -> No
     patch.setitem(node.ORDER_HANDLERS, orders.Free, free_slots_again)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C17",
     "guards",
     "Guards; Tiering within a node; USE-1",
@@ -106,14 +106,14 @@ def inject_bug_tier_move_source_is_unguarded(patch: pytest.MonkeyPatch) -> None:
             ctx.state.ops[job] = evolve(
                 operation, guarded=(*operation.guarded[1:], *operation.guarded[1:])
             )
-            ctx.adjust_guard_count(copy.id, source.instance.tier, -1)
-            ctx.adjust_guard_count(copy.id, tier, 1)
+            ctx.adjust_access_guard_count(copy.id, source.instance.tier, -1)
+            ctx.adjust_access_guard_count(copy.id, tier, 1)
         return started
 
     wrap_function(patch, tiering._start_local_move, start_tier_move_without_source_guard)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C24", "guards", "Guards; Paused reader; USE-1", "a copy is freed while one guard remains"
 )
 def inject_bug_last_guard_is_ignored(patch: pytest.MonkeyPatch) -> None:
@@ -125,14 +125,14 @@ def inject_bug_last_guard_is_ignored(patch: pytest.MonkeyPatch) -> None:
                 place.stage is Stage.RETIRING
                 and ctx.state.guard_counts.get((copy_id, place.instance.tier)) == 1
             ):
-                ctx.update_instance(copy, evolve(place, stage=Stage.RELEASING))
+                ctx.replace_copy_instance_in_tier(copy, evolve(place, stage=Stage.RELEASING))
                 freeing.submit_release(ctx, copy_id, place.instance)
         original(ctx, copy_id)
 
-    wrap_function(patch, freeing.release_unguarded_instances, reclaim_with_one_guard_left)
+    wrap_function(patch, freeing.release_retired_instances_not_in_use, reclaim_with_one_guard_left)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C21",
     "guards",
     "Guards; Paused reader; LIVE-1",
@@ -140,15 +140,19 @@ def inject_bug_last_guard_is_ignored(patch: pytest.MonkeyPatch) -> None:
 )
 def inject_bug_free_waits_for_missing_completion(patch: pytest.MonkeyPatch) -> None:
 
-    def free_without_reclaiming(original: Any, ctx: Any, copy: Any, *, free_ordered: bool) -> None:
+    def free_without_releasing_storage(
+        original: Any, ctx: Any, copy: Any, *, free_ordered: bool
+    ) -> None:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(freeing, "release_unguarded_instances", lambda ctx, copy_id: None)
+            inner.setattr(
+                freeing, "release_retired_instances_not_in_use", lambda ctx, copy_id: None
+            )
             original(ctx, copy, free_ordered=free_ordered)
 
-    wrap_function(patch, freeing.start_freeing, free_without_reclaiming)
+    wrap_function(patch, freeing.start_freeing, free_without_releasing_storage)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C22",
     "move",
     "Migration; Livelock; ANSWER-1",
@@ -164,7 +168,7 @@ def inject_bug_expired_job_is_not_reported(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, copy_jobs.run_copy_job_timers, drop_expired_jobs)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C41",
     "move",
     "Migration; Delayed failure; COPY-1",
@@ -180,7 +184,7 @@ def inject_bug_refused_fetch_reports_success(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(node.HANDLERS, requests.NodeRefused, complete_job_on_refusal)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C25",
     "capacity",
     "Capacity; Aborted move; CAP-1",
@@ -204,7 +208,7 @@ def inject_bug_aborted_write_frees_slots_early(patch: pytest.MonkeyPatch) -> Non
     )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C26",
     "guards",
     "Guards; Freed source; USE-1",
@@ -222,7 +226,7 @@ def inject_bug_peer_loss_releases_guards_of_all_incarnations(patch: pytest.Monke
     patch.setitem(node.HANDLERS, orders.PeerGone, release_guards_by_node_name)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C42",
     "tier",
     "Guards; USE-1; BYTES-1",
@@ -238,7 +242,7 @@ def inject_bug_staging_buffer_reused_early(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, ThreadedExecutor, "submit", submit_and_clear_buffers)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C31",
     "guards",
     "Guards; Tiering within a node; USE-1",
@@ -251,10 +255,10 @@ def inject_bug_guards_are_counted_on_wrong_tier(patch: pytest.MonkeyPatch) -> No
     ) -> None:
         original(ctx, copy_id, ctx.state.copies[copy_id].places[0].instance.tier, change)
 
-    wrap_method(patch, StepContext, "adjust_guard_count", count_guard_on_first_tier)
+    wrap_method(patch, StepContext, "adjust_access_guard_count", count_guard_on_first_tier)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C36",
     "tier",
     "Capacity; CAP-1",
@@ -271,7 +275,7 @@ def inject_bug_disk_space_counted_late(patch: pytest.MonkeyPatch) -> None:
     wrap_method(patch, SsdTier, "_on_published", count_space_on_publish)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C32",
     "move",
     "Migration; COPY-1",

@@ -17,24 +17,26 @@ from pinfold.core.node import copy_jobs, guards
 from pinfold.core.node import registration as registration
 from pinfold.core.node.context import StepContext
 from tests.cases.switches import (
-    declare_bug_case_mutant,
+    declare_mutant_for_known_bug,
     replace_everywhere,
     wrap_function,
     wrap_method,
 )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C40",
     "move",
     "Migration; Delayed failure",
     "a repeated order restarts its copy job and overwrites the data",
 )
 def inject_bug_repeated_order_restarts_job(patch: pytest.MonkeyPatch) -> None:
-    replace_everywhere(patch, copy_jobs.report_if_duplicate, lambda ctx, copy_id: False)
+    replace_everywhere(
+        patch, copy_jobs.resend_result_if_order_is_duplicate, lambda ctx, copy_id: False
+    )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C77",
     "move",
     "Migration; Lost source",
@@ -47,21 +49,25 @@ def inject_bug_duplicate_completion_crashes(patch: pytest.MonkeyPatch) -> None:
         assert group.state in table.MOVING, f"completion of {copy.id} in {group.state.name}"
         return original(ctx, group, copy, manifest)
 
-    wrap_function(patch, migration.on_copy_done, assert_group_is_moving)
+    wrap_function(patch, migration.on_copy_transfer_completed, assert_group_is_moving)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C43", "inventory", "Reconciliation; COPY-2", "a node does not report a lost copy"
 )
 def inject_bug_lost_copy_is_not_reported(patch: pytest.MonkeyPatch) -> None:
-    def report_facts_except_lost_copies(original: Any, ctx: Any, fact: Any, shard: int) -> None:
+    def report_everything_except_lost_copies(
+        original: Any, ctx: Any, fact: Any, shard: int
+    ) -> None:
         if not isinstance(fact, reports.CopyLost):
             original(ctx, fact, shard)
 
-    wrap_method(patch, StepContext, "report_fact", report_facts_except_lost_copies)
+    wrap_method(
+        patch, StepContext, "queue_report_to_directory", report_everything_except_lost_copies
+    )
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C44",
     "inventory",
     "Reconciliation; Delayed inventory; INV-1",
@@ -77,7 +83,7 @@ def inject_bug_inventory_number_is_replaced_by_entry_count(patch: pytest.MonkeyP
     wrap_function(patch, reconcile.compare_inventory_batch, compare_inventory_using_entry_count)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C45",
     "exactly-once",
     "Exactly-once, ordered commands; ANSWER-1",
@@ -100,7 +106,7 @@ def inject_bug_batch_stops_at_first_refusal(patch: pytest.MonkeyPatch) -> None:
     replace_everywhere(patch, directory.apply_batch, apply_batch_until_refusal)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C49",
     "lease expiry",
     "Directory restart and restore; Paused directory; HOLD-2",
@@ -118,7 +124,7 @@ def inject_bug_waiter_sessions_never_expire(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, sessions.end_session, end_session_unless_waiters_exist)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C50",
     "fencing",
     "Fencing; Superseded directory; FENCE-1",
@@ -134,7 +140,7 @@ def inject_bug_node_rejects_newer_terms(patch: pytest.MonkeyPatch) -> None:
     wrap_function(patch, registration.try_accept_order, accept_first_term_only)
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C60",
     "guards",
     "Guards; Reused mapping; Freed source; USE-1",
@@ -144,7 +150,7 @@ def inject_bug_slots_are_reused_while_writer_may_still_write(patch: pytest.Monke
     patch.setitem(node.HANDLERS, events.WriterUncertain, lambda ctx, event: ctx.ignore_event())
 
 
-@declare_bug_case_mutant(
+@declare_mutant_for_known_bug(
     "C60", "writing", "Writes; Crashed writer", "any client can end another client's write"
 )
 def inject_bug_any_client_can_end_write(patch: pytest.MonkeyPatch) -> None:

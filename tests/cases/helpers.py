@@ -38,7 +38,7 @@ def send_heartbeats(world: DirectoryHarness) -> None:
             world.send_heartbeat(name)
 
 
-def report_freeing_copies_freed(world: DirectoryHarness) -> int:
+def confirm_all_pending_frees(world: DirectoryHarness) -> int:
     """Report every FREEING copy as freed, and return the number of such copies."""
     freed = 0
     for copy_id, group in list(world.state.group_of.items()):
@@ -54,7 +54,7 @@ def advance_and_complete_frees(world: DirectoryHarness, ms: int = 2_000) -> None
     """Advance time by `ms`, completing the directory's free orders along the way."""
     for _ in range(ms // 500):
         world.advance(500)
-        report_freeing_copies_freed(world)
+        confirm_all_pending_frees(world)
     world.tick()
 
 
@@ -71,13 +71,13 @@ def count_free_orders(world: DirectoryHarness, copy: CopyId) -> int:
     return world.sent_orders(orders.Free).count(orders.Free(copy))
 
 
-def facts_of_type(world: NodeHarness, kind: type) -> list[Any]:
-    return [fact for fact in world.reported_facts() if isinstance(fact, kind)]
+def list_report_items_of_type(world: NodeHarness, kind: type) -> list[Any]:
+    return [fact for fact in world.items_reported_to_directory() if isinstance(fact, kind)]
 
 
 def count_freed_reports(world: NodeHarness, copy: CopyId) -> int:
     """Return how often the node has reported the copy as freed."""
-    return world.reported_facts().count(reports.Freed(copy))
+    return world.items_reported_to_directory().count(reports.Freed(copy))
 
 
 def make_fetch_response(world: NodeHarness, name: str, *blocks: int) -> requests.Blocks:

@@ -38,7 +38,7 @@ This includes those that ship in `pinfold.verify.mutants`.
 
 
 @contextmanager
-def inject_inherited_mutant(name: str) -> Iterator[None]:
+def inject_mutant_in_child_process(name: str) -> Iterator[None]:
     """Inject the named mutant in a child process, for the duration of a `with` block."""
     with next(mutant for mutant in MUTANTS if mutant.name == name).inject():
         yield

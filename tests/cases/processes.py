@@ -113,7 +113,7 @@ if __name__ == "__main__":
     with ExitStack() as stack:
         mutant = os.environ.get("PINFOLD_CASE_MUTANT", "")
         if mutant:
-            from tests.cases.mutants import inject_inherited_mutant
+            from tests.cases.mutants import inject_mutant_in_child_process
 
-            stack.enter_context(inject_inherited_mutant(mutant))
+            stack.enter_context(inject_mutant_in_child_process(mutant))
         COMMANDS[command](*args[:1], *map(int, args[1:]))

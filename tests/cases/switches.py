@@ -19,7 +19,7 @@ MUTANT_ENV_VAR = "PINFOLD_CASE_MUTANT"
 """The environment variable that passes the active mutant's name to child processes."""
 
 
-def declare_bug_case_mutant(
+def declare_mutant_for_known_bug(
     case: str, family: str, breaks: str, what: str, **options: Any
 ) -> Callable[[Callable[[pytest.MonkeyPatch], None]], Mutant]:
     """Return a decorator that declares the mutant of a bug case.

@@ -12,7 +12,7 @@ from pinfold.core.answers import (
     Refused,
 )
 from pinfold.core.ids import NO_COPY, Reason, State
-from tests.cases.helpers import report_freeing_copies_freed
+from tests.cases.helpers import confirm_all_pending_frees
 from tests.support.directory_harness import MANIFEST, N1, N2, N3, DirectoryHarness, group_id_of
 
 
@@ -55,14 +55,14 @@ def run_random_move_events(world: DirectoryHarness, seed: int) -> tuple[int, int
                 else reports.CopyFailed(target, Reason.FAILED)
             )
             for _ in range(2):  # each report is delivered twice
-                world.send_report(
+                world.send_node_report(
                     world.get_copy(target).node if target in world.state.group_of else N1, fact
                 )
             accepted += 1
         changed += current_epoch(world) != before
         assert group_before is not None
         world.advance(rng.choice((0, 0, 500)))
-        report_freeing_copies_freed(world)
+        confirm_all_pending_frees(world)
     return accepted, changed
 
 
@@ -86,7 +86,7 @@ def test_c105_concurrent_moves_and_cancels_are_atomic() -> None:
     assert isinstance(second, Refused)
     assert second.refusal.reason == "MoveInProgress"
     world.report_copy_done(first.move)
-    report_freeing_copies_freed(world)
+    confirm_all_pending_frees(world)
     batch = world.execute(
         commands.Batch(
             (

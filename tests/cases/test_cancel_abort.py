@@ -77,7 +77,10 @@ def test_c21_aborted_fetch_neither_reuses_slots_early_nor_leaks_them() -> None:
         node.reserve(C3, "I")
         taken = occupied_slots(node, C2) | occupied_slots(node, C3)
         assert not original_slots & taken or not busy, stage
-        assert reports.CopyFailed(C3, Reason.NO_SPACE) in node.reported_facts() or not busy
+        assert (
+            reports.CopyFailed(C3, Reason.NO_SPACE) in node.items_reported_to_directory()
+            or not busy
+        )
         if completion is not None:
             node.step(completion)
         node.complete_all_io()
@@ -103,7 +106,7 @@ def test_c22_fetch_without_response_fails_at_its_deadline() -> None:
         node.send_order(make_fetch("G", copy, deadline_ms=1_000))
         late = make_fetch_response(node, "G")
         node.tick(1_000)
-        assert reports.CopyFailed(copy, Reason.DEADLINE) in node.reported_facts()
+        assert reports.CopyFailed(copy, Reason.DEADLINE) in node.items_reported_to_directory()
         assert node.used_slots() == 2
         node.expect_no_change(late)
         if number % 3 == 0:
@@ -164,9 +167,11 @@ def test_c41_failed_fetch_is_never_reported_as_done() -> None:
         node.send_order(make_fetch("G", C1))
         cause_failure(node)
         node.complete_all_io()
-        assert [fact for fact in node.reported_facts() if not isinstance(fact, reports.Freed)] == [
-            reports.CopyFailed(C1, reason)
-        ], name
+        assert [
+            fact
+            for fact in node.items_reported_to_directory()
+            if not isinstance(fact, reports.Freed)
+        ] == [reports.CopyFailed(C1, reason)], name
         node.step(make_read(C1))
         assert isinstance(node.replies[-1][1], requests.NodeRefused)
         node.send_order(orders.Free(C1))
@@ -181,11 +186,11 @@ def test_c41_failed_fetch_is_never_reported_as_done() -> None:
     assert [
         reply.message.answer.outcome for reply in replies if isinstance(reply.message, Told)
     ] == ["gone"]
-    world.report_sealed(created.copy)
+    world.report_write_verified(created.copy)
     assert not world.is_in_state("A", State.LOCAL)
     world.put("B")
     move = world.start_move("B")
-    world.send_report(N2, reports.CopyDone(move, OTHER_MANIFEST))
+    world.send_node_report(N2, reports.CopyDone(move, OTHER_MANIFEST))
     assert world.is_in_state("B", State.LOCAL)
     assert world.get_counter("moves_aborted_corrupt") == 1
 
@@ -247,7 +252,7 @@ def abandon_call_and_check_leaks(step_count: int, op: Any, abandon_method: str) 
             assert cluster.run_command(commands.Unpin(hold), "client/b") == "AlreadyDone"
         cluster.settle()
         assert cluster.state.holds == {}, (step_count, abandon_method)
-    cluster.settle_and_audit()
+    cluster.run_to_quiescence_and_check_consistency()
     assert cluster.get("old") == ""
 
 
@@ -278,4 +283,4 @@ def test_c108_cancel_in_any_phase_releases_all_holds() -> None:
     rejected = cluster.reply_to("client/b", 2)
     assert isinstance(rejected, Failed)
     assert rejected.definite
-    cluster.settle_and_audit()
+    cluster.run_to_quiescence_and_check_consistency()

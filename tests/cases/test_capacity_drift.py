@@ -143,7 +143,7 @@ def test_c62_every_kind_of_removal_returns_capacity() -> None:
     for number in range(50):
         remove = REMOVALS[number % len(REMOVALS)]
         remove(cluster)
-        cluster.settle_and_audit()
+        cluster.run_to_quiescence_and_check_consistency()
         assert (cluster.used_slots("n1"), cluster.used_slots("n2")) == (0, 0), remove
     for name in ("H", "I"):
         cluster.put(name, node="n1")
@@ -165,7 +165,7 @@ def test_c63_repeated_put_reserves_no_capacity() -> None:
     created = world.create("a")
     assert isinstance(world.execute(commands.Create(make_spec("a")), other), Joined)
     assert used_slots(world, N1) == 1
-    world.report_sealed(created.copy)
+    world.report_write_verified(created.copy)
     for session in (world.session, other):
         again = world.execute(commands.Create(make_spec("a")), session)
         assert isinstance(again, Exists)
@@ -223,7 +223,9 @@ def test_c65_aborted_operation_stops_counting_against_in_flight_limit() -> None:
         assert len(node.node.state.jobs) == len(STAGES) - 1
         fetch_up_to_stage(node, make_copy_id(first + 8), "asked")
         node.send_order(make_fetch("one too many", make_copy_id(first + 9)))
-        assert node.reported_facts()[-1] == CopyFailed(make_copy_id(first + 9), Reason.FAILED)
+        assert node.items_reported_to_directory()[-1] == CopyFailed(
+            make_copy_id(first + 9), Reason.FAILED
+        )
         for number in range(10):
             node.send_order(orders.Free(make_copy_id(first + number)))
         node.complete_all_io()
@@ -294,6 +296,6 @@ def test_c66_each_slot_is_counted_exactly_once() -> None:
     assert [finding.kind for finding in found] == ["orphan_copy"]
     world.send_inventory(N1, [*world.expected_inventory(N1), make_inventory_entry(stray)])
     assert orders.Free(stray) in world.sent_orders(orders.Free, N1)
-    world.send_report(N1, Freed(stray))
+    world.send_node_report(N1, Freed(stray))
     assert world.role_of(copy) is not None
     world.execute(commands.Unpin(world.pin("G")))

@@ -20,7 +20,7 @@ def write_and_verify(tier: SsdTier, sample: Sample) -> None:
     tier.verify(sample.instance, sample.spec, sample.manifest)
 
 
-def make_conflicting_copy(sample: Sample, number: int) -> Sample:
+def make_later_copy_with_different_data(sample: Sample, number: int) -> Sample:
     """Return a later copy of the same group, with different data."""
     import zlib
 
@@ -84,7 +84,7 @@ def test_c74_damaged_file_is_never_served(tmp_path: Path) -> None:
     for number, fault in enumerate(FAULTS):
         folder = tmp_path / f"{number}"
         damaged = make_sample(5)
-        other = make_conflicting_copy(damaged, 6)
+        other = make_later_copy_with_different_data(damaged, 6)
         good = make_sample(7)
         tier = SsdTier(folder)
         for sample in (damaged, other, good):
@@ -125,7 +125,7 @@ def test_c74_damaged_file_is_never_served(tmp_path: Path) -> None:
     node.put(C1, "G", tier=Tier.SSD)
     node.corrupt_blocks(node.node.state.copies[C1].places[0].instance)
     node.step_and_complete_io(make_read(C1))
-    assert node.reported_facts()[-1] == reports.CopyLost(C1, Reason.CORRUPT)
+    assert node.items_reported_to_directory()[-1] == reports.CopyLost(C1, Reason.CORRUPT)
     node.complete_all_io()
     assert node.used_slots(Tier.SSD) == 0
     node.put(C2, "G", tier=Tier.SSD)
@@ -135,10 +135,10 @@ def test_c74_damaged_file_is_never_served(tmp_path: Path) -> None:
     target.send_order(make_fetch("G", C1))
     target.step(make_fetch_response(target, "other"))
     target.complete_all_io()
-    assert target.reported_facts() == [reports.CopyFailed(C1, Reason.CORRUPT)]
+    assert target.items_reported_to_directory() == [reports.CopyFailed(C1, Reason.CORRUPT)]
     target.send_order(orders.Free(C1))
     target.complete_all_io()
     target.send_order(make_fetch("G", C2))
     target.step(make_fetch_response(target, "G"))
     target.complete_all_io()
-    assert target.reported_facts()[-1] == reports.CopyDone(C2, manifest_of("G"))
+    assert target.items_reported_to_directory()[-1] == reports.CopyDone(C2, manifest_of("G"))

@@ -97,7 +97,7 @@ def test_c100_every_layout_field_changes_the_group_id() -> None:
         refusal = world.expect_refusal(commands.Create(wrong_id_spec), "BadRequest")
         assert refusal.check == "group_id"
     move = world.start_move("G")
-    world.send_report(N2, reports.CopyDone(move, OTHER_MANIFEST))
+    world.send_node_report(N2, reports.CopyDone(move, OTHER_MANIFEST))
     assert world.is_in_state("G", State.LOCAL)
     assert world.role_of(move) is Role.FREEING
 
@@ -116,7 +116,9 @@ def test_c100_every_layout_field_changes_the_group_id() -> None:
     node.send_order(make_fetch("G", C1))
     node.step(make_fetch_response(node, "other layout"))
     node.complete_all_io()
-    assert not [fact for fact in node.reported_facts() if isinstance(fact, reports.CopyDone)]
+    assert not [
+        fact for fact in node.items_reported_to_directory() if isinstance(fact, reports.CopyDone)
+    ]
 
     head = encode_message(requests.NodeStat(requests.Peer("client/a"), "t"), "client/a")[0]
     assert decode_message([head])[1].token == "t"

@@ -11,7 +11,7 @@ from pinfold.core.events import InstanceReleased
 from pinfold.core.ids import HoldId, MovePolicy, Role, Tier
 from pinfold.core.node.allocator import allocate_slots
 from pinfold.core.requests import Blocks, Read
-from tests.cases.helpers import count_free_orders, count_freed_reports, report_freeing_copies_freed
+from tests.cases.helpers import confirm_all_pending_frees, count_free_orders, count_freed_reports
 from tests.support.client_harness import (
     ClientHarness,
     make_blocks,
@@ -148,13 +148,13 @@ def test_c13_abort_during_move_frees_each_copy_once() -> None:
                     )
                 )
             else:
-                world.send_report(N2, reports.CopyDone(move, MANIFEST))
+                world.send_node_report(N2, reports.CopyDone(move, MANIFEST))
             world.tick(1)
         world.tick(1)
         for each_copy in (copy, move):
             assert world.role_of(each_copy) is Role.FREEING, (order, each_copy)
             assert count_free_orders(world, each_copy) == 1, (order, each_copy)
-        assert report_freeing_copies_freed(world) == 2
+        assert confirm_all_pending_frees(world) == 2
         world.tick(1)
         assert world.state.used == {}, order
         assert world.state.groups == {}, order

@@ -141,7 +141,7 @@ def test_c19_new_group_is_pinned_from_creation() -> None:
     world = DirectoryHarness(capacity=2)
     created = world.create(G)
     world.expect_refusal(commands.Evict(group_id_of(G)), "NotSealed")
-    world.report_sealed(created.copy)
+    world.report_write_verified(created.copy)
     world.expect_refusal(commands.Evict(group_id_of(G)), "Pinned")
     world.expect_refusal(commands.Create(make_spec(H, 5)), "TooLarge")
     for name in (F, H, "I"):

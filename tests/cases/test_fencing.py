@@ -16,10 +16,10 @@ from pinfold.core.effects import ReleaseInstance, StoreBlocks
 from pinfold.core.ids import CopyId, Peer, Role, SessionId, State, Tier
 from tests.cases.helpers import (
     advance_and_complete_frees,
+    confirm_all_pending_frees,
     expire_session,
     make_small_node,
     occupied_slots,
-    report_freeing_copies_freed,
     send_heartbeats,
     used_slots,
 )
@@ -83,7 +83,7 @@ def run_random_writers(seed: int) -> None:
                 if action == "seal"
                 else reports.CopyFailed(late.copy, reports.Reason.FAILED)
             )
-            world.send_report(late.node, fact)
+            world.send_node_report(late.node, fact)
             after = world.state.groups.get(group_id_of("G"))
             if (
                 before is not None
@@ -98,7 +98,7 @@ def run_random_writers(seed: int) -> None:
             world.execute(commands.Evict(group_id_of("G")), session)
         else:
             send_heartbeats(world)
-            report_freeing_copies_freed(world)
+            confirm_all_pending_frees(world)
             world.tick(100)
 
 
@@ -125,7 +125,7 @@ def test_c49_node_refuses_write_to_a_replaced_copy() -> None:
     assert isinstance(granted, Created)
     assert granted.copy > owned.copy
     assert granted.epoch > owned.epoch
-    world.send_report(owned.node, reports.Sealed(owned.copy, MANIFEST))
+    world.send_node_report(owned.node, reports.Sealed(owned.copy, MANIFEST))
     assert world.is_in_state("G", State.WRITING)
     for seed in range(12):
         run_random_writers(seed)
@@ -179,9 +179,9 @@ def test_c50_stale_orders_are_fenced_across_restarts() -> None:
     ):
         node.expect_no_change(stale)
     for newer in (make_order(1, 51), make_order(2, 1), make_order(5, 3)):
-        before = len(node.reported_facts())
+        before = len(node.items_reported_to_directory())
         node.step(newer)
-        assert len(node.reported_facts()) == before + 1
+        assert len(node.items_reported_to_directory()) == before + 1
     node.expect_no_change(make_order(4, 1_000))
 
     # After a restart, the node ignores orders for its previous incarnation.
@@ -190,7 +190,7 @@ def test_c50_stale_orders_are_fenced_across_restarts() -> None:
     restarted.register()
     restarted.expect_no_change(make_order(5, 1_000, incarnation=1))
     restarted.send_order(orders.Free(make_copy_id(99)))
-    assert restarted.reported_facts() == [reports.Freed(make_copy_id(99))]
+    assert restarted.items_reported_to_directory() == [reports.Freed(make_copy_id(99))]
 
     store = MemoryStore(RECORD_TYPES, store_id="x")
     superseded = Directory(DirectoryConfig(), Directory.blank("x"))
@@ -242,12 +242,12 @@ def test_c60_expired_writer_is_replaced_before_its_slots_are_reused() -> None:
         new = world.execute(commands.Create(make_spec("G"), N1), other)
         assert isinstance(new, Created)
         assert used_slots(world, N1) == 2
-        world.send_report(N1, reports.Sealed(old.copy, MANIFEST))
-        world.send_report(N1, reports.CopyFailed(old.copy, reports.Reason.FAILED))
+        world.send_node_report(N1, reports.Sealed(old.copy, MANIFEST))
+        world.send_node_report(N1, reports.CopyFailed(old.copy, reports.Reason.FAILED))
         assert world.get_group("G").target == new.copy
-        world.report_sealed(new.copy)
+        world.report_write_verified(new.copy)
         assert world.is_in_state("G", State.LOCAL)
-        report_freeing_copies_freed(world)
+        confirm_all_pending_frees(world)
         assert used_slots(world, N1) == 1
 
     abandoned = DirectoryHarness(N1)
@@ -276,7 +276,7 @@ def test_c60_expired_writer_is_replaced_before_its_slots_are_reused() -> None:
     node.complete_all_io()
     assert node.node.state.slots[Tier.DRAM].quarantined == 2
     node.reserve(C9, "more")
-    assert node.reported_facts()[-1] == reports.CopyFailed(C9, reports.Reason.NO_SPACE)
+    assert node.items_reported_to_directory()[-1] == reports.CopyFailed(C9, reports.Reason.NO_SPACE)
     node.step(events.QuarantineLifted(C7))
     assert (node.used_slots(), node.node.state.slots[Tier.DRAM].quarantined) == (2, 0)
     node.send_order(orders.Reserve(make_copy_id(10), make_node_spec("more"), Tier.DRAM, WRITER))

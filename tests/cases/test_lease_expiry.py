@@ -164,7 +164,7 @@ def test_c54_read_that_outlasts_its_lease_never_returns_wrong_data() -> None:
     assert cluster.client_state_machine("client/b").state.counters["stale_routes"] == 1
 
 
-def leave_copy_unknown_to_node(node: NodeHarness) -> None:
+def skip_telling_node_about_copy(node: NodeHarness) -> None:
     """Do nothing, so that the node does not know the copy."""
 
 
@@ -184,7 +184,7 @@ def put_copy_in_failed_state(node: NodeHarness) -> None:
 
 
 CONDITIONS: dict[Callable[[NodeHarness], None], str] = {
-    leave_copy_unknown_to_node: "StaleCopy",
+    skip_telling_node_about_copy: "StaleCopy",
     put_copy_in_reserved_state: "NotVerified",
     put_copy_in_freeing_state: "Freeing",
     put_copy_in_failed_state: "StaleCopy",
@@ -219,7 +219,7 @@ def test_c55_all_read_paths_give_the_same_refusal() -> None:
             node.send_order(
                 orders.Spill(C5, make_spec("G"), manifest_of("G"), C1, NODE_STORE, 1_000)
             )
-            assert node.reported_facts()[-1].reason in (Reason.LOST, Reason.CORRUPT)
+            assert node.items_reported_to_directory()[-1].reason in (Reason.LOST, Reason.CORRUPT)
         assert set(verdicts.values()) == {verdict}
 
     # The client fails a refused read in the same way, whether it got the route from a pin, from its

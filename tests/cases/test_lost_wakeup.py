@@ -19,9 +19,9 @@ from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
 from tests.cases.embedded_world import Cluster, make_put
 from tests.cases.helpers import (
+    confirm_all_pending_frees,
     count_freed_reports,
     make_small_node,
-    report_freeing_copies_freed,
     used_slots,
 )
 from tests.support.directory_harness import (
@@ -77,7 +77,7 @@ def add_waiter(world: DirectoryHarness) -> None:
     world.step(commands.Await(CLIENT, "w", "readable", group_id_of("none"), timeout_ms=1))
 
 
-def make_role_change_check(role: Role) -> Callable[[DirectoryHarness, Any], bool]:
+def make_copy_left_role_predicate(role: Role) -> Callable[[DirectoryHarness, Any], bool]:
     """Return a predicate that is true once a copy no longer has `role`."""
     return lambda world, copy: world.role_of(copy) is not role
 
@@ -89,13 +89,13 @@ MAINTENANCE_TASKS: dict[str, MaintenanceTask] = {
     ),
     "a writer's deadline": (
         lambda world: world.execute(commands.Create(make_spec("G"), write_ms=1_000)).copy,
-        make_role_change_check(Role.INCOMING),
+        make_copy_left_role_predicate(Role.INCOMING),
     ),
     "a move's deadline": (
         lambda world: start_move(world, deadline_ms=1_000),
-        make_role_change_check(Role.INCOMING),
+        make_copy_left_role_predicate(Role.INCOMING),
     ),
-    "a source's grace period": (complete_move, make_role_change_check(Role.RETIRING)),
+    "a source's grace period": (complete_move, make_copy_left_role_predicate(Role.RETIRING)),
     "a deferred eviction": (
         defer_eviction,
         lambda world, _: not world.is_in_state("G", State.LOCAL),
@@ -148,7 +148,7 @@ def test_c67_maintenance_runs_without_new_requests() -> None:
     for number in range(1, 5):
         node.put(make_copy_id(number), str(number))
     node.complete_io(node.oldest_operation(CloneInstance))
-    assert node.reported_facts()[-1] == TierChanged(C1, Tier.SSD)
+    assert node.items_reported_to_directory()[-1] == TierChanged(C1, Tier.SSD)
     assert C1 not in [copy for copy, _ in node.node.state.guard_counts]
     node.complete_io(node.oldest_operation(ReleaseInstance))
     # DRAM usage is still above the low watermark, so the node starts the next demotion.
@@ -180,7 +180,7 @@ def test_c68_expired_moves_are_cleaned_up_even_when_nodes_are_full() -> None:
     world.tick()
     world.tick()
     assert used_slots(world, N2) == 2
-    assert report_freeing_copies_freed(world) == 2
+    assert confirm_all_pending_frees(world) == 2
     world.renew_leases()
     assert isinstance(world.execute(commands.Create(make_spec("new"), N2)), Created)
 
@@ -238,12 +238,12 @@ def test_c69_put_without_space_fails_instead_of_hanging() -> None:
                 )
                 if high == 1_000:  # with a lower high watermark, H is already evicted
                     assert cluster.get("H", near="n1") == ""
-                cluster.settle_and_audit()
+                cluster.run_to_quiescence_and_check_consistency()
 
     node = make_small_node(2)
     node.put(C1, "G")
     node.reserve(C5, "H")
-    assert node.reported_facts()[-1] == reports.CopyFailed(C5, Reason.NO_SPACE)
+    assert node.items_reported_to_directory()[-1] == reports.CopyFailed(C5, Reason.NO_SPACE)
 
 
 def make_node_copying_to_shared_store() -> tuple[NodeHarness, list[CopyId]]:
@@ -307,9 +307,9 @@ def test_c73_freed_copy_stays_recorded_until_its_io_completes() -> None:
     world.report_copy_done(moves[0].move)
     world.report_copy_failed(moves[1].move)
     assert world.get_counter("stale_facts") == 2
-    world.send_report(N1, reports.CopyDone(CopyId(0, 1, 9), b"m" * 16))
+    world.send_node_report(N1, reports.CopyDone(CopyId(0, 1, 9), b"m" * 16))
     assert world.get_counter("stale_facts") == 3
-    assert report_freeing_copies_freed(world) == 6
+    assert confirm_all_pending_frees(world) == 6
     world.tick()
     assert world.state.groups == {}
     assert world.state.used == {}

@@ -52,7 +52,7 @@ def test_c29_group_is_not_moved_before_its_write_ends() -> None:
     world = DirectoryHarness()
     created = world.create("G")
     world.expect_refusal(commands.Move(group_id_of("G"), N2), "NotSealed")
-    world.report_sealed(created.copy)
+    world.report_write_verified(created.copy)
     world.execute(commands.Unpin(created.hold))
     world.start_move("G")
 
@@ -62,19 +62,21 @@ def test_c29_group_is_not_moved_before_its_write_ends() -> None:
     write = node.oldest_operation(StoreBlocks)
     # The writer declares the write complete while its I/O is still pending.
     node.step(requests.EndWrite(WRITER, "end", C1, manifest_of("G")))
-    assert node.pending_operations(VerifyInstance) == node.reported_facts() == []
+    assert node.pending_operations(VerifyInstance) == node.items_reported_to_directory() == []
     node.expect_refusal(make_read(C1), "NotVerified")
     node.send_order(orders.Spill(C5, make_spec("G"), manifest_of("G"), C1, STORE, 5_000))
-    assert node.reported_facts() == [reports.CopyFailed(C5, Reason.LOST)]
+    assert node.items_reported_to_directory() == [reports.CopyFailed(C5, Reason.LOST)]
     assert not node.pending_operations(CloneInstance)
     node.complete_io(write)
     node.complete_io(node.oldest_operation(VerifyInstance))
-    assert node.reported_facts()[-1] == reports.Sealed(C1, manifest_of("G"))
+    assert node.items_reported_to_directory()[-1] == reports.Sealed(C1, manifest_of("G"))
     node.send_order(
         orders.Spill(make_copy_id(6), make_spec("G"), manifest_of("G"), C1, STORE, 5_000)
     )
     node.complete_all_io()
-    assert node.reported_facts()[-1] == reports.CopyDone(make_copy_id(6), manifest_of("G"))
+    assert node.items_reported_to_directory()[-1] == reports.CopyDone(
+        make_copy_id(6), manifest_of("G")
+    )
     assert node.read(C1).data == (block_content("G", 0), block_content("G", 1))
 
     # `EndWrite` is refused while a writer in another process still has write access.

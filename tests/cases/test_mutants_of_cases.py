@@ -102,7 +102,7 @@ Any other exception means that the mutant's own patch is broken.
 Test = Callable[..., None]
 
 
-def collect_tests_by_case() -> dict[str, list[Test]]:
+def collect_tests_by_bug_case_id() -> dict[str, list[Test]]:
     found: dict[str, list[Test]] = {}
     for path in sorted(HERE.glob("test_*.py")):
         if path.name != Path(__file__).name:
@@ -138,7 +138,7 @@ def test_bug_case_detects_its_mutant(
     mutant: Mutant, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zmq_world, "PATIENCE_S", 1.5)
-    tests = collect_tests_by_case()[mutant.case]
+    tests = collect_tests_by_bug_case_id()[mutant.case]
     with mutant.inject():
         assert any(run_test_and_detect_failure(test, request) for test in tests), (
             f"{mutant.case} does not detect its mutant: {mutant.what}"
@@ -148,7 +148,7 @@ def test_bug_case_detects_its_mutant(
 def test_each_bug_case_has_test_mutant_and_docstring() -> None:
     expected = {f"C{number:02}" for number in CASES}
     assert len(expected) == 72
-    tests = collect_tests_by_case()
+    tests = collect_tests_by_bug_case_id()
     assert set(tests) == expected
     assert {mutant.case for mutant in MUTANTS} == expected
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
@@ -163,7 +163,7 @@ def test_each_bug_case_has_test_mutant_and_docstring() -> None:
 def test_cases_page_lists_all_tests_and_mutants() -> None:
     rows = [line for line in SPEC.read_text().splitlines() if re.match(r"\| C\d", line)]
     rows_by_case = {row.split("|")[1].strip(): row for row in rows}
-    tests = collect_tests_by_case()
+    tests = collect_tests_by_bug_case_id()
     assert set(rows_by_case) == set(tests)
     for case, row in rows_by_case.items():
         for test in tests[case]:

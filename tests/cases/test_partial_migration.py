@@ -20,9 +20,9 @@ from tests.cases.embedded_world import STORE, Cluster
 from tests.cases.embedded_world import group_id_of as cluster_group_id
 from tests.cases.helpers import (
     advance_and_complete_frees,
+    confirm_all_pending_frees,
     make_fetch_response,
     make_small_node,
-    report_freeing_copies_freed,
     used_slots,
 )
 from tests.support.directory_harness import (
@@ -61,13 +61,13 @@ def test_c32_fetch_that_runs_out_of_space_serves_no_partial_data() -> None:
                 break
             node.complete_io(node.oldest_operation(StoreBlocks))
         node.complete_all_io()
-        assert node.reported_facts() == [reports.CopyFailed(C1, Reason.NO_SPACE)]
+        assert node.items_reported_to_directory() == [reports.CopyFailed(C1, Reason.NO_SPACE)]
         node.expect_refusal(make_read(C1, 0), "StaleCopy")
         node.send_order(orders.Free(C1))
         node.complete_all_io()
         assert node.used_slots() == 0
         node.send_order(make_fetch("G", C2, 3))
-        while node.reported_facts()[-1] != reports.CopyDone(
+        while node.items_reported_to_directory()[-1] != reports.CopyDone(
             C2, node.node.state.copies[C2].manifest
         ):
             node.step(make_fetch_response(node, "G"))
@@ -101,7 +101,7 @@ def test_c32_fetch_that_runs_out_of_space_serves_no_partial_data() -> None:
             cluster.run_command(commands.Unpin(reply.value.hold), "client/b")
     for name in GROUP_NAMES:
         assert cluster.get(name, "client/b", near="n1") == ""
-    cluster.settle_and_audit()
+    cluster.run_to_quiescence_and_check_consistency()
 
 
 def is_locatable_and_pinnable(world: DirectoryHarness, name: str) -> bool:
@@ -137,20 +137,20 @@ def test_c35_racing_writers_leave_no_unreadable_group() -> None:
     assert used_slots(world, N1) == 1
     world.report_copy_failed(first.copy)
     assert not is_locatable_and_pinnable(world, "G")
-    report_freeing_copies_freed(world)
+    confirm_all_pending_frees(world)
     assert used_slots(world, N1) == 0
     assert not is_locatable_and_pinnable(world, "G")
     second = world.execute(commands.Create(make_spec("G"), N1), other)
     assert isinstance(second, Created)
     assert not is_locatable_and_pinnable(world, "G")
     # A late report about the failed write.
-    world.send_report(first.node, reports.Sealed(first.copy, MANIFEST))
+    world.send_node_report(first.node, reports.Sealed(first.copy, MANIFEST))
     assert not is_locatable_and_pinnable(world, "G")
-    world.report_sealed(second.copy)
+    world.report_write_verified(second.copy)
     epoch = world.get_group("G").epoch
     assert is_locatable_and_pinnable(world, "G")
-    world.report_sealed(second.copy)  # a duplicate report
-    world.send_report(first.node, reports.CopyFailed(first.copy, Reason.FAILED))
+    world.report_write_verified(second.copy)  # a duplicate report
+    world.send_node_report(first.node, reports.CopyFailed(first.copy, Reason.FAILED))
     assert world.get_group("G").epoch == epoch
     assert is_locatable_and_pinnable(world, "G")
     assert isinstance(world.execute(commands.Create(make_spec("G"))), Exists)
@@ -213,7 +213,7 @@ def test_c37_move_with_lost_source_allows_a_new_move() -> None:
     node.step(make_fetch_response(node, "G"))
     node.complete_all_io()
     node.expect_no_change(late)
-    assert node.reported_facts().count(reports.CopyFailed(C1, Reason.FAILED)) == 0
+    assert node.items_reported_to_directory().count(reports.CopyFailed(C1, Reason.FAILED)) == 0
     assert node.read(C2).data == (block_content("G", 0), block_content("G", 1))
     assert isinstance(node.replies[-1][1], requests.Blocks)
 
@@ -258,13 +258,13 @@ def test_c38_move_commits_before_source_is_freed() -> None:
             refusal = world.expect_refusal(commands.Pin(group_id_of("G")), "Unreadable")
             assert refusal.retry_after_ms > 0
         world.register(N2, boot="b2", ready=False)
-        world.send_report(N2, reports.CopyDone(move, MANIFEST), incarnation=old_incarnation)
+        world.send_node_report(N2, reports.CopyDone(move, MANIFEST), incarnation=old_incarnation)
         world.send_inventory(N2, ())
         assert owner_nodes(world, "G") == successors
         assert (
             world.state.groups.get(group_id_of("G")) is None or world.get_group("G").epoch > epoch
         )
-        world.send_report(N2, reports.CopyDone(move, MANIFEST))
+        world.send_node_report(N2, reports.CopyDone(move, MANIFEST))
         assert owner_nodes(world, "G") == successors
         advance_and_complete_frees(world, 4_000)
         assert (world.role_of(copy) is Role.AUTHORITATIVE) == (successors == [N1])

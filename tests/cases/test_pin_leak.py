@@ -76,7 +76,7 @@ def test_c03_unpin_of_unknown_hold_is_refused() -> None:
     assert spec_a.group != spec_b.group
     for spec in (spec_a, spec_b):
         created = world.execute(commands.Create(spec))
-        world.report_sealed(created.copy)
+        world.report_write_verified(created.copy)
         world.execute(commands.Unpin(created.hold))
     other = world.open_session()
     hold_a = world.execute(commands.Pin(spec_a.group)).hold

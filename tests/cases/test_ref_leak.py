@@ -13,9 +13,9 @@ from pinfold.core.node.allocator import count_slots
 from pinfold.testing import make_sample
 from tests.cases.helpers import (
     advance_and_complete_frees,
+    confirm_all_pending_frees,
     count_freed_reports,
     pin_and_unpin,
-    report_freeing_copies_freed,
     used_slots,
 )
 from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, group_id_of
@@ -43,7 +43,7 @@ def make_node_under_pressure(copies: int = 4) -> NodeHarness:
     return world
 
 
-def count_guards(world: NodeHarness, copy: CopyId) -> list[int]:
+def count_access_guards_per_instance(world: NodeHarness, copy: CopyId) -> list[int]:
     """Return the number of guards on each of a copy's instances."""
     state = world.node.state
     return [
@@ -52,7 +52,7 @@ def count_guards(world: NodeHarness, copy: CopyId) -> list[int]:
     ]
 
 
-def test_c07_tier_move_always_releases_its_guards() -> None:
+def test_c07_tier_move_leaks_no_reference_to_its_source() -> None:
     """LMCache #1756.
 
     A no-op codec returned the caller's buffer with an extra reference that was never released. Once
@@ -69,11 +69,11 @@ def test_c07_tier_move_always_releases_its_guards() -> None:
     for end_clone in endings:
         world = make_node_under_pressure()
         clone = world.oldest_operation(CloneInstance)
-        assert count_guards(world, C1) == [1, 1]
+        assert count_access_guards_per_instance(world, C1) == [1, 1]
         end_clone(world, clone)
-        assert set(count_guards(world, C1)) == {0}
+        assert set(count_access_guards_per_instance(world, C1)) == {0}
         world.complete_all_io()
-        assert len(count_guards(world, C1)) == 1
+        assert len(count_access_guards_per_instance(world, C1)) == 1
         assert world.read(C1).data == (block_content("1", 0), block_content("1", 1))
         before = world.used_slots(Tier.DRAM) + world.used_slots(Tier.SSD)
         world.send_order(orders.Free(C1))
@@ -83,9 +83,9 @@ def test_c07_tier_move_always_releases_its_guards() -> None:
 
     spilled = make_node_under_pressure(1)
     spilled.send_order(orders.Spill(C5, make_spec("1"), manifest_of("1"), C1, STORE, 5_000))
-    assert count_guards(spilled, C1) == [1]
+    assert count_access_guards_per_instance(spilled, C1) == [1]
     spilled.fail_io(spilled.oldest_operation(CloneInstance))
-    assert count_guards(spilled, C1) == [0]
+    assert count_access_guards_per_instance(spilled, C1) == [0]
 
     sample, tier = make_sample(1), MemoryTier()
     buffers = [bytearray(block) for block in sample.data]
@@ -118,7 +118,9 @@ def test_c08_failed_demotion_or_spill_leaks_nothing() -> None:
         world.tick(world.node.config.move_retry_ms)
         world.complete_io(world.oldest_operation(CloneInstance))
         world.complete_all_io()
-        assert any(isinstance(fact, reports.TierChanged) for fact in world.reported_facts())
+        assert any(
+            isinstance(fact, reports.TierChanged) for fact in world.items_reported_to_directory()
+        )
         places = [place for copy in world.node.state.copies.values() for place in copy.places]
         ssd = sum(count_slots(place.slots) for place in places if place.instance.tier is Tier.SSD)
         assert world.used_slots(Tier.SSD) == ssd > 0
@@ -130,7 +132,7 @@ def test_c08_failed_demotion_or_spill_leaks_nothing() -> None:
         assert used_slots(directory, STORE) == 1
         directory.report_copy_failed(spill)
         assert directory.is_in_state("A", State.LOCAL)
-        report_freeing_copies_freed(directory)
+        confirm_all_pending_frees(directory)
         assert used_slots(directory, STORE) == 0
         pin_and_unpin(directory, "A")
         directory.expect_refusal(commands.Move(group_id_of("A"), STORE), "MoveTooSoon")
@@ -188,11 +190,11 @@ def test_c09_failed_move_leaves_no_hold_on_source() -> None:
         assert world.role_of(copy) is Role.AUTHORITATIVE
         assert group.target == group.source == NO_COPY
         assert world.state.timed.keys() <= {move}
-        report_freeing_copies_freed(world)
+        confirm_all_pending_frees(world)
         assert used_slots(world, N2) == 0
 
         world.expect_refusal(commands.CancelMove(group_id_of("A"), move), "StaleMove")
-        world.send_report(N2, reports.CopyDone(move, b"m" * 16), incarnation=incarnation)
+        world.send_node_report(N2, reports.CopyDone(move, b"m" * 16), incarnation=incarnation)
         assert world.role_of(copy) is Role.AUTHORITATIVE
         pin_and_unpin(world, "A")
         before = dict(world.state.copies)

@@ -85,7 +85,7 @@ def test_c61_rejoining_node_gets_a_new_incarnation() -> None:
     assert isinstance(created, Created)
     assert created.node == N2
     world.expect_refusal(commands.Pin(group_id_of("G")), "Unreadable")
-    world.send_report(N1, reports.Freed(copy), incarnation=old_incarnation)
+    world.send_node_report(N1, reports.Freed(copy), incarnation=old_incarnation)
     assert world.role_of(copy) is Role.AUTHORITATIVE
     world.send_inventory(N1)
     hold = world.pin("G")
@@ -97,8 +97,8 @@ def test_c61_rejoining_node_gets_a_new_incarnation() -> None:
     move = world.start_move("F", N1)
     world.register(N1, boot="b2", ready=False)
     assert world.role_of(move) is None
-    world.send_report(N1, reports.CopyDone(move, MANIFEST), incarnation=second_incarnation)
-    world.send_report(
+    world.send_node_report(N1, reports.CopyDone(move, MANIFEST), incarnation=second_incarnation)
+    world.send_node_report(
         N1, reports.CopyLost(copy, reports.Reason.LOST), incarnation=second_incarnation
     )
     assert world.get_copy(copy).absent

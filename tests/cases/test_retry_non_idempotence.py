@@ -60,7 +60,7 @@ def test_c40_retried_move_has_no_second_effect() -> None:
     world.execute(commands.Evict(group_id_of("G")))
     advance_and_complete_frees(world)
     newer = world.put("G", N2)  # a later write of the same group
-    world.send_report(N2, reports.CopyDone(move, b"m" * 16))
+    world.send_node_report(N2, reports.CopyDone(move, b"m" * 16))
     assert world.role_of(newer) is Role.AUTHORITATIVE
     assert world.role_of(move) is None
     onward = world.start_move("G", N1)
@@ -78,12 +78,12 @@ def test_c40_retried_move_has_no_second_effect() -> None:
             node.complete_io(node.oldest_operation(StoreBlocks))
         elif stage == 2:
             node.complete_io(node.oldest_operation(VerifyInstance))
-    assert node.reported_facts() == [reports.CopyDone(C1, manifest_of("G"))] * 2
+    assert node.items_reported_to_directory() == [reports.CopyDone(C1, manifest_of("G"))] * 2
     assert node.read(C1).data == (block_content("G", 0), block_content("G", 1))
     node.send_order(make_fetch("H", C2, deadline_ms=1))
     node.tick(1)
     node.send_order(make_fetch("H", C2))  # repeating a failed order repeats its failure report
-    assert node.reported_facts()[-2:] == [reports.CopyFailed(C2, Reason.DEADLINE)] * 2
+    assert node.items_reported_to_directory()[-2:] == [reports.CopyFailed(C2, Reason.DEADLINE)] * 2
 
 
 def test_c77_duplicate_completion_is_counted_and_ignored() -> None:
@@ -103,13 +103,13 @@ def test_c77_duplicate_completion_is_counted_and_ignored() -> None:
     assert world.get_counter("stale_facts") == 0
     before = world.state.copies[group_id_of("G")]
     world.report_copy_done(move)
-    world.send_report(N1, reports.CopyDone(move, b"m" * 16))  # a duplicate from another node
-    world.send_report(N2, reports.CopyFailed(move, Reason.FAILED))
+    world.send_node_report(N1, reports.CopyDone(move, b"m" * 16))  # a duplicate from another node
+    world.send_node_report(N2, reports.CopyFailed(move, Reason.FAILED))
     assert world.get_counter("stale_facts") == 3
     assert world.state.copies[group_id_of("G")] == before
     assert not world.sent_orders(orders.Free, N2)
     # A late report about the move's source copy, which has already been freed.
-    world.send_report(N1, reports.Sealed(copy, b"m" * 16))
+    world.send_node_report(N1, reports.Sealed(copy, b"m" * 16))
     assert world.get_counter("stale_facts") == 4
     assert world.state.copies[group_id_of("G")] == before
 

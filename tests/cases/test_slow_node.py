@@ -7,11 +7,11 @@ from pinfold.core.effects import StoreBlocks
 from pinfold.core.ids import Role, State, Tier
 from pinfold.core.reports import Heartbeat
 from tests.cases.helpers import (
+    confirm_all_pending_frees,
     count_freed_reports,
     expire_session,
     make_fetch_response,
     make_small_node,
-    report_freeing_copies_freed,
     used_slots,
 )
 from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of, make_spec
@@ -64,7 +64,7 @@ def test_c86_stalled_pin_is_named_in_refusal_and_causes_no_busy_polling() -> Non
     waits = []
     for _ in range(5):
         failing_moves.report_copy_failed(failing_moves.start_move("G"))
-        report_freeing_copies_freed(failing_moves)
+        confirm_all_pending_frees(failing_moves)
         refusal = failing_moves.expect_refusal(commands.Move(group_id_of("G"), N2), "MoveTooSoon")
         waits.append(refusal.retry_after_ms)
         failing_moves.advance(refusal.retry_after_ms + 500)
@@ -94,9 +94,9 @@ def test_c87_node_stays_responsive_during_large_fetch() -> None:
     node.put(C2, "small")
     node.send_order(make_fetch("huge", C1, 40, deadline_ms=120_000))
     heartbeats, pieces = len(node.sent_messages(Heartbeat)), 0
-    while not node.reported_facts() or node.reported_facts()[-1] != reports.CopyDone(
-        C1, manifest_of("huge", 40)
-    ):
+    while not node.items_reported_to_directory() or node.items_reported_to_directory()[
+        -1
+    ] != reports.CopyDone(C1, manifest_of("huge", 40)):
         request = node.sent_messages(requests.Read)[-1]
         assert 1 <= len(request.blocks) <= 4
         node.step(make_fetch_response(node, "huge"))

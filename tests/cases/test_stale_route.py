@@ -14,8 +14,8 @@ from tests.cases.embedded_world import Cluster, is_readable
 from tests.cases.embedded_world import group_id_of as cluster_group_id
 from tests.cases.helpers import (
     advance_and_complete_frees,
+    confirm_all_pending_frees,
     make_small_node,
-    report_freeing_copies_freed,
 )
 from tests.support.client_harness import COPY, ClientHarness, make_hold_id, make_put_op, make_route
 from tests.support.directory_harness import MANIFEST, N1, N2, N3, DirectoryHarness, group_id_of
@@ -61,7 +61,7 @@ def test_c43_reads_of_lost_copy_fail_fast_and_its_route_is_removed() -> None:
     assert not is_readable(cluster, "G")
     assert cluster.get("G") in ("Unreadable", "UnknownGroup")
     assert len(loads) == load_count
-    cluster.settle_and_audit()
+    cluster.run_to_quiescence_and_check_consistency()
     assert cluster.used_slots() == 0
     cluster.put("G")
     assert cluster.get("G") == ""
@@ -70,7 +70,7 @@ def test_c43_reads_of_lost_copy_fail_fast_and_its_route_is_removed() -> None:
     node.put(C1, "G")
     node.step(make_read(C1))
     node.fail_io(node.oldest_operation(LoadBlocks), Reason.LOST)
-    assert node.reported_facts()[-1] == CopyLost(C1, Reason.LOST)
+    assert node.items_reported_to_directory()[-1] == CopyLost(C1, Reason.LOST)
     assert node.sent_responses(requests.NodeRefused)[-1].refusal.reason == "StaleCopy"
     node.expect_refusal(make_read(C1), "Freeing")
     node.complete_all_io()
@@ -173,12 +173,12 @@ def test_c45_refused_batch_item_or_drain_does_not_block_other_work() -> None:
     ]
     assert world.role_of(replica) is Role.FREEING
     unknown_copy = CopyId(0, 1, 7)
-    world.send_report(
+    world.send_node_report(
         N1, *(reports.Freed(copy) for copy in (copies["G1"], unknown_copy, copies["G3"]))
     )
     assert [world.role_of(copy) for copy in copies.values()] == [None, None]
     assert world.role_of(replica) is Role.FREEING  # the replica's own node has not reported yet
-    report_freeing_copies_freed(world)
+    confirm_all_pending_frees(world)
 
     busy = DirectoryHarness(N1, N2, drain_moves_max=4)
     for number in range(20):

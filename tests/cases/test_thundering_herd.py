@@ -61,13 +61,13 @@ def test_c83_concurrent_creates_share_one_writer() -> None:
     assert sum(isinstance(response, Joined) for response in responses) == CLIENT_COUNT - 1
     other = world.create("H")
     world.step(commands.Await(CLIENT, "H", "readable", group_id_of("H"), timeout_ms=5_000))
-    world.report_sealed(other.copy)
+    world.report_write_verified(other.copy)
     assert waiter_outcomes(world) == ["readable"]
     world.step(commands.Await(CLIENT, "impatient", "readable", group_id_of("G"), timeout_ms=100))
     world.now += 200
     world.tick()
     assert waiter_outcomes(world) == ["timeout"]
-    world.report_sealed(created[0].copy)
+    world.report_write_verified(created[0].copy)
     assert waiter_outcomes(world) == ["readable"] * (CLIENT_COUNT - 1)
     pins = [world.execute(commands.Pin(group_id_of("G")), session) for session in sessions[1:]]
     assert all(isinstance(pin, Pinned) for pin in pins)

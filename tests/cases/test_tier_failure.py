@@ -16,7 +16,7 @@ from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.ids import MovePolicy, Role, State, Tier
 from tests.cases.embedded_world import Cluster, make_put
 from tests.cases.embedded_world import group_id_of as cluster_group_id
-from tests.cases.helpers import advance_and_complete_frees, report_freeing_copies_freed
+from tests.cases.helpers import advance_and_complete_frees, confirm_all_pending_frees
 from tests.support.client_harness import (
     ClientHarness,
     make_blocks,
@@ -59,7 +59,7 @@ def test_c79_vanished_file_is_a_miss_not_a_crash(tmp_path: Path) -> None:
         outcomes[name] = cluster.verify_read(name, reply)
     assert outcomes.pop("G") in ("Unreadable", "UnknownGroup")
     assert set(outcomes.values()) == {""}
-    cluster.settle_and_audit()
+    cluster.run_to_quiescence_and_check_consistency()
     assert cluster.used_slots() == 6
     assert cluster.get("G") == "UnknownGroup"
     tiers[Tier.SSD].close()
@@ -74,7 +74,7 @@ def test_c79_vanished_file_is_a_miss_not_a_crash(tmp_path: Path) -> None:
     assert cluster.get("M") == ""
     cluster.memory_tier("n1", Tier.SSD)._faults.clear()
     assert cluster.get("F") == ""  # the outage did not drop the copy
-    cluster.settle_and_audit()
+    cluster.run_to_quiescence_and_check_consistency()
 
     found = SsdTier(folder).scan()
     assert {each.copy for each in found.found} <= {copies["F"], copies["H"]}
@@ -136,7 +136,7 @@ def test_c81_failing_peer_is_retried_with_backoff() -> None:
         if isinstance(response, answers.MoveAccepted):
             tries += 1
             world.report_copy_failed(response.move)
-            report_freeing_copies_freed(world)
+            confirm_all_pending_frees(world)
         else:
             refused += response.refusal.reason == "MoveTooSoon"
         world.advance(500)
@@ -190,7 +190,7 @@ def test_c82_device_full_below_configured_capacity_triggers_eviction() -> None:
         cluster.put(f"g{number}")
     assert wait_for_capacity_shortfall(cluster) == 0
     assert cluster.used_slots() > 20
-    cluster.settle_and_audit()
+    cluster.run_to_quiescence_and_check_consistency()
 
 
 def wait_for_capacity_shortfall(cluster: Cluster) -> int:

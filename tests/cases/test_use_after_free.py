@@ -37,7 +37,7 @@ from tests.support.node_harness import N2 as PEER
 C1, C2, C3, C4 = (make_copy_id(number) for number in range(1, 5))
 
 
-def test_c24_slots_stay_guarded_until_last_write_ends() -> None:
+def test_c24_slots_are_not_reused_while_any_write_is_in_flight() -> None:
     """vLLM #45357.
 
     Two steps ran ahead. The first one's result ended the request and freed its blocks while the
@@ -59,7 +59,7 @@ def test_c24_slots_stay_guarded_until_last_write_ends() -> None:
     node.send_order(make_fetch("H", C2))
     assert not occupied_slots(node, C2) & written_slots
     node.send_order(make_fetch("I", C3))
-    assert node.reported_facts()[-1] == reports.CopyFailed(C3, Reason.NO_SPACE)
+    assert node.items_reported_to_directory()[-1] == reports.CopyFailed(C3, Reason.NO_SPACE)
     node.complete_io(second)
     assert node.replies[-1][1].refusal.reason == "Freeing"
     node.complete_all_io()
@@ -102,12 +102,12 @@ def test_c25_slot_with_a_queued_write_is_not_reused() -> None:
         slow = node.oldest_operation(StoreBlocks)
         aborted_slots = occupied_slots(node, C1)
         node.step(requests.AbortWrite(WRITER, "abort", C1))
-        assert node.reported_facts() == [reports.CopyFailed(C1, Reason.CANCELLED)]
+        assert node.items_reported_to_directory() == [reports.CopyFailed(C1, Reason.CANCELLED)]
         node.send_order(orders.Free(C1))
         node.reserve(C2, "B")
         assert not occupied_slots(node, C2) & aborted_slots
         node.reserve(C3, "more")
-        assert node.reported_facts()[-1] == reports.CopyFailed(C3, Reason.NO_SPACE)
+        assert node.items_reported_to_directory()[-1] == reports.CopyFailed(C3, Reason.NO_SPACE)
         node.step(make_write(C2, "B"))
         fast = node.pending_operations(StoreBlocks)[-1]
         for action in order:
@@ -128,7 +128,7 @@ def test_c25_slot_with_a_queued_write_is_not_reused() -> None:
     load = node.oldest_operation(LoadBlocks)
     node.send_order(orders.Free(C1))
     node.reserve(C2, "B")
-    assert node.reported_facts()[-1] == reports.CopyFailed(C2, Reason.NO_SPACE)
+    assert node.items_reported_to_directory()[-1] == reports.CopyFailed(C2, Reason.NO_SPACE)
     node.complete_io(load)
     assert node.sent_responses(requests.Blocks)[-1].data == (
         block_content("A", 0),
@@ -139,7 +139,7 @@ def test_c25_slot_with_a_queued_write_is_not_reused() -> None:
     assert len(occupied_slots(node, C3)) == 2
 
 
-def test_c26_peer_guard_is_bound_to_one_incarnation() -> None:
+def test_c26_transfer_handle_is_invalid_after_peer_restarts() -> None:
     """NIXL #2027 and #2051.
 
     A prepared transfer identified its peer by name. The peer left and rejoined under that name, and
@@ -170,14 +170,14 @@ def test_c26_peer_guard_is_bound_to_one_incarnation() -> None:
     node.send_order(make_fetch("H", C2))
     request = node.sent_messages(requests.Read)[-1]
     node.step(requests.NodeRefused(PEER, request.token, C9, Refusal("StaleCopy")))
-    assert node.reported_facts()[-1] == reports.CopyFailed(C2, Reason.FAILED)
+    assert node.items_reported_to_directory()[-1] == reports.CopyFailed(C2, Reason.FAILED)
     node.expect_no_change(make_fetch_response(node, "H"))
     node.send_order(orders.Free(C2))
     node.complete_all_io()
     node.send_order(make_fetch("H", C3))
     node.step(make_fetch_response(node, "H"))
     node.complete_all_io()
-    assert node.reported_facts()[-1] == reports.CopyDone(C3, manifest_of("H"))
+    assert node.items_reported_to_directory()[-1] == reports.CopyDone(C3, manifest_of("H"))
 
     # In the directory, registering the same boot ID again keeps the registration, and sends no
     # `PeerGone`.

@@ -79,7 +79,7 @@ def write_group(
     return created.copy
 
 
-def is_group_in_local_state(directory: Endpoint, copy: CopyId) -> bool:
+def is_group_of_copy_stored_on_node(directory: Endpoint, copy: CopyId) -> bool:
     state = directory.machine.state
     group = state.groups.get(state.group_of.get(copy))
     return group is not None and group.state is State.LOCAL
@@ -169,7 +169,7 @@ def test_c48_inventory_repairs_state_after_lost_reports() -> None:
         run_endpoints_until_condition(
             directory,
             node,
-            until=lambda: all(is_group_in_local_state(directory, copy) for copy in copies),
+            until=lambda: all(is_group_of_copy_stored_on_node(directory, copy) for copy in copies),
         )
         assert run_audit_and_list_finding_kinds(directory, node) == []
 
@@ -186,14 +186,16 @@ def test_c48_inventory_repairs_state_after_lost_reports() -> None:
         )
         restarted = start_directory(address, store)
         stack.enter_context(restarted.wire)
-        assert is_group_in_local_state(restarted, lost_copy)
+        assert is_group_of_copy_stored_on_node(restarted, lost_copy)
         run_endpoints_until_condition(
-            restarted, node, until=lambda: not is_group_in_local_state(restarted, lost_copy)
+            restarted, node, until=lambda: not is_group_of_copy_stored_on_node(restarted, lost_copy)
         )
         run_endpoints_until_condition(
             restarted, node, until=lambda: run_audit_and_list_finding_kinds(restarted, node) == []
         )
-        assert all(is_group_in_local_state(restarted, copy) for copy in copies if copy != lost_copy)
+        assert all(
+            is_group_of_copy_stored_on_node(restarted, copy) for copy in copies if copy != lost_copy
+        )
 
 
 def run_audit_and_list_finding_kinds(directory: Endpoint, node: Endpoint) -> list[str]:

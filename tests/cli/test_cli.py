@@ -28,7 +28,7 @@ MISSING_GROUP = "0" * 32
 
 
 @pytest.fixture
-def standalone_cli(
+def cli_without_cluster(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> Cli:
     """The CLI without a cluster, in an empty folder."""
@@ -90,17 +90,17 @@ def standalone_cli(
     ],
 )
 def test_usage_error_is_one_line_with_exit_code_2(
-    standalone_cli: Cli, arguments: tuple[str, ...], expected: str
+    cli_without_cluster: Cli, arguments: tuple[str, ...], expected: str
 ) -> None:
-    result = standalone_cli(*arguments, code=2)
+    result = cli_without_cluster(*arguments, code=2)
     assert expected in result.err.replace("\n", " ")
     assert result.out == ""
     assert result.err.startswith("pinfold: ")
     assert result.err.count("\n") == 1
 
 
-def test_json_flag_prints_errors_as_objects(standalone_cli: Cli) -> None:
-    result = standalone_cli(
+def test_json_flag_prints_errors_as_objects(cli_without_cluster: Cli) -> None:
+    result = cli_without_cluster(
         "ls", "--json", "--endpoints", "tcp://127.0.0.1:1", "--timeout", "300ms", code=4
     )
     assert json.loads(result.err) == {
@@ -113,39 +113,41 @@ def test_json_flag_prints_errors_as_objects(standalone_cli: Cli) -> None:
     }
     assert (
         "pass --output FILE"
-        in json.loads(standalone_cli("get", MISSING_GROUP, "--json", code=2).err)["error"]
+        in json.loads(cli_without_cluster("get", MISSING_GROUP, "--json", code=2).err)["error"]
     )
 
 
-def test_global_options_work_before_or_after_the_command(standalone_cli: Cli) -> None:
-    before = standalone_cli("--json", "--timeout", "7s", "config", "show", "--origin").data
-    after = standalone_cli("config", "show", "--origin", "--json", "--timeout", "7s").data
+def test_global_options_work_before_or_after_the_command(cli_without_cluster: Cli) -> None:
+    before = cli_without_cluster("--json", "--timeout", "7s", "config", "show", "--origin").data
+    after = cli_without_cluster("config", "show", "--origin", "--json", "--timeout", "7s").data
     assert before == after
     assert {"key": "client.timeout", "value": "7s", "origin": "--timeout"} in after
 
 
 def test_config_show_output_loads_as_a_config_file(
-    standalone_cli: Cli, monkeypatch: pytest.MonkeyPatch
+    cli_without_cluster: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PINFOLD_NODE_DRAM", "3MiB")
-    shown = standalone_cli("config", "show", "--origin", "--set", "directory.eviction=lfu").out
+    shown = cli_without_cluster("config", "show", "--origin", "--set", "directory.eviction=lfu").out
     assert "# PINFOLD_NODE_DRAM" in shown
     assert "# --set directory.eviction" in shown
     Path("again.toml").write_text(shown)
     monkeypatch.delenv("PINFOLD_NODE_DRAM")
-    again = standalone_cli("--config", "again.toml", "config", "show", "--json").data
+    again = cli_without_cluster("--config", "again.toml", "config", "show", "--json").data
     assert {"key": "node.dram", "value": "3MiB"} in again
     assert {"key": "directory.eviction", "value": "lfu"} in again
 
 
-def test_doctor_reports_findings_and_exits_1_on_failure(standalone_cli: Cli) -> None:
-    found = {line["what"]: line for line in standalone_cli("doctor", "--json").data["findings"]}
+def test_doctor_reports_findings_and_exits_1_on_failure(cli_without_cluster: Cli) -> None:
+    found = {
+        line["what"]: line for line in cli_without_cluster("doctor", "--json").data["findings"]
+    }
     assert found["python"]["verdict"] == found["clock"]["verdict"] == "ok"
     assert re.search(r"protocol \d+, records \d+, block files \d+$", found["pinfold"]["sentence"])
     assert set(EXTRAS) <= set(found)
     assert found["store"]["verdict"] == "warn"
     Path("file").write_text("x")
-    result = standalone_cli(
+    result = cli_without_cluster(
         "doctor",
         "--json",
         "--set",
@@ -159,12 +161,12 @@ def test_doctor_reports_findings_and_exits_1_on_failure(standalone_cli: Cli) -> 
     assert "not a folder" in found["store"]["sentence"]
     assert found["directory"]["verdict"] == "fail"
     assert found["directory"]["sentence"].endswith("Connection refused")
-    assert "fail  config" in standalone_cli("doctor", "--set", "node.dram=much", code=1).out
+    assert "fail  config" in cli_without_cluster("doctor", "--set", "node.dram=much", code=1).out
 
 
-def test_help_and_version_work_without_a_cluster(standalone_cli: Cli) -> None:
-    assert standalone_cli("--version").out.startswith("0.")
-    shown = standalone_cli("--help").out
+def test_help_and_version_work_without_a_cluster(cli_without_cluster: Cli) -> None:
+    assert cli_without_cluster("--version").out.startswith("0.")
+    shown = cli_without_cluster("--help").out
     for command in ("up", "put", "watch", "explain", "doctor", "config"):
         assert f"\n  {command} " in shown
 
@@ -267,7 +269,7 @@ def test_missing_group_or_node_exits_with_code_6(cli: Cli, tmp_path: Path) -> No
 
 
 @pytest.mark.processes
-def test_cli_shares_holds_of_named_session_and_new_engine_inherits_them(
+def test_new_engine_inherits_holds_taken_by_cli_in_named_session(
     cluster: LocalCluster, cli: Cli, input_file: Path
 ) -> None:
     group = bytes.fromhex(put_file(cli, input_file, "--model", "engine"))

@@ -6,7 +6,7 @@ import json
 import pytest
 
 import pinfold
-from pinfold.core.directory.records.capacity import are_counts_in_range
+from pinfold.core.directory.records.capacity import are_counts_between_zero_and_max
 from pinfold.core.node.allocator import make_slot_pool
 from pinfold.loops.logs import Log
 from pinfold.settings import memory
@@ -82,7 +82,7 @@ def test_toml_syntax_error_shows_invisible_characters(tmp_path):
 
 
 def test_directory_accepts_the_largest_node_capacity():
-    assert are_counts_in_range(
+    assert are_counts_between_zero_and_max(
         load({"node.ssd": "2Pi", "node.dram": "1Pi", "node.hbm": "1Pi"})
         .settings.node_config("")
         .capacity

@@ -185,7 +185,7 @@ def test_router_fails_over_when_an_engine_is_down() -> None:
 @pytest.mark.parametrize(
     "policy", ["cost", "locality", "least_loaded", "power_of_two", "round_robin"]
 )
-def test_free_gpu_memory_determines_the_advised_action(policy: str) -> None:
+def test_advice_is_run_move_shrink_or_refuse_by_free_gpu_memory(policy: str) -> None:
     """The possible actions are run, move, smaller_batch and refuse."""
     chain, costs = [GroupId(b"1"), GroupId(b"2")], Costs(group_tokens=10, token_bytes=1)
     workers = [

@@ -40,7 +40,7 @@ def test_equivalent_key_types_give_the_same_group_id(text, number, pair):
         *ranges,
         text("r"),
     )
-    ids._hash_shared_fields.cache_clear()
+    ids._hash_fields_common_to_model_keys.cache_clear()
     ids._hash_chain_root.cache_clear()
     assert ids.group_id(key).hex() == "0a74f2264997276c7d32cc175920cc73"
     assert {key} == {PLAIN}

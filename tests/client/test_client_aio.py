@@ -72,13 +72,15 @@ def test_cancelled_async_connect_closes_the_late_connection() -> None:
     connecting, proceed = threading.Event(), threading.Event()
     harness = AsyncHarness()
 
-    def make_wire_slowly(_: str) -> QueueWire:
+    def make_transport_slowly(_: str) -> QueueWire:
         connecting.set()
         proceed.wait(5)
         return harness.wire
 
     async def run_scenario() -> None:
-        task = asyncio.ensure_future(connect_async("tcp://nowhere:1", make_wire=make_wire_slowly))
+        task = asyncio.ensure_future(
+            connect_async("tcp://nowhere:1", make_wire=make_transport_slowly)
+        )
         assert await asyncio.to_thread(connecting.wait, 5)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -143,7 +143,7 @@ def test_interrupt_during_submission_releases_the_pin(
     wait_for_condition(lambda: not harness.cluster.holds)
 
 
-def test_degradation_option_sets_the_action_that_a_failed_call_advises() -> None:
+def test_failed_call_suggests_the_configured_fallback_action() -> None:
     harness = ConnectionHarness(degradation="recompute")
     assert harness.cache.config.degradation is Degradation.RECOMPUTE
     with pytest.raises(CallFailed) as caught:

@@ -68,7 +68,7 @@ def test_put_many_places_a_batch_on_one_node(cluster_endpoint):
 
 
 @pytest.mark.processes
-def test_chunks_are_linked_in_lookup_order(cluster_endpoint):
+def test_each_chunk_has_previous_lookup_key_as_parent(cluster_endpoint):
     keys, engine = make_chain("engine"), Chunks(cluster_endpoint)
     try:
         engine.find(keys, 0)

@@ -192,7 +192,7 @@ def test_client_never_reads_a_group_that_it_evicted(
         cluster.resume("n1")
 
 
-def count_node_mappings() -> int:
+def count_mmaps_of_node_memory() -> int:
     """Return how many mappings of node memory this process has."""
     return Path("/proc/self/maps").read_text().count("memfd:pinfold")
 
@@ -204,20 +204,20 @@ def test_close_unmaps_node_memory(cluster: LocalCluster) -> None:
     A leftover mapping would keep a dead node's memory allocated, while the restarted node allocates
     the same amount again.
     """
-    key, baseline = make_key("mapped"), count_node_mappings()
+    key, baseline = make_key("mapped"), count_mmaps_of_node_memory()
     with connect(cluster.endpoint) as cache:
         cache.put_cache(key, make_blocks("mapped"), node="n1")
         wait_until(
             lambda: cache.get_cache(key) and cache._loop.shared_memory, "the node shares its memory"
         )
         cache.get_cache(key)
-        assert count_node_mappings() > baseline
+        assert count_mmaps_of_node_memory() > baseline
         child = os.fork()
         if child == 0:
-            os._exit(count_node_mappings() > baseline)
+            os._exit(count_mmaps_of_node_memory() > baseline)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         cache.close()
-        assert count_node_mappings() <= baseline
+        assert count_mmaps_of_node_memory() <= baseline
 
 
 READER_SCRIPT = """

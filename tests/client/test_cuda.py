@@ -110,7 +110,7 @@ def test_only_dram_transfers_cross_the_gpu_bus(gpu, cache):
 
 
 @pytest.mark.parametrize("tier", [Tier.HBM, Tier.DRAM])
-def test_device_copies_follow_the_callers_stream(gpu, cache, tier):
+def test_device_copies_are_ordered_after_callers_cuda_stream(gpu, cache, tier):
     with torch.cuda.stream(stream := torch.cuda.Stream()), torch.inference_mode():
         cache.put_cache(make_key(1), make_kv_tensor_with_pending_gpu_write(gpu), tier=tier)
         gpu.delay()
@@ -241,7 +241,7 @@ def test_device_checksum_detects_bit_flips_and_reordering():
 
 
 @pytest.mark.processes
-def test_node_process_uses_hbm_as_a_tier_below_dram():
+def test_node_demotes_from_dram_to_hbm_and_promotes_on_read():
     values = {
         "node.dram": "1MiB",
         "node.hbm": "8MiB",

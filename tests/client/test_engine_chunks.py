@@ -80,7 +80,10 @@ def test_hits_stay_pinned_up_to_the_limit_until_request_end(make_engine, cache, 
     with monkeypatch.context() as patch:
         patch.setattr(cache, "release_request", raise_deadline_reached)
         chunks.end("r1")
-        wait_until(lambda: "DeadlineReached" in chunks.take_counts(), "the release has failed")
+        wait_until(
+            lambda: "DeadlineReached" in chunks.take_counts(),
+            "the release has failed",
+        )
     assert chunks.find(KEYS, 4 * SIZE, "r2") == [True] * 4
     assert cache.status().holds == 9
     chunks.end("r2")
@@ -125,7 +128,7 @@ def test_outage_logs_one_warning_and_one_recovery(make_engine, cache, monkeypatc
     assert "reachable again" in up
 
 
-def test_engine_inventory_is_bounded_and_reports_removals(make_engine, cache, monkeypatch):
+def test_engine_chunk_list_is_bounded_and_reports_dropped_chunks(make_engine, cache, monkeypatch):
     chunks, stored, removed = make_engine(), [], []
     chunks.store(make_random_chunks())
     entries = {number: Entry(group_id(key), SIZE) for number, key in enumerate(KEYS)}

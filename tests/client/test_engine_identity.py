@@ -105,7 +105,7 @@ def test_unidentified_weights_get_an_identity_that_no_other_engine_shares(write_
         identify_model_weights(write_checkpoint("a"), load_format="remote_instance")
 
 
-def test_reset_model_identity_is_unshared_until_revision_file_is_rewritten(tmp_path):
+def test_engines_share_no_kv_after_reset_until_revision_is_rewritten(tmp_path):
     file = tmp_path / "revision"
     one, other, fixed = (
         make_model_identity(revision_file=str(file)),

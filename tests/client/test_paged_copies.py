@@ -29,7 +29,7 @@ def make_layers(device, widths=(64, 128)):
     return [torch.zeros(BLOCKS, width, dtype=torch.int8, device=device) for width in widths]
 
 
-def allocate_staging_buffer_row(copier):
+def allocate_chunk_staging_buffer(copier):
     [row] = TransferWindow(1, copier.row_bytes, pinned=copier.is_cuda).take(1, lambda: False)
     return row
 
@@ -46,7 +46,7 @@ def test_part_of_a_chunk_loads_into_other_blocks(widths):
         layer.random_(100)
     expected = [layer.clone() for layer in layers]
     copier = BlockCopier([[], layers], PER_CHUNK)
-    row = allocate_staging_buffer_row(copier)
+    row = allocate_chunk_staging_buffer(copier)
     copier.copy_blocks_to_host(Piece(1, 0, [7, 2, 9, 4]), row, None)
     copier.copy_blocks_from_host(Piece(1, 1, [11, 1]), row, None)
     for layer, before in zip(layers, expected, strict=True):
@@ -65,7 +65,7 @@ def test_layers_of_one_allocation_are_copied_together(order, stack_sizes, is_int
     layers, expected = [cache[layer] for layer in order], cache.clone()
     assert list(map(len, stack_evenly_spaced_layers(layers))) == stack_sizes
     copier = BlockCopier([layers], PER_CHUNK)
-    row = allocate_staging_buffer_row(copier)
+    row = allocate_chunk_staging_buffer(copier)
     copier.copy_blocks_to_host(Piece(0, 0, [7, 2, 9, 4]), row, None)
     chunk = torch.cat([layer[[7, 2, 9, 4]].flatten() for layer in layers])
     assert torch.equal(row[: len(chunk)], chunk)
@@ -75,9 +75,9 @@ def test_layers_of_one_allocation_are_copied_together(order, stack_sizes, is_int
     assert torch.equal(cache, expected)
 
 
-def test_group_without_layers_stores_no_stale_bytes():
+def test_chunk_of_layerless_kv_group_is_zero_filled():
     copier = BlockCopier([[], make_layers("cpu")], PER_CHUNK)
-    row = allocate_staging_buffer_row(copier).fill_(7)
+    row = allocate_chunk_staging_buffer(copier).fill_(7)
     copier.copy_blocks_to_host(Piece(0, 0, [1, 2, 3, 4]), row, None)
     assert not row[: copier.chunk_bytes[0]].any()
 
@@ -91,18 +91,18 @@ def test_download_waits_for_the_engines_stream(gpu):
         for layer in layers:
             layer.fill_(3)
         after = copier.record_cuda_event()
-    row = allocate_staging_buffer_row(copier)
+    row = allocate_chunk_staging_buffer(copier)
     call_in_other_thread(copier.copy_blocks_to_host, Piece(0, 0, [1, 2, 3, 4]), row, after)
     assert (row[: copier.chunk_bytes[0]] == 3).all()
 
 
-def test_upload_follows_the_engines_earlier_writes(gpu):
+def test_upload_waits_for_the_engines_earlier_gpu_writes(gpu):
     layers = make_layers("cuda:0")
     copier = BlockCopier([layers], PER_CHUNK)
     gpu.delay()
     for layer in layers:
         layer.fill_(3)  # the previous owner of the blocks
-    row = allocate_staging_buffer_row(copier).fill_(5)
+    row = allocate_chunk_staging_buffer(copier).fill_(5)
     call_in_other_thread(
         copier.copy_blocks_from_host, Piece(0, 0, [1, 2, 3, 4]), row, copier.record_cuda_event()
     )
@@ -114,13 +114,13 @@ def test_upload_follows_the_engines_earlier_writes(gpu):
 def test_chunk_crosses_the_bus_once_from_pinned_memory(gpu):
     copier = BlockCopier([make_layers("cuda:0")], PER_CHUNK)
     copier.copy_blocks_to_host(
-        Piece(0, 0, [1, 2, 3, 4]), allocate_staging_buffer_row(copier), copier.record_cuda_event()
+        Piece(0, 0, [1, 2, 3, 4]), allocate_chunk_staging_buffer(copier), copier.record_cuda_event()
     )
     index_bytes = 8 * PER_CHUNK
     assert (gpu.bus_bytes, gpu.pageable_bytes) == (copier.chunk_bytes[0] + index_bytes, index_bytes)
 
 
-def test_window_hands_out_each_row_once():
+def test_staging_buffer_is_not_handed_out_again_until_released():
     window = TransferWindow(3, 4_096, pinned=False)
     first, second = window.take(2, lambda: False), window.take(2, lambda: False)
     assert (len(first), len({row.data_ptr() for row in first + second})) == (2, 3)
@@ -144,7 +144,7 @@ def test_self_test_names_the_layer_that_is_copied_wrongly(select_views, wrong):
     before = {name: layer.clone() for name, layer in layers.items()}
     views = select_views(*(layer.view(BLOCKS, -1).view(torch.int8) for layer in layers.values()))
     copier = BlockCopier([views], PER_CHUNK)
-    row = allocate_staging_buffer_row(copier)
+    row = allocate_chunk_staging_buffer(copier)
     found = find_round_trip_copy_error(
         layers,
         PER_CHUNK,

@@ -69,7 +69,7 @@ def make_random_view(rng, shape, dtype):
     )
 
 
-def randomize_block_types(rng, blocks):
+def convert_blocks_to_random_buffer_type(rng, blocks):
     """Return `blocks` as a list in a randomly chosen form: tensors, arrays or tuples of slices."""
     if (
         blocks.is_cpu
@@ -92,7 +92,7 @@ def test_random_tensor_round_trips_are_exact_or_refused(monkeypatch):
                 values = select(host)
                 cache.put_cache(
                     key,
-                    randomize_block_types(rng, select(pool)),
+                    convert_blocks_to_random_buffer_type(rng, select(pool)),
                     tier=rng.choice([Tier.HBM, Tier.DRAM]),
                 )
                 assert b"".join(cache.get_cache(key).data) == tensor_bytes(values), seed
@@ -103,7 +103,9 @@ def test_random_tensor_round_trips_are_exact_or_refused(monkeypatch):
                 )
                 pool, expected, select = make_random_view(rng, other, dtype)
                 target = (
-                    select(pool) if rng.random() < 0.4 else randomize_block_types(rng, select(pool))
+                    select(pool)
+                    if rng.random() < 0.4
+                    else convert_blocks_to_random_buffer_type(rng, select(pool))
                 )
                 if other == shape:
                     select(expected).copy_(values)

@@ -184,10 +184,12 @@ def test_each_lora_adapter_has_its_own_prefixes(cache):
     ("name", "fault", "test"),
     [
         ("SWITCHES", (), test_each_lora_adapter_has_its_own_prefixes),
-        ("_make_change_stamp", id, test_changed_weights_cause_a_cache_miss),
+        ("_fingerprint_tensor_for_change_detection", id, test_changed_weights_cause_a_cache_miss),
     ],
 )
-def test_incomplete_weight_fingerprint_is_caught(cache, monkeypatch, name, fault, test):
+def test_weight_change_tests_fail_if_fingerprint_omits_a_part(
+    cache, monkeypatch, name, fault, test
+):
     monkeypatch.setattr(import_module("pinfold.engines.live_weights"), name, fault)
     with pytest.raises(AssertionError):
         test(cache)

@@ -73,7 +73,7 @@ def test_uncacheable_call_gives_the_models_result(model, wrap_with_prefix_cache,
     assert generate(prompts, **OPTIONS | options) == expected
 
 
-def test_second_wrapper_bypasses_the_first(model, wrap_with_prefix_cache):
+def test_wrapping_generate_twice_bypasses_first_cache_wrapper(model, wrap_with_prefix_cache):
     """A notebook cell that runs twice wraps a model whose method is already replaced."""
     first = wrap_with_prefix_cache(model)
     model.generate = first.generate
@@ -86,6 +86,6 @@ def test_second_wrapper_bypasses_the_first(model, wrap_with_prefix_cache):
     assert (first.cached_tokens, second.cached_tokens) == (-1, 128)
 
 
-def test_wrapper_as_the_model_raises_with_the_remedy(model, wrap_with_prefix_cache):
+def test_passing_cache_wrapper_as_model_raises_helpful_error(model, wrap_with_prefix_cache):
     with pytest.raises(AttributeError, match=r"set model\.generate = cached\.generate"):
         make_pipeline(wrap_with_prefix_cache(model))

@@ -20,7 +20,7 @@ from tests.support.processes import wait_until
 
 
 @pytest.fixture
-def released_data(tmp_path):
+def data_from_past_release(tmp_path):
     subprocess.run(
         ["tar", "-xf", Path(__file__).with_name("49e3df2.tar.gz"), "-C", tmp_path], check=True
     )
@@ -41,10 +41,10 @@ def snapshot_files(folder):
     [["", ""], ["directory", "n1", "stores/shared"]],
     ids=["whole, twice", "host by host"],
 )
-def test_migrated_groups_are_readable_and_distinct(released_data, folders):
+def test_migrated_groups_are_readable_and_distinct(data_from_past_release, folders):
     for folder in folders:
-        assert main(["migrate", "--data", str(released_data / folder)]) == 0
-    options = ClusterOptions(("n1",), released_data, {"node.dram": "8MiB"})
+        assert main(["migrate", "--data", str(data_from_past_release / folder)]) == 0
+    options = ClusterOptions(("n1",), data_from_past_release, {"node.dram": "8MiB"})
     with (
         LocalCluster(options) as cluster,
         pinfold.connect(cluster.endpoint, optimistic_reads=True) as cache,
@@ -55,30 +55,33 @@ def test_migrated_groups_are_readable_and_distinct(released_data, folders):
             assert not cache.put_cache(key, blocks).created
         assert cache.describe(GROUPS[1][0]).spec.parent == group_id(GROUPS[0][0])
         with pytest.raises(first_release.CannotMigrate, match="stop the cluster"):
-            first_release.migrate(released_data)
+            first_release.migrate(data_from_past_release)
 
 
 @pytest.mark.parametrize("offset", [40, -1], ids=["header", "data"])
-def test_failed_migration_changes_nothing(released_data, offset):
-    file = max(released_data.glob("n1/ssd/*.blocks"))
+def test_failed_migration_changes_nothing(data_from_past_release, offset):
+    file = max(data_from_past_release.glob("n1/ssd/*.blocks"))
     damaged = bytearray(file.read_bytes())
     damaged[offset] ^= 1
     file.write_bytes(damaged)
-    before = snapshot_files(released_data)
+    before = snapshot_files(data_from_past_release)
     with pytest.raises(first_release.CannotMigrate, match=f"{file.name} is corrupt"):
-        first_release.migrate(released_data)
-    assert snapshot_files(released_data) == before
+        first_release.migrate(data_from_past_release)
+    assert snapshot_files(data_from_past_release) == before
 
 
-def test_migration_refuses_colliding_group_ids(released_data, monkeypatch):
+def test_migration_refuses_colliding_group_ids(data_from_past_release, monkeypatch):
     monkeypatch.setattr(first_release, "group_id", lambda key: bytes(16))
     with pytest.raises(first_release.CannotMigrate, match="two groups"):
-        first_release.migrate(released_data)
+        first_release.migrate(data_from_past_release)
 
 
-def test_first_release_embedding_example_runs(released_data):
+def test_first_release_embedding_example_runs(data_from_past_release):
     result = subprocess.run(
-        [sys.executable, released_data / "embed.py"], capture_output=True, text=True, check=False
+        [sys.executable, data_from_past_release / "embed.py"],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert "every invariant holds" in result.stdout, result.stderr
     assert "pinfold.core.state is deprecated" in result.stderr

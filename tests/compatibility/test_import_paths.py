@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.moved import resolve_path
+from pinfold.moved import resolve_moved_module_path
 
 RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
 ENGINES = {"lmcache", "sglang", "transformers", "vllm"}
@@ -18,15 +18,15 @@ ENGINES = {"lmcache", "sglang", "transformers", "vllm"}
 @pytest.mark.parametrize("old", RELEASED)
 def test_old_import_path_gives_the_same_module(old):
     if ENGINES & set(old.split(".")):  # needs an engine, so check only that the file exists
-        assert resolve_path(old) == old
+        assert resolve_moved_module_path(old) == old
         path = Path(import_module("pinfold").__file__).parents[1] / old.replace(".", "/")
         assert path.is_dir() or path.with_suffix(".py").is_file()
         return
     if old.endswith((".hbm", ".tensors", ".live_weights")):
         pytest.importorskip("torch", reason="needs torch: make torch")
     module = import_module(old)
-    assert module is import_module(resolve_path(old))
-    assert module.__spec__.name == resolve_path(old)
+    assert module is import_module(resolve_moved_module_path(old))
+    assert module.__spec__.name == resolve_moved_module_path(old)
 
 
 def test_old_module_name_imports_from_renamed_package():

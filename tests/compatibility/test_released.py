@@ -36,7 +36,7 @@ from tests.support.zmq_harness import connect_raw_dealer, poll_until
 
 
 @pytest.fixture
-def released_data(tmp_path):
+def data_from_past_release(tmp_path):
     subprocess.run(
         ["tar", "-xf", Path(__file__).with_name("0eaf924.tar.gz"), "-C", tmp_path], check=True
     )
@@ -66,7 +66,7 @@ def load_tables(folder, **options):
 
 
 @pytest.mark.parametrize("source", ["metadata", "backup"])
-def test_data_from_release_0_2_is_fully_readable(released_data, source):
+def test_data_from_release_0_2_is_fully_readable(data_from_past_release, source):
     if source == "backup":
         subprocess.run(
             [
@@ -74,14 +74,14 @@ def test_data_from_release_0_2_is_fully_readable(released_data, source):
                 "-m",
                 "pinfold",
                 "restore",
-                released_data / "backup",
+                data_from_past_release / "backup",
                 "--data",
-                released_data / "directory",
+                data_from_past_release / "directory",
             ],
             check=True,
         )
     with (
-        LocalCluster(ClusterOptions(("n1",), released_data, VALUES)) as cluster,
+        LocalCluster(ClusterOptions(("n1",), data_from_past_release, VALUES)) as cluster,
         pinfold.connect(cluster.endpoint) as cache,
     ):
         for key, blocks in map(make_group, range(GROUPS)):
@@ -89,11 +89,11 @@ def test_data_from_release_0_2_is_fully_readable(released_data, source):
         assert len(cache.describe(make_group(1)[0]).holds) == (source == "metadata")
 
 
-def test_metadata_store_is_migrated_only_when_opened_for_writing(released_data):
-    before = load_tables(released_data, readonly=True)
-    assert read_record_versions(released_data) == {6}
-    assert load_tables(released_data) == before
-    assert read_record_versions(released_data) == {FORMAT}
+def test_metadata_store_is_migrated_only_when_opened_for_writing(data_from_past_release):
+    before = load_tables(data_from_past_release, readonly=True)
+    assert read_record_versions(data_from_past_release) == {6}
+    assert load_tables(data_from_past_release) == before
+    assert read_record_versions(data_from_past_release) == {FORMAT}
 
 
 CRASH_DURING_MIGRATION = """
@@ -112,16 +112,17 @@ LmdbStore(sys.argv[1], RECORD_TYPES, versions=FORMAT)
 """
 
 
-def test_crash_during_migration_keeps_old_store(released_data):
-    before = load_tables(released_data, readonly=True)
+def test_crash_during_migration_keeps_old_store(data_from_past_release):
+    before = load_tables(data_from_past_release, readonly=True)
     assert (
         subprocess.run(
-            [sys.executable, "-c", CRASH_DURING_MIGRATION, released_data / "directory"], check=False
+            [sys.executable, "-c", CRASH_DURING_MIGRATION, data_from_past_release / "directory"],
+            check=False,
         ).returncode
         == 9
     )
-    assert read_record_versions(released_data) == {6}
-    assert load_tables(released_data) == before
+    assert read_record_versions(data_from_past_release) == {6}
+    assert load_tables(data_from_past_release) == before
 
 
 def receive_responses(dealer):
@@ -149,10 +150,10 @@ def receive_responses(dealer):
             yield getattr(envelope.message, "answer", envelope.message)
 
 
-def test_recorded_protocol_8_client_is_served(released_data):
+def test_recorded_protocol_8_client_is_served(data_from_past_release):
     responses_by_type, blocks_read = {}, []
     with (
-        LocalCluster(ClusterOptions(("n1",), released_data, VALUES)) as cluster,
+        LocalCluster(ClusterOptions(("n1",), data_from_past_release, VALUES)) as cluster,
         ExitStack() as stack,
     ):
         dealers = {
@@ -160,7 +161,9 @@ def test_recorded_protocol_8_client_is_served(released_data):
             "node": connect_raw_dealer(stack, cluster.nodes["n1"].endpoint),
         }
         streams = {role: receive_responses(dealer) for role, dealer in dealers.items()}
-        for role, (head, *parts) in json.loads((released_data / "client.json").read_text()):
+        for role, (head, *parts) in json.loads(
+            (data_from_past_release / "client.json").read_text()
+        ):
             envelope = msgspec.msgpack.decode(split_batch(bytes.fromhex(head))[0])
             tag, fields = envelope[5]
             # Replace the recorded IDs with those that this cluster has assigned.

@@ -41,7 +41,7 @@ with pinfold.connect(sys.argv[1], timeout_ms=60_000, lease_ms=120_000) as cache:
 
 
 @contextmanager
-def start_python(tree, *args):
+def start_python_with_source_tree(tree, *args):
     """Run a Python process that imports pinfold from the source tree `tree`."""
     command, environment = (
         [sys.executable, "-P", *map(str, args)],
@@ -77,13 +77,13 @@ def test_release_0_2_cluster_upgrades_under_load(tmp_path):
         "--data",
         tmp_path / "data",
     )
-    with start_python(tmp_path, *up) as old:
+    with start_python_with_source_tree(tmp_path, *up) as old:
         endpoint = json.loads(old.stdout.readline())["endpoint"]
-        with start_python(tmp_path, "-c", CLIENT_SCRIPT, endpoint) as engine:
+        with start_python_with_source_tree(tmp_path, "-c", CLIENT_SCRIPT, endpoint) as engine:
             assert engine.stdout.readline() == "loaded\n"
             old.terminate()
             assert old.wait() == 0
-            with start_python(ROOT, *up, "--bind", endpoint) as new:
+            with start_python_with_source_tree(ROOT, *up, "--bind", endpoint) as new:
                 assert json.loads(new.stdout.readline())["endpoint"] == endpoint
                 assert engine.communicate("", timeout=120)[0] == "kept\n"
 
@@ -92,7 +92,7 @@ def test_rolling_restart_keeps_client_data_and_pins():
     options = ClusterOptions(("n1", "n2"), values={"node.dram": "8MiB"})
     with (
         LocalCluster(options) as cluster,
-        start_python(ROOT, "-c", CLIENT_SCRIPT, cluster.endpoint) as engine,
+        start_python_with_source_tree(ROOT, "-c", CLIENT_SCRIPT, cluster.endpoint) as engine,
     ):
         assert engine.stdout.readline() == "loaded\n"
         for name in ("n1", "directory", "n2"):

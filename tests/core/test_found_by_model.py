@@ -69,8 +69,8 @@ def test_client_waiting_for_replaced_copy_learns_that_it_is_gone() -> None:
     assert [reply.message.answer.outcome for reply in world.ready.reply] == ["gone"]
     world.step(commands.Await(CLIENT, "new", "readable", group_id_of("A"), new, timeout_ms=60_000))
     assert world.ready.reply == ()
-    world.send_report(N1, Sealed(old, MANIFEST))
-    world.report_sealed(new, OTHER_MANIFEST)
+    world.send_node_report(N1, Sealed(old, MANIFEST))
+    world.report_write_verified(new, OTHER_MANIFEST)
     assert world.is_in_state("A", State.LOCAL)
     assert [(reply.message.token, reply.message.answer.outcome) for reply in world.ready.reply] == [
         ("new", "readable")
@@ -115,7 +115,7 @@ def test_client_releases_hold_reported_as_lost() -> None:
     assert not script.client.state.holds
 
 
-def test_hold_reported_lost_before_its_grant_ends_with_session() -> None:
+def test_session_end_clears_hold_whose_loss_overtook_its_grant() -> None:
     script = make_client_with_session()
     script.call("pin", Do(commands.Pin(GROUP)), 60_000)
     command = script.take_command(commands.Pin)
@@ -157,7 +157,7 @@ def test_get_returns_no_hold_if_its_request_was_released_meanwhile() -> None:
     assert result.hold is None
 
 
-def test_releasing_empty_request_name_keeps_holds() -> None:
+def test_release_with_empty_request_id_releases_no_holds() -> None:
     """The directory releases nothing for an empty request name, so the client keeps its holds."""
     script = make_client_with_session()
     script.call("pin", Do(commands.Pin(GROUP)))
@@ -249,4 +249,4 @@ def test_node_does_not_busy_poll_while_retrying_storage_release() -> None:
     assert node.pending_operations(ReleaseInstance) == [slow]
     assert node.ready.alarm > node.now
     node.complete_io(slow)
-    assert Freed(make_copy_id(1)) in node.reported_facts()
+    assert Freed(make_copy_id(1)) in node.items_reported_to_directory()

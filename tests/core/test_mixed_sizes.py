@@ -71,7 +71,7 @@ def test_mixed_block_sizes_fill_node_without_rejected_orders() -> None:
     assert fill_ratio >= 0.85
 
 
-def test_contiguous_allocation_would_reject_orders(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mixed_size_puts_fail_if_slots_must_be_contiguous(monkeypatch: pytest.MonkeyPatch) -> None:
     allocate = allocator.allocate_slots
 
     def allocate_contiguous(slots: Any, count: int) -> Any:

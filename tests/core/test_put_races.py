@@ -25,7 +25,7 @@ def test_multipart_write_can_be_retried_after_sealing() -> None:
     cluster.advance(2_000)
     assert isinstance(cluster.reply_to(writer, "put"), Done)
     assert cluster.get("G") == ""
-    cluster.settle_and_audit()
+    cluster.run_to_quiescence_and_check_consistency()
 
 
 def test_put_cancelled_before_node_reserves_space_blocks_no_other_put() -> None:
@@ -40,4 +40,4 @@ def test_put_cancelled_before_node_reserves_space_blocks_no_other_put() -> None:
     begun = cluster.now
     cluster.put("G", other)
     assert cluster.now - begun < 1_000
-    cluster.settle_and_audit()
+    cluster.run_to_quiescence_and_check_consistency()

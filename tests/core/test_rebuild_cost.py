@@ -58,10 +58,12 @@ def test_metadata_rebuild_lists_each_copy_at_most_three_times(monkeypatch, group
 
 
 def test_metadata_rebuild_in_pages_survives_simulated_crashes(monkeypatch):
-    pages, real = [], reconcile._on_identified_copies_page
+    pages, real = [], reconcile._adopt_or_free_described_copies
     monkeypatch.setattr(adoption, "IDENTIFY_PAGE_MAX", 1)
     monkeypatch.setattr(
-        reconcile, "_on_identified_copies_page", lambda *arguments: pages.append(real(*arguments))
+        reconcile,
+        "_adopt_or_free_described_copies",
+        lambda *arguments: pages.append(real(*arguments)),
     )
     assert [simulate(seed, steps=100, profile="memory").code for seed in (5, 6, 7)] == [0, 0, 0]
     assert pages

@@ -24,7 +24,7 @@ from tests.support.directory_harness import CLIENT, DirectoryHarness, make_spec
 KEY = Key("tenant", "llama", "1", Layout(), "first", 4)
 
 
-def test_chain_shares_a_shard_and_chains_spread_evenly() -> None:
+def test_each_prompts_chunks_use_one_shard_and_prompts_spread_evenly() -> None:
     later = [
         evolve(KEY, prefix=f"later {n}", root="first", model=f"m{n}", layers=(n, n + 1))
         for n in range(50)
@@ -37,7 +37,7 @@ def test_chain_shares_a_shard_and_chains_spread_evenly() -> None:
     assert 0.8 * 500 < min(counts.values()) <= max(counts.values()) < 1.2 * 500
 
 
-def test_first_key_of_chain_is_same_with_or_without_explicit_root() -> None:
+def test_first_chunk_key_is_its_own_root_by_default() -> None:
     assert Key("tenant", "llama", "1", Layout(), "first", 4, root="first") == KEY
 
 

@@ -91,7 +91,7 @@ def test_successful_writes_restore_capacity_lost_to_full_disk() -> None:
     assert world.used_slots(Tier.SSD) == 20
 
 
-def test_full_disk_keeps_capacity_for_one_write_and_later_recovers() -> None:
+def test_full_disk_still_admits_a_trial_write_and_later_recovers() -> None:
     world = make_ssd_node()
     fail_write_for_space(world, 1)
     assert total_capacity_shortfall(world) == 20 - 2
@@ -114,7 +114,7 @@ def test_node_with_less_space_than_largest_group_reports_real_capacity():
     assert world.node.config.capacity - list_reported_shortfalls(world)[-1] == 17
 
 
-def test_reusing_freed_disk_space_does_not_restore_lost_capacity():
+def test_capacity_stays_reduced_if_write_only_reuses_freed_space():
     world = NodeHarness(make_config(ssd=40))
     world.register()
     for number in (1, 2, 3):

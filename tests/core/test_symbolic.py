@@ -51,7 +51,7 @@ STRATEGIES: dict[Property, dict[str, st.SearchStrategy[Any]]] = {}
 """The Hypothesis strategies for each property's arguments."""
 
 
-def declare_property_for_all(
+def register_property_with_strategies(
     **strategies: st.SearchStrategy[Any],
 ) -> Callable[[Property], Property]:
     """Return a decorator that registers a property with the strategies for its arguments."""
@@ -63,10 +63,10 @@ def declare_property_for_all(
     return register_property
 
 
-@declare_property_for_all(
+@register_property_with_strategies(
     level=st.integers(0, 10**8), at=MS, now=MS, later=MS, per_s=st.integers(0, 10**6), burst=BURST
 )
-def check_bucket_level_is_monotonic_and_bounded(
+def check_token_bucket_is_monotonic_and_bounded(
     level: int, at: int, now: int, later: int, per_s: int, burst: int
 ) -> None:
     assume(level <= burst * 1000 and now <= later)
@@ -78,7 +78,7 @@ def check_bucket_level_is_monotonic_and_bounded(
     assert level <= full_now <= full_later <= burst * 1000
 
 
-@declare_property_for_all(
+@register_property_with_strategies(
     level=st.integers(0, 10**8), at=MS, now=MS, per_s=st.integers(1, 10**6), burst=BURST
 )
 def check_token_bucket_wait_time_is_exact(
@@ -97,7 +97,7 @@ def check_token_bucket_wait_time_is_exact(
         )
 
 
-@declare_property_for_all(
+@register_property_with_strategies(
     seed=st.integers(0, 2**64 - 1),
     attempt=SMALL,
     base=st.integers(0, 10_000),
@@ -109,7 +109,7 @@ def check_backoff_is_within_bounds(seed: int, attempt: int, base: int, most: int
     assert pause <= max(1, base * 2 ** min(attempt, 32))
 
 
-@declare_property_for_all(
+@register_property_with_strategies(
     used=SMALL, capacity=SMALL, needed=SMALL, low=st.integers(0, 1000), high=st.integers(0, 1000)
 )
 def check_eviction_frees_enough_but_no_more(
@@ -127,8 +127,8 @@ def check_eviction_frees_enough_but_no_more(
         assert used + needed <= capacity or needed > capacity
 
 
-@declare_property_for_all(size=SMALL, accessed=MS, now=MS, later=MS, priority=SMALL)
-def check_score_rises_with_age_and_falls_with_priority(
+@register_property_with_strategies(size=SMALL, accessed=MS, now=MS, later=MS, priority=SMALL)
+def check_eviction_score_follows_age_and_priority(
     size: int, accessed: int, now: int, later: int, priority: int
 ) -> None:
     assume(now <= later)
@@ -139,7 +139,7 @@ def check_score_rises_with_age_and_falls_with_priority(
     assert score > policies.eviction_score(evolve(candidate, priority=priority + 1), now, weights)
 
 
-@declare_property_for_all(
+@register_property_with_strategies(
     sizes=st.lists(st.integers(1, 9), min_size=1, max_size=3),
     touched=st.permutations([0, 1, 2]),
     need=st.integers(-1, 40),
@@ -163,7 +163,7 @@ def check_lru_evicts_fewest_oldest_groups(
     assert not freed or sum(freed[:-1]) < need
 
 
-@declare_property_for_all(
+@register_property_with_strategies(
     used=st.tuples(SMALL, SMALL, SMALL),
     capacity=st.tuples(SMALL, SMALL, SMALL),
     need=SMALL,
@@ -180,7 +180,7 @@ def check_placement_finds_a_node_with_space(
         assert chosen == "n1" or "n1" not in with_space
 
 
-@declare_property_for_all(
+@register_property_with_strategies(
     capacity=st.integers(0, 70), first=st.integers(0, 70), second=st.integers(0, 70)
 )
 def check_slots_are_allocated_once_and_released(capacity: int, first: int, second: int) -> None:
@@ -211,7 +211,7 @@ def check_slots_are_allocated_once_and_released(capacity: int, first: int, secon
         )
 
 
-@declare_property_for_all(failures=SMALL, opened=SMALL, at=MS, until=MS, now=MS)
+@register_property_with_strategies(failures=SMALL, opened=SMALL, at=MS, until=MS, now=MS)
 def check_breaker_pause_is_bounded(
     failures: int, opened: int, at: int, until: int, now: int
 ) -> None:
@@ -224,7 +224,7 @@ def check_breaker_pause_is_bounded(
     assert pacing.get_breaker_phase(after, now + limits.pause_max_ms) != "open"
 
 
-@declare_property_for_all(
+@register_property_with_strategies(
     state=st.sampled_from(State),
     role=st.sampled_from(Role),
     revision=SMALL,
@@ -286,21 +286,21 @@ def check_transition_matches_table_and_is_monotonic(
             assert kept is None or kept.id == copy.id
 
 
-@declare_property_for_all(
+@register_property_with_strategies(
     first=st.integers(0, 255), second=st.integers(0, 255), shards=st.integers(1, 4_096)
 )
 def check_group_shard_is_in_range(first: int, second: int, shards: int) -> None:
     assert 0 <= shard_of(GroupId(bytes((first, second))), shards) < shards
 
 
-@declare_property_for_all(shard=st.integers(0, 4_095), revision=st.integers(0, 2**51 - 1))
+@register_property_with_strategies(shard=st.integers(0, 4_095), revision=st.integers(0, 2**51 - 1))
 def check_session_id_encodes_its_shard(shard: int, revision: int) -> None:
     session = session_id(shard, revision)
     assert (shard_of_session(session), session & 2**51 - 1) == (shard, revision)
     assert session < 2**63
 
 
-@declare_property_for_all(
+@register_property_with_strategies(
     shard=SMALL,
     revision=st.integers(0, 2**63 - 1),
     ordinal=SMALL,
@@ -308,7 +308,7 @@ def check_session_id_encodes_its_shard(shard: int, revision: int) -> None:
     epoch=st.integers(0, 2**63 - 1),
     allow=st.booleans(),
 )
-def check_packing_round_trips(
+def check_message_packing_round_trips(
     shard: int, revision: int, ordinal: int, condition: Condition, epoch: int, allow: bool
 ) -> None:
     entry = InventoryEntry(CopyId(shard, revision, ordinal), condition, b"m", Tier.DRAM, ordinal)
@@ -317,7 +317,7 @@ def check_packing_round_trips(
         assert unpack(type(message), pack(message)) == message
 
 
-@declare_property_for_all(
+@register_property_with_strategies(
     plain=st.recursive(
         st.one_of(st.integers(), st.booleans(), st.text(max_size=2)),
         lambda inner: st.lists(inner, max_size=4),
@@ -333,7 +333,9 @@ def check_unpack_validates_arbitrary_input(plain: Any) -> None:
     assert all(type(number) is int for number in found)
 
 
-@declare_property_for_all(left=st.tuples(SMALL, SMALL, SMALL), right=st.tuples(SMALL, SMALL, SMALL))
+@register_property_with_strategies(
+    left=st.tuples(SMALL, SMALL, SMALL), right=st.tuples(SMALL, SMALL, SMALL)
+)
 def check_copy_id_strings_are_unique(
     left: tuple[int, int, int], right: tuple[int, int, int]
 ) -> None:
@@ -358,13 +360,13 @@ def make_symbolic_test(prop: Property) -> Callable[[], None]:
 
 
 @pytest.mark.parametrize("wanted", STRATEGIES, ids=lambda wanted: wanted.__name__)
-def test_property_passes_on_random_examples(wanted: Property) -> None:
+def test_each_registered_property_holds_on_random_inputs(wanted: Property) -> None:
     make_hypothesis_test(wanted)()
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("wanted", STRATEGIES, ids=lambda wanted: wanted.__name__)
-def test_property_passes_on_symbolic_examples(wanted: Property) -> None:
+def test_each_registered_property_holds_on_symbolic_inputs(wanted: Property) -> None:
     make_symbolic_test(wanted)()
 
 
@@ -380,7 +382,7 @@ def test_symbolic_backend_finds_rare_bug(monkeypatch: pytest.MonkeyPatch) -> Non
         return real_bucket_level(bucket, now, per_s, burst) + (per_s * 7 == 3_456_789)
 
     monkeypatch.setattr(pacing, "compute_bucket_level", buggy_bucket_level)
-    prop = check_bucket_level_is_monotonic_and_bounded
+    prop = check_token_bucket_is_monotonic_and_bounded
     make_hypothesis_test(prop, max_examples=PATHS)()
     with pytest.raises(AssertionError):
         make_symbolic_test(prop)()

@@ -32,7 +32,7 @@ SMALL = {
 }
 
 
-def run_second_host(model, options):
+def run_headless_vllm_worker_host(model, options):
     """Run the other half of an engine, like `vllm serve --headless`, with its own /dev/shm."""
     libc = ctypes.CDLL(None)
     new_mount_namespace, recursively_private = 0x20000, 0x44000
@@ -44,7 +44,7 @@ def run_second_host(model, options):
     executor.start_worker_monitor(inline=True)
 
 
-def make_sampling(tokens, params=None, top=0):
+def make_sampling_params(tokens, params=None, top=0):
     return SamplingParams(
         temperature=0,
         max_tokens=tokens,
@@ -76,7 +76,7 @@ class Engine:
         if options.get("nnodes") == 2:
             with socket.create_server(("127.0.0.1", 0)) as free:
                 options |= {"master_addr": "127.0.0.1", "master_port": free.getsockname()[1]}
-            FORK.Process(target=run_second_host, args=(str(model), options)).start()
+            FORK.Process(target=run_headless_vllm_worker_host, args=(str(model), options)).start()
         self.llm = LLM(str(model), **options)
         self.core = self.llm.llm_engine.engine_core.engine_core
         if options.get("pipeline_parallel_size", 1) > 1:
@@ -89,7 +89,7 @@ class Engine:
         request = {"prompt_token_ids": prompt} | ({"cache_salt": salt} if salt else {})
         [output] = self.llm.generate(
             [request],
-            make_sampling(tokens, params, top),
+            make_sampling_params(tokens, params, top),
             use_tqdm=False,
             lora_request=lora and LoRARequest("adapter", 1, str(lora)),
         )
@@ -102,7 +102,7 @@ class Engine:
         names = [f"submitted-{next(self._request_ids)}" for _ in prompts]
         for name, prompt in zip(names, prompts, strict=True):
             request = {"prompt_token_ids": prompt}
-            self.llm.llm_engine.add_request(name, request, make_sampling(tokens))
+            self.llm.llm_engine.add_request(name, request, make_sampling_params(tokens))
         self._requests += self.core.scheduler.requests.values()
         return names
 
@@ -118,7 +118,7 @@ class Engine:
                 time.sleep(0.002)
         return answers
 
-    def ask_together(self, prompts, tokens=1):
+    def generate_for_concurrent_prompts(self, prompts, tokens=1):
         names = self.add_requests(prompts, tokens)
         answers = self.run_steps(None)
         return [answers[name] for name in names]

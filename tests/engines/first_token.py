@@ -39,7 +39,7 @@ def measure_engine(args: argparse.Namespace) -> None:
     from pinfold.transport.zmq import ClientWire
 
     if args.far:  # simulate another host: no direct socket is available
-        ClientWire._open_direct_socket = lambda *_: None  # type: ignore[method-assign]
+        ClientWire._switch_to_unix_or_tcp_socket = lambda *_: None  # type: ignore[method-assign]
     transfer: Any = make_kv_transfer_config(args.endpoint)
     llm = LLM(
         model=args.model,

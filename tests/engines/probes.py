@@ -7,11 +7,11 @@ def count_tracked_event_chunks(engine):
     return len(engine.core.scheduler.connector.scheduler._events_tracker._pending_event_metadata)
 
 
-def reset_twice(engine):
+def reset_prefix_cache_twice(engine):
     return [engine.llm.reset_prefix_cache(reset_connector=True) for _ in range(2)]
 
 
-def allocate_for_another_connector(engine):
+def allocate_block_and_list_reallocated(engine):
     """Allocate one new block, and return the blocks that vLLM then knows to be reallocated."""
     connector = engine.core.scheduler.connector
     new, cached = (

@@ -68,7 +68,7 @@ def prefetch_chunks(manager: Any, keys: list[Any], layout: Any) -> int:
     return found
 
 
-def test_lmcache_servers_share_only_with_equal_dtype(cluster: LocalCluster) -> None:
+def test_lmcache_servers_share_chunks_only_with_equal_dtype(cluster: LocalCluster) -> None:
     import torch
     from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
     from lmcache.v1.distributed.storage_manager import l1_owners_of

@@ -128,12 +128,12 @@ def load_chunks(server: Any, keys: list[ObjectKey], objects: list[MemoryObj]) ->
     return loaded
 
 
-def random_objects(count: int) -> list[MemoryObj]:
+def make_random_lmcache_memory_objects(count: int) -> list[MemoryObj]:
     return [make_memory_object() for _ in range(count)]
 
 
 def test_lmcache_server_loads_chunks_stored_by_another(server: Callable[..., Any]) -> None:
-    first, second, objects = server(), server(), random_objects(3)
+    first, second, objects = server(), server(), make_random_lmcache_memory_objects(3)
     assert store_chunks(first, KEYS[:3], objects) == 3 * SIZE
     assert lookup_and_lock(second, KEYS) == [True, True, True, False]
     target = [make_memory_object() for _ in KEYS]
@@ -160,14 +160,14 @@ def test_lmcache_server_loads_chunks_stored_by_another(server: Callable[..., Any
 def test_different_lmcache_key_is_a_different_chunk(
     server: Callable[..., Any], change: dict[str, Any]
 ) -> None:
-    store_chunks(server(), KEYS[:1], random_objects(1))
+    store_chunks(server(), KEYS[:1], make_random_lmcache_memory_objects(1))
     assert lookup_and_lock(server(), [replace(KEYS[0], **change), KEYS[0]]) == [False, True]
 
 
 @pytest.mark.parametrize("change", [{"dtype": "float16"}, {"shape": (4, 2, 256)}], ids=str)
-def test_different_lmcache_servers_share_nothing(server, change):
+def test_lmcache_servers_with_different_configs_share_no_chunks(server, change):
     layout = make_layout(**change)
-    store_chunks(server(), KEYS[:1], random_objects(1))
+    store_chunks(server(), KEYS[:1], make_random_lmcache_memory_objects(1))
     other = server()
     assert lookup_and_lock(other, KEYS[:1], layout) == [False]
     assert load_chunks(other, KEYS[:1], [make_memory_object(layout)]) == [False]
@@ -199,7 +199,7 @@ def test_lmcache_chunk_of_70b_model_round_trips(server):
 def test_lmcache_accounting_is_bounded_and_tracks_eviction(server, adapter, cache, monkeypatch):
     monkeypatch.setattr(adapter, "KNOWN_MAX", 3)
     instance = server()
-    store_chunks(instance, KEYS, random_objects(4))
+    store_chunks(instance, KEYS, make_random_lmcache_memory_objects(4))
     assert (len(instance._inventory), instance.get_usage().total_bytes_used) == (3, 3 * SIZE)
     cache.purge("default")
     wait_until(
@@ -210,14 +210,16 @@ def test_lmcache_accounting_is_bounded_and_tracks_eviction(server, adapter, cach
 
 def test_storing_existing_key_with_other_bytes_succeeds(server: Callable[..., Any]) -> None:
     """The same tokens may give KV that differs in the last bits."""
-    assert [store_chunks(server(), KEYS, random_objects(4)) for _ in range(2)] == [4 * SIZE] * 2
+    assert [
+        store_chunks(server(), KEYS, make_random_lmcache_memory_objects(4)) for _ in range(2)
+    ] == [4 * SIZE] * 2
 
 
-def test_lookup_holds_chunks_until_all_are_unlocked(
+def test_lookup_pins_chunks_until_lmcache_unlocks_them_all(
     server: Callable[..., Any], cache: LocalCache
 ) -> None:
     instance = server()
-    store_chunks(instance, KEYS, random_objects(4))
+    store_chunks(instance, KEYS, make_random_lmcache_memory_objects(4))
     lookup_and_lock(instance, KEYS)
     lookup_and_lock(instance, KEYS[:1])
     assert cache.status().holds == 5
@@ -233,7 +235,7 @@ def test_lookup_holds_chunks_until_all_are_unlocked(
 
 
 def test_missing_chunk_is_reported_and_others_load(server: Callable[..., Any]) -> None:
-    instance, objects = server(), random_objects(3)
+    instance, objects = server(), make_random_lmcache_memory_objects(3)
     store_chunks(instance, KEYS[:3], objects)
     instance.delete([KEYS[1], KEYS[3]])
     assert list_listener_events(instance)[-1] == ("deleted", [KEYS[1]])
@@ -259,8 +261,8 @@ def test_serialized_chunk_may_be_smaller_than_its_buffer(
 
 def test_lmcache_job_that_raises_is_reported_as_failed(server: Callable[..., Any]) -> None:
     instance = server()
-    assert store_chunks(instance, KEYS, random_objects(1)) == -1
-    assert load_chunks(instance, KEYS, random_objects(1)) == [False] * 4
+    assert store_chunks(instance, KEYS, make_random_lmcache_memory_objects(1)) == -1
+    assert load_chunks(instance, KEYS, make_random_lmcache_memory_objects(1)) == [False] * 4
     assert lookup_and_lock(instance, [replace(KEYS[0], object_group_id=7)]) == [False]
 
 
@@ -271,9 +273,9 @@ def test_lmcache_jobs_fail_without_blocking_if_unreachable(
         {"endpoint": unreachable_endpoint, "timeout": "2s", "threads": 2}
     )
     started = time.monotonic()
-    stored = isolated.submit_store_task(KEYS, random_objects(4))
+    stored = isolated.submit_store_task(KEYS, make_random_lmcache_memory_objects(4))
     found = isolated.submit_lookup_and_lock_task(KEYS, {0: make_layout()})
-    loaded = isolated.submit_load_task(KEYS, random_objects(4))
+    loaded = isolated.submit_load_task(KEYS, make_random_lmcache_memory_objects(4))
     isolated.submit_unlock(KEYS)
     # The jobs are in flight: no submit call blocked.
     assert isolated.pop_completed_store_tasks() == {}
@@ -294,6 +296,8 @@ def test_lmcache_jobs_fail_without_blocking_if_unreachable(
         == bitmap_to_list(isolated.query_load_result(loaded), KEYS)
         == [False] * 4
     )
-    task_ids = [isolated.submit_store_task(KEYS, random_objects(4)) for _ in range(3)]
+    task_ids = [
+        isolated.submit_store_task(KEYS, make_random_lmcache_memory_objects(4)) for _ in range(3)
+    ]
     isolated.close()
     assert isolated.pop_completed_store_tasks() == dict.fromkeys(task_ids, -1)

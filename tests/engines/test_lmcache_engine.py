@@ -57,7 +57,7 @@ def fetch_json_once_server_is_up(process, url):
     return json.loads(wait_until(fetch, f"{url} responds", wait_s=900))
 
 
-def read_vllm_command(model, lmcache_port):
+def read_vllm_command_from_docs(model, lmcache_port):
     page = (ROOT / "docs" / "engines" / "lmcache.md").read_text(encoding="utf-8")
     [command] = re.findall(r"^\$ (vllm serve .*?)^```", page, re.DOTALL | re.MULTILINE)
     command = command.replace("LMCACHE_HOST", "127.0.0.1").replace("5555", str(lmcache_port))
@@ -77,7 +77,7 @@ class Engine:
         self.url = f"http://127.0.0.1:{vllm_port}"
         flags = [f"--port={port}", f"--http-port={status_port}", "--supported-transfer-mode=auto"]
         flags += ["--l1-size-gb=0.1", "--no-l1-use-lazy"]
-        vllm = read_vllm_command(self.model, port)
+        vllm = read_vllm_command_from_docs(self.model, port)
         with (
             run_server(read_command_from_docs("lmcache.md", self.endpoint), *flags) as self.lmcache,
             run_server(vllm, f"--port={vllm_port}", *CPU_FLAGS) as self.vllm,
@@ -106,7 +106,7 @@ class Engine:
 
 
 @SLOW
-def test_engines_share_batches_across_a_node_restart(cluster, model):
+def test_engines_share_cached_prompts_across_a_node_restart(cluster, model):
     with (
         Engine(model, cluster.endpoint).run() as first,
         Engine(model, cluster.endpoint).run() as second,
@@ -117,7 +117,7 @@ def test_engines_share_batches_across_a_node_restart(cluster, model):
         assert second.count_loaded_chunks() == 2 * per_batch
 
 
-def test_load_overtakes_blocked_stores(empty_tenant_options, monkeypatch):
+def test_load_completes_while_writes_are_blocked(empty_tenant_options, monkeypatch):
     from pinfold.engines.lmcache import PinfoldL2Adapter
 
     resume = Event()

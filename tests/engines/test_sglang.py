@@ -244,7 +244,7 @@ def test_second_sglang_server_loads_equal_bytes(storage_factory, empty_tenant_op
         )
 
 
-def test_different_sglang_servers_share_nothing(storage_factory, tmp_path):
+def test_sglang_servers_with_different_configs_share_no_pages(storage_factory, tmp_path):
     """Each server misses the pages that all earlier servers stored."""
     changes = [
         {},
@@ -305,7 +305,7 @@ def test_sglang_pages_are_chained_to_their_prefix(storage_factory, empty_tenant_
         assert client.describe(storage._make_key(KEYS[0])).access_count > records[0].access_count
 
 
-def test_only_replicated_sglang_ranks_share_pages(storage_factory):
+def test_sglang_ranks_share_pages_only_if_their_kv_is_identical(storage_factory):
     first = store_pages(storage_factory(place={"is_mla_model": True, "tp_size": 2}))
     second = {"is_mla_model": True, "tp_size": 2, "tp_rank": 1}
     assert storage_factory(place=second).batch_exists(KEYS) == PAGES
@@ -313,7 +313,7 @@ def test_only_replicated_sglang_ranks_share_pages(storage_factory):
         assert storage_factory(place=second | {"rank_replicated": False}).batch_exists(KEYS) == 0
 
 
-def test_clear_hides_old_pages_and_named_revision_shares(storage_factory, tmp_path):
+def test_after_clear_servers_share_new_pages_only_with_named_revision(storage_factory, tmp_path):
     file = tmp_path / "revision"
     one, other, unnamed = (
         storage_factory(revision_file=str(file)),

@@ -61,7 +61,7 @@ def run_engine(model, endpoint, folder):
 
 
 @SLOW
-def test_engines_share_batches_across_a_node_restart(cluster, model, tmp_path):
+def test_engines_share_cached_prompts_across_a_node_restart(cluster, model, tmp_path):
     with (
         run_engine(model, cluster.endpoint, tmp_path / "first") as first,
         run_engine(model, cluster.endpoint, tmp_path / "second") as second,
@@ -79,7 +79,7 @@ def store_pages(storage):
     assert all(transfer_pages(storage.batch_set_v1, storage))
 
 
-def test_sglang_options_are_ignored(storage_factory):
+def test_backend_ignores_extra_config_keys_added_by_sglang(storage_factory):
     """SGLang adds `file_storage_path`, and its decode offload leaves the others in place."""
     store_pages(
         storage_factory(
@@ -116,7 +116,7 @@ def start_mla_ranks(storage_factory, monkeypatch):
     return start_ranks
 
 
-def test_mla_ranks_share_pages_after_each_clear(start_mla_ranks):
+def test_mla_ranks_still_share_pages_after_cache_is_cleared(start_mla_ranks):
     """Only rank 0 stores, and a page is a hit only if every rank finds it."""
     ranks, other_server = start_mla_ranks(), start_mla_ranks()
     for _ in range(2):
@@ -131,7 +131,7 @@ def test_mla_ranks_share_pages_after_each_clear(start_mla_ranks):
     "resolved",
     [{"load_format": "dummy"}, {"weight_version": "2"}, {"quantization_param_path": "/absent"}],
 )
-def test_mla_ranks_share_an_initially_private_identity(start_mla_ranks, resolved):
+def test_mla_ranks_share_pages_even_if_server_shares_none(start_mla_ranks, resolved):
     ranks, other_server = start_mla_ranks(resolved=resolved), start_mla_ranks(resolved=resolved)
     store_pages(ranks[0])
     assert [each.batch_exists(KEYS) for each in ranks + other_server] == [2, 2, 0, 0]
@@ -142,12 +142,12 @@ def test_load_overtakes_a_blocked_store(storage_factory, monkeypatch):
     storage, entered, resume = storage_factory(threads=1), Semaphore(0), Event()
     store_pages(storage)
 
-    def store_after_blocking(groups, **_):
+    def wait_for_resume_then_store(groups, **_):
         entered.release()
         resume.wait()
         return [SimpleNamespace(created=True) for _ in groups]
 
-    monkeypatch.setattr(storage._chunks._cache, "put_many", store_after_blocking)
+    monkeypatch.setattr(storage._chunks._cache, "put_many", wait_for_resume_then_store)
     with ThreadPoolExecutor(2) as threads:
         try:
             threads.submit(store_pages, storage)

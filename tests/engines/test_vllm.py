@@ -86,7 +86,7 @@ def test_tier_passes_upstream_vllm_file_tier_tests(cluster: LocalCluster) -> Non
     assert "28 passed, 16 deselected" in output, output
 
 
-def test_handoff_is_exact_and_survives_prefill_crash(cluster, model):
+def test_prefill_decode_handoff_gives_same_tokens_despite_crash(cluster, model):
     with (
         start_engine(model, cluster.endpoint) as first,
         start_engine(model, cluster.endpoint) as second,
@@ -258,7 +258,7 @@ def test_drain_and_engine_crash_keep_hits_and_free_holds(
 
 
 @SLOW
-def test_disk_corruption_changes_tokens_only_in_file_tier(
+def test_pinfold_detects_disk_corruption_that_vllm_file_tier_misses(
     tmp_path: Path, model: Path, reference_output: dict[str, Any]
 ) -> None:
     """pinfold detects the corruption, so vLLM recomputes. vLLM's own file tier does not."""

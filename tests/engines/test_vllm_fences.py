@@ -11,13 +11,13 @@ import pytest
 
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, require_engine
-from tests.engines.probes import allocate_for_another_connector
+from tests.engines.probes import allocate_block_and_list_reallocated
 
 pytestmark = require_engine("vllm")
 
 
 @pytest.mark.parametrize("is_child", [False, True], ids=["alone", "in a MultiConnector"])
-def test_v2_runner_waits_for_stores_before_it_zeroes_blocks(monkeypatch, is_child):
+def test_v2_model_runner_waits_for_kv_saves_before_zeroing_blocks(monkeypatch, is_child):
     """The runner needs a GPU, so only its real `update_requests` runs."""
     from pinfold.engines.vllm import PinfoldConnector, fences
 
@@ -35,13 +35,13 @@ def test_v2_runner_waits_for_stores_before_it_zeroes_blocks(monkeypatch, is_chil
         output.kv_connector_metadata = SimpleNamespace(metadata=("other", "flush"))
     monkeypatch.setattr("vllm.distributed.kv_transfer.get_kv_transfer_group", lambda: group)
     for _ in range(2):
-        fences.patch_model_runners()
+        fences.patch_runners_to_wait_for_stores()
     runner_class.update_requests(runner, output)
     assert calls == ["flush", [7]]
 
 
 @SLOW
-def test_blocks_loaded_by_another_connector_count_as_reallocated(cluster, model):
+def test_blocks_allocated_for_another_connector_are_reported_as_reused(cluster, model):
     with start_engine(model, cluster.endpoint) as llm:
         llm.ask(make_prompt(1))
-        assert llm.run(allocate_for_another_connector) == [5]
+        assert llm.run(allocate_block_and_list_reallocated) == [5]

@@ -29,16 +29,16 @@ POOL = {"eviction_policy": "lru"}
     ],
 )
 def test_multi_host_workers_and_unequal_stages_are_refused(workers, message):
-    from pinfold.engines.vllm.guards import Worker, check_workers
+    from pinfold.engines.vllm.guards import Worker, check_workers_share_staging_pool
 
     with pytest.raises(ValueError, match=f"^pinfold: .*{message}"):
-        check_workers([Worker(*worker) for worker in workers])
+        check_workers_share_staging_pool([Worker(*worker) for worker in workers])
 
 
 def test_equal_pipeline_stages_on_one_host_are_accepted():
-    from pinfold.engines.vllm.guards import Worker, check_workers
+    from pinfold.engines.vllm.guards import Worker, check_workers_share_staging_pool
 
-    check_workers([Worker("a", stage, 64) for stage in (0, 0, 1, 1)])
+    check_workers_share_staging_pool([Worker("a", stage, 64) for stage in (0, 0, 1, 1)])
 
 
 def make_kv_group(kind):
@@ -65,7 +65,7 @@ def make_kv_group(kind):
     return interface.KVCacheGroupSpec(["layer"], spec)
 
 
-def compute_chunk_size_options(kv_group_kinds, options, uses_pool, window=None):
+def compute_chunk_size_config_for_vllm(kv_group_kinds, options, uses_pool, window=None):
     """Return the chunk size options that the connector passes to vLLM."""
     from pinfold.engines.vllm.config import set_chunk_size
 
@@ -78,25 +78,31 @@ def compute_chunk_size_options(kv_group_kinds, options, uses_pool, window=None):
 
 @pytest.mark.parametrize("uses_pool", [False, True])
 @pytest.mark.parametrize("options", [{}, {"blocks_per_chunk": 4}, {"block_size": 128}], ids=str)
-def test_chunks_have_one_block_if_they_could_be_stored_partly_filled(options, uses_pool):
+def test_chunk_size_is_one_block_for_models_with_partial_chunks(options, uses_pool):
     several_blocks = options or {"blocks_per_chunk": 8}
-    assert compute_chunk_size_options(["FullAttention"], options, uses_pool) == several_blocks
+    assert (
+        compute_chunk_size_config_for_vllm(["FullAttention"], options, uses_pool) == several_blocks
+    )
     for kind in ("SlidingWindow", "ChunkedLocalAttention", "RSWA", "Mamba"):
         expected = {"blocks_per_chunk": 1} if uses_pool or kind == "Mamba" else several_blocks
         for kinds in ([kind], ["FullAttention", kind]):
-            assert compute_chunk_size_options(kinds, options, uses_pool) == expected, kinds
+            assert compute_chunk_size_config_for_vllm(kinds, options, uses_pool) == expected, kinds
 
 
 @pytest.mark.parametrize("options", [{}, {"blocks_per_chunk": 8}, {"block_size": 256}], ids=str)
 @pytest.mark.parametrize(("window", "blocks"), [(16, 1), (128, 4), (150, 4)])
 def test_chunks_are_no_longer_than_the_sliding_window(options, window, blocks):
     kinds = ["FullAttention", "SlidingWindow"]
-    assert compute_chunk_size_options(kinds, options, False, window) == {"blocks_per_chunk": blocks}
+    assert compute_chunk_size_config_for_vllm(kinds, options, False, window) == {
+        "blocks_per_chunk": blocks
+    }
 
 
 @SLOW
 @pytest.mark.parametrize(("family", "layers", "cached"), [("Llama", 2, 512), ("Gemma2", 4, 576)])
-def test_pool_serves_equal_pipeline_stages(empty_tenant_options, tmp_path, family, layers, cached):
+def test_staging_pool_serves_equal_pipeline_stages(
+    empty_tenant_options, tmp_path, family, layers, cached
+):
     model = make_model(tmp_path / "model", family=family, num_hidden_layers=layers)
     extra = POOL | {"tenant": empty_tenant_options["tenant"]}
     for expected in (0, cached):
@@ -105,7 +111,7 @@ def test_pool_serves_equal_pipeline_stages(empty_tenant_options, tmp_path, famil
 
 
 @SLOW
-def test_pool_refuses_unequal_pipeline_stages(empty_tenant_options, tmp_path):
+def test_staging_pool_refuses_unequal_pipeline_stages(empty_tenant_options, tmp_path):
     model = make_model(tmp_path / "model", num_hidden_layers=3)
     refusal = pytest.raises(
         AssertionError, match="pinfold: the pipeline stages have unequal KV bytes per block"
@@ -137,7 +143,9 @@ def test_secondary_tier_serves_tensor_parallel_workers_on_one_host(cluster, mode
     ],
     ids=str,
 )
-def test_partly_filled_window_chunk_is_not_stored(empty_tenant_options, tmp_path, options, cached):
+def test_partly_filled_sliding_window_chunk_is_not_stored(
+    empty_tenant_options, tmp_path, options, cached
+):
     """A hit on the device lacks the blocks before the sliding window."""
     model, prompt = make_model(tmp_path / "model", family="Gemma2"), make_prompt(1, 300)
     extra = {"tenant": empty_tenant_options["tenant"]} | options

@@ -87,7 +87,7 @@ class TieringManagerHarness:
         prepared = self.manager.prepare_store(keys, request, **self.trigger)
         if prepared.keys_to_store:
             for row, data in zip(prepared.store_spec.chunk_ids, content, strict=True):
-                self.tier._staging_row(int(row))[:] = data
+                self.tier._view_chunk_in_staging_buffer(int(row))[:] = data
             self.manager.complete_store(set(keys), request, **self.trigger)
         self.manager.on_request_finished(request)
         wait_until(lambda: self.step() or not wait, "the store is reported")
@@ -105,7 +105,7 @@ class TieringManagerHarness:
             key for key, result in zip(KEYS, self.lookup(request), strict=True) if result == "HIT"
         ]
         content = [
-            bytes(self.tier._staging_row(int(row)))
+            bytes(self.tier._view_chunk_in_staging_buffer(int(row)))
             for row in self.manager.prepare_load(hits, request).chunk_ids
         ]
         self.manager.complete_load(hits, request)
@@ -184,15 +184,20 @@ def test_tier_refuses_setups_that_risk_incomplete_chunks(tiering_manager_factory
         tiering_manager_factory(**change)
 
 
-def test_chunks_from_before_chunk_format_are_not_found(tiering_manager_factory, monkeypatch):
-    from pinfold.engines.vllm.model import layout_parts
+def test_chunks_stored_in_older_format_are_not_found(tiering_manager_factory, monkeypatch):
+    from pinfold.engines.vllm.model import describe_kv_layout_for_identity
 
-    def layout_parts_without_chunk_format(*args):
-        return {name: part for name, part in layout_parts(*args).items() if name != "chunk_format"}
+    def describe_layout_without_chunk_format(*args):
+        return {
+            name: part
+            for name, part in describe_kv_layout_for_identity(*args).items()
+            if name != "chunk_format"
+        }
 
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(
-            "pinfold.engines.vllm.tier.layout_parts", layout_parts_without_chunk_format
+            "pinfold.engines.vllm.tier.describe_kv_layout_for_identity",
+            describe_layout_without_chunk_format,
         )
         assert tiering_manager_factory().store() == tiering_manager_factory().load()
     assert tiering_manager_factory().load() == []
@@ -209,7 +214,7 @@ def test_vllm_tier_without_revision_warns(tiering_manager_factory, caplog, monke
     assert "untested" not in caplog.text
 
 
-def test_vllm_tier_loads_nothing_old_after_reset(tiering_manager_factory):
+def test_prefix_cache_reset_hides_previously_stored_chunks(tiering_manager_factory):
     instance = tiering_manager_factory({"revision": "1", "enable_kv_events": True})
     instance.store()
     instance.manager.reset_cache()
@@ -217,7 +222,9 @@ def test_vllm_tier_loads_nothing_old_after_reset(tiering_manager_factory):
     assert instance.take_storage_events() == [(False, KEYS), (True, KEYS)]
 
 
-def test_evicted_chunk_is_announced_and_stored_again(tiering_manager_factory, empty_tenant_options):
+def test_evicted_chunk_emits_removal_event_and_is_stored_again(
+    tiering_manager_factory, empty_tenant_options
+):
     first, second = (
         tiering_manager_factory({"enable_kv_events": True}),
         tiering_manager_factory({"keep": "0B"}),
@@ -242,7 +249,7 @@ def test_evicted_chunk_is_announced_and_stored_again(tiering_manager_factory, em
     )
 
 
-def test_handoff_defers_only_its_own_request(tiering_manager_factory):
+def test_waiting_for_prefill_kv_does_not_delay_other_requests(tiering_manager_factory):
     first, second = tiering_manager_factory(), tiering_manager_factory({"handoff_wait": "600s"})
     request = second.start_request()
     second.tier.start_handoff_wait(request.req_id, KEYS)
@@ -284,14 +291,14 @@ def test_connector_builds_identity_from_real_vllm_config(
             str(model), skip_tokenizer_init=True, kv_transfer_config=transfer, **options
         ).create_engine_config()
 
-    def compute_identity_name(**options):
+    def compute_model_identity_string(**options):
         return build_engine_identity(
             make_config(**options), {}, model="", revision="", revision_file=""
         ).name
 
     def compute_identity_with_draft_model(seed):
         draft = str(make_model(tmp_path / "draft", seed))
-        return compute_identity_name(
+        return compute_model_identity_string(
             speculative_config={
                 "method": "draft_model",
                 "model": draft,
@@ -300,19 +307,21 @@ def test_connector_builds_identity_from_real_vllm_config(
         )
 
     names = [
-        compute_identity_name(),
+        compute_model_identity_string(),
         compute_identity_with_draft_model(1),
         compute_identity_with_draft_model(2),
-        compute_identity_name(load_format="safetensors"),
-        compute_identity_name(quantization="fp8"),
+        compute_model_identity_string(load_format="safetensors"),
+        compute_model_identity_string(quantization="fp8"),
     ]
-    names += [compute_identity_name(kv_cache_dtype=dtype) for dtype in ("fp8_e4m3", "fp8_e5m2")]
+    names += [
+        compute_model_identity_string(kv_cache_dtype=dtype) for dtype in ("fp8_e4m3", "fp8_e5m2")
+    ]
     with monkeypatch.context() as partitioned:
         partitioned.setenv("VLLM_PP_LAYER_PARTITION", "2")
-        names.append(compute_identity_name())
+        names.append(compute_model_identity_string())
     assert len(set(names)) == len(names)
     assert [
-        compute_identity_name(max_model_len=512),
+        compute_model_identity_string(max_model_len=512),
         compute_identity_with_draft_model(1),
     ] == names[:2]
     for bad, message in (

@@ -8,7 +8,7 @@ from pinfold import connect
 from tests.engines.differential import ENGINE_OPTIONS, LAYOUTS
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_model, require_engine
-from tests.engines.probes import reset_twice
+from tests.engines.probes import reset_prefix_cache_twice
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("vllm")
@@ -36,11 +36,13 @@ def list_tokens(answers):
     ],
     ids=["window", "staging pool"],
 )
-def test_prompts_that_arrive_together_use_all_stored_tokens(cluster, model, extra):
+def test_concurrent_prompts_all_get_full_cache_hits(cluster, model, extra):
     prompts = [make_prompt(seed) for seed in range(34)]
     expected = store_prompts(model, cluster.endpoint, prompts, extra)
     with start_engine(model, cluster.endpoint, extra, **METRICS) as llm:
-        answers = llm.ask_together(prompts[:10]) + llm.ask_together(prompts[10:])
+        answers = llm.generate_for_concurrent_prompts(
+            prompts[:10]
+        ) + llm.generate_for_concurrent_prompts(prompts[10:])
         assert [answer["cached"] for answer in answers] == [512] * 34
         assert list_tokens(answers) == list_tokens(expected)
         llm.ask([5])  # metrics are published with the next step
@@ -49,7 +51,7 @@ def test_prompts_that_arrive_together_use_all_stored_tokens(cluster, model, extr
         wait_until(lambda: not cache.status().holds, "all pins are released")
 
 
-def test_prompt_of_twenty_windows_loads_all_whole_chunks(cluster, model):
+def test_prompt_much_larger_than_staging_buffer_loads_all_whole_chunks(cluster, model):
     extra = {"blocks_per_chunk": 1, "cpu_bytes_to_use": 4 * CHUNK_BYTES // 8}
     prompt = make_prompt(1, 20 * 4 * 32 + 5)
     [expected] = store_prompts(model, cluster.endpoint, [prompt], extra, max_model_len=4_096)
@@ -96,14 +98,14 @@ def test_frozen_cluster_fails_no_request(cluster, model, frozen):
     with start_engine(model, cluster.endpoint, **METRICS) as llm:
         llm.ask(make_prompt(99))
         started = time.monotonic()
-        llm.ask_together(prompts[6:])
+        llm.generate_for_concurrent_prompts(prompts[6:])
         healthy_s = time.monotonic() - started
         llm.settle()
         for name in frozen:
             cluster.pause(name)
         try:
             started = time.monotonic()
-            answers = llm.ask_together(prompts[:6])
+            answers = llm.generate_for_concurrent_prompts(prompts[:6])
             print(f"six prompts took {time.monotonic() - started - healthy_s:.2f} s longer")
         finally:
             for name in frozen:
@@ -112,7 +114,7 @@ def test_frozen_cluster_fails_no_request(cluster, model, frozen):
 
 
 @SLOW
-def test_slow_directory_loses_no_store_that_fits_into_the_window(cluster, model):
+def test_slow_directory_loses_no_write_that_fits_staging_buffer(cluster, model):
     """The second prompt takes the blocks of the first while the directory is paused."""
     with start_engine(model, cluster.endpoint, num_gpu_blocks_override=33) as llm:
         llm.ask(make_prompt(99))
@@ -150,11 +152,11 @@ def test_stores_to_a_frozen_cluster_are_dropped_and_counted(cluster, model):
 def test_cache_can_be_reset_twice_while_a_store_is_pending(cluster, model):
     with start_engine(model, cluster.endpoint) as llm:
         llm.ask(make_prompt(1), tokens=1, settle=False)
-        assert llm.run(reset_twice) == [True, True]
+        assert llm.run(reset_prefix_cache_twice) == [True, True]
         assert llm.check(make_prompt(1)) == 0
 
 
-def test_engine_with_a_wrong_copy_path_does_not_start(model, unreachable_endpoint):
+def test_engine_does_not_start_if_kv_copy_self_test_fails(model, unreachable_endpoint):
     with start_engine(model, unreachable_endpoint) as llm:
         assert "the self-test passed" in llm.read_log(), "the self-test needs no cluster"
     broken = {"PINFOLD_TEST_SKIP_LAST_TENSOR": "1"}

@@ -43,7 +43,9 @@ class TierUnderUpstreamTests(PinfoldTier):
         tenant = uuid.uuid5(uuid.NAMESPACE_URL, f"{os.getpid()}{root_dir}").hex
         # The upstream tests have a mock spec and no workers.
         with patch.multiple(
-            "pinfold.engines.vllm.tier", check_scheduler=DEFAULT, check_standalone_tier=DEFAULT
+            "pinfold.engines.vllm.tier",
+            check_staging_pool_exists_and_unlink=DEFAULT,
+            check_tier_is_safe_without_connector=DEFAULT,
         ):
             super().__init__(
                 *given, endpoint=os.environ["PINFOLD_ENDPOINT"], tenant=tenant, timeout="4s", **more

@@ -102,7 +102,7 @@ class DirectoryHarness:
     def unreachable(self) -> list[Any]:
         return []
 
-    def take_problems(self) -> list[Problem]:
+    def take_transport_errors(self) -> list[Problem]:
         problems, self.problems = self.problems, []
         return problems
 
@@ -142,7 +142,7 @@ def test_failed_terms_restart_with_exponential_backoff() -> None:
     assert harness.query_status().sessions == 1
 
 
-def test_directory_checks_fencing_after_full_disk() -> None:
+def test_directory_with_full_disk_still_stops_when_fenced() -> None:
     harness = DirectoryHarness()
     harness.store.inject(*[Fault.REFUSED] * Driver.COMMIT_TRIES)
     harness.run_iteration(OPEN_SESSION)
@@ -172,7 +172,7 @@ def test_uncommitted_hold_is_not_reported_in_status() -> None:
     harness = DirectoryHarness()
     harness.run_iteration(OPEN_SESSION)
     hold = Hold(HoldId(1, 1, 0), HoldKind.REF, GroupId(b"g" * 16), NO_COPY, "")
-    harness.loop.stats.observe_step(None, Ready(((HOLDS, hold.id, hold),)), 0)
+    harness.loop.stats.observe_state_machine_step(None, Ready(((HOLDS, hold.id, hold),)), 0)
     refused = [Fault.REFUSED] * Driver.COMMIT_TRIES
     harness.store.inject(*refused * 2)
     harness.run_iteration((A, commands.OpenSession(A, "other")))

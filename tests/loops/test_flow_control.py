@@ -30,7 +30,7 @@ from tests.support.zmq_harness import (
     make_node_stat_request,
     poll_until,
     server_fixture,  # noqa: F401
-    wires_fixture,  # noqa: F401
+    transport_factory_fixture,  # noqa: F401
 )
 
 pytestmark = pytest.mark.parametrize("wires", ["near"], indirect=True)
@@ -77,7 +77,7 @@ def reserve_slots(node, size):
     return instance, spec
 
 
-def test_write_reaches_its_slots_only_while_reserved(server, client, node_machine):
+def test_incoming_data_is_not_written_to_slots_after_reservation_ends(server, client, node_machine):
     with closing(DramTier(8_192)) as dram:
         FlowControl(node_machine, server, dram)
         (slots,), _ = dram.expose(*reserve_slots(node_machine, 32 * MIB), (0,))

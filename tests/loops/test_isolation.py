@@ -163,7 +163,7 @@ def test_write_limit_is_enforced_and_protects_reader_p99():
     assert isolated <= 1.5 * alone < disturbed
 
 
-def test_low_priority_protects_reads_without_a_limit():
+def test_low_priority_writer_barely_slows_reads_without_rate_limit():
     isolated, rate = measure_reader_and_writer(1, 3, priority="low")
     assert isolated <= 1.5 * measure_reader_and_writer(1, 0)[0]
     assert rate > 1_000

@@ -21,7 +21,11 @@ from pinfold.core.requests import Read, Write
 from pinfold.loops.flow_control import FlowControl
 from pinfold.loops.isolation import TenantIsolation
 from pinfold.settings.sources import load
-from tests.support.executor_harness import make_instance, make_ssd_write, wait_for_completions
+from tests.support.executor_harness import (
+    make_ssd_write,
+    make_tier_instance_of_copy,
+    wait_for_completions,
+)
 
 MIB = 2**20
 HIGH, NORMAL, LOW = COPIES = [CopyId(0, number, 0) for number in (1, 2, 3)]
@@ -100,7 +104,10 @@ def test_storage_io_is_ordered_by_traffic_class_then_by_tenant(node_machine, ten
     node_machine.state.ops[2] = StorageOp(
         2, OpKind.LOAD, LOW, Tier.SSD, 0, client="n2", low_priority=True
     )
-    ssd, dram = make_instance(LOW, Tier.SSD), make_instance(LOW, Tier.DRAM)
+    ssd, dram = (
+        make_tier_instance_of_copy(LOW, Tier.SSD),
+        make_tier_instance_of_copy(LOW, Tier.DRAM),
+    )
     classes = (
         lambda spec: LoadBlocks(1, ssd, spec, (0,)),
         lambda spec: CloneInstance(3, ssd, dram, spec, b""),
@@ -122,7 +129,9 @@ def test_io_runs_in_deadline_order_and_bulk_writes_wait_for_reads():
     with closing(ThreadedExecutor({Tier.SSD: disk}, workers=1)) as executor:
         executor.urgency = lambda job: (60_000 * job.job, job.job == 9)
         for job, copy in ((0, 10), (4, 11), (3, 12), (5, 13), (1, 13)):
-            executor.submit(ReleaseInstance(job, make_instance(CopyId(0, copy, 0), Tier.SSD)))
+            executor.submit(
+                ReleaseInstance(job, make_tier_instance_of_copy(CopyId(0, copy, 0), Tier.SSD))
+            )
         executor.submit(make_ssd_write(9, 9))
         sleep(0.05)
         early = executor.poll()

@@ -31,7 +31,7 @@ class ScheduledProcess:
     """
 
     stop_reason, fds, ready_fds = "", (), ()
-    on_readable = pause = unreachable = take_problems = lambda self, *given: []
+    on_readable = pause = unreachable = take_transport_errors = lambda self, *given: []
     clock_us = int
 
     def __init__(self, name, store, stopped, claims):
@@ -133,5 +133,5 @@ def test_takeover_is_safe_in_every_interleaving(faults):
 def test_simulated_old_leader_cannot_commit_in_takeover():
     world = World(ClusterShape(seed=5), print, Trace(()))
     world.start_directory()
-    world.depose()
+    world.start_superseding_directory()
     assert world.directory.state.meta.term == 2

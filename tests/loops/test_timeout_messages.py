@@ -11,7 +11,7 @@ from pinfold.loops.future import WAIT_DESCRIPTIONS, make_timeout_message_readabl
 SOURCE = "".join(path.read_text() for path in Path(client.__file__).parent.glob("*.py"))
 
 
-def test_every_call_step_has_a_wait_description():
+def test_every_call_phase_has_a_readable_timeout_message():
     steps = set(re.findall(r'\bstep ?= ?"([a-z ]+)"', SOURCE))
     assert "ask" in steps
     assert steps <= set(WAIT_DESCRIPTIONS)
@@ -31,5 +31,5 @@ def test_every_call_step_has_a_wait_description():
         ("no response was ever received from a", "no response was ever received from a"),
     ],
 )
-def test_timeout_message_describes_the_wait_instead_of_naming_the_step(detail, expected):
+def test_timeout_message_replaces_internal_phase_name_with_plain_text(detail, expected):
     assert make_timeout_message_readable(detail) == expected

@@ -27,10 +27,10 @@ from pinfold.loops.stats import (
 )
 from pinfold.metrics import ProcessCounters
 from pinfold.metrics.latency import (
+    compute_counter_increases,
     compute_hit_rate,
     compute_stage_latencies,
     find_slowest_stage,
-    subtract_samples,
 )
 from pinfold.transport.inproc import Faults
 from pinfold.verify.simulator.config import DIRECTORY, ClusterShape
@@ -111,7 +111,7 @@ def test_hbm_latency_is_reported_as_the_device_stage() -> None:
     assert find_bottleneck_name({"node/n1": stats.flatten_metrics()}) == "device"
 
 
-def test_move_latency_is_never_the_bottleneck() -> None:
+def test_move_latency_is_never_reported_as_the_bottleneck() -> None:
     """No caller waits for a move, so its latency is ignored.
 
     The test performs no reads, so no hit rate is reported either.
@@ -130,7 +130,7 @@ def test_move_latency_is_never_the_bottleneck() -> None:
 def test_scrub_latency_is_not_counted_as_a_stage() -> None:
     stats, copy = NodeStats(), Instance(CopyId(0, 1, 0), Tier.SSD)
     scrub, client_read = (LoadBlocks(job, copy, SPECS[0], (0,)) for job in (1, 2))
-    stats.observe_step(Tick(), Ready(transfer=(scrub,)), 0)
+    stats.observe_state_machine_step(Tick(), Ready(transfer=(scrub,)), 0)
     stats.record_storage_io(scrub, 5_000, 900_000)
     assert (
         compute_stage_latencies(
@@ -168,7 +168,7 @@ def test_subtracting_counter_samples_handles_a_process_restart() -> None:
         "directory": stats.flatten_metrics() | {"process.misses": 1, "process.hits": 12},
         "node/n1": {"process.hits.DRAM": 2},
     }
-    between = subtract_samples(now, before)
+    between = compute_counter_increases(now, before)
     (step,) = compute_stage_latencies(between)
     assert (step.count, step.p999_us <= 100) == (3, True)
     assert between["node/n1"] == {"process.hits.DRAM": 2}

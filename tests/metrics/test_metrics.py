@@ -30,7 +30,11 @@ from pinfold.loops.node import NodeLoop
 from pinfold.loops.stats import count_samples, extract_histograms
 from pinfold.metrics import METRICS, ProcessCounters
 from pinfold.metrics.endpoint import CONNECTIONS_MAX, CannotListen, MetricsEndpoint
-from pinfold.metrics.latency import compute_hit_rate, compute_prefix_hit_rate, subtract_samples
+from pinfold.metrics.latency import (
+    compute_counter_increases,
+    compute_hit_rate,
+    compute_prefix_hit_rate,
+)
 from pinfold.processes.cluster import LocalCluster
 from pinfold.processes.serving import ProcessHost
 from pinfold.transport.zmq import ClientWire
@@ -38,7 +42,7 @@ from tests.loops.test_directory_loop import OPEN_SESSION, A, DirectoryHarness
 from tests.processes.test_node_senders import (
     DIRECTORY,
     loop_fixture,  # noqa: F401
-    wire_fixture,  # noqa: F401  # imported so that pytest finds the fixtures
+    recording_transport_fixture,  # noqa: F401  # imported so that pytest finds the fixtures
 )
 from tests.support.processes import make_cli_runner, make_small_cluster, wait_until
 
@@ -476,14 +480,14 @@ def test_hit_rate_survives_a_node_restart(cluster: LocalCluster, cache: Connecti
         cache.get_cache(group)
     expect_refusal(lambda: cache.get_cache(make_key("nowhere at all")))
     wait_until(
-        lambda: compute_hit_rate(subtract_samples(read_counters(), before)) == 0.9,
+        lambda: compute_hit_rate(compute_counter_increases(read_counters(), before)) == 0.9,
         "the hits are reported to the directory",
     )
     cluster.kill("n2")
-    assert compute_hit_rate(subtract_samples(read_counters(), before)) == 0.9
+    assert compute_hit_rate(compute_counter_increases(read_counters(), before)) == 0.9
     cluster.restart("n2")
     cluster.wait_ready()
-    assert compute_hit_rate(subtract_samples(read_counters(), before)) == 0.9
+    assert compute_hit_rate(compute_counter_increases(read_counters(), before)) == 0.9
 
 
 def test_metrics_endpoint_recovers_from_its_connection_limit() -> None:
@@ -499,7 +503,7 @@ def test_metrics_endpoint_recovers_from_its_connection_limit() -> None:
             MetricsEndpoint(endpoint.url.removeprefix("http://"), dict)
 
 
-def test_call_in_loop_raises_errors_in_the_calling_thread() -> None:
+def test_error_of_function_run_on_loop_thread_reaches_the_caller() -> None:
     errors: list[Any] = []
 
     def call_failing_function() -> None:

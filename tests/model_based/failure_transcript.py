@@ -113,7 +113,7 @@ def _parse_argument(hint: Any, text: str) -> Any:
     return hint(text)
 
 
-def make_scripted_model(
+def make_model_with_one_scripted_rule(
     machine: type[RuleBasedStateMachine], play: Callable[[Any], None]
 ) -> type[RuleBasedStateMachine]:
     """Return a deterministic subclass of `machine`, whose only rule calls `play` once.

@@ -22,12 +22,12 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.verify.mutants import planted
 from pinfold.verify.simulator import format_failure, make_plan, simulate
 from pinfold.verify.simulator.actions import argument_ranges
-from pinfold.verify.simulator.config import shape_for_seed
+from pinfold.verify.simulator.config import choose_cluster_config_for_seed
 from pinfold.verify.simulator.fault_actions import ACTIONS
 from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.quiescence import quiesce_and_check
 from pinfold.verify.simulator.run import BadLine, Failure, Step, format_scenario, generate_steps
-from tests.model_based.failure_transcript import make_scripted_model
+from tests.model_based.failure_transcript import make_model_with_one_scripted_rule
 from tests.support.transcript import TranscriptRunner, format_transcript, replay_transcript
 
 
@@ -44,12 +44,12 @@ class _Cluster(RuleBasedStateMachine):
     def run_steps(self, seed: int, steps: Sequence[Step]) -> None:
         self.seed = seed
         self.executed: list[Step] = []
-        self.run = Run(shape_for_seed(seed))
-        self.call_with_failure_notes(self.run.start)
+        self.run = Run(choose_cluster_config_for_seed(seed))
+        self.call_adding_repro_steps_on_failure(self.run.start)
         for name, args in steps:
             self.run_action(name, args)
 
-    def call_with_failure_notes(self, action: Callable[[], Any]) -> Any:
+    def call_adding_repro_steps_on_failure(self, action: Callable[[], Any]) -> Any:
         """Return `action()`. On failure, add a reproduction command and a scenario to the notes.
 
         The command needs no Hypothesis, and the scenario can be pasted into tests/scenarios.
@@ -69,11 +69,11 @@ class _Cluster(RuleBasedStateMachine):
 
     def run_action(self, name: str, args: tuple[int, ...]) -> None:
         self.executed.append((name, args))
-        self.call_with_failure_notes(lambda: ACTIONS[name](self.run, *args))
+        self.call_adding_repro_steps_on_failure(lambda: ACTIONS[name](self.run, *args))
 
     def teardown(self) -> None:
         if hasattr(self, "run") and not self.failed:
-            self.call_with_failure_notes(lambda: quiesce_and_check(self.run))
+            self.call_adding_repro_steps_on_failure(lambda: quiesce_and_check(self.run))
 
 
 def _make_action_rule(name: str) -> Any:
@@ -119,7 +119,7 @@ def test_failing_cluster_model_prints_its_scenario() -> None:
     with planted("evicts_ignore_pins"):
         failure = make_plan(0, profile="mixed", steps=120).execute()
         assert isinstance(failure, Failure)
-        failing_model = make_scripted_model(
+        failing_model = make_model_with_one_scripted_rule(
             Cluster, lambda model: model.run_steps(0, failure.steps)
         )
         with pytest.raises(InvariantViolation, match="USE-1") as failed:
@@ -156,7 +156,7 @@ def test_invalid_simulator_scenario_line_raises_clear_error(line: str, why: str)
         TranscriptRunner().execute_line(["simulate", "0", "windy"])
 
 
-def assert_seed_quiesces(seed: int, steps: int) -> None:
+def assert_simulation_reaches_quiescence(seed: int, steps: int) -> None:
     outcome = simulate(seed, steps=steps, profile="mixed")
     if outcome.code:
         pytest.fail("\n".join(format_failure(outcome)), pytrace=False)
@@ -164,10 +164,10 @@ def assert_seed_quiesces(seed: int, steps: int) -> None:
 
 @pytest.mark.parametrize("seed", range(8))
 def test_simulated_cluster_quiesces(seed: int) -> None:
-    assert_seed_quiesces(seed, 150)
+    assert_simulation_reaches_quiescence(seed, 150)
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(1_000, 1_400))
 def test_simulated_cluster_quiesces_for_many_seeds(seed: int) -> None:
-    assert_seed_quiesces(seed, 600)
+    assert_simulation_reaches_quiescence(seed, 600)

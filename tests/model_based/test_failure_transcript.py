@@ -13,7 +13,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from pinfold.core.client import call_lifecycle as call_lifecycle
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.mutants import planted
-from tests.model_based.failure_transcript import ModelReplay, make_scripted_model
+from tests.model_based.failure_transcript import ModelReplay, make_model_with_one_scripted_rule
 from tests.model_based.models import MODELS
 from tests.support.transcript import TranscriptRunner, format_transcript, replay_transcript
 
@@ -45,7 +45,9 @@ def capture_failure_transcript(name: str, lines: Sequence[str]) -> str:
             model_replay.execute_line(line.split())
 
     with pytest.raises((AssertionError, InvariantViolation)) as failed:
-        run_state_machine_as_test(make_scripted_model(model, execute_lines), settings=ONCE)
+        run_state_machine_as_test(
+            make_model_with_one_scripted_rule(model, execute_lines), settings=ONCE
+        )
     notes = "\n".join(failed.value.__notes__)
     assert len(re.findall("^REPRODUCE: ", notes, re.MULTILINE)) == 1
     found = re.search(

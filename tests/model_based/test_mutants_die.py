@@ -64,7 +64,7 @@ def inject_bug_lease_expiry_drops_copies(patch: pytest.MonkeyPatch) -> None:
         elif copy is not None:
             migration.on_copy_gone(ctx, group, copy, transitions.Reason.NODE_LOST)
 
-    patch.setattr(membership, "_update_copy_on_expired_node", drop_expired_copy)
+    patch.setattr(membership, "_mark_or_remove_copy_of_expired_node", drop_expired_copy)
 
 
 @declare_test_mutant(
@@ -147,12 +147,12 @@ def inject_bug_rewrite_keeps_old_manifest(patch: pytest.MonkeyPatch) -> None:
 def inject_bug_replica_is_not_promoted(patch: pytest.MonkeyPatch) -> None:
 
     def make_replacement(original: Any) -> Any:
-        def gather_facts_without_promotion(*args: Any, **overrides: Any) -> Any:
+        def gather_inputs_without_replica_to_promote(*args: Any, **overrides: Any) -> Any:
             facts = original(*args, **overrides)
             facts.promote = transitions.NO_COPY
             return facts
 
-        return gather_facts_without_promotion
+        return gather_inputs_without_replica_to_promote
 
     patch_module_function(patch, migration, "gather_transition_inputs", make_replacement)
 
@@ -351,5 +351,5 @@ def test_simulator_detects_mutant(mutant: Mutant) -> None:
     pytest.fail(f"the mutant survived {SEEDS_MAX} seeds", pytrace=False)
 
 
-def test_simulator_is_given_at_least_12_mutants() -> None:
+def test_at_least_12_mutants_are_tested_in_the_simulator() -> None:
     assert len(MUTANTS) >= 12

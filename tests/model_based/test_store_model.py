@@ -138,7 +138,7 @@ class StoreWalk:
                 ]
             )
 
-    def check_load(self) -> None:
+    def check_loaded_tables_match_model(self) -> None:
         loaded = self.store.load()
         assert sorted(loaded) == sorted(self.tables), "load must return exactly the schema's tables"
         for table, expected in self.tables.items():
@@ -175,7 +175,7 @@ class StoreWalk:
         self.store = reopen(self.store)
         assert self.store.identity == self.identity
         assert self.store.term == self.term
-        self.check_load()
+        self.check_loaded_tables_match_model()
         if self.term:
             with pytest.raises(StoreFenced):
                 self.store.commit(self.make_random_writes(2))
@@ -221,7 +221,7 @@ class StoreWalk:
         assert isinstance(self.store.failure, StoreError)
         if fault is Fault.REFUSED:
             assert outcome is Outcome.NOT_DONE
-            self.check_load()
+            self.check_loaded_tables_match_model()
             assert self.store.commit(writes) is Outcome.DONE
             assert self.store.failure is None
             self.tables = after
@@ -236,7 +236,7 @@ class StoreWalk:
 
     def step(self) -> None:
         steps: list[Callable[[], None]] = [self.commit] * 6 + [
-            self.check_load,
+            self.check_loaded_tables_match_model,
             self.check_scan,
             self.check_invalid_write_rejected,
         ]
@@ -275,7 +275,7 @@ def test_memory_store_matches_dictionary_model(seed: int) -> None:
     walk = StoreWalk(seed, MemoryStoreKit(), with_faults=True)
     for _ in range(STEPS):
         walk.step()
-    walk.check_load()
+    walk.check_loaded_tables_match_model()
     walk.check_scan()
     with walk.kit.new() as other:
         assert other.identity.store_id != walk.identity.store_id
@@ -286,7 +286,7 @@ def test_lmdb_store_matches_dictionary_model(seed: int, tmp_path: Path) -> None:
     walk = StoreWalk(seed, LmdbStoreFixture(tmp_path), with_faults=False)
     for _ in range(STEPS // 2):
         walk.step()
-    walk.check_load()
+    walk.check_loaded_tables_match_model()
     walk.store.close()
 
 

@@ -72,7 +72,7 @@ class TierWalk:
             number, sizes, slots=tuple([(slot, 1) for slot in free[start : start + BLOCKS]])
         )
 
-    def pick_instance(self) -> ExpectedInstance | None:
+    def pick_stored_copy(self) -> ExpectedInstance | None:
         return self.rng.pick(list(self.instances.values())) if self.instances else None
 
     def pick_blocks(self) -> tuple[int, ...]:
@@ -123,7 +123,7 @@ class TierWalk:
             )
 
     def check_malformed_writes(self) -> None:
-        expected = self.pick_instance()
+        expected = self.pick_stored_copy()
         if expected is None or expected.sealed:
             return
         sample, data = expected.sample, expected.sample.data[0]
@@ -137,7 +137,7 @@ class TierWalk:
                 self.tier.write(sample.instance, sample.spec, blocks, sample.checksums[:1], buffers)
 
     def verify_instance(self) -> None:
-        expected = self.pick_instance()
+        expected = self.pick_stored_copy()
         if expected is None:
             return
         sample = expected.sample
@@ -157,7 +157,7 @@ class TierWalk:
                 self.tier.verify(sample.instance, sample.spec, manifest)
 
     def load_blocks(self) -> None:
-        expected = self.pick_instance()
+        expected = self.pick_stored_copy()
         if expected is None:
             return
         sample, blocks = expected.sample, self.pick_blocks()
@@ -182,7 +182,7 @@ class TierWalk:
         with pytest.raises(TierLost):
             self.tier.load(sample.instance, sample.spec, (0,))
 
-    def repeat_old_releases(self) -> None:
+    def release_freed_copies_again(self) -> None:
         """Release old instances again. A newer instance of the same copy must be unaffected."""
         held = [expected.sample.instance for expected in self.instances.values()]
         for sample in self.released[-3:]:
@@ -190,7 +190,7 @@ class TierWalk:
                 self.tier.release(sample.instance)
 
     def corrupt_block(self) -> None:
-        expected = self.pick_instance()
+        expected = self.pick_stored_copy()
         if expected is None:
             return
         block = self.rng.pick([block for block in range(BLOCKS) if expected.sample.data[block]])
@@ -244,7 +244,7 @@ class TierWalk:
         )
         steps += [
             self.release_instance,
-            self.repeat_old_releases,
+            self.release_freed_copies_again,
             self.corrupt_block,
             self.corrupt_block,
             self.corrupt_block,

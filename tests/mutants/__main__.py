@@ -19,7 +19,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from tests.mutants.program import Arguments, run_matrix
+from tests.mutants.program import Arguments, run_mutant_kill_matrix
 
 
 def main(arguments: list[str]) -> int:
@@ -62,7 +62,7 @@ def main(arguments: list[str]) -> int:
         action="store_true",
         help="write specs/mutants.md; with --deep: also save the killers found",
     )
-    return run_matrix(Arguments(**vars(parser.parse_args(arguments))))
+    return run_mutant_kill_matrix(Arguments(**vars(parser.parse_args(arguments))))
 
 
 if __name__ == "__main__":

@@ -45,7 +45,7 @@ class Baseline:
     function_ids: dict[str, int] = field(factory=dict)
     failures: list[str] = field(factory=list)
 
-    def record_input_profile(
+    def record_runtime_and_called_functions(
         self, check: str, check_input: str, seconds: float, function_names: list[str]
     ) -> None:
         ids = frozenset(
@@ -83,7 +83,7 @@ class Baseline:
         return cls(points, data["codes"], data["died"])
 
 
-def add_missing_inputs_to_baseline(
+def profile_missing_inputs_without_mutants(
     checks: list[Check], parallel: int, log: Callable[[str], None], baseline: Baseline, path: Path
 ) -> Baseline:
     """Run the inputs that `baseline` lacks, add their results to it, and save it in `path`."""
@@ -110,7 +110,7 @@ def _make_baseline_jobs(checks: list[Check], baseline: Baseline) -> Iterator[Job
 
 
 def _make_baseline_task(check: Check, check_inputs: list[str]) -> Callable[[SendMessage], None]:
-    def profile_inputs(send: SendMessage) -> None:
+    def measure_runtime_and_called_functions(send: SendMessage) -> None:
         for point in check_inputs:
             started = time.process_time()
             with trace_calls() as seen:
@@ -122,7 +122,7 @@ def _make_baseline_task(check: Check, check_inputs: list[str]) -> Callable[[Send
             }
             send({**message, "died": kill.said} if kill is not None else message)
 
-    return profile_inputs
+    return measure_runtime_and_called_functions
 
 
 def _record_job_result(baseline: Baseline, result: JobResult) -> None:
@@ -131,7 +131,9 @@ def _record_job_result(baseline: Baseline, result: JobResult) -> None:
         if "point" not in message:
             baseline.failures.append(f"{check}: {message['error']}")
             continue
-        baseline.record_input_profile(check, message["point"], message["seconds"], message["runs"])
+        baseline.record_runtime_and_called_functions(
+            check, message["point"], message["seconds"], message["runs"]
+        )
         if "died" in message:
             baseline.failures.append(f"{check} {message['point']}: {message['died']}")
     if result.end_reason:

@@ -57,7 +57,7 @@ class Check:
         )
 
 
-def build_checks(tests: CollectedTests) -> dict[str, Check]:
+def build_mutant_detection_checks(tests: CollectedTests) -> dict[str, Check]:
     """Return all checks by name. `tests` holds the tests that pytest collected."""
 
     def make_pytest_check(name: str, driver: str, description: str) -> Check:
@@ -84,9 +84,9 @@ def build_checks(tests: CollectedTests) -> dict[str, Check]:
             "explorer",
             "every order",
             "the worlds in specs/worlds, up to a state limit",
-            model_check.list_fast_worlds(),
+            model_check.list_fast_checker_config_names(),
             model_check.run_model_checker,
-            model_check.list_worlds_targeting_mutant,
+            model_check.list_checker_configs_that_detect_mutant,
         ),
         Check(
             "CrossHair",

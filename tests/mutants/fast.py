@@ -17,7 +17,7 @@ from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import report
 from tests.mutants.checks import Check
 from tests.mutants.forked import Job, SendMessage, run_jobs_in_forked_processes
-from tests.mutants.kills import ROOT, Kill, are_kills_independent
+from tests.mutants.kills import ROOT, Kill, do_kills_differ_in_driver_and_oracle
 from tests.mutants.matrix import MatrixEntry, Verdict
 from tests.mutants.record import NULL_MUTANT
 from tests.mutants.without_invariants import disable_invariants
@@ -70,7 +70,7 @@ class FastResult:
     problems: list[str] = field(factory=list)
     kills: Killers = field(factory=dict)
 
-    def as_table(self) -> report.Table:
+    def tabulate_kills_by_mutant_and_check(self) -> report.Table:
         """Return the kills as a table keyed by mutant name and check name."""
         return {
             (name, kill.check): MatrixEntry(name, kill.check, [kill], 1, 1, "", kill.seconds)
@@ -99,7 +99,7 @@ def run_mutants_on_recorded_inputs(
         f"{len(mutants)} mutants, each against its two fastest killers: "
         f"{len(result.problems)} problems, {seconds} s"
     )
-    table = result.as_table()
+    table = result.tabulate_kills_by_mutant_and_check()
     if commit:
         report.write_mutants_page(report.format_fastest_kills_page(mutants, table, line, commit))
     if as_json:
@@ -180,7 +180,7 @@ def replay_recorded_kills(
             else [
                 each
                 for each in mutant_kills
-                if any(are_kills_independent(each, other) for other in mutant_kills)
+                if any(do_kills_differ_in_driver_and_oracle(each, other) for other in mutant_kills)
             ]
         )
         if killers.get(mutant.name) and not counted:

@@ -102,11 +102,11 @@ class Kill:
         return asdict(self)
 
 
-def are_kills_independent(kill: Kill, other: Kill) -> bool:
+def do_kills_differ_in_driver_and_oracle(kill: Kill, other: Kill) -> bool:
     return kill.driver != other.driver and kill.oracle != other.oracle
 
 
-def find_fastest_independent_kills(kills: list[Kill]) -> tuple[Kill, Kill] | None:
+def find_fastest_independent_kill_pair(kills: list[Kill]) -> tuple[Kill, Kill] | None:
     """Return the two independent kills with the least total time, or None if no two are
     independent.
     """
@@ -114,7 +114,7 @@ def find_fastest_independent_kills(kills: list[Kill]) -> tuple[Kill, Kill] | Non
         (a, b)
         for index, a in enumerate(kills)
         for b in kills[index + 1 :]
-        if are_kills_independent(a, b)
+        if do_kills_differ_in_driver_and_oracle(a, b)
     ]
     return min(pairs, key=lambda pair: pair[0].seconds + pair[1].seconds, default=None)
 

@@ -15,7 +15,7 @@ from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants.baseline import Baseline
 from tests.mutants.checks import Check
 from tests.mutants.forked import Job, JobResult, SendMessage
-from tests.mutants.kills import SHARED_ORACLES, Kill, find_fastest_independent_kills
+from tests.mutants.kills import SHARED_ORACLES, Kill, find_fastest_independent_kill_pair
 from tests.mutants.reach import find_replaced_functions
 from tests.mutants.without_invariants import disable_invariants
 
@@ -234,7 +234,7 @@ def compute_verdict(
         kills.setdefault(cell.mutant, []).extend(cell.deaths)
     for mutant in mutants:
         mutant_kills = kills.get(mutant.name, [])
-        pair = find_fastest_independent_kills(mutant_kills)
+        pair = find_fastest_independent_kill_pair(mutant_kills)
         if pair is not None:
             verdict.pairs[mutant.name] = pair
         elif mutant_kills:

@@ -22,12 +22,12 @@ SEARCH_ORACLE = "pinfold/verify/checker/search.py"
 """The oracle name for deadlocks and livelocks, which the model checker's search itself detects."""
 
 
-def list_fast_worlds() -> list[str]:
+def list_fast_checker_config_names() -> list[str]:
     """Return the names of the model checker's worlds that are tagged "fast"."""
     return [name for name in world_names() if load_world(name).tier == "fast"]
 
 
-def list_worlds_targeting_mutant(mutant: Mutant) -> list[str]:
+def list_checker_configs_that_detect_mutant(mutant: Mutant) -> list[str]:
     """Return the worlds that list `mutant` among those that they must detect."""
     return [world for world, names in _load_expected_kills().items() if mutant.name in names]
 
@@ -53,7 +53,7 @@ def run_model_checker(check_input: str, mutant: Mutant) -> Kill | None:
         result = check_world(
             load_world(check_input),
             states_max=LISTED_STATES_MAX
-            if check_input in list_worlds_targeting_mutant(mutant)
+            if check_input in list_checker_configs_that_detect_mutant(mutant)
             else STATES_MAX,
         )
     if result.outcome in ("FINE", "INCOMPLETE"):

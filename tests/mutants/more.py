@@ -20,15 +20,17 @@ from tests.mutants.record import declare_test_mutant
     "lease expiry",
     "Directory restart and restore; Paused directory; HOLD-2",
     "the whole length of a directory pause counts against leases",
-    tests=("test_clock_caps_pauses_and_ignores_downtime",),
+    tests=("test_directory_stall_or_downtime_expires_no_lease",),
 )
 def inject_bug_pause_advances_lease_clock(patch: pytest.MonkeyPatch) -> None:
 
-    def step_without_time_limit(original: Any, directory: Directory, event: Any, now: int) -> Any:
+    def step_without_capping_elapsed_time(
+        original: Any, directory: Directory, event: Any, now: int
+    ) -> Any:
         directory.config = evolve(directory.config, max_step_ms=10**12)
         return original(directory, event, now)
 
-    wrap_method(patch, Directory, "step", step_without_time_limit)
+    wrap_method(patch, Directory, "step", step_without_capping_elapsed_time)
 
 
 @declare_test_mutant(
@@ -38,12 +40,12 @@ def inject_bug_pause_advances_lease_clock(patch: pytest.MonkeyPatch) -> None:
 )
 def inject_bug_moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
 
-    def gather_facts_without_backoff(original: Any, *args: Any, **overrides: Any) -> Any:
+    def gather_inputs_with_zero_move_backoff(original: Any, *args: Any, **overrides: Any) -> Any:
         facts = original(*args, **overrides)
         facts.backoff_ms = 0
         return facts
 
-    wrap_function(patch, ledger.gather_transition_inputs, gather_facts_without_backoff)
+    wrap_function(patch, ledger.gather_transition_inputs, gather_inputs_with_zero_move_backoff)
 
 
 @declare_test_mutant(

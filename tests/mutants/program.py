@@ -14,10 +14,10 @@ from attrs import define
 
 from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import fast, report
-from tests.mutants.baseline import Baseline, add_missing_inputs_to_baseline
-from tests.mutants.checks import Check, build_checks
+from tests.mutants.baseline import Baseline, profile_missing_inputs_without_mutants
+from tests.mutants.checks import Check, build_mutant_detection_checks
 from tests.mutants.forked import run_jobs_in_forked_processes
-from tests.mutants.kills import ROOT, Kill, find_fastest_independent_kills
+from tests.mutants.kills import ROOT, Kill, find_fastest_independent_kill_pair
 from tests.mutants.matrix import MatrixEntry, build_matrix_entry, compute_verdict, make_matrix_jobs
 from tests.mutants.registry import load_mutants
 from tests.mutants.tests_run import CollectedTests
@@ -82,7 +82,7 @@ def log_progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def run_matrix(arguments: Arguments) -> int:
+def run_mutant_kill_matrix(arguments: Arguments) -> int:
     """Run the kill matrix and return the exit code."""
     unknown = [name for name in arguments.mutant if name not in load_mutants()]
     if unknown:
@@ -94,13 +94,18 @@ def run_matrix(arguments: Arguments) -> int:
         if not arguments.mutant or name in arguments.mutant
     ]
     if arguments.deep:
-        plugin = MatrixPlugin(lambda tests: run_full_matrix(arguments, chosen, tests))
+        plugin = MatrixPlugin(lambda tests: run_each_check_on_each_mutant(arguments, chosen, tests))
         files: Iterable[str] = ["tests"]
     else:
         commit = read_git_commit() if arguments.write and not arguments.mutant else ""
         plugin = MatrixPlugin(
             lambda tests: fast.run_mutants_on_recorded_inputs(
-                chosen, build_checks(tests), arguments.jobs, arguments.json, log_progress, commit
+                chosen,
+                build_mutant_detection_checks(tests),
+                arguments.jobs,
+                arguments.json,
+                log_progress,
+                commit,
             )
         )
         files = fast.list_test_files_that_kill_mutants(chosen)
@@ -112,10 +117,12 @@ def run_matrix(arguments: Arguments) -> int:
     return plugin.exit_code
 
 
-def run_full_matrix(arguments: Arguments, chosen: list[Mutant], tests: CollectedTests) -> int:
+def run_each_check_on_each_mutant(
+    arguments: Arguments, chosen: list[Mutant], tests: CollectedTests
+) -> int:
     listed = [
         check
-        for name, check in build_checks(tests).items()
+        for name, check in build_mutant_detection_checks(tests).items()
         if not arguments.check or name in arguments.check
     ]
     RESULTS_FOLDER.mkdir(parents=True, exist_ok=True)
@@ -125,7 +132,7 @@ def run_full_matrix(arguments: Arguments, chosen: list[Mutant], tests: Collected
     started = time.monotonic()
     for check in listed:
         check.warm_up()
-    baseline = _prepare_baseline(listed, arguments.jobs, not arguments.pairs)
+    baseline = _load_or_extend_unmutated_baseline(listed, arguments.jobs, not arguments.pairs)
     cells = _run_missing_matrix_entries(arguments, chosen, listed, baseline)
     names = {check.name for check in listed}
     cells = [cell for cell in cells if cell.check in names]
@@ -151,7 +158,9 @@ def run_full_matrix(arguments: Arguments, chosen: list[Mutant], tests: Collected
     return 0 if verdict.passed else 1
 
 
-def _prepare_baseline(checks: list[Check], parallel: int, extend: bool) -> Baseline:
+def _load_or_extend_unmutated_baseline(
+    checks: list[Check], parallel: int, extend: bool
+) -> Baseline:
     path = RESULTS_FOLDER / "survey.json"
     baseline = Baseline.load(path) if path.exists() else Baseline()
     baseline.failures = [
@@ -166,7 +175,7 @@ def _prepare_baseline(checks: list[Check], parallel: int, extend: bool) -> Basel
         }
     if not extend:
         return baseline
-    return add_missing_inputs_to_baseline(
+    return profile_missing_inputs_without_mutants(
         [check for check in checks if check.traced], parallel, log_progress, baseline, path
     )
 
@@ -182,7 +191,7 @@ def _run_missing_matrix_entries(
     def is_matrix_entry_done(mutant: str, check: str) -> bool:
         if (
             arguments.pairs
-            and find_fastest_independent_kills(
+            and find_fastest_independent_kill_pair(
                 [
                     kill
                     for each in checks

@@ -44,12 +44,12 @@ SHIPPED = {name: value for name, value in vars(transitions).items() if inspect.i
 """The transition functions as they were at import, before any mutant was injected."""
 
 
-def find_possibly_mutated_transition(transition: Transition) -> Transition:
+def look_up_current_version_of_transition(transition: Transition) -> Transition:
     """Return the table's current, possibly mutated, version of an original transition."""
-    return TABLE[next(key for key in TABLE if _is_key_of_transition(key, transition))]
+    return TABLE[next(key for key in TABLE if _does_table_key_match_transition(key, transition))]
 
 
-def _is_key_of_transition(key: tuple[int, int, int], transition: Transition) -> bool:
+def _does_table_key_match_transition(key: tuple[int, int, int], transition: Transition) -> bool:
     return key[:2] == (transition.state, transition.event) and (
         transition.role is None or key[2] == transition.role
     )
@@ -64,17 +64,17 @@ def find_changed_transitions() -> list[Transition]:
         return [
             transition
             for transition in TRANSITIONS
-            if find_possibly_mutated_transition(transition) is not transition
+            if look_up_current_version_of_transition(transition) is not transition
         ]
     return [
         transition
         for transition in TRANSITIONS
-        if find_possibly_mutated_transition(transition) is not transition
-        or replaced & list_names_used_by_transition(transition)
+        if look_up_current_version_of_transition(transition) is not transition
+        or replaced & list_identifiers_in_transition_code(transition)
     ]
 
 
-def list_names_used_by_transition(transition: Transition) -> set[str]:
+def list_identifiers_in_transition_code(transition: Transition) -> set[str]:
     functions = [
         transition.body,
         *([transition.others] if transition.others else []),
@@ -110,7 +110,7 @@ def use_mutated_transitions_in_contracts() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         for transition in find_changed_transitions():
             patch.setitem(
-                canaries.BY_NAME, transition.name, find_possibly_mutated_transition(transition)
+                canaries.BY_NAME, transition.name, look_up_current_version_of_transition(transition)
             )
         yield
 

@@ -89,7 +89,7 @@ They either run subprocesses, which do not have the mutant, or inject or list mu
 """
 
 
-def classify_test(item: pytest.Item) -> str:
+def get_check_name_for_test(item: pytest.Item) -> str:
     """Return the name of the check that a test belongs to, or "" if there is none."""
     path, _, name = item.nodeid.partition("::")
     if name.partition("[")[0] in EXCLUDED_TESTS or is_counterexample_replay(item):
@@ -140,7 +140,7 @@ class CollectedTests:
 
     def add_tests(self, items: Iterable[pytest.Item]) -> None:
         for item in items:
-            check = classify_test(item)
+            check = get_check_name_for_test(item)
             if check:
                 self.items.setdefault(check, {})[item.nodeid] = item
 

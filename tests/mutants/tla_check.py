@@ -67,7 +67,7 @@ def list_tla_configs() -> list[str]:
 
 
 @cache
-def locate_state_cache(name: str) -> Path:
+def get_tlc_state_cache_folder(name: str) -> Path:
     """Return the folder that caches the states that TLC reaches in one configuration.
 
     Its name includes a hash of the model. The hash is computed once, so that a whole run uses one
@@ -86,7 +86,7 @@ def cache_model_states() -> None:
     """Run TLC on each configuration whose states are not cached yet."""
     equality, _, tlc, _ = import_tla_binding_modules()
     for name in list_tla_configs():
-        folder, model_slice = locate_state_cache(name), make_tla_config(name)
+        folder, model_slice = get_tlc_state_cache_folder(name), make_tla_config(name)
         if not (folder / "states.dump").exists():
             settings = model_slice.format_tlc_config("INVARIANT Safe", equality.ACTION_PROPERTIES)
             tlc.write_model_files(
@@ -110,7 +110,7 @@ def compare_with_tla_model(check_input: str, mutant: Mutant) -> Kill | None:
         return Kill("TLC", DRIVER, check_input, oracle, format_failure(error))
     reached = {
         equality.parse_model_state(states, text): None
-        for text in tlc.read_state_dump(locate_state_cache(check_input) / "states.dump")
+        for text in tlc.read_state_dump(get_tlc_state_cache_folder(check_input) / "states.dump")
     }
     differences = [
         *enumerated.differences,

@@ -17,7 +17,7 @@ from tests.cases.switches import replace_everywhere
 INVARIANT_CHECKS = (
     invariants.check_group,
     invariants.check_all,
-    invariants.check_progress,
+    invariants.check_state_never_regresses,
     node_invariants.check_node,
     node_invariants.check_fencing_tokens_monotonic,
 )

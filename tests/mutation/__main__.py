@@ -134,7 +134,7 @@ class Progress:
 Defer = Callable[[Mutant, str, str], bool]
 
 
-def digest_test_inputs(config_section: dict[str, list[str]]) -> str:
+def hash_config_and_source_files(config_section: dict[str, list[str]]) -> str:
     """Return a digest of the configuration and of all files that affect the tests' results."""
     digest = blake2b(repr(config_section).encode(), digest_size=8)
     folders = ("core", "backends", "transport", "pinfold", "tests", "specs/worlds")
@@ -182,7 +182,7 @@ def run_mutants_by_swapping_code(
     Mutants that need a fresh import are left to `run_mutants_with_fresh_import`.
     """
 
-    def run_trials(profile: SuiteProfile, session: Session) -> None:
+    def run_tests_on_each_mutant(profile: SuiteProfile, session: Session) -> None:
         def defer_mutant_to_fresh_import(mutant: Mutant, outcome: str, killer: str) -> bool:
             function = (mutant.module, mutant.function)
             if killer:
@@ -215,7 +215,9 @@ def run_mutants_by_swapping_code(
         calls = CallTracer(ROOT, config_section["modules"])
         sys.settrace(calls)
         session = Session(
-            calls, RESULTS_FOLDER / f"calls-{digest_test_inputs(config_section)}.json", run_trials
+            calls,
+            RESULTS_FOLDER / f"calls-{hash_config_and_source_files(config_section)}.json",
+            run_tests_on_each_mutant,
         )
         code = pytest.main(
             [*PYTEST, "-m", "not nightly and not processes", *config_section["tests"]],

@@ -55,7 +55,7 @@ _LOG_METHODS = frozenset({"debug", "info", "warning", "error", "sparse"})
 """The names of logger methods."""
 
 
-def is_message_or_log(node: cst.CSTNode) -> bool:
+def is_error_text_or_log_call(node: cst.CSTNode) -> bool:
     """Return whether a syntax node is message text or a log call, neither of which is mutated."""
     if isinstance(node, cst.SimpleString):
         return " " in node.value
@@ -88,7 +88,7 @@ def _filter_mutations(
         changed = [
             each
             for each in changed
-            if not any(map(is_message_or_log, _find_removed_arguments(node, each)))
+            if not any(map(is_error_text_or_log_call, _find_removed_arguments(node, each)))
         ]
         argument_count = len(node.args)
         positional_count = sum(arg.keyword is None and not arg.star for arg in node.args)
@@ -122,7 +122,7 @@ class _MutationCollector(cst.CSTVisitor):
         self._depth = 0
 
     def on_visit(self, node: cst.CSTNode) -> bool:
-        if isinstance(node, _SKIPPED_NODES) or is_message_or_log(node):
+        if isinstance(node, _SKIPPED_NODES) or is_error_text_or_log_call(node):
             return False
         if isinstance(node, cst.ClassDef):
             self._classes.append(node.name.value)

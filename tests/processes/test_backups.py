@@ -72,7 +72,7 @@ class StoredGroups:
         return read.code == 0 and self._file.read_bytes() == self._bytes[group]
 
 
-def destroy_directory(cluster: LocalCluster) -> None:
+def kill_directory_and_delete_metadata(cluster: LocalCluster) -> None:
     """Kill the directory and delete its metadata."""
     cluster.kill("directory")
     shutil.rmtree(cluster.store_folder)
@@ -92,7 +92,7 @@ def test_restore_recovers_all_groups_after_metadata_loss(
     cli("move", groups.put("in the store", "n1"), "shared")
     cli("replicate", groups.put("in two places", "n1", "--tier", "ssd"), "n2")
     assert "stop it first" in cli("restore", str(backup), code=None).err
-    destroy_directory(cluster)
+    kill_directory_and_delete_metadata(cluster)
     cluster.kill("n1")
     restored = cli("restore", *([str(backup)] if backed_up else ["--from-nodes"]), "--json").data
     assert (restored["groups"], restored["kept"]) == (0, "")
@@ -141,7 +141,7 @@ def test_restore_with_free_newer_flag_drops_groups_newer_than_backup(
     groups.put("old", "n1")
     cli("backup", str(backup))
     new = groups.put("new", "n1")
-    destroy_directory(cluster)
+    kill_directory_and_delete_metadata(cluster)
     cli("restore", str(backup), "--free-newer")
     cluster.restart("directory")
     cluster.wait_ready()

@@ -194,7 +194,7 @@ def test_tenant_limits_are_set_in_every_cell(client1):
     assert [report.limits for report in (status, *status.cells.values())] == [(limits,)] * 3
 
 
-def test_consistent_routing_moves_keys_only_to_a_new_cell():
+def test_adding_a_cell_remaps_keys_only_to_that_cell():
     tokens = [n.to_bytes(2, "big") for n in range(2_000)]
     pairs = [
         (
@@ -207,7 +207,7 @@ def test_consistent_routing_moves_keys_only_to_a_new_cell():
     assert all(430 < share < 570 for share in Counter(after for _, after in pairs).values())
 
 
-def test_async_reads_and_advice_span_cells(fleet, client1, client2):
+def test_async_reads_and_placement_advice_work_across_cells(fleet, client1, client2):
     keys = make_keys(4)
     put_groups(client2, keys), put_groups(client1, keys[:1])
 
@@ -292,7 +292,7 @@ def test_engine_miss_does_not_wait_for_a_paused_cell(fleet, client2, monkeypatch
             assert not any(op.query.groups for op, _ in sent)
 
 
-def test_hashed_routing_serves_live_cell_during_an_outage(fleet):
+def test_keys_hashed_to_healthy_cell_are_served_during_outage(fleet):
     with connect(fleet.endpoint) as cache:
         owners = put_groups(cache, keys := make_keys(40))
     own = [key for key, cell in zip(keys, owners, strict=True) if cell == "c1"]

@@ -103,7 +103,7 @@ def load_tables(cluster: LocalCluster) -> dict[str, dict[Any, Any]]:
         return {table: rows for table, rows in store.load().items() if table != "meta"}
 
 
-def is_record_stable(record: GroupRecord) -> bool:
+def is_group_settled_with_one_copy(record: GroupRecord) -> bool:
     return (
         record.group.state in (State.LOCAL, State.REMOTE)
         and len(record.copies) == 1
@@ -151,7 +151,7 @@ def test_killed_directory_recovers_all_records(cluster: LocalCluster, cache: Con
     cache.await_settled(make_key("moved"), moved.move)
     pinned = cache.pin_cache(make_key("kept"))
     wait_until(
-        lambda: all(map(is_record_stable, load_tables(cluster)["groups"].values())),
+        lambda: all(map(is_group_settled_with_one_copy, load_tables(cluster)["groups"].values())),
         "no copy is retiring or being freed",
     )
     before = load_tables(cluster)
@@ -278,7 +278,7 @@ def test_first_sigterm_flushes_to_ssd_and_second_exits_now(
         cluster.nodes["n1"].process = None
 
 
-def test_read_from_shared_store_keeps_the_stored_object(
+def test_read_from_shared_store_adds_replica_and_keeps_original(
     cluster: LocalCluster, cache: Connection
 ) -> None:
     put_group(cache, "shared")
@@ -296,7 +296,9 @@ def test_read_from_shared_store_keeps_the_stored_object(
     }
 
 
-def test_node_refuses_a_guard_to_a_network_client(cluster: LocalCluster, cache: Connection) -> None:
+def test_node_refuses_memory_access_guard_to_network_client(
+    cluster: LocalCluster, cache: Connection
+) -> None:
     """The node could not detect the client's death, so the guard would never be released."""
     put_group(cache, "mapped")
     route = cache.locate([make_key("mapped")]).routes[0]
@@ -323,7 +325,7 @@ def test_replicated_group_can_be_read_and_evicted(cluster: LocalCluster, cache: 
 
 
 @pytest.fixture
-def standalone_cli(capfd: pytest.CaptureFixture[str]) -> Cli:
+def cli_without_cluster(capfd: pytest.CaptureFixture[str]) -> Cli:
     """The CLI without a cluster, for server commands that must fail at startup."""
     return make_cli_runner(capfd)
 
@@ -364,13 +366,13 @@ def test_malformed_frames_do_not_crash_servers(cluster: LocalCluster, cache: Con
 
 
 def test_directory_leaves_a_foreign_data_folder_untouched(
-    standalone_cli: Cli, tmp_path: Path
+    cli_without_cluster: Cli, tmp_path: Path
 ) -> None:
     precious = tmp_path / "precious"
     precious.mkdir()
     (precious / "thesis.txt").write_text("years of work")
     for data_folder in (precious, precious / "thesis.txt"):
-        result = standalone_cli(
+        result = cli_without_cluster(
             "directory", "--data", str(data_folder), "--bind", "tcp://127.0.0.1:0", code=2
         )
         assert result.out == ""
@@ -381,7 +383,7 @@ def test_directory_leaves_a_foreign_data_folder_untouched(
 
 
 def test_damaged_metadata_store_is_refused_and_unchanged(
-    standalone_cli: Cli, tmp_path: Path
+    cli_without_cluster: Cli, tmp_path: Path
 ) -> None:
     folder = tmp_path / "store"
     with LmdbStore(folder, RECORD_TYPES, owner="directory/0", shard=0, versions=FORMAT):
@@ -390,7 +392,7 @@ def test_damaged_metadata_store_is_refused_and_unchanged(
     damaged = bytearray(file.read_bytes())
     damaged[8_192:] = bytes(len(damaged) - 8_192)
     file.write_bytes(damaged)
-    result = standalone_cli(
+    result = cli_without_cluster(
         "directory", "--data", str(folder), "--bind", "tcp://127.0.0.1:0", code=1
     )
     assert "damaged" in result.err
@@ -399,9 +401,9 @@ def test_damaged_metadata_store_is_refused_and_unchanged(
 
 
 def test_second_directory_on_a_locked_store_is_refused(
-    cluster: LocalCluster, cache: Connection, standalone_cli: Cli
+    cluster: LocalCluster, cache: Connection, cli_without_cluster: Cli
 ) -> None:
-    result = standalone_cli(
+    result = cli_without_cluster(
         "directory", "--data", str(cluster.store_folder), "--bind", "tcp://127.0.0.1:0", code=1
     )
     assert f"process {cluster.directory.pid}" in result.err
@@ -409,21 +411,27 @@ def test_second_directory_on_a_locked_store_is_refused(
 
 
 def test_server_reports_an_unusable_address_or_data_folder(
-    cluster: LocalCluster, standalone_cli: Cli, tmp_path: Path
+    cluster: LocalCluster, cli_without_cluster: Cli, tmp_path: Path
 ) -> None:
     assert (
         cluster.endpoint
-        in standalone_cli(
+        in cli_without_cluster(
             "directory", "--data", str(tmp_path / "store"), "--bind", cluster.endpoint, code=1
         ).err
     )
-    assert "pass --name" in standalone_cli("node", "--data", str(cluster.data / "n1"), code=2).err
+    assert (
+        "pass --name" in cli_without_cluster("node", "--data", str(cluster.data / "n1"), code=2).err
+    )
     assert (
         str(cluster.data / "n1")
-        in standalone_cli("node", "--name", "n9", "--data", str(cluster.data / "n1"), code=1).err
+        in cli_without_cluster(
+            "node", "--name", "n9", "--data", str(cluster.data / "n1"), code=1
+        ).err
     )
     (tmp_path / "file").write_text("x")
-    result = standalone_cli("node", "--name", "n9", "--data", str(tmp_path / "file"), code=1).err
+    result = cli_without_cluster(
+        "node", "--name", "n9", "--data", str(tmp_path / "file"), code=1
+    ).err
     assert f"cannot use {tmp_path / 'file'} for the SSD tier" in result
 
 

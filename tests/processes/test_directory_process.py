@@ -93,7 +93,7 @@ class FakeWire:
     def unreachable(self) -> list[Any]:
         return []
 
-    def take_problems(self) -> list[Any]:
+    def take_transport_errors(self) -> list[Any]:
         return []
 
     def close(self) -> int:
@@ -623,7 +623,7 @@ def test_session_rejects_commands_from_another_client() -> None:
     assert isinstance(wire.sent[-1][1].answer, answers.RequestReleased)
 
 
-def test_pause_before_a_new_term_is_short() -> None:
+def test_directory_restart_delay_is_at_most_500_ms() -> None:
     assert RESTART_PAUSE_MS <= 500
 
 

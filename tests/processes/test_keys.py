@@ -226,7 +226,7 @@ def test_session_names_are_scoped_by_tenant(secured_cluster: SecuredCluster) -> 
         assert tenant_a.counters["sessions_opened"] == 1
 
 
-def test_only_admin_and_dedicated_tenant_map_node_memory(secured_cluster: SecuredCluster) -> None:
+def test_only_admin_and_owning_tenant_can_mmap_node_memory(secured_cluster: SecuredCluster) -> None:
     """The node's memory is dedicated to tenant b."""
     with secured_cluster.connect("client:a") as cache:
         assert secured_cluster.is_group_intact()

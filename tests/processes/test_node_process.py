@@ -57,11 +57,13 @@ class NullPorts:
     def poll(self, *_: object) -> tuple[()]:
         return ()
 
-    unreachable = take_problems = submit = poll
+    unreachable = take_transport_errors = submit = poll
 
 
 @contextmanager
-def open_node(folder: Path, **settings: str) -> Iterator[tuple[NodeLoop, ByteTier, ByteTier]]:
+def open_unregistered_node(
+    folder: Path, **settings: str
+) -> Iterator[tuple[NodeLoop, ByteTier, ByteTier]]:
     """Yield the loop, SSD tier and shared store of a node that has not registered yet."""
     log = make_log("node", level="debug", form="human")
     log.stream = io.StringIO()
@@ -104,27 +106,27 @@ def join_cluster(loop: NodeLoop, cluster: str, *marked: NodeName) -> None:
         loop._on_message(directory, orders.OtherCluster(0, 1, N1, boot, name, marked, marked))
 
 
-def test_new_data_folders_are_marked_and_recognized(tmp_path: Path) -> None:
-    with open_node(tmp_path) as (loop, _, _):
+def test_new_data_folders_get_cluster_id_marker_and_reopen(tmp_path: Path) -> None:
+    with open_unregistered_node(tmp_path) as (loop, _, _):
         join_cluster(loop, "c1")
     assert (tmp_path / "n1" / "ssd" / "mark").read_text() == "c1 n1\n"
     assert (tmp_path / "pool" / "mark").read_text() == "c1 pool\n"
-    with open_node(tmp_path) as (loop, disk, store):
+    with open_unregistered_node(tmp_path) as (loop, disk, store):
         join_cluster(loop, "c1", N1, POOL)
         assert (disk.copies(), store.copies()) == ((), ())
 
 
 def test_node_refuses_a_missing_or_foreign_data_folder(tmp_path: Path) -> None:
     with (
-        open_node(tmp_path) as (loop, _, _),
+        open_unregistered_node(tmp_path) as (loop, _, _),
         pytest.raises(TierIo, match="has no ownership marker"),
     ):
         join_cluster(loop, "c1", N1)
-    with open_node(tmp_path) as (loop, _, _):
+    with open_unregistered_node(tmp_path) as (loop, _, _):
         join_cluster(loop, "c1")
     (tmp_path / "n1" / "ssd" / "mark").unlink()
     with (
-        open_node(tmp_path) as (loop, _, _),
+        open_unregistered_node(tmp_path) as (loop, _, _),
         pytest.raises(TierRefused, match="is marked 'c1 pool', expected 'c2 pool'"),
     ):
         join_cluster(loop, "c2")
@@ -133,20 +135,20 @@ def test_node_refuses_a_missing_or_foreign_data_folder(tmp_path: Path) -> None:
 def test_node_deletes_no_file_until_the_disk_is_known_to_be_its_own(tmp_path: Path) -> None:
     """Damaged files are deleted, but only after the disk is known to belong to this node."""
     first, second = make_sample(1), make_sample(2)
-    with open_node(tmp_path) as (loop, disk, _):
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
         join_cluster(loop, "c1")
         put_sample(disk, first)
         put_sample(disk, second)
     damaged = tmp_path / "n1" / "ssd" / f"{first.copy}.blocks"
     damaged.write_bytes(bytes(5_000))
-    with open_node(tmp_path) as (loop, disk, _):
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
         loop.start()
         with pytest.raises(TierIo, match="until the owner of"):
             disk.release(second.instance)
         with pytest.raises(TierRefused, match="is marked 'c1 n1', expected 'c2 n1'"):
             join_cluster(loop, "c2")
         assert damaged.exists()
-    with open_node(tmp_path) as (loop, disk, _):
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
         loop.start()
         join_cluster(loop, "c1", N1)
         assert disk.copies() == (second.copy,)
@@ -154,11 +156,11 @@ def test_node_deletes_no_file_until_the_disk_is_known_to_be_its_own(tmp_path: Pa
 
 def test_node_detects_a_disk_mounted_after_its_scan(tmp_path: Path) -> None:
     """The node scanned the empty mount point, and must not report the disk as empty."""
-    with open_node(tmp_path) as (loop, disk, _):
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
         join_cluster(loop, "c1")
         put_sample(disk, make_sample(1))
     (tmp_path / "n1").rename(tmp_path / "away")
-    with open_node(tmp_path) as (loop, _, _):
+    with open_unregistered_node(tmp_path) as (loop, _, _):
         loop.start()
         (tmp_path / "n1").rename(tmp_path / "mount point")
         (tmp_path / "away").rename(tmp_path / "n1")
@@ -166,8 +168,8 @@ def test_node_detects_a_disk_mounted_after_its_scan(tmp_path: Path) -> None:
             join_cluster(loop, "c1", N1)
 
 
-def test_ephemeral_node_marks_empty_disk_but_not_empty_store(tmp_path: Path) -> None:
-    with open_node(tmp_path, **{"node.ephemeral": "true"}) as (loop, disk, store):
+def test_ephemeral_node_claims_empty_disk_but_not_empty_shared_store(tmp_path: Path) -> None:
+    with open_unregistered_node(tmp_path, **{"node.ephemeral": "true"}) as (loop, disk, store):
         join_cluster(loop, "c1", N1, POOL)
         assert disk.copies() == ()
         with pytest.raises(TierIo):
@@ -175,7 +177,7 @@ def test_ephemeral_node_marks_empty_disk_but_not_empty_store(tmp_path: Path) -> 
 
 
 def test_node_joins_while_a_shared_store_is_unmounted(tmp_path: Path) -> None:
-    with open_node(tmp_path) as (loop, disk, store):
+    with open_unregistered_node(tmp_path) as (loop, disk, store):
         join_cluster(loop, "c1", POOL)
         assert disk.copies() == ()
         with pytest.raises(TierIo, match="mount it"):
@@ -186,7 +188,7 @@ def test_node_joins_while_a_shared_store_is_unmounted(tmp_path: Path) -> None:
 
 def test_unmounted_disk_gives_io_error_not_data_loss(tmp_path: Path) -> None:
     sample = make_sample(1)
-    with open_node(tmp_path) as (loop, disk, _):
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
         join_cluster(loop, "c1")
         put_sample(disk, sample)
         (tmp_path / "n1" / "ssd").rename(tmp_path / "away")
@@ -197,11 +199,11 @@ def test_unmounted_disk_gives_io_error_not_data_loss(tmp_path: Path) -> None:
 def test_node_keeps_unrelated_files_and_makes_its_own_files_private(tmp_path: Path) -> None:
     """A subfolder with the name of a block file is not deleted, and does not stop the node."""
     foreign = tmp_path / "n1" / "ssd" / "c0.9.0.part"
-    with open_node(tmp_path) as (loop, disk, _):
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
         join_cluster(loop, "c1")
         put_sample(disk, make_sample(1))
     foreign.mkdir()
-    with open_node(tmp_path) as (loop, disk, _):
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
         loop.start()
         join_cluster(loop, "c1", N1)
     assert foreign.is_dir()
@@ -238,13 +240,13 @@ def test_node_registers_before_verifying_disk_contents(tmp_path: Path) -> None:
     Corruption is detected by the first read instead.
     """
     sample = make_sample(1)
-    with open_node(tmp_path) as (loop, disk, _):
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
         join_cluster(loop, "c1")
         put_sample(disk, sample)
     file = tmp_path / "n1" / "ssd" / f"{sample.copy}.blocks"
     raw = file.read_bytes()
     file.write_bytes(raw[:-1] + bytes([raw[-1] ^ 1]))
-    with open_node(tmp_path) as (loop, disk, _):
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
         loop.start()
         assert [entry.condition for entry in loop.machine.inventory()] == [Condition.VERIFIED]
         join_cluster(loop, "c1", N1)
@@ -257,10 +259,10 @@ def test_file_unreadable_at_node_startup_is_retried(
 ) -> None:
     monkeypatch.setattr(node, "READ_RETRY_S", 0.01)
     sample = make_sample(1)
-    with open_node(tmp_path) as (loop, disk, _):
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
         join_cluster(loop, "c1")
         put_sample(disk, sample)
-    with open_node(tmp_path) as (loop, disk, _):
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
         with monkeypatch.context() as patch:
             patch.setattr(Files, "read", fail_read)
             loop.start()

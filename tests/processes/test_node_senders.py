@@ -54,7 +54,7 @@ class RecordingWire(list[tuple[str, Any]]):
     def unreachable(self) -> Any:
         return self.unreachable_events
 
-    def take_problems(self) -> Any:
+    def take_transport_errors(self) -> Any:
         return ()
 
 
@@ -69,7 +69,7 @@ class IdleExecutor:
 
 
 @pytest.fixture(name="wire")
-def wire_fixture() -> RecordingWire:
+def recording_transport_fixture() -> RecordingWire:
     return RecordingWire()
 
 

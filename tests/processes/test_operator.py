@@ -85,7 +85,7 @@ def test_restore_works_on_a_mount_point(data_dir):
         assert store.term > restoration.revision_upper_bound_for_time(1)
 
 
-def test_restore_with_after_flag_handles_a_clock_that_ran_ahead(data_dir, capfd):
+def test_restore_starts_above_revision_given_by_after_option(data_dir, capfd):
     cli, ahead = (
         make_cli_runner(capfd, ("restore", "--data", str(data_dir))),
         restoration.revision_upper_bound_for_time(int(time.time()) + 10**6),
@@ -202,7 +202,7 @@ def test_concurrent_key_commands_lose_no_change(tmp_path):
 
 
 @pytest.mark.processes
-def test_delayed_free_order_does_not_delete_an_adopted_object(capfd):
+def test_delayed_deletion_spares_object_recovered_by_restore(capfd):
     values = {
         "node.dram": "8MiB",
         "node.ssd": "0",
@@ -246,7 +246,7 @@ def test_delayed_free_order_does_not_delete_an_adopted_object(capfd):
             )
 
 
-def test_shared_store_cannot_be_fenced_during_a_deletion(tmp_path):
+def test_fencing_shared_store_fails_while_deletion_is_in_progress(tmp_path):
     (tmp_path / "mark").touch()
     with fence.lock_fence(tmp_path, 0), pytest.raises(TierIo):
         fence.advance_fence(tmp_path, 0, 5)
@@ -265,7 +265,7 @@ def test_store_fence_blocks_only_earlier_terms(tmp_path):
         assert file.exists() == stays
 
 
-def test_failed_term_write_leaves_nothing_to_commit(data_dir, monkeypatch):
+def test_starting_on_full_disk_leaves_no_pending_commit(data_dir, monkeypatch):
     host = SimpleNamespace(clock_us=int)
     loop = DirectoryLoop(DirectoryConfig(), host, Mock(), None, make_log("directory"))
     with open_store(data_dir) as store:

@@ -98,7 +98,7 @@ def test_puts_avoid_all_nodes_that_the_client_cannot_reach(cluster):
     cluster.wait_until(lambda: node_of(cache, put_group(cache, node="n2")) == "n2")
 
 
-def test_connection_follows_a_redeployed_cluster():
+def test_connection_reconnects_to_a_redeployed_cluster():
     with ChaosCluster(ClusterOptions(nodes=("n1",), values=VALUES)) as old:
         cache = old.connect()
         key = put_group(cache)

@@ -147,7 +147,7 @@ def top_level_package(module: str) -> str:
     return module.partition(".")[0]
 
 
-def layer_of(path: Path) -> str:
+def get_architecture_layer_of_file(path: Path) -> str:
     return "packing" if path.parent.name == "packing" else path.relative_to(ROOT).parts[0]
 
 
@@ -169,9 +169,9 @@ def test_each_large_library_is_imported_by_one_module_per_layer() -> None:
             if top_level_package(module) not in sys.stdlib_module_names | LIGHT_LIBRARIES | {
                 "pinfold"
             }:
-                users.setdefault((top_level_package(module), layer_of(path)), set()).add(
-                    path_relative_to_repository(path)
-                )
+                users.setdefault(
+                    (top_level_package(module), get_architecture_layer_of_file(path)), set()
+                ).add(path_relative_to_repository(path))
     violations = {
         use: paths
         for use, paths in users.items()

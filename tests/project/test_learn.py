@@ -22,7 +22,12 @@ import pytest
 from pinfold.cli import main
 from pinfold.verify.checker.search import CheckOutcome, explore
 from pinfold.verify.course import toy_machine
-from pinfold.verify.course.lessons import LESSONS, Lesson, detect_lesson_edit_status, package_folder
+from pinfold.verify.course.lessons import (
+    LESSONS,
+    Lesson,
+    detect_whether_lesson_code_is_edited,
+    package_folder,
+)
 from tests.support import precondition_page
 
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "learn"
@@ -37,7 +42,7 @@ def code_blocks(text: str, language: str) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def lesson_results() -> dict[str, Any]:
+def learn_check_output_by_lesson() -> dict[str, Any]:
     """The output of `pinfold learn --check --json`, by lesson."""
     output = io.StringIO()
     with redirect_stdout(output):
@@ -46,10 +51,10 @@ def lesson_results() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("lesson", LESSONS, ids=lambda lesson: lesson.name)
-def test_lesson_page_matches_its_edit_and_counterexample(
-    lesson: Lesson, lesson_results: dict[str, Any]
+def test_lesson_page_shows_the_real_code_change_and_counterexample(
+    lesson: Lesson, learn_check_output_by_lesson: dict[str, Any]
 ) -> None:
-    result, text = lesson_results[lesson.name], read_lesson_page(lesson)
+    result, text = learn_check_output_by_lesson[lesson.name], read_lesson_page(lesson)
     assert result["holds"]
     assert text.lower().startswith(f"# {LESSONS.index(lesson)}. {lesson.title.lower()}\n")
     assert text.count('<details markdown="1">') == 1
@@ -82,10 +87,13 @@ def test_lesson_page_matches_its_edit_and_counterexample(
     assert positions == sorted(positions)
 
 
-def test_lesson_0_table_matches_model_checker_steps(lesson_results: dict[str, Any]) -> None:
+def test_lesson_0_table_matches_model_checker_steps(
+    learn_check_output_by_lesson: dict[str, Any],
+) -> None:
     steps = re.findall(r"^\| \d \| `(.*?)` \|", read_lesson_page(LESSONS[0]), re.MULTILINE)
     assert steps == [
-        step.partition(";")[0] for step in lesson_results["0_protocol"]["broken"]["story"]
+        step.partition(";")[0]
+        for step in learn_check_output_by_lesson["0_protocol"]["broken"]["story"]
     ]
 
 
@@ -144,14 +152,17 @@ def test_learn_refuses_to_inject_bug_into_already_modified_code(
     monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
     monkeypatch.setattr(
-        "pinfold.verify.course.lessons.detect_lesson_edit_status", lambda lesson: ("broken", 1)
+        "pinfold.verify.course.lessons.detect_whether_lesson_code_is_edited",
+        lambda lesson: ("broken", 1),
     )
     assert main(["learn", "3", "--broken"]) == 1
     assert "restore it first" in capsys.readouterr().err
 
 
 def test_learn_lists_lessons_and_rejects_bad_input(capsys: pytest.CaptureFixture[str]) -> None:
-    assert [detect_lesson_edit_status(lesson)[0] for lesson in LESSONS] == ["whole"] * len(LESSONS)
+    assert [detect_whether_lesson_code_is_edited(lesson)[0] for lesson in LESSONS] == [
+        "whole"
+    ] * len(LESSONS)
     assert main(["learn", "--json"]) == 0
     assert [lesson["page"] for lesson in json.loads(capsys.readouterr().out)] == [
         f"docs/learn/{each.name}.md" for each in LESSONS
@@ -182,9 +193,9 @@ def test_precondition_page_lists_every_precondition() -> None:
 @pytest.mark.parametrize(
     "check", [check for check, (world, _) in DOCUMENTED_PRECONDITIONS.items() if world]
 )
-def test_removed_precondition_is_detected_as_documented(check: str) -> None:
+def test_model_checker_detects_each_removed_precondition_as_documented(check: str) -> None:
     world, steps = DOCUMENTED_PRECONDITIONS[check]
     with precondition_page.disable_precondition(check):
-        found = precondition_page.explore_world(world)
+        found = precondition_page.run_model_checker_on_config(world)
     assert found.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE)
     assert len(found.path) == int(steps)

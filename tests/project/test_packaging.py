@@ -93,7 +93,7 @@ def wheel_fixture(sdist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path
     return run_build_hook("build_wheel", sdist, tmp_path_factory.mktemp("packaging") / "wheel")
 
 
-def test_symlinks_cover_top_level_packages_and_worlds() -> None:
+def test_package_symlinks_cover_source_folders_and_checker_configs() -> None:
     folders = {path.parent.name for path in ROOT.glob("*/__init__.py")} - {"pinfold"}
     assert {folder: f"../{folder}" for folder in folders} | {"worlds": "../specs/worlds"} == LINKS
 

@@ -30,7 +30,7 @@ sys.exit(main(["up"]))
 
 
 @pytest.mark.parametrize("platform", ["darwin", "win32"])
-def test_only_core_works_without_linux(platform):
+def test_non_linux_imports_state_machines_but_refuses_other_features(platform):
     result = subprocess.run(
         [sys.executable, "-c", PROGRAM, platform],
         capture_output=True,

@@ -51,7 +51,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-def run_node_script(script: str, *arguments: str) -> Any:
+def run_nodejs_script(script: str, *arguments: str) -> Any:
     """Run a Node.js script and return its last line of output, parsed as JSON."""
     run = subprocess.run(
         ["node", str(HERE / "play" / script), *arguments],
@@ -65,7 +65,7 @@ def run_node_script(script: str, *arguments: str) -> Any:
 
 
 def test_webassembly_results_match_native_python() -> None:
-    result = run_node_script("node.mjs")
+    result = run_nodejs_script("node.mjs")
     assert result["outcomes"] == {
         "": "FINE",
         "evicts_ignore_pins": "SAFETY",
@@ -108,7 +108,7 @@ def page_server_address_fixture(request) -> Iterator[str]:
 @pytest.mark.processes
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="chromium is not on the PATH")
 def test_playground_can_step_share_state_by_url_and_find_a_violation(address: str) -> None:
-    result = run_node_script("page.mjs", address, str(shutil.which("chromium")))
+    result = run_nodejs_script("page.mjs", address, str(shutil.which("chromium")))
     assert result["errors"] == []
     assert len(result["story"]) == 5
     assert result["again"] == result["story"]
@@ -123,7 +123,7 @@ def test_playground_can_step_share_state_by_url_and_find_a_violation(address: st
 @pytest.mark.skipif(not SITE.is_dir(), reason="`make docs` has not been run")
 @pytest.mark.parametrize("address", [SITE], indirect=True, ids=["site"])
 def test_site_renders_diagrams_and_lesson_answers_offline(address):
-    seen = run_node_script("site.mjs", address, str(shutil.which("chromium")))
+    seen = run_nodejs_script("site.mjs", address, str(shutil.which("chromium")))
     assert seen["errors"] == []
     pages = ("docs/architecture", "specs/lifecycle")
     assert seen["diagrams"] == {

@@ -29,7 +29,7 @@ def config_file(tmp_path: Path) -> Path:
     return tmp_path / "pinfold.toml"
 
 
-def load_error_message(*arguments: object, **options: object) -> str:
+def get_config_load_error_message(*arguments: object, **options: object) -> str:
     """Return the one-line message of the `ConfigError` that `load` raises."""
     with pytest.raises(ConfigError) as caught:
         load(*arguments, **options)  # type: ignore[arg-type]
@@ -98,7 +98,7 @@ def test_config_round_trips_through_toml(config_file: Path) -> None:
 
 @pytest.mark.parametrize("text", ["chat", "=1GiB", "chat=0"])
 def test_invalid_quota_error_shows_the_expected_format(text: str) -> None:
-    assert load_error_message({"directory.quotas": text}).endswith(
+    assert get_config_load_error_message({"directory.quotas": text}).endswith(
         f"directory.quotas: invalid quota {text!r}: expected TENANT=SIZE, such as chat=200GiB"
     )
 
@@ -122,19 +122,21 @@ def test_listed_settings_use_human_readable_values() -> None:
 def test_unknown_setting_suggests_the_nearest_name(config_file: Path) -> None:
     config_file.write_text("[directory]\nwindw = 7\n")
     assert (
-        load_error_message(file=config_file)
+        get_config_load_error_message(file=config_file)
         == f"{config_file} [directory]: unknown key 'windw'; did you mean 'window'?"
     )
     config_file.write_text("[directry]\nwindow = 7\n")
-    assert "unknown section 'directry'; did you mean 'directory'?" in load_error_message(
+    assert "unknown section 'directry'; did you mean 'directory'?" in get_config_load_error_message(
         file=config_file
     )
     config_file.write_text('[stores.shared]\npath = "/kv"\ncapcity = "1GiB"\n')
-    assert "unknown key 'capcity'; did you mean 'capacity'?" in load_error_message(file=config_file)
-    assert "did you mean 'PINFOLD_NODE_DRAM'?" in load_error_message(
+    assert "unknown key 'capcity'; did you mean 'capacity'?" in get_config_load_error_message(
+        file=config_file
+    )
+    assert "did you mean 'PINFOLD_NODE_DRAM'?" in get_config_load_error_message(
         environment={"PINFOLD_NODE_DRM": "8MiB"}
     )
-    assert "did you mean 'PINFOLD_CLIENT_TIMEOUT'?" in load_error_message(
+    assert "did you mean 'PINFOLD_CLIENT_TIMEOUT'?" in get_config_load_error_message(
         environment={"PINFOLD_CLENT_TIMEOUT": "1s"}
     )
 
@@ -178,7 +180,7 @@ def test_invalid_setting_value_error_describes_the_valid_values(
     config_file: Path, line: str, expected: str
 ) -> None:
     config_file.write_text(f"[client]\n{line}\n")
-    message = load_error_message(file=config_file)
+    message = get_config_load_error_message(file=config_file)
     assert expected in message
     assert str(config_file) in message
 
@@ -206,12 +208,12 @@ def test_invalid_setting_value_error_describes_the_valid_values(
 def test_invalid_or_conflicting_settings_are_rejected(
     flags: dict[str, str | None], expected: str
 ) -> None:
-    assert expected in load_error_message(flags)
+    assert expected in get_config_load_error_message(flags)
 
 
 def test_custom_policy_is_selected_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     flags = {"directory.eviction": "mine", "directory.placement": "my_own"}
-    assert "must be one of adaptive, lru, lfu," in load_error_message(flags)
+    assert "must be one of adaptive, lru, lfu," in get_config_load_error_message(flags)
     monkeypatch.setitem(POLICIES, "mine", score_by_recency)
     monkeypatch.setitem(PLACEMENTS, "my_own", place_round_robin)
     config = load(flags).settings.directory_config()
@@ -233,19 +235,19 @@ def test_directory_config_rejects_invalid_values(wrong: dict[str, Any], message:
 
 def test_unreadable_config_file_gives_a_one_line_error(config_file: Path) -> None:
     assert (
-        load_error_message(file=config_file)
+        get_config_load_error_message(file=config_file)
         == f"cannot read the configuration {config_file}: No such file or directory"
     )
     config_file.write_text("[client\n")
-    assert f"{config_file} is not TOML" in load_error_message(file=config_file)
+    assert f"{config_file} is not TOML" in get_config_load_error_message(file=config_file)
     config_file.write_bytes(b"\xff\xfd")
-    assert f"{config_file} is not TOML" in load_error_message(file=config_file)
+    assert f"{config_file} is not TOML" in get_config_load_error_message(file=config_file)
     config_file.write_text("client = 3\n")
-    assert "client must be a table" in load_error_message(file=config_file)
+    assert "client must be a table" in get_config_load_error_message(file=config_file)
     config_file.write_text("[stores]\nshared = 3\n")
-    assert "stores.shared must be a table" in load_error_message(file=config_file)
+    assert "stores.shared must be a table" in get_config_load_error_message(file=config_file)
     config_file.write_text('[stores.shared]\ncapacity = "1GiB"\n')
-    assert "store 'shared' needs a path" in load_error_message(file=config_file)
+    assert "store 'shared' needs a path" in get_config_load_error_message(file=config_file)
 
 
 @pytest.mark.parametrize(
@@ -310,7 +312,7 @@ def test_connect_validates_its_options() -> None:
     ],
 )
 def test_invalid_address_or_cluster_id_fails_at_load_time(path: str, text: str) -> None:
-    assert repr(text) in load_error_message({path: text}).replace('"', "'")
+    assert repr(text) in get_config_load_error_message({path: text}).replace('"', "'")
 
 
 @pytest.mark.parametrize(("is_full", "code"), [(True, 1), (False, 0)])

@@ -14,7 +14,7 @@ from typing import Any, Final
 from pinfold.core import commands as commands
 from pinfold.core import reports
 from pinfold.core.answers import Answered, Refused
-from pinfold.core.directory.invariants import check_all, check_progress
+from pinfold.core.directory.invariants import check_all, check_state_never_regresses
 from pinfold.core.directory.state import DURABLE, LEASES, StoreSpec
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
@@ -39,7 +39,7 @@ GRACE_MS: Final = 3_400
 BACKOFF_MS: Final = 10
 
 
-def set_up_local_group(harness: DirectoryHarness) -> None:
+def set_up_group_stored_on_node(harness: DirectoryHarness) -> None:
     harness.put("A")
 
 
@@ -60,7 +60,7 @@ def set_up_replicated_group(harness: DirectoryHarness) -> None:
     harness.add_replica("A", N2)
 
 
-def set_up_absent_owner(harness: DirectoryHarness) -> None:
+def set_up_unreachable_authoritative_copy(harness: DirectoryHarness) -> None:
     """Make a replica the only readable copy of a referenced group."""
     set_up_replicated_group(harness)
     harness.ref("A")
@@ -117,14 +117,14 @@ def set_up_move_from_store_with_replica(harness: DirectoryHarness) -> None:
     harness.start_move("A", N3)
 
 
-def set_up_second_move(harness: DirectoryHarness) -> None:
+def set_up_move_before_old_source_is_freed(harness: DirectoryHarness) -> None:
     """Start a move to a third node while the first source is still RETIRING."""
     set_up_moved_group(harness)
     harness.now += BACKOFF_MS
     harness.start_move("A", N3)
 
 
-def set_up_source_on_rejoined_node(harness: DirectoryHarness) -> None:
+def set_up_move_source_on_rejoined_node(harness: DirectoryHarness) -> None:
     """Leave a move's RETIRING source on a node that rejoins after the authoritative copy is lost.
 
     The authoritative copy is in the shared store, and is lost while the group is moving to a node.
@@ -132,7 +132,7 @@ def set_up_source_on_rejoined_node(harness: DirectoryHarness) -> None:
     set_up_group_moved_to_store(harness)
     harness.expire_node_lease(N1)
     harness.start_move("A", N3)
-    harness.send_report(
+    harness.send_node_report(
         N2,
         reports.CopyLost(
             next(copy.id for copy in harness.state.copies[A] if copy.store), Reason.LOST
@@ -191,11 +191,11 @@ def set_up_evicted_group(harness: DirectoryHarness) -> None:
 
 
 SHAPES: Final[tuple[Callable[[DirectoryHarness], None], ...]] = (
-    set_up_local_group,
+    set_up_group_stored_on_node,
     set_up_group_being_written,
     set_up_rewritten_group,
     set_up_replicated_group,
-    set_up_absent_owner,
+    set_up_unreachable_authoritative_copy,
     set_up_move_between_nodes,
     set_up_move_with_replica,
     set_up_moved_group,
@@ -209,8 +209,8 @@ SHAPES: Final[tuple[Callable[[DirectoryHarness], None], ...]] = (
     set_up_group_in_store_with_pending_replica,
     set_up_move_from_node_with_pending_replica,
     set_up_move_from_store_with_pending_replica,
-    set_up_second_move,
-    set_up_source_on_rejoined_node,
+    set_up_move_before_old_source_is_freed,
+    set_up_move_source_on_rejoined_node,
     set_up_move_from_store_with_lost_source,
     set_up_move_from_node_with_lost_source,
     set_up_group_being_evicted,
@@ -305,7 +305,9 @@ def generate_commands(harness: DirectoryHarness) -> Iterator[commands.Body]:
         yield commands.CancelMove(A, copy.id)
 
 
-def generate_facts(harness: DirectoryHarness) -> Iterator[tuple[NodeName, reports.Fact]]:
+def generate_possible_node_reports(
+    harness: DirectoryHarness,
+) -> Iterator[tuple[NodeName, reports.Fact]]:
     """Yield every fact, true or false, that a node could report about the group's copies."""
     for copy in harness.state.copies.get(A, ()):
         reporter = N1 if copy.store else copy.node
@@ -322,7 +324,7 @@ def generate_events(harness: DirectoryHarness) -> Iterator[tuple[Any, int]]:
     """Yield the events to try, each as `(event, delay in ms)`."""
     for body in generate_commands(harness):
         yield harness.next_command(body), 0
-    for name, fact in generate_facts(harness):
+    for name, fact in generate_possible_node_reports(harness):
         yield reports.Report(name, harness.state.nodes[name].incarnation, (fact,)), 0
     number = max(harness.state.numbers.values(), default=0)
     for name, node in harness.state.nodes.items():
@@ -367,17 +369,17 @@ def check_all_state_and_event_combinations() -> int:
             )
             shape(harness)
             vary(harness)
-            steps += _check_all_events(harness)
+            steps += _check_every_event_keeps_invariants(harness)
     return steps
 
 
-def _check_all_events(harness: DirectoryHarness) -> int:
+def _check_every_event_keeps_invariants(harness: DirectoryHarness) -> int:
     steps = 0
     for event, delay_ms in generate_events(harness):
         directory = harness.directory.copy()
         ready = directory.step(event, harness.now + delay_ms)
         check_all(directory.state, harness.config)
-        check_progress(harness.state, directory.state)
+        check_state_never_regresses(harness.state, directory.state)
         steps += 1
         for reply in ready.reply:
             if isinstance(reply.message, Answered) and isinstance(reply.message.answer, Refused):

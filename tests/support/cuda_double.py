@@ -178,7 +178,7 @@ class FakeGpu:
         return getattr(self._thread, f"stream{index}", self._defaults[index])
 
     @contextmanager
-    def _override_thread_state(self, **values):
+    def _override_thread_local_attributes(self, **values):
         state = vars(self._thread)
         before = dict(state)
         state.update(values)
@@ -189,10 +189,10 @@ class FakeGpu:
             state.update(before)
 
     def device(self, index):
-        return self._override_thread_state(device=index)
+        return self._override_thread_local_attributes(device=index)
 
     def stream(self, stream):
-        return self._override_thread_state(
+        return self._override_thread_local_attributes(
             device=stream.device.index, **{f"stream{stream.device.index}": stream}
         )
 

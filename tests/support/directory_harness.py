@@ -15,7 +15,7 @@ from pinfold.core import commands as commands
 from pinfold.core import orders, reports
 from pinfold.core.answers import Answered, Created, Refused, Told
 from pinfold.core.directory import Directory
-from pinfold.core.directory.invariants import check_all, check_progress
+from pinfold.core.directory.invariants import check_all, check_state_never_regresses
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import (
     DURABLE,
@@ -152,7 +152,7 @@ class DirectoryHarness:
         ready = self.directory.step(event, self.now)
         self._commit(ready)
         check_all(self.state, self.config)
-        check_progress(before, self.state)
+        check_state_never_regresses(before, self.state)
         self._check_state_is_persisted()
         if not self.state.halted:
             assert ready.alarm is not None
@@ -184,10 +184,10 @@ class DirectoryHarness:
         self.store.reopen()
         self.now += pause_ms
         self.directory = Directory(self.config, Directory.load(self.store.load()))
-        check_progress(durable, self.state)
+        check_state_never_regresses(durable, self.state)
         self._start_term()
         assert self.state.meta.term == durable.meta.term + 1
-        check_progress(durable, self.state)
+        check_state_never_regresses(durable, self.state)
 
     def restore(
         self, backup: dict[str, dict[Any, Any]] | None = None, *, adopt: bool = True
@@ -406,33 +406,33 @@ class DirectoryHarness:
             )
         )
 
-    def send_report(self, name: NodeName, *facts: Any, incarnation: int = 0) -> Ready:
+    def send_node_report(self, name: NodeName, *facts: Any, incarnation: int = 0) -> Ready:
         return self.step(Report(name, incarnation or self.incarnation_of(name), tuple(facts)))
 
     def _get_node_that_reports_copy(self, copy: CopyId) -> NodeName:
         listed = self.get_copy(copy)
         return N1 if listed.store else listed.node
 
-    def report_sealed(self, copy: CopyId, manifest: bytes = MANIFEST) -> Ready:
-        return self.send_report(
+    def report_write_verified(self, copy: CopyId, manifest: bytes = MANIFEST) -> Ready:
+        return self.send_node_report(
             self._get_node_that_reports_copy(copy), reports.Sealed(copy, manifest)
         )
 
     def report_copy_done(self, copy: CopyId, manifest: bytes = MANIFEST) -> Ready:
-        return self.send_report(
+        return self.send_node_report(
             self._get_node_that_reports_copy(copy), reports.CopyDone(copy, manifest)
         )
 
     def report_copy_failed(self, copy: CopyId, reason: Reason = Reason.FAILED) -> Ready:
-        return self.send_report(
+        return self.send_node_report(
             self._get_node_that_reports_copy(copy), reports.CopyFailed(copy, reason)
         )
 
     def report_freed(self, copy: CopyId) -> Ready:
-        return self.send_report(self._get_node_that_reports_copy(copy), reports.Freed(copy))
+        return self.send_node_report(self._get_node_that_reports_copy(copy), reports.Freed(copy))
 
     def report_copy_lost(self, copy: CopyId, reason: Reason = Reason.LOST) -> Ready:
-        return self.send_report(
+        return self.send_node_report(
             self._get_node_that_reports_copy(copy), reports.CopyLost(copy, reason)
         )
 
@@ -500,7 +500,7 @@ class DirectoryHarness:
     ) -> CopyId:
         """Create, seal and unpin a group, and return its copy ID."""
         created = self.create(name, node, blocks, **more)
-        self.report_sealed(created.copy, manifest)
+        self.report_write_verified(created.copy, manifest)
         self.execute(commands.Unpin(created.hold))
         return created.copy
 

@@ -547,12 +547,12 @@ class DirectoryWalk:
             if (
                 not harness.state.unsettled
                 and not harness.state.timed
-                and not self.find_mismatched_copies()
+                and not self.find_copies_that_differ_from_records()
                 and not self.has_pending_jobs()
             ):
                 return
         raise AssertionError(
-            f"no quiescence: differences {self.find_mismatched_copies()}, unsettled "
+            f"no quiescence: differences {self.find_copies_that_differ_from_records()}, unsettled "
             f"{len(harness.state.unsettled)}, timed {harness.state.timed}"
         )
 
@@ -597,7 +597,7 @@ class DirectoryWalk:
             and any(copy.id in present and is_readable(copy) for copy in state.copies[name])
         }
 
-    def find_mismatched_copies(self) -> list[str]:
+    def find_copies_that_differ_from_records(self) -> list[str]:
         """List the copies on which the directory's records disagree with the nodes or the store."""
         state = self.harness.state
         found = []

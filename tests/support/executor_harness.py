@@ -14,11 +14,11 @@ STORE = NodeName("store")
 AnyExecutor = InlineExecutor | ThreadedExecutor
 
 
-def make_instance(copy: CopyId, tier: Tier, slots: Runs = ()) -> Instance:
+def make_tier_instance_of_copy(copy: CopyId, tier: Tier, slots: Runs = ()) -> Instance:
     return Instance(copy, tier, slots, STORE if tier is Tier.REMOTE_SSD else NodeName(""))
 
 
-def make_dram_sample(number: int, first_slot: int = 0) -> Sample:
+def make_sample_copy_in_dram(number: int, first_slot: int = 0) -> Sample:
     return make_sample(number, (100, 60), slots=(first_slot, first_slot + 1), tier=Tier.DRAM)
 
 
@@ -40,9 +40,13 @@ def run_operation(executor: AnyExecutor, effect: Any) -> Completion:
     return completion
 
 
-def make_clone_to_ssd(number: int, sample: Sample) -> CloneInstance:
+def make_copy_to_ssd_operation(number: int, sample: Sample) -> CloneInstance:
     return CloneInstance(
-        number, sample.instance, make_instance(sample.copy, Tier.SSD), sample.spec, sample.manifest
+        number,
+        sample.instance,
+        make_tier_instance_of_copy(sample.copy, Tier.SSD),
+        sample.spec,
+        sample.manifest,
     )
 
 

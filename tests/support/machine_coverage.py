@@ -113,7 +113,7 @@ TABLE_HEADINGS: Final = {
 }
 
 
-def list_coverage_items(kind: str) -> list[str]:
+def list_coverage_targets_of_kind(kind: str) -> list[str]:
     """Return all transitions, preconditions, refusal reasons or events, as selected by `kind`."""
     if kind == "rows":
         return [transition.name for transition in table.TRANSITIONS]
@@ -122,7 +122,7 @@ def list_coverage_items(kind: str) -> list[str]:
     return list(REFUSALS) if kind == "reasons" else list_event_names()
 
 
-def explain_why_item_is_unreachable(item: str) -> str:
+def explain_unreachable_coverage_target(item: str) -> str:
     """Return the reason why `item` is unreachable, or "" if none is listed."""
     return next(
         (reason for pattern, reason in UNREACHABLE.items() if fnmatchcase(item, pattern)), ""
@@ -212,7 +212,7 @@ def summarize_model_checker_coverage(document: dict[str, Any]) -> dict[str, dict
     return found
 
 
-def read_page() -> dict[str, dict[str, tuple[str, str]]]:
+def parse_coverage_page() -> dict[str, dict[str, tuple[str, str]]]:
     """Parse the tables of `specs/coverage.md` into `(model checker, tests)` columns by kind and
     item.
 
@@ -263,11 +263,13 @@ def format_page(
     sections: list[str] = []
     for kind in KINDS:
         title, head, _ = TABLE_HEADINGS[kind]
-        names = list_coverage_items(kind)
+        names = list_coverage_targets_of_kind(kind)
         by_checker = [item for item in names if explored[kind].get(item)]
         by_tests = [item for item in names if tested[kind].get(item)]
         unreachable = [
-            item for item in names if item not in by_tests and explain_why_item_is_unreachable(item)
+            item
+            for item in names
+            if item not in by_tests and explain_unreachable_coverage_target(item)
         ]
         lines.append(
             f"| {title.lower()} | {len(names)} | {len(by_checker)} | {len(by_tests)} | "
@@ -278,7 +280,7 @@ def format_page(
             areas = ", ".join(tested[kind].get(item, ()))
             sections.append(
                 f"| `{item}` | {explored[kind].get(item, '-')} | "
-                f"{areas or f'*cannot occur*: {explain_why_item_is_unreachable(item)}'} |"
+                f"{areas or f'*cannot occur*: {explain_unreachable_coverage_target(item)}'} |"
             )
     return "\n".join([*lines, *sections, ""])
 
@@ -287,7 +289,7 @@ def main(arguments: list[str]) -> None:
     if arguments:
         explored = summarize_model_checker_coverage(json.loads(Path(arguments[0]).read_text()))
     else:
-        current = read_page()
+        current = parse_coverage_page()
         explored = {
             kind: {item: cell for item, (cell, _) in current[kind].items() if cell != "-"}
             for kind in KINDS

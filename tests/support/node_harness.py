@@ -167,7 +167,7 @@ class NodeHarness:
         self.order_number += 1
         return self.step(orders.Order(0, self.term, self.incarnation, self.order_number, body))
 
-    def reported_facts(self) -> list[Any]:
+    def items_reported_to_directory(self) -> list[Any]:
         return [
             fact
             for _, message in self.sent
@@ -226,7 +226,7 @@ class NodeHarness:
                 operation.job, operation.instance.copy, tuple(zlib.crc32(d) for d in data), data
             )
         if isinstance(operation, CloneInstance):
-            return self.perform_clone(operation)
+            return self.perform_copy_between_tiers(operation)
         if isinstance(operation, ListStore):
             names = sorted(
                 {
@@ -236,7 +236,7 @@ class NodeHarness:
                 }
             )
             entries = [
-                self.make_inventory_entry_for_object(copy)
+                self.make_inventory_entry_for_store_object(copy)
                 for copy in operation.sought
                 if copy in names
             ]
@@ -247,14 +247,14 @@ class NodeHarness:
                 del self.bytes[key]
         return events.InstanceReleased(operation.job, operation.instance.copy)
 
-    def make_inventory_entry_for_object(self, copy: CopyId) -> reports.InventoryEntry:
+    def make_inventory_entry_for_store_object(self, copy: CopyId) -> reports.InventoryEntry:
         """Return the inventory entry that describes an object in the shared store."""
         spec, manifest = self.objects[copy]
         return reports.InventoryEntry(
             copy, reports.Condition.VERIFIED, manifest, Tier.REMOTE_SSD, len(spec.sizes), spec
         )
 
-    def perform_clone(self, operation: CloneInstance) -> Any:
+    def perform_copy_between_tiers(self, operation: CloneInstance) -> Any:
         stored = self.stored_blocks(operation.source, operation.spec)
         found = self.stored_manifest(operation.source, operation.spec)
         if found != operation.manifest:
@@ -295,7 +295,7 @@ class NodeHarness:
         self.step_and_complete_io(
             requests.EndWrite(WRITER, f"end {copy}", copy, manifest_of(name, blocks))
         )
-        assert reports.Sealed(copy, manifest_of(name, blocks)) in self.reported_facts()
+        assert reports.Sealed(copy, manifest_of(name, blocks)) in self.items_reported_to_directory()
 
     def step_and_complete_io(self, event: Any) -> None:
         """Deliver an event, and complete the storage operations that it starts.
@@ -346,6 +346,6 @@ def make_fetch(name: str, copy: CopyId, blocks: int = 2, deadline_ms: int = 5_00
     )
 
 
-def instances_of(harness: NodeHarness, copy: CopyId) -> Iterator[Instance]:
+def iter_tier_instances_of_copy(harness: NodeHarness, copy: CopyId) -> Iterator[Instance]:
     for place in harness.node.state.copies[copy].places:
         yield place.instance

@@ -36,7 +36,7 @@ class TransitionCase:
     copy: dict[str, Any] = field(factory=dict)
     facts: dict[str, Any] = field(factory=dict)
 
-    def get_fields_of_part(self, part: str) -> dict[str, Any]:
+    def get_group_copy_or_input_fields(self, part: str) -> dict[str, Any]:
         return {"group": self.group, "copy": self.copy, "facts": self.facts}[part]
 
     def build_group(self) -> Group:
@@ -89,7 +89,7 @@ def _make_precondition_setter(
     part: str, name: str, passing: Any, failing: Any
 ) -> Callable[[TransitionCase, bool], None]:
     def set_field(case: TransitionCase, precondition_holds: bool) -> None:
-        case.get_fields_of_part(part)[name] = passing if precondition_holds else failing
+        case.get_group_copy_or_input_fields(part)[name] = passing if precondition_holds else failing
 
     return set_field
 
@@ -198,7 +198,7 @@ def generate_cases(
             for values in product(*dimensions.values()):
                 case = make_default_case(transition, role)
                 for part, name, value in values:
-                    case.get_fields_of_part(part)[name] = value
+                    case.get_group_copy_or_input_fields(part)[name] = value
                 for check, precondition_holds in zip(transition.checks, outcomes, strict=True):
                     SETTERS[check.name](case, precondition_holds)
                 group, copy, facts = case.build_group(), case.build_copy(), case.build_facts()
@@ -270,7 +270,7 @@ class Oracle:
         """
         earlier: list[Callable[[], bool]] = []
         for check in transition.checks:
-            condition = self._make_condition(check.name)
+            condition = self._make_precondition_outcome_getter(check.name)
             refuse = self._make_refusal_callback(check.refusal)
             self.machine.add_transition(
                 trigger,
@@ -289,7 +289,7 @@ class Oracle:
                 conditions=[*earlier, self._make_next_state_check(target.name)],
             )
 
-    def _make_condition(self, name: str) -> Callable[[], bool]:
+    def _make_precondition_outcome_getter(self, name: str) -> Callable[[], bool]:
         return lambda: self.outcomes[name]
 
     def _make_next_state_check(self, name: str) -> Callable[[], bool]:

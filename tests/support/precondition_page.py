@@ -80,7 +80,7 @@ def disable_precondition(check: str) -> Iterator[None]:
         patcher.undo()
 
 
-def explore_world(world: str) -> SearchResult:
+def run_model_checker_on_config(world: str) -> SearchResult:
     return explore(World(load_world(world)).packed, states_max=STATES_MAX)
 
 
@@ -92,7 +92,7 @@ def find_worlds_failing_preconditions() -> dict[str, list[str]]:
     for world in world_names():
         if load_world(world).tier == "fast":
             with record_coverage() as coverage:
-                states = explore_world(world).states
+                states = run_model_checker_on_config(world).states
             for check in {refused.partition(": ")[2] for refused in coverage.refused}:
                 found[check].append((states, world))
     return {check: [world for _, world in sorted(worlds)] for check, worlds in found.items()}
@@ -101,7 +101,7 @@ def find_worlds_failing_preconditions() -> dict[str, list[str]]:
 def find_counterexample(check: str, refusal: str, worlds: list[str]) -> TableRow:
     for world in worlds:
         with disable_precondition(check):
-            found = explore_world(world)
+            found = run_model_checker_on_config(world)
         if found.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE):
             return TableRow(check, refusal, world, len(found.path), found.what.partition("\n")[0])
     return TableRow(

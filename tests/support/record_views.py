@@ -69,7 +69,7 @@ class Record:
     def copies(self) -> tuple[Copy, ...]:
         return self.state.copies[self.name]
 
-    def make_step_context(self) -> StepContext:
+    def make_directory_step_context(self) -> StepContext:
         return StepContext(self.state, DirectoryConfig(), NOW, revision=REVISION)
 
 
@@ -104,7 +104,7 @@ def build_record(
     return Record(Directory.load(tables))
 
 
-def _list_roles_allowed_for_extra_copies(state: State) -> list[Role]:
+def _list_roles_allowed_for_secondary_copies(state: State) -> list[Role]:
     """Return the roles that a group in `state` allows for its additional copies.
 
     These are all copies except the authoritative one and the target of a write or move.
@@ -123,8 +123,8 @@ def draw_valid_record(draw: st.DrawFn, state: State) -> Record:
     """Generate any record in `state` that satisfies the invariants, with up to five copies."""
     created = draw(st.integers(1, 20))
     roles = (
-        draw(st.lists(st.sampled_from(_list_roles_allowed_for_extra_copies(state)), max_size=3))
-        if _list_roles_allowed_for_extra_copies(state)
+        draw(st.lists(st.sampled_from(_list_roles_allowed_for_secondary_copies(state)), max_size=3))
+        if _list_roles_allowed_for_secondary_copies(state)
         else []
     )
     if state is State.EVICTING and not roles:
@@ -254,7 +254,9 @@ def list_copies_eligible_for_transition(transition: Transition, record: Record) 
     return found
 
 
-def draw_fact_overrides(draw: st.DrawFn, transition: Transition, record: Record) -> dict[str, Any]:
+def draw_handler_supplied_transition_inputs(
+    draw: st.DrawFn, transition: Transition, record: Record
+) -> dict[str, Any]:
     """Draw the `Facts` fields that the directory's handlers set explicitly for this event."""
     overrides: dict[str, Any] = {}
     if transition.event is On.EVICT:
@@ -290,7 +292,7 @@ def draw_fact_overrides(draw: st.DrawFn, transition: Transition, record: Record)
     return overrides
 
 
-def gather_record_facts(
+def gather_transition_inputs_for_record(
     transition: Transition, record: Record, copy: Copy, overrides: dict[str, Any]
 ) -> Facts:
     """Return the `Facts` that the directory would pass to this transition's preconditions.
@@ -300,14 +302,14 @@ def gather_record_facts(
     if transition.event in proof_view.NO_SCAN_EVENTS:
         return Facts(REVISION + 1, NOW, **overrides)
     return ledger.gather_transition_inputs(
-        record.make_step_context(), record.group, copy, **overrides
+        record.make_directory_step_context(), record.group, copy, **overrides
     )
 
 
 MISSING_COPY = CopyBefore(0, proof_view.FREEING, 0, 0, 0, 0, False, False)
 
 
-def build_copy_view_before_step(record: Record, copy: Copy | None) -> CopyBefore:
+def abstract_copy_before_transition(record: Record, copy: Copy | None) -> CopyBefore:
     if copy is None:
         return MISSING_COPY
     pins = record.state.pinned.get(copy.id, 0)
@@ -323,7 +325,7 @@ def build_copy_view_before_step(record: Record, copy: Copy | None) -> CopyBefore
     )
 
 
-def build_proof_views(
+def abstract_record_as_proof_inputs(
     transition: Transition, record: Record, copy: Copy, facts: Facts
 ) -> list[tuple[proof_view.View, tuple[Copy | None, ...]]]:
     """Convert a record to every view that the proofs could use for this event.
@@ -331,10 +333,10 @@ def build_proof_views(
     Each view is paired with the copies, other than the affected one, that it includes.
     """
     others = [other_copy for other_copy in record.copies if other_copy.id != copy.id]
-    base = _build_common_view_fields(transition, record, copy, facts)
+    base = _build_fields_shared_by_proof_inputs(transition, record, copy, facts)
     arbitrary: list[Copy | None] = [*others] or [None]
     shown: list[tuple[proof_view.View, tuple[Copy | None, ...]]] = [
-        (AnyView(**base, other=build_copy_view_before_step(record, shown_copy)), (shown_copy,))
+        (AnyView(**base, other=abstract_copy_before_transition(record, shown_copy)), (shown_copy,))
         for shown_copy in arbitrary
     ]
     group = record.group
@@ -347,21 +349,21 @@ def build_proof_views(
     target = next((other_copy for other_copy in others if other_copy.id == group.target), None)
     named = Named(
         **base,
-        authority_copy=build_copy_view_before_step(record, authority),
-        promote_copy=build_copy_view_before_step(record, promote),
-        target_copy=build_copy_view_before_step(record, target),
+        authority_copy=abstract_copy_before_transition(record, authority),
+        promote_copy=abstract_copy_before_transition(record, promote),
+        target_copy=abstract_copy_before_transition(record, target),
     )
     shown.append((named, (authority, promote, target)))
     return shown
 
 
-def _build_common_view_fields(
+def _build_fields_shared_by_proof_inputs(
     transition: Transition, record: Record, copy: Copy, facts: Facts
 ) -> dict[str, Any]:
     group = record.group
     # A view always summarizes the group's copies, but `facts` lacks that summary for events in
     # `NO_SCAN_EVENTS`. So gather it here.
-    read = ledger.gather_transition_inputs(record.make_step_context(), group, copy)
+    read = ledger.gather_transition_inputs(record.make_directory_step_context(), group, copy)
     others = [other_copy for other_copy in record.copies if other_copy.id != copy.id]
     return {
         "epoch": group.epoch,
@@ -400,11 +402,11 @@ def _build_common_view_fields(
         "has_capacity": facts.room,
         "at_target": facts.at_target,
         "gone": facts.gone,
-        "copy": build_copy_view_before_step(record, copy),
+        "copy": abstract_copy_before_transition(record, copy),
     }
 
 
-def build_record_view_after_step(
+def abstract_record_after_transition(
     transition: Transition,
     view: proof_view.View,
     copies_in_view: tuple[Copy | None, ...],

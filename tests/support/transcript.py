@@ -181,7 +181,7 @@ class TranscriptRunner:
             if name in cluster.nodes:
                 entries = cluster.nodes[name].node.inventory()
                 listed = ", ".join(
-                    f"{cluster.formatter.copy_name(entry.copy)} {entry.condition.name}"
+                    f"{cluster.formatter.format_copy_id(entry.copy)} {entry.condition.name}"
                     for entry in entries
                 )
                 cluster.print_lines(f"{name} has [{listed}]")
@@ -208,7 +208,7 @@ class TranscriptRunner:
         self.execute_client_line("a", ["Create", *words])
         copy = cluster.directory.state.copies[self.resolve_group(words[0])][-1]
         cluster.settle()
-        name = cluster.formatter.copy_name(copy.id)
+        name = cluster.formatter.format_copy_id(copy.id)
         self.execute_client_line("a", ["write", name])
         cluster.settle()
         self.execute_client_line("a", ["end", name])
@@ -217,7 +217,7 @@ class TranscriptRunner:
         cluster.settle()
         cluster.quiet = False
 
-    def settle_and_audit(self, words: list[str]) -> None:
+    def run_to_quiescence_and_check_consistency(self, words: list[str]) -> None:
         """Run to quiescence, and print any mismatch between the directory and the nodes: `rest`."""
         cluster = self.cluster
         cluster.settle()
@@ -256,7 +256,7 @@ class TranscriptRunner:
         self.cluster.wire += self.cluster.delayed
         self.cluster.delayed = []
 
-    def find_operation(self, name: str, words: list[str]) -> Any:
+    def find_pending_storage_operation(self, name: str, words: list[str]) -> Any:
         """Return a node's oldest pending storage operation whose text contains all of `words`."""
         for operation in self.cluster.nodes[name].operations.values():
             if all(
@@ -265,9 +265,9 @@ class TranscriptRunner:
                 return operation
         raise AssertionError(f"{name} has no such work: {words}")
 
-    def fail_operation(self, words: list[str]) -> None:
+    def fail_pending_storage_operation(self, words: list[str]) -> None:
         """Fail one pending storage operation: `fail NODE REASON [WORDS]`."""
-        operation = self.find_operation(words[0], words[2:])
+        operation = self.find_pending_storage_operation(words[0], words[2:])
         instance = getattr(operation, "target", None) or getattr(operation, "instance", None)
         copy = instance.copy if instance is not None else NO_COPY
         self.cluster.complete_operation(
@@ -442,7 +442,7 @@ VERBS: dict[str, Callable[[TranscriptRunner, list[str]], None]] = {
     "model": TranscriptRunner.start_hypothesis_model,
     "show": TranscriptRunner.show_state,
     "put": TranscriptRunner.put_group,
-    "rest": TranscriptRunner.settle_and_audit,
+    "rest": TranscriptRunner.run_to_quiescence_and_check_consistency,
     "run": lambda runner, words: runner.cluster.settle(),
     "after": lambda runner, words: runner.cluster.advance(int(words[0])),
     "tick": lambda runner, words: runner.cluster.tick(
@@ -460,9 +460,9 @@ VERBS: dict[str, Callable[[TranscriptRunner, list[str]], None]] = {
     "stall": lambda runner, words: setattr(runner.cluster.nodes[words[0]], "stalled", True),
     "resume": lambda runner, words: setattr(runner.cluster.nodes[words[0]], "stalled", False),
     "finish": lambda runner, words: runner.cluster.complete_operation(
-        words[0], runner.find_operation(words[0], words[1:])
+        words[0], runner.find_pending_storage_operation(words[0], words[1:])
     ),
-    "fail": TranscriptRunner.fail_operation,
+    "fail": TranscriptRunner.fail_pending_storage_operation,
     "damage": TranscriptRunner.corrupt_node,
     "crash": TranscriptRunner.crash_processes,
     "start": TranscriptRunner.start_processes,

@@ -13,7 +13,7 @@ from attrs import define
 from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.core import answers, commands, events, orders, reports, requests
 from pinfold.core.directory import Directory
-from pinfold.core.directory.invariants import check_all, check_progress
+from pinfold.core.directory.invariants import check_all, check_state_never_regresses
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import RECORD_TYPES, DirectoryConfig, StoreSpec
 from pinfold.core.effects import GROUPS, Instance, Ready
@@ -164,7 +164,7 @@ class TranscriptCluster(VirtualTime):
         ready = directory.step(event, self.now)
         self.store.commit(ready.persist)
         check_all(directory.state, self.config)
-        check_progress(before, directory.state)
+        check_state_never_regresses(before, directory.state)
         for table, _, record in ready.persist:
             if table == GROUPS and record is not None:
                 self.formatter.register_copies(record)

@@ -89,14 +89,16 @@ class TranscriptFormatter:
         for copy in record.copies:
             if copy.id not in self.copies:
                 number = 1 + sum(
-                    1 for copy_name in self.copies.values() if copy_name.rpartition(".")[0] == name
+                    1
+                    for format_copy_id in self.copies.values()
+                    if format_copy_id.rpartition(".")[0] == name
                 )
                 self.copies[copy.id] = f"{name}.{number}"
 
-    def copy_name(self, copy: CopyId) -> str:
+    def format_copy_id(self, copy: CopyId) -> str:
         return "none" if copy == NO_COPY else self.copies.get(copy, str(copy))
 
-    def hold_name(self, hold: HoldId) -> str:
+    def format_hold_id(self, hold: HoldId) -> str:
         tail = f".{hold.ordinal}" if hold.ordinal else ""
         return f"{self.sessions.get(hold.session, hold.session)}.{hold.sequence}{tail}"
 
@@ -104,20 +106,20 @@ class TranscriptFormatter:
         """Replace the copy IDs and hold IDs in `text` with their names."""
         text = re.sub(
             r"c(\d+)\.(\d+)\.(\d+)",
-            lambda match: self.copy_name(CopyId(*map(int, match.groups()))),
+            lambda match: self.format_copy_id(CopyId(*map(int, match.groups()))),
             text,
         )
         return re.sub(
             r"h(\d+)\.(\d+)\.(\d+)",
-            lambda match: self.hold_name(HoldId(*map(int, match.groups()))),
+            lambda match: self.format_hold_id(HoldId(*map(int, match.groups()))),
             text,
         )
 
     def format_value(self, value: Any, field: str = "") -> str:
         if isinstance(value, CopyId):
-            return self.copy_name(value)
+            return self.format_copy_id(value)
         if isinstance(value, HoldId):
-            return self.hold_name(value)
+            return self.format_hold_id(value)
         if isinstance(value, IntEnum):
             return value.name
         if isinstance(value, bytes):
@@ -129,9 +131,11 @@ class TranscriptFormatter:
         if isinstance(value, Spec):
             return self.groups.get(value.group, value.key.prefix)
         if isinstance(value, Instance):
-            return f"{self.copy_name(value.copy)}@{value.place or value.tier.name}"
+            return f"{self.format_copy_id(value.copy)}@{value.place or value.tier.name}"
         if isinstance(value, answers.Route):
-            return f"{self.copy_name(value.copy)}@{value.node}{' moving' if value.moving else ''}"
+            return (
+                f"{self.format_copy_id(value.copy)}@{value.node}{' moving' if value.moving else ''}"
+            )
         if isinstance(value, tuple):
             return "[" + ", ".join(self.format_value(item) for item in value) + "]"
         if attrs.has(type(value)):
@@ -196,14 +200,16 @@ class TranscriptFormatter:
         if group.source != NO_COPY or (
             group.target != NO_COPY and group.state.name.startswith("MIGRATING")
         ):
-            parts.append(f"move {self.copy_name(group.source)} -> {self.copy_name(group.target)}")
+            parts.append(
+                f"move {self.format_copy_id(group.source)} -> {self.format_copy_id(group.target)}"
+            )
         listed = ", ".join(self._format_copy(copy, pins.get(copy.id, 0)) for copy in copies)
         return " ".join(parts) + f" [{listed}]"
 
     def _format_copy(self, copy: Copy, pins: int) -> str:
         absent = " absent" if copy.absent else ""
         held = f" pins={pins}" if pins else ""
-        return f"{self.copy_name(copy.id)} {copy.role.name}{absent} at {copy.node}{held}"
+        return f"{self.format_copy_id(copy.id)} {copy.role.name}{absent} at {copy.node}{held}"
 
     def format_write(self, table: str, key: Any, record: Any) -> str:
         """Format one record write of a commit. Return "" for stored responses and the meta
@@ -213,12 +219,12 @@ class TranscriptFormatter:
             return self.format_group(record.group, record.copies, {})
         if isinstance(record, Hold):
             held = (
-                self.copy_name(record.copy)
+                self.format_copy_id(record.copy)
                 if record.copy != NO_COPY
                 else self.groups.get(record.group, "?")
             )
             return (
-                f"hold {self.hold_name(record.id)} {record.kind.name} "
+                f"hold {self.format_hold_id(record.id)} {record.kind.name} "
                 f"{held}{' lost' if record.lost else ''}"
             )
         if isinstance(record, Session):

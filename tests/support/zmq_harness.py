@@ -66,7 +66,7 @@ def poll_until(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
     while not until(received):
         assert time.monotonic() < deadline, (
             f"timed out after {len(received)} messages; "
-            f"{[(w.take_problems(), w.counters) for w in wires]}"
+            f"{[(w.take_transport_errors(), w.counters) for w in wires]}"
         )
         for wire in wires:
             received += [pair for pair in wire.poll(2) if not isinstance(pair[1], PeerReturned)]
@@ -78,7 +78,7 @@ def make_message_count_condition(count: int) -> Callable[[list[Any]], bool]:
 
 
 @pytest.fixture(name="wires", params=["near", "far", "walled"])
-def wires_fixture(
+def transport_factory_fixture(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[..., Any]]:
     """Yield a factory of transports, and close them all after the test.

@@ -23,14 +23,14 @@ def make_node_stat_request(number: int) -> requests.NodeStat:
     return requests.NodeStat(Peer("a"), str(number))
 
 
-def make_wire_and_port(**options: Any) -> tuple[InprocWire, Port]:
+def make_transport_and_peer_endpoint(**options: Any) -> tuple[InprocWire, Port]:
     """Return a transport with peers `a` and `b`, and the port of `a`."""
     wire = InprocWire(**options)
     wire.port("b")
     return wire, wire.port("a")
 
 
-def are_all_messages_counted(wire: InprocWire) -> bool:
+def do_counters_cover_all_sent_messages(wire: InprocWire) -> bool:
     """Return whether the counters account for every message that was sent or duplicated."""
     counters = wire.counters
     return (
@@ -50,7 +50,7 @@ def deliver_messages_and_list_tokens(wire: InprocWire, now_ms: int = 10**9) -> l
 
 
 def test_transport_without_faults_delivers_at_once_and_in_order() -> None:
-    wire, a = make_wire_and_port()
+    wire, a = make_transport_and_peer_endpoint()
     for number in range(100):
         a.send("b", make_node_stat_request(number))
     assert wire.next_arrival_ms == 0
@@ -60,7 +60,7 @@ def test_transport_without_faults_delivers_at_once_and_in_order() -> None:
 
 
 def test_message_arrives_only_after_its_delay() -> None:
-    wire, a = make_wire_and_port(faults=Faults(delay_ms=(5, 5)), now_ms=100)
+    wire, a = make_transport_and_peer_endpoint(faults=Faults(delay_ms=(5, 5)), now_ms=100)
     a.send("b", make_node_stat_request(1))
     assert wire.deliver_until(104) == []
     (delivery,) = wire.deliver_until(105)
@@ -71,14 +71,16 @@ def test_message_arrives_only_after_its_delay() -> None:
 
 
 def test_link_keeps_order_despite_random_delays() -> None:
-    wire, a = make_wire_and_port(seed=3, faults=Faults(delay_ms=(0, 50), duplicate=0.0))
+    wire, a = make_transport_and_peer_endpoint(
+        seed=3, faults=Faults(delay_ms=(0, 50), duplicate=0.0)
+    )
     for number in range(200):
         a.send("b", make_node_stat_request(number))
     assert deliver_messages_and_list_tokens(wire) == list(range(200))
 
 
 def test_wire_faults_occur_at_configured_rates() -> None:
-    wire, a = make_wire_and_port(
+    wire, a = make_transport_and_peer_endpoint(
         seed=1, faults=Faults(loss=0.2, duplicate=0.1, reorder=0.25, delay_ms=(1, 20))
     )
     for number in range(5_000):
@@ -91,12 +93,12 @@ def test_wire_faults_occur_at_configured_rates() -> None:
     assert len(arrived) == 5_000 - counters.lost + counters.duplicated
     overtaken = sum(later < earlier for earlier, later in itertools.pairwise(arrived))
     assert overtaken > 500
-    assert are_all_messages_counted(wire)
+    assert do_counters_cover_all_sent_messages(wire)
 
 
 def test_each_link_has_own_faults_and_random_stream() -> None:
     def run_with_extra_traffic(extra: int) -> list[int]:
-        wire, a = make_wire_and_port(seed=5, faults=Faults(loss=0.5))
+        wire, a = make_transport_and_peer_endpoint(seed=5, faults=Faults(loss=0.5))
         wire.port("c")
         wire.set_faults("a", "c", NO_FAULTS)
         for number in range(50):
@@ -111,7 +113,7 @@ def test_each_link_has_own_faults_and_random_stream() -> None:
 
 
 def test_one_way_partition_blocks_one_direction() -> None:
-    wire, a = make_wire_and_port()
+    wire, a = make_transport_and_peer_endpoint()
     b = wire.port("c")
     wire.partition_peers("a", "c", one_way=True)
     a.send("c", make_node_stat_request(1))
@@ -120,11 +122,11 @@ def test_one_way_partition_blocks_one_direction() -> None:
     wire.heal_partition("c", "a")
     a.send("c", make_node_stat_request(3))
     assert deliver_messages_and_list_tokens(wire) == [3]
-    assert (wire.counters.cut, are_all_messages_counted(wire)) == (1, True)
+    assert (wire.counters.cut, do_counters_cover_all_sent_messages(wire)) == (1, True)
 
 
 def test_partition_drops_new_and_in_flight_messages() -> None:
-    wire, a = make_wire_and_port(faults=Faults(delay_ms=(5, 5)))
+    wire, a = make_transport_and_peer_endpoint(faults=Faults(delay_ms=(5, 5)))
     wire.port("c")
     a.send("b", make_node_stat_request(1))
     wire.partition_peers("b", "a")
@@ -140,11 +142,11 @@ def test_partition_drops_new_and_in_flight_messages() -> None:
     wire.heal_all_partitions()
     a.send("b", make_node_stat_request(5))
     assert deliver_messages_and_list_tokens(wire, 200) == [5]
-    assert are_all_messages_counted(wire)
+    assert do_counters_cover_all_sent_messages(wire)
 
 
 def test_dropped_messages_do_not_advance_the_clock() -> None:
-    wire, a = make_wire_and_port(faults=Faults(delay_ms=(5, 5)))
+    wire, a = make_transport_and_peer_endpoint(faults=Faults(delay_ms=(5, 5)))
     a.send("b", make_node_stat_request(1))
     wire.set_faults("a", "b", Faults(delay_ms=(500, 500)))
     a.send("b", make_node_stat_request(2))
@@ -154,7 +156,7 @@ def test_dropped_messages_do_not_advance_the_clock() -> None:
 
 
 def test_missing_peer_is_reported_unreachable_once() -> None:
-    wire, a = make_wire_and_port()
+    wire, a = make_transport_and_peer_endpoint()
     a.send("b", make_node_stat_request(0))
     wire.remove("b")
     for number in range(3):
@@ -166,23 +168,23 @@ def test_missing_peer_is_reported_unreachable_once() -> None:
     wire.port("b")
     a.send("b", make_node_stat_request(9))
     assert deliver_messages_and_list_tokens(wire, 0) == [9]
-    assert are_all_messages_counted(wire)
+    assert do_counters_cover_all_sent_messages(wire)
 
 
 def test_duplicate_port_name_is_refused() -> None:
-    wire, _ = make_wire_and_port()
+    wire, _ = make_transport_and_peer_endpoint()
     with pytest.raises(MisuseError, match="already has a port"):
         wire.port("a")
 
 
 def test_full_transport_refuses_sends_and_reports_peer_unreachable() -> None:
-    wire, a = make_wire_and_port(limits=Limits(in_flight_max=3))
+    wire, a = make_transport_and_peer_endpoint(limits=Limits(in_flight_max=3))
     for number in range(5):
         a.send("b", make_node_stat_request(number))
     assert wire.counters.refused_full == 2
     assert [event.peer for event in a.unreachable()] == ["b"]
     assert deliver_messages_and_list_tokens(wire) == [0, 1, 2]
-    assert are_all_messages_counted(wire)
+    assert do_counters_cover_all_sent_messages(wire)
 
 
 def test_dispatch_runs_handlers_and_stops_livelock() -> None:
@@ -216,7 +218,7 @@ def test_dispatch_runs_handlers_and_stops_livelock() -> None:
 
 
 def test_codec_mode_serializes_and_validates_messages() -> None:
-    wire, a = make_wire_and_port(through_codec=True)
+    wire, a = make_transport_and_peer_endpoint(through_codec=True)
     write = requests.Write(
         Peer("a"), "t", CopyId(0, 1, 0), (0, 1), (7, 8), (b"abc", bytearray(b"de"))
     )
@@ -296,7 +298,7 @@ def test_inproc_wire_is_independent_of_hash_seed() -> None:
 def test_wire_counts_every_message_and_time_is_monotonic(
     seed: int, faults: Faults, script: list[str]
 ) -> None:
-    wire, a = make_wire_and_port(seed=seed, faults=faults)
+    wire, a = make_transport_and_peer_endpoint(seed=seed, faults=faults)
     is_removed = False
     for action in script:
         before = wire.now_ms
@@ -320,4 +322,4 @@ def test_wire_counts_every_message_and_time_is_monotonic(
                 wire.port("b")
                 is_removed = False
         assert wire.now_ms >= before
-        assert are_all_messages_counted(wire)
+        assert do_counters_cover_all_sent_messages(wire)

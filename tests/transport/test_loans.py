@@ -22,7 +22,7 @@ from tests.support.zmq_harness import (
     make_node_stat_request,
     poll_until,
     server_fixture,  # noqa: F401
-    wires_fixture,  # noqa: F401
+    transport_factory_fixture,  # noqa: F401
 )
 
 SIZE = 32 * MIB

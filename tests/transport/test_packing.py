@@ -187,7 +187,7 @@ class NewMessage:
         return OldMessage(8)
 
 
-def test_added_fields_take_no_bytes_until_set():
+def test_fields_added_after_release_take_no_bytes_at_default():
     assert Packer(ExtendedMessage).encode(ExtendedMessage(1)) == Packer(OldMessage).encode(
         OldMessage(1)
     )

@@ -24,7 +24,7 @@ from pinfold.transport.queues import (
     OutgoingFrame,
     QueuedTotal,
     build_payload_frames,
-    copy_if_borrowed,
+    copy_if_in_caller_buffer,
     pack_payload_frame_header,
     parse_payload_frame,
 )
@@ -161,7 +161,7 @@ def make_frames(*data: bytes) -> tuple[Envelope, list[bytes]]:
     message = requests.Write(Peer("a"), "t", CopyId(0, 1, 0), (), (), data)
     envelope, payload = encode_envelope(message, "a", store="", limits=LIMITS, number=9)
     return decode_envelope(envelope, limits=LIMITS), [
-        bytes(copy_if_borrowed(frame)) for frame in build_payload_frames(payload, 9)
+        bytes(copy_if_in_caller_buffer(frame)) for frame in build_payload_frames(payload, 9)
     ]
 
 
@@ -219,12 +219,12 @@ def test_partial_messages_are_bounded_in_bytes_and_time() -> None:
         assembler.begin_message("f", "a", make_frames(b"x" * KIB)[0], 0)
 
 
-def make_link() -> Link:
+def make_link_to_server() -> Link:
     return Link(Peer("tcp://x"), LIMITS, QueuedTotal(), 0)
 
 
 def test_link_repeats_hello_until_matching_welcome() -> None:
-    link = make_link()
+    link = make_link_to_server()
     assert link.is_usable
     assert link.take_hello_message_if_due("me", 0) is None
     link.on_connected("1", 5)
@@ -241,7 +241,7 @@ def test_link_repeats_hello_until_matching_welcome() -> None:
 
 
 def test_silent_server_times_out_only_after_an_unanswered_hello() -> None:
-    link = make_link()
+    link = make_link_to_server()
     link.on_connected("1", 0)
     assert link.on_welcome("1", 0)
     link.on_activity(50)
@@ -265,7 +265,7 @@ def test_silent_server_times_out_only_after_an_unanswered_hello() -> None:
     ("connected", "state"), [(False, LinkState.DOWN), (True, LinkState.SILENT)]
 )
 def test_unresponsive_link_times_out_and_can_recover(connected: bool, state: LinkState) -> None:
-    link = make_link()
+    link = make_link_to_server()
     if connected:
         link.on_connected("1", 0)
     link.outbox.put(b"x", [], 1)
@@ -279,8 +279,8 @@ def test_unresponsive_link_times_out_and_can_recover(connected: bool, state: Lin
     assert link.on_welcome("2", 200)
 
 
-def test_link_has_a_grace_period_only_for_identity_taken_rejections() -> None:
-    link = make_link()
+def test_link_briefly_tolerates_only_duplicate_identity_rejections() -> None:
+    link = make_link_to_server()
     link.on_connected("1", 0)
     taken = Reject("1", "IdentityTaken", "")
     # A rejection of an older handshake is ignored.

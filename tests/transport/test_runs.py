@@ -14,7 +14,7 @@ from pinfold.core.requests import Write
 from pinfold.transport.base import MIB
 from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import RunItem, WriteRun
-from pinfold.transport.runs import allocate_private_buffers
+from pinfold.transport.runs import allocate_new_buffer_per_block
 from pinfold.transport.zmq import ServerWire
 from tests.support.zmq_harness import (
     COPY,
@@ -23,7 +23,7 @@ from tests.support.zmq_harness import (
     make_node_stat_request,
     poll_until,
     server_fixture,  # noqa: F401
-    wires_fixture,  # noqa: F401
+    transport_factory_fixture,  # noqa: F401
 )
 
 direct = pytest.mark.parametrize("wires", ["near", "far"], indirect=True)
@@ -67,7 +67,7 @@ def test_zero_copy_writes_arrive_on_any_connection(server, client):
 
 @direct
 @pytest.mark.parametrize("reclaimed", [False, True])
-def test_borrowed_buffer_is_copied_only_when_the_caller_takes_it_back(server, client, reclaimed):
+def test_send_buffer_is_copied_only_if_caller_needs_to_reuse_it(server, client, reclaimed):
     connect_and_get_direct_socket(client, server)
     block = bytearray(32 * MIB)
     client.send_zero_copy_write(server.address, make_write(1, block))
@@ -87,7 +87,7 @@ def test_receiver_without_buffers_applies_backpressure_without_loss(server, clie
     client.send_zero_copy_write(server.address, sent)
     assert poll_until(client, server, until=lambda _: len(sink_calls) > 20) == []
     assert client._links[server.address][0].direct.unsent > 0
-    server.sink = allocate_private_buffers
+    server.sink = allocate_new_buffer_per_block
     assert poll_until(client, server, until=make_message_count_condition(1)) == [("client/a", sent)]
 
 
@@ -140,7 +140,7 @@ def test_invalid_write_batch_closes_only_its_connection(shared_memory_server, cl
             bytes(encode_message(WriteRun((item,), (1,)), client.name)[0]), [], descriptors
         )
     assert poll_until(client, shared_memory_server, until=lambda got: got or pipe.is_closed) == []
-    assert fault in shared_memory_server.take_problems()[0].detail
+    assert fault in shared_memory_server.take_transport_errors()[0].detail
     assert connect_and_get_direct_socket(client, shared_memory_server) is not pipe
 
 
@@ -149,14 +149,14 @@ def test_stalled_sender_is_dropped_when_others_wait(wires, client, monkeypatch):
     monkeypatch.setattr("pinfold.transport.server.STALL_MS", 100)
     server, other = wires(ServerWire), wires(type(client), "client/b")
     server.sink = lambda source, *args: (
-        allocate_private_buffers(source, *args)
-        if source == next(iter(server.incoming_writes()))
+        allocate_new_buffer_per_block(source, *args)
+        if source == next(iter(server.get_in_progress_write_token_by_client()))
         else None
     )
     connect_and_get_direct_socket(client, server)
     client.send_zero_copy_write(server.address, make_write(1, bytes(32 * MIB)))
     client.poll(0)
-    poll_until(server, until=lambda _: server.incoming_writes())
+    poll_until(server, until=lambda _: server.get_in_progress_write_token_by_client())
     other.send_zero_copy_write(server.address, make_write(2, bytes(MIB)))
     assert [
         source for source, _ in poll_until(other, server, until=make_message_count_condition(1))

@@ -27,7 +27,7 @@ from tests.support.zmq_harness import (
     make_node_stat_request,
     poll_until,
     server_fixture,  # noqa: F401
-    wires_fixture,  # noqa: F401
+    transport_factory_fixture,  # noqa: F401
 )
 
 
@@ -58,7 +58,7 @@ def raise_emfile(*_: Any) -> Any:
     raise OSError(errno.EMFILE, "too many open files")
 
 
-def test_client_without_descriptors_falls_back_to_zmq(
+def test_client_out_of_file_descriptors_stays_on_zmq(
     server: ServerWire, client: ClientWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(direct.socket, "socket", raise_emfile)
@@ -68,7 +68,7 @@ def test_client_without_descriptors_falls_back_to_zmq(
     ]
 
 
-def test_server_without_descriptors_falls_back_to_zmq(
+def test_server_out_of_file_descriptors_stays_on_zmq(
     server: ServerWire, client: ClientWire
 ) -> None:
     """The server also must not busy-poll the connections that it cannot accept."""

@@ -36,7 +36,7 @@ from tests.support.zmq_harness import (
     make_node_stat_request,
     poll_until,
     server_fixture,  # noqa: F401
-    wires_fixture,  # noqa: F401
+    transport_factory_fixture,  # noqa: F401
 )
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -219,7 +219,7 @@ with ServerWire() as server:
     problems = []
     while not problems:
         server.poll(10)
-        problems = server.take_problems()
+        problems = server.take_transport_errors()
     for fd in taken: os.close(fd)
     print(problems[0].kind, problems[0].detail)
 """

@@ -35,7 +35,7 @@ from tests.support.zmq_harness import (
     poll_until,
     send_and_flush,
     server_fixture,  # noqa: F401
-    wires_fixture,  # noqa: F401
+    transport_factory_fixture,  # noqa: F401
 )
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -50,7 +50,7 @@ def test_request_and_response_are_delivered(server: ServerWire, client: ClientWi
     assert poll_until(server, client, until=make_message_count_condition(1)) == [
         (server.address, make_guard_released_response(7))
     ]
-    assert client.take_problems() == server.take_problems() == []
+    assert client.take_transport_errors() == server.take_transport_errors() == []
     assert client.unreachable() == server.unreachable() == []
 
 

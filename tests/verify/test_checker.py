@@ -276,7 +276,7 @@ def test_checker_result_is_independent_of_hash_seed() -> None:
     assert runs[0]
 
 
-def test_lost_order_without_repair_is_a_deadlock() -> None:
+def test_lost_message_is_a_deadlock_if_nothing_resends_it() -> None:
     result = check_world(
         parse_world("stuck", MOVE.replace("[nodes.n1]", "repair = false\n[nodes.n1]", 1))
     )
@@ -315,7 +315,7 @@ def test_mutant_is_found_by_shortest_counterexample(
     ("world", "mutant"),
     [(world, mutant) for world in world_names() for mutant in load_world(world).kills],
 )
-def test_world_detects_each_mutant_it_lists(world: str, mutant: str) -> None:
+def test_each_checker_config_detects_its_declared_mutants(world: str, mutant: str) -> None:
     result = check_world(load_world(world), mutant=mutant, states_max=20_000)
     assert result.outcome in ("SAFETY", "DEADLOCK", "LIVENESS"), f"{mutant} survived"
     assert result.transcript[-1].startswith(result.outcome)
@@ -428,7 +428,7 @@ def count_symmetries(file: WorldFile) -> int:
     )
 
 
-def test_shipped_worlds_have_no_symmetry() -> None:
+def test_symmetry_reduction_would_shrink_no_shipped_checker_config() -> None:
     """No shipped world is symmetric, so symmetry reduction would not shrink any search."""
     twins = TINY.replace("a = [", 'z = ["create g at n1"]\nb = ["create g at n1"]\na = [')
     assert count_symmetries(parse_world("twins", twins)) > 1

@@ -19,7 +19,7 @@ MUTANTS = {
     "a late response keeps its pin": (
         "client_put_cancelled",
         "leaked",
-        holds.release_grants_of_ended_call,
+        holds.release_holds_and_writes_of_ended_call,
         lambda ctx, response: None,
     ),
     "a cancelled put surely failed": (

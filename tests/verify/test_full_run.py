@@ -37,7 +37,7 @@ SMALL = ("reader_dies", "lapse_forgotten")
 
 
 @pytest.fixture(scope="module")
-def small_world_results() -> list[WorldResult]:
+def small_checker_results() -> list[WorldResult]:
     return [check_world(load_world(name)) for name in SMALL]
 
 
@@ -50,19 +50,19 @@ def save_results(folder: Path, results: list[WorldResult]) -> SavedResults:
     return saved
 
 
-def load_worlds(*names: str) -> list[WorldFile]:
+def load_checker_configs(*names: str) -> list[WorldFile]:
     return [load_world(name) for name in names]
 
 
 def test_resumed_check_explores_only_unsaved_worlds(
-    tmp_path: Path, small_world_results: list[WorldResult]
+    tmp_path: Path, small_checker_results: list[WorldResult]
 ) -> None:
-    saved = save_results(tmp_path / "kept", small_world_results[:1])
+    saved = save_results(tmp_path / "kept", small_checker_results[:1])
     reported: list[tuple[str, bool]] = []
 
     def run_check(fresh: bool = False) -> list[WorldResult]:
         reported.clear()
-        files = load_worlds(*SMALL)
+        files = load_checker_configs(*SMALL)
         return check_worlds_reusing_saved_results(
             files,
             states_max=None,
@@ -75,7 +75,7 @@ def test_resumed_check_explores_only_unsaved_worlds(
     results = run_check()
     assert reported == [("reader_dies", True), ("lapse_forgotten", False)]
     assert [(result.world, result.states, result.complete) for result in results] == [
-        (result.world, result.states, result.complete) for result in small_world_results
+        (result.world, result.states, result.complete) for result in small_checker_results
     ]
     assert run_check() == results
     assert [was_saved for _, was_saved in reported] == [True, True]
@@ -83,10 +83,10 @@ def test_resumed_check_explores_only_unsaved_worlds(
     assert [was_saved for _, was_saved in reported] == [False, False]
 
 
-def test_saved_result_is_keyed_by_world_limit_and_code(
-    tmp_path: Path, small_world_results: list[WorldResult]
+def test_saved_result_is_invalid_if_config_state_limit_or_code_changes(
+    tmp_path: Path, small_checker_results: list[WorldResult]
 ) -> None:
-    saved = save_results(tmp_path, small_world_results)
+    saved = save_results(tmp_path, small_checker_results)
     text = (
         'about = "A world that differs from the shipped one."\n[nodes.n1]\ndram = 1\n[groups.g]\n'
         "[clients]\n"
@@ -97,7 +97,7 @@ def test_saved_result_is_keyed_by_world_limit_and_code(
     code = compute_code_digest()
     assert (
         saved.get("reader_dies", compute_result_key(shipped, shipped.states_max, code))
-        == small_world_results[0]
+        == small_checker_results[0]
     )
     for key in (
         compute_result_key(file, shipped.states_max, code),
@@ -117,9 +117,12 @@ def test_saved_result_is_keyed_by_world_limit_and_code(
     ],
 )
 def test_damaged_or_foreign_saved_result_is_rejected(
-    tmp_path: Path, small_world_results: list[WorldResult], text: str | None, message: str
+    tmp_path: Path,
+    small_checker_results: list[WorldResult],
+    text: str | None,
+    message: str,
 ) -> None:
-    saved = save_results(tmp_path, small_world_results)
+    saved = save_results(tmp_path, small_checker_results)
     path = tmp_path / "reader_dies.json"
     if text is None:
         data = json.loads(path.read_text())
@@ -128,7 +131,7 @@ def test_damaged_or_foreign_saved_result_is_rejected(
     path.write_text(text)
     with pytest.raises(SavedResultError, match=message):
         check_worlds_reusing_saved_results(
-            load_worlds(*SMALL), states_max=None, jobs=1, saved=saved
+            load_checker_configs(*SMALL), states_max=None, jobs=1, saved=saved
         )
 
 
@@ -140,32 +143,32 @@ def test_unusable_results_folder_gives_one_line_error(
     assert len(capsys.readouterr().err.strip().splitlines()) == 1
 
 
-def test_results_section_replaces_the_old_one(
-    tmp_path: Path, small_world_results: list[WorldResult]
+def test_checker_results_replace_old_section_of_results_page(
+    tmp_path: Path, small_checker_results: list[WorldResult]
 ) -> None:
     page = tmp_path / "results.md"
     page.write_text(
         f"# Results\n\n## Before\n\nfirst\n\n{full_run.TITLE}\n\nold\n\n## After\n\nlast\n"
     )
     for _ in range(2):
-        full_run.update_results_page(page, small_world_results, 2)
+        full_run.update_results_page(page, small_checker_results, 2)
     text = page.read_text()
     assert text.startswith("# Results\n\n## Before\n\nfirst\n\n")
     assert text.endswith("\n\n## After\n\nlast\n")
     assert "old" not in text
     assert text.count(full_run.TITLE) == 1
     assert (
-        f"2 worlds, {small_world_results[0].states + small_world_results[1].states:,} "
+        f"2 worlds, {small_checker_results[0].states + small_checker_results[1].states:,} "
         "distinct states"
     ) in text
     assert "| reader_dies | no faults | 369 |" in text
     assert "| deferred frees | reader_dies |" in text
     assert "| replicas | **none** |" in text
     with pytest.raises(full_run.PageError):
-        full_run.update_results_page(tmp_path / "no such page.md", small_world_results, 2)
+        full_run.update_results_page(tmp_path / "no such page.md", small_checker_results, 2)
 
 
-def test_results_section_marks_stopped_world_incomplete() -> None:
+def test_results_page_marks_search_stopped_at_limit_as_incomplete() -> None:
     result = check_world(load_world("evict_recreate_one_slot"), states_max=50)
     lines = full_run.format_results_section([result], 1)
     assert any("| 1 lapse, 1 early (**stopped**: 50 states) |" in line for line in lines)
@@ -271,7 +274,7 @@ def test_shipped_worlds_exercise_every_listed_fault_and_feature() -> None:
         pytest.param("replica_promotion_deep", 80_000, marks=pytest.mark.nightly),
     ],
 )
-def test_deep_worlds_report_no_false_eviction(world, states):
+def test_checker_does_not_mistake_failed_write_or_loss_for_eviction(world, states):
     """A failed write or a lost owner next to a pinned copy must not count as an eviction."""
     result = check_world(load_world(world), states_max=states)
     assert result.states > states, result.what

@@ -100,7 +100,7 @@ def check_history_of_ops(*ops: Op, **header: Any) -> HistoryVerdict:
     )
 
 
-def test_history_allows_unknown_hold_refusal_only_in_another_session() -> None:
+def test_history_allows_unknown_hold_error_only_outside_owning_session() -> None:
     denied = make_release_op(
         (3, 4), 12, HOLD, outcome="refused", reason="UnknownHold", effect=False
     )
@@ -131,7 +131,7 @@ def test_overlapping_operations_may_be_in_either_order() -> None:
     )
 
 
-def test_history_allows_already_done_refusal_after_unanswered_release() -> None:
+def test_history_allows_release_retry_to_fail_if_first_had_no_response() -> None:
     acquire = make_pin_op((1, 2), 12, 7)
     lost = Op("a", "unpin", 3, session=3, number=13, group=GROUP, hold="h3.12.0")
     refused = make_release_op(
@@ -177,7 +177,7 @@ def test_history_with_separate_clocks_is_checked_only_in_per_client_order() -> N
     )
 
 
-def test_history_allows_old_term_only_for_query_that_saw_no_newer_term() -> None:
+def test_history_allows_superseded_directory_to_answer_only_unaware_queries() -> None:
     """A superseded directory may answer a query, but only from a client that has not seen a newer
     term. It may never answer a command.
     """
@@ -363,8 +363,8 @@ def test_ops_without_revision_are_checked_by_bounded_search_of_orderings() -> No
 
 
 ORDERING_RULE_NAMES = (
-    "check_real_time",
-    "check_epochs_current",
+    "check_revisions_follow_real_time_order",
+    "check_responses_have_newest_epoch",
     "check_unique_revisions",
     "check_hold_lifecycle",
     "check_held_not_evicted",

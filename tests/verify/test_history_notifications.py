@@ -18,7 +18,7 @@ from tests.support.directory_harness import group_id_of, make_spec
 GROUP, SPEC = group_id_of("A"), make_spec("A")
 
 
-def test_awaited_notification_is_recorded_as_starting_at_its_create() -> None:
+def test_notification_is_recorded_as_starting_with_the_write_it_reports() -> None:
     """The directory may send the notification before the client sends its `Await`.
 
     The notification may then be older than what other clients saw before the `Await`, so the

@@ -186,7 +186,7 @@ class RecordedRun:
 
 
 @pytest.fixture(scope="module")
-def real_history() -> History:
+def history_recorded_from_cluster() -> History:
     """A history long enough to contain every operation often, in any message order."""
     run = RecordedRun(11)
     run.run_steps(2_400)
@@ -291,8 +291,8 @@ def test_late_command_of_previous_process_is_not_applied() -> None:
     assert check_history(history).status == "ok"
 
 
-def test_recorded_history_has_every_operation_type(real_history: History) -> None:
-    ok = {op.op for op in real_history.ops if op.outcome == "ok"}
+def test_recorded_history_has_every_operation_type(history_recorded_from_cluster: History) -> None:
+    ok = {op.op for op in history_recorded_from_cluster.ops if op.outcome == "ok"}
     assert {
         "create",
         "pin",
@@ -307,16 +307,16 @@ def test_recorded_history_has_every_operation_type(real_history: History) -> Non
         "await",
         "open",
     } <= ok
-    assert {op.term for op in real_history.ops} > {1, 2}, (
+    assert {op.term for op in history_recorded_from_cluster.ops} > {1, 2}, (
         "the directory must have restarted several times"
     )
-    assert all(is_checkable_by_revision_order(op) for op in real_history.ops)
-    assert check_history(real_history).status == "ok"
-    searched = {op.group for op in real_history.ops if op.group}
+    assert all(is_checkable_by_revision_order(op) for op in history_recorded_from_cluster.ops)
+    assert check_history(history_recorded_from_cluster).status == "ok"
+    searched = {op.group for op in history_recorded_from_cluster.ops if op.group}
     for group in sorted(searched):
-        few = [op for op in real_history.ops if op.group == group][:40]
+        few = [op for op in history_recorded_from_cluster.ops if op.group == group][:40]
         assert search_orderings(
-            few, replace_history_fields(real_history, complete=False)
+            few, replace_history_fields(history_recorded_from_cluster, complete=False)
         ).status in ("ok", "unknown")
 
 
@@ -374,7 +374,7 @@ def inject_lost_hold(history: History) -> History:
         lambda op: (
             op.op in ("unpin", "unref")
             and op.outcome == "ok"
-            and find_acquisitions(history, op) != []
+            and find_ops_that_acquired_hold(history, op) != []
         ),
     )
     return replace_op(
@@ -395,7 +395,7 @@ def inject_double_release(history: History) -> History:
     )
 
 
-def inject_double_effect(history: History) -> History:
+def inject_command_applied_twice(history: History) -> History:
     """Apply a repeated command a second time."""
     index, op = pick_op(history, lambda op: op.op == "ref" and op.outcome == "ok")
     return replace_op(history, index, op, evolve(op, revision=op.revision + 1))
@@ -415,7 +415,7 @@ def inject_split_brain(history: History) -> History:
     return replace_op(history, index, fork)
 
 
-def inject_evict_under_ref(history: History) -> History:
+def inject_eviction_of_referenced_group(history: History) -> History:
     """Evict a group while a client holds a ref on it."""
     ends = {
         other.hold: other.revision
@@ -466,7 +466,7 @@ def inject_old_term(history: History) -> History:
     return replace_op(history, index, evolve(op, term=op.term - 1))
 
 
-def find_acquisitions(history: History, op: Op) -> list[Op]:
+def find_ops_that_acquired_hold(history: History, op: Op) -> list[Op]:
     return [
         other
         for other in history.ops
@@ -487,9 +487,9 @@ FAULTS = {
     inject_old_epoch: "LIN-1",
     inject_lost_hold: "HOLD-1",
     inject_double_release: "HOLD-1",
-    inject_double_effect: "ONCE-1",
+    inject_command_applied_twice: "ONCE-1",
     inject_split_brain: "ONCE-1",
-    inject_evict_under_ref: "HOLD-1",
+    inject_eviction_of_referenced_group: "HOLD-1",
     inject_wrong_bytes: "BYTES-1",
     inject_old_term: "EPOCH-1",
 }
@@ -497,9 +497,9 @@ FAULTS = {
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__)
 def test_corrupted_real_history_is_rejected(
-    fault: Callable[[History], History], real_history: History
+    fault: Callable[[History], History], history_recorded_from_cluster: History
 ) -> None:
-    verdict = check_history(fault(real_history))
+    verdict = check_history(fault(history_recorded_from_cluster))
     assert verdict.status == "violated"
     found = [violation for violation in verdict.violations if violation.rule == FAULTS[fault]]
     assert found, list(verdict.format_lines())

@@ -17,27 +17,28 @@ from tests.support.directory_harness import CLIENT, DirectoryHarness, group_id_o
 from tests.support.machine_coverage import (
     KINDS,
     UNREACHABLE,
-    explain_why_item_is_unreachable,
+    explain_unreachable_coverage_target,
     format_page,
-    list_coverage_items,
+    list_coverage_targets_of_kind,
     measure_test_coverage,
-    read_page,
+    parse_coverage_page,
 )
 
 
 @pytest.fixture(scope="module")
-def reached_coverage_items() -> dict[str, dict[str, list[str]]]:
+def coverage_targets_reached_by_tests() -> dict[str, dict[str, list[str]]]:
     return measure_test_coverage()
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_transition_and_refusal_is_covered_or_has_an_exemption(
-    kind: str, reached_coverage_items: dict[str, dict[str, list[str]]]
+    kind: str, coverage_targets_reached_by_tests: dict[str, dict[str, list[str]]]
 ) -> None:
     missed = [
         item
-        for item in list_coverage_items(kind)
-        if item not in reached_coverage_items[kind] and not explain_why_item_is_unreachable(item)
+        for item in list_coverage_targets_of_kind(kind)
+        if item not in coverage_targets_reached_by_tests[kind]
+        and not explain_unreachable_coverage_target(item)
     ]
     assert missed == [], (
         "no test reaches these, and tests/support/machine_coverage.py gives no reason"
@@ -45,37 +46,37 @@ def test_every_transition_and_refusal_is_covered_or_has_an_exemption(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_items_declared_unreachable_are_never_reached(
-    kind: str, reached_coverage_items: dict[str, dict[str, list[str]]]
+def test_coverage_targets_declared_unreachable_are_never_reached(
+    kind: str, coverage_targets_reached_by_tests: dict[str, dict[str, list[str]]]
 ) -> None:
-    documented = read_page()[kind]
+    documented = parse_coverage_page()[kind]
     wrong = [
         item
-        for item in list_coverage_items(kind)
-        if explain_why_item_is_unreachable(item)
-        and (item in reached_coverage_items[kind] or documented[item][0] != "-")
+        for item in list_coverage_targets_of_kind(kind)
+        if explain_unreachable_coverage_target(item)
+        and (item in coverage_targets_reached_by_tests[kind] or documented[item][0] != "-")
     ]
     assert wrong == [], "these are declared unreachable, but were reached"
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_coverage_page_matches_measured_coverage(
-    kind: str, reached_coverage_items: dict[str, dict[str, list[str]]]
+    kind: str, coverage_targets_reached_by_tests: dict[str, dict[str, list[str]]]
 ) -> None:
-    documented = read_page()[kind]
-    assert list(documented) == list_coverage_items(kind), (
+    documented = parse_coverage_page()[kind]
+    assert list(documented) == list_coverage_targets_of_kind(kind), (
         "run python -m tests.support.machine_coverage"
     )
     wrong = {
         item: cell
         for item, (_, cell) in documented.items()
-        if cell.startswith("*can") is bool(reached_coverage_items[kind].get(item))
+        if cell.startswith("*can") is bool(coverage_targets_reached_by_tests[kind].get(item))
     }
     assert wrong == {}, "run python -m tests.support.machine_coverage"
 
 
 def test_each_coverage_exemption_names_something_that_exists() -> None:
-    everything = [item for kind in KINDS for item in list_coverage_items(kind)]
+    everything = [item for kind in KINDS for item in list_coverage_targets_of_kind(kind)]
     assert [
         pattern
         for pattern in UNREACHABLE
@@ -83,11 +84,13 @@ def test_each_coverage_exemption_names_something_that_exists() -> None:
     ] == []
 
 
-def test_coverage_page_lists_every_item_and_its_gaps() -> None:
+def test_coverage_page_lists_covered_and_uncovered_targets() -> None:
     empty: dict[str, dict[str, str]] = {kind: {} for kind in KINDS}
-    text = format_page(empty, {kind: {list_coverage_items(kind)[0]: ["shapes"]} for kind in KINDS})
-    assert text.count("\n| `") == sum(len(list_coverage_items(kind)) for kind in KINDS)
-    assert f"| `{list_coverage_items('rows')[0]}` | - | shapes |" in text
+    text = format_page(
+        empty, {kind: {list_coverage_targets_of_kind(kind)[0]: ["shapes"]} for kind in KINDS}
+    )
+    assert text.count("\n| `") == sum(len(list_coverage_targets_of_kind(kind)) for kind in KINDS)
+    assert f"| `{list_coverage_targets_of_kind('rows')[0]}` | - | shapes |" in text
     assert "| `NotStored` | - | *cannot occur*: the directory's event loop returns it" in text
 
 

@@ -31,8 +31,8 @@ from tests.mutants.kills import (
     CRASH,
     INVARIANTS,
     Kill,
-    are_kills_independent,
-    find_fastest_independent_kills,
+    do_kills_differ_in_driver_and_oracle,
+    find_fastest_independent_kill_pair,
     format_failure,
     identify_oracle_that_raised,
 )
@@ -59,7 +59,7 @@ def read_protocol_rule_names() -> list[str]:
     return re.findall(r"^### (.+)$", section, re.MULTILINE)
 
 
-def read_rationale_names() -> list[str]:
+def read_design_rationale_titles() -> list[str]:
     _header, *names = re.findall(r"^\| (.+?) \|", (ROOT / "specs/why.md").read_text(), re.MULTILINE)
     return names
 
@@ -69,13 +69,13 @@ def collect_rules_broken_by_mutants() -> set[str]:
     return {name for mutant in load_mutants().values() for name in mutant.breaks.split("; ")}
 
 
-def test_mutants_cover_all_families_and_rules_and_invariants() -> None:
+def test_mutants_cover_every_bug_category_design_rule_and_invariant() -> None:
     listed = list(load_mutants().values())
     assert len(listed) >= 60
     assert {each.family for each in listed} == set(FAMILIES)
     cited = collect_rules_broken_by_mutants()
     assert set(read_protocol_rule_names()) - cited == RULES_WITH_SOURCE_EDITS
-    rationales = read_rationale_names()
+    rationales = read_design_rationale_titles()
     assert cited >= set(rationales[: rationales.index(LAST_RATIONALE) + 1])
     assert cited >= set(INVARIANT_IDS)
 
@@ -84,7 +84,7 @@ def test_mutants_cite_only_names_in_the_specs() -> None:
     """`TABLE` is the proofs' property that a transition ends in one of its listed states."""
     assert collect_rules_broken_by_mutants() - {
         *read_protocol_rule_names(),
-        *read_rationale_names(),
+        *read_design_rationale_titles(),
         *INVARIANT_IDS,
     } <= {"TABLE"}
 
@@ -127,23 +127,27 @@ def make_kill(driver: str, oracle: str, seconds: float = 1.0) -> Kill:
     return Kill("check", driver, "point", oracle, "", seconds)
 
 
-def test_mutant_kills_are_independent_only_if_driver_and_oracle_differ() -> None:
-    assert are_kills_independent(make_kill("seeds", "a.py"), make_kill("product", "b.py"))
-    assert not are_kills_independent(
+def test_kills_are_independent_only_if_inputs_and_assertions_differ() -> None:
+    assert do_kills_differ_in_driver_and_oracle(
+        make_kill("seeds", "a.py"), make_kill("product", "b.py")
+    )
+    assert not do_kills_differ_in_driver_and_oracle(
         make_kill("seeds", INVARIANTS), make_kill("every order", INVARIANTS)
     )
-    assert not are_kills_independent(make_kill("seeds", "a.py"), make_kill("seeds", "b.py"))
+    assert not do_kills_differ_in_driver_and_oracle(
+        make_kill("seeds", "a.py"), make_kill("seeds", "b.py")
+    )
     quick = [
         make_kill("seeds", INVARIANTS, 9.0),
         make_kill("product", INVARIANTS, 1.0),
         make_kill("examples", "a.py", 2.0),
     ]
-    assert find_fastest_independent_kills(quick) == (quick[1], quick[2])
-    assert find_fastest_independent_kills(quick[:2]) is None
+    assert find_fastest_independent_kill_pair(quick) == (quick[1], quick[2])
+    assert find_fastest_independent_kill_pair(quick[:2]) is None
 
 
-def test_oracle_of_a_mutant_kill_is_the_file_that_raised_the_error() -> None:
-    def identify_oracle_of_action(action: Any) -> str:
+def test_mutant_kill_is_attributed_to_the_file_that_raised() -> None:
+    def identify_check_that_fails_action(action: Any) -> str:
         try:
             action()
         except Exception as error:  # noqa: BLE001  # the test needs the oracle of any exception
@@ -153,26 +157,28 @@ def test_oracle_of_a_mutant_kill_is_the_file_that_raised_the_error() -> None:
     def raise_violation() -> None:
         raise InvariantViolation("OWN-1", "two owners")
 
-    assert identify_oracle_of_action(lambda: transitions.with_new_version(None)) == CRASH  # type: ignore[arg-type]
-    assert identify_oracle_of_action(raise_violation) == "tests/verify/test_mutants.py"
+    assert identify_check_that_fails_action(lambda: transitions.with_new_version(None)) == CRASH  # type: ignore[arg-type]
+    assert identify_check_that_fails_action(raise_violation) == "tests/verify/test_mutants.py"
     assert (
-        identify_oracle_of_action(lambda: more.inject_bug_sequence_window_is_unbounded.apply(None))
+        identify_check_that_fails_action(
+            lambda: more.inject_bug_sequence_window_is_unbounded.apply(None)
+        )
         == CRASH
     ), "an error in a mutant's own code is a crash"
 
 
-def test_model_checker_violation_has_its_own_oracle() -> None:
+def test_model_checker_kill_is_not_attributed_to_builtin_invariants() -> None:
     """The checker is inside the package, but its properties are not the built-in invariants."""
     mutant = load_mutants()[QUICK_MUTANT]
     with mutant.inject():
         kill = model_check.run_model_checker(
-            model_check.list_worlds_targeting_mutant(mutant)[0], mutant
+            model_check.list_checker_configs_that_detect_mutant(mutant)[0], mutant
         )
     assert kill is not None
     assert kill.oracle == "pinfold/verify/checker/properties.py"
 
 
-def test_path_prefixes_in_kill_classification_exist() -> None:
+def test_source_paths_used_to_attribute_mutant_kills_exist() -> None:
     prefixes = (
         *kills.PRODUCT,
         *kills.OWN_ORACLES,
@@ -273,7 +279,7 @@ def test_verdict_lists_surviving_mutants_and_checks_that_kill_none() -> None:
     assert set(verdict.pairs) == {first.name}
 
 
-def test_two_saved_checks_that_kill_each_mutant_are_independent() -> None:
+def test_each_mutants_recorded_killers_are_two_independent_checks() -> None:
     """Only the saved pairs are examined here. `make mutants` checks that every mutant has a pair of
     independent checks that kill it.
     """
@@ -281,7 +287,7 @@ def test_two_saved_checks_that_kill_each_mutant_are_independent() -> None:
     assert [
         name
         for name, (first, second) in killers.items()
-        if not are_kills_independent(first, second)
+        if not do_kills_differ_in_driver_and_oracle(first, second)
     ] == []
     assert set(killers) <= set(load_mutants())
 
@@ -306,7 +312,7 @@ def test_test_names_cited_by_kill_matrix_exist() -> None:
     assert [name for name in sorted(names) if name not in sources] == []
 
 
-def test_mutants_command_confirms_that_saved_checks_kill_the_mutant() -> None:
+def test_mutants_command_confirms_recorded_killers_still_kill() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tests.mutants", "--mutant", QUICK_MUTANT, "--json"],
         cwd=ROOT,
@@ -352,5 +358,5 @@ def test_mutant_is_injected_afresh_for_each_input() -> None:
 
 def test_each_tla_configuration_has_its_own_state_cache():
     """`make mutants` builds these configurations only where TLC is installed."""
-    folders = {tla_check.locate_state_cache(name) for name in tla_check.SLICES}
+    folders = {tla_check.get_tlc_state_cache_folder(name) for name in tla_check.SLICES}
     assert len(folders) == len(tla_check.SLICES)

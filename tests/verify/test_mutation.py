@@ -132,7 +132,7 @@ def run_script(script: str, folder: Path) -> Any:
     return json.loads(run.stdout.splitlines()[-1])
 
 
-def test_mutation_trial_distinguishes_four_outcomes(tmp_path: Path) -> None:
+def test_mutation_run_tells_killed_hung_surviving_and_unreached_apart(tmp_path: Path) -> None:
     (tmp_path / "toy.py").write_text(TOY)
     (tmp_path / "test_toy.py").write_text(TESTS)
     (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = .\n")
@@ -197,7 +197,7 @@ def test_mutation_configuration_names_existing_files() -> None:
     )
 
 
-def test_edits_in_guards_toml_apply_and_their_tests_exist() -> None:
+def test_safety_check_mutations_match_source_and_name_existing_tests() -> None:
     """Detect quickly when a source line that `guards.toml` edits has changed.
 
     The mutants themselves run in `make mutants`.
@@ -231,7 +231,7 @@ loses = "tries"
 """
 
 
-def test_guards_toml_runner_reports_surviving_mutant_and_stale_edit(tmp_path: Path) -> None:
+def test_safety_check_mutation_run_reports_survivors_and_outdated_patterns(tmp_path: Path) -> None:
     detecting_test = "test_driver_retries_commit_that_is_known_to_have_failed"
     unrelated_test = "test_driver_emits_outputs_in_step_order"
     listed = [("noticed", 3, detecting_test), ("unnoticed", 3, unrelated_test)]

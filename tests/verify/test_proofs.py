@@ -82,7 +82,7 @@ def test_each_state_and_invariant_has_a_deliberately_broken_transition() -> None
     }
 
 
-def test_each_required_precondition_is_omitted_by_a_broken_transition() -> None:
+def test_each_required_precondition_has_a_canary_that_omits_it() -> None:
     assert {
         check.name for transition in TRANSITIONS for check in transition.checks
     } >= REQUIRED_PRECONDITIONS
@@ -168,7 +168,7 @@ def test_sample_proofs_pass_and_broken_transitions_are_refuted() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # CrossHair inspects every class
-def test_failing_contract_is_retried_per_invariant() -> None:
+def test_failed_proof_is_rerun_per_invariant_to_find_the_culprit() -> None:
     canary = next(each for each in obligations.all_contracts() if each.breaks == "COPY-1")
     assert analyze_contract(canary).verdict == "refuted"
     as_proof = obligations.Contract(canary.function, canary.transition, canary.view)

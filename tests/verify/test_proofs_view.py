@@ -20,7 +20,7 @@ from hypothesis import assume, given, note, settings
 from hypothesis import strategies as st
 
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.invariants import check_group, check_progress
+from pinfold.core.directory.invariants import check_group, check_state_never_regresses
 from pinfold.core.directory.records import ledger
 from pinfold.core.directory.records.table import TRANSITIONS, On, Transition, find_transition
 from pinfold.core.directory.records.transitions import Facts
@@ -46,12 +46,12 @@ from tests.support.record_views import (
     REVISION,
     SPEC,
     Record,
-    build_proof_views,
+    abstract_record_after_transition,
+    abstract_record_as_proof_inputs,
     build_record,
-    build_record_view_after_step,
-    draw_fact_overrides,
+    draw_handler_supplied_transition_inputs,
     draw_valid_record,
-    gather_record_facts,
+    gather_transition_inputs_for_record,
     list_copies_eligible_for_transition,
 )
 
@@ -77,13 +77,13 @@ def transition_cases(draw: st.DrawFn) -> TransitionCase:
         transition = draw(st.sampled_from(BY_STATE[transition.state]))
         eligible = list_copies_eligible_for_transition(transition, record)
     copy = draw(st.sampled_from(eligible))
-    overrides = draw_fact_overrides(draw, transition, record)
+    overrides = draw_handler_supplied_transition_inputs(draw, transition, record)
     return (
         transition,
         record,
         copy,
         overrides,
-        gather_record_facts(transition, record, copy, overrides),
+        gather_transition_inputs_for_record(transition, record, copy, overrides),
     )
 
 
@@ -92,7 +92,7 @@ def apply_transition_to_record(
 ) -> Record:
     """Apply a transition with the real ledger, on a copy of the record's state."""
     after = Record(record.state.copy())
-    ctx = after.make_step_context()
+    ctx = after.make_directory_step_context()
     ctx.next_revision()
     ledger.apply_transition(ctx, after.group, transition, copy, facts)
     meta = after.state.meta
@@ -109,13 +109,13 @@ def test_generated_records_satisfy_the_invariants(record: Record) -> None:
 
 @settings(max_examples=300)
 @given(transition_case=transition_cases())
-def test_every_abstract_view_of_a_record_meets_the_proof_precondition(
+def test_real_records_satisfy_the_assumptions_of_the_proofs(
     transition_case: TransitionCase,
 ) -> None:
     transition, record, copy, _, facts = transition_case
     if transition.event in (On.GONE, On.ENDED, On.PIN, On.DUE):
         assert find_transition(record.group, transition.event, copy) is transition
-    for view, view_copies in build_proof_views(transition, record, copy, facts):
+    for view, view_copies in abstract_record_as_proof_inputs(transition, record, copy, facts):
         note(f"{transition.name} {view} {view_copies}")
         if transition.event is On.SEALED and not view.reported_manifest:
             continue
@@ -150,7 +150,7 @@ def test_every_abstract_view_of_a_record_meets_the_proof_precondition(
 
 @settings(max_examples=300)
 @given(transition_case=transition_cases())
-def test_real_transition_matches_the_proofs_in_every_abstract_view(
+def test_real_transition_gives_same_result_as_its_proof_model(
     transition_case: TransitionCase,
 ) -> None:
     transition, record, copy, _, facts = transition_case
@@ -158,10 +158,10 @@ def test_real_transition_matches_the_proofs_in_every_abstract_view(
         return
     after = apply_transition_to_record(transition, record, copy, facts)
     check_group(after.state, SPEC.group)
-    check_progress(record.state, after.state)
-    for view, view_copies in build_proof_views(transition, record, copy, facts):
+    check_state_never_regresses(record.state, after.state)
+    for view, view_copies in abstract_record_as_proof_inputs(transition, record, copy, facts):
         note(f"{transition.name} {view} {view_copies}")
-        real = build_record_view_after_step(
+        real = abstract_record_after_transition(
             transition, view, view_copies, copy, after, transition.event in PINNING_EVENTS
         )
         stepped = apply_transition(transition, view)
@@ -196,7 +196,9 @@ class TransitionObserver:
         # A first `Create` has no record yet: it is the base case of the induction.
         if group.id in ctx.state.groups:
             record = Record(ctx.state, group.id)
-            for view, view_copies in build_proof_views(transition, record, copy, facts):
+            for view, view_copies in abstract_record_as_proof_inputs(
+                transition, record, copy, facts
+            ):
                 assert preconditions.precondition(transition, view), (
                     transition.name,
                     view,
@@ -296,7 +298,7 @@ def _replace_record(after: Record, group: Group, copies: tuple[Copy, ...]) -> Re
 def violates_invariants(before: Record, after: Record) -> bool:
     try:
         check_group(after.state, SPEC.group)
-        check_progress(before.state, after.state)
+        check_state_never_regresses(before.state, after.state)
     except InvariantViolation:
         return True
     return False
@@ -307,7 +309,7 @@ SEEN = {"faults": 0}
 
 @settings(max_examples=800)
 @given(case=draw_corrupted_transition_result())
-def test_invariant_violation_in_a_record_shows_in_some_abstract_view(
+def test_proof_model_exposes_invariant_violations_of_real_records(
     case: tuple[TransitionCase, Record],
 ) -> None:
     (transition, record, copy, _, facts), after = case
@@ -315,8 +317,8 @@ def test_invariant_violation_in_a_record_shows_in_some_abstract_view(
         return
     SEEN["faults"] += 1
     blamed = []
-    for view, view_copies in build_proof_views(transition, record, copy, facts):
-        real = build_record_view_after_step(
+    for view, view_copies in abstract_record_as_proof_inputs(transition, record, copy, facts):
+        real = abstract_record_after_transition(
             transition, view, view_copies, copy, after, transition.event in PINNING_EVENTS
         )
         blamed += [
@@ -327,7 +329,7 @@ def test_invariant_violation_in_a_record_shows_in_some_abstract_view(
     assert blamed, (transition.name, after.group, after.copies)
 
 
-def test_enough_corrupted_records_violate_invariants() -> None:
+def test_record_corruption_produces_a_meaningful_number_of_violations() -> None:
     """The preceding test, which must run first, has to see enough violations to be meaningful."""
     if SEEN["faults"]:
         assert SEEN["faults"] > 100
@@ -342,8 +344,8 @@ def test_new_record_satisfies_the_proofs_base_case() -> None:
         transition for transition in TRANSITIONS if transition.name == "EVICTED/CREATE"
     )
     (copy,) = list_copies_eligible_for_transition(transition, record)
-    for view, _ in build_proof_views(
-        transition, record, copy, gather_record_facts(transition, record, copy, {})
+    for view, _ in abstract_record_as_proof_inputs(
+        transition, record, copy, gather_transition_inputs_for_record(transition, record, copy, {})
     ):
         assert preconditions.precondition(transition, view)
         assert is_allowed(transition, view)
@@ -403,7 +405,7 @@ def test_transitions_never_branch_on_fields_that_proofs_keep_constant() -> None:
 @pytest.mark.parametrize("a", [True, False])
 @pytest.mark.parametrize("b", [True, False])
 @pytest.mark.parametrize("c", [True, False])
-def test_branch_free_logic_matches_python_operators(a: bool, b: bool, c: bool) -> None:
+def test_all_of_and_any_of_helpers_match_python_operators(a: bool, b: bool, c: bool) -> None:
     assert negate(a) is (not a)
     assert implies(a, b) is (not a or b)
     assert all_of(a, b, c) is (a and b and c)

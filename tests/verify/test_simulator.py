@@ -101,7 +101,7 @@ def test_loaded_state_is_durable_if_first_commit_fails(seed: int, profile: str) 
     assert_passed(run_plan(make_plan(seed, steps=150, profile=profile)))
 
 
-def test_duplicate_response_cannot_revive_released_guard() -> None:
+def test_duplicate_grant_does_not_restore_released_access_guard() -> None:
     """The engine releases a guard, and a duplicate `Guarded` arrives before `Let` reaches the node.
 
     The node may then move the bytes.
@@ -109,14 +109,14 @@ def test_duplicate_response_cannot_revive_released_guard() -> None:
     assert_passed(run_plan(make_plan(144, steps=400, profile="mixed")))
 
 
-def test_first_adopted_copy_is_not_assumed_to_be_the_newest():
+def test_simulator_allows_newer_copy_to_appear_after_restore():
     """A client reads an adopted copy while a node that has not registered yet has newer content for
     the same group.
     """
     assert_passed(simulate(112, steps=150, profile="shipped"))
 
 
-def test_foreign_disks_are_removed_by_end_of_simulation() -> None:
+def test_simulator_undoes_wrong_disk_faults_before_final_checks() -> None:
     """Regression test: two nodes with foreign disks restarted endlessly."""
     disks = (
         ("put", (1, 5, 3, 0, 3)),
@@ -154,7 +154,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-def test_hash_dependent_order_is_reported_at_first_event() -> None:
+def test_determinism_check_reports_first_line_where_traces_differ() -> None:
     outcome = run_twice(
         make_plan(5, steps=40, profile="calm"), [sys.executable, "-c", HASH_ORDER_SCRIPT]
     )
@@ -254,7 +254,7 @@ def test_simulator_detects_mutant_within_few_seeds(mutant: str) -> None:
     pytest.fail(f"the mutant survived {SEEDS_MAX} seeds", pytrace=False)
 
 
-def test_simulated_mutants_span_many_families() -> None:
+def test_simulated_mutants_span_at_least_six_bug_categories() -> None:
     assert len({MUTANTS[name].family for name in MUTANT_PROFILES}) >= 6
 
 
@@ -301,7 +301,7 @@ def test_unexpected_simulator_error_keeps_its_traceback(monkeypatch: pytest.Monk
     def raise_error(*_: object) -> None:
         raise ZeroDivisionError("on purpose")
 
-    monkeypatch.setattr(monitor, "check_recorded_copies", raise_error)
+    monkeypatch.setattr(monitor, "check_nodes_hold_their_recorded_copies", raise_error)
     outcome = simulate(1, steps=20)
     assert (outcome.verdict, outcome.code, outcome.has_failed) == ("broken", 1, True)
     assert "Traceback" in outcome.what

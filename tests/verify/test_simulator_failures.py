@@ -34,16 +34,20 @@ def run_cli(capsys):
 
 
 @pytest.fixture
-def fault_file(tmp_path):
+def fatal_fault_script_path(tmp_path):
     file = tmp_path / "my faults.py"
     file.write_text(FATAL_FAULT_SOURCE)
     return file
 
 
-def test_simulation_failure_is_found_shrunk_and_replayed(run_cli, fault_file, tmp_path):
+def test_simulation_failure_is_found_shrunk_and_replayed(
+    run_cli, fatal_fault_script_path, tmp_path
+):
     file = tmp_path / "failure.txt"
     search = ("--minutes", 5, "--stop-at-first", "--shrink", "--scenario", file)
-    code, text = run_cli("simulate", "--profile", "calm", "--faults", fault_file, *search)
+    code, text = run_cli(
+        "simulate", "--profile", "calm", "--faults", fatal_fault_script_path, *search
+    )
     assert code == 12
     assert re.findall(r"^ +\d+\. (.*) length=\d+ms$", text, re.MULTILINE) == ["meteor group=g2"]
     assert "1 runs" in text
@@ -51,21 +55,21 @@ def test_simulation_failure_is_found_shrunk_and_replayed(run_cli, fault_file, tm
     assert run_cli(*shlex.split(re.search("REPRODUCE: pinfold (.*)", text)[1]))[0] == 12
     with pytest.raises(InvariantViolation, match="hit"):
         simulator.replay(file)
-    fault_file.write_text(FATAL_FAULT_SOURCE.replace("== 2", "< 0"))
+    fatal_fault_script_path.write_text(FATAL_FAULT_SOURCE.replace("== 2", "< 0"))
     simulator.replay(file)
 
 
-def test_time_limits_end_seed_search_and_shrinking(fault_file):
-    plan = simulator.make_plan(0, profile="calm", faults=fault_file, shrink_seconds=0)
+def test_time_limits_end_seed_search_and_shrinking(fatal_fault_script_path):
+    plan = simulator.make_plan(0, profile="calm", faults=fatal_fault_script_path, shrink_seconds=0)
     [outcome] = simulator.run_all([plan] * 3, seconds=0)
     assert len(simulator.run_plan(plan, shorten=True).steps) == outcome.actions > 1
 
 
-def test_documented_custom_fault_runs(fault_file):
+def test_documented_custom_fault_runs(fatal_fault_script_path):
     page = (Path(__file__).parents[2] / "specs/simulator.md").read_text()
-    fault_file.write_text(re.search("```python\n(.*?)```", page, re.DOTALL)[1])
+    fatal_fault_script_path.write_text(re.search("```python\n(.*?)```", page, re.DOTALL)[1])
     outcome = simulator.run_plan(
-        simulator.make_plan(0, profile="calm", steps=40, faults=fault_file)
+        simulator.make_plan(0, profile="calm", steps=40, faults=fatal_fault_script_path)
     )
     assert (outcome.verdict, outcome.faults["rack_power_loss"] > 0) == ("fine", True)
 
@@ -80,8 +84,8 @@ def test_documented_custom_fault_runs(fault_file):
         ("def ", "", "SyntaxError"),
     ],
 )
-def test_invalid_fault_file_is_a_usage_error(run_cli, fault_file, old, new, message):
-    fault_file.write_text(FATAL_FAULT_SOURCE.replace(old, new))
-    code, text = run_cli("simulate", "--seed", 0, "--faults", fault_file)
+def test_invalid_fault_file_is_a_usage_error(run_cli, fatal_fault_script_path, old, new, message):
+    fatal_fault_script_path.write_text(FATAL_FAULT_SOURCE.replace(old, new))
+    code, text = run_cli("simulate", "--seed", 0, "--faults", fatal_fault_script_path)
     assert code == 2
     assert message in text

@@ -16,7 +16,7 @@ BIND = ROOT / "specs" / "bind"
 JAR = Path(sys.prefix) / "share" / "tla" / "tla2tools.jar"
 
 
-def run_tla_binding_script(*arguments: str) -> subprocess.CompletedProcess[str]:
+def run_tla_conformance_script(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(BIND), *arguments]
     return subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, timeout=280, check=False
@@ -58,7 +58,7 @@ def test_each_tla_action_is_named_in_the_trace_spec() -> None:
 @pytest.mark.skipif(shutil.which("java") is None, reason="Java is not installed: see `make spec`")
 @pytest.mark.skipif(not JAR.exists(), reason="TLC is not installed: `make spec` installs it")
 def test_smallest_model_has_the_same_states_in_python_and_tlc() -> None:
-    process = run_tla_binding_script("--small", "--only", "equality", "--json")
+    process = run_tla_conformance_script("--small", "--only", "equality", "--json")
     assert process.returncode == 0, process.stdout + process.stderr
     result = json.loads(process.stdout)["equality"][0]
     assert result["states"] == result["tlc_states"] > 100

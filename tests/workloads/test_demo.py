@@ -191,7 +191,7 @@ def test_demo_violation_exits_1_with_repro_command(monkeypatch: pytest.MonkeyPat
     )
 
 
-def test_aborted_demo_is_a_violation_and_keeps_its_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aborted_demo_fails_and_keeps_its_data_folder(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail_workload(self: WorkloadRun, cluster: LocalCluster) -> None:
         raise WorldError("n1 exited unexpectedly")
 
@@ -341,7 +341,7 @@ def test_requests_continue_until_next_scheduled_fault() -> None:
     ]
 
 
-def test_waiting_for_request_count_returns_when_workload_stops() -> None:
+def test_progress_wait_returns_false_when_workload_stops() -> None:
     progress = Progress()
     progress.set_completed_requests(5)
     assert progress.wait_for_completed_requests(5)

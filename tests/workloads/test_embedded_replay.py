@@ -219,7 +219,7 @@ def test_different_workloads_have_different_digests() -> None:
         ("synthetic_trace.jsonl", 100, 16, 1_500),
     ],
 )
-def test_replay_of_public_trace_start_matches_reference_cache(
+def test_replay_of_public_trace_excerpt_matches_reference_cache(
     traces: Path, file: str, requests: int, group_blocks: int, capacity: int | None
 ) -> None:
     trace = list(read_trace(traces / file, requests))

@@ -10,7 +10,9 @@ from pinfold.workloads.demo import WorkloadOptions
 from pinfold.workloads.fault_soak import SCENARIOS, FaultSoak, parse_fault_kinds
 
 
-def make_scored_calls(count, operation="get", required_process="n1", latency_ns=100, failed=False):
+def make_call_results_for_availability_score(
+    count, operation="get", required_process="n1", latency_ns=100, failed=False
+):
     return [
         ScoredCall(
             operation,
@@ -24,26 +26,35 @@ def make_scored_calls(count, operation="get", required_process="n1", latency_ns=
     ("seen", "problems"),
     [
         (
-            make_scored_calls(99, latency_ns=200)
-            + make_scored_calls(1, failed=True)
-            + make_scored_calls(500, required_process="n2", latency_ns=900, failed=True),
+            make_call_results_for_availability_score(99, latency_ns=200)
+            + make_call_results_for_availability_score(1, failed=True)
+            + make_call_results_for_availability_score(
+                500, required_process="n2", latency_ns=900, failed=True
+            ),
             [],
         ),
         (
-            make_scored_calls(98) + make_scored_calls(2, failed=True),
+            make_call_results_for_availability_score(98)
+            + make_call_results_for_availability_score(2, failed=True),
             ["only 98 of 100 calls to healthy parts succeeded"],
         ),
         (
-            make_scored_calls(100) + make_scored_calls(5, "put", latency_ns=210),
+            make_call_results_for_availability_score(100)
+            + make_call_results_for_availability_score(5, "put", latency_ns=210),
             ["median put latency rose 2.1 times"],
         ),
         ([], ["only 0 of 0 calls to healthy parts succeeded"]),
     ],
 )
-def test_soak_scores_only_calls_to_healthy_components(seen, problems):
-    service = score_availability(seen, make_scored_calls(9) + make_scored_calls(9, "put"), ["n2"])
-    assert service.list_problems() == problems
-    assert service.list_problems("n2") == [*problems, "status does not name n2"]
+def test_soak_availability_counts_only_calls_to_healthy_components(seen, problems):
+    service = score_availability(
+        seen,
+        make_call_results_for_availability_score(9)
+        + make_call_results_for_availability_score(9, "put"),
+        ["n2"],
+    )
+    assert service.list_missed_service_targets() == problems
+    assert service.list_missed_service_targets("n2") == [*problems, "status does not name n2"]
 
 
 def test_soak_parses_and_validates_fault_kinds(capsys):

@@ -87,13 +87,13 @@ def test_soak_permits_loss_only_of_groups_solely_in_dead_nodes_dram(tmp_path: Pa
 def test_unexplained_loss_is_a_soak_violation() -> None:
     run = SoakRun(WorkloadOptions("soak", minutes=1.0), lambda message: None)
     explained, unexplained = GroupId(b"1" * 16), GroupId(b"2" * 16)
-    run.record_losses([explained], 7, {explained: LOSS_NODE_KILLED})
+    run.report_lost_held_groups([explained], 7, {explained: LOSS_NODE_KILLED})
     assert (
         run.report.ok,
         run.report.losses[LOSS_NODE_KILLED],
         run.report.losses["acknowledged and held"],
     ) == (True, 1, 7)
-    run.record_losses([explained, unexplained], 7, {explained: LOSS_NODE_KILLED})
+    run.report_lost_held_groups([explained, unexplained], 7, {explained: LOSS_NODE_KILLED})
     assert run.report.violations == 1
     assert unexplained.hex() in run.report.problems[0]
 
@@ -140,17 +140,17 @@ class FakeCaller:
 DESCRIBED = Described(None, State.LOCAL, 1, 1, 0, b"", None, None, 0, False, (), (), 0, 0)  # type: ignore[arg-type]
 
 
-def make_hold_checker(caller: FakeCaller) -> HoldChecker:
+def make_held_data_integrity_checker(caller: FakeCaller) -> HoldChecker:
     return HoldChecker(WorkerOptions("", "keeper", "n1", 0, "", 1, 8, 4_096, soak=True), caller)  # type: ignore[arg-type]
 
 
 def test_hold_checker_reports_lost_groups_and_wrong_bytes() -> None:
     caller = FakeCaller()
-    checker = make_hold_checker(caller)
+    checker = make_held_data_integrity_checker(caller)
     assert checker.put_and_hold_new_groups(5) == 5
     first, second, *_ = checker.refs
     caller.lost, caller.corrupted = {first}, {second}
-    checker.verify_groups(checker.refs)
+    checker.find_intact_groups(checker.refs)
     report = checker.take_statistics()
     assert report["lost"] == [first.hex()]
     assert [problem.partition(" of ")[0] for problem in report["problems"]] == [
@@ -161,15 +161,15 @@ def test_hold_checker_reports_lost_groups_and_wrong_bytes() -> None:
 
 def test_hold_checker_reports_group_unreadable_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
     caller = FakeCaller()
-    checker = make_hold_checker(caller)
+    checker = make_held_data_integrity_checker(caller)
     checker.put_and_hold_new_groups(2)
     caller.unreadable = set(list(checker.refs)[:1])
-    checker.verify_groups(checker.refs)
+    checker.find_intact_groups(checker.refs)
     assert checker.take_statistics()["problems"] == []
     checker.unreadable_since = {
         group: since - UNREADABLE_LIMIT_S for group, since in checker.unreadable_since.items()
     }
-    checker.verify_groups(checker.refs)
+    checker.find_intact_groups(checker.refs)
     [problem] = checker.take_statistics()["problems"]
     assert problem.startswith("LIVE-1")
 

@@ -121,7 +121,7 @@ def check_create(ctx: StepContext, session: SessionId, body: Create) -> Refusal 
                 f"the group belongs to shard {shard_of(spec.group, meta.shards)}",
                 check="own_shard",
             )
-        if eviction.would_evict_own_prefix(ctx, spec):
+        if eviction.would_chunk_evict_its_prompt_prefix(ctx, spec):
             return Refusal(
                 "TooLarge",
                 "the prompt is longer than the cache or the quota; its start is kept",
@@ -252,7 +252,7 @@ def _reserve_copy(
         CopyId(state.meta.shard, ctx.revision + 1, 0),
         location,
         False,
-        capacity.to_local_tier(body.tier),
+        capacity.map_remote_tier_to_slowest_local(body.tier),
         INCOMING,
         slots,
         node.incarnation if node is not None else 0,

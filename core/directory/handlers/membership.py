@@ -47,9 +47,11 @@ def on_register(ctx: StepContext, event: Register) -> None:
     if (
         not event.node
         or len(event.node.encode("utf-8", "surrogatepass")) > config.name_chars_max
-        or not capacity.are_counts_in_range(event.capacity, event.group_slots, event.copies_max)
+        or not capacity.are_counts_between_zero_and_max(
+            event.capacity, event.group_slots, event.copies_max
+        )
         or len(event.host) > config.name_chars_max
-        or not capacity.is_tier_usage_in_range(event.tiers)
+        or not capacity.are_reported_slot_counts_valid(event.tiers)
         or any(store.name == event.node for store in config.stores)
     ):
         ctx.increment_counter("refused_registrations")
@@ -131,7 +133,7 @@ def _send_cluster_id(ctx: StepContext, event: Register) -> None:
         ctx.increment_counter("other_clusters")
 
 
-def _record_folder_marks(ctx: StepContext, event: Register) -> None:
+def _record_folder_ownership_markers(ctx: StepContext, event: Register) -> None:
     """Record that the data folders of a registering node and of its shared stores have marks.
 
     If such a mark is missing later, the disk is unavailable. If the directory keeps its metadata in
@@ -173,7 +175,7 @@ def _send_name_taken(ctx: StepContext, holder: Node, event: Register) -> None:
 def _confirm_registration(ctx: StepContext, node: Node, event: Register) -> None:
     """Update a node's record from its `Register`, renew its lease and send `Registered`."""
     state, config = ctx.state, ctx.config
-    _record_folder_marks(ctx, event)
+    _record_folder_ownership_markers(ctx, event)
     updated = evolve(
         node,
         address=event.address,
@@ -209,7 +211,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
 
     A heartbeat from any incarnation but the current one is rejected (see `refuse_incarnation`).
     """
-    if not capacity.is_tier_usage_in_range(event.tiers):
+    if not capacity.are_reported_slot_counts_valid(event.tiers):
         ctx.increment_counter("refused_heartbeats")
         return
     state = ctx.state
@@ -338,12 +340,12 @@ def expire_node_lease(ctx: StepContext, node: Node) -> None:
     state.links[node.name] = NodeLink(0, ctx.now, False)
     ctx.increment_counter("lapses")
     state.expiring_nodes[node.name] = len(state.copies_at.get(node.name, ()))
-    update_expired_node_copies(ctx, node.name)
+    mark_or_remove_copies_of_expired_node(ctx, node.name)
     for group_id in tuple(state.moves.get(node.name, ())):
         _abort_spill(ctx, state.groups[group_id])
 
 
-def update_expired_node_copies(ctx: StepContext, name: NodeName) -> None:
+def mark_or_remove_copies_of_expired_node(ctx: StepContext, name: NodeName) -> None:
     """Record a batch of copies as absent, or remove them, after their node's lease has expired.
 
     Later ticks process the rest. Until then, a copy is treated as if the node's failure had not
@@ -356,7 +358,7 @@ def update_expired_node_copies(ctx: StepContext, name: NodeName) -> None:
     for copy_id, group_id in batch:
         if copy_id in copies_here:
             copies_here[copy_id] = copies_here.pop(copy_id)
-            _update_copy_on_expired_node(ctx, copy_id, group_id, config.absent_limit_ms)
+            _mark_or_remove_copy_of_expired_node(ctx, copy_id, group_id, config.absent_limit_ms)
     if remaining > len(batch):
         state.expiring_nodes[name] = remaining - len(batch)
         ctx.request_tick(ctx.now)
@@ -380,7 +382,7 @@ def find_expiring_nodes(state: DirectoryState) -> dict[NodeName, int]:
     return expiring
 
 
-def _update_copy_on_expired_node(
+def _mark_or_remove_copy_of_expired_node(
     ctx: StepContext, copy_id: CopyId, group_id: GroupId, limit_ms: int
 ) -> None:
     state = ctx.state

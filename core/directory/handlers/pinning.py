@@ -203,11 +203,11 @@ def handle_pin_prefix(
         holds.take_prefix_pins(
             ctx, first_hold, tuple([found.copy for found in routes]), body.request
         )
-    record_lookup(ctx, body.groups, routes, body.near, chain=body.chain)
+    update_access_stats_and_prefetch(ctx, body.groups, routes, body.near, chain=body.chain)
     return PrefixPinned(tuple(routes), first_hold, ctx.revision, tuple(skipped))
 
 
-def record_lookup(
+def update_access_stats_and_prefetch(
     ctx: StepContext,
     groups: tuple[GroupId, ...],
     routes: list[Route],

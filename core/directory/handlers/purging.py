@@ -37,14 +37,14 @@ from pinfold.core.directory.state import (
     Group,
     Node,
     Purged,
-    is_location_awaited,
+    is_post_restore_inventory_pending,
 )
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId, NodeName, Reason
 from pinfold.core.selection import (
+    list_model_filters_matching_group,
     matches_filters,
-    model_filters_matching_spec,
     revision_filters_matching_spec,
 )
 
@@ -124,7 +124,7 @@ def _find_matching_purges(state: DirectoryState, spec: Spec) -> list[Purged]:
         return []
     names = [
         make_purge_id(spec.key.tenant, model, revision)
-        for model in model_filters_matching_spec(spec)
+        for model in list_model_filters_matching_group(spec)
         for revision in revision_filters_matching_spec(spec)
     ]
     return [state.purges[name] for name in names if name in state.purges]
@@ -204,7 +204,7 @@ def _finish_purge_pass(ctx: StepContext, name: str, found: bool) -> None:
             node.retired or has_reported_only_known_copies(state, node)
             for node in state.nodes.values()
         )
-        or _is_any_location_awaited(state)
+        or _is_any_post_restore_inventory_pending(state)
     ):
         return
     elif not [
@@ -229,7 +229,8 @@ def describe_purge_blocker(state: DirectoryState) -> str:
     locations += [
         location
         for location in state.marks
-        if location not in (SELF_KEY, *locations) and is_location_awaited(state, location)
+        if location not in (SELF_KEY, *locations)
+        and is_post_restore_inventory_pending(state, location)
     ]
     return (
         f"an inventory from {', '.join(locations)}"
@@ -261,10 +262,12 @@ def _is_store_free_of_orphans(ctx: StepContext, store: NodeName, since: int) -> 
     return False
 
 
-def _is_any_location_awaited(state: DirectoryState) -> bool:
+def _is_any_post_restore_inventory_pending(state: DirectoryState) -> bool:
     """Return whether any node or store has yet to report its contents after a restore."""
     return any(
-        is_location_awaited(state, location) for location in state.marks if location != SELF_KEY
+        is_post_restore_inventory_pending(state, location)
+        for location in state.marks
+        if location != SELF_KEY
     )
 
 

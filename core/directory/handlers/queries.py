@@ -70,7 +70,9 @@ def handle_locate(ctx: StepContext, event: Locate) -> QueryAnswer:
         if event.prefix:
             break
     if event.touch:
-        pinning.record_lookup(ctx, event.groups, routes, event.near, chain=event.chain)
+        pinning.update_access_stats_and_prefetch(
+            ctx, event.groups, routes, event.near, chain=event.chain
+        )
     if event.prefetch:
         prefetch.request_prefetch(ctx, routes, event.near)
     return Located(tuple(routes), tuple(missing))
@@ -238,7 +240,7 @@ def _make_node_summary(ctx: StepContext, name: NodeName) -> NodeLine:
     ready = (
         link is not None
         and link.ready
-        and not health.has_partial_failure(state, name, Part.INBOUND)
+        and not health.does_node_report_component_failure(state, name, Part.INBOUND)
     )
     return NodeLine(
         name,

@@ -59,7 +59,7 @@ def on_open_session(ctx: StepContext, event: OpenSession) -> None:
         holds.release_orphaned_holds(ctx, event.name)
     new_id = session_id(state.meta.shard, ctx.next_revision())
     session = Session(new_id, event.name, event.client, event.token, event.lease_ms)
-    index_session(state, session, 0, 1)
+    add_session_to_tables(state, session, 0, 1)
     leases.renew_session_lease(ctx, new_id)
     ctx.persist.append((effects.SESSIONS, new_id, session))
     for other in () if event.join else others:
@@ -91,7 +91,7 @@ def _send_session_opened(ctx: StepContext, session: Session) -> None:
     )
 
 
-def index_session(state: DirectoryState, session: Session, applied: int, low: int) -> None:
+def add_session_to_tables(state: DirectoryState, session: Session, applied: int, low: int) -> None:
     """Add a new or loaded session to the tables."""
     state.sessions[session.id] = session
     state.tokens.setdefault(session.client, {})[session.token] = session.id

@@ -110,7 +110,7 @@ def _plan_replica_drops(ctx: StepContext) -> None:
 
 def _plan_rebalancing(ctx: StepContext) -> None:
     """Plan replicas and moves that bring one overloaded node's load to within 25% of the mean."""
-    state, busy = ctx.state, read_rates.busy_load_threshold(ctx)
+    state, busy = ctx.state, read_rates.compute_node_load_balancing_threshold(ctx)
     nodes = [node for node in state.nodes.values() if node.alive and not node.draining]
     loads = {
         node.name: state.read_rates[node.name].load if node.name in state.read_rates else 0

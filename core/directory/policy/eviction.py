@@ -212,7 +212,7 @@ def evict_to_fit(ctx: StepContext, node: NodeName, slots: int) -> None:
             break
 
 
-def would_evict_own_prefix(ctx: StepContext, spec: Spec) -> bool:
+def would_chunk_evict_its_prompt_prefix(ctx: StepContext, spec: Spec) -> bool:
     """Return whether storing a chunk would evict earlier chunks of the same prompt.
 
     This is the case when the prompt's chain alone fills the cache or the tenant's quota.

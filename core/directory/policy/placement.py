@@ -121,7 +121,7 @@ def choose_node(
         and state.nodes[view.node].host == host
         and _is_nearly_as_good_as_best_node(state, view, best, HOST_SLACK)
     ]
-    return (policies.place_by_load_or_coldest_victim(local, number, ()) if local else best).node
+    return (policies.choose_least_loaded_or_coldest_node(local, number, ()) if local else best).node
 
 
 def _sample_nodes(names: list[NodeName], number: int) -> list[NodeName]:

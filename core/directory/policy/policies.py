@@ -355,7 +355,7 @@ def place_near_related_data(
     )
 
 
-def place_by_load_or_coldest_victim(
+def choose_least_loaded_or_coldest_node(
     views: list[CandidateNode], number: int, prefer: Sequence[NodeName]
 ) -> CandidateNode:
     """Choose the least loaded node with free space, or else the one with the coldest victim.
@@ -370,7 +370,7 @@ def place_by_load_or_coldest_victim(
 
 AFFINITY: Final = "affinity"
 PLACEMENTS: Final[dict[str, Placement]] = {
-    AFFINITY: place_by_load_or_coldest_victim,
+    AFFINITY: choose_least_loaded_or_coldest_node,
     "round_robin": place_round_robin,
     "least_loaded": place_on_least_loaded_node,
     "power_of_two": place_by_power_of_two_choices,

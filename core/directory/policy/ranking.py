@@ -71,7 +71,7 @@ def is_evictable(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) 
     return not any(is_readable(copy) and copy.id in state.pinned for copy in copies)
 
 
-def make_candidate(state: DirectoryState, group: Group) -> Candidate:
+def make_eviction_candidate(state: DirectoryState, group: Group) -> Candidate:
     spec = group.spec
     touch, last_ms, count, value, _, _ = state.access.get(group.id, NEVER_USED)
     return Candidate(
@@ -92,7 +92,7 @@ def make_candidate(state: DirectoryState, group: Group) -> Candidate:
     )
 
 
-def _compute_leaf_rank(
+def _compute_leaf_eviction_rank(
     state: DirectoryState, config: DirectoryConfig, group: Group, slots: int
 ) -> Rank:
     policy, access = POLICIES[config.eviction], state.access.get(group.id, NEVER_USED)
@@ -102,13 +102,13 @@ def _compute_leaf_rank(
         return (TAIL, access[0], slots, group.id)
     return (
         TAIL,
-        *policy(make_candidate(state, group), END_OF_TIME, config.weights),
+        *policy(make_eviction_candidate(state, group), END_OF_TIME, config.weights),
         slots,
         group.id,
     )
 
 
-def compute_ranks(
+def compute_eviction_index_entries(
     state: DirectoryState, config: DirectoryConfig, group: Group
 ) -> tuple[tuple[Scope, Rank], ...]:
     """Return the entries that a group should have in the eviction indexes."""
@@ -120,7 +120,9 @@ def compute_ranks(
     for copy in copies:
         if copy.role is REPLICA and not copy.absent and copy.id not in state.pinned:
             if any(is_readable(other) for other in copies if other is not copy):
-                entries += ((copy.node, _compute_leaf_rank(state, config, group, copy.slots)),)
+                entries += (
+                    (copy.node, _compute_leaf_eviction_rank(state, config, group, copy.slots)),
+                )
                 if has_quota:
                     entries += (((copy.node, tenant), (TAIL, priority, *entries[-1][1][1:])),)
         if copy.role is not AUTHORITATIVE or not is_evictable(state, group, copies):
@@ -132,7 +134,7 @@ def compute_ranks(
         rank = (
             (EXTENDED, -group.created, copy.slots, group_id)
             if extended
-            else _compute_leaf_rank(state, config, group, copy.slots)
+            else _compute_leaf_eviction_rank(state, config, group, copy.slots)
         )
         if not copy.absent:
             entries += ((copy.node, rank),)
@@ -156,7 +158,7 @@ def refresh_ranks(ctx: StepContext) -> None:
         group = state.groups.get(group_id)
         old, new = (
             ranks.get(group_id, ()),
-            () if group is None else compute_ranks(state, ctx.config, group),
+            () if group is None else compute_eviction_index_entries(state, ctx.config, group),
         )
         if old == new:
             continue
@@ -180,7 +182,7 @@ def rebuild_ranks(state: DirectoryState, config: DirectoryConfig) -> None:
     entries: dict[Scope, list[Rank]] = {}
     state.ranks, state.unranked = {}, {}
     for group in state.groups.values():
-        if group_entries := compute_ranks(state, config, group):
+        if group_entries := compute_eviction_index_entries(state, config, group):
             state.ranks[group.id] = group_entries
             for scope, rank in group_entries:
                 entries.setdefault(scope, []).append(rank)
@@ -224,7 +226,7 @@ def iter_victims(ctx: StepContext, location: NodeName) -> Iterator[Rank]:
                 )
                 if entry[0] == TAIL
             }
-            candidates = [make_candidate(state, state.groups[group]) for group in tails]
+            candidates = [make_eviction_candidate(state, state.groups[group]) for group in tails]
             slots = rank[-2] * (1 + len(tails) // 16)
             yield from map(
                 tails.__getitem__,

@@ -33,7 +33,7 @@ def read_cost_of(state: DirectoryState, group: GroupId) -> int:
     return max(READ_COST_MIN, state.copies[group][0].slots)
 
 
-def busy_load_threshold(ctx: StepContext) -> int:
+def compute_node_load_balancing_threshold(ctx: StepContext) -> int:
     """Return the load above which a node is a candidate for balancing, or 0 if balancing is off."""
     return ctx.config.balance_mib_per_s * (2**20 // SLOT_BYTES) * ONCE_A_SECOND
 
@@ -63,7 +63,7 @@ def update_read_rates(ctx: StepContext, heartbeat: Heartbeat) -> None:
             item for item in ranked[TRACKED_GROUPS_MAX:] if item[0] in state.hot
         ]
         state.read_rates[heartbeat.node] = NodeReadRates(ctx.now, load, dict(kept))
-    if 0 < busy_load_threshold(ctx) <= load:
+    if 0 < compute_node_load_balancing_threshold(ctx) <= load:
         ctx.request_tick(max(ctx.now, state.balance_at))
 
 

@@ -39,7 +39,7 @@ def replicate_shared_prefix(ctx: StepContext) -> None:
     )
     unreplicated = [
         group_id
-        for group_id in _collect_shared_chain(ctx, last)
+        for group_id in _collect_widely_shared_prefix(ctx, last)
         if len(state.copies[group_id]) == 1 and state.groups[group_id].state is LOCAL
     ]
     target = placement.NO_NODE
@@ -61,7 +61,7 @@ def replicate_shared_prefix(ctx: StepContext) -> None:
         state.shared_prefixes[last] = None
 
 
-def _collect_shared_chain(ctx: StepContext, last: GroupId) -> list[GroupId]:
+def _collect_widely_shared_prefix(ctx: StepContext, last: GroupId) -> list[GroupId]:
     """Return the chain that ends in `last`, from its start, or [] if it is not widely shared."""
     state = ctx.state
     longest = min(ctx.config.locate_groups_max, CHUNKS_PER_CHILD * state.children.get(last, 0))

@@ -28,14 +28,16 @@ COUNT_MAX: Final = 2**40
 """The largest slot count that a node may report. Larger values are invalid."""
 
 
-def are_counts_in_range(*numbers: int) -> bool:
+def are_counts_between_zero_and_max(*numbers: int) -> bool:
     return all(0 <= number <= COUNT_MAX for number in numbers)
 
 
-def is_tier_usage_in_range(tiers: tuple[TierFill, ...]) -> bool:
+def are_reported_slot_counts_valid(tiers: tuple[TierFill, ...]) -> bool:
     """Return whether all slot counts that a node reported for its tiers are in range."""
     return all(
-        are_counts_in_range(fill.capacity, fill.used, fill.quarantined, fill.short, fill.overhead)
+        are_counts_between_zero_and_max(
+            fill.capacity, fill.used, fill.quarantined, fill.short, fill.overhead
+        )
         for fill in tiers
     )
 
@@ -287,7 +289,7 @@ def check_quota(ctx: StepContext, spec: Spec) -> Refusal | None:
 FIRST_REMOTE_TIER = Tier.REMOTE_DRAM
 
 
-def to_local_tier(tier: Tier) -> Tier:
+def map_remote_tier_to_slowest_local(tier: Tier) -> Tier:
     """Map a requested tier to one that a node has.
 
     A shared store is requested by name, so a remote tier means the node's slowest local tier.

@@ -16,7 +16,7 @@ NODE_WIDE_PARTS: Final = (Part.INBOUND, Part.DISK, Part.LATENCY)
 """The components whose failure affects a whole node, most severe first."""
 
 
-def has_partial_failure(
+def does_node_report_component_failure(
     state: DirectoryState, node: NodeName, *parts: Part, subject: str = ""
 ) -> bool:
     """Return whether a node reports a partial failure in any of the components `parts`.
@@ -42,16 +42,19 @@ def is_node_avoided(state: DirectoryState, node: NodeName) -> bool:
         name for name, link in state.links.items() if link.ready and not state.nodes[name].draining
     ]
     for rank, part in enumerate(NODE_WIDE_PARTS, 1):
-        if has_partial_failure(state, node, part):
+        if does_node_report_component_failure(state, node, part):
             healthier = sum(
-                [not has_partial_failure(state, name, *NODE_WIDE_PARTS[:rank]) for name in others]
+                [
+                    not does_node_report_component_failure(state, name, *NODE_WIDE_PARTS[:rank])
+                    for name in others
+                ]
             )
             return healthier > 0 and (part is Part.INBOUND or 2 * healthier >= len(others))
     return False
 
 
 def is_store_failing(state: DirectoryState, node: NodeName, store: NodeName) -> bool:
-    return has_partial_failure(state, node, Part.STORE, subject=store)
+    return does_node_report_component_failure(state, node, Part.STORE, subject=store)
 
 
 def list_nodes_unable_to_reach_source(
@@ -63,7 +66,9 @@ def list_nodes_unable_to_reach_source(
         [
             name
             for name in state.links
-            if has_partial_failure(state, name, Part.PEER, Part.STORE, subject=subject)
+            if does_node_report_component_failure(
+                state, name, Part.PEER, Part.STORE, subject=subject
+            )
         ]
     )
 

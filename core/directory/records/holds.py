@@ -17,7 +17,7 @@ from pinfold.core.directory.records import quotas
 from pinfold.core.directory.records.indexes import (
     add_count,
     remove_nested_item,
-    schedule_pending_work,
+    schedule_group_background_work,
     set_nested_item,
 )
 from pinfold.core.directory.state import DirectoryState, Hold, Owner
@@ -30,7 +30,7 @@ NO_GROUP: Final = GroupId(b"")
 REF: Final = HoldKind.REF
 
 
-def hold_targets_of(hold: Hold) -> Sequence[CopyId | GroupId]:
+def list_ids_protected_by_hold(hold: Hold) -> Sequence[CopyId | GroupId]:
     """Return the IDs of what a hold record protects: the copies that it still pins, or a ref's
     group.
     """
@@ -86,7 +86,7 @@ def decrement_hold_counts(
         group_id: Any = state.group_of.get(target, target)  # type: ignore[arg-type]
         state.unranked[group_id] = None
         if group_id in unsettled:
-            schedule_pending_work(ctx, group_id)
+            schedule_group_background_work(ctx, group_id)
             if group_id in state.charged:
                 quotas.update_quota_usage(ctx, state.groups[group_id])
     if len(counts) < before:
@@ -111,7 +111,7 @@ def find_prefix_pin_record(ctx: StepContext, pin_id: HoldId) -> Hold | None:
     return None
 
 
-def expand_hold_record(state: DirectoryState, record: Hold) -> Iterator[Hold]:
+def iter_holds_in_record(state: DirectoryState, record: Hold) -> Iterator[Hold]:
     """Yield the holds in one record: each live pin of a `PinPrefix` record, or else the record
     itself.
     """
@@ -131,7 +131,7 @@ def iter_holds(state: DirectoryState, owner: Owner | None = None) -> Iterator[Ho
     Each pin of a `PinPrefix` is yielded separately.
     """
     for hold in state.holds if owner is None else state.held.get(owner, ()):
-        yield from expand_hold_record(state, state.holds[hold])
+        yield from iter_holds_in_record(state, state.holds[hold])
 
 
 def find_hold(ctx: StepContext, hold: HoldId) -> Hold | None:
@@ -141,7 +141,7 @@ def find_hold(ctx: StepContext, hold: HoldId) -> Hold | None:
     return (
         found
         if record is None
-        else next((pin for pin in expand_hold_record(ctx.state, record) if pin.id == hold), None)
+        else next((pin for pin in iter_holds_in_record(ctx.state, record) if pin.id == hold), None)
     )
 
 
@@ -184,7 +184,7 @@ def mark_hold_lost(ctx: StepContext, hold_id: HoldId) -> None:
         marked = evolve(hold, lost=True, deaf=tuple(state.named.get(hold.name, ())))
         index_hold(state, marked)
     else:
-        decrement_hold_counts(ctx, hold, hold_targets_of(hold))
+        decrement_hold_counts(ctx, hold, list_ids_protected_by_hold(hold))
         marked = state.holds[hold_id] = evolve(
             hold, lost=True, deaf=tuple(state.named.get(hold.name, ()))
         )
@@ -244,7 +244,7 @@ def take_prefix_pins(
 
 def index_hold(state: DirectoryState, hold: Hold) -> None:
     """Add a new or loaded hold to the table, the counts and the indexes."""
-    owner, targets = hold.owner, hold_targets_of(hold)
+    owner, targets = hold.owner, list_ids_protected_by_hold(hold)
     state.holds[hold.id] = hold
     if hold.lost:
         state.lost.setdefault(owner, {})[hold.id] = None
@@ -289,7 +289,7 @@ def refuse_too_many_holds(ctx: StepContext, session: SessionId) -> Refusal:
 def delete_hold(ctx: StepContext, hold: Hold) -> None:
     """Remove a hold from the counts (unless it is lost), the indexes and the metadata store."""
     state = ctx.state
-    owner, targets = hold.owner, hold_targets_of(hold)
+    owner, targets = hold.owner, list_ids_protected_by_hold(hold)
     del state.holds[hold.id]
     if hold.lost:
         remove_nested_item(state.lost, owner, hold.id)
@@ -359,7 +359,7 @@ def _release_prefix_pins(
         and first.ordinal == ~record.id.ordinal
     ):
         ctx.next_revision()
-        group = state.group_of[hold_targets_of(record)[0]]  # type: ignore[index]
+        group = state.group_of[list_ids_protected_by_hold(record)[0]]  # type: ignore[index]
         delete_hold(ctx, record)
         return Released(group, first, ctx.revision)
     lost = [
@@ -407,7 +407,7 @@ def _refuse_missing_hold(ctx: StepContext, session: SessionId, hold_id: HoldId) 
     return Refusal("UnknownHold", "", check="hold_live", holder=str(hold_id))
 
 
-def handle_release_request(ctx: StepContext, session: SessionId, request: str) -> RequestReleased:
+def release_holds_of_request(ctx: StepContext, session: SessionId, request: str) -> RequestReleased:
     """Release every hold that this session took for `request`, even if the data was never read."""
     state = ctx.state
     holds = [
@@ -419,7 +419,7 @@ def handle_release_request(ctx: StepContext, session: SessionId, request: str) -
     for hold in holds:
         delete_hold(ctx, hold)
     return RequestReleased(
-        request, sum([len(hold_targets_of(hold)) for hold in holds]), ctx.revision
+        request, sum([len(list_ids_protected_by_hold(hold)) for hold in holds]), ctx.revision
     )
 
 
@@ -439,7 +439,7 @@ def release_session_holds(
         if acquiring_session in (ANY_SESSION, hold.session)
     ]:
         hold = state.holds[hold_id]
-        live += 0 if hold.lost else len(hold_targets_of(hold))
+        live += 0 if hold.lost else len(list_ids_protected_by_hold(hold))
         delete_hold(ctx, hold)
     return live
 
@@ -465,7 +465,7 @@ def release_orphaned_holds(ctx: StepContext, owner: Owner, limit: int | None = N
     remaining = state.holding.get(owner, 0) if limit is None else limit
     for hold in [state.holds[hold] for hold in islice(state.held.get(owner, ()), remaining)]:
         if remaining > 0:
-            remaining -= len(hold_targets_of(hold))
+            remaining -= len(list_ids_protected_by_hold(hold))
             delete_hold(ctx, hold)
     if owner in state.held:
         ctx.request_tick(ctx.now)

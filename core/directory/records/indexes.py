@@ -1,8 +1,8 @@
 """Indexes derived from the records, so that no step has to scan all records.
 
 `DirectoryState.unsettled` contains each group's pending deadlines and background work, and further
-tables index that work by deadline, location and session. `schedule_pending_work` updates them after
-each change of a record and after each end of a hold.
+tables index that work by deadline, location and session. `schedule_group_background_work` updates
+them after each change of a record and after each end of a hold.
 """
 
 from __future__ import annotations
@@ -98,12 +98,12 @@ def update_group_counts(
         add_count(state.prioritized, group.spec.key.tenant, delta)
     if parent is not None:
         add_count(state.children, parent, delta)
-        if is_in_shared_store_or_absent(group, copies):
+        if is_group_in_shared_store_or_unreachable(group, copies):
             add_count(state.offloaded, parent, delta)
         state.unranked[parent] = None
 
 
-def is_in_shared_store_or_absent(group: Group, copies: tuple[Copy, ...]) -> bool:
+def is_group_in_shared_store_or_unreachable(group: Group, copies: tuple[Copy, ...]) -> bool:
     """Return whether a group is in a shared store, moving to one, or on an unreachable node.
 
     Such a group does not protect its parent from eviction on a node.
@@ -169,12 +169,12 @@ def iter_ids_greater_than(sublists: list[list[Id]], item: Id) -> Iterator[Id]:
 NO_SESSION: Final = SessionId(0)
 
 
-def schedule_pending_work(ctx: StepContext, group_id: GroupId) -> None:
+def schedule_group_background_work(ctx: StepContext, group_id: GroupId) -> None:
     """Update a group's pending work, and request a `Tick` in time for that work.
 
     Call this after the group's record has changed or a hold on it has ended.
     """
-    pending = index_pending_work(ctx.state, group_id)
+    pending = refresh_group_background_work(ctx.state, group_id)
     if pending is not None:
         for due, _ in pending.due:
             ctx.request_tick(due)
@@ -182,7 +182,7 @@ def schedule_pending_work(ctx: StepContext, group_id: GroupId) -> None:
             ctx.request_tick(ctx.now)
 
 
-def index_pending_work(state: DirectoryState, group_id: GroupId) -> PendingWork | None:
+def refresh_group_background_work(state: DirectoryState, group_id: GroupId) -> PendingWork | None:
     """Recompute and index a group's pending work, and invalidate its cached route.
 
     Return None if the group has no pending work or no record.
@@ -193,7 +193,11 @@ def index_pending_work(state: DirectoryState, group_id: GroupId) -> PendingWork 
     else:
         _remove_pending_work(state, group_id, previous)
     group = state.groups.get(group_id)
-    pending = None if group is None else compute_pending_work(state, group, state.copies[group_id])
+    pending = (
+        None
+        if group is None
+        else compute_group_deadlines_and_work(state, group, state.copies[group_id])
+    )
     if pending is not None:
         state.unsettled[group_id] = pending
         _add_pending_work(state, group_id, pending)
@@ -278,7 +282,7 @@ def has_no_pending_work(group: Group, copies: tuple[Copy, ...]) -> bool:
     return False
 
 
-def is_copy_unchanged(
+def does_inventory_entry_match_record(
     state: DirectoryState, group_id: GroupId, copy: Copy, entry: InventoryEntry | None
 ) -> bool:
     """Return whether an inventory entry only confirms the recorded copy, so that it can be skipped.
@@ -299,7 +303,7 @@ def is_copy_unchanged(
     )
 
 
-def compute_pending_work(
+def compute_group_deadlines_and_work(
     state: DirectoryState, group: Group, copies: tuple[Copy, ...]
 ) -> PendingWork | None:
     """Return a group's pending deadlines and background work, or None if it has none."""

@@ -66,7 +66,7 @@ def clear_node_expiry(ctx: StepContext, name: NodeName) -> None:
         ctx.persist.append((effects.NODE_LEASES, name, None))
 
 
-def needs_clock_save(ctx: StepContext) -> bool:
+def should_persist_lease_clock(ctx: StepContext) -> bool:
     """Return whether the directory should persist its clock now.
 
     This is the case if a lease from before a restart is still unrenewed, and the clock was last

@@ -18,7 +18,7 @@ from pinfold.core.directory.records.indexes import (
     cache_route,
     insert_sorted,
     remove_sorted,
-    schedule_pending_work,
+    schedule_group_background_work,
     unindex_group,
     update_group_counts,
 )
@@ -35,7 +35,7 @@ from pinfold.core.directory.state import (
     Group,
     GroupRecord,
     OrderedScan,
-    is_location_awaited,
+    is_post_restore_inventory_pending,
 )
 from pinfold.core.errors import InvariantViolation, Refusal
 from pinfold.core.ids import (
@@ -181,9 +181,9 @@ def _describe_blocking_hold_or_move(ctx: StepContext, group: Group, reason: str)
     if reason == "Pinned":
         for copy in state.copies.get(group.id, NO_COPIES):
             if copy.id in state.holders:
-                return f"{ctx.pick_example_hold_id(copy.id)} on {copy.id}"
+                return f"{ctx.pick_hold_id_to_cite_in_refusal(copy.id)} on {copy.id}"
     if reason == "Referenced" and group.id in state.holders:
-        return f"{ctx.pick_example_hold_id(group.id)}"
+        return f"{ctx.pick_hold_id_to_cite_in_refusal(group.id)}"
     if reason == "MoveInProgress":
         return f"move {group.target}"
     return ""
@@ -284,7 +284,7 @@ def _replace_record(
     if after.state is EVICTING or after.state is EVICTED:
         for hold in ctx.list_hold_ids(group_id):
             mark_hold_lost(ctx, hold)
-    schedule_pending_work(ctx, group_id)
+    schedule_group_background_work(ctx, group_id)
     if group_id not in state.unsettled:
         cache_route(state, after, new_copies)
 
@@ -385,7 +385,7 @@ def delete_group_record(ctx: StepContext, group: Group) -> Refusal | None:
         soft.pop(group.id, None)
     unindex_group(state, group)
     remove_sorted(state.sorted_groups, group.id)
-    schedule_pending_work(ctx, group.id)
+    schedule_group_background_work(ctx, group.id)
     ctx.persist.append((effects.GROUPS, group.id, None))
     ctx.touched[group.id] = None
     return None
@@ -433,7 +433,7 @@ def order_copy_deletion(ctx: StepContext, copy: Copy) -> None:
         ctx.send_order(copy.node, orders.Free(copy.id), copy.id)
 
 
-def order_scan(
+def send_store_scan_order(
     ctx: StepContext, store: NodeName, steward: NodeName, due: int, sought: tuple[CopyId, ...] = ()
 ) -> None:
     """Order a steward to list a shared store's objects. `due` is the time of the next scan."""
@@ -447,7 +447,9 @@ def order_scan(
     )
     page = listing.page if listing else 1
     number = ctx.send_order(
-        steward, orders.Scan(store, sought, is_location_awaited(ctx.state, store), page), NO_COPY
+        steward,
+        orders.Scan(store, sought, is_post_restore_inventory_pending(ctx.state, store), page),
+        NO_COPY,
     )
     ctx.state.scans[store] = OrderedScan(
         steward, number, ctx.revision, due, sought, listing=listing
@@ -465,7 +467,7 @@ def choose_node_to_maintain_store(state: DirectoryState, store: NodeName) -> Nod
         for name in alive
         if not (
             health.is_store_failing(state, name, store)
-            or health.has_partial_failure(state, name, Part.INBOUND)
+            or health.does_node_report_component_failure(state, name, Part.INBOUND)
         )
     ]
     return min(healthy or alive) if alive else NodeName("")

@@ -281,7 +281,9 @@ def handle_drop_replica(ctx: StepContext, body: DropReplica) -> ItemAnswer | Ref
     return ReplicaDropped(group.id, copy.id, ctx.revision)
 
 
-def on_copy_done(ctx: StepContext, group: Group, copy: Copy, manifest: bytes) -> Refusal | None:
+def on_copy_transfer_completed(
+    ctx: StepContext, group: Group, copy: Copy, manifest: bytes
+) -> Refusal | None:
     """Apply a worker's `CopyDone`.
 
     If the copy is the target of a move, this commits the move. The only conditions are that the

@@ -134,7 +134,7 @@ def _request_quota_eviction(ctx: StepContext, tenant: str) -> None:
         ctx.request_tick(ctx.now)
 
 
-def recount_quota_usage_batch(ctx: StepContext, after: GroupId) -> None:
+def recount_quota_usage_of_next_groups(ctx: StepContext, after: GroupId) -> None:
     """Recompute quota usage and eviction order for the next batch of groups after a quota change.
 
     The work is split into batches to keep each step short.

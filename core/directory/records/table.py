@@ -155,8 +155,8 @@ _NO_COPIES = _make_precondition(t.has_no_copies, "AlreadyEvicting", name="list_e
 # fmt: off
 # rule                       event            copy's role    preconditions                                                     body                     other copies           effects
 CREATE                = Rule(On.CREATE,       None,          (_HAS_SPACE,),                                                    t.start_write,           None,                  ("Reserve",))
-RECREATE              = Rule(On.CREATE,       None,          (*_CAN_RECREATE, _HAS_SPACE),                                     t.start_write,           t.supersede_other_copy,    ("Reserve", "Free", "wake"))
-RECREATE_MOVING       = Rule(On.CREATE,       None,          (*_CAN_RECREATE, _HAS_SOURCE, _HAS_SPACE),                        t.start_write,           t.supersede_other_copy,    ("Reserve", "Free", "wake"))
+RECREATE              = Rule(On.CREATE,       None,          (*_CAN_RECREATE, _HAS_SPACE),                                     t.start_write,           t.retire_or_free_outdated_copy,    ("Reserve", "Free", "wake"))
+RECREATE_MOVING       = Rule(On.CREATE,       None,          (*_CAN_RECREATE, _HAS_SOURCE, _HAS_SPACE),                        t.start_write,           t.retire_or_free_outdated_copy,    ("Reserve", "Free", "wake"))
 SEALED                = Rule(On.SEALED,       INCOMING,      (_IS_TARGET,),                                                    t.commit_verified_write,            None,                  ("wake",))
 WRITE_ABORTED         = Rule(On.ENDED,        INCOMING,      (_IS_TARGET,),                                                    t.abort_write,           None,                  ("Free", "lose", "wake"))
 PIN                   = Rule(On.PIN,          None,          (_NOT_LEAVING, _ANY_READABLE, _IS_READABLE),                      t.keep_record_unchanged)
@@ -172,7 +172,7 @@ REPLICA_DONE          = Rule(On.COPY_DONE,    REPLICA,       (_IS_INCOMING, _MAN
 REPLICA_ABORTED       = Rule(On.ENDED,        REPLICA,       (_IS_INCOMING,),                                                  t.abort_replica,         None,                  ("Free",))
 DROP_REPLICA          = Rule(On.DROP_REPLICA, None,          _CAN_DROP,                                                        t.retire_replica)
 DEFER_EVICTION        = Rule(On.LEAVE,        None,          (),                                                               t.defer_eviction)
-EVICT                 = Rule(On.EVICT,        None,          (_EPOCH_OK, _UNPINNED, _UNREFERENCED),                            t.start_eviction,        t.evict_other_copy,        ("Free", "wake"))
+EVICT                 = Rule(On.EVICT,        None,          (_EPOCH_OK, _UNPINNED, _UNREFERENCED),                            t.start_eviction,        t.retire_or_free_copy_of_evicted_group,        ("Free", "wake"))
 OWNER_GONE            = Rule(On.GONE,         AUTHORITATIVE, (),                                                               t.remove_authoritative_copy,      t.promote_after_loss,  ("Free", "lose", "wake"))
 OWNER_ABSENT          = Rule(On.LAPSE,        AUTHORITATIVE, (),                                                               t.mark_absent,           None,                  ("wake",))
 OWNER_RETURNED        = Rule(On.RETURN,       AUTHORITATIVE, (_IS_ABSENT,),                                                    t.mark_present,          None,                  ("wake",))
@@ -185,7 +185,7 @@ RETIRING_GONE         = Rule(On.GONE,         RETIRING,      (),                
 RETIRING_ABSENT       = Rule(On.LAPSE,        RETIRING,      (),                                                               t.mark_absent)
 RETIRING_RETURNED     = Rule(On.RETURN,       RETIRING,      (_IS_ABSENT,),                                                    t.mark_present)
 FREED                 = Rule(On.GONE,         FREEING,       (),                                                               t.remove_copy)
-FOUND_NEWER           = Rule(On.FOUND,        AUTHORITATIVE, (_IS_NEWEST,),                                                    t.adopt_found_copy,      t.supersede_other_copy,    ("Free", "wake"))
+FOUND_NEWER           = Rule(On.FOUND,        AUTHORITATIVE, (_IS_NEWEST,),                                                    t.adopt_found_copy,      t.retire_or_free_outdated_copy,    ("Free", "wake"))
 FOUND_REPLICA         = Rule(On.FOUND,        REPLICA,       (_MANIFEST_OK, _PROMOTABLE, _NOT_AT_TARGET),                      t.finish_replica,        None,                  ("wake",))
 DELETE                = Rule(On.DELETE,       None,          (_NO_COPIES, _UNREFERENCED),                                      t.keep_record_unchanged, None,                  ("forget",))
 # fmt: on

@@ -347,7 +347,7 @@ def start_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | N
     ), copy
 
 
-def supersede_other_copy(
+def retire_or_free_outdated_copy(
     group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
 ) -> Copy | None:
     """Retire a readable copy, or free an incoming one, when a group's content is replaced or lost.
@@ -459,7 +459,7 @@ def promote_after_abort(
         return other
     if facts.promote != NO_COPY:
         return with_role(other, AUTHORITATIVE) if other.id == facts.promote else other
-    return supersede_other_copy(group, copy, other, held, facts)
+    return retire_or_free_outdated_copy(group, copy, other, held, facts)
 
 
 def abort_replica(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
@@ -485,7 +485,7 @@ def start_eviction(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy 
     return with_new_epoch(group, facts, state, reason=facts.reason), copy
 
 
-def evict_other_copy(
+def retire_or_free_copy_of_evicted_group(
     group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
 ) -> Copy | None:
     """Retire a pinned copy of an evicted group, remove an absent one, and free any other."""
@@ -546,7 +546,7 @@ def promote_after_loss(
         return with_role(other, FREEING) if other.id == group.target else other
     if group.target != NO_COPY:
         return other
-    return supersede_other_copy(group, copy, other, held, facts)
+    return retire_or_free_outdated_copy(group, copy, other, held, facts)
 
 
 def mark_absent(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:

@@ -19,7 +19,9 @@ from pinfold.core.directory.records import capacity, migration
 from pinfold.core.directory.records.ledger import NO_COPIES, gather_transition_inputs
 from pinfold.core.directory.records.table import READABLE, On
 from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, Group, NodeLink
-from pinfold.core.directory.state import is_location_awaited as is_location_awaited
+from pinfold.core.directory.state import (
+    is_post_restore_inventory_pending as is_post_restore_inventory_pending,
+)
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import AUTHORITATIVE, FREEING, NO_COPY, REPLICA, CopyId, NodeName, Tier
 from pinfold.core.reports import Condition, InventoryEntry, StoreScanned
@@ -33,7 +35,7 @@ Longer lists are sent in pages, so that no step of the node outlasts its lease.
 EMPTY_LINK: Final = NodeLink()
 
 
-def last_mutating_order_number(state: DirectoryState, node: NodeName) -> int:
+def last_mutating_order_sequence_number(state: DirectoryState, node: NodeName) -> int:
     """Return the number of the last order that may change a node's copies. `Identify` never
     does.
     """
@@ -42,13 +44,13 @@ def last_mutating_order_number(state: DirectoryState, node: NodeName) -> int:
     return before if last_identify == last else last
 
 
-def ask_node_to_identify_copies(ctx: StepContext, node: NodeName, copies: list[CopyId]) -> None:
+def request_inventory_of_copies(ctx: StepContext, node: NodeName, copies: list[CopyId]) -> None:
     """Order a node to identify these copies.
 
     The node responds with an inventory taken after this order, so every earlier order has been
     either executed or lost.
     """
-    ask_node_to_identify_next_page(
+    request_next_inventory_page(
         ctx,
         node,
         tuple(
@@ -60,7 +62,7 @@ def ask_node_to_identify_copies(ctx: StepContext, node: NodeName, copies: list[C
     )
 
 
-def ask_node_to_identify_next_page(
+def request_next_inventory_page(
     ctx: StepContext, node: NodeName, pages: tuple[tuple[CopyId, ...], ...]
 ) -> None:
     """Send an `Identify` order for the first page of copy IDs, and remember the other pages.
@@ -69,7 +71,7 @@ def ask_node_to_identify_next_page(
     page.
     """
     state = ctx.state
-    before = last_mutating_order_number(state, node)
+    before = last_mutating_order_sequence_number(state, node)
     number = ctx.send_order(node, orders.Identify(pages[0], page=len(pages) > 1), NO_COPY)
     state.links[node] = evolve(
         state.links.get(node, EMPTY_LINK), identify_numbers=(before, number), pages=pages[1:]

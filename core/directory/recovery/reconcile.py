@@ -12,7 +12,10 @@ from pinfold.core import orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership
 from pinfold.core.directory.records import migration
-from pinfold.core.directory.records.indexes import is_copy_unchanged, iter_ids_greater_than
+from pinfold.core.directory.records.indexes import (
+    does_inventory_entry_match_record,
+    iter_ids_greater_than,
+)
 from pinfold.core.directory.records.ledger import (
     find_authoritative_copy,
     find_copy,
@@ -71,7 +74,7 @@ def on_report(ctx: StepContext, event: Report) -> None:
     if ctx.state.prefetches:
         ctx.request_tick(ctx.now)
     for fact in event.facts:
-        refusal = _apply_fact(ctx, node, fact)
+        refusal = _apply_node_report_item(ctx, node, fact)
         if refusal is not None:
             ctx.increment_counter("stale_facts")
         if ctx.state.halted:
@@ -88,13 +91,13 @@ def on_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
     node = membership.find_live_node(ctx, event.node, event.incarnation)
     if node is not None:
         for fact in event.facts:
-            _apply_fact(ctx, node, fact)
+            _apply_node_report_item(ctx, node, fact)
             if ctx.state.halted:
                 return
     membership.apply_heartbeat(ctx, event)
 
 
-def _apply_fact(ctx: StepContext, node: Node, fact: Fact) -> Refusal | None:
+def _apply_node_report_item(ctx: StepContext, node: Node, fact: Fact) -> Refusal | None:
     if isinstance(fact, StoreScanned):
         _on_store_scanned(ctx, node, fact)
         return None
@@ -103,7 +106,7 @@ def _apply_fact(ctx: StepContext, node: Node, fact: Fact) -> Refusal | None:
     if group_id is None:
         # After a restore, leave an unknown copy alone until the node's inventory arrives, because
         # it may be adopted. Any order sent now would also make that inventory out of date.
-        if isinstance(fact, Sealed | CopyDone) and not adoption.is_location_awaited(
+        if isinstance(fact, Sealed | CopyDone) and not adoption.is_post_restore_inventory_pending(
             state, node.name
         ):
             _free_unknown_copy(ctx, node, fact.copy, None)
@@ -147,7 +150,7 @@ def _on_transfer_ended(
     store = source.node if source is not None and source.store and not copy.store else NodeName("")
     if isinstance(fact, CopyDone):
         state.unreadable_stores.pop(copy.node if copy.store else store, None)
-        return migration.on_copy_done(ctx, group, copy, fact.manifest)
+        return migration.on_copy_transfer_completed(ctx, group, copy, fact.manifest)
     refusal = migration.abort_incoming_copy(ctx, group, copy.id, fact.reason)
     if refusal is None and source is not None and store and fact.reason is Reason.FAILED:
         expire_unreadable_copy(
@@ -223,7 +226,7 @@ def on_inventory(ctx: StepContext, event: Inventory) -> None:
         ctx.increment_counter("bad_inventories")
         return
     if event.page:
-        _on_identified_copies_page(ctx, node, event)
+        _adopt_or_free_described_copies(ctx, node, event)
         return
     partial = state.partial_inventories.get(node.name)
     stamp = (event.incarnation, event.term, event.number, event.snapshot)
@@ -250,7 +253,7 @@ def on_inventory(ctx: StepContext, event: Inventory) -> None:
     )
     if len(parts) < event.parts:
         state.partial_inventories[node.name] = PartialInventory(*stamp, parts)
-        if adoption.is_location_awaited(state, node.name) and _is_inventory_current(
+        if adoption.is_post_restore_inventory_pending(state, node.name) and _is_inventory_current(
             ctx, node, event.term, event.number
         ):
             adoption.adopt_inventory_part(ctx, node.name, event.entries)
@@ -267,7 +270,7 @@ def on_inventory(ctx: StepContext, event: Inventory) -> None:
     compare_inventory_batch(ctx, node.name)
 
 
-def _on_identified_copies_page(ctx: StepContext, node: Node, event: Inventory) -> None:
+def _adopt_or_free_described_copies(ctx: StepContext, node: Node, event: Inventory) -> None:
     """Adopt or free the copies that a node described in response to the latest `Identify` order.
 
     Then order the next page of copies. If a page is lost, the node's next inventory restarts the
@@ -275,12 +278,12 @@ def _on_identified_copies_page(ctx: StepContext, node: Node, event: Inventory) -
     """
     link = ctx.state.links.get(node.name) or NodeLink()
     if link.pages and (event.term, event.number) == (ctx.state.meta.term, link.identify_numbers[1]):
-        if adoption.is_location_awaited(ctx.state, node.name) and _is_inventory_current(
-            ctx, node, event.term, event.number
-        ):
+        if adoption.is_post_restore_inventory_pending(
+            ctx.state, node.name
+        ) and _is_inventory_current(ctx, node, event.term, event.number):
             for entry in adoption.adopt_inventory_part(ctx, node.name, event.entries):
                 _free_unknown_copy(ctx, node, entry.copy, entry)
-        adoption.ask_node_to_identify_next_page(ctx, node.name, link.pages)
+        adoption.request_next_inventory_page(ctx, node.name, link.pages)
 
 
 def compare_inventory_batch(ctx: StepContext, name: NodeName) -> None:
@@ -291,7 +294,7 @@ def compare_inventory_batch(ctx: StepContext, name: NodeName) -> None:
     state, limit = ctx.state, ctx.config.housekeeping_items
     # After a restore, compare the node's whole inventory in one step. Otherwise a copy that is
     # adopted and then lost could be adopted a second time from the same inventory.
-    awaited = adoption.is_location_awaited(state, name)
+    awaited = adoption.is_post_restore_inventory_pending(state, name)
     before, batches_left = len(ctx.persist), BATCHES_PER_STEP
     while name in state.comparing:
         if not awaited and (batches_left == 0 or len(ctx.persist) - before >= limit):
@@ -326,7 +329,7 @@ def _compare_next_copies(
         if (
             group_id is None
             or copy is None
-            or is_copy_unchanged(state, group_id, copy, entries.get(copy_id))
+            or does_inventory_entry_match_record(state, group_id, copy, entries.get(copy_id))
         ):
             continue
         # A copy that is missing from the inventory counts as gone only if no order about it was
@@ -343,7 +346,7 @@ def _compare_next_copies(
         return
     copies_here = state.copies_at.get(node.name, {})
     unknown = [entry for entry in part if entry.copy not in copies_here]
-    if adoption.is_location_awaited(state, node.name):
+    if adoption.is_post_restore_inventory_pending(state, node.name):
         comparison = evolve(
             comparison,
             unknown=(*comparison.unknown, tuple(unknown)) if unknown else comparison.unknown,
@@ -368,7 +371,7 @@ def _finish_inventory_comparison(
     """Adopt the copies that restored records lack, and mark the node ready for new copies."""
     state = ctx.state
     to_identify: list[CopyId] = []
-    if adoption.is_location_awaited(state, node.name):
+    if adoption.is_post_restore_inventory_pending(state, node.name):
         to_free, to_identify = adoption.adopt_unknown_copies(
             ctx, node.name, chain(*comparison.unknown), current=comparison.current
         )
@@ -383,12 +386,12 @@ def _finish_inventory_comparison(
         if not link.ready:
             state.futile_visits.clear()  # the node may now be a target for a drain
     if to_identify:
-        adoption.ask_node_to_identify_copies(ctx, node.name, to_identify)
+        adoption.request_inventory_of_copies(ctx, node.name, to_identify)
 
 
 def _is_inventory_current(ctx: StepContext, node: Node, term: int, number: int) -> bool:
     """Return whether a node had received every mutating order when it took this inventory."""
-    return term == ctx.state.meta.term and number >= adoption.last_mutating_order_number(
+    return term == ctx.state.meta.term and number >= adoption.last_mutating_order_sequence_number(
         ctx.state, node.name
     )
 
@@ -444,7 +447,7 @@ def _reconcile_verified_copy(
         if group.state is WRITING:
             _on_write_verified(ctx, group, copy, inventory_entry.manifest)
         else:
-            migration.on_copy_done(ctx, group, copy, inventory_entry.manifest)
+            migration.on_copy_transfer_completed(ctx, group, copy, inventory_entry.manifest)
         return
     if inventory_entry.manifest != group.manifest and copy.id.revision >= group.created:
         migration.on_copy_gone(ctx, group, copy, Reason.CORRUPT)

@@ -71,7 +71,7 @@ def fence_sessions_and_nodes(ctx: StepContext) -> None:
         ctx.persist.append((effects.NODES, name, fenced))
 
 
-def renew_epochs(ctx: StepContext) -> None:
+def assign_new_epoch_to_every_group(ctx: StepContext) -> None:
     """Give every group a new epoch, because clients may have seen later ones (EPOCH-1)."""
     state = ctx.state
     for group_id, group in tuple(state.groups.items()):
@@ -82,7 +82,7 @@ def renew_epochs(ctx: StepContext) -> None:
     state.routes.clear()
 
 
-def enable_adoption(ctx: StepContext) -> None:
+def start_adopting_unrecorded_copies(ctx: StepContext) -> None:
     """Record a restore, so that the copies that nodes and shared stores report next are adopted.
 
     All copies on nodes are removed from the records until then. So are unfinished (INCOMING)
@@ -101,7 +101,7 @@ def enable_adoption(ctx: StepContext) -> None:
     ctx.persist.append((effects.RESTORED, SELF_KEY, state.restored[SELF_KEY]))
 
 
-def disable_adoption(ctx: StepContext) -> None:
+def stop_adopting_unrecorded_copies(ctx: StepContext) -> None:
     """Turn off adoption after a restore, so that unrecorded copies are freed as garbage."""
     if ctx.state.restored.pop(SELF_KEY, None) is not None:
         ctx.persist.append((effects.RESTORED, SELF_KEY, None))

@@ -40,7 +40,7 @@ def skip_to_revision(state: DirectoryState, floor: int) -> list[effects.Write]:
     return [_save_cluster_record(state, evolve(mark, skipped=(*bounds, floor)[-2 * RANGES_MAX :]))]
 
 
-def clear_skipped_ranges(state: DirectoryState) -> list[effects.Write]:
+def forget_skipped_revision_ranges(state: DirectoryState) -> list[effects.Write]:
     """Forget which revisions were skipped at earlier starts.
 
     After a restore, copies with IDs from any earlier history are accepted, so those IDs must no

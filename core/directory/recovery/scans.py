@@ -7,7 +7,7 @@ from typing import Final
 from pinfold.core import orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import migration
-from pinfold.core.directory.records.ledger import NO_COPIES, find_copy, order_scan
+from pinfold.core.directory.records.ledger import NO_COPIES, find_copy, send_store_scan_order
 from pinfold.core.directory.recovery import adoption
 from pinfold.core.directory.state import OrderedScan, ScanProgress
 from pinfold.core.evolve import evolve
@@ -34,7 +34,7 @@ def reconcile_scan_page(ctx: StepContext, scan: OrderedScan, fact: StoreScanned)
         )
     for copy_id in fact.objects:
         listing.unseen.pop(copy_id, None)
-    missing = [] if fact.more else _resolve_unlisted_copies(ctx, listing, sought)
+    missing = [] if fact.more else _remove_or_recheck_copies_missing_from_scan(ctx, listing, sought)
     unknown = [
         object_id
         for object_id in fact.objects
@@ -44,7 +44,7 @@ def reconcile_scan_page(ctx: StepContext, scan: OrderedScan, fact: StoreScanned)
     is_clean = listing.is_clean and not unknown
     if is_clean and not fact.more:
         state.clean_scans[fact.store] = listing.revision
-    if is_awaited := adoption.is_location_awaited(state, fact.store):
+    if is_awaited := adoption.is_post_restore_inventory_pending(state, fact.store):
         unknown, to_identify = adoption.adopt_store_objects(ctx, fact, unknown, sought)
         missing += to_identify
     for copy_id in unknown:
@@ -58,10 +58,10 @@ def reconcile_scan_page(ctx: StepContext, scan: OrderedScan, fact: StoreScanned)
     # Order the next scan at once if objects must be looked up by name, or if a restore or purge is
     # waiting for the listing to finish.
     if missing or (fact.more and (is_awaited or state.purge_passes)):
-        order_scan(ctx, fact.store, scan.node, scan.due, tuple(missing[:LOOKUPS_MAX]))
+        send_store_scan_order(ctx, fact.store, scan.node, scan.due, tuple(missing[:LOOKUPS_MAX]))
 
 
-def _resolve_unlisted_copies(
+def _remove_or_recheck_copies_missing_from_scan(
     ctx: StepContext, listing: ScanProgress, sought: dict[CopyId, None]
 ) -> list[CopyId]:
     """Handle the recorded copies that a complete listing of a shared store did not include.

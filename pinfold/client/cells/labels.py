@@ -25,7 +25,7 @@ ID or node name.
 
 
 @cache
-def _rewritable_fields(kind: Any) -> tuple[str, ...]:
+def _list_fields_that_may_contain_ids(kind: Any) -> tuple[str, ...]:
     return (
         tuple(each.name for each in attrs.fields(kind) if each.name not in SKIPPED_FIELDS)
         if attrs.has(kind)
@@ -33,17 +33,18 @@ def _rewritable_fields(kind: Any) -> tuple[str, ...]:
     )
 
 
-def _rewrite_fields(value: Any, change: Callable[[str, Any], Any], field: str = "") -> Any:
+def _map_ids_and_strings(value: Any, change: Callable[[str, Any], Any], field: str = "") -> Any:
     """Copy `value`, with `change` applied to its IDs and nonempty strings."""
     kind: Any = type(value)
     if kind in (CopyId, HoldId, str):
         return change(field, value) if value and value != NO_COPY else value
     if kind is tuple:
-        return tuple([_rewrite_fields(item, change, field) for item in value])
-    names = _rewritable_fields(kind)
+        return tuple([_map_ids_and_strings(item, change, field) for item in value])
+    names = _list_fields_that_may_contain_ids(kind)
     return (
         evolve(
-            value, **{name: _rewrite_fields(getattr(value, name), change, name) for name in names}
+            value,
+            **{name: _map_ids_and_strings(getattr(value, name), change, name) for name in names},
         )
         if names
         else value
@@ -63,7 +64,7 @@ def add_cell_name_to_ids(value: Any, cell: str, addresses: set[str]) -> Any:
             addresses.add(part)
         return f"{cell}/{part}" if field in NODE_FIELDS else part
 
-    return _rewrite_fields(value, add_cell_name)
+    return _map_ids_and_strings(value, add_cell_name)
 
 
 def split_node_name(node: str) -> tuple[str, str]:
@@ -100,4 +101,4 @@ def strip_cell_name_from_ids(op: Any, cell: str = "", home: str = "") -> tuple[A
             return split_node_name(part)[1]
         return part
 
-    return _rewrite_fields(op, strip_cell_name), named_cells
+    return _map_ids_and_strings(op, strip_cell_name), named_cells

@@ -16,7 +16,7 @@ from pinfold.client import calls
 from pinfold.client.cells import labels
 from pinfold.client.cells.plans import plan_op_across_cells
 from pinfold.client.cells.routing import LOG, Cell, Router
-from pinfold.client.cells.running import CellCall, dispatch_steps, probe_cell
+from pinfold.client.cells.running import CellCall, probe_cell, submit_call_steps_by_cell
 from pinfold.client.loop import NO_SHARED_MEMORY, Loop, clock_ms
 from pinfold.client.shared_memory import LocalReader
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op
@@ -145,7 +145,7 @@ class CellLoop(Loop):
             )
             for op, finish in ops
         ]
-        dispatch_steps(
+        submit_call_steps_by_cell(
             self.router, [call for call in started if call.advance_plan()], 1, closing=closing
         )
         return [call.answer for call in started]
@@ -159,7 +159,7 @@ class CellLoop(Loop):
             if not self._closed:
                 self._ready.put(call)
                 return
-        dispatch_steps(self.router, [call], 1)
+        submit_call_steps_by_cell(self.router, [call], 1)
 
     def _run_dispatcher(self) -> None:
         maintenance_ms = 0
@@ -168,7 +168,9 @@ class CellLoop(Loop):
             with suppress(Empty):
                 ready.append(self._ready.get(timeout=MAINTENANCE_MS / 1_000))
             ready += [self._ready.get() for _ in range(self._ready.qsize())]
-            dispatch_steps(self.router, filter(None, ready), self.router.options.cell_wait_ms)
+            submit_call_steps_by_cell(
+                self.router, filter(None, ready), self.router.options.cell_wait_ms
+            )
             if None in ready:
                 return
             ready.clear()

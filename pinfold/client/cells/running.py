@@ -20,7 +20,12 @@ from pinfold.client.loop import clock_ms
 from pinfold.core import commands
 from pinfold.core.client.calls import Ask, Done, Failed, Op
 from pinfold.core.evolve import evolve
-from pinfold.loops.client import CallFailed, CallFuture, ConnectionEnded, make_release_ops
+from pinfold.loops.client import (
+    CallFailed,
+    CallFuture,
+    ConnectionEnded,
+    make_ops_to_release_result_holds,
+)
 
 Listener = Callable[[Any], None]
 
@@ -65,7 +70,7 @@ class CellCall:
         with self._lock:
             self._outcomes[cell] = outcome
             self._hold_releases += (
-                make_release_ops(outcome.value) if isinstance(outcome, Done) else ()
+                make_ops_to_release_result_holds(outcome.value) if isinstance(outcome, Done) else ()
             )
             if len(self._outcomes) < len(self.steps):
                 return
@@ -89,7 +94,9 @@ class CellCall:
         self._plan.close()
         is_wanted = self.answer.mark_ended()
         caller_releases: list[Any] = (
-            make_release_ops(outcome.value) if is_wanted and isinstance(outcome, Done) else []
+            make_ops_to_release_result_holds(outcome.value)
+            if is_wanted and isinstance(outcome, Done)
+            else []
         )
         kept = {op.body.hold for op in caller_releases}
         for op in self._hold_releases:
@@ -108,7 +115,7 @@ def _cancel_futures(answers: list[CallFuture]) -> None:
         answer.cancel()
 
 
-def dispatch_steps(
+def submit_call_steps_by_cell(
     router: Router, calls: Iterable[CellCall], min_timeout_ms: int, *, closing: bool = False
 ) -> None:
     """Submit the calls' steps, batched by cell. Each step's timeout is at least

@@ -77,12 +77,12 @@ class Options:
             label=self.model or path,
             log=log,
             cell=self.cell,
-            health=_get_shared_health(str(self.endpoint)),
+            health=_get_process_wide_outage_log(str(self.endpoint)),
         )
 
 
 @cache
-def _get_shared_health(endpoint: str) -> Health:
+def _get_process_wide_outage_log(endpoint: str) -> Health:
     """Return one outage log for a scheduler and a worker that run in the same process."""
     return Health(endpoint, log)
 
@@ -196,7 +196,7 @@ class Catalog:
             self._announced.close()
         self._chunks.close()
 
-    def get_prompt_record(self, request: str) -> Prompt:
+    def get_request_lookup_record(self, request: str) -> Prompt:
         """Return the record of a request. It lasts until the request finishes."""
         return self._prompts.setdefault(request, Prompt())
 
@@ -226,9 +226,11 @@ class Catalog:
         """Reduce results in the order of `_make_keys` to one per chunk."""
         return [all(found[i : i + self._shards]) for i in range(0, len(found), self._shards)]
 
-    def set_lora_adapter(self, request: str, fingerprint: Callable[[], str | None]) -> None:
+    def register_request_lora_adapter(
+        self, request: str, fingerprint: Callable[[], str | None]
+    ) -> None:
         """Register a request's LoRA adapter."""
-        self.get_prompt_record(request).fingerprint = fingerprint
+        self.get_request_lookup_record(request).fingerprint = fingerprint
 
     def mark_chain_used(self, request: str, keys: Sequence[Any]) -> None:
         """Mark a prompt's whole chain as used, in every shard.
@@ -242,7 +244,7 @@ class Catalog:
             return list(map(all, zip(*map(self._chunks.use, chains), strict=True)))
 
         if keys and (template := self._make_key_template(request)):
-            self.get_prompt_record(request).cached.append(
+            self.get_request_lookup_record(request).cached.append(
                 self._poller.submit(mark_shard_chains_used, template)
             )
 
@@ -250,7 +252,7 @@ class Catalog:
         """Defer a request's lookups until these chunks are stored, for at most `handoff_wait`."""
         if template := self._make_key_template(request):
             groups = list(map(group_id, self._make_keys(template, keys)))
-            self.get_prompt_record(request).handoff = HandoffWait(
+            self.get_request_lookup_record(request).handoff = HandoffWait(
                 lambda: self._poller.submit(self._chunks.peek, groups), self._handoff_s
             )
 
@@ -297,14 +299,14 @@ class Catalog:
         return dict(METRICS)
 
     def get_stats(self) -> OffloadingConnectorStats | None:
-        stats = take_connector_stats(self._chunks)
+        stats = take_transfer_stats_as_vllm_metrics(self._chunks)
         while self.token_counts:
             outcome, count = self.token_counts.popitem()
             stats.increase_counter(TOKENS, count, (outcome,))
         return stats
 
 
-def take_connector_stats(chunks: Chunks) -> OffloadingConnectorStats:
+def take_transfer_stats_as_vllm_metrics(chunks: Chunks) -> OffloadingConnectorStats:
     """Return and reset a connection's counts and times, as vLLM's metrics."""
     stats = OffloadingConnectorStats()
     for outcome, count in chunks.take_counts().items():

@@ -15,7 +15,7 @@ from pinfold.engines.vllm.catalog import Options
 from pinfold.engines.vllm.guards import (
     all_gather_worker_properties,
     can_kv_cache_group_omit_blocks,
-    check_workers,
+    check_workers_share_staging_pool,
 )
 from pinfold.engines.vllm.model import log
 
@@ -86,7 +86,9 @@ def add_kv_cache_sizes_to_config(config: Any, kv_cache_config: Any, *, is_worker
     parallel = offloading.parallel
     if uses_pool:
         if is_worker:
-            check_workers(all_gather_worker_properties(offloading.worker_kv_bytes_per_block))
+            check_workers_share_staging_pool(
+                all_gather_worker_properties(offloading.worker_kv_bytes_per_block)
+            )
         pool_bytes = min(POOL_BYTES_MAX, max(POOL_BYTES_MIN, worker_bytes * parallel.world_size))
         extra.setdefault("cpu_bytes_to_use", pool_bytes)
     else:

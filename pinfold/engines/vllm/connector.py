@@ -75,12 +75,12 @@ class PinfoldConnector(OffloadingConnector):
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         """Start the worker, and test its copies on the model's own tensors."""
         super().register_kv_caches(kv_caches)
-        fences.patch_model_runners()
+        fences.patch_runners_to_wait_for_stores()
         if self._worker is not None:
             blocks = self._kv_cache_config.num_blocks
             for index, group in enumerate(self.connector_worker.spec.config.groups):
                 layers = {n: group_kernel_blocks(kv_caches[n], blocks) for n in group.layer_names}
-                self._worker.test_copies(index, layers)
+                self._worker.verify_store_and_load_round_trip(index, layers)
             log.info("pinfold: the self-test passed")
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
@@ -104,7 +104,7 @@ class PinfoldConnector(OffloadingConnector):
         if self._manager is not None and self._manager.is_awaiting_lookup_or_handoff(request_id):
             return None, False
         if self._admission is not None and not self._admission.try_admit(
-            request, num_computed_tokens, self._catalog.get_prompt_record(request_id)
+            request, num_computed_tokens, self._catalog.get_request_lookup_record(request_id)
         ):
             return None, False
         return super().get_num_new_matched_tokens(request, num_computed_tokens)
@@ -124,7 +124,7 @@ class PinfoldConnector(OffloadingConnector):
         if num_external_tokens:
             self._loading_tokens[request.request_id] = num_external_tokens
         else:
-            fences.report_unfilled_blocks(self.scheduler, blocks)
+            fences.report_blocks_awaiting_external_load(self.scheduler, blocks)
             self._catalog.release_pins(request.request_id)
 
     def _count_loaded_tokens(self, request_id: str, outcome: str) -> None:
@@ -132,7 +132,7 @@ class PinfoldConnector(OffloadingConnector):
             self._catalog.token_counts[outcome] += tokens
 
     def build_connector_meta(self, scheduler_output: Any) -> Any:
-        fences.report_blocks_of_other_groups(self.scheduler, scheduler_output)
+        fences.report_blocks_of_non_offloaded_groups(self.scheduler, scheduler_output)
         meta = super().build_connector_meta(scheduler_output)
         if self._admission is not None:
             self._admission.end_step(scheduler_output)
@@ -163,9 +163,11 @@ class PinfoldConnector(OffloadingConnector):
     def on_new_request(self, request: Any) -> None:
         super().on_new_request(request)
         if self._manager is not None and request.block_hashes:
-            self._manager.get_prompt_record(request.request_id).root = request.block_hashes[0].hex()
+            self._manager.get_request_lookup_record(request.request_id).root = request.block_hashes[
+                0
+            ].hex()
         if request.lora_request is not None:
-            self._catalog.set_lora_adapter(
+            self._catalog.register_request_lora_adapter(
                 request.request_id, partial(self._adapters.fingerprint, request.lora_request)
             )
         chains = self._list_prompt_chains(request)
@@ -221,7 +223,7 @@ class PinfoldConnector(OffloadingConnector):
         self.scheduler._current_batch_jobs_to_flush |= to_flush
         # vLLM kept the old KV of running requests, and will offer it for storing again.
         if self._kv_cache_manager.usage > 0:
-            self._catalog.identity.switch_to_private_name(
+            self._catalog.identity.switch_to_unshared_identity(
                 "the cache was reset while requests were running; reset it again"
             )
         else:

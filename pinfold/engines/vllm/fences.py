@@ -22,15 +22,15 @@ RUNNERS: Final = {
 """The model runners that zero or copy into new blocks before they notify the connector."""
 
 
-def patch_model_runners() -> None:
+def patch_runners_to_wait_for_stores() -> None:
     """Make the imported model runners wait for stores before they initialize new blocks."""
     for module, name in RUNNERS.items():
         runner: Any = getattr(sys.modules.get(module), name, None)
         if runner is not None and not hasattr(runner.update_requests, "waits_for_stores"):
-            runner.update_requests = _wait_for_stores_before(runner.update_requests)
+            runner.update_requests = _wrap_to_wait_for_pending_stores(runner.update_requests)
 
 
-def _wait_for_stores_before(update_requests: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_to_wait_for_pending_stores(update_requests: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(update_requests)
     def wait_and_update(runner: Any, output: Any, *args: Any, **kwargs: Any) -> Any:
         writes_blocks = output.new_block_ids_to_zero or output.kv_cache_block_copies
@@ -50,13 +50,13 @@ def _wait_for_stores(connector: Any, metadata: Any) -> None:
             _wait_for_stores(child, child_metadata)
 
 
-def report_unfilled_blocks(scheduler: Any, blocks: Any) -> None:
+def report_blocks_awaiting_external_load(scheduler: Any, blocks: Any) -> None:
     """Report a request's new blocks, which another connector may be about to load into."""
     new = (block.block_id for group in blocks.blocks for block in group if block.block_hash is None)
     _report_allocated_blocks(scheduler, new)
 
 
-def report_blocks_of_other_groups(scheduler: Any, scheduler_output: Any) -> None:
+def report_blocks_of_non_offloaded_groups(scheduler: Any, scheduler_output: Any) -> None:
     """Report the new blocks of KV cache groups that are not offloaded, but share the memory."""
     offloaded = {group.group_idx for group in scheduler.config.kv_group_configs}
     for _, groups, _ in yield_req_data(scheduler_output):

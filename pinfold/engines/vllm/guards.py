@@ -52,7 +52,7 @@ def _identify_host() -> str:
     return f"{socket.gethostname()} (boot ID {boot_id}, /dev/shm {shm.st_dev}:{shm.st_ino})"
 
 
-def check_workers(workers: Sequence[Worker]) -> None:
+def check_workers_share_staging_pool(workers: Sequence[Worker]) -> None:
     """Raise ValueError unless all workers map the same pool and divide it into the same rows."""
     hosts = sorted({worker.host for worker in workers})
     if len(hosts) > 1:
@@ -71,7 +71,7 @@ def check_workers(workers: Sequence[Worker]) -> None:
         )
 
 
-def check_scheduler(spec: Any) -> None:
+def check_staging_pool_exists_and_unlink(spec: Any) -> None:
     """Raise ValueError if the scheduler had to create the staging pool. Otherwise, unlink it.
 
     The workers start first, so a missing pool means that they run on another host.
@@ -87,7 +87,7 @@ def check_scheduler(spec: Any) -> None:
     Path(pool.mmap_path).unlink(missing_ok=True)
 
 
-def check_standalone_tier(spec: Any) -> None:
+def check_tier_is_safe_without_connector(spec: Any) -> None:
     """Raise ValueError for configurations that a tier cannot verify without `PinfoldConnector`."""
     config = next(find_connector_args_on_call_stack("vllm_config"), None)
     parallel = config and config.parallel_config

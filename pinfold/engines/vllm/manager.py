@@ -24,7 +24,7 @@ from vllm.v1.kv_offload.base import (
 from pinfold.core.ids import group_id
 from pinfold.engines.paged import Piece
 from pinfold.engines.vllm.catalog import Catalog, KeyTemplate, Options
-from pinfold.engines.vllm.model import layout_parts, log
+from pinfold.engines.vllm.model import describe_kv_layout_for_identity, log
 
 LOOKUP_WAIT_S: Final = 1.5
 """The longest time that a request waits for a lookup, including its time in the queue."""
@@ -80,7 +80,7 @@ class WorkerManager(Catalog, OffloadingManager):
 
     def __init__(self, spec: Any, options: Options, vllm_config: Any) -> None:
         shard_bytes = spec.config.worker_kv_bytes_per_block * spec.blocks_per_chunk
-        layout = layout_parts(spec, shard_bytes) | {"shards": spec.shards}
+        layout = describe_kv_layout_for_identity(spec, shard_bytes) | {"shards": spec.shards}
         self._open(spec, options, vllm_config, layout, shard_bytes, spec.shards)
         self._blocks_per_chunk = spec.blocks_per_chunk
         self._lookups: dict[str, Lookups] = {}
@@ -91,10 +91,12 @@ class WorkerManager(Catalog, OffloadingManager):
         self.scheduler: Any = None
         """vLLM's `OffloadingConnectorScheduler`, which knows each request's blocks."""
         self._closed = Event()
-        self._reporter = Thread(target=self._report_local_node, name="pinfold-host", daemon=True)
+        self._reporter = Thread(
+            target=self._log_whether_host_has_node, name="pinfold-host", daemon=True
+        )
         self._reporter.start()
 
-    def _report_local_node(self) -> None:
+    def _log_whether_host_has_node(self) -> None:
         while (is_local := self._chunks.has_local_node()) is None:
             if self._closed.wait(RETRY_S):
                 return

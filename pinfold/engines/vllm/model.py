@@ -22,7 +22,7 @@ from pinfold.engines.identity import (
     find_cached_hub_commit,
     hash_json_value,
     identify_model_weights,
-    read_present_attributes,
+    read_non_none_attributes,
 )
 
 TESTED: Final = ("0.32.0", "0.35.0")
@@ -33,7 +33,7 @@ releases stored must not be loaded.
 log = init_logger("vllm.pinfold")
 
 
-def layout_parts(spec: Any, chunk_bytes: int) -> dict[str, Any]:
+def describe_kv_layout_for_identity(spec: Any, chunk_bytes: int) -> dict[str, Any]:
     """Return the identity parts that vLLM passes to a secondary tier.
 
     A chunk is ordered by worker, so only the canonical and replicated layouts can be shared between
@@ -89,10 +89,10 @@ def build_engine_identity(
     target, load = config.model_config, config.load_config
     parts = layout | {
         "model": _collect_model_identity_fields(target),
-        "load": read_present_attributes(
+        "load": read_non_none_attributes(
             load, "load_format", "model_loader_extra_config", "ignore_patterns"
         ),
-        "cache": read_present_attributes(
+        "cache": read_non_none_attributes(
             config.cache_config,
             "cache_dtype",
             "kv_cache_dtype_skip_layers",
@@ -162,8 +162,8 @@ def _collect_model_identity_fields(model: Any) -> dict[str, Any]:
     )
     return (
         {"config": fields}
-        | read_present_attributes(model.multimodal_config, *multimodal)
-        | read_present_attributes(
+        | read_non_none_attributes(model.multimodal_config, *multimodal)
+        | read_non_none_attributes(
             model,
             "dtype",
             "quantization",
@@ -179,7 +179,7 @@ def _collect_model_identity_fields(model: Any) -> dict[str, Any]:
 
 
 def _collect_attention_identity_fields(config: Any) -> dict[str, Any]:
-    parts = read_present_attributes(
+    parts = read_non_none_attributes(
         config.attention_config, "backend_per_kind", "indexer_kv_dtype", "use_non_causal"
     )
     try:
@@ -189,14 +189,14 @@ def _collect_attention_identity_fields(config: Any) -> dict[str, Any]:
         parts["backend"] = [config.attention_config.backend, current_platform.get_device_name()]
     if current_platform.is_cpu():  # the CPU backend packs KV for the instruction set
         parts["cpu"] = [platform.machine(), current_platform._is_amx_tile_supported()]
-    return parts | read_present_attributes(config, "use_v2_model_runner")
+    return parts | read_non_none_attributes(config, "use_v2_model_runner")
 
 
 def _collect_draft_model_identity_fields(config: Any) -> dict[str, Any] | None:
     speculative = config.speculative_config
     if speculative is None:
         return None
-    parts = read_present_attributes(
+    parts = read_non_none_attributes(
         speculative, "method", "attention_backend", "kv_cache_dtype", "draft_tensor_parallel_size"
     )
     draft, target = speculative.draft_model_config, config.model_config
@@ -228,7 +228,7 @@ class LoraAdapterRegistry:
 
     def __init__(self, config: Any) -> None:
         self._started_ns = _engine_start_ns(config)
-        self._settings = read_present_attributes(
+        self._settings = read_non_none_attributes(
             config.lora_config, "lora_dtype", "target_modules", "enable_tower_connector_lora"
         )
         self._paths: dict[int, str] = {}

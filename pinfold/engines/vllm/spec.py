@@ -31,7 +31,7 @@ class WorkerSpec(OffloadingSpec):
     def build_metric_definitions(cls, extra_config: dict[str, Any]) -> dict[str, Any]:
         return dict(METRICS)
 
-    def count_window_rows(self, row_bytes: int) -> int:
+    def count_chunks_in_staging_buffer(self, row_bytes: int) -> int:
         """Return how many chunks of this size a worker keeps in host memory."""
         workers: int = self.config.parallel.world_size
         default_bytes: int = min(WINDOW_BYTES_MAX, self.extra_config["pinfold_window_bytes"])

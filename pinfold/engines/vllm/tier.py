@@ -25,8 +25,11 @@ from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
 from pinfold.core.ids import Key
 from pinfold.engines.chunks import hash_identity_fields
 from pinfold.engines.vllm.catalog import Catalog, KeyTemplate, Options
-from pinfold.engines.vllm.guards import check_scheduler, check_standalone_tier
-from pinfold.engines.vllm.model import layout_parts, log
+from pinfold.engines.vllm.guards import (
+    check_staging_pool_exists_and_unlink,
+    check_tier_is_safe_without_connector,
+)
+from pinfold.engines.vllm.model import describe_kv_layout_for_identity, log
 
 try:
     from vllm.v1.kv_offload.async_lookup import AsyncLookupManager
@@ -91,8 +94,8 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         )
         self._standalone = vllm_config is None
         if self._standalone:
-            check_standalone_tier(offloading_spec)
-        check_scheduler(offloading_spec)
+            check_tier_is_safe_without_connector(offloading_spec)
+        check_staging_pool_exists_and_unlink(offloading_spec)
         options = Options(
             endpoint=endpoint,
             cell=cell,
@@ -108,13 +111,13 @@ class PinfoldTier(Catalog, SecondaryTierManager):
             revision_file=revision_file,
             handoff_wait=handoff_wait,
         )
-        layout = layout_parts(offloading_spec, self.block_size_bytes)
+        layout = describe_kv_layout_for_identity(offloading_spec, self.block_size_bytes)
         self._open(offloading_spec, options, vllm_config, layout, self.block_size_bytes)
         self._memory = primary_kv_view.cast("B")
         self._jobs: dict[int, Job] = {}
         self._finder = Finder(self)
 
-    def _staging_row(self, index: int) -> memoryview:
+    def _view_chunk_in_staging_buffer(self, index: int) -> memoryview:
         size = self.block_size_bytes
         return self._memory[index * size : (index + 1) * size]
 
@@ -161,7 +164,10 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         )
         transferred = Future[list[bool]]()
         if template := self._make_key_template(request.req_id):
-            chunks = [(template.make_key(key), [self._staging_row(int(rows[key]))]) for key in keys]
+            chunks = [
+                (template.make_key(key), [self._view_chunk_in_staging_buffer(int(rows[key]))])
+                for key in keys
+            ]
             transferred = (
                 self._chunks.submit_load(self._chunks.load, chunks)
                 if loads
@@ -218,7 +224,7 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         """
         wait([job.moved for job in self._jobs.values()])
         if self._standalone:
-            self.identity.switch_to_private_name(
+            self.identity.switch_to_unshared_identity(
                 "the cache was reset; to share again, use PinfoldConnector with revision_file"
             )
             self.publish_removal_of_all_chunks()
@@ -233,4 +239,6 @@ class PinfoldTier(Catalog, SecondaryTierManager):
 
 def identity(spec: Any, chunk_bytes: int) -> str:
     """Return a hash of the model's path and the layout of a chunk."""
-    return hash_identity_fields(spec.config.model.name, layout_parts(spec, chunk_bytes))
+    return hash_identity_fields(
+        spec.config.model.name, describe_kv_layout_for_identity(spec, chunk_bytes)
+    )

@@ -14,7 +14,7 @@ from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 
 from pinfold.core.ids import Key, group_id
 from pinfold.engines.paged import BlockCopier, Piece, TransferWindow, find_round_trip_copy_error
-from pinfold.engines.vllm.catalog import Options, take_connector_stats
+from pinfold.engines.vllm.catalog import Options, take_transfer_stats_as_vllm_metrics
 from pinfold.engines.vllm.manager import IDLE_WAIT_S, Transfer
 from pinfold.engines.vllm.model import log
 from pinfold.settings.units import parse_duration_ms
@@ -60,7 +60,7 @@ class TransferWorker(OffloadingWorker):
         self._downloader = BlockCopier(groups, spec.blocks_per_chunk)
         self._uploader = BlockCopier(groups, spec.blocks_per_chunk)
         row_bytes, is_cuda = self._uploader.row_bytes, self._uploader.is_cuda
-        rows = spec.count_window_rows(row_bytes)
+        rows = spec.count_chunks_in_staging_buffer(row_bytes)
         self._batch_rows = max(1, BATCH_BYTES // row_bytes)
         # Stores get most rows, because a store without a row keeps the engine's blocks busy.
         load_rows = max(1, min(rows // 4, options.threads * self._batch_rows))
@@ -77,7 +77,7 @@ class TransferWorker(OffloadingWorker):
             "pinfold: shard %d transfers through %d chunks of %d bytes", spec.shard, rows, row_bytes
         )
 
-    def test_copies(self, group: int, layers: Mapping[str, Any]) -> None:
+    def verify_store_and_load_round_trip(self, group: int, layers: Mapping[str, Any]) -> None:
         """Raise RuntimeError unless a group's blocks survive a store and a load, without a cluster.
 
         `layers` are the model's own KV tensors, by name and indexed by block.
@@ -182,7 +182,7 @@ class TransferWorker(OffloadingWorker):
         self, batch: Sequence[tuple[Key, Piece]], rows: Sequence[Any]
     ) -> bool:
         try:
-            return all(self._chunks.store(self._pair_keys_with_window_rows(batch, rows)))
+            return all(self._chunks.store(self._pair_keys_with_staging_buffers(batch, rows)))
         finally:
             self._store_window.release(rows)
 
@@ -199,7 +199,7 @@ class TransferWorker(OffloadingWorker):
             deadline_s = time.monotonic() + timeout_ms / 1_000
             try:
                 if not all(
-                    self._chunks.load(self._pair_keys_with_window_rows(batch, rows), timeout_ms)
+                    self._chunks.load(self._pair_keys_with_staging_buffers(batch, rows), timeout_ms)
                 ):
                     # A node has stopped responding. Until its lease expires, lookups still find its
                     # chunks, and each queued request would wait for a timeout of its own.
@@ -212,7 +212,7 @@ class TransferWorker(OffloadingWorker):
                 self._load_window.release(rows)
         return True
 
-    def _pair_keys_with_window_rows(
+    def _pair_keys_with_staging_buffers(
         self, batch: Sequence[tuple[Key, Piece]], rows: Sequence[Any]
     ) -> list[tuple[Key, list[memoryview]]]:
         pairs = zip(batch, rows, strict=True)
@@ -277,7 +277,7 @@ class TransferWorker(OffloadingWorker):
                 pass
 
     def take_stats(self) -> Any:
-        return take_connector_stats(self._chunks)
+        return take_transfer_stats_as_vllm_metrics(self._chunks)
 
     def shutdown(self) -> None:
         self.wait(set(self._jobs))

@@ -162,7 +162,7 @@ def _build_result(
         checks_refused=sorted(coverage.refused),
         reasons_given=sorted(coverage.given),
         events_taken=sorted(coverage.events),
-        topics=list_covered_topics(world),
+        topics=list_features_covered_by_search(world),
     )
 
 
@@ -456,6 +456,6 @@ TOPICS: Final[dict[str, Callable[[World], bool]]] = {
 """Behaviors that the worlds should cover, each with a predicate that detects it in a world."""
 
 
-def list_covered_topics(world: World) -> list[str]:
+def list_features_covered_by_search(world: World) -> list[str]:
     """Return the names of the `TOPICS` that the search of this world has covered so far."""
     return [name for name, seen in TOPICS.items() if seen(world)]

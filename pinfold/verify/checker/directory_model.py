@@ -9,7 +9,7 @@ from typing import Any
 from attrs import define
 
 from pinfold.core.directory import Directory
-from pinfold.core.directory.records.indexes import index_pending_work
+from pinfold.core.directory.records.indexes import refresh_group_background_work
 from pinfold.core.directory.records.ledger import find_copy
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import DirectoryState
@@ -70,11 +70,11 @@ class DirectoryModel:
             self.deposed,
             running,
             durable,
-            tuple([_make_output_key(ready) for ready in self.uncommitted]),
+            tuple([_fingerprint_messages_and_writes(ready) for ready in self.uncommitted]),
         )
 
 
-def _make_output_key(ready: Ready) -> Key:
+def _fingerprint_messages_and_writes(ready: Ready) -> Key:
     return (
         tuple(
             [make_message_key(output.target, output.message) for output in outgoing_messages(ready)]
@@ -147,7 +147,7 @@ def step_directory(
         before = _backdate_last_heartbeat(before, event)
     after = before.copy()
     ready = after.step(event, NOW)
-    properties.check_directory_step(before, after, event, ready)
+    properties.check_directory_step_invariants(before, after, event, ready)
     if model.deposed:
         if ready.persist:
             # The commit is refused because the term has ended, so no output is sent.
@@ -237,7 +237,7 @@ def restart_directory(participants: Participants, model: DirectoryModel) -> Dire
     before = state.copy()
     machine = Directory(participants.directory_config, state)
     ready = machine.start(NOW)
-    properties.check_restart(before, machine)
+    properties.check_restart_keeps_state_in_new_term(before, machine)
     return DirectoryResult(
         DirectoryModel(machine, apply_writes(model.tables, ready.persist)), (ready,), True
     )
@@ -356,7 +356,7 @@ def _expire_copy_deadline(group: GroupId, copy_id: CopyId, state: DirectoryState
             for copy in state.copies[group]
         ]
     )
-    index_pending_work(state, group)
+    refresh_group_background_work(state, group)
 
 
 def _expire_repair_timer(state: DirectoryState) -> None:

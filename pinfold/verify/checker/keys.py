@@ -7,10 +7,11 @@ from the omitted values.
   any order, regardless of what is in flight, and the world's file limits how often a timer fires
   early. So a key records only whether each deadline has passed. A deadline that a step sets to "now
   + a duration" has not.
-- **Statistics.** Counters, access times, the alarm, versions (`check_progress` compares them on
-  whole states), an inventory's snapshot number (it separates the parts of different snapshots, and
-  snapshots in a world have one part), and the count of registration attempts (it only spaces the
-  retries). The *order* of last use is kept, because eviction depends on it.
+- **Statistics.** Counters, access times, the alarm, versions (`check_state_never_regresses`
+  compares them on whole states), an inventory's snapshot number (it separates the parts of
+  different snapshots, and snapshots in a world have one part), and the count of registration
+  attempts (it only spaces the retries). The *order* of last use is kept, because eviction depends
+  on it.
 - **Indexes.** An invariant already requires them to match the records. The order in which they list
   copies is kept.
 
@@ -166,7 +167,7 @@ def make_directory_key(state: DirectoryState) -> Key:
     )
 
 
-def _make_instance_key(place: Place) -> Key:
+def _fingerprint_tier_instance(place: Place) -> Key:
     return (int(place.instance.tier), place.slots, int(place.stage))
 
 
@@ -176,7 +177,7 @@ def _make_node_copy_key(copy: NodeCopy) -> Key:
         *copy.id,
         copy.spec.group,
         int(copy.condition),
-        tuple([_make_instance_key(place) for place in copy.places]),
+        tuple([_fingerprint_tier_instance(place) for place in copy.places]),
         copy.manifest,
         copy.writer,
         copy.store,

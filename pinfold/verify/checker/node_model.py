@@ -128,7 +128,7 @@ def step_node(
     assert machine is not None
     after = machine.copy()
     ready = after.step(event, NOW)
-    properties.check_node_step(machine, after, event, ready)
+    properties.check_node_step_invariants(machine, after, event, ready)
     tier_data = apply_io_start(model.tier_data, ready.transfer)
     next_model = NodeModel(
         model.index,
@@ -139,7 +139,9 @@ def step_node(
         model.files,
         model.had_io_fault,
     )
-    properties.check_stored_data(next_model.machine, next_model.tier_data, next_model.had_io_fault)
+    properties.check_stored_data_matches_manifests(
+        next_model.machine, next_model.tier_data, next_model.had_io_fault
+    )
     return NodeResult(next_model, store, ready)
 
 
@@ -372,13 +374,13 @@ def _iter_timer_actions(
         yield make_timer_action(
             ("deadline", str(copy)),
             WHEN_IDLE,
-            partial(_replace_copy_job, evolve(job, deadline=NOW)),
+            partial(_set_transfer_job_in_state, evolve(job, deadline=NOW)),
         )
         if job.retry_at > NOW:
             yield make_timer_action(
                 ("ask again", str(copy)),
                 WHEN_IDLE,
-                partial(_replace_copy_job, evolve(job, retry_at=NOW)),
+                partial(_set_transfer_job_in_state, evolve(job, retry_at=NOW)),
             )
     for key, unreleased in state.release_retries.items():
         if not any(
@@ -388,15 +390,17 @@ def _iter_timer_actions(
             yield make_timer_action(
                 ("release again", str(key[0])),
                 WHEN_IDLE,
-                partial(_replace_release_retry, key, evolve(unreleased, at=NOW)),
+                partial(_set_release_retry_in_state, key, evolve(unreleased, at=NOW)),
             )
 
 
-def _replace_copy_job(job: CopyJob, state: NodeState) -> None:
+def _set_transfer_job_in_state(job: CopyJob, state: NodeState) -> None:
     state.jobs[job.copy] = job
 
 
-def _replace_release_retry(key: tuple[CopyId, Tier], retry: ReleaseRetry, state: NodeState) -> None:
+def _set_release_retry_in_state(
+    key: tuple[CopyId, Tier], retry: ReleaseRetry, state: NodeState
+) -> None:
     state.release_retries[key] = retry
 
 
@@ -466,7 +470,9 @@ def complete_io(
     if isinstance(operation, LoadBlocks):
         return _complete_load(operation, failure, tier_data, files, store, had_io_fault)
     if isinstance(operation, CloneInstance):
-        return _complete_clone(operation, tier_data, files, store, group_at, had_io_fault)
+        return _complete_copy_between_tiers(
+            operation, tier_data, files, store, group_at, had_io_fault
+        )
     if isinstance(operation, ReleaseInstance):
         return _complete_release(operation, tier_data, files, store)
     assert isinstance(operation, ListStore)
@@ -534,7 +540,7 @@ def _complete_load(
     )
 
 
-def _complete_clone(
+def _complete_copy_between_tiers(
     operation: CloneInstance,
     tier_data: StoredBlocks,
     files: Files,

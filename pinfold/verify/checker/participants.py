@@ -128,11 +128,11 @@ class Participants:
             )
         return self.messages.intern(digest, message)
 
-    def intern_outputs(self, ready: Ready) -> Outputs:
+    def intern_messages_of_step(self, ready: Ready) -> Outputs:
         """Intern the messages and replies of one `Ready`, and return their IDs."""
-        return self.intern_all_outputs((ready,))
+        return self.intern_messages_of_steps((ready,))
 
-    def intern_all_outputs(self, readies: Iterable[Ready]) -> Outputs:
+    def intern_messages_of_steps(self, readies: Iterable[Ready]) -> Outputs:
         in_flight: list[int] = []
         received: list[tuple[int, int]] = []
         for ready in readies:

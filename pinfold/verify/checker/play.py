@@ -90,11 +90,13 @@ def format_scenario_line(
             + format_message(participants, participants.messages.items[description[lost + 1]].body)
         )
         description = description[:lost]
-    plain = " ".join(_format_base_line(participants, description, in_flight).split())
+    plain = " ".join(
+        _format_step_as_transcript_command(participants, description, in_flight).split()
+    )
     return " ".join([plain, *(f"({effect})" for effect in side_effects)])
 
 
-def _format_base_line(
+def _format_step_as_transcript_command(
     participants: Participants, description: Description, in_flight: Sequence[int]
 ) -> str:
     if description[0] in _MESSAGE_VERBS and is_message_id(description, 1):

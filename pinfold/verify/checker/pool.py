@@ -132,7 +132,7 @@ class MessageSets:
             self.items.append(key)
         return number
 
-    def compute_send_delta(self, current: int, sent: int) -> int:
+    def compute_state_delta_for_sent_messages(self, current: int, sent: int) -> int:
         """Return the amount to add to a packed state to put more messages in flight.
 
         `current` is the ID of the set of messages already in flight, and `sent` the ID of the set

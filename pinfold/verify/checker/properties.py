@@ -80,10 +80,12 @@ def first_differing_table(
     return ""
 
 
-def check_directory_step(before: Directory, after: Directory, event: Any, ready: Ready) -> None:
+def check_directory_step_invariants(
+    before: Directory, after: Directory, event: Any, ready: Ready
+) -> None:
     invariants.check_all(after.state, after.config)
-    invariants.check_progress(before.state, after.state)
-    check_pending_copies(after.state)
+    invariants.check_state_never_regresses(before.state, after.state)
+    check_pending_copies_have_live_owner(after.state)
     if type(event) is not Tick:
         _check_idempotent(after, event, ready)
     else:
@@ -91,7 +93,7 @@ def check_directory_step(before: Directory, after: Directory, event: Any, ready:
         _check_pinned_not_evicted(before.state, after.state)
     if type(event) is Command:
         _check_refusal_is_noop(before, after, ready)
-        _check_accepted_command(before, event, ready)
+        _check_accepted_command_respects_holds(before, event, ready)
     check_holds_preserved(before.state, after.state)
     if type(event) is Report or type(event) is Inventory:
         _check_stale_report_is_ignored(before, after, event)
@@ -148,7 +150,7 @@ def _check_refusal_is_noop(before: Directory, after: Directory, ready: Ready) ->
         _require(renewed, "REFUSE-1", "a refused command changed another session's lease")
 
 
-def _check_accepted_command(before: Directory, event: Command, ready: Ready) -> None:
+def _check_accepted_command_respects_holds(before: Directory, event: Command, ready: Ready) -> None:
     """HOLD-1: an immediate eviction is accepted only for a group without holds.
 
     A move is accepted only for a group without pins, or with `allow_pinned`.
@@ -249,7 +251,7 @@ def _find_copy(state: DirectoryState, group: GroupId, copy_id: CopyId) -> Copy |
     return next((copy for copy in state.copies.get(group, ()) if copy.id == copy_id), None)
 
 
-def check_pending_copies(state: DirectoryState) -> None:
+def check_pending_copies_have_live_owner(state: DirectoryState) -> None:
     """Check that each writer has a session, and each INCOMING or FREEING copy has a live node.
 
     See Writes and "Node leases and rejoining" in protocol.md.
@@ -310,24 +312,26 @@ def check_durable_before_send(
             )
 
 
-def check_restart(durable: DirectoryState, machine: Directory) -> None:
+def check_restart_keeps_state_in_new_term(durable: DirectoryState, machine: Directory) -> None:
     invariants.check_all(machine.state, machine.config)
-    invariants.check_progress(durable, machine.state)
+    invariants.check_state_never_regresses(durable, machine.state)
     _require(
         machine.state.meta.term > durable.meta.term, "EPOCH-1", "a restart did not start a new term"
     )
 
 
-def check_node_step(before: Node, after: Node, event: Any, ready: Ready) -> None:
+def check_node_step_invariants(before: Node, after: Node, event: Any, ready: Ready) -> None:
     node_invariants.check_node(after.state, after.config)
     node_invariants.check_fencing_tokens_monotonic(before.state, after.state)
     if type(event) is Order:
-        _check_order_fencing(before, after, event, ready)
-        _check_reserved_capacity(before, event, ready)
+        _check_stale_orders_are_not_executed(before, after, event, ready)
+        _check_node_has_space_for_reservations(before, event, ready)
     _check_verified_before_readable(before, after, event)
 
 
-def _check_order_fencing(before: Node, after: Node, event: Order, ready: Ready) -> None:
+def _check_stale_orders_are_not_executed(
+    before: Node, after: Node, event: Order, ready: Ready
+) -> None:
     """FENCE-1: a node executes an order at most once, and only if the order is current.
 
     A current order has the node's incarnation and a higher (term, number) than the last one.
@@ -351,7 +355,7 @@ def _check_order_fencing(before: Node, after: Node, event: Order, ready: Ready) 
     )
 
 
-def _check_reserved_capacity(before: Node, event: Order, ready: Ready) -> None:
+def _check_node_has_space_for_reservations(before: Node, event: Order, ready: Ready) -> None:
     """CAP-1: check that a node has space for each copy that the directory reserved on it.
 
     The only excuse is space taken by data that the directory no longer counts (see Capacity in
@@ -395,7 +399,7 @@ def _check_verified_before_readable(before: Node, after: Node, event: Any) -> No
         _require(not new, "COPY-1", f"{copy_id} became readable without verification")
 
 
-def check_stored_data(
+def check_stored_data_matches_manifests(
     machine: Node | None, stored_blocks: StoredBlocks, had_io_fault: bool
 ) -> None:
     """COPY-1, USE-1: the stored data of each verified instance exists and matches its manifest."""

@@ -81,7 +81,7 @@ class Application:
         )
 
 
-def make_application(participants: Participants, model: ClientModel) -> Application:
+def make_caller_with_open_session(participants: Participants, model: ClientModel) -> Application:
     """Return an application whose client already has an open session."""
     name, limit_ms = participants.clients[model.index], RETRIES * RETRY_MS
     config = ClientConfig(
@@ -259,7 +259,7 @@ def _record_call_result(
         )
 
 
-def check_call_results(application: Application, state: DirectoryState) -> None:
+def check_call_results_match_directory(application: Application, state: DirectoryState) -> None:
     """Check that the results returned to the application agree with the directory's records."""
     if application.violation is not None:
         raise InvariantViolation(*application.violation)

@@ -154,7 +154,7 @@ def _on_node_response(
     """Handle a node's response. A response that does not match the pending request is dropped."""
     if model.request is None or message.token != model.request[2].token:
         if isinstance(message, requests.Guarded):
-            return model, _release_late_guard(participants, model, message)
+            return model, _release_guard_of_abandoned_request(participants, model, message)
         return model, ()
     group, _, request = model.request
     done = evolve(model, request=None)
@@ -202,7 +202,7 @@ def _on_node_response(
     return done, ()
 
 
-def _release_late_guard(
+def _release_guard_of_abandoned_request(
     participants: Participants, model: ClientModel, message: requests.Guarded
 ) -> Sends:
     """Release a guard that a node granted after the client had abandoned the request.
@@ -219,10 +219,10 @@ def _release_late_guard(
     return ((node, requests.Let(Peer(f"client/{name}"), f"late@{node}", message.guard)),)
 
 
-def check_acknowledged_state(model: ClientModel, state: DirectoryState) -> None:
+def check_acknowledged_commands_are_retained(model: ClientModel, state: DirectoryState) -> None:
     """HOLD-1, DUR-1: the directory retains a live session's acknowledged commands and holds."""
     if model.application is not None:
-        real_client.check_call_results(model.application, state)
+        real_client.check_call_results_match_directory(model.application, state)
     if not model.alive or model.ended or model.session not in state.sessions:
         return
     applied, _ = state.progress[model.session]
@@ -243,7 +243,9 @@ def check_acknowledged_state(model: ClientModel, state: DirectoryState) -> None:
             )
 
 
-def check_guarded_data(participants: Participants, model: ClientModel, node: NodeModel) -> None:
+def check_data_in_use_is_unchanged(
+    participants: Participants, model: ClientModel, node: NodeModel
+) -> None:
     """USE-1: data that a client reads zero-copy stays unchanged until it releases its guard."""
     machine = node.machine
     if machine is None:

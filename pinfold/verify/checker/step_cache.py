@@ -85,7 +85,7 @@ class StepCache:
     def intern_client(self, model: ClientModel) -> int:
         return self.clients.intern(compute_key_digest(model.key), model)
 
-    def intern_budget(self, budget: tuple[int, ...]) -> int:
+    def intern_fault_budget(self, budget: tuple[int, ...]) -> int:
         return self.budgets.intern(compute_key_digest(budget), budget)
 
     def spend_fault_budget(self, budget: int, fault: str) -> int:
@@ -96,7 +96,7 @@ class StepCache:
             left = self.budgets.items[budget]
             index = FAULTS.index(fault)
             cached = self._spent_budgets[key] = (
-                self.intern_budget((*left[:index], left[index] - 1, *left[index + 1 :]))
+                self.intern_fault_budget((*left[:index], left[index] - 1, *left[index + 1 :]))
                 if left[index]
                 else -1
             )
@@ -107,7 +107,7 @@ class StepCache:
         step: directory_model.DirectoryResult = execute()
         return (
             self.intern_directory(step.model),
-            (description, self.participants.intern_all_outputs(step.readies)),
+            (description, self.participants.intern_messages_of_steps(step.readies)),
             step.persisted,
         )
 
@@ -194,7 +194,7 @@ class StepCache:
             )
             cached = self._node_deliveries[key] = (
                 self.intern_node(step.model),
-                (description, self.participants.intern_outputs(step.ready)),
+                (description, self.participants.intern_messages_of_step(step.ready)),
             )
         return cached
 
@@ -213,7 +213,7 @@ class StepCache:
         if action.cached_step is None:
             self.trying = (action.label, ((), ()))
             step = action.execute()
-            label = (action.label, self.participants.intern_outputs(step.ready))
+            label = (action.label, self.participants.intern_messages_of_step(step.ready))
             action.cached_step = (
                 self.intern_node(step.model),
                 self.intern_store(step.store),
@@ -225,7 +225,7 @@ class StepCache:
     def make_initial_client(self, index: int, session: SessionId) -> int:
         model = ClientModel(index, session)
         if self.scripts[index][0][0].is_call:
-            model.application = real_client.make_application(self.participants, model)
+            model.application = real_client.make_caller_with_open_session(self.participants, model)
         return self.intern_client(model)
 
     def list_client_actions(self, model_id: int) -> list[tuple[Label, str, int]]:

@@ -124,9 +124,13 @@ class SuccessorGenerator:
         The caller must check the invariants of the states that it has not seen before.
         """
         steps: list[Successor] = []
-        add, send_delta, top = steps.append, self.message_sets.compute_send_delta, self.top
+        add, send_delta, top = (
+            steps.append,
+            self.message_sets.compute_state_delta_for_sent_messages,
+            self.top,
+        )
         packed_parts = state & self.low
-        for changes, others in self._list_enabled_changes(packed_parts, state >> top):
+        for changes, others in self._list_transitions_of_enabled_steps(packed_parts, state >> top):
             base = packed_parts | others << top
             for change in changes:
                 delivery = change[4]
@@ -136,7 +140,7 @@ class SuccessorGenerator:
                     add((base + delta + (send_delta(others, sent) if sent else 0), fault, label))
         return steps
 
-    def _list_enabled_changes(
+    def _list_transitions_of_enabled_steps(
         self, packed_parts: int, in_flight: int
     ) -> list[tuple[list[Change], int]]:
         """Return the effects of all enabled steps, grouped by participant or delivered message.
@@ -158,7 +162,7 @@ class SuccessorGenerator:
             key = packed_parts & mask | idle_bit
             changes = cache.get(key)
             if changes is None:
-                changes = cache[key] = self._compute_client_changes(
+                changes = cache[key] = self._compute_client_transitions(
                     self.layout.unpack(packed_parts), position, bool(idle)
                 )
             if changes:
@@ -168,8 +172,10 @@ class SuccessorGenerator:
                 key = packed_parts & mask | shifted_id
                 changes = self._changes_by_message.get(key)
                 if changes is None:
-                    changes = self._changes_by_message[key] = self._compute_message_changes(
-                        self.layout.unpack(packed_parts), shifted_id >> top
+                    changes = self._changes_by_message[key] = (
+                        self._compute_message_delivery_transitions(
+                            self.layout.unpack(packed_parts), shifted_id >> top
+                        )
                     )
                 all_changes.append((changes, others))
         for position, mask, cache in self._changes_by_node:
@@ -177,7 +183,7 @@ class SuccessorGenerator:
             key = packed_parts & mask | (idle | needs_repair << 1 | alive << 2) << top
             changes = cache.get(key)
             if changes is None:
-                changes = cache[key] = self._compute_node_changes(
+                changes = cache[key] = self._compute_node_transitions(
                     self.layout.unpack(packed_parts), position, bool(idle), bool(needs_repair)
                 )
             if changes:
@@ -194,7 +200,7 @@ class SuccessorGenerator:
         )
         changes = self._changes_by_directory.get(key)
         if changes is None:
-            computed = self._compute_directory_changes(
+            computed = self._compute_directory_transitions(
                 self.layout.unpack(packed_parts), bool(idle), STORE_REPAIRS[wanted]
             )
             changes = self._changes_by_directory[key] = computed
@@ -291,7 +297,7 @@ class SuccessorGenerator:
             "early" if trigger == WHEN_IDLE else "beat" if trigger == FOR_REPAIR else trigger,
         ), True
 
-    def _add_state_change(
+    def _append_state_transition(
         self,
         changes: list[Change],
         parts: State,
@@ -335,17 +341,17 @@ class SuccessorGenerator:
             return "crash node" if description[1] in self.participants.nodes else "crash directory"
         return verb
 
-    def _compute_client_changes(self, parts: State, position: int, idle: bool) -> list[Change]:
+    def _compute_client_transitions(self, parts: State, position: int, idle: bool) -> list[Change]:
         changes: list[Change] = []
         for label, trigger, model_id in self.step_cache.list_client_actions(parts[position]):
             budget, fault = self._charge_fault_budget(parts[self.budget], trigger, idle, False)
             if budget >= 0:
                 after = list(parts)
                 after[position], after[self.budget] = model_id, budget
-                self._add_state_change(changes, parts, after, label, fault)
+                self._append_state_transition(changes, parts, after, label, fault)
         return changes
 
-    def _compute_message_changes(self, parts: State, message_id: int) -> list[Change]:
+    def _compute_message_delivery_transitions(self, parts: State, message_id: int) -> list[Change]:
         """Return the possible effects of one message in flight: delivery, duplication or loss."""
         changes: list[Change] = []
         duplicate_budget = self.step_cache.spend_fault_budget(parts[self.budget], "duplicate")
@@ -365,7 +371,7 @@ class SuccessorGenerator:
         """
         budget = self.step_cache.spend_fault_budget(parts[self.budget], fault)
         if budget >= 0:
-            self._add_state_change(
+            self._append_state_transition(
                 changes, parts, [*parts[: self.budget], budget], (description, NO_OUTPUTS), True
             )
 
@@ -374,16 +380,16 @@ class SuccessorGenerator:
     ) -> None:
         position = NODES + self.participants.messages.items[message_id].index
         if self.step_cache.nodes.items[parts[position]].machine is None:
-            self._add_state_change(
+            self._append_state_transition(
                 changes, parts, list(parts), (("nobody is there", message_id), NO_OUTPUTS), False
             )
             return
         model_id, label = self.step_cache.deliver_to_node(parts[position], message_id)
         after = list(parts)
         after[position] = model_id
-        self._add_state_change(changes, parts, after, label, False)
+        self._append_state_transition(changes, parts, after, label, False)
         if duplicate_budget >= 0:
-            self._add_state_change(
+            self._append_state_transition(
                 changes,
                 parts,
                 [*after[: self.budget], duplicate_budget],
@@ -401,7 +407,7 @@ class SuccessorGenerator:
             self._add_directory_step(changes, parts, step, parts[self.budget], False)
             if duplicate_budget >= 0:
                 after = [step[0], *parts[DEPOSED : self.budget], duplicate_budget]
-                self._add_state_change(
+                self._append_state_transition(
                     changes,
                     parts,
                     after,
@@ -422,7 +428,7 @@ class SuccessorGenerator:
         if step_cache.directories.items[parts[DEPOSED]].messages_left:
             model_id, label, _ = step_cache.deliver_to_directory(parts[DEPOSED], message_id)
             self.deposed_has_sent |= label[1] != NO_OUTPUTS
-            self._add_state_change(
+            self._append_state_transition(
                 changes, parts, [parts[DIR], model_id, *parts[STORE:]], label, False
             )
 
@@ -431,7 +437,7 @@ class SuccessorGenerator:
     ) -> None:
         """Append a directory step, and a variant that crashes between commit and send."""
         model_id, label, persisted = step
-        self._add_state_change(
+        self._append_state_transition(
             changes, parts, [model_id, *parts[DEPOSED : self.budget], budget], label, fault
         )
         crash = (
@@ -454,7 +460,7 @@ class SuccessorGenerator:
         description: tuple[Any, ...],
     ) -> None:
         crashed = self.step_cache.crash_directory(model_id, committed)
-        self._add_state_change(
+        self._append_state_transition(
             changes,
             parts,
             [crashed, *parts[DEPOSED : self.budget], budget],
@@ -462,19 +468,24 @@ class SuccessorGenerator:
             True,
         )
 
-    def _compute_directory_changes(
+    def _compute_directory_transitions(
         self, parts: State, idle: bool, needed_store_repair: str
     ) -> list[Change]:
         changes: list[Change] = []
         step_cache = self.step_cache
         if step_cache.directories.items[parts[DIR]].machine is None:
             model_id, label, _ = step_cache.restart_directory(parts[DIR])
-            self._add_state_change(changes, parts, [model_id, *parts[DEPOSED:]], label, False)
+            self._append_state_transition(
+                changes, parts, [model_id, *parts[DEPOSED:]], label, False
+            )
             return changes
         for action in step_cache.list_directory_actions(parts[DIR]):
             needs_repair = bool(needed_store_repair) and action.subject == needed_store_repair
             budget, fault = self._charge_fault_budget(
-                parts[self.budget], self._choose_action_trigger(parts, action), idle, needs_repair
+                parts[self.budget],
+                self._choose_action_enabling_condition(parts, action),
+                idle,
+                needs_repair,
             )
             if budget < 0:
                 continue
@@ -486,7 +497,9 @@ class SuccessorGenerator:
             self._add_superseded_directory_steps(changes, parts)
         return changes
 
-    def _choose_action_trigger(self, parts: State, action: directory_model.DirectoryAction) -> str:
+    def _choose_action_enabling_condition(
+        self, parts: State, action: directory_model.DirectoryAction
+    ) -> str:
         """Return the condition under which a directory action can run in this state.
 
         The expiry of a dead client's session, or of a dead node's lease, does not count as a fault.
@@ -526,7 +539,7 @@ class SuccessorGenerator:
         depose = step_cache.spend_fault_budget(parts[self.budget], "depose")
         if depose >= 0 and parts[DEPOSED] == step_cache.no_directory:
             old, new, label = step_cache.supersede_directory(parts[DIR])
-            self._add_state_change(
+            self._append_state_transition(
                 changes, parts, [new, old, *parts[STORE : self.budget], depose], label, True
             )
 
@@ -537,7 +550,7 @@ class SuccessorGenerator:
                 model_id, (_, outputs), _ = self.step_cache.run_directory_action(action)
                 if model_id != parts[DEPOSED] or outputs != NO_OUTPUTS:
                     self.deposed_has_sent |= outputs != NO_OUTPUTS
-                    self._add_state_change(
+                    self._append_state_transition(
                         changes,
                         parts,
                         [parts[DIR], model_id, *parts[STORE:]],
@@ -545,11 +558,11 @@ class SuccessorGenerator:
                         False,
                     )
         ended = [parts[DIR], self.step_cache.no_directory, *parts[STORE:]]
-        self._add_state_change(
+        self._append_state_transition(
             changes, parts, ended, (("the deposed directory ends",), NO_OUTPUTS), False
         )
 
-    def _compute_node_changes(
+    def _compute_node_transitions(
         self, parts: State, position: int, idle: bool, needs_repair: bool
     ) -> list[Change]:
         changes: list[Change] = []
@@ -570,7 +583,7 @@ class SuccessorGenerator:
                 continue
             after = list(parts)
             after[position], after[STORE], after[self.budget] = model_id, store, budget
-            self._add_state_change(changes, parts, after, label, fault)
+            self._append_state_transition(changes, parts, after, label, fault)
         return changes
 
 
@@ -612,12 +625,12 @@ class ResponseDelivery:
         key = packed_parts & self.mask
         changes = self.cached_changes.get(key)
         if changes is None:
-            changes = self.cached_changes[key] = self._compute_changes(
+            changes = self.cached_changes[key] = self._compute_delivery_transitions(
                 self.generator.layout.unpack(packed_parts)
             )
         return changes
 
-    def _compute_changes(self, parts: State) -> list[Change]:
+    def _compute_delivery_transitions(self, parts: State) -> list[Change]:
         generator = self.generator
         description, (sent, received) = self.label
         after, outgoing = list(parts), self.sent

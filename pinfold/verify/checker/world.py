@@ -108,7 +108,7 @@ class World:
             step_cache.make_initial_client(index, session)
             for index, session in enumerate(cluster.sessions)
         ]
-        parts.append(step_cache.intern_budget(tuple(limit for _, limit in self.file.faults)))
+        parts.append(step_cache.intern_fault_budget(tuple(limit for _, limit in self.file.faults)))
         state = tuple(parts)
         self.check(state)
         return state
@@ -150,18 +150,22 @@ class PackedWorld:
         self.successors: Callable[[int], list[PackedSuccessor]] = generator.successors
         mask = generator.layout.mask_for_fields
         self._checks: list[tuple[int, set[int], Callable[[State], None]]] = [
-            (mask([DIR, STORE]), set(), self._check_stores),
+            (mask([DIR, STORE]), set(), self._check_stores_have_recorded_objects),
             (mask([DIR, generator.budget]), set(), self._check_no_spurious_data_loss),
         ]
         for position in range(NODES, generator.clients):
-            self._checks.append((mask([DIR, position]), set(), self._make_node_check(position)))
+            self._checks.append(
+                (mask([DIR, position]), set(), self._make_node_has_copies_check(position))
+            )
         for position in range(generator.clients, generator.budget):
-            self._checks.append((mask([DIR, position]), set(), self._make_client_check(position)))
+            self._checks.append(
+                (mask([DIR, position]), set(), self._make_acknowledged_commands_check(position))
+            )
             self._checks.append(
                 (
                     mask([position, *range(NODES, generator.clients)]),
                     set(),
-                    self._make_guarded_read_check(position),
+                    self._make_zero_copy_read_stability_check(position),
                 )
             )
         self._pending_work: dict[int, str] = {}
@@ -194,7 +198,7 @@ class PackedWorld:
                 run_check(self.generator.layout.unpack(state))
                 passed.add(pair)
 
-    def _check_stores(self, parts: State) -> None:
+    def _check_stores_have_recorded_objects(self, parts: State) -> None:
         directory = self.step_cache.directories.items[parts[DIR]].machine
         if directory is not None:
             properties.check_stores_have_objects(
@@ -209,7 +213,7 @@ class PackedWorld:
             budgets_left = self.step_cache.budgets.items[parts[self.generator.budget]]
             properties.check_no_spurious_loss(directory.state, self.world.file, budgets_left)
 
-    def _make_node_check(self, position: int) -> Callable[[State], None]:
+    def _make_node_has_copies_check(self, position: int) -> Callable[[State], None]:
         def check_node(parts: State) -> None:
             directory = self.step_cache.directories.items[parts[DIR]].machine
             node = self.step_cache.nodes.items[parts[position]]
@@ -220,25 +224,25 @@ class PackedWorld:
 
         return check_node
 
-    def _make_client_check(self, position: int) -> Callable[[State], None]:
-        def check_client(parts: State) -> None:
+    def _make_acknowledged_commands_check(self, position: int) -> Callable[[State], None]:
+        def check_client_commands_are_retained(parts: State) -> None:
             directory = self.step_cache.directories.items[parts[DIR]].machine
             model = self.step_cache.clients.items[parts[position]]
             if directory is not None and model.alive:
-                responses.check_acknowledged_state(model, directory.state)
+                responses.check_acknowledged_commands_are_retained(model, directory.state)
 
-        return check_client
+        return check_client_commands_are_retained
 
-    def _make_guarded_read_check(self, position: int) -> Callable[[State], None]:
-        def check_guarded_reads(parts: State) -> None:
+    def _make_zero_copy_read_stability_check(self, position: int) -> Callable[[State], None]:
+        def check_zero_copy_reads_are_stable(parts: State) -> None:
             model = self.step_cache.clients.items[parts[position]]
             if model.alive and model.guarded_reads:
                 for model_id in parts[NODES : self.generator.clients]:
-                    responses.check_guarded_data(
+                    responses.check_data_in_use_is_unchanged(
                         self.participants, model, self.step_cache.nodes.items[model_id]
                     )
 
-        return check_guarded_reads
+        return check_zero_copy_reads_are_stable
 
     def why_not_quiescent(self, state: int) -> str:
         if state >> self.generator.top:

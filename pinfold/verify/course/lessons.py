@@ -185,7 +185,7 @@ def package_folder() -> Path:
     return Path(str(files("pinfold")))
 
 
-def detect_lesson_edit_status(lesson: Lesson) -> tuple[str, int]:
+def detect_whether_lesson_code_is_edited(lesson: Lesson) -> tuple[str, int]:
     """Return the status of a lesson's code, and the line of its edit (0 if unknown).
 
     The status is "whole" (original), "broken" (the lesson's edit) or "changed" (another edit).
@@ -242,7 +242,7 @@ def check_lesson_in_temp_package(lesson: Lesson) -> list[LessonResult]:
 
     Raises `WorldError` if the lesson's file is already modified or the copy fails to run.
     """
-    if detect_lesson_edit_status(lesson)[0] != "whole":
+    if detect_whether_lesson_code_is_edited(lesson)[0] != "whole":
         raise WorldError(
             f"{lesson.file} is already modified: restore it first (`git checkout {lesson.file}`)"
         )

@@ -118,7 +118,7 @@ def has_revision(op: Op) -> bool:
     return op.returned is not None and op.revision > 0
 
 
-def check_real_time(history: History) -> Violations:
+def check_revisions_follow_real_time_order(history: History) -> Violations:
     """Check LIN-1 across all clients, if the history has a common clock.
 
     Queries are compared only within their term: a directory that does not yet know that it was
@@ -205,7 +205,7 @@ def check_terms_monotonic(history: History) -> Violations:
             newest = op
 
 
-def check_epochs_current(history: History) -> Violations:
+def check_responses_have_newest_epoch(history: History) -> Violations:
     """LIN-1, EPOCH-1: check that each response has the group's newest epoch as of its revision."""
     by_group: dict[str, list[Op]] = defaultdict(list)
     for op in history.ops:
@@ -297,7 +297,7 @@ def check_hold_lifecycle(history: History) -> Violations:
                 "HOLD-1", f"double effect: {op.hold} is taken by two commands", (acquire, op)
             )
         if op.op in RELEASES and op.outcome == "ok":
-            yield from _check_release(op, acquire, holds, history)
+            yield from _check_hold_release_is_valid(op, acquire, holds, history)
         elif _is_refused_release(op) and acquire is not None and op.session == acquire.session:
             # Only a release by the holder's session can reveal a lost hold. Any other session
             # correctly gets `UnknownHold`.
@@ -362,7 +362,9 @@ def _may_have_ended_hold(other: Op, op: Op, history: History) -> bool:
     return other.outcome == "unknown" and (other.invoke <= op.returned or not same_clock)
 
 
-def _check_release(op: Op, acquire: Op | None, holds: HoldIndex, history: History) -> Violations:
+def _check_hold_release_is_valid(
+    op: Op, acquire: Op | None, holds: HoldIndex, history: History
+) -> Violations:
     first = holds.released_by[op.hold]
     if _command_id(first) != _command_id(op):
         yield Violation(
@@ -447,10 +449,10 @@ def check_copies_immutable(history: History) -> Violations:
 
 
 RULES: Final[tuple[Callable[[History], Violations], ...]] = (
-    check_real_time,
+    check_revisions_follow_real_time_order,
     check_session_order,
     check_terms_monotonic,
-    check_epochs_current,
+    check_responses_have_newest_epoch,
     check_single_owner,
     check_single_response,
     check_unique_revisions,

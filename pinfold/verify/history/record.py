@@ -322,7 +322,7 @@ def _apply_response(op: Op, answer: Any) -> list[Op]:
         return [evolve(op, epoch=answer.epoch, manifest=answer.manifest.hex(), owner=location)]
     if isinstance(answer, requests.Blocks):
         return [evolve(op, copy=str(answer.copy), content=_block_checksums(answer))]
-    return [_apply_response_fields(op, answer)]
+    return [_copy_response_fields_into_operation(op, answer)]
 
 
 def _split_prefix_pin_into_pin_ops(op: Op, answer: answers.PrefixPinned) -> list[Op]:
@@ -353,7 +353,7 @@ def _copy_route_fields_to_op(op: Op, route: answers.Route) -> Op:
     )
 
 
-def _apply_response_fields(op: Op, answer: Any) -> Op:
+def _copy_response_fields_into_operation(op: Op, answer: Any) -> Op:
     """Copy the fields of a single-group response into its operation."""
     updates: dict[str, Any] = {}
     if isinstance(answer, answers.Created):

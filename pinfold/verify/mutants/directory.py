@@ -247,7 +247,7 @@ def inject_bug_losing_source_aborts_move(patcher: Patcher) -> None:
     def supersede_other_copies(
         group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
     ) -> Copy | None:
-        return transitions.supersede_other_copy(group, copy, other, held, facts)
+        return transitions.retire_or_free_outdated_copy(group, copy, other, held, facts)
 
     patcher.replace_transition_body(transitions.remove_authoritative_copy, remove_source_and_abort)
     patcher.replace_transition_body(transitions.promote_after_loss, supersede_other_copies)
@@ -490,7 +490,7 @@ def inject_bug_unreachable_copies_are_readable(patcher: Patcher) -> None:
     name="lapse_breaks_holds",
 )
 def inject_bug_node_lease_expiry_ends_holds(patcher: Patcher) -> None:
-    original = membership._update_copy_on_expired_node
+    original = membership._mark_or_remove_copy_of_expired_node
 
     def expire_and_lose_holds(
         ctx: StepContext, copy_id: CopyId, group_id: Any, limit_ms: int
@@ -509,7 +509,7 @@ def inject_bug_node_lease_expiry_ends_holds(patcher: Patcher) -> None:
     name="lapse_keeps_what_was_coming",
 )
 def inject_bug_lease_expiry_keeps_incoming_copies(patcher: Patcher) -> None:
-    original = membership._update_copy_on_expired_node
+    original = membership._mark_or_remove_copy_of_expired_node
 
     def expire_unless_incoming(
         ctx: StepContext, copy_id: CopyId, group_id: Any, limit_ms: int
@@ -529,7 +529,7 @@ def inject_bug_lease_expiry_keeps_incoming_copies(patcher: Patcher) -> None:
 )
 def inject_bug_old_copy_stays_authoritative_after_recreate(patcher: Patcher) -> None:
     patcher.replace_transition_body(
-        transitions.supersede_other_copy, lambda group, copy, other, held, facts: other
+        transitions.retire_or_free_outdated_copy, lambda group, copy, other, held, facts: other
     )
 
 
@@ -545,7 +545,9 @@ def inject_bug_shared_stores_are_not_scanned(patcher: Patcher) -> None:
             for copy_id in list(ctx.state.unfreed.get(store.name, ())):
                 timers._resend_free_order(ctx, copy_id)
 
-    patcher.replace_function(timers._maintain_stores, resend_frees_without_scanning)
+    patcher.replace_function(
+        timers._send_due_store_deletions_and_scans, resend_frees_without_scanning
+    )
 
 
 @declare_mutant(

@@ -88,14 +88,14 @@ def inject_bug_failed_commit_counts_as_success(patcher: Patcher) -> None:
     tests=("test_node_refuses_a_missing_or_foreign_data_folder",),
 )
 def inject_bug_node_accepts_missing_or_foreign_disk(patcher: Patcher) -> None:
-    original = node.NodeLoop._claim_data_folders
+    original = node.NodeLoop._verify_data_folder_ownership
 
     def claim_data_folder_ignoring_errors(self: node.NodeLoop, response: Any) -> None:
         with suppress(TierError):
             original(self, response)
 
     patcher.replace_attribute(
-        node.NodeLoop, "_claim_data_folders", claim_data_folder_ignoring_errors
+        node.NodeLoop, "_verify_data_folder_ownership", claim_data_folder_ignoring_errors
     )
 
 
@@ -104,7 +104,7 @@ def inject_bug_node_accepts_missing_or_foreign_disk(patcher: Patcher) -> None:
     "Directory restart and restore; EPOCH-1",
     "revisions are issued before their range is durable",
     name="ceilings_count_before_they_are_there",
-    tests=("test_only_first_commit_of_term_waits_for_ceiling",),
+    tests=("test_only_first_commit_waits_for_revision_ceiling_write",),
 )
 def inject_bug_revisions_are_issued_before_range_is_durable(patcher: Patcher) -> None:
     def assume_ceiling_written(self: CeilingStore, pending_write: Any) -> Outcome:
@@ -112,7 +112,9 @@ def inject_bug_revisions_are_issued_before_range_is_durable(patcher: Patcher) ->
         self._renew_at_revision = (self._meta.revision + pending_write.ceiling) // 2
         return Outcome.DONE
 
-    patcher.replace_attribute(CeilingStore, "_await_ceiling_write", assume_ceiling_written)
+    patcher.replace_attribute(
+        CeilingStore, "_wait_for_revision_ceiling_write", assume_ceiling_written
+    )
 
 
 @declare_mutant(
@@ -120,7 +122,7 @@ def inject_bug_revisions_are_issued_before_range_is_durable(patcher: Patcher) ->
     "Directory restart and restore; COPY-2",
     "an in-memory directory restarts without recovering its metadata",
     name="nothing_is_taken_in",
-    tests=("test_ceiling_store_loads_as_restored_metadata_without_groups",),
+    tests=("test_directory_can_start_from_revision_ceiling_alone",),
 )
 def inject_bug_restart_skips_metadata_recovery(patcher: Patcher) -> None:
     original = CeilingStore.scan

@@ -20,10 +20,10 @@ from pinfold.verify.mutants.declaration import declare_mutant
 from pinfold.verify.mutants.patching import Patcher
 
 
-def _accept_order(ctx: StepContext, order: Order) -> bool:
+def _accept_order_without_fencing(ctx: StepContext, order: Order) -> bool:
     link = ctx.state.links[order.shard]
     if (order.term, order.incarnation) > (link.term, link.incarnation):
-        registration.adopt_registration(ctx, link, order.term, order.incarnation)
+        registration.switch_to_new_term_or_incarnation(ctx, link, order.term, order.incarnation)
     ctx.state.links[order.shard] = evolve(ctx.state.links[order.shard], number=order.number)
     return True
 
@@ -40,7 +40,7 @@ def inject_bug_node_accepts_duplicate_orders(patcher: Patcher) -> None:
         return (
             not ctx.state.fenced
             and order.incarnation == link.incarnation
-            and _accept_order(ctx, order)
+            and _accept_order_without_fencing(ctx, order)
         )
 
     patcher.replace_function(registration.try_accept_order, accept_any_order_number)
@@ -56,7 +56,12 @@ def inject_bug_node_accepts_orders_for_other_incarnation(patcher: Patcher) -> No
     def accept_any_incarnation(ctx: StepContext, order: Order) -> bool:
         link = ctx.state.links[order.shard]
         fresh = (order.term, order.number) > (link.term, link.number)
-        return not ctx.state.fenced and fresh and link.incarnation > 0 and _accept_order(ctx, order)
+        return (
+            not ctx.state.fenced
+            and fresh
+            and link.incarnation > 0
+            and _accept_order_without_fencing(ctx, order)
+        )
 
     patcher.replace_function(registration.try_accept_order, accept_any_incarnation)
 
@@ -83,7 +88,9 @@ def inject_bug_order_numbers_are_compared_without_term(patcher: Patcher) -> None
             ctx.inventories_due[link.shard] = None
 
     patcher.replace_function(registration.try_accept_order, accept_order_ignoring_term)
-    patcher.replace_function(registration.adopt_registration, register_keeping_order_number)
+    patcher.replace_function(
+        registration.switch_to_new_term_or_incarnation, register_keeping_order_number
+    )
 
 
 @declare_mutant(
@@ -99,13 +106,13 @@ def inject_bug_free_ignores_guards(patcher: Patcher) -> None:
             return
         for place in copy.places:
             if place.stage is Stage.RETIRING:
-                copy = ctx.update_instance(copy, evolve(place, stage=Stage.RELEASING))
+                copy = ctx.replace_copy_instance_in_tier(copy, evolve(place, stage=Stage.RELEASING))
                 freeing.submit_release(ctx, copy_id, place.instance)
         if not copy.places and copy.condition is Condition.FREEING:
             del ctx.state.copies[copy_id]
-            ctx.report_fact(Freed(copy_id), copy_id.shard)
+            ctx.queue_report_to_directory(Freed(copy_id), copy_id.shard)
 
-    patcher.replace_function(freeing.release_unguarded_instances, reclaim_despite_guards)
+    patcher.replace_function(freeing.release_retired_instances_not_in_use, reclaim_despite_guards)
 
 
 @declare_mutant(
@@ -158,14 +165,16 @@ def inject_bug_repeated_acquire_gets_second_guard(patcher: Patcher) -> None:
 def inject_bug_running_read_takes_no_guard(patcher: Patcher) -> None:
     begin = StepContext.begin_storage_op
 
-    def begin_load_unguarded(self: StepContext, kind: OpKind, *args: Any, **kwargs: Any) -> int:
+    def begin_load_without_protecting_copy(
+        self: StepContext, kind: OpKind, *args: Any, **kwargs: Any
+    ) -> int:
         return (
             begin(self, kind, *args[:2], **kwargs)
             if kind is OpKind.LOAD
             else begin(self, kind, *args, **kwargs)
         )
 
-    patcher.replace_attribute(StepContext, "begin_storage_op", begin_load_unguarded)
+    patcher.replace_attribute(StepContext, "begin_storage_op", begin_load_without_protecting_copy)
 
 
 @declare_mutant(
@@ -184,7 +193,7 @@ def inject_bug_write_is_sealed_unverified(patcher: Patcher) -> None:
             return
         pending_seal = copy.pending_seal
         node_io.mark_verified(ctx, copy, manifest)
-        ctx.report_fact(Sealed(copy.id, manifest), copy.id.shard)
+        ctx.queue_report_to_directory(Sealed(copy.id, manifest), copy.id.shard)
         ctx.reply(
             pending_seal.client,
             requests.WriteEnded(ctx.config.name, pending_seal.token, copy.id, manifest),
@@ -225,7 +234,7 @@ def inject_bug_spill_is_reported_before_write(patcher: Patcher) -> None:
 
     def spill_and_report_done(ctx: StepContext, order: Order, body: Any) -> None:
         on_spill(ctx, order, body)
-        ctx.report_fact(CopyDone(body.copy, body.manifest), order.shard)
+        ctx.queue_report_to_directory(CopyDone(body.copy, body.manifest), order.shard)
 
     patcher.replace_function(on_spill, spill_and_report_done)
 

@@ -122,7 +122,7 @@ def get_group(
         SPECS[group].group,
         MovePolicy(policy),
         _select_location(run, place),
-        request=run.make_request_id(),
+        request=run.make_shared_request_id(),
         keep_pin=bool(flag),
     )
     _submit_call(run, client, op, timeout)
@@ -153,7 +153,9 @@ def pin_group(run: Run, client: int, group: int, policy: int, place: int) -> Non
     group_id, near = SPECS[group].group, _select_location(run, place)
     copy = run.first_copies.get(group_id, NO_COPY) if near in ("", STORE) else NO_COPY
     _submit_command(
-        run, client, commands.Pin(group_id, copy, MovePolicy(policy), run.make_request_id(), near)
+        run,
+        client,
+        commands.Pin(group_id, copy, MovePolicy(policy), run.make_shared_request_id(), near),
     )
 
 
@@ -163,7 +165,7 @@ def pin_prefix(run: Run, client: int, group: int) -> None:
         run,
         client,
         commands.PinPrefix(
-            tuple(spec.group for spec in SPECS[first : first + 3]), run.make_request_id()
+            tuple(spec.group for spec in SPECS[first : first + 3]), run.make_shared_request_id()
         ),
     )
 
@@ -171,7 +173,7 @@ def pin_prefix(run: Run, client: int, group: int) -> None:
 @set_action_name("ref")
 def take_ref(run: Run, client: int, group: int) -> None:
     """Take a ref on a group."""
-    _submit_command(run, client, commands.Ref(SPECS[group].group, run.make_request_id()))
+    _submit_command(run, client, commands.Ref(SPECS[group].group, run.make_shared_request_id()))
 
 
 @set_action_name("release")
@@ -195,7 +197,7 @@ def release_request(run: Run, client: int, which: int) -> None:
     _submit_command(
         run,
         client,
-        commands.ReleaseRequest(held.request if held is not None else run.make_request_id()),
+        commands.ReleaseRequest(held.request if held is not None else run.make_shared_request_id()),
     )
 
 
@@ -258,8 +260,8 @@ def send_command_batch(run: Run, client: int, group: int, other: int, which: int
     """Send a batch of a ref, a pin and possibly an unpin."""
     held = _select_hold(run, client, which)
     items: list[Any] = [
-        commands.Ref(SPECS[group].group, run.make_request_id()),
-        commands.Pin(SPECS[other].group, request=run.make_request_id()),
+        commands.Ref(SPECS[group].group, run.make_shared_request_id()),
+        commands.Pin(SPECS[other].group, request=run.make_shared_request_id()),
     ]
     if held is not None and held.kind is HoldKind.PIN:
         held.releasing = True
@@ -321,7 +323,7 @@ def close_session(run: Run, client: int, which: int) -> None:
 
 
 @set_action_name("guard")
-def acquire_engine_guard(run: Run, node: int, which: int) -> None:
+def acquire_access_guard_for_engine(run: Run, node: int, which: int) -> None:
     """Make the simulated engine acquire a guard on a verified copy, to access it directly."""
     process = select_node_process(run, node)
     if process is not None:
@@ -341,7 +343,7 @@ def acquire_engine_guard(run: Run, node: int, which: int) -> None:
 
 
 @set_action_name("let")
-def release_engine_guard(run: Run, which: int) -> None:
+def release_access_guard_of_engine(run: Run, which: int) -> None:
     """Release one of the engine's guards."""
     guards = list(run.guards.values())
     if guards:
@@ -381,8 +383,8 @@ CLIENT_ACTIONS: dict[Action, int] = {
     read_pinned_copy: 3,
     cancel_call: 1,
     close_session: 1,
-    acquire_engine_guard: 3,
-    release_engine_guard: 3,
+    acquire_access_guard_for_engine: 3,
+    release_access_guard_of_engine: 3,
     advance_time_briefly: 40,
     advance_time_by_long_pause: 5,
 }

@@ -12,7 +12,7 @@ from pinfold.core.audit import audit_recorded_copies
 from pinfold.core.commands import Batch, Command, KeepAlive, Move
 from pinfold.core.directory import Directory
 from pinfold.core.directory.handlers.purging import is_copy_purged
-from pinfold.core.directory.invariants import check_all, check_progress
+from pinfold.core.directory.invariants import check_all, check_state_never_regresses
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DURABLE, Copy, DirectoryState, Group
 from pinfold.core.effects import Ready
@@ -37,7 +37,7 @@ def make_violation(invariant: str, message: str) -> InvariantViolation:
     return InvariantViolation(invariant, message)
 
 
-def check_losses_and_evictions(
+def check_losses_are_real_and_evictions_unheld(
     world: World, event: Any, before: DirectoryState, after: DirectoryState
 ) -> None:
     """Check that a directory step reports only real losses and evicts no held group.
@@ -60,7 +60,7 @@ def check_losses_and_evictions(
             and current.state in EVICTION_STATES
             and previous.state not in EVICTION_STATES
         ):
-            _check_group_eviction(before, after, current, remaining, group_id in moved)
+            _check_group_was_lost_or_unheld(before, after, current, remaining, group_id in moved)
 
 
 def _check_copy_removed(world: World, after: DirectoryState, group: Group, copy: Copy) -> None:
@@ -90,7 +90,7 @@ def _check_copy_removed(world: World, after: DirectoryState, group: Group, copy:
                 )
 
 
-def _check_group_eviction(
+def _check_group_was_lost_or_unheld(
     before: DirectoryState,
     after: DirectoryState,
     group: Group,
@@ -123,7 +123,7 @@ def _check_group_eviction(
                 raise make_violation("HOLD-1", f"evicted while {hold_id} refers to it")
 
 
-def check_recovered_state(world: World, loaded: DirectoryState) -> None:
+def check_recovered_state_was_committed(world: World, loaded: DirectoryState) -> None:
     """Check that a new term starts from committed state (DUR-1).
 
     The loaded state must be the last one known to be durable, or that of a later commit whose
@@ -134,7 +134,7 @@ def check_recovered_state(world: World, loaded: DirectoryState) -> None:
     meta = world.durable.meta
     # The directory does not commit when only its clock advances, so the loaded clock may be behind.
     world.durable.meta = evolve(meta, clock_ms=min(meta.clock_ms, loaded.meta.clock_ms))
-    check_progress(world.durable, loaded)
+    check_state_never_regresses(world.durable, loaded)
     if not any(
         all(getattr(candidate, name) == getattr(loaded, name) for name in DURABLE)
         for candidate in [world.durable, *world.committed]
@@ -197,7 +197,7 @@ def check_sole_copies_kept(
                 )
 
 
-def check_lease_expiries(
+def check_no_lease_expires_with_renewal_queued(
     loop: DirectoryLoop, before: DirectoryState, after: DirectoryState
 ) -> None:
     """Check that no lease expires while its renewal is in the input queue (LEASE-1)."""
@@ -222,7 +222,7 @@ def check_lease_expiries(
             )
 
 
-def check_recorded_copies(world: World) -> None:
+def check_nodes_hold_their_recorded_copies(world: World) -> None:
     """Check that registered nodes hold their recorded copies in verified state (COPY-2, USE-1).
 
     Copies that an injected fault damaged are exempt.
@@ -263,7 +263,7 @@ def _check_client_responses(state: DirectoryState, process: SimProcess) -> None:
             )
 
 
-def check_whole_cluster(world: World) -> None:
+def check_all_cluster_invariants(world: World) -> None:
     """Check the whole cluster, regardless of what the last step changed.
 
     This covers the directory's and the nodes' invariants, the metadata store's records and the data

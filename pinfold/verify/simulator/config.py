@@ -112,7 +112,7 @@ NETWORK_FAULT_LEVELS = (
 )
 
 
-def shape_for_seed(seed: int) -> ClusterShape:
+def choose_cluster_config_for_seed(seed: int) -> ClusterShape:
     """Return the cluster configuration that a seed selects."""
     rng = Rng(seed * 7919 + 1)
     return ClusterShape(

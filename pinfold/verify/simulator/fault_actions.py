@@ -252,7 +252,7 @@ def start_second_directory(run: Run, length: int) -> None:
     if DIRECTORY not in world.members or world.deposed is not None or world.store.is_faulty:
         return
     world.counts.increment("directories deposed")
-    world.depose()
+    world.start_superseding_directory()
     _schedule_recovery(run, length, lambda: setattr(world, "deposed", None))
 
 
@@ -317,7 +317,7 @@ def start_client_with_same_session_name(
         "shells that join a session" if flag == 0 else "second lives of a session"
     )
     run.world.start_client(name)
-    run.submit_call(name, Do(Pin(SPECS[group].group, request=run.make_request_id())), 2_000)
+    run.submit_call(name, Do(Pin(SPECS[group].group, request=run.make_shared_request_id())), 2_000)
     if kind:
         _schedule_recovery(
             run,

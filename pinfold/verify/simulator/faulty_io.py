@@ -188,7 +188,7 @@ class SimCeiling(CeilingStore):
         on_commit: Callable[[], int],
         schedule: Callable[[DeferredTask], None],
     ) -> None:
-        def start_task(task: Callable[[], Outcome]) -> DeferredTask:
+        def defer_background_write(task: Callable[[], Outcome]) -> DeferredTask:
             schedule(deferred := DeferredTask(task))
             return deferred
 
@@ -196,7 +196,7 @@ class SimCeiling(CeilingStore):
             inner,
             on_error=lambda _: inner.counts.increment("ceilings not written"),
             headroom=self.AHEAD,
-            run_in_background=start_task,
+            run_in_background=defer_background_write,
         )
         self.inner = inner
         self._on_commit = on_commit
@@ -302,7 +302,7 @@ class SimTier(MemoryTier):
         """Reject future deletions that were ordered in a term before `term` (see `FencedStore`)."""
         self._fence = max(self._fence, term)
 
-    def release_in(self, term: int, instance: Instance) -> None:
+    def release_unless_fenced(self, term: int, instance: Instance) -> None:
         """Delete an instance, unless `term` is older than the fenced term (see `FencedStore`)."""
         if term < self._fence and any(
             found.copy == instance.copy for found in super().scan().found

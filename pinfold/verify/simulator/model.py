@@ -50,7 +50,7 @@ from pinfold.core.reports import Condition
 from pinfold.verify.history import HistoryVerdict
 from pinfold.verify.simulator.checks import make_violation
 from pinfold.verify.simulator.config import SIBLING_CLIENTS, STORE, ClusterShape
-from pinfold.verify.simulator.process import BorrowedBuffer, mark_buffers_returned
+from pinfold.verify.simulator.process import BorrowedBuffer, mark_buffers_reusable_by_caller
 from pinfold.verify.simulator.trace import Trace
 from pinfold.verify.simulator.world import World
 
@@ -209,7 +209,7 @@ class Run:
         self.world = World(shape, self.on_reply, Trace((spec.group for spec in SPECS), trace_tail))
         self.world.on_blank_start = self.on_metadata_restored
         self.world.on_durable = self._record_durable_changes
-        self.world.on_message[ENGINE] = self.on_guard_granted
+        self.world.on_message[ENGINE] = self.snapshot_data_of_granted_guard
         self.engine = self.world.wire.port(ENGINE)
         self.world.on_message[BURST_CLIENT] = lambda _: None
         self.burst_port = self.world.wire.port(BURST_CLIENT)
@@ -218,7 +218,7 @@ class Run:
 
         `client/b` inherits their holds, because it has the same session name.
         """
-        self.world.checks += [self.track_group_changes, self.check_guarded_data]
+        self.world.checks += [self.track_group_changes, self.check_data_in_use_is_unchanged]
 
     def start(self) -> None:
         """Start all processes. Most nodes have registered by the time the clients start."""
@@ -244,7 +244,7 @@ class Run:
         ):
             floor = 0  # a read through a cached route may return older content
         incarnation = self.world.boots[client]
-        self._check_local_reads(client, incarnation)
+        self._check_shared_memory_reads_not_stale(client, incarnation)
         self.pending[self.calls] = PendingCall(
             client, incarnation, op, self.world.now, timeout_ms, floor, self.seen[client]
         )
@@ -252,7 +252,7 @@ class Run:
         self.futures[number] = self.world.call(client, number, op, timeout_ms)
         return number
 
-    def _check_local_reads(self, client: str, incarnation: int) -> None:
+    def _check_shared_memory_reads_not_stale(self, client: str, incarnation: int) -> None:
         """Check that a shared-memory read could not return older content than the client has seen.
 
         A client may read the memory of a node on its own host without asking the directory.
@@ -320,13 +320,13 @@ class Run:
             data,
             node,
             tier,
-            self.make_request_id(),
+            self.make_shared_request_id(),
             keep_pin=keep,
             copies=copies,
         )
         call = self.submit_call(client, op, timeout_ms)
         if call in self.futures:
-            self.futures[call].add_done_callback(lambda _: mark_buffers_returned(data))
+            self.futures[call].add_done_callback(lambda _: mark_buffers_reusable_by_caller(data))
 
     def on_metadata_restored(self) -> None:
         """Update the model after a metadata restore.
@@ -358,7 +358,7 @@ class Run:
         }
         self.held[name].clear()
 
-    def make_request_id(self) -> str:
+    def make_shared_request_id(self) -> str:
         """Return a request ID that a few consecutive calls share."""
         return f"q{self.calls // 3}"
 
@@ -391,7 +391,7 @@ class Run:
             self.seen[client] = max(self.seen[client], (outcome.term, outcome.revision))
         if isinstance(value, answers.Awaited) and value.outcome == "purged":
             awaited: Any = call.op
-            self._check_purge_complete(self.purges.get(awaited.query.node, -1))
+            self._check_no_copy_survives_purge(self.purges.get(awaited.query.node, -1))
         if isinstance(value, answers.BatchAnswer):
             for command, item in zip(body.items, value.items, strict=True):
                 self._on_command_response(client, command, item)
@@ -497,7 +497,7 @@ class Run:
             wait = commands.Await(Peer(""), "", "purged", node=NodeName(response.purge))
             self.submit_call(client, Ask(wait), self.world.shape.scale_duration_ms(10_000))
 
-    def _check_purge_complete(self, since: int) -> None:
+    def _check_no_copy_survives_purge(self, since: int) -> None:
         """Check that no copy from before a completed purge remains, even on an unreachable node."""
         self.world.counts.increment("purges to the last byte")
         places = {
@@ -590,7 +590,7 @@ class Run:
                 call.client, GrantedHold(done.hold, HoldKind.PIN, done.group, op.request, done.copy)
             )
 
-    def on_guard_granted(self, message: Any) -> None:
+    def snapshot_data_of_granted_guard(self, message: Any) -> None:
         """Snapshot the data under a newly granted guard, to check later that it is unchanged."""
         if not isinstance(message, requests.Guarded):
             return
@@ -685,7 +685,7 @@ class Run:
                 f"epoch {epoch} of g{GROUP_NUMBERS[group]} has owners {recorded_owner} and {owner}",
             )
 
-    def check_guarded_data(self) -> None:
+    def check_data_in_use_is_unchanged(self) -> None:
         """Check that no guarded data is freed, reused or overwritten (USE-1)."""
         for key, guarded in list(self.guards.items()):
             process = self.world.members.get(guarded.address)

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING, Any
 from pinfold.core.client import Client
 from pinfold.core.client.state import audit_client_state
 from pinfold.core.directory import Directory
-from pinfold.core.directory.invariants import check_progress
+from pinfold.core.directory.invariants import check_state_never_regresses
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Tick
 from pinfold.core.node.invariants import check_fencing_tokens_monotonic, check_node
 from pinfold.verify.simulator.checks import (
-    check_lease_expiries,
-    check_losses_and_evictions,
-    check_recorded_copies,
+    check_all_cluster_invariants,
+    check_losses_are_real_and_evictions_unheld,
+    check_no_lease_expires_with_renewal_queued,
+    check_nodes_hold_their_recorded_copies,
     check_responses_retained,
     check_sole_copies_kept,
-    check_whole_cluster,
 )
 
 if TYPE_CHECKING:
@@ -44,13 +44,13 @@ class MonitoredMachine:
         after = process.machine.state
         if process is world.deposed:
             world.trace.record_event(world.now, f"{process.address} (deposed)", event, ready)
-            check_progress(before, after)
+            check_state_never_regresses(before, after)
             if ready.send or ready.reply:
                 world.counts.increment("words of a deposed directory")
             return ready
         world.trace.record_event(world.now, process.address, event, ready)
         if kind is Directory:
-            _check_directory_step(world, process, event, before, after)
+            _check_directory_step_invariants(world, process, event, before, after)
             if world.shape.memory:
                 check_sole_copies_kept(world, before, after, ready)
         elif kind is Client:
@@ -59,19 +59,19 @@ class MonitoredMachine:
         else:
             check_node(after, process.machine.config)
             check_fencing_tokens_monotonic(before, after)
-        check_recorded_copies(world)
+        check_nodes_hold_their_recorded_copies(world)
         check_responses_retained(world)
         for check in world.checks:
             check()
         if world.steps % world.FULL_CHECK_INTERVAL == 0:
-            check_whole_cluster(world)
+            check_all_cluster_invariants(world)
         return ready
 
 
-def _check_directory_step(
+def _check_directory_step_invariants(
     world: World, process: SimProcess, event: Any, before: DirectoryState, after: DirectoryState
 ) -> None:
-    check_progress(before, after)
+    check_state_never_regresses(before, after)
     for name, previous in before.nodes.items():
         if (
             not previous.alive
@@ -80,8 +80,8 @@ def _check_directory_step(
             and current.boot == previous.boot
         ):
             world.counts.increment("lapses and returns in one boot")
-    check_losses_and_evictions(world, event, before, after)
+    check_losses_are_real_and_evictions_unheld(world, event, before, after)
     if type(event) is Tick:
-        check_lease_expiries(process.loop, before, after)
+        check_no_lease_expires_with_renewal_queued(process.loop, before, after)
     if after.halted:
         raise InvariantViolation("DUR-1", f"the directory has stopped: {after.halted}")

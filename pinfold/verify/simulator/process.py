@@ -148,7 +148,7 @@ class SimProcess:
     def unreachable(self) -> list[PeerUnreachable]:
         return self.port.unreachable()
 
-    def take_problems(self) -> list[Problem]:
+    def take_transport_errors(self) -> list[Problem]:
         return []
 
     def post(self, target: str, message: Any) -> None:
@@ -167,7 +167,7 @@ class BorrowedBuffer(bytes):
     returned = False
 
 
-def mark_buffers_returned(data: tuple[BorrowedBuffer, ...]) -> None:
+def mark_buffers_reusable_by_caller(data: tuple[BorrowedBuffer, ...]) -> None:
     """Mark buffers as returned to the caller, who may then reuse them."""
     for block in data:
         block.returned = True

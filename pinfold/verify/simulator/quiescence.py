@@ -51,8 +51,8 @@ def quiesce_and_check(run: Run) -> None:
     _advance_until(run, "all holds are released", _list_unreleased_holds)
     close_sessions(run)
     _advance_until(run, "nothing is left over", _list_cleanup_blockers)
-    _check_metadata_store(run)
-    _check_tier_contents(run)
+    _check_metadata_store_matches_directory(run)
+    _check_tiers_match_node_records(run)
     _check_client_history(run)
 
 
@@ -297,7 +297,7 @@ def close_sessions(run: Run) -> None:
     run.pending.clear()
 
 
-def _check_metadata_store(run: Run) -> None:
+def _check_metadata_store_matches_directory(run: Run) -> None:
     """Check that the metadata store matches the directory's state (DUR-1)."""
     if not run.world.shape.memory:
         check_loaded_records_match_committed(
@@ -312,7 +312,7 @@ def _check_client_history(run: Run) -> None:
         raise make_violation(run.verdict.violations[0].rule, "\n".join(run.verdict.format_lines()))
 
 
-def _check_tier_contents(run: Run) -> None:
+def _check_tiers_match_node_records(run: Run) -> None:
     """Check that each tier stores exactly the copies that its node records, except damaged ones."""
     for process in run.world.nodes():
         for tier in process.tiers:

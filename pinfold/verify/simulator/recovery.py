@@ -57,7 +57,7 @@ def restore_metadata(world: World, backup: SimStore | None) -> None:
     world.store = store
 
 
-def make_directory_store(
+def make_simulated_metadata_store(
     world: World, process: SimProcess, store: SimStore
 ) -> SimStore | SimCeiling:
     """Return the store for a directory, wrapped in `SimCeiling` if metadata is in memory."""
@@ -71,7 +71,7 @@ def make_directory_store(
     return SimCeiling(store, world.on_commit, schedule_task) if world.shape.memory else store
 
 
-def check_directory_start_with_empty_metadata(world: World, loaded: DirectoryState) -> None:
+def check_empty_start_reuses_no_revision(world: World, loaded: DirectoryState) -> None:
     """Check a directory that starts with empty metadata.
 
     No process may have seen a revision that the new directory could reuse, and clients must soon

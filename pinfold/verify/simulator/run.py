@@ -24,7 +24,12 @@ from pinfold.verify.simulator.actions import (
     put_group,
     release_hold,
 )
-from pinfold.verify.simulator.config import NETWORK_FAULT_LEVELS, ClusterShape, Rng, shape_for_seed
+from pinfold.verify.simulator.config import (
+    NETWORK_FAULT_LEVELS,
+    ClusterShape,
+    Rng,
+    choose_cluster_config_for_seed,
+)
 from pinfold.verify.simulator.fault_actions import (
     ACTIONS,
     FAULT_COUNTERS,
@@ -305,7 +310,9 @@ class Failure:
 
 def run_steps(seed: int, steps: Sequence[Step], **changes: Any) -> Run | Failure:
     """Run `steps` and then quiesce. `changes` overrides fields of the seed's cluster shape."""
-    return run_simulation(seed, evolve(shape_for_seed(seed), **changes), lambda run: iter(steps))
+    return run_simulation(
+        seed, evolve(choose_cluster_config_for_seed(seed), **changes), lambda run: iter(steps)
+    )
 
 
 def run_simulation(
@@ -426,7 +433,7 @@ class ScenarioRunner:
         if profile not in PROFILES:
             raise BadLine(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
         self.lines: list[str] = []
-        self.run = Run(evolve(shape_for_seed(seed), **PROFILES[profile].shape))
+        self.run = Run(evolve(choose_cluster_config_for_seed(seed), **PROFILES[profile].shape))
         self.run.start()
 
     def execute_line(self, args: Sequence[str]) -> None:

@@ -36,7 +36,7 @@ from pinfold.loops.node import NodeLoop
 from pinfold.transport.inproc import Faults, InprocWire
 from pinfold.transport.virtual_time import VirtualTime
 from pinfold.verify.history.record import Recorder
-from pinfold.verify.simulator.checks import check_recovered_state
+from pinfold.verify.simulator.checks import check_recovered_state_was_committed
 from pinfold.verify.simulator.config import (
     CLUSTER,
     DIRECTORY,
@@ -51,8 +51,8 @@ from pinfold.verify.simulator.faulty_io import Clock, FaultCounts, SimCeiling, S
 from pinfold.verify.simulator.monitor import MonitoredMachine
 from pinfold.verify.simulator.process import SimExecutor, SimProcess
 from pinfold.verify.simulator.recovery import (
-    check_directory_start_with_empty_metadata,
-    make_directory_store,
+    check_empty_start_reuses_no_revision,
+    make_simulated_metadata_store,
 )
 from pinfold.verify.simulator.trace import Trace
 
@@ -157,9 +157,9 @@ class World(VirtualTime):
             self.recorder.start_recording_client(process.address, driver)
         if isinstance(machine, Directory) and process is not self.deposed:
             (
-                check_directory_start_with_empty_metadata
+                check_empty_start_reuses_no_revision
                 if self.shape.memory
-                else check_recovered_state
+                else check_recovered_state_was_committed
             )(self, machine.state)
         driver.machine = MonitoredMachine(self, process, driver.machine)
         return driver
@@ -188,7 +188,7 @@ class World(VirtualTime):
         self.store.block_caller = process.pause
         try:
             process.run_iteration(
-                lambda: process.loop.start(make_directory_store(self, process, self.store))
+                lambda: process.loop.start(make_simulated_metadata_store(self, process, self.store))
             )
         except (TermEnded, StoreError) as error:
             self._on_directory_exit(process, error)
@@ -199,7 +199,7 @@ class World(VirtualTime):
         store = process.loop.store.inner if self.shape.memory else process.loop.store
         store.sync()
         store.reopen()
-        return make_directory_store(self, process, store)
+        return make_simulated_metadata_store(self, process, store)
 
     def _on_directory_exit(self, process: SimProcess, error: Exception) -> None:
         """Remove a directory that cannot continue, and schedule a restart as a supervisor would.
@@ -224,7 +224,7 @@ class World(VirtualTime):
         self.committed.append(self.directory.state.copy())
         return self.rng.random_below(self.commit_ms + 1)
 
-    def _confirm_commit(self) -> None:
+    def _make_latest_commit_durable(self) -> None:
         """Make the directory's latest commit durable, and record that the directory knows this."""
         if self.committed:
             self.durable = self.committed[-1]
@@ -242,7 +242,7 @@ class World(VirtualTime):
         self._remove_process(self.members[DIRECTORY])
         self.store.crash(self.rng.pick((0, self.store.unsynced)))
 
-    def depose(self) -> None:
+    def start_superseding_directory(self) -> None:
         """Start a second directory on the same metadata store.
 
         The superseded directory is unaware of this, and keeps exchanging messages for a while.
@@ -439,7 +439,7 @@ class World(VirtualTime):
         """End an iteration: make its commit durable, then send its outputs."""
         # An exiting directory may not know the outcome of its last commit.
         if self.members.get(DIRECTORY) is process and process.exit_code is None:
-            self._confirm_commit()
+            self._make_latest_commit_durable()
         if not process.flush_outputs():
             self.counts.increment("deaths between two outputs")
         elif process.exit_code is not None:

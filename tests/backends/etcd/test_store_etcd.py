@@ -180,7 +180,7 @@ def test_timed_out_commit_has_unknown_outcome_after_takeover(etcd_server):
         assert commit_record(store, 1, 1) is Outcome.UNKNOWN
 
 
-def test_delayed_journal_fold_requests_change_nothing(etcd_server, monkeypatch):
+def test_delayed_journal_merge_requests_change_nothing(etcd_server, monkeypatch):
     with open_store_and_claim_term(etcd_server.client()) as store:
         commit_record(store, 1, 1)
         sent, real = [], store.etcd.run_transaction
@@ -340,7 +340,7 @@ def test_interrupted_store_copy_is_never_served(etcd_server, monkeypatch):
             commit_record(target, 1, 1)
 
 
-def test_ceiling_write_with_unknown_outcome_in_etcd_ends_the_term(etcd_server):
+def test_unconfirmed_revision_ceiling_write_ends_the_term(etcd_server):
     etcd = etcd_server.client()
     with CeilingStore(EtcdStore(etcd, RECORD_TYPES), on_error=str, headroom=100) as store:
         store.fence(1)

@@ -141,7 +141,7 @@ def test_duplicate_response_completes_call_once() -> None:
     assert list(harness.replies) == ["x"]
 
 
-def test_command_refused_for_outdated_low_field_is_retried_silently() -> None:
+def test_command_refused_for_outdated_ack_number_is_retried_silently() -> None:
     harness = ClientHarness()
     harness.call("x", Do(commands.Ref(GROUP)))
     harness.open_session()
@@ -160,7 +160,7 @@ def test_refused_command_fails_call_as_known_to_have_no_effect() -> None:
     assert harness.replies["x"] == Failed(Refusal("UnknownGroup"), definite=True)
 
 
-def test_too_large_refusal_cancels_sequence_number() -> None:
+def test_client_cancels_command_refused_as_too_large() -> None:
     """After `TooLarge`, the client cannot know whether the sequence number was used."""
     harness = ClientHarness()
     harness.call("x", Do(commands.Ref(GROUP)))
@@ -252,7 +252,9 @@ def test_cancelled_batch_releases_all_holds() -> None:
     )
 
 
-def send_batched_refs(*groups: GroupId, **changes: Any) -> tuple[ClientHarness, commands.Command]:
+def make_harness_with_ref_batch_sent(
+    *groups: GroupId, **changes: Any
+) -> tuple[ClientHarness, commands.Command]:
     """Return a harness that has sent one `Ref` per group as a single batch, and that batch.
 
     The call IDs are 0, 1 and so on.
@@ -281,7 +283,7 @@ def make_batch_response_with_two_refs(command: commands.Command) -> answers.Batc
 
 
 def test_calls_sent_in_one_batch_each_get_their_own_result() -> None:
-    harness, command = send_batched_refs(GROUP, OTHER_GROUP)
+    harness, command = make_harness_with_ref_batch_sent(GROUP, OTHER_GROUP)
     harness.answer_command(
         command,
         answers.BatchAnswer(
@@ -298,7 +300,7 @@ def test_calls_sent_in_one_batch_each_get_their_own_result() -> None:
 
 
 def test_cancelling_one_call_in_batch_keeps_the_others() -> None:
-    harness, command = send_batched_refs(GROUP, OTHER_GROUP)
+    harness, command = make_harness_with_ref_batch_sent(GROUP, OTHER_GROUP)
     harness.cancel(0)
     assert harness.has_no_sent_message(commands.Cancel)
     harness.answer_command(command, make_batch_response_with_two_refs(command))
@@ -307,7 +309,7 @@ def test_cancelling_one_call_in_batch_keeps_the_others() -> None:
 
 
 def test_batch_is_cancelled_when_all_its_calls_are() -> None:
-    harness, command = send_batched_refs(GROUP, OTHER_GROUP)
+    harness, command = make_harness_with_ref_batch_sent(GROUP, OTHER_GROUP)
     harness.cancel(0)
     harness.cancel(1)
     harness.answer_command(
@@ -345,7 +347,7 @@ def test_explicit_batch_is_not_merged_with_other_calls() -> None:
 
 def test_unsendable_batch_is_split_into_single_commands() -> None:
     """If the transport cannot send a merged batch, each command is resent on its own."""
-    harness, command = send_batched_refs(GROUP, OTHER_GROUP)
+    harness, command = make_harness_with_ref_batch_sent(GROUP, OTHER_GROUP)
     harness.step(SendApart(command.sequence))
     assert harness.take_command(commands.Cancel).sequence == command.sequence
     assert [harness.take_command(commands.Ref).body.group for _ in range(2)] == [GROUP, OTHER_GROUP]

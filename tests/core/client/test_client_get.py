@@ -462,7 +462,7 @@ def test_closing_session_fails_pending_get() -> None:
     assert harness.failure_reason("x") == "SessionEnded"
 
 
-def start_with_cached_route(**changes: Any) -> ClientHarness:
+def make_harness_with_cached_route(**changes: Any) -> ClientHarness:
     """Return a harness that has read the group once, so that its route is cached."""
     harness = start_get_and_answer_lookup(**changes)
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
@@ -482,7 +482,7 @@ def trip_directory_circuit_breaker(harness: ClientHarness) -> None:
 
 
 def test_cached_routes_serve_gets_without_directory() -> None:
-    harness = start_with_cached_route(breaker=ONE_FAILURE_BREAKER)
+    harness = make_harness_with_cached_route(breaker=ONE_FAILURE_BREAKER)
     trip_directory_circuit_breaker(harness)
     harness.call("put", PUT)
     assert harness.failure_reason("put") == "BreakerOpen"
@@ -494,7 +494,7 @@ def test_cached_routes_serve_gets_without_directory() -> None:
 
 
 def test_local_only_mode_reads_from_local_node_without_directory() -> None:
-    harness = start_with_cached_route(
+    harness = make_harness_with_cached_route(
         degradation=Degradation.LOCAL_ONLY, near=NodeName("n1"), breaker=ONE_FAILURE_BREAKER
     )
     trip_directory_circuit_breaker(harness)
@@ -513,7 +513,7 @@ def test_local_only_mode_reads_from_local_node_without_directory() -> None:
     ids=["other node", "unknown", "pin wanted"],
 )
 def test_local_only_mode_refuses_nonlocal_calls(near: str, op: GetGroup) -> None:
-    harness = start_with_cached_route(
+    harness = make_harness_with_cached_route(
         degradation=Degradation.LOCAL_ONLY, near=NodeName(near), breaker=ONE_FAILURE_BREAKER
     )
     trip_directory_circuit_breaker(harness)
@@ -524,7 +524,7 @@ def test_local_only_mode_refuses_nonlocal_calls(near: str, op: GetGroup) -> None
 
 
 def test_local_only_mode_skips_pin_if_directory_is_silent() -> None:
-    harness = start_with_cached_route(
+    harness = make_harness_with_cached_route(
         degradation=Degradation.LOCAL_ONLY, near=NodeName("n1"), breaker=ONE_FAILURE_BREAKER
     )
     harness.call("y", GetGroup(GROUP, MovePolicy.WAIT))

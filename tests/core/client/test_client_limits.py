@@ -161,7 +161,9 @@ def test_duplicate_call_id_raises_value_error() -> None:
 @pytest.mark.parametrize(
     "body", [commands.Cancel(), commands.Batch(()), commands.Batch((commands.Cancel(),))]
 )
-def test_explicit_cancel_and_empty_batch_are_refused(body: commands.Body | commands.Batch) -> None:
+def test_user_submitted_cancel_command_and_empty_batch_are_refused(
+    body: commands.Body | commands.Batch,
+) -> None:
     harness = ClientHarness()
     harness.call("x", Do(body))
     assert harness.failure_reason("x") == "BadRequest"
@@ -285,7 +287,7 @@ def test_total_retries_stay_within_budget() -> None:
         (Degradation.LOCAL_ONLY, "Degraded", ""),
     ],
 )
-def test_degradation_mode_decides_error_and_advice_when_directory_is_down(
+def test_directory_outage_error_matches_configured_fallback(
     mode: Degradation, reason: str, action: str
 ) -> None:
     harness = ClientHarness(breaker=BREAKER, degradation=mode)
@@ -296,7 +298,7 @@ def test_degradation_mode_decides_error_and_advice_when_directory_is_down(
     assert (harness.failure_reason("y"), harness.replies["y"].action) == (reason, action)
 
 
-def test_recompute_policy_advises_recompute_during_move() -> None:
+def test_read_during_move_fails_with_recompute_advice_if_requested() -> None:
     harness = ClientHarness()
     harness.call("x", GetGroup(GROUP, MovePolicy.RECOMPUTE))
     harness.open_session()

@@ -138,7 +138,7 @@ def test_write_requests_are_filled_to_size_limit_and_pipelined() -> None:
     assert harness.replies["x"].value.created
 
 
-def test_reordered_write_requests_need_explicit_end_write() -> None:
+def test_client_sends_end_write_if_last_chunk_arrives_early() -> None:
     """If the final chunk overtakes another, the client ends the write with `EndWrite`."""
     harness, create = start_put(write_chunk_bytes=8)
     accept_create(harness, create)
@@ -535,7 +535,7 @@ def test_put_restarts_in_new_session_after_expiry(writes: bool) -> None:
     assert harness.replies["x"].value.created
 
 
-def test_write_reserved_in_advance_is_aborted_if_its_put_is_rejected() -> None:
+def test_begun_write_is_aborted_if_put_has_invalid_arguments() -> None:
     harness = ClientHarness()
     harness.call("begin", BeginGroup(PUT.spec, keep_pin=True))
     harness.open_session()

@@ -180,7 +180,7 @@ def test_resuming_named_session_inherits_its_holds() -> None:
     assert list(harness.client.state.holds) == [make_hold_id(command)]
 
 
-def test_replaced_engine_releases_holds_without_ending_successor_session() -> None:
+def test_old_engine_releasing_holds_keeps_new_engines_session_open() -> None:
     """An engine that a new process has replaced may still release its holds before it exits.
 
     Doing so must not end the new process's session.
@@ -209,7 +209,7 @@ def test_replaced_engine_releases_holds_without_ending_successor_session() -> No
     assert harness.take_command(commands.Unpin).body.hold == make_hold_id(command)
 
 
-def test_join_session_option_asks_to_share_existing_session_name() -> None:
+def test_join_session_option_sets_join_flag_in_open_session() -> None:
     harness = ClientHarness(session_name="job", join_session=True)
     harness.call("x", Do(commands.Ref(GROUP)))
     assert harness.take_message(commands.OpenSession).join

@@ -12,33 +12,33 @@ def step_context():
     config = ClientConfig("client", ("directory",), "boot")
     context = StepContext(make_initial_state(config), config, 0)
     for node in ("n1", "n2", "n3"):
-        record_writes(context, node, [1])
+        feed_write_durations(context, node, [1])
     return context
 
 
-def record_writes(ctx, node, durations, size=256 << 10):
+def feed_write_durations(ctx, node, durations, size=256 << 10):
     """Record one batch of writes that finish in sequence, and return the nodes to avoid."""
     began = ctx.now
     for ms in durations:
         ctx.now += ms
-        slow_nodes.record_write(ctx, node, size, began)
+        slow_nodes.record_node_write_latency(ctx, node, size, began)
     return slow_nodes.nodes_to_avoid(ctx)
 
 
 def test_slow_node_is_avoided_and_retried_later(step_context):
-    assert record_writes(step_context, "n1", [200] * 3) == ("n1",)
+    assert feed_write_durations(step_context, "n1", [200] * 3) == ("n1",)
     step_context.now += slow_nodes.AVOID_MS
     assert slow_nodes.nodes_to_avoid(step_context) == ()
-    assert record_writes(step_context, "n1", [200]) == ("n1",)
-    assert record_writes(step_context, "n1", [1]) == ()
+    assert feed_write_durations(step_context, "n1", [200]) == ("n1",)
+    assert feed_write_durations(step_context, "n1", [1]) == ()
 
 
 def test_brief_stalls_and_large_writes_do_not_make_node_count_as_slow(step_context):
-    assert record_writes(step_context, "n1", [900, 900, 1, 900]) == ()
-    assert record_writes(step_context, "n1", [5] * 500) == ()
-    assert record_writes(step_context, "n1", [400] * 5, size=32 << 20) == ()
+    assert feed_write_durations(step_context, "n1", [900, 900, 1, 900]) == ()
+    assert feed_write_durations(step_context, "n1", [5] * 500) == ()
+    assert feed_write_durations(step_context, "n1", [400] * 5, size=32 << 20) == ()
 
 
 def test_no_node_is_avoided_if_most_are_slow(step_context):
-    record_writes(step_context, "n1", [200] * 3)
-    assert record_writes(step_context, "n2", [200] * 3) == ()
+    feed_write_durations(step_context, "n1", [200] * 3)
+    assert feed_write_durations(step_context, "n2", [200] * 3) == ()

@@ -10,7 +10,7 @@ import pytest
 from pinfold.core import commands as commands
 from pinfold.core import orders, reports
 from pinfold.core.directory.records.table import MOVING, READABLE
-from pinfold.core.directory.recovery.adoption import is_location_awaited
+from pinfold.core.directory.recovery.adoption import is_post_restore_inventory_pending
 from pinfold.core.directory.state import SELF_KEY
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Reason, Role, State, Tier, group_id
@@ -42,7 +42,7 @@ def make_unrecorded_copy_id(number: int) -> CopyId:
 
 
 @pytest.fixture
-def restored_world() -> DirectoryHarness:
+def world_after_metadata_restore() -> DirectoryHarness:
     """A restored directory with which no node has registered yet."""
     world = DirectoryHarness(N1, N2, stores=10)
     world.put("A")
@@ -51,81 +51,99 @@ def restored_world() -> DirectoryHarness:
 
 
 def test_node_is_not_ready_until_unknown_copies_are_identified(
-    restored_world: DirectoryHarness,
+    world_after_metadata_restore: DirectoryHarness,
 ) -> None:
-    restored_world.register(N2, ready=False)
-    restored_world.send_inventory(N2, [make_inventory_entry(make_unrecorded_copy_id(1))])
-    assert not restored_world.state.links[N2].ready
-    assert restored_world.sent_orders(orders.Identify) == [
+    world_after_metadata_restore.register(N2, ready=False)
+    world_after_metadata_restore.send_inventory(
+        N2, [make_inventory_entry(make_unrecorded_copy_id(1))]
+    )
+    assert not world_after_metadata_restore.state.links[N2].ready
+    assert world_after_metadata_restore.sent_orders(orders.Identify) == [
         orders.Identify((make_unrecorded_copy_id(1),))
     ]
-    restored_world.send_inventory(
+    world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
     )
-    assert restored_world.is_in_state("B", State.LOCAL)
-    assert restored_world.state.links[N2].ready
-    assert restored_world.sent_orders(orders.Free) == []
+    assert world_after_metadata_restore.is_in_state("B", State.LOCAL)
+    assert world_after_metadata_restore.state.links[N2].ready
+    assert world_after_metadata_restore.sent_orders(orders.Free) == []
 
 
 @pytest.mark.parametrize("stale", [False, True])
 def test_copies_are_adopted_before_whole_inventory_has_arrived(
-    restored_world: DirectoryHarness, stale: bool
+    world_after_metadata_restore: DirectoryHarness, stale: bool
 ) -> None:
-    restored_world.register(N2, ready=False)
-    term, number = restored_world.state.meta.term, restored_world.state.numbers.get(N2, 0)
+    world_after_metadata_restore.register(N2, ready=False)
+    term, number = (
+        world_after_metadata_restore.state.meta.term,
+        world_after_metadata_restore.state.numbers.get(N2, 0),
+    )
     entries = (
         make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B"),
         make_inventory_entry_with_spec(make_unrecorded_copy_id(9), "C", b""),
         make_inventory_entry(make_unrecorded_copy_id(2)),
     )
-    restored_world.step(
+    world_after_metadata_restore.step(
         reports.Inventory(
-            N2, restored_world.incarnation_of(N2), term - stale, number, 1, 0, 2, entries
+            N2,
+            world_after_metadata_restore.incarnation_of(N2),
+            term - stale,
+            number,
+            1,
+            0,
+            2,
+            entries,
         )
     )
-    assert set(restored_world.state.groups) - {group_id_of("A")} == (
+    assert set(world_after_metadata_restore.state.groups) - {group_id_of("A")} == (
         set() if stale else {group_id_of("B")}
     )
-    assert restored_world.sent_orders(orders.Free) == []
-    assert is_location_awaited(restored_world.state, N2)
+    assert world_after_metadata_restore.sent_orders(orders.Free) == []
+    assert is_post_restore_inventory_pending(world_after_metadata_restore.state, N2)
 
 
-def test_unknown_copy_is_freed_once_node_is_no_longer_awaited(
-    restored_world: DirectoryHarness,
+def test_unknown_copy_is_freed_after_post_restore_inventory(
+    world_after_metadata_restore: DirectoryHarness,
 ) -> None:
-    restored_world.register(N2)
-    assert not is_location_awaited(restored_world.state, N2)
-    restored_world.send_inventory(
+    world_after_metadata_restore.register(N2)
+    assert not is_post_restore_inventory_pending(world_after_metadata_restore.state, N2)
+    world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
     )
-    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(make_unrecorded_copy_id(1))]
-    assert is_location_awaited(restored_world.state, N1)
+    assert world_after_metadata_restore.sent_orders(orders.Free, N2) == [
+        orders.Free(make_unrecorded_copy_id(1))
+    ]
+    assert is_post_restore_inventory_pending(world_after_metadata_restore.state, N1)
 
 
-def test_node_stays_awaited_across_directory_restart(restored_world: DirectoryHarness) -> None:
-    restored_world.restart()
-    restored_world.register(N2, ready=False)
-    restored_world.send_inventory(
+def test_pending_copy_adoption_survives_directory_restart(
+    world_after_metadata_restore: DirectoryHarness,
+) -> None:
+    world_after_metadata_restore.restart()
+    world_after_metadata_restore.register(N2, ready=False)
+    world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
     )
-    assert restored_world.is_in_state("B", State.LOCAL)
+    assert world_after_metadata_restore.is_in_state("B", State.LOCAL)
 
 
-def test_copy_with_same_manifest_is_adopted_as_replica(restored_world: DirectoryHarness) -> None:
+def test_copy_with_same_manifest_is_adopted_as_replica(
+    world_after_metadata_restore: DirectoryHarness,
+) -> None:
     for node, copy in (N1, make_unrecorded_copy_id(2)), (N2, make_unrecorded_copy_id(1)):
-        restored_world.register(node, ready=False)
-        restored_world.send_inventory(node, [make_inventory_entry_with_spec(copy)])
+        world_after_metadata_restore.register(node, ready=False)
+        world_after_metadata_restore.send_inventory(node, [make_inventory_entry_with_spec(copy)])
     assert (
-        restored_world.role_of(make_unrecorded_copy_id(2)),
-        restored_world.role_of(make_unrecorded_copy_id(1)),
+        world_after_metadata_restore.role_of(make_unrecorded_copy_id(2)),
+        world_after_metadata_restore.role_of(make_unrecorded_copy_id(1)),
     ) == (Role.AUTHORITATIVE, Role.REPLICA)
-    restored_world.report_copy_lost(make_unrecorded_copy_id(2))
-    assert restored_world.role_of(make_unrecorded_copy_id(1)) is Role.AUTHORITATIVE
+    world_after_metadata_restore.report_copy_lost(make_unrecorded_copy_id(2))
+    assert world_after_metadata_restore.role_of(make_unrecorded_copy_id(1)) is Role.AUTHORITATIVE
 
 
 @pytest.mark.parametrize("newer_first", [True, False])
 def test_newer_content_wins_adoption_in_either_order(
-    restored_world: DirectoryHarness, newer_first: bool
+    world_after_metadata_restore: DirectoryHarness, newer_first: bool
 ) -> None:
     older, newer = (
         make_inventory_entry_with_spec(make_unrecorded_copy_id(1), manifest=MANIFEST),
@@ -133,37 +151,47 @@ def test_newer_content_wins_adoption_in_either_order(
     )
     first, second = (newer, older) if newer_first else (older, newer)
     for node, inventory_entry in (N1, first), (N2, second):
-        restored_world.register(node, ready=False)
-        restored_world.send_inventory(node, [inventory_entry])
-    assert restored_world.get_group("A").manifest == OTHER_MANIFEST
-    assert restored_world.role_of(make_unrecorded_copy_id(2)) is Role.AUTHORITATIVE
-    restored_world.advance(1_000)
-    assert orders.Free(make_unrecorded_copy_id(1)) in restored_world.sent_orders(orders.Free)
+        world_after_metadata_restore.register(node, ready=False)
+        world_after_metadata_restore.send_inventory(node, [inventory_entry])
+    assert world_after_metadata_restore.get_group("A").manifest == OTHER_MANIFEST
+    assert world_after_metadata_restore.role_of(make_unrecorded_copy_id(2)) is Role.AUTHORITATIVE
+    world_after_metadata_restore.advance(1_000)
+    assert orders.Free(make_unrecorded_copy_id(1)) in world_after_metadata_restore.sent_orders(
+        orders.Free
+    )
 
 
 def test_pinned_copy_is_not_freed_when_newer_one_is_adopted(
-    restored_world: DirectoryHarness,
+    world_after_metadata_restore: DirectoryHarness,
 ) -> None:
-    restored_world.register(N1, ready=False)
-    restored_world.send_inventory(N1, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1))])
-    restored_world.pin("A")
-    restored_world.register(N2, ready=False)
-    restored_world.send_inventory(
+    world_after_metadata_restore.register(N1, ready=False)
+    world_after_metadata_restore.send_inventory(
+        N1, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1))]
+    )
+    world_after_metadata_restore.pin("A")
+    world_after_metadata_restore.register(N2, ready=False)
+    world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(2), manifest=OTHER_MANIFEST)]
     )
-    restored_world.advance(1_000)
-    assert restored_world.sent_orders(orders.Free) == []
+    world_after_metadata_restore.advance(1_000)
+    assert world_after_metadata_restore.sent_orders(orders.Free) == []
 
 
-def test_write_after_restore_wins_over_unrecorded_copy(restored_world: DirectoryHarness) -> None:
-    restored_world.register(N1, ready=False)
-    restored_world.send_inventory(N1, [])
-    assert restored_world.state.links[N1].ready
-    written = restored_world.put("A", manifest=OTHER_MANIFEST)
-    restored_world.register(N2, ready=False)
-    restored_world.send_inventory(N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1))])
-    assert restored_world.role_of(written) is Role.AUTHORITATIVE
-    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(make_unrecorded_copy_id(1))]
+def test_write_after_restore_wins_over_unrecorded_copy(
+    world_after_metadata_restore: DirectoryHarness,
+) -> None:
+    world_after_metadata_restore.register(N1, ready=False)
+    world_after_metadata_restore.send_inventory(N1, [])
+    assert world_after_metadata_restore.state.links[N1].ready
+    written = world_after_metadata_restore.put("A", manifest=OTHER_MANIFEST)
+    world_after_metadata_restore.register(N2, ready=False)
+    world_after_metadata_restore.send_inventory(
+        N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1))]
+    )
+    assert world_after_metadata_restore.role_of(written) is Role.AUTHORITATIVE
+    assert world_after_metadata_restore.sent_orders(orders.Free, N2) == [
+        orders.Free(make_unrecorded_copy_id(1))
+    ]
 
 
 def bring_group_to_state(world: DirectoryHarness, state: State) -> None:
@@ -209,49 +237,57 @@ def test_adoption_frees_duplicate_and_superseded_copies(state: State) -> None:
 
 @pytest.mark.parametrize("state", [State.REMOTE, State.EVICTING], ids=lambda state: state.name)
 def test_adoption_frees_older_data_if_newer_copy_is_remote_or_pinned(
-    restored_world: DirectoryHarness, state: State
+    world_after_metadata_restore: DirectoryHarness, state: State
 ) -> None:
-    restored_world.register(N1, ready=False)
-    restored_world.send_inventory(N1, [make_inventory_entry_with_spec(make_unrecorded_copy_id(5))])
+    world_after_metadata_restore.register(N1, ready=False)
+    world_after_metadata_restore.send_inventory(
+        N1, [make_inventory_entry_with_spec(make_unrecorded_copy_id(5))]
+    )
     if state is State.REMOTE:
-        bring_group_to_state(restored_world, state)
+        bring_group_to_state(world_after_metadata_restore, state)
     else:
-        restored_world.register(N3)
-        replica = restored_world.add_replica("A", N3)
-        restored_world.pin("A", copy=replica)
-        restored_world.execute(commands.DropReplica(group_id_of("A"), replica))
-        restored_world.execute(commands.Evict(group_id_of("A")))
-    assert restored_world.is_in_state("A", state)
-    restored_world.register(N2, ready=False)
-    restored_world.send_inventory(
+        world_after_metadata_restore.register(N3)
+        replica = world_after_metadata_restore.add_replica("A", N3)
+        world_after_metadata_restore.pin("A", copy=replica)
+        world_after_metadata_restore.execute(commands.DropReplica(group_id_of("A"), replica))
+        world_after_metadata_restore.execute(commands.Evict(group_id_of("A")))
+    assert world_after_metadata_restore.is_in_state("A", state)
+    world_after_metadata_restore.register(N2, ready=False)
+    world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), manifest=OTHER_MANIFEST)]
     )
-    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(make_unrecorded_copy_id(1))]
+    assert world_after_metadata_restore.sent_orders(orders.Free, N2) == [
+        orders.Free(make_unrecorded_copy_id(1))
+    ]
 
 
-def test_inventory_older_than_last_order_adopts_nothing(restored_world: DirectoryHarness) -> None:
+def test_copies_in_outdated_inventory_are_not_adopted(
+    world_after_metadata_restore: DirectoryHarness,
+) -> None:
     """A listed copy may have been freed since the inventory was taken."""
-    restored_world.register(N2, ready=False)
+    world_after_metadata_restore.register(N2, ready=False)
     unfinished = make_inventory_entry(make_unrecorded_copy_id(9), Condition.RESERVED)
-    restored_world.send_inventory(
+    world_after_metadata_restore.send_inventory(
         N2, [unfinished, make_inventory_entry(make_unrecorded_copy_id(1))]
     )
-    assert restored_world.sent_orders(orders.Free) == [orders.Free(make_unrecorded_copy_id(9))], (
-        "no writer can finish that copy"
-    )
-    restored_world.send_inventory(
+    assert world_after_metadata_restore.sent_orders(orders.Free) == [
+        orders.Free(make_unrecorded_copy_id(9))
+    ], "no writer can finish that copy"
+    world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")], number=0
     )
-    assert group_id_of("B") not in restored_world.state.groups
-    restored_world.send_inventory(
+    assert group_id_of("B") not in world_after_metadata_restore.state.groups
+    world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
     )
-    assert restored_world.is_in_state("B", State.LOCAL)
+    assert world_after_metadata_restore.is_in_state("B", State.LOCAL)
 
 
-def test_unreadable_copy_is_adopted_once_verified(restored_world: DirectoryHarness) -> None:
-    restored_world.register(N2, ready=False)
-    restored_world.send_inventory(
+def test_unreadable_copy_is_adopted_once_verified(
+    world_after_metadata_restore: DirectoryHarness,
+) -> None:
+    world_after_metadata_restore.register(N2, ready=False)
+    world_after_metadata_restore.send_inventory(
         N2,
         [
             evolve(
@@ -260,22 +296,22 @@ def test_unreadable_copy_is_adopted_once_verified(restored_world: DirectoryHarne
             )
         ],
     )
-    assert restored_world.state.links[N2].ready
-    restored_world.send_inventory(
+    assert world_after_metadata_restore.state.links[N2].ready
+    world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
     )
-    assert restored_world.is_in_state("B", State.LOCAL)
+    assert world_after_metadata_restore.is_in_state("B", State.LOCAL)
 
 
 def test_failed_copy_found_after_restore_is_freed_immediately(
-    restored_world: DirectoryHarness,
+    world_after_metadata_restore: DirectoryHarness,
 ) -> None:
     """A failed copy must not be mistaken for a temporarily unreadable one.
 
     An inventory lists both as RESERVED with zero slots.
     """
-    restored_world.register(N2, ready=False)
-    restored_world.send_inventory(
+    world_after_metadata_restore.register(N2, ready=False)
+    world_after_metadata_restore.send_inventory(
         N2,
         [
             evolve(
@@ -284,36 +320,40 @@ def test_failed_copy_found_after_restore_is_freed_immediately(
             )
         ],
     )
-    assert restored_world.sent_orders(orders.Free, N2) == [orders.Free(make_unrecorded_copy_id(1))]
-    assert not is_location_awaited(restored_world.state, N2)
+    assert world_after_metadata_restore.sent_orders(orders.Free, N2) == [
+        orders.Free(make_unrecorded_copy_id(1))
+    ]
+    assert not is_post_restore_inventory_pending(world_after_metadata_restore.state, N2)
 
 
 def test_copy_with_invalid_spec_or_manifest_is_not_adopted(
-    restored_world: DirectoryHarness,
+    world_after_metadata_restore: DirectoryHarness,
 ) -> None:
-    restored_world.register(N2, ready=False)
+    world_after_metadata_restore.register(N2, ready=False)
     wrong = evolve(make_spec("B"), group=group_id(make_spec("C").key))
-    restored_world.send_inventory(
+    world_after_metadata_restore.send_inventory(
         N2,
         [
             evolve(make_inventory_entry_with_spec(make_unrecorded_copy_id(1)), spec=wrong),
             evolve(make_inventory_entry_with_spec(make_unrecorded_copy_id(2), "D"), manifest=b""),
         ],
     )
-    assert restored_world.sent_orders(orders.Free) == [
+    assert world_after_metadata_restore.sent_orders(orders.Free) == [
         orders.Free(make_unrecorded_copy_id(1)),
         orders.Free(make_unrecorded_copy_id(2)),
     ]
 
 
-def test_reports_from_awaited_node_free_no_unknown_copy(restored_world: DirectoryHarness) -> None:
-    restored_world.register(N2, ready=False)
-    restored_world.send_report(
+def test_unknown_copies_are_not_freed_before_post_restore_inventory(
+    world_after_metadata_restore: DirectoryHarness,
+) -> None:
+    world_after_metadata_restore.register(N2, ready=False)
+    world_after_metadata_restore.send_node_report(
         N2,
         reports.Sealed(make_unrecorded_copy_id(1), MANIFEST),
         reports.CopyFailed(make_unrecorded_copy_id(2), Reason.FAILED),
     )
-    assert restored_world.sent_orders(orders.Free) == [], (
+    assert world_after_metadata_restore.sent_orders(orders.Free) == [], (
         "only the inventory decides, even for a failed copy"
     )
 
@@ -326,46 +366,51 @@ def test_unknown_node_is_asked_to_register_when_it_sends_heartbeat() -> None:
 
 
 def test_unrecorded_store_objects_are_identified_and_adopted(
-    restored_world: DirectoryHarness,
+    world_after_metadata_restore: DirectoryHarness,
 ) -> None:
-    restored_world.register(N1)
-    restored_world.advance(1_000)
+    world_after_metadata_restore.register(N1)
+    world_after_metadata_restore.advance(1_000)
     found = evolve(
         make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B"), tier=Tier.REMOTE_SSD
     )
 
     def report_scan(*entries: InventoryEntry) -> None:
-        number = restored_world.state.scans[STORE].number
+        number = world_after_metadata_restore.state.scans[STORE].number
         objects = (make_unrecorded_copy_id(1), make_unrecorded_copy_id(2))
-        restored_world.send_report(
+        world_after_metadata_restore.send_node_report(
             N1,
-            reports.StoreScanned(STORE, restored_world.state.meta.term, number, objects, entries),
+            reports.StoreScanned(
+                STORE, world_after_metadata_restore.state.meta.term, number, objects, entries
+            ),
         )
 
     report_scan()
-    assert restored_world.sent_orders(orders.Scan)[-1].sought == (
+    assert world_after_metadata_restore.sent_orders(orders.Scan)[-1].sought == (
         make_unrecorded_copy_id(1),
         make_unrecorded_copy_id(2),
     )
-    assert restored_world.sent_orders(orders.FreeObject) == []
+    assert world_after_metadata_restore.sent_orders(orders.FreeObject) == []
     report_scan(found)
-    assert restored_world.is_in_state("B", State.REMOTE)
-    assert restored_world.sent_orders(orders.FreeObject) == [
+    assert world_after_metadata_restore.is_in_state("B", State.REMOTE)
+    assert world_after_metadata_restore.sent_orders(orders.FreeObject) == [
         orders.FreeObject(make_unrecorded_copy_id(2), STORE)
     ], "an incomplete object must not be adopted"
-    assert not is_location_awaited(restored_world.state, STORE)
+    assert not is_post_restore_inventory_pending(world_after_metadata_restore.state, STORE)
 
 
-def test_one_store_scan_identifies_all_unrecorded_objects(restored_world: DirectoryHarness) -> None:
+def test_one_store_scan_identifies_all_unrecorded_objects(
+    world_after_metadata_restore: DirectoryHarness,
+) -> None:
     """Each scan lists the whole store, so identifying a few objects per scan would take hours."""
-    restored_world.register(N1)
-    restored_world.advance(1_000)
+    world_after_metadata_restore.register(N1)
+    world_after_metadata_restore.advance(1_000)
     objects = tuple([CopyId(0, 1, number) for number in range(1_000)])
-    number = restored_world.state.scans[STORE].number
-    restored_world.send_report(
-        N1, reports.StoreScanned(STORE, restored_world.state.meta.term, number, objects)
+    number = world_after_metadata_restore.state.scans[STORE].number
+    world_after_metadata_restore.send_node_report(
+        N1,
+        reports.StoreScanned(STORE, world_after_metadata_restore.state.meta.term, number, objects),
     )
-    assert restored_world.sent_orders(orders.Scan)[-1].sought == objects
+    assert world_after_metadata_restore.sent_orders(orders.Scan)[-1].sought == objects
 
 
 def test_restore_without_adoption_frees_unrecorded_copies() -> None:
@@ -377,19 +422,21 @@ def test_restore_without_adoption_frees_unrecorded_copies() -> None:
     assert world.sent_orders(orders.Free) == [orders.Free(make_unrecorded_copy_id(1))]
 
 
-def test_evicted_group_is_not_adopted_twice_from_one_node(restored_world: DirectoryHarness) -> None:
-    restored_world.register(N2, ready=False)
-    restored_world.send_inventory(
+def test_repeated_inventory_does_not_revive_evicted_group(
+    world_after_metadata_restore: DirectoryHarness,
+) -> None:
+    world_after_metadata_restore.register(N2, ready=False)
+    world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
     )
-    restored_world.execute(commands.Evict(group_id_of("B")))
-    restored_world.send_inventory(
+    world_after_metadata_restore.execute(commands.Evict(group_id_of("B")))
+    world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
     )
-    assert restored_world.is_in_state("B", State.EVICTING)
-    restored_world.report_freed(make_unrecorded_copy_id(1))
-    restored_world.tick(1)
-    restored_world.send_inventory(
+    assert world_after_metadata_restore.is_in_state("B", State.EVICTING)
+    world_after_metadata_restore.report_freed(make_unrecorded_copy_id(1))
+    world_after_metadata_restore.tick(1)
+    world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
     )
-    assert group_id_of("B") not in restored_world.state.groups
+    assert group_id_of("B") not in world_after_metadata_restore.state.groups

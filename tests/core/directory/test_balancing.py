@@ -190,7 +190,7 @@ def test_put_returns_once_all_copies_are_readable(copies):
 
 
 @pytest.mark.parametrize(("copies", "restart"), [(4, False), (4, True), (2, True)])
-def test_requested_copies_outlast_automatic_replicas(
+def test_user_requested_replicas_stay_when_automatic_ones_expire(
     cluster_with_replicated_hot_chain, copies, restart
 ):
     assert not cluster_with_replicated_hot_chain.call(

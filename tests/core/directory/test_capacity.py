@@ -63,7 +63,7 @@ def test_space_being_released_counts_toward_eviction_goal() -> None:
     assert list_evicted_group_names(world, "ABCDEF") == "", "G, H and I were RETIRING, then FREEING"
 
 
-def test_eviction_does_not_count_on_space_of_pinned_retiring_copy() -> None:
+def test_eviction_does_not_treat_pinned_old_copy_as_free_space() -> None:
     """The pin may last long, so other groups must be evicted for the waiting client."""
     world = DirectoryHarness(N1, N2, capacity=2, high=1000, low=1000)
     world.put("A", N1)
@@ -377,7 +377,7 @@ def test_eviction_that_is_no_longer_needed_stops_requesting_ticks(end: str) -> N
     assert world.ready.alarm > world.now
 
 
-def test_node_waiting_for_spills_requests_no_ticks() -> None:
+def test_directory_does_not_busy_poll_while_spills_are_pending() -> None:
     world = DirectoryHarness(
         N1,
         capacity=40,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.support.check_walk import SHAPES, VARIATIONS, check_all_state_and_event_combinations
 
 
-def test_every_event_on_every_kind_of_record_keeps_invariants() -> None:
+def test_no_event_in_any_group_state_breaks_invariants() -> None:
     """`check_all_state_and_event_combinations` also verifies that a refused event changes
     nothing.
     """

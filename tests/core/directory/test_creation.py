@@ -67,7 +67,7 @@ def test_group_is_unreadable_before_seal(world: DirectoryHarness) -> None:
 
 def test_seal_makes_group_readable_and_sets_manifest(world: DirectoryHarness) -> None:
     created = world.create("A")
-    world.report_sealed(created.copy)
+    world.report_write_verified(created.copy)
     group = world.get_group("A")
     assert (group.state, group.manifest) == (State.LOCAL, MANIFEST)
     assert world.role_of(created.copy) is Role.AUTHORITATIVE
@@ -98,13 +98,13 @@ def test_create_of_existing_group_pins_it(world: DirectoryHarness) -> None:
 
 def test_writer_pin_prevents_eviction_after_seal(world: DirectoryHarness) -> None:
     created = world.create("A")
-    world.report_sealed(created.copy)
+    world.report_write_verified(created.copy)
     world.expect_refusal(commands.Evict(group_id_of("A")), "Pinned")
     world.execute(commands.Unpin(created.hold))
     assert not isinstance(world.execute(commands.Evict(group_id_of("A"))), Refused)
 
 
-def test_create_waits_for_move_that_delivers_groups_only_copy(world: DirectoryHarness) -> None:
+def test_create_joins_in_flight_move_of_groups_only_copy(world: DirectoryHarness) -> None:
     copy = world.put("A")
     move = world.start_move("A")
     world.report_copy_lost(copy)
@@ -158,7 +158,7 @@ def test_deferred_eviction_waits_for_write_to_end(world: DirectoryHarness, unpin
     assert world.execute(commands.Evict(group_id_of("A"), wait=True)).waiting
     if unpinned == "before the seal":
         world.execute(commands.Unpin(created.hold))
-    ready = world.report_sealed(created.copy)
+    ready = world.report_write_verified(created.copy)
     world.expect_refusal(commands.Pin(group_id_of("A")), "Leaving")
     if unpinned == "after it":
         ready = world.step(world.next_command(commands.Unpin(created.hold)))
@@ -170,21 +170,21 @@ def test_deferred_eviction_waits_for_write_to_end(world: DirectoryHarness, unpin
 def test_late_seal_of_aborted_write_is_ignored(world: DirectoryHarness) -> None:
     created = world.create("A")
     world.report_copy_failed(created.copy)
-    world.report_sealed(created.copy)
+    world.report_write_verified(created.copy)
     assert world.is_in_state("A", State.EVICTING)
     assert world.get_counter("stale_facts") == 1
     world.report_freed(created.copy)
-    world.send_report(N1, Sealed(created.copy, MANIFEST))
+    world.send_node_report(N1, Sealed(created.copy, MANIFEST))
     assert world.is_in_state("A", State.EVICTED)
     assert world.sent_orders(orders.Free, N1)[-1].copy == created.copy, "an unknown copy is freed"
 
 
 def test_duplicate_seal_changes_nothing(world: DirectoryHarness) -> None:
     created = world.create("A")
-    world.report_sealed(created.copy)
+    world.report_write_verified(created.copy)
     before = world.state.copy()
-    world.report_sealed(created.copy)
-    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.report_write_verified(created.copy)
+    world.report_write_verified(created.copy, OTHER_MANIFEST)
     world.assert_unchanged(before)
     assert world.get_group("A").manifest == MANIFEST
 
@@ -192,9 +192,9 @@ def test_duplicate_seal_changes_nothing(world: DirectoryHarness) -> None:
 def test_seal_without_manifest_hash_is_ignored(world: DirectoryHarness) -> None:
     """A faulty node's report must not violate COPY-1 and thereby stop the directory."""
     created = world.create("A")
-    world.report_sealed(created.copy, b"")
+    world.report_write_verified(created.copy, b"")
     assert world.is_in_state("A", State.WRITING)
-    world.report_sealed(created.copy)
+    world.report_write_verified(created.copy)
     assert world.is_in_state("A", State.LOCAL)
 
 
@@ -220,7 +220,7 @@ def test_group_can_be_recreated_during_its_eviction(world: DirectoryHarness) -> 
         old: Role.FREEING,
         created.copy: Role.INCOMING,
     }
-    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.report_write_verified(created.copy, OTHER_MANIFEST)
     world.report_freed(old)
     assert world.is_in_state("A", State.LOCAL)
     assert [copy.id for copy in world.state.copies[group_id_of("A")]] == [created.copy]
@@ -230,19 +230,19 @@ def test_late_seal_of_old_write_does_not_affect_new_write(world: DirectoryHarnes
     old = world.create("A")
     world.report_copy_failed(old.copy)
     new = world.create("A", N1)
-    world.report_sealed(old.copy, OTHER_MANIFEST)
+    world.report_write_verified(old.copy, OTHER_MANIFEST)
     assert world.is_in_state("A", State.WRITING)
-    world.report_sealed(new.copy)
+    world.report_write_verified(new.copy)
     assert world.get_group("A").manifest == MANIFEST
 
 
-def test_absent_copy_of_recreated_group_never_regains_ownership(world: DirectoryHarness) -> None:
+def test_unreachable_old_copy_of_recreated_group_is_freed(world: DirectoryHarness) -> None:
     old = world.put("A")
     hold = world.pin("A")
     world.expire_node_lease(N1)
     created = world.create("A", N2)
     assert world.role_of(old) is Role.RETIRING
-    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.report_write_verified(created.copy, OTHER_MANIFEST)
     world.register(N1)
     assert (world.role_of(old), world.get_copy(old).absent) == (Role.RETIRING, False)
     world.execute(commands.Unpin(hold))
@@ -262,7 +262,7 @@ def test_move_never_reuses_copy_with_older_content(world: DirectoryHarness) -> N
     assert world.role_of(old) is Role.RETIRING, "pinned, so it retires late"
     world.execute(commands.Evict(group_id_of("A")))
     created = world.create("A", N2)
-    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.report_write_verified(created.copy, OTHER_MANIFEST)
     world.execute(commands.Unpin(created.hold))
     accepted = world.execute(commands.Move(group_id_of("A"), N1))
     assert not accepted.done
@@ -280,11 +280,11 @@ def test_outdated_copy_on_node_does_not_block_new_replica_there(world: Directory
     world.move_and_commit("A", N2, allow_pinned=True)
     world.execute(commands.Evict(group_id_of("A")))
     created = world.create("A", N2)
-    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.report_write_verified(created.copy, OTHER_MANIFEST)
     assert not isinstance(world.execute(commands.Replicate(group_id_of("A"), N1)), Refused)
 
 
-def make_spec_with_fields(name: str, **fields: Any) -> Spec:
+def make_group_spec_with_overrides(name: str, **fields: Any) -> Spec:
     spec = make_spec(name, 2)
     values = {
         field: getattr(spec, field) for field in ("group", "key", "sizes", "block_ids", "parent")
@@ -295,13 +295,13 @@ def make_spec_with_fields(name: str, **fields: Any) -> Spec:
 @pytest.mark.parametrize(
     ("spec", "reason", "check"),
     [
-        (make_spec_with_fields("A", group=group_id_of("B", 2)), "BadRequest", "group_id"),
-        (make_spec_with_fields("A", sizes=(4096,)), "BadRequest", "block_count"),
-        (make_spec_with_fields("A", block_ids=("A0",)), "BadRequest", "block_count"),
-        (make_spec_with_fields("A", sizes=(0, 1)), "BadRequest", "block_bytes"),
-        (make_spec_with_fields("A", sizes=(2**26 + 1, 1)), "TooLarge", "block_bytes"),
-        (make_spec_with_fields("A", sizes=()), "TooLarge", "group_blocks_max"),
-        (make_spec_with_fields("A", sizes=(1,) * 4_097), "TooLarge", "group_blocks_max"),
+        (make_group_spec_with_overrides("A", group=group_id_of("B", 2)), "BadRequest", "group_id"),
+        (make_group_spec_with_overrides("A", sizes=(4096,)), "BadRequest", "block_count"),
+        (make_group_spec_with_overrides("A", block_ids=("A0",)), "BadRequest", "block_count"),
+        (make_group_spec_with_overrides("A", sizes=(0, 1)), "BadRequest", "block_bytes"),
+        (make_group_spec_with_overrides("A", sizes=(2**26 + 1, 1)), "TooLarge", "block_bytes"),
+        (make_group_spec_with_overrides("A", sizes=()), "TooLarge", "group_blocks_max"),
+        (make_group_spec_with_overrides("A", sizes=(1,) * 4_097), "TooLarge", "group_blocks_max"),
     ],
 )
 def test_create_with_invalid_spec_is_refused(
@@ -315,13 +315,14 @@ def test_same_key_with_other_sizes_or_checksum_is_refused(world: DirectoryHarnes
     world.execute(commands.Create(make_spec("A", 2)))
     assert (
         world.expect_refusal(
-            commands.Create(make_spec_with_fields("A", checksum="xxh3")), "LayoutMismatch"
+            commands.Create(make_group_spec_with_overrides("A", checksum="xxh3")), "LayoutMismatch"
         ).check
         == "same_key"
     )
     assert (
         world.expect_refusal(
-            commands.Create(make_spec_with_fields("A", sizes=(4096, 100))), "LayoutMismatch"
+            commands.Create(make_group_spec_with_overrides("A", sizes=(4096, 100))),
+            "LayoutMismatch",
         ).check
         == "same_key"
     )
@@ -333,7 +334,7 @@ def test_create_uses_preferred_node_unless_it_is_full() -> None:
     assert world.create("B", N1, 2).node == N2
 
 
-def test_create_that_avoids_node_aborts_writers_earlier_write_there() -> None:
+def test_create_retried_on_another_node_aborts_first_write() -> None:
     world = DirectoryHarness(N1, N2)
     other = world.open_session("other")
     first = world.create("A", N1)
@@ -374,7 +375,7 @@ def test_create_without_space_is_refused_and_starts_eviction() -> None:
 
 
 @pytest.mark.parametrize("moving", [False, True])
-def test_recreating_absent_group_requires_space(moving: bool) -> None:
+def test_recreating_group_of_unreachable_node_requires_space(moving: bool) -> None:
     world = DirectoryHarness(N1, N2, capacity=8)
     world.put("A")
     if moving:
@@ -408,7 +409,7 @@ def test_unusable_preferred_node_does_not_block_eviction(condition: str) -> None
     assert world.create("C", N2, 3).node == N1
 
 
-def test_create_maps_remote_tier_to_slowest_local_tier(world: DirectoryHarness) -> None:
+def test_create_requesting_remote_tier_is_placed_on_local_ssd(world: DirectoryHarness) -> None:
     created = world.execute(commands.Create(make_spec("A"), N1, Tier.REMOTE_SSD))
     assert world.get_copy(created.copy).tier is Tier.SSD
 
@@ -420,5 +421,7 @@ def test_create_hold_id_uses_command_sequence_number(world: DirectoryHarness) ->
 def test_block_sizes_round_up_to_whole_slots() -> None:
     world = DirectoryHarness(N1, capacity=64)
     for sizes, slots in (((4_096, 4_097), 3), ((10_000, 10_000), 6), ((16 * BLOCK, 1), 17)):
-        created = world.execute(commands.Create(make_spec_with_fields(str(sizes), sizes=sizes)))
+        created = world.execute(
+            commands.Create(make_group_spec_with_overrides(str(sizes), sizes=sizes))
+        )
         assert world.get_copy(created.copy).slots == slots

@@ -91,7 +91,7 @@ def test_random_walks_cover_moves_losses_and_expiries() -> None:
     assert {name: totals.get(name, 0) for name in required if not totals.get(name)} == {}
 
 
-def hash_random_walk(seed: int) -> str:
+def hash_outputs_of_random_events(seed: int) -> str:
     """Return a hash of a random walk's messages, persisted records, trace and counters."""
     walk = DirectoryWalk(seed)
     walk.run(150)
@@ -103,7 +103,10 @@ def hash_random_walk(seed: int) -> str:
 
 def test_random_walk_is_independent_of_hash_seed() -> None:
     """The directory must be deterministic (DET-1)."""
-    code = "from tests.core.directory.test_directory_walk import hash_random_walk as f; print(f(7))"
+    code = (
+        "from tests.core.directory.test_directory_walk import hash_outputs_of_random_events as f; "
+        "print(f(7))"
+    )
     outputs = {
         subprocess.run(
             [sys.executable, "-c", code],
@@ -116,7 +119,7 @@ def test_random_walk_is_independent_of_hash_seed() -> None:
         ).stdout
         for hash_seed in ("0", "4711")
     }
-    assert outputs == {hash_random_walk(7) + "\n"}
+    assert outputs == {hash_outputs_of_random_events(7) + "\n"}
 
 
 def test_state_copy_is_equal_and_shares_no_dict() -> None:

@@ -24,7 +24,7 @@ def make_group_id(number: int) -> GroupId:
     return GroupId(number.to_bytes(16, "big"))
 
 
-def make_candidate(number: int, **fields: int) -> Candidate:
+def make_eviction_candidate(number: int, **fields: int) -> Candidate:
     return Candidate(**{"group": make_group_id(number), "size": 1, "last_touch": number, **fields})  # type: ignore[arg-type]
 
 
@@ -132,18 +132,18 @@ def test_lru_evicts_least_recently_used_first() -> None:
     assert compute_eviction_order(
         "lru",
         [
-            make_candidate(1, last_touch=30),
-            make_candidate(2, last_touch=10),
-            make_candidate(3, last_touch=20),
+            make_eviction_candidate(1, last_touch=30),
+            make_eviction_candidate(2, last_touch=10),
+            make_eviction_candidate(3, last_touch=20),
         ],
     ) == [2, 3, 1]
 
 
 def test_lfu_evicts_least_used_and_breaks_ties_by_recency() -> None:
     candidates = [
-        make_candidate(1, accesses=2),
-        make_candidate(2, accesses=1, last_touch=9),
-        make_candidate(3, accesses=1, last_touch=8),
+        make_eviction_candidate(1, accesses=2),
+        make_eviction_candidate(2, accesses=1, last_touch=9),
+        make_eviction_candidate(3, accesses=1, last_touch=8),
     ]
     assert compute_eviction_order("lfu", candidates) == [3, 2, 1]
 
@@ -151,16 +151,19 @@ def test_lfu_evicts_least_used_and_breaks_ties_by_recency() -> None:
 def test_fifo_evicts_oldest_regardless_of_use() -> None:
     assert compute_eviction_order(
         "fifo",
-        [make_candidate(1, created=7, last_touch=1), make_candidate(2, created=3, last_touch=99)],
+        [
+            make_eviction_candidate(1, created=7, last_touch=1),
+            make_eviction_candidate(2, created=3, last_touch=99),
+        ],
     ) == [2, 1]
 
 
 def test_ttl_evicts_expired_then_least_recently_used() -> None:
     candidates = [
-        make_candidate(1, ttl_ms=0, last_access_ms=0),  # never expires
-        make_candidate(2, ttl_ms=100, last_access_ms=901),  # expires in 1 ms
-        make_candidate(3, ttl_ms=100, last_access_ms=900),  # expired just now
-        make_candidate(4, ttl_ms=5, last_access_ms=100),  # expired long ago, touched later
+        make_eviction_candidate(1, ttl_ms=0, last_access_ms=0),  # never expires
+        make_eviction_candidate(2, ttl_ms=100, last_access_ms=901),  # expires in 1 ms
+        make_eviction_candidate(3, ttl_ms=100, last_access_ms=900),  # expired just now
+        make_eviction_candidate(4, ttl_ms=5, last_access_ms=100),  # expired long ago, touched later
     ]
     assert compute_eviction_order("ttl", candidates, now_ms=1_000) == [3, 4, 1, 2]
 
@@ -179,7 +182,10 @@ def test_ttl_evicts_expired_then_least_recently_used() -> None:
 def test_each_cost_factor_affects_eviction_unless_weight_is_zero(
     factor: str, higher_evicted_first: bool
 ) -> None:
-    less, more = make_candidate(1, **{factor: 1}), make_candidate(2, **{factor: 2})
+    less, more = (
+        make_eviction_candidate(1, **{factor: 1}),
+        make_eviction_candidate(2, **{factor: 2}),
+    )
     less.last_touch = more.last_touch = 0
     assert compute_eviction_order("cost", [less, more], now_ms=10) == (
         [2, 1] if higher_evicted_first else [1, 2]
@@ -208,32 +214,32 @@ def test_eviction_score_is_weighted_sum_with_clamped_age() -> None:
 
 
 def test_parent_becomes_evictable_after_its_last_child() -> None:
-    root = make_candidate(1, last_touch=1, children=2)
-    left = make_candidate(2, last_touch=5)
+    root = make_eviction_candidate(1, last_touch=1, children=2)
+    left = make_eviction_candidate(2, last_touch=5)
     left.parent = root.group
-    right = make_candidate(3, last_touch=3)
+    right = make_eviction_candidate(3, last_touch=3)
     right.parent = root.group
-    other = make_candidate(4, last_touch=9)
+    other = make_eviction_candidate(4, last_touch=9)
     assert compute_eviction_order("lru", [root, left, right, other]) == [3, 2, 1, 4]
 
 
 def test_parent_of_held_child_is_evicted_after_all_leaves() -> None:
-    root = make_candidate(1, children=1)
-    middle = make_candidate(2, children=1)  # its child is held, so not a candidate
+    root = make_eviction_candidate(1, children=1)
+    middle = make_eviction_candidate(2, children=1)  # its child is held, so not a candidate
     middle.parent = root.group
-    leaf = make_candidate(3, last_touch=77)
+    leaf = make_eviction_candidate(3, last_touch=77)
     assert compute_eviction_order("lru", [root, middle, leaf]) == [3, 1, 2]
 
 
 def test_pick_victims_terminates_on_parent_cycle() -> None:
-    ring = [make_candidate(1, children=1), make_candidate(2, children=1)]
+    ring = [make_eviction_candidate(1, children=1), make_eviction_candidate(2, children=1)]
     # Make the two groups each other's parent, which must not cause an endless loop.
     ring[0].parent, ring[1].parent = make_group_id(2), make_group_id(1)
     assert compute_eviction_order("lru", ring) == [1, 2]
 
 
 def test_pick_victims_stops_once_enough_space_is_freed() -> None:
-    candidates = [make_candidate(n, size=4) for n in range(5)]
+    candidates = [make_eviction_candidate(n, size=4) for n in range(5)]
     assert pick_victims(candidates, 5, POLICIES["lru"], Weights(), 0) == [
         make_group_id(0),
         make_group_id(1),
@@ -244,7 +250,7 @@ def test_pick_victims_stops_once_enough_space_is_freed() -> None:
 
 
 def test_long_chain_is_evicted_from_its_tail() -> None:
-    chain = [make_candidate(n, children=1) for n in range(20_000)]
+    chain = [make_eviction_candidate(n, children=1) for n in range(20_000)]
     chain[-1].children = 0
     for parent, child in pairwise(chain):
         child.parent = parent.group

@@ -34,7 +34,7 @@ def test_large_group_is_placed_on_node_that_accepts_it() -> None:
     world.send_inventory(N1)
     created = world.create("A", N1, 5)
     assert created.node == N2
-    world.report_sealed(created.copy)
+    world.report_write_verified(created.copy)
     world.execute(commands.Unpin(created.hold))
     assert (
         world.expect_refusal(commands.Move(make_spec("A", 5).group, N1), "TooLarge").check

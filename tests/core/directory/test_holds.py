@@ -219,7 +219,9 @@ def test_deferred_eviction_survives_restart(world: DirectoryHarness) -> None:
 
 
 @pytest.mark.parametrize("ending", ["commit", "abort", "promotion"])
-def test_deferred_eviction_survives_end_of_move(world: DirectoryHarness, ending: str) -> None:
+def test_deferred_eviction_is_not_discarded_when_move_ends(
+    world: DirectoryHarness, ending: str
+) -> None:
     """Another decision about the same group must not discard an accepted eviction request."""
     world = DirectoryHarness(N1, N2, "n3")  # type: ignore[arg-type]
     world.put("A")
@@ -264,7 +266,7 @@ def test_lost_hold_does_not_keep_group_or_pin_count(world: DirectoryHarness) -> 
     assert not world.state.pinned
 
 
-def test_hold_on_lost_copy_is_dropped_on_request_release_or_session_end(
+def test_lost_hold_is_dropped_when_its_request_or_session_ends(
     world: DirectoryHarness,
 ) -> None:
     copy, other = world.put("A"), world.open_session()

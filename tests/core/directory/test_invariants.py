@@ -12,7 +12,7 @@ import pytest
 from pinfold.core import commands as commands
 from pinfold.core.answers import Refused
 from pinfold.core.directory import invariants
-from pinfold.core.directory.invariants import check_all, check_group, check_progress
+from pinfold.core.directory.invariants import check_all, check_group, check_state_never_regresses
 from pinfold.core.directory.state import Hold, Lease
 from pinfold.core.errors import InvariantViolation, Refusal
 from pinfold.core.evolve import evolve
@@ -47,17 +47,17 @@ def make_migrating_world() -> DirectoryHarness:
     return world
 
 
-def modify_group(world: DirectoryHarness, **fields: Any) -> None:
+def overwrite_group_record_fields(world: DirectoryHarness, **fields: Any) -> None:
     world.state.groups[A] = evolve(world.state.groups[A], **fields)
 
 
-def modify_copy(world: DirectoryHarness, index: int, **fields: Any) -> None:
+def overwrite_copy_record_fields(world: DirectoryHarness, index: int, **fields: Any) -> None:
     copies = list(world.state.copies[A])
     copies[index] = evolve(copies[index], **fields)
     world.state.copies[A] = tuple(copies)
 
 
-def add_uncounted_hold(world: DirectoryHarness, **fields: Any) -> None:
+def add_hold_without_updating_counts(world: DirectoryHarness, **fields: Any) -> None:
     """Add a hold record without updating the hold counts."""
     values = {
         "id": HoldId(world.session, 99, 0),
@@ -82,10 +82,10 @@ def duplicate_copy(world: DirectoryHarness) -> None:
 def set_pinned_replica_role(world: DirectoryHarness, role: Role) -> None:
     pinned = world.execute(commands.Pin(A, world.state.copies[A][1].id))
     assert pinned.hold
-    modify_copy(world, 1, role=role)
+    overwrite_copy_record_fields(world, 1, role=role)
 
 
-def add_extra_response(world: DirectoryHarness) -> None:
+def store_response_for_unsent_command(world: DirectoryHarness) -> None:
     session, sequence = next(iter(world.state.answers))
     world.state.answers[session, sequence + 50] = world.state.answers[session, sequence]
 
@@ -98,8 +98,8 @@ def store_retryable_refusal(world: DirectoryHarness) -> None:
 
 
 def set_copy_id_with_future_revision(world: DirectoryHarness) -> None:
-    modify_copy(world, 2, id=CopyId(0, 10**6, 0))
-    modify_group(world, target=CopyId(0, 10**6, 0))
+    overwrite_copy_record_fields(world, 2, id=CopyId(0, 10**6, 0))
+    overwrite_group_record_fields(world, target=CopyId(0, 10**6, 0))
 
 
 def set_zero_capacity(world: DirectoryHarness) -> None:
@@ -112,38 +112,42 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
     "two authorities": (
         "COPY-2",
         "2 authoritative",
-        lambda w: modify_copy(w, 1, role=Role.AUTHORITATIVE),
+        lambda w: overwrite_copy_record_fields(w, 1, role=Role.AUTHORITATIVE),
     ),
-    "no authority": ("COPY-2", "0 authoritative", lambda w: modify_copy(w, 0, role=Role.RETIRING)),
+    "no authority": (
+        "COPY-2",
+        "0 authoritative",
+        lambda w: overwrite_copy_record_fields(w, 0, role=Role.RETIRING),
+    ),
     "a store owns it": (
         "COPY-2",
         "authoritative copy is at",
-        lambda w: modify_copy(w, 0, store=True),
+        lambda w: overwrite_copy_record_fields(w, 0, store=True),
     ),
     "a move without a target": (
         "MOVE-1",
         "does not fit",
-        lambda w: modify_copy(w, 2, role=Role.REPLICA),
+        lambda w: overwrite_copy_record_fields(w, 2, role=Role.REPLICA),
     ),
     "a target that is not listed": (
         "MOVE-1",
         "target",
-        lambda w: modify_group(w, target=CopyId(0, 1, 0)),
+        lambda w: overwrite_group_record_fields(w, target=CopyId(0, 1, 0)),
     ),
     "a source that is not the authority": (
         "MOVE-1",
         "source",
-        lambda w: modify_group(w, source=w.state.copies[A][1].id),
+        lambda w: overwrite_group_record_fields(w, source=w.state.copies[A][1].id),
     ),
     "a target at rest": (
         "MOVE-1",
         "does not fit",
-        lambda w: modify_group(w, state=State.LOCAL, source=NO_COPY),
+        lambda w: overwrite_group_record_fields(w, state=State.LOCAL, source=NO_COPY),
     ),
     "readable without a manifest": (
         "COPY-1",
         "not sealed",
-        lambda w: modify_group(w, manifest=b""),
+        lambda w: overwrite_group_record_fields(w, manifest=b""),
     ),
     "a copy twice": ("COPY-3", "twice", duplicate_copy),
     "a copy of the future": ("COPY-3", "newer", set_copy_id_with_future_revision),
@@ -152,27 +156,35 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
         "FREEING under a pin",
         lambda w: set_pinned_replica_role(w, role=Role.FREEING),
     ),
-    "incoming and absent": ("MOVE-2", "absent", lambda w: modify_copy(w, 2, absent=True)),
-    "an epoch of the future": ("EPOCH-1", "epoch", lambda w: modify_group(w, epoch=10**6)),
-    "no version": ("EPOCH-1", "epoch", lambda w: modify_group(w, version=0)),
+    "incoming and absent": (
+        "MOVE-2",
+        "absent",
+        lambda w: overwrite_copy_record_fields(w, 2, absent=True),
+    ),
+    "an epoch of the future": (
+        "EPOCH-1",
+        "epoch",
+        lambda w: overwrite_group_record_fields(w, epoch=10**6),
+    ),
+    "no version": ("EPOCH-1", "epoch", lambda w: overwrite_group_record_fields(w, version=0)),
     "space not counted": ("CAP-1", "recounted", lambda w: w.state.used.update({N1: 5})),
     "space above capacity": ("CAP-1", "slots used of", set_zero_capacity),
     "a hold without a session": (
         "HOLD-2",
         "no session",
-        lambda w: add_uncounted_hold(w, id=HoldId(777, 1, 0)),
+        lambda w: add_hold_without_updating_counts(w, id=HoldId(777, 1, 0)),
     ),
     "a hold on no group": (
         "HOLD-1",
         "unknown group",
-        lambda w: add_uncounted_hold(w, group=GroupId(b"x" * 16)),
+        lambda w: add_hold_without_updating_counts(w, group=GroupId(b"x" * 16)),
     ),
     "a hold on no copy": (
         "HOLD-1",
         "unknown copy",
-        lambda w: add_uncounted_hold(w, kind=HoldKind.PIN, copy=CopyId(0, 1, 0)),
+        lambda w: add_hold_without_updating_counts(w, kind=HoldKind.PIN, copy=CopyId(0, 1, 0)),
     ),
-    "a hold that is not counted": ("HOLD-1", "counts differ", add_uncounted_hold),
+    "a hold that is not counted": ("HOLD-1", "counts differ", add_hold_without_updating_counts),
     "a count without a hold": ("HOLD-1", "counts differ", clear_ref_counts),
     "progress without a session": (
         "ONCE-1",
@@ -184,7 +196,7 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
         "lacks a stored response",
         lambda w: w.state.answers.clear(),
     ),
-    "an answer too many": ("ONCE-1", "outside", add_extra_response),
+    "an answer too many": ("ONCE-1", "outside", store_response_for_unsent_command),
     "an answer that asks for its number again": (
         "ONCE-1",
         "would retry forever",
@@ -252,14 +264,14 @@ def test_inconsistent_evicting_or_evicted_group_is_violation() -> None:
     world = DirectoryHarness()
     copy_id = world.put("A")
     world.execute(commands.Evict(A))
-    modify_copy(world, 0, role=Role.INCOMING)
+    overwrite_copy_record_fields(world, 0, role=Role.INCOMING)
     with pytest.raises(InvariantViolation, match="MOVE-1"):
         check_group(world.state, A)
-    modify_copy(world, 0, role=Role.FREEING)
-    modify_group(world, state=State.EVICTED)
+    overwrite_copy_record_fields(world, 0, role=Role.FREEING)
+    overwrite_group_record_fields(world, state=State.EVICTED)
     with pytest.raises(InvariantViolation, match="EVICTED with copies"):
         check_group(world.state, A)
-    modify_group(world, state=State.EVICTING, leaving=True)
+    overwrite_group_record_fields(world, state=State.EVICTING, leaving=True)
     with pytest.raises(InvariantViolation, match="HOLD-1"):
         check_group(world.state, A)
     assert copy_id in world.state.group_of
@@ -273,10 +285,16 @@ REGRESSIONS: dict[str, tuple[str, Callable[[DirectoryHarness], object]]] = {
         lambda w: w.state.nodes.update({N1: evolve(w.state.nodes[N1], incarnation=1)}),
     ),
     "a node is forgotten": ("EPOCH-1", lambda w: w.state.nodes.pop(N1)),
-    "epoch": ("EPOCH-1", lambda w: modify_group(w, epoch=1)),
-    "version": ("EPOCH-1", lambda w: modify_group(w, version=1)),
-    "state within an epoch": ("OWN-1", lambda w: modify_group(w, state=State.LOCAL)),
-    "owner within an epoch": ("OWN-1", lambda w: modify_copy(w, 0, id=CopyId(0, 10**6, 0))),
+    "epoch": ("EPOCH-1", lambda w: overwrite_group_record_fields(w, epoch=1)),
+    "version": ("EPOCH-1", lambda w: overwrite_group_record_fields(w, version=1)),
+    "state within an epoch": (
+        "OWN-1",
+        lambda w: overwrite_group_record_fields(w, state=State.LOCAL),
+    ),
+    "owner within an epoch": (
+        "OWN-1",
+        lambda w: overwrite_copy_record_fields(w, 0, id=CopyId(0, 10**6, 0)),
+    ),
     "a copy comes back": (
         "COPY-3",
         lambda w: w.state.group_of.update({CopyId(0, 1, 0): A}) or add_copy_with_old_id(w),
@@ -294,21 +312,21 @@ def test_state_that_goes_backward_between_steps_violates_invariant(name: str) ->
     invariant, corrupt = REGRESSIONS[name]
     world = make_migrating_world()
     before = world.state.copy()
-    check_progress(before, world.state)
+    check_state_never_regresses(before, world.state)
     corrupt(world)
     with pytest.raises(InvariantViolation) as caught:
-        check_progress(before, world.state)
+        check_state_never_regresses(before, world.state)
     assert caught.value.invariant == invariant
 
 
-def test_copy_that_leaves_freeing_role_violates_invariant() -> None:
+def test_reviving_a_copy_being_freed_violates_invariant() -> None:
     world = DirectoryHarness()
     world.put("A")
     world.execute(commands.Evict(A))
     before = world.state.copy()
-    modify_copy(world, 0, role=Role.RETIRING)
+    overwrite_copy_record_fields(world, 0, role=Role.RETIRING)
     with pytest.raises(InvariantViolation, match="COPY-3"):
-        check_progress(before, world.state)
+        check_state_never_regresses(before, world.state)
 
 
 def test_every_directory_invariant_has_test_case_that_violates_it() -> None:
@@ -337,6 +355,6 @@ def test_invariants_spec_lists_all_checks_and_existing_tests() -> None:
 
 def test_single_owner_check_detects_two_owners() -> None:
     world = make_migrating_world()
-    modify_copy(world, 1, role=Role.AUTHORITATIVE)
+    overwrite_copy_record_fields(world, 1, role=Role.AUTHORITATIVE)
     with pytest.raises(InvariantViolation, match="OWN-1"):
         invariants.check_single_owner(world.state, world.state.groups[A], world.state.copies[A])

@@ -55,7 +55,7 @@ def make_expected_name_taken_response(world: DirectoryHarness, boot: str) -> ord
 
 @pytest.mark.parametrize("lease_expired", [False, True])
 @pytest.mark.parametrize("over", ["nobody", "older"])
-def test_delayed_register_of_dead_boot_changes_nothing(
+def test_delayed_registration_of_dead_process_changes_nothing(
     world: DirectoryHarness, lease_expired: bool, over: str
 ) -> None:
     """The boot may never have registered, and the current node's lease may have expired."""
@@ -78,7 +78,7 @@ def test_delayed_register_of_dead_boot_changes_nothing(
         assert isinstance(world.send_heartbeat(N1), orders.HeartbeatSeen)
 
 
-def test_new_boot_learns_old_incarnation_and_replaces_it(world: DirectoryHarness) -> None:
+def test_restarted_node_registers_with_higher_incarnation(world: DirectoryHarness) -> None:
     before = world.incarnation_of(N1)
     world.expire_node_lease(N1)
     assert send_register_message(world, "b2") == orders.NameTaken(0, 1, N1, "b2", before)
@@ -140,7 +140,7 @@ def test_first_of_two_new_boots_gets_node_name(world: DirectoryHarness) -> None:
     )
 
 
-def test_same_boot_reregisters_without_old_incarnation(world: DirectoryHarness) -> None:
+def test_same_process_can_register_again_after_lease_expiry(world: DirectoryHarness) -> None:
     world.expire_node_lease(N1)
     assert isinstance(send_register_message(world, "b1"), orders.Registered)
 
@@ -157,7 +157,7 @@ def list_sent_registrations(world: NodeHarness) -> list[reports.Register]:
     return [send.message for send in world.ready.send if isinstance(send.message, reports.Register)]
 
 
-def test_new_node_retries_registration_naming_incarnation_to_replace() -> None:
+def test_node_retries_registration_to_replace_previous_process() -> None:
     world = NodeHarness(boot="b2")
     world.tick()
     (first,) = list_sent_registrations(world)

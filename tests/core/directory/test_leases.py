@@ -16,7 +16,7 @@ from pinfold.backends.base import StoreVersion
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core import commands as commands
 from pinfold.core.directory import Directory
-from pinfold.core.directory.invariants import check_progress
+from pinfold.core.directory.invariants import check_state_never_regresses
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryConfig, Lease
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Tick
@@ -41,7 +41,7 @@ def list_written_keys(world: DirectoryHarness) -> list[tuple[str, object]]:
     return [(table, key) for table, key, _ in world.ready.persist]
 
 
-def test_no_lease_is_persisted_before_first_restart(world: DirectoryHarness) -> None:
+def test_running_directory_does_not_persist_leases(world: DirectoryHarness) -> None:
     world.advance(5_000)
     assert list_persisted_leases(world) == (set(), set())
     assert not {"session_leases", "node_leases"} & {
@@ -66,7 +66,9 @@ def test_restart_persists_all_leases_with_new_term(world: DirectoryHarness) -> N
 @pytest.mark.parametrize(
     "by", ["command", "keepalive", "refusal", "repeated number", "opening again"]
 )
-def test_any_session_message_deletes_persisted_lease_once(world: DirectoryHarness, by: str) -> None:
+def test_first_session_message_after_restart_deletes_saved_deadline(
+    world: DirectoryHarness, by: str
+) -> None:
     session = world.send_request(commands.OpenSession(CLIENT, "t", "", LEASE_MS)).session
     applied = world.next_command(commands.Pin(group_id_of("A")), session)
     world.send_command(applied)
@@ -115,7 +117,7 @@ def test_directory_saves_clock_periodically_while_any_lease_is_persisted(
     assert world.state.saved_ms == saved + world.config.lease_save_ms
 
 
-def test_heartbeat_or_register_deletes_persisted_lease(world: DirectoryHarness) -> None:
+def test_node_contact_after_restart_deletes_saved_lease_deadline(world: DirectoryHarness) -> None:
     world.restart()
     world.send_heartbeat(N1)
     assert ("node_leases", N1) in list_written_keys(world)
@@ -179,13 +181,13 @@ def test_idle_directory_saves_clock_only_while_lease_is_persisted(world: Directo
         assert world.step(Tick()).persist == ()
 
 
-def test_extending_persisted_lease_is_violation(world: DirectoryHarness) -> None:
+def test_postponing_saved_lease_deadline_violates_invariant(world: DirectoryHarness) -> None:
     world.restart()
     before = world.state.copy()
-    check_progress(before, world.state)
+    check_state_never_regresses(before, world.state)
     world.state.node_leases[N1] = Lease(10**9)
     with pytest.raises(InvariantViolation, match=r"DUR-1.*persisted lease of"):
-        check_progress(before, world.state)
+        check_state_never_regresses(before, world.state)
 
 
 def test_new_version_reads_old_store_but_old_version_rejects_new_one(tmp_path: Path) -> None:

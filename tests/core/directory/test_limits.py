@@ -92,7 +92,7 @@ def test_client_sessions_max_does_not_affect_other_clients() -> None:
     assert world.open_session() > second
 
 
-def test_resumed_session_lists_at_most_holds_told_max_holds() -> None:
+def test_resumed_session_lists_a_bounded_number_of_holds() -> None:
     world = DirectoryHarness(holds_told_max=2)
     world.put("A")
     session = world.open_session("job")
@@ -202,7 +202,7 @@ def test_inventory_over_inventory_parts_max_is_dropped() -> None:
 def test_scan_over_scan_objects_max_is_dropped() -> None:
     world = DirectoryHarness(stores=5, scan_objects_max=1)
     world.tick(1)
-    world.send_report(
+    world.send_node_report(
         N1,
         StoreScanned(STORE, 1, world.state.scans[STORE].number, (CopyId(0, 1, 0), CopyId(0, 2, 0))),
     )
@@ -234,7 +234,7 @@ def test_releases_and_renewals_are_never_refused_for_load() -> None:
 
     assert isinstance(world.send_request(commands.KeepAlive(CLIENT, "k", world.session)), KeptAlive)
     assert world.send_heartbeat(N1).incarnation == world.incarnation_of(N1)
-    world.report_sealed(created.copy)
+    world.report_write_verified(created.copy)
     assert world.is_in_state("B", State.LOCAL)
     assert isinstance(world.execute(commands.Unpin(pin)), Released)
     assert world.execute(commands.ReleaseRequest("")).released == 0
@@ -252,7 +252,7 @@ def test_key_over_key_chars_max_is_refused() -> None:
     world.create("A")
 
 
-def test_keepalive_response_lists_at_most_lost_told_max_lost_holds() -> None:
+def test_keepalive_response_lists_a_bounded_number_of_lost_holds() -> None:
     limit = 2
     world = DirectoryHarness(N1, lost_told_max=limit)
     copies = [world.put(name) for name in "ABC"]

@@ -45,7 +45,7 @@ def test_register_without_matching_cluster_id_is_refused(world: DirectoryHarness
     assert world.state.nodes[N2].alive
 
 
-def test_directory_remembers_marked_folders(world: DirectoryHarness) -> None:
+def test_directory_remembers_folders_with_ownership_markers(world: DirectoryHarness) -> None:
     register = Register(N1, "b1", Peer("node/n1"), 8, DISK, (STORE,))
     assert expect_cluster_mismatch_refusal(world, register) == orders.OtherCluster(
         0, 2, N1, "b1", "c1", (), (N1, STORE)
@@ -56,7 +56,7 @@ def test_directory_remembers_marked_folders(world: DirectoryHarness) -> None:
     assert expect_cluster_mismatch_refusal(world, evolve(register, boot="b2")).marked == (N1, STORE)
 
 
-def test_node_without_disk_is_not_recorded_as_marked(world: DirectoryHarness) -> None:
+def test_diskless_node_gets_no_folder_ownership_record(world: DirectoryHarness) -> None:
     register = Register(N2, "b1", Peer("node/n2"), 8, DISK[:1], cluster="c1")
     world.step(register)
     assert not world.state.marks[N2].cluster

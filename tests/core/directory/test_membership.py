@@ -39,7 +39,7 @@ def list_notices_sent_to(world: DirectoryHarness, kind: type, name: NodeName) ->
     ]
 
 
-def test_registration_is_idempotent_by_boot_during_lease(world: DirectoryHarness) -> None:
+def test_repeated_registration_of_same_process_is_idempotent(world: DirectoryHarness) -> None:
     first = world.incarnation_of(N1)
     world.put("A")
     assert world.register(N1, "b1") == first
@@ -146,7 +146,9 @@ def test_registration_with_boundary_values_is_accepted(world: DirectoryHarness, 
     assert world.create("A").node in (N1, N2, N3)
 
 
-def test_lagging_node_is_asked_for_inventory_once_per_interval(world: DirectoryHarness) -> None:
+def test_node_with_unacknowledged_orders_gets_rate_limited_inventory_requests(
+    world: DirectoryHarness,
+) -> None:
     world.create("A", N1)  # sends an order that n1 never acknowledges
     asked = []
     for _ in range(9):
@@ -157,7 +159,7 @@ def test_lagging_node_is_asked_for_inventory_once_per_interval(world: DirectoryH
     assert not world.send_heartbeat(N1).inventory, "n1 has acknowledged the order"
 
 
-def test_heartbeat_from_other_term_acknowledges_no_orders(world: DirectoryHarness) -> None:
+def test_acknowledgements_in_heartbeat_of_other_term_are_ignored(world: DirectoryHarness) -> None:
     world.create("A", N1)
     world.step(reports.Heartbeat(N1, world.incarnation_of(N1), 0, 1))
     assert world.state.links[N1].seen == 0
@@ -220,13 +222,13 @@ def test_reports_from_old_incarnation_are_fenced_off(world: DirectoryHarness, fa
             "done": reports.CopyDone(copy, MANIFEST),
             "freed": reports.Freed(copy),
         }
-        world.send_report(N1, facts[fact], incarnation=old)
+        world.send_node_report(N1, facts[fact], incarnation=old)
     world.assert_unchanged(before)
     notice = world.ready.send[-1].message
     assert notice == orders.FencedOff(0, 1, old, "b2")
 
 
-def test_fencing_notice_for_delayed_heartbeat_names_current_boot(world: DirectoryHarness) -> None:
+def test_delayed_heartbeat_does_not_fence_rejoined_node(world: DirectoryHarness) -> None:
     """A delayed heartbeat from before a rejoin must not make the node think it was replaced."""
     old = world.incarnation_of(N1)
     world.expire_node_lease(N1)
@@ -238,8 +240,8 @@ def test_fencing_notice_for_delayed_heartbeat_names_current_boot(world: Director
 def test_report_about_copy_on_other_node_is_ignored(world: DirectoryHarness) -> None:
     copy = world.put("A")
     before = world.state.copy()
-    world.send_report(N2, reports.CopyLost(copy, Reason.LOST))
-    world.send_report(N2, reports.Freed(copy))
+    world.send_node_report(N2, reports.CopyLost(copy, Reason.LOST))
+    world.send_node_report(N2, reports.Freed(copy))
     world.assert_unchanged(before)
 
 
@@ -248,7 +250,7 @@ def test_unknown_node_without_address_gets_no_response(world: DirectoryHarness) 
     assert world.ready.send == ()
 
 
-def test_node_registers_again_if_fencing_notice_names_its_own_boot() -> None:
+def test_node_registers_again_if_fenced_but_not_replaced() -> None:
     node = NodeHarness(boot="b1")
     node.register()
     node.step(orders.FencedOff(0, 1, node.incarnation, "b1"))
@@ -259,7 +261,7 @@ def test_node_registers_again_if_fencing_notice_names_its_own_boot() -> None:
     assert node.node.state.fenced
 
 
-def test_lease_expiry_drops_transient_copies_and_makes_others_absent(
+def test_lease_expiry_drops_unfinished_copies_and_marks_rest_unreachable(
     world: DirectoryHarness,
 ) -> None:
     """INCOMING and FREEING copies leave the record, and the other copies become absent."""
@@ -300,7 +302,7 @@ def test_expired_node_must_register_again_before_reporting(world: DirectoryHarne
     world.expire_node_lease(N1)
     assert world.send_heartbeat(N1, 0, incarnation) == orders.RegisterAgain(0, 1, incarnation)
     before = world.state.copy()
-    world.send_report(N1, reports.CopyLost(copy, Reason.LOST))
+    world.send_node_report(N1, reports.CopyLost(copy, Reason.LOST))
     world.assert_unchanged(before)
 
 

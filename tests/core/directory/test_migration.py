@@ -85,7 +85,7 @@ def test_unrelated_changes_to_group_do_not_abort_move(world: DirectoryHarness) -
     assert world.role_of(move) is Role.AUTHORITATIVE
 
 
-def test_owner_performs_move_to_shared_store(world: DirectoryHarness) -> None:
+def test_source_node_uploads_group_moved_to_shared_store(world: DirectoryHarness) -> None:
     copy = world.put("A")
     move = world.start_move("A", STORE)
     (order,) = world.sent_orders(orders.Spill, N1)
@@ -96,7 +96,7 @@ def test_owner_performs_move_to_shared_store(world: DirectoryHarness) -> None:
     assert world.state.holds[hold].copy == move
 
 
-def test_move_from_shared_store_frees_object_via_steward(world: DirectoryHarness) -> None:
+def test_move_from_shared_store_deletes_the_source_object(world: DirectoryHarness) -> None:
     world.put("A")
     stored = world.move_and_commit("A", STORE)
     world.advance(600)
@@ -108,7 +108,7 @@ def test_move_from_shared_store_frees_object_via_steward(world: DirectoryHarness
     assert world.is_in_state("A", State.LOCAL)
     world.advance(600)
     assert world.sent_orders(orders.FreeObject, N1)[-1] == orders.FreeObject(stored, STORE)
-    world.send_report(N1, reports.Freed(stored))
+    world.send_node_report(N1, reports.Freed(stored))
     assert world.role_of(stored) is None
     assert STORE not in world.state.used
 
@@ -275,7 +275,7 @@ def test_aborted_move_from_store_leaves_group_remote(world: DirectoryHarness, ca
     assert world.role_of(stored) is Role.AUTHORITATIVE
 
 
-def test_spill_aborts_and_is_freed_when_worker_lease_expires(world: DirectoryHarness) -> None:
+def test_spill_is_aborted_and_deleted_when_uploaders_lease_expires(world: DirectoryHarness) -> None:
     copy = world.put("A", N2)
     move = world.start_move("A", STORE)
     world.expire_node_lease(N2)
@@ -300,7 +300,7 @@ def test_late_reports_about_failed_move_do_not_affect_retry(world: DirectoryHarn
         reports.CopyDone(first, MANIFEST),
         reports.Sealed(first, MANIFEST),
     ):
-        world.send_report(N2, fact)
+        world.send_node_report(N2, fact)
         assert world.get_group("A").target == second
         assert world.role_of(first) is Role.FREEING
     world.report_copy_done(second)
@@ -313,7 +313,7 @@ def test_late_reports_after_move_commit_change_nothing(world: DirectoryHarness) 
     before = world.state.copy()
     world.report_copy_done(move)
     world.report_copy_failed(move)
-    world.send_report(N2, reports.CopyDone(move, OTHER_MANIFEST))
+    world.send_node_report(N2, reports.CopyDone(move, OTHER_MANIFEST))
     world.assert_unchanged(before)
 
 

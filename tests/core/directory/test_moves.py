@@ -103,7 +103,7 @@ def test_move_commits_after_source_lease_expires(world: DirectoryHarness) -> Non
     assert world.role_of(copy) is Role.FREEING
 
 
-def test_move_back_reuses_retiring_copy_without_transfer(world: DirectoryHarness) -> None:
+def test_move_back_reuses_old_source_copy_without_transfer(world: DirectoryHarness) -> None:
     copy = world.put("A")
     move = world.move_and_commit("A")
     epoch = world.get_group("A").epoch
@@ -115,7 +115,7 @@ def test_move_back_reuses_retiring_copy_without_transfer(world: DirectoryHarness
     assert len(world.sent_orders(orders.Fetch)) == 1
 
 
-def test_move_back_never_reuses_freeing_copy(world: DirectoryHarness) -> None:
+def test_move_back_never_reuses_copy_being_deleted(world: DirectoryHarness) -> None:
     """The `Free` order may still be in flight (see "Free in flight" in why.md)."""
     copy = world.put("A")
     world.move_and_commit("A")
@@ -136,7 +136,7 @@ def test_move_to_replica_promotes_it(world: DirectoryHarness) -> None:
     assert get_roles_by_copy(world) == {copy: Role.RETIRING, replica: Role.AUTHORITATIVE}
 
 
-def test_eviction_keeps_pinned_retiring_copy_listed(world: DirectoryHarness) -> None:
+def test_eviction_keeps_record_of_pinned_old_source_copy(world: DirectoryHarness) -> None:
     """If the record became EVICTED, the next inventory would free the pinned copy.
 
     See "Pinned old copy" in why.md.
@@ -164,7 +164,7 @@ def test_eviction_keeps_pinned_retiring_copy_listed(world: DirectoryHarness) -> 
         (MovePolicy.RECOMPUTE, "Recompute"),
     ],
 )
-def test_pin_during_move_is_refused_if_policy_avoids_source(
+def test_pin_during_move_is_refused_under_wait_or_recompute_policy(
     world: DirectoryHarness, policy: MovePolicy, reason: str
 ) -> None:
     world.put("A")

@@ -57,7 +57,7 @@ def test_retiring_copy_is_promoted_if_new_owner_loses_group(world: DirectoryHarn
     assert world.execute(commands.Pin(group_id_of("A"))).route.copy == old
 
 
-def test_retiring_copy_is_promoted_when_owner_stays_absent_too_long(
+def test_old_copy_becomes_authoritative_after_long_owner_outage(
     world: DirectoryHarness,
 ) -> None:
     old, new = put_and_move(world)
@@ -72,7 +72,7 @@ def test_retiring_copy_is_promoted_when_owner_stays_absent_too_long(
     world.pin("A")
 
 
-def test_retiring_copy_is_kept_during_batched_lease_expiry() -> None:
+def test_old_copy_is_kept_while_owners_lease_expiry_is_in_progress() -> None:
     world = DirectoryHarness(N1, N2, N3, housekeeping_items=4)
     for number in range(12):
         world.put(f"other {number}", N2)
@@ -87,7 +87,7 @@ def test_retiring_copy_is_kept_during_batched_lease_expiry() -> None:
     assert get_roles_by_copy(world) == {old: Role.AUTHORITATIVE}
 
 
-def test_retiring_copy_stays_promotable_across_restart(world: DirectoryHarness) -> None:
+def test_old_copy_can_become_authoritative_after_restart(world: DirectoryHarness) -> None:
     old, _ = put_and_move(world)
     world.expire_node_lease(N2)
     world.restart()
@@ -111,7 +111,7 @@ def test_retiring_copy_is_freed_when_owner_returns(world: DirectoryHarness) -> N
     assert get_roles_by_copy(world) == {old: Role.FREEING, new: Role.AUTHORITATIVE}
 
 
-def test_retiring_copy_that_returns_in_time_is_promoted(world: DirectoryHarness) -> None:
+def test_old_copy_takes_over_if_its_node_rejoins_before_deadline(world: DirectoryHarness) -> None:
     """Both nodes become unreachable. In a second outage no copy returns, and the group is lost."""
     old, _ = put_and_move(world)
     ref = world.ref("A")
@@ -128,14 +128,14 @@ def test_retiring_copy_that_returns_in_time_is_promoted(world: DirectoryHarness)
     assert group_id_of("A") not in world.state.groups
 
 
-def test_recreating_group_frees_retained_retiring_copy(world: DirectoryHarness) -> None:
+def test_recreating_group_frees_old_copy_kept_as_fallback(world: DirectoryHarness) -> None:
     old, new = put_and_move(world)
     world.expire_node_lease(N2)
     created = world.execute(commands.Create(make_spec("A"), N3))
     assert isinstance(created, Created)
     world.advance(GRACE_MS)
     assert world.role_of(old) is Role.FREEING
-    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.report_write_verified(created.copy, OTHER_MANIFEST)
     world.report_copy_lost(created.copy)
     assert world.role_of(new) is Role.RETIRING
     assert world.role_of(old) is Role.FREEING
@@ -148,14 +148,14 @@ def test_pinned_copy_with_outdated_data_is_not_promoted(world: DirectoryHarness)
     assert world.state.holds[pin].copy != old
     world.expire_node_lease(N2)
     created = world.execute(commands.Create(make_spec("A"), N3))
-    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.report_write_verified(created.copy, OTHER_MANIFEST)
     world.register(N2)
     world.report_copy_lost(created.copy)
     assert world.is_in_state("A", State.EVICTING)
     assert Role.AUTHORITATIVE not in get_roles_by_copy(world).values()
 
 
-def test_eviction_frees_retained_retiring_copy(world: DirectoryHarness) -> None:
+def test_eviction_frees_old_copy_kept_as_fallback(world: DirectoryHarness) -> None:
     old, _ = put_and_move(world)
     world.expire_node_lease(N2)
     assert isinstance(world.execute(commands.Evict(group_id_of("A"))), EvictAccepted)
@@ -184,7 +184,7 @@ def test_replica_is_promoted_before_retiring_copy(world: DirectoryHarness) -> No
     assert world.role_of(old) is Role.FREEING
 
 
-def test_promoting_retiring_store_object_makes_group_remote(world: DirectoryHarness) -> None:
+def test_old_shared_store_copy_takes_over_when_node_copy_is_lost(world: DirectoryHarness) -> None:
     world.put("A")
     stored = world.move_and_commit("A", STORE)
     world.advance(GRACE_MS)
@@ -204,7 +204,7 @@ def test_promoting_retiring_copy_aborts_current_move(world: DirectoryHarness) ->
     assert get_roles_by_copy(world) == {old: Role.AUTHORITATIVE, third: Role.FREEING}
 
 
-def test_returned_copy_is_promoted_if_move_fails_after_losing_source(
+def test_copy_on_rejoined_node_takes_over_after_failed_move(
     world: DirectoryHarness,
 ) -> None:
     """The RETIRING copy is absent when the source is lost, and returns before the move fails."""
@@ -232,7 +232,7 @@ def test_move_that_commits_after_losing_source_frees_retiring_copy(world: Direct
     assert get_roles_by_copy(world) == {old: Role.FREEING, move: Role.AUTHORITATIVE}
 
 
-def test_dropped_replica_is_kept_while_owner_is_unreachable(world: DirectoryHarness) -> None:
+def test_replica_removal_is_deferred_while_owner_is_unreachable(world: DirectoryHarness) -> None:
     owner = world.put("A", N2)
     replica = world.add_replica("A", N1)
     world.expire_node_lease(N2)
@@ -255,7 +255,7 @@ def test_retiring_copy_with_wrong_manifest_is_not_promoted(world: DirectoryHarne
     assert group_id_of("A") not in world.state.groups or world.get_group("A").reason is Reason.LOST
 
 
-def test_pinned_copy_with_outdated_data_stays_in_record_after_node_rejoins(
+def test_pinned_outdated_copy_is_not_treated_as_corrupt_on_rejoin(
     world: DirectoryHarness,
 ) -> None:
     """The manifest differs because the group was rewritten, not because the copy is corrupt."""
@@ -263,13 +263,13 @@ def test_pinned_copy_with_outdated_data_stays_in_record_after_node_rejoins(
     world.pin("A")
     world.expire_node_lease(N1)
     created = world.execute(commands.Create(make_spec("A"), N2))
-    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.report_write_verified(created.copy, OTHER_MANIFEST)
     world.register(N1, ready=False)
     world.send_inventory(N1, [make_inventory_entry(old, manifest=MANIFEST)])
     assert get_roles_by_copy(world) == {old: Role.RETIRING, created.copy: Role.AUTHORITATIVE}
 
 
-def test_eviction_does_not_count_on_space_of_retiring_copy_kept_as_backup() -> None:
+def test_eviction_does_not_treat_fallback_copy_as_free_space() -> None:
     """The RETIRING copy is kept while the owner is unreachable, so a create evicts another
     group.
     """

@@ -44,7 +44,7 @@ def test_purge_evicts_idle_groups_and_defers_busy_ones() -> None:
     assert world.is_in_state("B", State.EVICTING)
     assert [world.state.groups[group_id_of(letter)].leaving for letter in "AC"] == [True, True]
     world.execute(commands.Unpin(pin))
-    world.report_sealed(writing.copy)
+    world.report_write_verified(writing.copy)
     world.execute(commands.Unpin(writing.hold))
     world.advance(1_000)
     assert query_purge_outcome(world, name) == "timeout", (
@@ -165,7 +165,7 @@ def test_adoption_frees_purged_copies(is_over: bool) -> None:
     ]
 
 
-def make_world_without_records() -> DirectoryHarness:
+def make_world_after_metadata_loss() -> DirectoryHarness:
     """Build a world with two diskless nodes and a directory restarted without its records."""
     world = DirectoryHarness(node_forget_ms=60_000)
     world.cluster = "c1"
@@ -182,7 +182,7 @@ def make_world_without_records() -> DirectoryHarness:
 
 
 def test_purge_after_metadata_loss_waits_for_nodes_to_register() -> None:
-    world = make_world_without_records()
+    world = make_world_after_metadata_loss()
     name = start_purge(world)
     for node in (N1, N2):
         world.advance(3_000)
@@ -193,7 +193,7 @@ def test_purge_after_metadata_loss_waits_for_nodes_to_register() -> None:
 
 
 def test_purge_stops_waiting_for_missing_node_after_timeout() -> None:
-    world = make_world_without_records()
+    world = make_world_after_metadata_loss()
     name = start_purge(world)
     world.advance(world.config.node_forget_ms + 5_000)
     assert query_purge_outcome(world, name) == "purged"
@@ -274,7 +274,7 @@ def test_purge_waits_until_unrecorded_store_objects_are_freed() -> None:
     stray = CopyId(0, 1, 0)
 
     def report_scan(*objects: CopyId) -> None:
-        world.send_report(
+        world.send_node_report(
             N1, StoreScanned(STORE, world.state.meta.term, world.state.scans[STORE].number, objects)
         )
         world.advance(4_000)

@@ -254,7 +254,7 @@ def test_status_shows_stuck_guards_and_quarantined_slots() -> None:
     world.create("B", N1, 4)
 
 
-def explain_command(world: DirectoryHarness, body: object) -> Explained:
+def query_explanation_of_command(world: DirectoryHarness, body: object) -> Explained:
     answer = world.run_query(commands.Explain(CLIENT, "e", world.session, body))  # type: ignore[arg-type]
     assert isinstance(answer, Explained)
     return answer
@@ -263,7 +263,7 @@ def explain_command(world: DirectoryHarness, body: object) -> Explained:
 def test_explain_shows_refusal_and_each_precondition(world: DirectoryHarness) -> None:
     copy = world.put("A")
     hold = world.pin("A")
-    explained = explain_command(world, commands.Move(group_id_of("A"), N2))
+    explained = query_explanation_of_command(world, commands.Move(group_id_of("A"), N2))
     assert explained.refusal is not None
     assert (explained.refusal.reason, explained.refusal.holder) == ("Pinned", f"{hold} on {copy}")
     summary = (
@@ -273,7 +273,9 @@ def test_explain_shows_refusal_and_each_precondition(world: DirectoryHarness) ->
     assert explained.steps[0] == summary
     assert "row LOCAL/MOVE/INCOMING, check unpinned_or_allowed: no -> Pinned" in explained.steps
     assert (
-        explain_command(world, commands.Move(group_id_of("A"), N2, allow_pinned=True)).refusal
+        query_explanation_of_command(
+            world, commands.Move(group_id_of("A"), N2, allow_pinned=True)
+        ).refusal
         is None
     )
 
@@ -344,7 +346,7 @@ def test_explain_agrees_with_real_command(scenario: str) -> None:
             dict(world.sequences),
         )
         body = make_command_bodies(world)[number]
-        explained = explain_command(trial, body)
+        explained = query_explanation_of_command(trial, body)
         answer = trial.execute(body)
         refusal = answer.refusal if isinstance(answer, Refused) else None
         assert explained.refusal == refusal, body
@@ -368,19 +370,19 @@ CHECKS_OUTSIDE_TABLE = ("is_target", "listed", "reaches_store", "usable")
 """Checks that run before the transition table is consulted."""
 
 
-def test_explain_reports_missing_record_or_transition(world: DirectoryHarness) -> None:
-    assert explain_command(world, commands.Evict(group_id_of("X"))).steps == (
+def test_explain_query_reports_unknown_group_or_illegal_command(world: DirectoryHarness) -> None:
+    assert query_explanation_of_command(world, commands.Evict(group_id_of("X"))).steps == (
         "there is no record of this group",
     )
     world.create("A")
     assert (
-        explain_command(world, commands.Evict(group_id_of("A"))).steps[-1]
+        query_explanation_of_command(world, commands.Evict(group_id_of("A"))).steps[-1]
         == "no row for EVICT in WRITING: refused as NotSealed"
     )
-    assert explain_command(world, commands.ReleaseRequest("r")) == Explained(None, ())
+    assert query_explanation_of_command(world, commands.ReleaseRequest("r")) == Explained(None, ())
 
 
-def list_await_responses(world: DirectoryHarness) -> list[Awaited]:
+def list_long_poll_responses(world: DirectoryHarness) -> list[Awaited]:
     return [
         reply.message.answer
         for reply in world.ready.reply
@@ -392,38 +394,43 @@ def test_await_responds_immediately_if_condition_is_already_met(world: Directory
     copy = world.put("A")
     for want, outcome in (("readable", "readable"), ("settled", "settled"), ("gone", "timeout")):
         world.step(commands.Await(CLIENT, "w", want, group_id_of("A"), copy))
-        assert [answer.outcome for answer in list_await_responses(world)] == [outcome]
+        assert [answer.outcome for answer in list_long_poll_responses(world)] == [outcome]
     world.step(commands.Await(CLIENT, "w", "readable", group_id_of("X"), timeout_ms=100))
-    assert list_await_responses(world) == [Awaited(group_id_of("X"), "gone", -1, 0, Reason.NONE)]
+    assert list_long_poll_responses(world) == [
+        Awaited(group_id_of("X"), "gone", -1, 0, Reason.NONE)
+    ]
 
 
 def test_completed_write_notifies_each_waiter_once(world: DirectoryHarness) -> None:
     created = world.create("A")
     for token in ("one", "two"):
         world.step(commands.Await(CLIENT, token, "readable", group_id_of("A"), timeout_ms=1_000))
-        assert list_await_responses(world) == []
-    world.report_sealed(created.copy)
-    assert [answer.outcome for answer in list_await_responses(world)] == ["readable", "readable"]
+        assert list_long_poll_responses(world) == []
+    world.report_write_verified(created.copy)
+    assert [answer.outcome for answer in list_long_poll_responses(world)] == [
+        "readable",
+        "readable",
+    ]
     world.tick(2_000)
-    assert list_await_responses(world) == []
+    assert list_long_poll_responses(world) == []
 
 
 def test_await_drained_completes_when_last_copy_is_freed(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.execute(commands.Evict(group_id_of("A")))
     world.step(commands.Await(CLIENT, "w", "drained", node=N1, timeout_ms=1_000))
-    assert list_await_responses(world) == []
+    assert list_long_poll_responses(world) == []
     world.report_freed(copy)
-    assert [answer.outcome for answer in list_await_responses(world)] == ["drained"]
+    assert [answer.outcome for answer in list_long_poll_responses(world)] == ["drained"]
 
 
 def test_await_gone_completes_when_evicted_copy_is_freed(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.step(commands.Await(CLIENT, "w", "gone", group_id_of("A"), timeout_ms=1_000))
     world.execute(commands.Evict(group_id_of("A")))
-    assert list_await_responses(world) == []
+    assert list_long_poll_responses(world) == []
     world.report_freed(copy)
-    assert [(answer.outcome, answer.reason) for answer in list_await_responses(world)] == [
+    assert [(answer.outcome, answer.reason) for answer in list_long_poll_responses(world)] == [
         ("gone", Reason.EVICTED)
     ]
 

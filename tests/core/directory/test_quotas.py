@@ -38,7 +38,7 @@ def list_cached_group_names(world: DirectoryHarness, names: str) -> str:
 def test_tenant_at_quota_loses_only_its_own_coldest_groups() -> None:
     world = DirectoryHarness(N1, capacity=100, quotas=(("t", 10),), high=900, housekeeping_items=1)
     other = world.execute(commands.Create(make_tenant_spec("x", "old"), N1))
-    world.report_sealed(other.copy)
+    world.report_write_verified(other.copy)
     world.execute(commands.Unpin(other.hold))
     for name in "ABCDEFGHI":
         world.put(name)
@@ -105,7 +105,7 @@ def test_group_larger_than_quota_is_refused() -> None:
     assert world.expect_refusal(commands.Create(make_spec("A", 3), N1), "TooLarge").check == "quota"
 
 
-def test_group_larger_than_quota_watermark_is_refused() -> None:
+def test_group_too_large_to_stay_within_tenant_quota_is_refused() -> None:
     """If such a group were accepted, its own size would trigger its eviction."""
     world = DirectoryHarness(N1, quotas=(("t", 10),), high=900)
     assert (
@@ -143,7 +143,7 @@ def test_tenants_over_watermark_are_handled_in_batches() -> None:
     for tenant in "abcdef":
         for name in "AB":
             created = world.execute(commands.Create(make_tenant_spec(tenant, name), N1))
-            world.report_sealed(created.copy)
+            world.report_write_verified(created.copy)
             world.execute(commands.Unpin(created.hold))
     assert set(world.state.quota_pressure) == set("abcdef")
     world.tick()
@@ -214,7 +214,7 @@ def test_tenant_with_many_small_groups_cannot_use_up_shared_record_limit(limit: 
         make_tenant_spec("x", "old"),
         *[make_tenant_spec("t", str(number)) for number in range(20)],
     ]:
-        world.report_sealed(world.execute(commands.Create(spec, pin=False, wait=True)).copy)
+        world.report_write_verified(world.execute(commands.Create(spec, pin=False, wait=True)).copy)
         for copy, group in list(world.state.group_of.items()):
             if world.state.groups[group].state is State.EVICTING:
                 world.report_freed(copy)

@@ -28,7 +28,7 @@ def directory_harness_fixture() -> DirectoryHarness:
     return DirectoryHarness()
 
 
-def test_heartbeat_repeats_lost_facts_and_is_acknowledged(world: DirectoryHarness) -> None:
+def test_reports_resent_in_heartbeat_are_applied_and_acknowledged(world: DirectoryHarness) -> None:
     copy = world.create("A").copy
     facts = (reports.Sealed(copy, MANIFEST),)
     beat = reports.Heartbeat(N1, world.incarnation_of(N1), 1, 1, facts=facts)
@@ -43,7 +43,7 @@ def test_heartbeat_repeats_lost_facts_and_is_acknowledged(world: DirectoryHarnes
 
 
 @pytest.mark.parametrize("stale", ["number", "term"])
-def test_stale_inventory_still_completes_verified_writes_and_moves(
+def test_stale_inventory_can_replace_lost_completion_reports(
     world: DirectoryHarness, stale: str
 ) -> None:
     """Even an old inventory can stand in for a lost `CopyDone`, since verified copies stay
@@ -102,14 +102,14 @@ def test_inventory_restores_absent_copy(world: DirectoryHarness) -> None:
     assert not world.get_copy(copy).absent
 
 
-def test_inventory_tier_is_unpersisted_hint(world: DirectoryHarness) -> None:
+def test_tier_reported_by_node_updates_routes_without_a_commit(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.send_inventory(
         N1, [reports.InventoryEntry(copy, Condition.VERIFIED, MANIFEST, Tier.SSD, 1)]
     )
     assert world.ready.persist == ()
     assert world.execute(commands.Pin(group_id_of("A"))).route.tier is Tier.SSD
-    world.send_report(N1, reports.TierChanged(copy, Tier.DRAM))
+    world.send_node_report(N1, reports.TierChanged(copy, Tier.DRAM))
     assert world.execute(commands.Pin(group_id_of("A"))).route.tier is Tier.DRAM
 
 
@@ -197,7 +197,7 @@ def test_move_and_write_abort_when_current_inventory_omits_their_copies(
     world.expect_refusal(commands.Unpin(created.hold), "HoldLost")
 
 
-def test_readable_copy_listed_as_freeing_is_lost(world: DirectoryHarness) -> None:
+def test_readable_copy_is_lost_if_its_node_reports_deleting_it(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.send_inventory(N1, [make_inventory_entry(copy, Condition.FREEING)], number=0)
     assert world.role_of(copy) is Role.AUTHORITATIVE, (
@@ -220,7 +220,7 @@ def test_inventory_taken_before_seal_loses_nothing(world: DirectoryHarness) -> N
     assert world.sent_orders(orders.Free, N1) == []
 
 
-def test_incoming_copy_listed_as_reserved_changes_nothing(world: DirectoryHarness) -> None:
+def test_inventory_listing_unfinished_transfer_changes_nothing(world: DirectoryHarness) -> None:
     world.put("A")
     move = world.start_move("A")
     before = world.state.copy()
@@ -320,7 +320,7 @@ def test_inventory_message_with_invalid_index_or_count_is_dropped(
     assert not world.state.partial_inventories
 
 
-def test_unknown_copy_with_already_issued_revision_is_freed(world: DirectoryHarness) -> None:
+def test_unrecorded_copy_with_past_id_is_freed_as_garbage(world: DirectoryHarness) -> None:
     world.put("A")
     stray = CopyId(0, 1, 0)
     world.send_inventory(N1, [*world.expected_inventory(N1), make_inventory_entry(stray)])
@@ -340,7 +340,7 @@ def test_copy_listed_by_wrong_node_is_freed_there(world: DirectoryHarness) -> No
 
 def test_copies_of_other_shards_are_ignored(world: DirectoryHarness) -> None:
     world.send_inventory(N1, [make_inventory_entry(CopyId(3, 10_000, 0))])
-    world.send_report(N1, reports.Sealed(CopyId(3, 10_000, 0), MANIFEST))
+    world.send_node_report(N1, reports.Sealed(CopyId(3, 10_000, 0), MANIFEST))
     assert world.sent_orders(orders.Free) == []
     assert not world.state.halted
 
@@ -362,7 +362,9 @@ def test_metadata_rollback_is_detected_before_inventory_is_applied() -> None:
 def test_metadata_rollback_is_detected_before_report_is_applied(world: DirectoryHarness) -> None:
     created = world.create("A")
     newer = CopyId(0, world.state.meta.revision + 1, 0)
-    world.send_report(N1, reports.Sealed(created.copy, MANIFEST), reports.CopyDone(newer, MANIFEST))
+    world.send_node_report(
+        N1, reports.Sealed(created.copy, MANIFEST), reports.CopyDone(newer, MANIFEST)
+    )
     assert world.state.halted
     assert world.sent_orders(orders.Free) == []
 
@@ -377,7 +379,7 @@ def test_copy_newer_than_metadata_store_halts_directory(world: DirectoryHarness,
     if by == "inventory":
         world.send_inventory(N1, [make_inventory_entry(newer)])
     else:
-        world.send_report(
+        world.send_node_report(
             N1, (reports.Sealed if by == "seal" else reports.CopyDone)(newer, MANIFEST)
         )
     assert world.state.halted.startswith("StoreRegressed")
@@ -400,12 +402,14 @@ def test_directory_started_from_old_backup_frees_nothing() -> None:
     assert world.sent_orders(orders.Free) == []
 
 
-def test_stale_fact_does_not_block_later_facts_in_report(world: DirectoryHarness) -> None:
+def test_stale_item_does_not_block_rest_of_node_report(world: DirectoryHarness) -> None:
     created = world.create("A", N1)
-    world.send_report(N1, reports.Freed(CopyId(0, 1, 9)), reports.Sealed(created.copy, MANIFEST))
+    world.send_node_report(
+        N1, reports.Freed(CopyId(0, 1, 9)), reports.Sealed(created.copy, MANIFEST)
+    )
     assert world.is_in_state("A", State.LOCAL)
     assert world.get_counter("stale_facts") == 1
-    world.send_report(N1, reports.TierChanged(created.copy, Tier.SSD))
+    world.send_node_report(N1, reports.TierChanged(created.copy, Tier.SSD))
     assert world.get_counter("stale_facts") == 1
 
 
@@ -427,7 +431,7 @@ def test_copy_that_node_frees_without_order_counts_as_lost(world: DirectoryHarne
     assert second.role is Role.FREEING
 
 
-def test_missing_freeing_copy_is_not_reported_as_lost(world: DirectoryHarness) -> None:
+def test_copy_being_deleted_is_not_lost_if_inventory_omits_it(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.add_replica("A", N2)
     world.execute(commands.Evict(group_id_of("A")))
@@ -438,10 +442,10 @@ def test_missing_freeing_copy_is_not_reported_as_lost(world: DirectoryHarness) -
     assert reason is not Reason.LOST
 
 
-def test_tier_changes_and_returning_copies_are_counted(world: DirectoryHarness) -> None:
+def test_metrics_count_tier_changes_and_copies_of_rejoined_nodes(world: DirectoryHarness) -> None:
     copy = world.put("A")
     for tier in (Tier.SSD, Tier.SSD, Tier.DRAM):
-        world.send_report(N1, reports.TierChanged(copy, tier))
+        world.send_node_report(N1, reports.TierChanged(copy, tier))
     assert (world.get_counter("demotions"), world.get_counter("promotions")) == (1, 1)
     world.expire_node_lease(N1)
     world.register(N1, ready=False)
@@ -449,7 +453,7 @@ def test_tier_changes_and_returning_copies_are_counted(world: DirectoryHarness) 
     assert world.get_counter("returns") == 1
 
 
-def test_inventory_keeps_stuck_guards_from_last_heartbeat(world: DirectoryHarness) -> None:
+def test_inventory_does_not_clear_nodes_stuck_operation_warnings(world: DirectoryHarness) -> None:
     world.step(reports.Heartbeat(N1, world.incarnation_of(N1), 1, 0, stuck=("check 7",)))
     world.send_inventory(N1)
     assert world.state.links[N1].stuck == ("check 7",)

@@ -16,7 +16,7 @@ def restart_at_revision(world, floor):
     world.store.commit(world.directory.start(world.now, floor=floor).persist)
 
 
-def test_only_skipped_revisions_count_as_never_issued():
+def test_revision_is_unissued_only_if_a_restart_skipped_it():
     world = DirectoryHarness()
     issued = set(range(world.state.meta.revision + 1))
     for floor in (20, 30, 10, 40):

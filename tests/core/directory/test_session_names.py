@@ -127,7 +127,7 @@ def test_sessions_with_same_name_get_distinct_hold_ids_and_share_holds(
     assert len(world.state.sessions) == 9
 
 
-def test_added_session_inherits_only_holds_of_ended_sessions_with_its_name(
+def test_joining_session_inherits_only_holds_of_ended_namesakes(
     world: DirectoryHarness,
 ) -> None:
     world.put("A")

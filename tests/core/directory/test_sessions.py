@@ -140,7 +140,7 @@ def test_command_beyond_window_does_not_use_its_sequence_number() -> None:
 
 
 @pytest.mark.parametrize("low", [0, 4])
-def test_command_with_invalid_lowest_unanswered_number_is_refused(
+def test_command_with_invalid_acknowledgement_number_is_refused(
     world: DirectoryHarness, low: int
 ) -> None:
     world.execute(commands.ReleaseRequest("r"))
@@ -224,7 +224,7 @@ def test_refused_batch_item_does_not_block_later_items(world: DirectoryHarness) 
     assert isinstance(answer.items[1], Created)
 
 
-def test_hold_ordinals_increase_across_batch_items(world: DirectoryHarness) -> None:
+def test_hold_ids_within_a_batch_are_numbered_in_order(world: DirectoryHarness) -> None:
     world.put("A")
     world.put("B")
     run = (group_id_of("A"), group_id_of("B"), group_id_of("none"))

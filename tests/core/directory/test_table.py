@@ -54,7 +54,7 @@ from tests.support.oracle import (
 )
 
 
-def build_state(case: TransitionCase) -> DirectoryState:
+def build_directory_state_for_case(case: TransitionCase) -> DirectoryState:
     """Build a directory state with the case's group and all copies that the case names."""
     group = case.build_group()
     copies = [case.build_copy()]
@@ -77,7 +77,7 @@ def apply_event(case: TransitionCase, event: On) -> tuple[str, State]:
 
     The reason is "" on success. A refusal must change nothing.
     """
-    state = build_state(case)
+    state = build_directory_state_for_case(case)
     before = state.copy()
     ctx = StepContext(state, DirectoryConfig(), NOW, revision=REVISION - 1)
     group = case.build_group()
@@ -116,7 +116,9 @@ def test_transition_body_ending_in_undeclared_state_is_violation() -> None:
         transition.others,
         transition.effects,
     )
-    ctx = StepContext(build_state(case), DirectoryConfig(), NOW, revision=REVISION - 1)
+    ctx = StepContext(
+        build_directory_state_for_case(case), DirectoryConfig(), NOW, revision=REVISION - 1
+    )
     with pytest.raises(
         InvariantViolation, match=r"transition LOCAL/PIN ended in EVICTED"
     ) as broken:
@@ -155,7 +157,7 @@ def test_preconditions_have_known_refusals_and_unique_names() -> None:
     assert all(len(checks) == 1 for checks in by_name.values())
 
 
-def test_incoming_copy_that_is_not_move_target_uses_replica_transition() -> None:
+def test_incoming_copy_is_treated_as_replica_unless_it_is_move_target() -> None:
     for on in (On.COPY_DONE, On.ENDED):
         case = oracle.make_default_case(
             TABLE[(State.MIGRATING_OUT, on, Role.REPLICA)], Role.REPLICA
@@ -286,7 +288,7 @@ cover the cases in which these preconditions would be false.
 """
 
 
-def test_late_report_about_finished_replica_is_stale() -> None:
+def test_late_report_about_completed_replica_is_refused_as_stale() -> None:
     for state in READABLE:
         for on in (On.COPY_DONE, On.ENDED):
             case = oracle.make_default_case(TABLE[(state, on, Role.REPLICA)], Role.REPLICA)
@@ -334,7 +336,7 @@ def test_reference_model_covers_exactly_the_preconditions_in_use() -> None:
     assert used == set(SETTERS)
 
 
-def test_event_without_copy_finds_role_independent_transition() -> None:
+def test_group_level_event_finds_transition_without_a_copy() -> None:
     for on in (On.REF, On.EVICT, On.LEAVE, On.PIN):
         for state in READABLE:
             group = Group(oracle.make_spec("x").group, oracle.make_spec("x"), state)

@@ -155,7 +155,7 @@ def test_tenant_cannot_drain_node_or_run_explain_as_other_session(world: TwoTena
     )
 
 
-def test_status_hides_stuck_guards_from_tenants(world: TwoTenants) -> None:
+def test_status_hides_stuck_node_operations_from_tenants(world: TwoTenants) -> None:
     world.state.links[N1].stuck = ("guard 1 of client/a",)
     ask = commands.Status(TENANT_CLIENT, "q")
     assert [line.stuck for line in world.send_as_tenant(OWNER_TENANT, ask).nodes] == [(), ()]

@@ -43,7 +43,7 @@ def test_clock_jump_is_capped_at_max_step_ms(world: DirectoryHarness) -> None:
     assert all(node.alive for node in world.state.nodes.values())
 
 
-def test_clock_caps_pauses_and_ignores_downtime() -> None:
+def test_directory_stall_or_downtime_expires_no_lease() -> None:
     """A stalled or stopped directory expires no lease (see "Paused directory" in why.md)."""
     config, store = DirectoryConfig(), MemoryStore(RECORD_TYPES, store_id="bare")
     state, now = Directory.blank("bare"), 0
@@ -91,7 +91,7 @@ def test_restart_gives_session_one_full_lease(world: DirectoryHarness) -> None:
     assert session not in world.state.sessions
 
 
-def test_restart_keeps_grace_period_deadline(world: DirectoryHarness) -> None:
+def test_restart_keeps_deadline_for_freeing_old_copy(world: DirectoryHarness) -> None:
     """Grace periods and deadlines are persisted, and resume from the last committed clock value."""
     copy = world.put("A")
     world.move_and_commit("A")

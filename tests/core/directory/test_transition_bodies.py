@@ -47,7 +47,7 @@ def make_copy(role: Role, **changes: Any) -> Copy:
     return evolve(Copy(SUBJECT, NodeName("n1"), False, Tier.SSD, role, 4, 6, 700), **changes)
 
 
-def make_facts(**changes: Any) -> Facts:
+def make_transition_inputs(**changes: Any) -> Facts:
     defaults: dict[str, Any] = {
         "now": NOW,
         "grace_due": NOW + 30,
@@ -80,11 +80,11 @@ def make_expected_group_with_new_version(before: Group, **changes: Any) -> Group
     return evolve(before, version=4, **changes)
 
 
-def test_start_write_resets_record() -> None:
+def test_new_write_clears_groups_backoff_and_deferred_eviction() -> None:
     """No reason, move backoff or deferred eviction remains from the previous content."""
     new = make_copy(Role.INCOMING)
     after, kept = transitions.start_write(
-        make_group(State.EVICTED), new, make_facts(writer=SessionId(9))
+        make_group(State.EVICTED), new, make_transition_inputs(writer=SessionId(9))
     )
     assert after == Group(
         SPEC.group,
@@ -111,16 +111,22 @@ def test_start_write_resets_record() -> None:
         (Role.FREEING, Role.FREEING, 700),
     ],
 )
-def test_superseded_copies_become_retiring_or_freeing(role: Role, becomes: Role, due: int) -> None:
+def test_older_copies_are_retired_or_freed_when_content_is_replaced(
+    role: Role, becomes: Role, due: int
+) -> None:
     other = make_copy(role, id=OTHER)
     expected = evolve(other, role=becomes, due=due)
     assert (
-        transitions.supersede_other_copy(
-            make_group(State.LOCAL), make_copy(Role.INCOMING), other, False, make_facts()
+        transitions.retire_or_free_outdated_copy(
+            make_group(State.LOCAL),
+            make_copy(Role.INCOMING),
+            other,
+            False,
+            make_transition_inputs(),
         )
         == expected
     )
-    lost = make_facts(promote=NO_COPY)
+    lost = make_transition_inputs(promote=NO_COPY)
     done = evolve(make_group(State.LOCAL), target=NO_COPY)
     assert (
         transitions.promote_after_loss(done, make_copy(Role.AUTHORITATIVE), other, False, lost)
@@ -135,7 +141,7 @@ def test_superseded_copies_become_retiring_or_freeing(role: Role, becomes: Role,
 def test_seal_makes_writer_copy_authoritative() -> None:
     before = make_group(State.WRITING)
     after, kept = transitions.commit_verified_write(
-        before, make_copy(Role.INCOMING), make_facts(manifest=b"new")
+        before, make_copy(Role.INCOMING), make_transition_inputs(manifest=b"new")
     )
     assert after == evolve(
         before,
@@ -159,7 +165,7 @@ def test_seal_makes_writer_copy_authoritative() -> None:
 def test_aborted_write_frees_or_removes_its_copy(gone: bool, others: int, state: State) -> None:
     before = make_group(State.WRITING)
     after, kept = transitions.abort_write(
-        before, make_copy(Role.INCOMING), make_facts(gone=gone, others=others)
+        before, make_copy(Role.INCOMING), make_transition_inputs(gone=gone, others=others)
     )
     assert after == make_expected_group_with_new_epoch(before, state, reason=Reason.WRITE_ENDED)
     assert kept == (None if gone else make_copy(Role.FREEING, due=0))
@@ -170,7 +176,7 @@ def test_aborted_write_frees_or_removes_its_copy(gone: bool, others: int, state:
 )
 def test_start_move_keeps_failure_count_and_backoff(home: State, moving: State) -> None:
     before, new = make_group(home), make_copy(Role.INCOMING)
-    after, kept = transitions.start_move(before, new, make_facts(authority=OTHER))
+    after, kept = transitions.start_move(before, new, make_transition_inputs(authority=OTHER))
     assert after == make_expected_group_with_new_epoch(
         before, moving, target=SUBJECT, source=OTHER, failures=2
     )
@@ -179,10 +185,10 @@ def test_start_move_keeps_failure_count_and_backoff(home: State, moving: State) 
 
 
 @pytest.mark.parametrize(("store", "state"), [(False, State.LOCAL), (True, State.REMOTE)])
-def test_committed_move_sets_backoff_and_resets_failures(store: bool, state: State) -> None:
+def test_committed_move_starts_cooldown_and_resets_failure_count(store: bool, state: State) -> None:
     before = make_group(State.MIGRATING_OUT)
     after, kept = transitions.transfer_ownership(
-        before, make_copy(Role.INCOMING, store=store), make_facts()
+        before, make_copy(Role.INCOMING, store=store), make_transition_inputs()
     )
     assert after == make_expected_group_with_new_epoch(before, state, move_after=NOW + 40)
     assert kept == make_copy(Role.AUTHORITATIVE, store=store, due=0)
@@ -192,11 +198,11 @@ def test_committed_move_retires_source_for_grace_period() -> None:
     source, replica = make_copy(Role.AUTHORITATIVE, id=SOURCE), make_copy(Role.REPLICA, id=OTHER)
     target = make_copy(Role.INCOMING)
     assert transitions.retire_authoritative_copy(
-        make_group(State.MIGRATING_OUT), target, source, True, make_facts()
+        make_group(State.MIGRATING_OUT), target, source, True, make_transition_inputs()
     ) == evolve(source, role=Role.RETIRING, due=NOW + 30)
     assert (
         transitions.retire_authoritative_copy(
-            make_group(State.MIGRATING_OUT), target, replica, True, make_facts()
+            make_group(State.MIGRATING_OUT), target, replica, True, make_transition_inputs()
         )
         is replica
     )
@@ -211,7 +217,7 @@ def test_aborted_move_counts_failure_and_sets_backoff(
 ) -> None:
     before = make_group(moving)
     after, kept = transitions.abort_move(
-        before, make_copy(Role.INCOMING), make_facts(authority=SOURCE, gone=gone)
+        before, make_copy(Role.INCOMING), make_transition_inputs(authority=SOURCE, gone=gone)
     )
     assert after == make_expected_group_with_new_epoch(
         before, home, failures=3, move_after=NOW + 40
@@ -227,7 +233,7 @@ def test_replica_is_promoted_when_source_is_lost(store: bool, state: State) -> N
     """
     before, given_facts = (
         make_group(State.MIGRATING_OUT),
-        make_facts(promote=OTHER, promote_store=store),
+        make_transition_inputs(promote=OTHER, promote_store=store),
     )
     after, _ = transitions.abort_move(before, make_copy(Role.INCOMING), given_facts)
     assert after == make_expected_group_with_new_epoch(before, state, failures=3)
@@ -257,7 +263,7 @@ def test_replica_is_promoted_when_source_is_lost(store: bool, state: State) -> N
 def test_move_continues_if_source_is_lost_and_no_replica_exists() -> None:
     before = make_group(State.MIGRATING_OUT)
     after, kept = transitions.remove_authoritative_copy(
-        before, make_copy(Role.AUTHORITATIVE), make_facts(others=1)
+        before, make_copy(Role.AUTHORITATIVE), make_transition_inputs(others=1)
     )
     assert after == make_expected_group_with_new_epoch(
         before, State.MIGRATING_OUT, target=TARGET, failures=2
@@ -266,7 +272,7 @@ def test_move_continues_if_source_is_lost_and_no_replica_exists() -> None:
     target = make_copy(Role.INCOMING, id=TARGET)
     assert (
         transitions.promote_after_loss(
-            before, make_copy(Role.AUTHORITATIVE), target, False, make_facts()
+            before, make_copy(Role.AUTHORITATIVE), target, False, make_transition_inputs()
         )
         is target
     )
@@ -278,9 +284,9 @@ def test_move_continues_if_source_is_lost_and_no_replica_exists() -> None:
 def test_losing_last_copy_evicts_group_as_lost(others: int, state: State) -> None:
     before = evolve(make_group(State.LOCAL), target=NO_COPY)
     assert transitions.remove_authoritative_copy(
-        before, make_copy(Role.AUTHORITATIVE), make_facts(others=others)
+        before, make_copy(Role.AUTHORITATIVE), make_transition_inputs(others=others)
     ) == (make_expected_group_with_new_epoch(before, state, reason=Reason.LOST), None)
-    gone = make_facts(others=others, gone=True)
+    gone = make_transition_inputs(others=others, gone=True)
     assert transitions.abort_move(before, make_copy(Role.INCOMING), gone) == (
         make_expected_group_with_new_epoch(before, state, reason=Reason.LOST),
         None,
@@ -291,19 +297,19 @@ def test_losing_last_copy_evicts_group_as_lost(others: int, state: State) -> Non
 def test_start_eviction_records_reason_and_releases_copies(others: int, state: State) -> None:
     before, subject = make_group(State.LOCAL), make_copy(Role.REPLICA)
     after, kept = transitions.start_eviction(
-        before, subject, make_facts(others=others, reason=Reason.NO_SPACE)
+        before, subject, make_transition_inputs(others=others, reason=Reason.NO_SPACE)
     )
     assert after == make_expected_group_with_new_epoch(before, state, reason=Reason.NO_SPACE)
     assert kept is subject
-    given_facts = make_facts()
-    assert transitions.evict_other_copy(before, subject, subject, True, given_facts) == evolve(
-        subject, role=Role.RETIRING, due=NOW
-    )
-    assert transitions.evict_other_copy(before, subject, subject, False, given_facts) == evolve(
-        subject, role=Role.FREEING, due=0
-    )
+    given_facts = make_transition_inputs()
+    assert transitions.retire_or_free_copy_of_evicted_group(
+        before, subject, subject, True, given_facts
+    ) == evolve(subject, role=Role.RETIRING, due=NOW)
+    assert transitions.retire_or_free_copy_of_evicted_group(
+        before, subject, subject, False, given_facts
+    ) == evolve(subject, role=Role.FREEING, due=0)
     assert (
-        transitions.evict_other_copy(
+        transitions.retire_or_free_copy_of_evicted_group(
             before, subject, evolve(subject, absent=True), False, given_facts
         )
         is None
@@ -316,7 +322,7 @@ def test_start_eviction_records_reason_and_releases_copies(others: int, state: S
 def test_removing_last_copy_completes_eviction_with_its_reason(
     state: State, others: int, absent: bool
 ) -> None:
-    before, given_facts = make_group(state), make_facts(others=others)
+    before, given_facts = make_group(state), make_transition_inputs(others=others)
     last = state is State.EVICTING and others == 0
     ended = make_expected_group_with_new_epoch(before, State.EVICTED, reason=Reason.DRAINED)
     after, kept = transitions.free_retiring_copy(
@@ -330,35 +336,40 @@ def test_removing_last_copy_completes_eviction_with_its_reason(
     )
 
 
-def test_copy_level_transitions_keep_epoch() -> None:
+def test_replica_changes_do_not_change_group_epoch() -> None:
     before = make_group(State.MIGRATING_OUT)
     replica, incoming = make_copy(Role.REPLICA), make_copy(Role.INCOMING)
-    assert transitions.finish_replica(before, incoming, make_facts()) == (
+    assert transitions.finish_replica(before, incoming, make_transition_inputs()) == (
         make_expected_group_with_new_version(before),
         make_copy(Role.REPLICA, due=0),
     )
-    assert transitions.abort_replica(before, incoming, make_facts()) == (
+    assert transitions.abort_replica(before, incoming, make_transition_inputs()) == (
         make_expected_group_with_new_version(before),
         make_copy(Role.FREEING, due=0),
     )
-    assert transitions.abort_replica(before, incoming, make_facts(gone=True)) == (
+    assert transitions.abort_replica(before, incoming, make_transition_inputs(gone=True)) == (
         make_expected_group_with_new_version(before),
         None,
     )
-    assert transitions.start_replica(before, incoming, make_facts()) == (
+    assert transitions.start_replica(before, incoming, make_transition_inputs()) == (
         make_expected_group_with_new_version(before),
         incoming,
     )
-    assert transitions.retire_replica(before, replica, make_facts()) == (
+    assert transitions.retire_replica(before, replica, make_transition_inputs()) == (
         make_expected_group_with_new_version(before),
         make_copy(Role.RETIRING, due=NOW + 30),
     )
-    assert transitions.defer_eviction(evolve(before, leaving=False), replica, make_facts()) == (
+    assert transitions.defer_eviction(
+        evolve(before, leaving=False), replica, make_transition_inputs()
+    ) == (
         make_expected_group_with_new_version(before),
         replica,
     )
-    assert transitions.keep_record_unchanged(before, replica, make_facts()) == (before, replica)
-    assert transitions.mark_absent(before, replica, make_facts()) == (
+    assert transitions.keep_record_unchanged(before, replica, make_transition_inputs()) == (
+        before,
+        replica,
+    )
+    assert transitions.mark_absent(before, replica, make_transition_inputs()) == (
         make_expected_group_with_new_version(before),
         make_copy(Role.REPLICA, due=NOW + 500, absent=True),
     )
@@ -368,15 +379,19 @@ def test_copy_level_transitions_keep_epoch() -> None:
     ("role", "due", "epoch"),
     [(Role.AUTHORITATIVE, 0, REVISION), (Role.REPLICA, 0, 20), (Role.RETIRING, NOW, 20)],
 )
-def test_returning_copy_gets_new_incarnation(role: Role, due: int, epoch: int) -> None:
+def test_copy_on_rejoined_node_records_nodes_new_incarnation(
+    role: Role, due: int, epoch: int
+) -> None:
     before = make_group(State.LOCAL)
-    after, present = transitions.mark_present(before, make_copy(role, absent=True), make_facts())
+    after, present = transitions.mark_present(
+        before, make_copy(role, absent=True), make_transition_inputs()
+    )
     assert after == make_expected_group_with_new_version(before, epoch=epoch)
     assert present == make_copy(role, incarnation=8, due=due)
 
 
 @pytest.mark.parametrize("absent", [False, True])
-def test_role_change_keeps_deadline_of_absent_copy(absent: bool) -> None:
+def test_unreachable_copy_keeps_its_expiry_when_its_role_changes(absent: bool) -> None:
     subject = make_copy(Role.REPLICA, absent=absent)
     assert transitions.with_role(subject, Role.RETIRING, 55) == evolve(
         subject, role=Role.RETIRING, due=700 if absent else 55
@@ -387,7 +402,7 @@ def test_role_change_keeps_deadline_of_absent_copy(absent: bool) -> None:
 @pytest.mark.parametrize("absent", [False, True])
 @pytest.mark.parametrize("revision", [6, 7])
 @pytest.mark.parametrize("readable", [0, 1])
-def test_last_promotable_copy_is_kept(
+def test_last_copy_that_could_replace_the_owner_is_not_freed(
     role: Role, absent: bool, revision: int, readable: int
 ) -> None:
     """A copy can be promoted if it is a REPLICA or RETIRING, is not absent, and has current data.
@@ -398,6 +413,6 @@ def test_last_promotable_copy_is_kept(
     promotable = role in (Role.REPLICA, Role.RETIRING) and not absent and revision == 7
     before = make_group(State.LOCAL)
     assert transitions.can_be_promoted(before, subject) is promotable
-    assert transitions.is_not_last_intact_copy(before, subject, make_facts(readable=readable)) is (
-        readable > 0 or not promotable
-    )
+    assert transitions.is_not_last_intact_copy(
+        before, subject, make_transition_inputs(readable=readable)
+    ) is (readable > 0 or not promotable)

@@ -132,7 +132,7 @@ class TransitionSetup:
             if transition.role is Role.FREEING
             else reports.CopyLost(copy, Reason.LOST)
         )
-        self.world.send_report(node, fact)
+        self.world.send_node_report(node, fact)
 
     def report_unrecorded_copy(self, transition: Transition) -> None:
         """Restore the directory, and let n2 report an unrecorded copy.
@@ -170,7 +170,7 @@ class TransitionSetup:
 
 TRIGGERS: dict[On, Callable[[TransitionSetup, Transition], object]] = {
     On.CREATE: TransitionSetup.recreate_group,
-    On.SEALED: lambda setup, transition: setup.world.report_sealed(setup.move),
+    On.SEALED: lambda setup, transition: setup.world.report_write_verified(setup.move),
     On.PIN: lambda setup, transition: setup.world.pin("A"),
     On.REF: lambda setup, transition: setup.world.ref("A"),
     On.MOVE: lambda setup, transition: setup.world.start_move("A", N2, allow_pinned=True),

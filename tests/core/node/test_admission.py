@@ -11,7 +11,7 @@ from pinfold.core.ids import Tier
 from tests.support.node_harness import (
     WRITER,
     NodeHarness,
-    instances_of,
+    iter_tier_instances_of_copy,
     make_config,
     make_copy_id,
     make_fetch,
@@ -43,9 +43,9 @@ def test_burst_of_writes_waits_for_dram():
     for copy in burst:
         world.reserve(copy, "g")
     world.complete_all_io()
-    assert [instance.tier for copy in burst for instance in instances_of(world, copy)] == [
-        Tier.DRAM
-    ] * 3
+    assert [
+        instance.tier for copy in burst for instance in iter_tier_instances_of_copy(world, copy)
+    ] == [Tier.DRAM] * 3
 
 
 def test_write_waiting_for_space_gets_one_response():
@@ -85,7 +85,7 @@ def test_write_waiting_for_dram_goes_to_ssd_if_demotions_fail():
         world.fail_io(clone)
     world.complete_all_io()
     assert world.read(NEW).tier is Tier.SSD
-    assert reports.TierChanged(NEW, Tier.SSD) in world.reported_facts()
+    assert reports.TierChanged(NEW, Tier.SSD) in world.items_reported_to_directory()
 
 
 def test_fetch_starts_once_it_has_space():
@@ -96,14 +96,14 @@ def test_fetch_starts_once_it_has_space():
     assert len(world.sent_messages(requests.Read)) == 1
 
 
-def test_order_waits_for_slots_used_by_tier_moves():
+def test_new_write_waits_for_slots_used_by_tier_moves():
     world = NodeHarness(make_config(ssd=4))
     world.register()
     for number in range(1, 5):
         world.put(make_copy_id(number), "g")
     start_put(world, NEW, tier=Tier.SSD)
     world.complete_all_io()
-    assert reports.Sealed(NEW, manifest_of("g")) in world.reported_facts()
+    assert reports.Sealed(NEW, manifest_of("g")) in world.items_reported_to_directory()
 
 
 ACTIONS = st.tuples(
@@ -112,7 +112,7 @@ ACTIONS = st.tuples(
 
 
 @given(st.integers(1, 10), st.integers(4, 10), st.lists(ACTIONS, min_size=30))
-def test_every_order_within_capacity_succeeds(dram, ssd, actions):
+def test_every_write_that_fits_advertised_capacity_succeeds(dram, ssd, actions):
     world = NodeHarness(make_config(dram, ssd))
     world.register()
     copies = world.node.state.copies
@@ -130,5 +130,7 @@ def test_every_order_within_capacity_succeeds(dram, ssd, actions):
         elif action == "free" and copies:
             world.send_order(orders.Free(list(copies)[pick % len(copies)]))
     world.complete_all_io()
-    assert not [fact for fact in world.reported_facts() if isinstance(fact, reports.CopyFailed)]
+    assert not [
+        fact for fact in world.items_reported_to_directory() if isinstance(fact, reports.CopyFailed)
+    ]
     assert all(copy.condition is reports.Condition.VERIFIED for copy in copies.values())

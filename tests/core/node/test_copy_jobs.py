@@ -22,7 +22,7 @@ from tests.support.node_harness import (
     NodeHarness,
     block_content,
     checksums_of,
-    instances_of,
+    iter_tier_instances_of_copy,
     make_config,
     make_copy_id,
     make_fetch,
@@ -69,7 +69,7 @@ def test_fetch_reads_in_chunks_verifies_and_reports_done() -> None:
     world.step(make_fetch_response(world, "a"))
     world.expect_refusal(make_read(C1), "NotVerified")
     world.complete_all_io()
-    assert world.reported_facts() == [CopyDone(C1, manifest_of("a", 3))]
+    assert world.items_reported_to_directory() == [CopyDone(C1, manifest_of("a", 3))]
     assert world.read(C1, 0, 1, 2).data == tuple(block_content("a", block) for block in range(3))
     assert world.node.state.jobs == {}
 
@@ -90,7 +90,7 @@ def test_fetch_requests_are_pipelined_within_byte_limit() -> None:
     reads = world.sent_messages(requests.Read)
     assert (reads[3].blocks, reads[3].token) == ((0,), world.node.state.jobs[C2].token)
     world.complete_all_io()
-    assert world.reported_facts() == [CopyDone(C1, manifest_of("a", 3))]
+    assert world.items_reported_to_directory() == [CopyDone(C1, manifest_of("a", 3))]
 
 
 def test_queued_fetch_starts_when_running_fetch_fails() -> None:
@@ -100,7 +100,7 @@ def test_queued_fetch_starts_when_running_fetch_fails() -> None:
     world.send_order(make_fetch("b", C2, 2))
     [request] = world.sent_messages(requests.Read)
     world.step(requests.NodeRefused(N2, request.token, C9, Refusal("StaleCopy")))
-    assert world.reported_facts() == [CopyFailed(C1, Reason.FAILED)]
+    assert world.items_reported_to_directory() == [CopyFailed(C1, Reason.FAILED)]
     assert len(world.sent_messages(requests.Read)) == 2
 
 
@@ -125,7 +125,7 @@ def test_fetch_drops_late_duplicate_and_foreign_blocks(world: NodeHarness) -> No
     world.step(all_blocks)
     assert world.pending_operations(StoreBlocks)[-1].blocks == (1,)
     world.complete_all_io()
-    assert world.reported_facts() == [CopyDone(C1, manifest_of("a"))]
+    assert world.items_reported_to_directory() == [CopyDone(C1, manifest_of("a"))]
     world.expect_no_change(all_blocks)
 
 
@@ -149,10 +149,10 @@ def test_permanent_refusal_by_source_fails_fetch(
     world.send_order(make_fetch("a", C1))
     token = world.sent_messages(requests.Read)[-1].token
     world.step(requests.NodeRefused(N2, token, C9, Refusal(refusal)))
-    assert world.reported_facts() == [CopyFailed(C1, reason)]
+    assert world.items_reported_to_directory() == [CopyFailed(C1, reason)]
     assert world.used_slots() == 2
     world.send_order(make_fetch("a", C1))  # a repeated order does not restart the failed job
-    assert world.reported_facts() == [CopyFailed(C1, reason)] * 2
+    assert world.items_reported_to_directory() == [CopyFailed(C1, reason)] * 2
     assert len(world.sent_messages(requests.Read)) == 1
 
 
@@ -160,7 +160,7 @@ def test_transient_refusal_by_source_retries_fetch(world: NodeHarness) -> None:
     world.send_order(make_fetch("a", C1))
     token = world.sent_messages(requests.Read)[-1].token
     world.step(requests.NodeRefused(N2, token, C9, Refusal("Overloaded")))
-    assert world.reported_facts() == []
+    assert world.items_reported_to_directory() == []
     world.tick(50)
     assert len(world.sent_messages(requests.Read)) == 2
 
@@ -169,7 +169,7 @@ def test_fetch_from_silent_source_fails(world: NodeHarness) -> None:
     world.send_order(make_fetch("a", C1, deadline_ms=60_000))
     for _ in range(10):
         world.tick(1_000)
-    assert world.reported_facts() == [CopyFailed(C1, Reason.FAILED)]
+    assert world.items_reported_to_directory() == [CopyFailed(C1, Reason.FAILED)]
     assert len(world.sent_messages(requests.Read)) == 10
 
 
@@ -177,18 +177,18 @@ def test_expired_fetch_keeps_slots_until_write_ends(world: NodeHarness) -> None:
     world.send_order(make_fetch("a", C1))
     world.step(make_fetch_response(world, "a"))
     world.tick(5_000)
-    assert world.reported_facts() == [CopyFailed(C1, Reason.DEADLINE)]
+    assert world.items_reported_to_directory() == [CopyFailed(C1, Reason.DEADLINE)]
     world.send_order(orders.Free(C1))
     assert not world.pending_operations(ReleaseInstance)
     world.complete_all_io()
-    assert world.reported_facts()[-1] == Freed(C1)
+    assert world.items_reported_to_directory()[-1] == Freed(C1)
 
 
 def test_fetch_of_wrong_data_fails_as_corrupt(world: NodeHarness) -> None:
     world.send_order(make_fetch("a", C1))
     world.step(make_fetch_response(world, "b"))
     world.complete_all_io()
-    assert world.reported_facts() == [CopyFailed(C1, Reason.CORRUPT)]
+    assert world.items_reported_to_directory() == [CopyFailed(C1, Reason.CORRUPT)]
 
 
 def test_fetch_from_shared_store_restores_copy(world: NodeHarness) -> None:
@@ -200,7 +200,7 @@ def test_fetch_from_shared_store_restores_copy(world: NodeHarness) -> None:
     )
     world.send_order(fetch)
     world.complete_io(world.oldest_operation(CloneInstance))
-    assert world.reported_facts()[-1] == CopyDone(C1, manifest_of("a"))
+    assert world.items_reported_to_directory()[-1] == CopyDone(C1, manifest_of("a"))
     world.step(make_read(C1, 1))
     # The block checksums are unknown, so all blocks are loaded to verify the manifest.
     assert world.oldest_operation(LoadBlocks).blocks == (0, 1)
@@ -209,10 +209,10 @@ def test_fetch_from_shared_store_restores_copy(world: NodeHarness) -> None:
     world.step(make_read(C1, 1))
     assert world.oldest_operation(LoadBlocks).blocks == (1,)
     world.send_order(evolve(fetch, copy=C3, source=NodeName("no")))
-    assert world.reported_facts()[-1] == CopyFailed(C3, Reason.FAILED)
+    assert world.items_reported_to_directory()[-1] == CopyFailed(C3, Reason.FAILED)
 
 
-def test_first_read_loads_only_requested_blocks_if_checksums_are_known(world: NodeHarness) -> None:
+def test_fetched_copy_with_known_checksums_loads_only_requested_blocks(world: NodeHarness) -> None:
     world.put(C9, "a")
     world.send_order(orders.Spill(C2, make_spec("a"), manifest_of("a"), C9, STORE, 5_000))
     world.complete_all_io()
@@ -226,20 +226,20 @@ def test_first_read_loads_only_requested_blocks_if_checksums_are_known(world: No
     assert world.oldest_operation(LoadBlocks).blocks == (1,)
 
 
-def make_spill_order(name: str = "a", source: Any = C1) -> orders.Spill:
+def make_spill_to_shared_store_order(name: str = "a", source: Any = C1) -> orders.Spill:
     return orders.Spill(C2, make_spec(name), manifest_of(name), source, STORE, 5_000)
 
 
 def test_spill_keeps_source_until_done_and_leaves_no_state_on_node(world: NodeHarness) -> None:
     world.put(C1, "a")
-    world.send_order(make_spill_order())
+    world.send_order(make_spill_to_shared_store_order())
     world.send_order(orders.Free(C1))
     assert not world.pending_operations(ReleaseInstance)
     world.complete_io(world.oldest_operation(CloneInstance))
-    assert world.reported_facts()[-1] == CopyDone(C2, manifest_of("a"))
+    assert world.items_reported_to_directory()[-1] == CopyDone(C2, manifest_of("a"))
     assert C2 not in world.node.state.copies
     world.complete_all_io()
-    assert world.reported_facts()[-1] == Freed(C1)
+    assert world.items_reported_to_directory()[-1] == Freed(C1)
 
 
 @pytest.mark.parametrize(
@@ -249,37 +249,37 @@ def test_spill_without_valid_source_fails(
     world: NodeHarness, source: Any, name: str, reason: Reason
 ) -> None:
     world.put(C1, "a")
-    world.send_order(make_spill_order(name, source))
-    assert world.reported_facts()[-1] == CopyFailed(C2, reason)
+    world.send_order(make_spill_to_shared_store_order(name, source))
+    assert world.items_reported_to_directory()[-1] == CopyFailed(C2, reason)
     world.send_order(orders.Free(C2))
-    assert world.reported_facts()[-1] == Freed(C2)
+    assert world.items_reported_to_directory()[-1] == Freed(C2)
 
 
 def test_timed_out_spill_deletes_object_that_is_written_late(world: NodeHarness) -> None:
     world.put(C1, "a")
-    world.send_order(make_spill_order())
+    world.send_order(make_spill_to_shared_store_order())
     clone = world.oldest_operation(CloneInstance)
     world.tick(5_000)
-    assert world.reported_facts()[-1] == CopyFailed(C2, Reason.DEADLINE)
-    world.send_order(make_spill_order())
-    assert world.reported_facts()[-1] == CopyFailed(C2, Reason.DEADLINE)
+    assert world.items_reported_to_directory()[-1] == CopyFailed(C2, Reason.DEADLINE)
+    world.send_order(make_spill_to_shared_store_order())
+    assert world.items_reported_to_directory()[-1] == CopyFailed(C2, Reason.DEADLINE)
     world.complete_io(clone)
     assert world.oldest_operation(ReleaseInstance).instance == clone.target
     world.complete_all_io()
     assert C2 not in world.node.state.copies
     assert [key for key in world.bytes if key[0] is Tier.REMOTE_SSD] == []
-    world.send_order(make_spill_order())
+    world.send_order(make_spill_to_shared_store_order())
     # Each repeated order reports the failure again, without retrying the spill.
-    assert world.reported_facts().count(CopyFailed(C2, Reason.DEADLINE)) == 3
+    assert world.items_reported_to_directory().count(CopyFailed(C2, Reason.DEADLINE)) == 3
     assert not world.operations
 
 
 def test_spill_of_corrupt_source_reports_source_lost(world: NodeHarness) -> None:
     world.put(C1, "a")
-    world.corrupt_blocks(next(instances_of(world, C1)))
-    world.send_order(make_spill_order())
+    world.corrupt_blocks(next(iter_tier_instances_of_copy(world, C1)))
+    world.send_order(make_spill_to_shared_store_order())
     world.complete_io(world.oldest_operation(CloneInstance))
-    assert world.reported_facts()[-2:] == [
+    assert world.items_reported_to_directory()[-2:] == [
         CopyFailed(C2, Reason.CORRUPT),
         CopyLost(C1, Reason.CORRUPT),
     ]
@@ -287,10 +287,10 @@ def test_spill_of_corrupt_source_reports_source_lost(world: NodeHarness) -> None
 
 def test_spill_freed_midway_is_reported_only_after_object_is_deleted(world: NodeHarness) -> None:
     world.put(C1, "a")
-    world.send_order(make_spill_order())
+    world.send_order(make_spill_to_shared_store_order())
     world.send_order(orders.FreeObject(C2, STORE))
-    assert Freed(C2) not in world.reported_facts()
+    assert Freed(C2) not in world.items_reported_to_directory()
     world.expect_refusal(make_read(C2), "StaleCopy")
     world.expect_refusal(requests.AbortWrite(WRITER, "t", C2), "StaleCopy")
     world.complete_all_io()
-    assert world.reported_facts()[-1] == Freed(C2)
+    assert world.items_reported_to_directory()[-1] == Freed(C2)

@@ -8,7 +8,7 @@ import pytest
 from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import ReleaseInstance
 from pinfold.core.ids import NodeName, Peer, Tier
-from pinfold.core.node.guards import format_stuck_items
+from pinfold.core.node.guards import describe_overdue_and_failing_operations
 from pinfold.core.reports import Freed, Sealed
 from pinfold.settings.sources import load
 from tests.support.node_harness import (
@@ -16,7 +16,7 @@ from tests.support.node_harness import (
     WRITER,
     NodeHarness,
     block_content,
-    instances_of,
+    iter_tier_instances_of_copy,
     make_config,
     make_copy_id,
     make_read,
@@ -37,19 +37,19 @@ def node_harness_fixture() -> NodeHarness:
     return world
 
 
-def make_guard_request(
+def make_access_guard_request(
     owner: str = ENGINE, token: str = "g", write: bool = False, stay: bool = False
 ) -> requests.Acquire:
     return requests.Acquire(READER, token, owner, C1, write, stay)
 
 
-def get_last_granted_guard(world: NodeHarness) -> requests.Guarded:
+def get_last_granted_access_guard(world: NodeHarness) -> requests.Guarded:
     return world.sent_responses(requests.Guarded)[-1]
 
 
 def test_guard_response_gives_tier_and_slots_of_data(world: NodeHarness) -> None:
-    world.step(make_guard_request())
-    guard = get_last_granted_guard(world)
+    world.step(make_access_guard_request())
+    guard = get_last_granted_access_guard(world)
     assert (guard.tier, guard.slots) == (Tier.DRAM, ((0, 2),))
     assert [world.bytes[guard.tier, slot] for slot in slot_numbers(guard.slots)] == [
         block_content("a", 0),
@@ -58,38 +58,40 @@ def test_guard_response_gives_tier_and_slots_of_data(world: NodeHarness) -> None
 
 
 def test_invalid_guard_requests_are_refused_with_specific_reason(world: NodeHarness) -> None:
-    world.expect_refusal(make_guard_request(owner="somebody"), "BadRequest", "owner_is_known")
+    world.expect_refusal(
+        make_access_guard_request(owner="somebody"), "BadRequest", "owner_is_known"
+    )
     world.expect_refusal(requests.Acquire(READER, "t", ENGINE, C2), "StaleCopy", "copy_known")
-    world.expect_refusal(make_guard_request(write=True), "BadRequest", "write_not_ended")
+    world.expect_refusal(make_access_guard_request(write=True), "BadRequest", "write_not_ended")
     world.reserve(C2, "b")
     world.expect_refusal(requests.Acquire(READER, "t", ENGINE, C2), "NotVerified", "verified")
     world.expect_refusal(
         requests.Acquire(READER, "t", ENGINE, C2, write=True), "BadRequest", "is_the_writer"
     )
     world.expect_refusal(requests.Let(READER, "t", 77), "UnknownGuard", "guard_known")
-    world.step(make_guard_request(token="1"))
+    world.step(make_access_guard_request(token="1"))
     world.expect_refusal(
-        make_guard_request(token="1", owner="process:18/1"), "BadRequest", "token_unused"
+        make_access_guard_request(token="1", owner="process:18/1"), "BadRequest", "token_unused"
     )
-    world.step(make_guard_request(token="2"))
-    world.expect_refusal(make_guard_request(token="3"), "Overloaded", "guards_max")
+    world.step(make_access_guard_request(token="2"))
+    world.expect_refusal(make_access_guard_request(token="3"), "Overloaded", "guards_max")
     world.expect_refusal(
-        requests.Let(WRITER, "t", get_last_granted_guard(world).guard),
+        requests.Let(WRITER, "t", get_last_granted_access_guard(world).guard),
         "UnknownGuard",
         "guard_known",
     )
     world.send_order(orders.Free(C1))
-    world.expect_refusal(make_guard_request(token="4"), "Freeing", "not_freeing")
+    world.expect_refusal(make_access_guard_request(token="4"), "Freeing", "not_freeing")
     world.expect_refusal(make_write(C1, "a", token="late"), "Freeing", "not_freeing")
 
 
-def test_default_node_settings_grant_no_guards() -> None:
+def test_node_grants_no_memory_access_guards_by_default() -> None:
     """A node process cannot detect that a guard's user has died, so it grants no guard requests."""
     world = NodeHarness(make_config(owners=load({}).settings.node_config(Peer("")).owners))
     world.register()
     world.put(C1, "a")
     for owner in (ENGINE, "peer:n2/1"):
-        world.expect_refusal(make_guard_request(owner), "BadRequest", "owner_is_known")
+        world.expect_refusal(make_access_guard_request(owner), "BadRequest", "owner_is_known")
 
 
 def test_write_guard_is_refused_during_sealing(world: NodeHarness) -> None:
@@ -102,28 +104,28 @@ def test_write_guard_is_refused_during_sealing(world: NodeHarness) -> None:
     )
 
 
-def test_guard_on_another_copy_does_not_delay_sealing(world: NodeHarness) -> None:
+def test_access_guard_on_one_copy_does_not_delay_other_writes(world: NodeHarness) -> None:
     world.reserve(C2, "b")
     world.reserve(C3, "c")
     world.step(requests.Acquire(WRITER, "w", ENGINE, C3, write=True))
     world.step_and_complete_io(make_write(C2, "b", range(2), "fill"))
     world.step_and_complete_io(requests.EndWrite(WRITER, "end", C2, manifest_of("b")))
-    assert world.reported_facts()[-1] == Sealed(C2, manifest_of("b"))
+    assert world.items_reported_to_directory()[-1] == Sealed(C2, manifest_of("b"))
 
 
 def test_repeated_acquire_returns_same_guard(world: NodeHarness) -> None:
-    world.step(make_guard_request())
-    world.expect_no_change(make_guard_request())
+    world.step(make_access_guard_request())
+    world.expect_no_change(make_access_guard_request())
     first, second = world.sent_responses(requests.Guarded)
     assert first == second
 
 
 def test_guarded_slot_is_not_reused(world: NodeHarness) -> None:
     """The pin has ended and the copy is freed, but a process still reads the data in place."""
-    world.step(make_guard_request())
-    slots = slot_numbers(get_last_granted_guard(world).slots)
+    world.step(make_access_guard_request())
+    slots = slot_numbers(get_last_granted_access_guard(world).slots)
     world.send_order(orders.Free(C1))
-    world.expect_refusal(make_guard_request(token="new"), "Freeing")
+    world.expect_refusal(make_access_guard_request(token="new"), "Freeing")
     for number in range(2, 6):
         world.put(make_copy_id(number), f"other{number}")
         world.complete_all_io()
@@ -133,10 +135,14 @@ def test_guarded_slot_is_not_reused(world: NodeHarness) -> None:
         ]
     world.tick(10_000_000)
     assert not world.pending_operations(ReleaseInstance)
-    world.step_and_complete_io(requests.Let(READER, "let", get_last_granted_guard(world).guard))
-    assert Freed(C1) in world.reported_facts()
+    world.step_and_complete_io(
+        requests.Let(READER, "let", get_last_granted_access_guard(world).guard)
+    )
+    assert Freed(C1) in world.items_reported_to_directory()
     world.reserve(C2, "b")
-    assert world.sent_responses(requests.LetGo)[-1].guard == get_last_granted_guard(world).guard
+    assert (
+        world.sent_responses(requests.LetGo)[-1].guard == get_last_granted_access_guard(world).guard
+    )
 
 
 @pytest.mark.parametrize(
@@ -150,7 +156,7 @@ def test_guarded_slot_is_not_reused(world: NodeHarness) -> None:
 def test_guard_ends_when_its_process_exits_or_its_peer_node_is_gone(
     world: NodeHarness, owner: str, ending: object
 ) -> None:
-    world.step(make_guard_request(owner))
+    world.step(make_access_guard_request(owner))
     world.send_order(orders.Free(C1))
     for other in (
         events.ProcessExited("process:18/1"),
@@ -161,7 +167,7 @@ def test_guard_ends_when_its_process_exits_or_its_peer_node_is_gone(
         world.expect_no_change(other)
     world.step(ending)
     world.complete_io(world.oldest_operation(ReleaseInstance))
-    assert world.reported_facts()[-1] == Freed(C1)
+    assert world.items_reported_to_directory()[-1] == Freed(C1)
 
 
 def test_heartbeat_lists_peer_nodes_that_have_guards() -> None:
@@ -180,12 +186,14 @@ def test_heartbeat_lists_peer_nodes_that_have_guards() -> None:
 
 
 def test_heartbeat_reports_stuck_guard(world: NodeHarness) -> None:
-    world.step(make_guard_request())
+    world.step(make_access_guard_request())
     world.tick(29_999)
     assert world.sent_messages(reports.Heartbeat)[-1].stuck == ()
     world.tick(1)
-    named = f"guard {get_last_granted_guard(world).guard} on c0.1.0 by {ENGINE}"
-    assert format_stuck_items(world.node.state, world.now, 30_000, 8) == (f"{named} for 30000 ms",)
+    named = f"guard {get_last_granted_access_guard(world).guard} on c0.1.0 by {ENGINE}"
+    assert describe_overdue_and_failing_operations(world.node.state, world.now, 30_000, 8) == (
+        f"{named} for 30000 ms",
+    )
     world.tick(1_000)
     name = f"{named} for 31000 ms"
     assert world.sent_messages(reports.Heartbeat)[-1].stuck == (name,)
@@ -196,15 +204,15 @@ def test_shared_memory_write_can_end_only_after_its_guard_is_released(world: Nod
     world.step(requests.Acquire(WRITER, "w", ENGINE, C2, write=True))
     end = requests.EndWrite(WRITER, "end", C2, manifest_of("b"))
     assert world.expect_refusal(end, "Incomplete").refusal.holder == ENGINE
-    for block, slot in enumerate(slot_numbers(get_last_granted_guard(world).slots)):
+    for block, slot in enumerate(slot_numbers(get_last_granted_access_guard(world).slots)):
         world.bytes[Tier.DRAM, slot] = block_content("b", block)
-    world.step(requests.Let(WRITER, "let", get_last_granted_guard(world).guard))
+    world.step(requests.Let(WRITER, "let", get_last_granted_access_guard(world).guard))
     world.step_and_complete_io(end)
-    assert world.reported_facts()[-1] == Sealed(C2, manifest_of("b"))
+    assert world.items_reported_to_directory()[-1] == Sealed(C2, manifest_of("b"))
     assert world.read(C2).data == (block_content("b", 0), block_content("b", 1))
 
 
-def test_slots_that_delayed_write_could_still_reach_are_quarantined(world: NodeHarness) -> None:
+def test_slots_are_not_reused_while_a_late_write_could_land(world: NodeHarness) -> None:
     world.reserve(C2, "b")
     world.step(make_write(C2, "b"))
     world.step(events.WriterUncertain(C2))
@@ -212,7 +220,7 @@ def test_slots_that_delayed_write_could_still_reach_are_quarantined(world: NodeH
     world.expect_no_change(events.WriterUncertain(C3))
     world.send_order(orders.Free(C2))
     world.complete_all_io()
-    assert world.reported_facts()[-1] == Freed(C2)
+    assert world.items_reported_to_directory()[-1] == Freed(C2)
     fill = world.node.state.slots[Tier.DRAM]
     assert (fill.used, fill.quarantined) == (4, 2)
     sent = [
@@ -229,7 +237,7 @@ def test_slots_that_delayed_write_could_still_reach_are_quarantined(world: NodeH
             slot
             for copy in world.node.state.copies
             if copy != C1
-            for instance in instances_of(world, copy)
+            for instance in iter_tier_instances_of_copy(world, copy)
             for slot in slot_numbers(instance.slots)
         ]
         assert not {2, 3} & set(placed)
@@ -255,7 +263,7 @@ def test_fenced_node_refuses_requests_and_sends_nothing(world: NodeHarness) -> N
     for request in (
         make_read(C1),
         make_write(C1, "a"),
-        make_guard_request(),
+        make_access_guard_request(),
         requests.Let(READER, "t", 1),
         requests.NodeStat(READER, "t"),
         requests.EndWrite(WRITER, "t", C1, b""),

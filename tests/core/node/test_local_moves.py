@@ -52,7 +52,9 @@ def test_coldest_copies_are_demoted_to_low_watermark() -> None:
     assert [list_tiers_of_copy(world, copy) for copy in (C1, C2, C3, C4)] == [[Tier.SSD]] * 2 + [
         [Tier.DRAM]
     ] * 2
-    assert [fact for fact in world.reported_facts() if isinstance(fact, TierChanged)] == [
+    assert [
+        fact for fact in world.items_reported_to_directory() if isinstance(fact, TierChanged)
+    ] == [
         TierChanged(C1, Tier.SSD),
         TierChanged(C2, Tier.SSD),
     ]
@@ -80,7 +82,7 @@ def test_guarded_copy_is_not_demoted() -> None:
     assert world.oldest_operation(CloneInstance).source.copy == C2
 
 
-def test_demotion_keeps_old_instance_until_read_ends() -> None:
+def test_demotion_keeps_dram_data_until_read_ends() -> None:
     world = make_node_under_pressure()
     clone = world.oldest_operation(CloneInstance)
     world.step(make_read(C1))
@@ -105,7 +107,7 @@ def test_demotion_keeps_old_instance_until_read_ends() -> None:
     ] * 2
 
 
-def test_failed_read_of_old_instance_retries_new_one() -> None:
+def test_read_that_fails_in_old_tier_is_retried_in_new_tier() -> None:
     world = make_node_under_pressure()
     clone = world.oldest_operation(CloneInstance)
     world.step(make_read(C1))
@@ -113,10 +115,10 @@ def test_failed_read_of_old_instance_retries_new_one() -> None:
     world.fail_io(world.oldest_operation(LoadBlocks), Reason.CORRUPT)
     world.complete_all_io()
     assert world.sent_responses(requests.Blocks)[-1].tier is Tier.SSD
-    assert not [fact for fact in world.reported_facts() if isinstance(fact, CopyLost)]
+    assert not [fact for fact in world.items_reported_to_directory() if isinstance(fact, CopyLost)]
 
 
-def test_guard_with_stay_option_keeps_copy_in_its_tier() -> None:
+def test_access_guard_can_lock_copy_in_its_tier() -> None:
     world = make_node_under_pressure()
     clone = world.oldest_operation(CloneInstance)
     world.step(requests.Acquire(READER, "g", "process:1/1", C1, stay=True))
@@ -125,7 +127,7 @@ def test_guard_with_stay_option_keeps_copy_in_its_tier() -> None:
     assert list_tiers_of_copy(world, C1) == [Tier.DRAM]
 
 
-def test_free_during_tier_move_releases_both_instances() -> None:
+def test_free_during_tier_move_releases_space_in_both_tiers() -> None:
     world = make_node_under_pressure()
     world.send_order(orders.Free(C1))
     assert not world.pending_operations(ReleaseInstance)
@@ -141,7 +143,7 @@ def test_free_during_tier_move_releases_both_instances() -> None:
         == 2
     )
     world.complete_all_io()
-    assert Freed(C1) in world.reported_facts()
+    assert Freed(C1) in world.items_reported_to_directory()
     assert world.node.state.moves == {}
 
 
@@ -160,7 +162,7 @@ def test_tier_move_of_corrupt_source_reports_copy_lost() -> None:
     world = make_node_under_pressure()
     world.corrupt_blocks(world.oldest_operation(CloneInstance).source)
     world.complete_io(world.oldest_operation(CloneInstance))
-    assert world.reported_facts()[-1] == CopyLost(C1, Reason.CORRUPT)
+    assert world.items_reported_to_directory()[-1] == CopyLost(C1, Reason.CORRUPT)
     world.complete_all_io()
     assert C1 not in world.node.state.copies
 
@@ -243,7 +245,7 @@ def test_dram_reserved_for_tenant_never_stores_other_tenants_groups(
     assert list_tiers_of_copy(world, C1) == there
 
 
-def make_node_with_spares(*copies: CopyId, ssd: int = 8) -> NodeHarness:
+def make_node_with_copies_in_dram_and_ssd(*copies: CopyId, ssd: int = 8) -> NodeHarness:
     """Return a node on which a read has promoted each copy from SSD to DRAM, leaving a spare."""
     world = NodeHarness(make_config(ssd=ssd))
     world.register()
@@ -254,16 +256,16 @@ def make_node_with_spares(*copies: CopyId, ssd: int = 8) -> NodeHarness:
     return world
 
 
-def get_instance_stage_by_tier(world: NodeHarness, copy: CopyId) -> dict[Tier, Stage]:
+def get_copy_status_by_tier(world: NodeHarness, copy: CopyId) -> dict[Tier, Stage]:
     return {place.instance.tier: place.stage for place in world.node.state.copies[copy].places}
 
 
 WITH_SPARE = {Tier.SSD: Stage.SPARE, Tier.DRAM: Stage.VERIFIED}
 
 
-def test_promoted_copy_survives_crash_in_its_spare() -> None:
-    world = make_node_with_spares(C1)
-    assert get_instance_stage_by_tier(world, C1) == WITH_SPARE
+def test_copy_promoted_to_dram_survives_crash_on_ssd() -> None:
+    world = make_node_with_copies_in_dram_and_ssd(C1)
+    assert get_copy_status_by_tier(world, C1) == WITH_SPARE
     assert world.read(C1).tier is Tier.DRAM
     # The spare file on SSD does not count as used space.
     assert (world.used_slots(Tier.DRAM), world.used_slots(Tier.SSD)) == (2, 0)
@@ -274,10 +276,10 @@ def test_promoted_copy_survives_crash_in_its_spare() -> None:
     assert restarted.read(C1).data[0] == block_content("1", 0)
 
 
-def test_oldest_spare_is_released_when_space_is_needed() -> None:
-    world = make_node_with_spares(C1, C2, ssd=6)
+def test_oldest_spare_ssd_file_is_released_when_space_is_needed() -> None:
+    world = make_node_with_copies_in_dram_and_ssd(C1, C2, ssd=6)
     world.reserve(C3, "3", tier=Tier.SSD)
-    assert [get_instance_stage_by_tier(world, copy) for copy in (C1, C2)] == [
+    assert [get_copy_status_by_tier(world, copy) for copy in (C1, C2)] == [
         WITH_SPARE,
         WITH_SPARE,
     ]
@@ -288,34 +290,34 @@ def test_oldest_spare_is_released_when_space_is_needed() -> None:
         Instance(C1, Tier.SSD)
     ]
     world.complete_all_io()
-    assert [get_instance_stage_by_tier(world, copy) for copy in (C1, C2)] == [
+    assert [get_copy_status_by_tier(world, copy) for copy in (C1, C2)] == [
         {Tier.DRAM: Stage.VERIFIED},
         WITH_SPARE,
     ]
 
 
-def test_spare_is_released_when_disk_is_full() -> None:
-    world = make_node_with_spares(C1)
+def test_spare_ssd_file_is_released_when_disk_is_full() -> None:
+    world = make_node_with_copies_in_dram_and_ssd(C1)
     world.reserve(C2, "2", tier=Tier.SSD)
     world.step(make_write(C2, "2"))
     world.fail_io(world.oldest_operation(StoreBlocks), Reason.NO_SPACE)
     world.complete_all_io()
-    assert get_instance_stage_by_tier(world, C1) == {Tier.DRAM: Stage.VERIFIED}
+    assert get_copy_status_by_tier(world, C1) == {Tier.DRAM: Stage.VERIFIED}
 
 
-def test_demotion_reuses_spare_without_writing() -> None:
-    world = make_node_with_spares(C1)
+def test_demotion_reuses_spare_ssd_file_without_writing() -> None:
+    world = make_node_with_copies_in_dram_and_ssd(C1)
     for number in range(2, 5):
         world.put(make_copy_id(number), str(number))
     assert [operation.source.copy for operation in world.pending_operations(CloneInstance)] == [C2]
     world.complete_all_io()
-    assert get_instance_stage_by_tier(world, C1) == {Tier.SSD: Stage.VERIFIED}
-    assert TierChanged(C1, Tier.SSD) in world.reported_facts()
+    assert get_copy_status_by_tier(world, C1) == {Tier.SSD: Stage.VERIFIED}
+    assert TierChanged(C1, Tier.SSD) in world.items_reported_to_directory()
     assert world.used_slots(Tier.SSD) == 4  # the next copy was demoted as usual
 
 
-def test_spare_replaces_corrupt_dram_instance() -> None:
-    world = make_node_with_spares(C1)
+def test_spare_ssd_file_replaces_corrupt_dram_data() -> None:
+    world = make_node_with_copies_in_dram_and_ssd(C1)
     world.corrupt_blocks(
         next(
             place.instance
@@ -328,15 +330,15 @@ def test_spare_replaces_corrupt_dram_instance() -> None:
     world.complete_io(world.oldest_operation(LoadBlocks))
     response = world.sent_responses(requests.Blocks)[-1]
     assert (response.tier, response.data[0]) == (Tier.SSD, block_content("1", 0))
-    assert not [fact for fact in world.reported_facts() if isinstance(fact, CopyLost)]
+    assert not [fact for fact in world.items_reported_to_directory() if isinstance(fact, CopyLost)]
 
 
-def test_spare_is_freed_with_its_copy() -> None:
-    world = make_node_with_spares(C1)
+def test_spare_ssd_file_is_freed_with_its_copy() -> None:
+    world = make_node_with_copies_in_dram_and_ssd(C1)
     world.send_order(orders.Free(C1))
     assert len(world.pending_operations(ReleaseInstance)) == 2
     world.complete_all_io()
-    assert Freed(C1) in world.reported_facts()
+    assert Freed(C1) in world.items_reported_to_directory()
     assert not world.bytes
 
 
@@ -363,7 +365,7 @@ def test_shutdown_flushes_hottest_copies_that_fit() -> None:
     assert not is_flush_complete(world.node.state)
     world.complete_all_io()
     assert is_flush_complete(world.node.state)
-    assert [get_instance_stage_by_tier(world, copy) for copy in (C1, C2, C3)] == [
+    assert [get_copy_status_by_tier(world, copy) for copy in (C1, C2, C3)] == [
         WITH_SPARE,
         {Tier.DRAM: Stage.VERIFIED},
         WITH_SPARE,
@@ -389,16 +391,16 @@ def test_shutdown_flush_includes_newly_sealed_copies() -> None:
     assert list_memory_only_copies(world.node.state) == []
 
 
-def test_guard_with_stay_option_does_not_block_shutdown_flush() -> None:
+def test_copy_locked_in_dram_is_still_flushed_at_shutdown() -> None:
     world = make_node_with_dram_copies(ssd=8)
     world.step(requests.Acquire(READER, "g", "process:1/1", C1, stay=True))
     world.step(events.EndAsked())
     world.complete_all_io()
-    assert get_instance_stage_by_tier(world, C1) == WITH_SPARE
+    assert get_copy_status_by_tier(world, C1) == WITH_SPARE
 
 
-def test_shutdown_flush_skips_copies_with_spares() -> None:
-    world = make_node_with_spares(C1)
+def test_shutdown_flush_skips_copies_already_on_ssd() -> None:
+    world = make_node_with_copies_in_dram_and_ssd(C1)
     world.step(events.EndAsked())
     assert not world.operations
     assert is_flush_complete(world.node.state)
@@ -422,7 +424,7 @@ def test_promotion_can_be_disabled() -> None:
     assert not world.operations
 
 
-def test_failed_release_keeps_old_instance_counted() -> None:
+def test_slots_count_as_used_until_failed_release_is_retried() -> None:
     world = make_node_under_pressure()
     world.complete_io(world.oldest_operation(CloneInstance))
     world.fail_io(world.oldest_operation(ReleaseInstance))
@@ -488,7 +490,7 @@ def test_removed_tier_loses_its_copies_and_gets_no_new_ones():
     world.put(make_copy_id(1), "g")
     world.step(events.TierWithdrawn(Tier.DRAM))
     world.expect_no_change(events.TierWithdrawn(Tier.DRAM))
-    assert reports.CopyLost(make_copy_id(1), Reason.LOST) in world.reported_facts()
+    assert reports.CopyLost(make_copy_id(1), Reason.LOST) in world.items_reported_to_directory()
     world.put(make_copy_id(2), "g")
     assert world.read(make_copy_id(2)).tier is Tier.SSD
     world.complete_all_io()

@@ -20,7 +20,7 @@ from tests.support.node_harness import (
     NodeHarness,
     block_content,
     checksums_of,
-    instances_of,
+    iter_tier_instances_of_copy,
     make_config,
     make_copy_id,
     make_fetch,
@@ -39,7 +39,7 @@ def node_harness_fixture() -> NodeHarness:
     return world
 
 
-def make_end_write(name: str, copy: Any = C1, token: str = "end") -> requests.EndWrite:
+def make_end_write_request(name: str, copy: Any = C1, token: str = "end") -> requests.EndWrite:
     return requests.EndWrite(WRITER, token, copy, manifest_of(name))
 
 
@@ -48,8 +48,8 @@ def test_copy_is_readable_only_after_sealing(world: NodeHarness) -> None:
     world.expect_refusal(make_read(C1), "NotVerified")
     world.step_and_complete_io(make_write(C1, "a"))
     world.expect_refusal(make_read(C1), "NotVerified")
-    world.step_and_complete_io(make_end_write("a"))
-    assert world.reported_facts() == [Sealed(C1, manifest_of("a"))]
+    world.step_and_complete_io(make_end_write_request("a"))
+    assert world.items_reported_to_directory() == [Sealed(C1, manifest_of("a"))]
     assert world.sent_responses(requests.WriteEnded) == [
         requests.WriteEnded(NodeName("n1"), "end", C1, manifest_of("a"))
     ]
@@ -101,11 +101,11 @@ def test_reservation_without_space_fails_permanently(world: NodeHarness) -> None
         world.reserve(make_copy_id(number), str(number), 4)
     world.sent.clear()
     world.reserve(C9, "late", 4)
-    assert world.reported_facts() == [CopyFailed(C9, Reason.NO_SPACE)]
+    assert world.items_reported_to_directory() == [CopyFailed(C9, Reason.NO_SPACE)]
     world.send_order(orders.Free(C1))
     world.complete_all_io()
     world.reserve(C9, "late", 4)
-    assert world.reported_facts() == [
+    assert world.items_reported_to_directory() == [
         CopyFailed(C9, Reason.NO_SPACE),
         Freed(C1),
         CopyFailed(C9, Reason.NO_SPACE),
@@ -118,10 +118,10 @@ def test_write_to_copy_without_space_is_refused(world: NodeHarness) -> None:
     """The directory grants the write before the node finds that it has no space."""
     world.reserve(C9, "large", 5)
     world.expect_refusal(make_write(C9, "large", range(5)), "StaleCopy", "not_failed")
-    world.expect_refusal(make_end_write("large", copy=C9), "StaleCopy", "not_failed")
+    world.expect_refusal(make_end_write_request("large", copy=C9), "StaleCopy", "not_failed")
 
 
-def test_copy_that_got_no_space_is_not_listed_as_unreadable_file() -> None:
+def test_inventory_distinguishes_unallocated_copy_from_unreadable_file() -> None:
     """An inventory lists a copy that got no space under HBM, to distinguish it from an unreadable
     SSD file.
     """
@@ -134,7 +134,7 @@ def test_copy_that_got_no_space_is_not_listed_as_unreadable_file() -> None:
 
 def test_group_above_size_limit_gets_no_space(world: NodeHarness) -> None:
     world.reserve(C1, "a", 5)
-    assert world.reported_facts() == [CopyFailed(C1, Reason.NO_SPACE)]
+    assert world.items_reported_to_directory() == [CopyFailed(C1, Reason.NO_SPACE)]
 
 
 def test_reservations_within_capacity_always_fit() -> None:
@@ -156,7 +156,9 @@ def test_reservations_within_capacity_always_fit() -> None:
         world.complete_all_io()
         assert world.used_slots(Tier.DRAM) + world.used_slots(Tier.SSD) == config.capacity
         assert sum(sizes) == config.capacity
-        assert not [fact for fact in world.reported_facts() if isinstance(fact, CopyFailed)]
+        assert not [
+            fact for fact in world.items_reported_to_directory() if isinstance(fact, CopyFailed)
+        ]
 
 
 def test_invalid_writes_are_refused_without_effect(world: NodeHarness) -> None:
@@ -171,7 +173,7 @@ def test_invalid_writes_are_refused_without_effect(world: NodeHarness) -> None:
     world.expect_refusal(requests.Write(WRITER, "t", C1, (0, 1), (1,), ()), "BadRequest")
     world.expect_refusal(requests.Write(WRITER, "t", C1, (0, 1), (1, 2), (b"x",)), "BadRequest")
     world.expect_refusal(requests.EndWrite(READER, "t", C1, manifest_of("a")), "BadRequest")
-    world.expect_refusal(make_end_write("a"), "Incomplete")
+    world.expect_refusal(make_end_write_request("a"), "Incomplete")
     world.expect_refusal(requests.AbortWrite(READER, "t", C1), "BadRequest")
     world.expect_refusal(requests.AbortWrite(WRITER, "t", C2), "StaleCopy")
 
@@ -202,9 +204,9 @@ def test_sealing_waits_for_running_writes(world: NodeHarness) -> None:
     world.reserve(C1, "a")
     world.step(make_write(C1, "a", (0,)))
     world.step(make_write(C1, "a", (1,)))
-    world.step(make_end_write("a"))
+    world.step(make_end_write_request("a"))
     world.expect_refusal(make_write(C1, "a", (0,), token="late"), "Overloaded")
-    assert not world.expect_no_change(make_end_write("a")).reply
+    assert not world.expect_no_change(make_end_write_request("a")).reply
     world.complete_io(world.pending_operations(StoreBlocks)[1])
     assert not world.pending_operations(VerifyInstance)
     world.complete_all_io()
@@ -214,17 +216,17 @@ def test_sealing_waits_for_running_writes(world: NodeHarness) -> None:
 def test_wrong_manifest_is_refused_and_rewrite_is_allowed(world: NodeHarness) -> None:
     world.reserve(C1, "a")
     world.step_and_complete_io(make_write(C1, "b"))
-    world.expect_refusal(make_end_write("a"), "ManifestMismatch")
+    world.expect_refusal(make_end_write_request("a"), "ManifestMismatch")
     world.step_and_complete_io(make_write(C1, "a", token="again"))
-    world.step_and_complete_io(make_end_write("a"))
+    world.step_and_complete_io(make_end_write_request("a"))
     assert world.read(C1).data[0] == block_content("a", 0)
 
 
 def test_sealing_detects_corrupt_stored_data(world: NodeHarness) -> None:
     world.reserve(C1, "a")
     world.step_and_complete_io(make_write(C1, "a"))
-    world.corrupt_blocks(next(instances_of(world, C1)))
-    world.step(make_end_write("a"))
+    world.corrupt_blocks(next(iter_tier_instances_of_copy(world, C1)))
+    world.step(make_end_write_request("a"))
     world.complete_io(world.oldest_operation(VerifyInstance))
     assert world.sent_responses(requests.NodeRefused)[-1].refusal.reason == "ManifestMismatch"
     assert world.node.state.copies[C1].condition is Condition.RESERVED
@@ -232,10 +234,10 @@ def test_sealing_detects_corrupt_stored_data(world: NodeHarness) -> None:
 
 def test_repeated_end_write_is_idempotent(world: NodeHarness) -> None:
     world.put(C1, "a")
-    world.step(make_end_write("a", token="again"))
-    assert world.reported_facts() == [Sealed(C1, manifest_of("a"))] * 2
+    world.step(make_end_write_request("a", token="again"))
+    assert world.items_reported_to_directory() == [Sealed(C1, manifest_of("a"))] * 2
     assert [response.token for response in world.sent_responses(requests.WriteEnded)][-1] == "again"
-    world.expect_refusal(make_end_write("b"), "ManifestMismatch")
+    world.expect_refusal(make_end_write_request("b"), "ManifestMismatch")
     world.expect_refusal(make_write(C1, "b"), "BadRequest")
     world.expect_refusal(requests.AbortWrite(WRITER, "t", C1), "BadRequest")
 
@@ -245,7 +247,7 @@ def test_failed_block_write_is_refused_and_not_counted(world: NodeHarness) -> No
     world.step(make_write(C1, "a"))
     world.fail_io(world.oldest_operation(StoreBlocks))
     assert world.sent_responses(requests.NodeRefused)[-1].refusal.reason == "TierFailed"
-    world.expect_refusal(make_end_write("a"), "Incomplete")
+    world.expect_refusal(make_end_write_request("a"), "Incomplete")
 
 
 def test_failed_rewrite_invalidates_the_stored_block(world: NodeHarness) -> None:
@@ -253,20 +255,20 @@ def test_failed_rewrite_invalidates_the_stored_block(world: NodeHarness) -> None
     world.step_and_complete_io(make_write(C1, "a"))
     world.step(make_write(C1, "a", (0,), token="again"))
     world.fail_io(world.oldest_operation(StoreBlocks))
-    world.expect_refusal(make_end_write("a"), "Incomplete")
+    world.expect_refusal(make_end_write_request("a"), "Incomplete")
 
 
 def test_aborted_write_keeps_its_slots_until_freed(world: NodeHarness) -> None:
     world.reserve(C1, "a")
     world.step(make_write(C1, "a"))
-    world.step(make_end_write("a"))
+    world.step(make_end_write_request("a"))
     world.step(requests.AbortWrite(WRITER, "abort", C1))
-    assert world.reported_facts() == [CopyFailed(C1, Reason.CANCELLED)]
+    assert world.items_reported_to_directory() == [CopyFailed(C1, Reason.CANCELLED)]
     world.complete_all_io()
     reasons = [response.refusal.reason for response in world.sent_responses(requests.NodeRefused)]
     assert reasons == ["Cancelled", "Cancelled"]  # the pending `EndWrite` and the write in flight
     world.expect_refusal(make_write(C1, "a", token="late"), "StaleCopy")
-    world.expect_refusal(make_end_write("a", token="late"), "StaleCopy")
+    world.expect_refusal(make_end_write_request("a", token="late"), "StaleCopy")
     world.step(requests.AbortWrite(WRITER, "again", C1))
     assert len(world.sent_responses(requests.WriteAborted)) == 2
     assert world.used_slots() == 2

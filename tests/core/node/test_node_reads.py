@@ -15,7 +15,7 @@ from pinfold.core.effects import (
 )
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Reason, Tier
-from pinfold.core.node.guards import format_stuck_items
+from pinfold.core.node.guards import describe_overdue_and_failing_operations
 from pinfold.core.reports import Condition, CopyFailed, CopyLost, Freed, StoreScanned
 from pinfold.transport.codec import encode_message
 from tests.support.node_harness import (
@@ -25,7 +25,7 @@ from tests.support.node_harness import (
     NodeHarness,
     block_content,
     checksums_of,
-    instances_of,
+    iter_tier_instances_of_copy,
     make_config,
     make_copy_id,
     make_fetch,
@@ -45,7 +45,7 @@ def node_harness_fixture() -> NodeHarness:
     return world
 
 
-def make_end_write(name: str, copy: Any = C1, token: str = "end") -> requests.EndWrite:
+def make_end_write_request(name: str, copy: Any = C1, token: str = "end") -> requests.EndWrite:
     return requests.EndWrite(WRITER, token, copy, manifest_of(name))
 
 
@@ -69,21 +69,21 @@ def test_node_refuses_work_beyond_its_load_limits() -> None:
     world.step(make_write(C2, "b", (0,)))
     world.expect_refusal(make_write(C2, "b", (1,)), "Overloaded")
     world.send_order(make_fetch("c", C3))
-    assert world.reported_facts()[-1] == CopyFailed(C3, Reason.FAILED)
+    assert world.items_reported_to_directory()[-1] == CopyFailed(C3, Reason.FAILED)
 
 
 def test_corrupt_read_is_refused_and_copy_is_lost(world: NodeHarness) -> None:
     world.put(C1, "a")
-    world.corrupt_blocks(next(instances_of(world, C1)))
+    world.corrupt_blocks(next(iter_tier_instances_of_copy(world, C1)))
     world.step(make_read(C1))
     world.complete_io(world.oldest_operation(LoadBlocks))
     assert world.sent_responses(requests.Blocks) == []
     assert world.replies[-1][1].refusal.reason == "Corrupt"
-    assert world.reported_facts()[-1] == CopyLost(C1, Reason.CORRUPT)
+    assert world.items_reported_to_directory()[-1] == CopyLost(C1, Reason.CORRUPT)
     world.complete_all_io()
     assert world.used_slots() == 0
     # No `Free` was ordered, so `CopyLost` is the only report.
-    assert Freed(C1) not in world.reported_facts()
+    assert Freed(C1) not in world.items_reported_to_directory()
     world.expect_refusal(make_read(C1), "StaleCopy")
 
 
@@ -130,19 +130,19 @@ def test_persistently_unreadable_copy_is_reported_lost(world: NodeHarness) -> No
     assert read_and_check_copy_is_kept(C2, fails=True)
     assert read_and_check_copy_is_kept(C3, fails=False), "a successful read must keep the copy"
     world.tick(1)
-    assert format_stuck_items(world.node.state, world.now, 30_000, 8) == ()
+    assert describe_overdue_and_failing_operations(world.node.state, world.now, 30_000, 8) == ()
     assert read_and_check_copy_is_kept(C2, fails=True)
     assert not read_and_check_copy_is_kept(C1, fails=True), (
         "a copy that stays unreadable on a working tier must be dropped"
     )
-    assert world.reported_facts()[-1] == CopyLost(C1, Reason.LOST)
+    assert world.items_reported_to_directory()[-1] == CopyLost(C1, Reason.LOST)
     world.tick(limit_ms)
     assert not read_and_check_copy_is_kept(C3, fails=True), (
         "a copy must be dropped once no read of its tier has succeeded within the limit"
     )
 
 
-def test_verified_write_resets_tier_outage_timer() -> None:
+def test_read_errors_separated_by_good_write_are_separate_outages() -> None:
     """Two reads fail hours apart. The only I/O in between is a successful, verified write."""
     world = NodeHarness()
     world.register()
@@ -176,7 +176,7 @@ def test_writes_and_reads_work_without_payloads(world: NodeHarness) -> None:
     world.step(requests.Write(WRITER, "w", C1, (0, 1), checksums))
     store = world.oldest_operation(StoreBlocks)
     world.step(events.BlocksStored(store.job, C1))
-    world.step(make_end_write("a"))
+    world.step(make_end_write_request("a"))
     world.step(
         events.InstanceVerified(world.oldest_operation(VerifyInstance).job, C1, manifest_of("a"))
     )
@@ -199,7 +199,7 @@ def test_late_and_duplicate_completions_are_ignored(world: NodeHarness) -> None:
 
 def test_unknown_copy_is_reported_freed_immediately(world: NodeHarness) -> None:
     world.send_order(orders.Free(C1))
-    assert world.reported_facts() == [Freed(C1)]
+    assert world.items_reported_to_directory() == [Freed(C1)]
 
 
 def test_copy_is_reported_freed_only_after_read_and_storage_release_end(world: NodeHarness) -> None:
@@ -211,22 +211,22 @@ def test_copy_is_reported_freed_only_after_read_and_storage_release_end(world: N
     world.complete_io(world.oldest_operation(LoadBlocks))
     assert world.sent_responses(requests.Blocks)[-1].data[0] == block_content("a", 0)
     assert world.used_slots() == 2
-    assert Freed(C1) not in world.reported_facts()
+    assert Freed(C1) not in world.items_reported_to_directory()
     world.complete_io(world.oldest_operation(ReleaseInstance))
     assert world.used_slots() == 0
-    assert world.reported_facts()[-1] == Freed(C1)
+    assert world.items_reported_to_directory()[-1] == Freed(C1)
 
 
 def test_free_during_write_refuses_the_writer(world: NodeHarness) -> None:
     world.reserve(C1, "a")
     world.step(make_write(C1, "a"))
-    world.step(make_end_write("a"))
+    world.step(make_end_write_request("a"))
     world.send_order(orders.Free(C1))
     world.expect_refusal(make_write(C1, "a", token="new"), "Freeing")
     world.complete_all_io()
     reasons = [answer.refusal.reason for answer in world.sent_responses(requests.NodeRefused)]
     assert reasons == ["Freeing", "Freeing", "Freeing"]
-    assert world.reported_facts() == [Freed(C1)]
+    assert world.items_reported_to_directory() == [Freed(C1)]
 
 
 def test_release_of_missing_data_succeeds(world: NodeHarness) -> None:
@@ -234,7 +234,7 @@ def test_release_of_missing_data_succeeds(world: NodeHarness) -> None:
     world.put(C1, "a")
     world.send_order(orders.Free(C1))
     world.fail_io(world.oldest_operation(ReleaseInstance), Reason.LOST)
-    assert world.reported_facts()[-1] == Freed(C1)
+    assert world.items_reported_to_directory()[-1] == Freed(C1)
     assert world.used_slots() == 0
     assert not world.node.state.release_retries
 
@@ -259,24 +259,28 @@ def test_failed_release_keeps_slots_and_is_retried(world: NodeHarness) -> None:
         in world.sent_messages(reports.Heartbeat)[-1].stuck
     )
     world.complete_all_io()
-    assert world.reported_facts()[-1] == Freed(C1)
+    assert world.items_reported_to_directory()[-1] == Freed(C1)
     assert world.used_slots() == 0
 
 
-def test_steward_lists_and_deletes_store_objects(world: NodeHarness) -> None:
+def test_node_lists_and_deletes_shared_store_objects_on_order(world: NodeHarness) -> None:
     world.put(C1, "a")
     world.send_order(orders.Spill(C2, make_spec("a"), manifest_of("a"), C1, STORE, 5_000))
     world.complete_all_io()
     world.send_order(orders.Scan(STORE))
     world.complete_io(world.oldest_operation(ListStore))
-    assert world.reported_facts()[-1] == StoreScanned(STORE, world.term, world.order_number, (C2,))
+    assert world.items_reported_to_directory()[-1] == StoreScanned(
+        STORE, world.term, world.order_number, (C2,)
+    )
     world.send_order(orders.FreeObject(C2, STORE))
     world.complete_all_io()
-    assert world.reported_facts()[-1] == Freed(C2)
+    assert world.items_reported_to_directory()[-1] == Freed(C2)
     assert C2 not in world.node.state.copies
     world.send_order(orders.Scan(STORE))
     world.complete_io(world.oldest_operation(ListStore))
-    assert world.reported_facts()[-1] == StoreScanned(STORE, world.term, world.order_number, ())
+    assert world.items_reported_to_directory()[-1] == StoreScanned(
+        STORE, world.term, world.order_number, ()
+    )
 
 
 def test_large_store_listing_is_split_into_several_messages(world: NodeHarness) -> None:
@@ -295,7 +299,7 @@ def test_large_store_listing_is_split_into_several_messages(world: NodeHarness) 
     assert {message.facts[0].parts for message in scan_reports} == {len(scan_reports)}
 
 
-def test_long_description_of_shared_store_object_is_sent_in_parts(world: NodeHarness) -> None:
+def test_large_store_scan_result_is_split_into_several_reports(world: NodeHarness) -> None:
     world.send_order(orders.Scan(STORE))
     listing = world.oldest_operation(ListStore)
     del world.operations[listing.job]
@@ -320,7 +324,7 @@ def test_store_scan_of_earlier_term_is_not_reported(world: NodeHarness) -> None:
     world.send_order(orders.Scan(STORE))
     world.step(orders.HeartbeatSeen(0, 2, 1, inventory=False))
     world.complete_io(world.oldest_operation(ListStore))
-    assert world.reported_facts() == []
+    assert world.items_reported_to_directory() == []
 
 
 def test_shared_memory_reads_count_as_accesses() -> None:

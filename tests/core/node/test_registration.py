@@ -93,7 +93,7 @@ def test_heartbeats_and_inventories_are_periodic() -> None:
     assert len(world.sent_messages(Inventory)) == 1
 
 
-def test_inventory_is_split_into_messages_and_failures_are_reported_again() -> None:
+def test_inventory_is_paged_and_repeats_copy_failure_reports() -> None:
     world = NodeHarness(make_config(inventory_part=2))
     world.register()
     world.put(C1, "a")
@@ -109,7 +109,7 @@ def test_inventory_is_split_into_messages_and_failures_are_reported_again() -> N
     ] == [(C1, Condition.FREEING, 2), (C2, Condition.RESERVED, 2), (C3, Condition.RESERVED, 0)]
     assert (first.snapshot, first.part, first.parts) == (second.snapshot, 0, 2)
     assert first.number == 4
-    assert world.reported_facts() == [CopyFailed(C3, Reason.NO_SPACE)]
+    assert world.items_reported_to_directory() == [CopyFailed(C3, Reason.NO_SPACE)]
     world.expect_no_change(orders.HeartbeatSeen(0, 1, 1, inventory=False))
     world.expect_no_change(orders.HeartbeatSeen(0, 1, 9, inventory=True))
     world.expect_no_change(orders.HeartbeatSeen(0, 0, 1, inventory=True))
@@ -137,7 +137,7 @@ def test_node_describes_requested_copies_up_to_message_size_limit(
     ]
 
 
-def test_heartbeats_repeat_fact_until_acknowledged() -> None:
+def test_heartbeats_repeat_node_report_until_acknowledged() -> None:
     world = NodeHarness(make_config(unheard_max=2))
     world.register()
     world.put(C1, "a")
@@ -196,7 +196,7 @@ def test_node_rejoins_after_lease_expiry_with_its_copies() -> None:
     world.expect_no_change(orders.Order(0, 1, 1, 50, orders.Free(C1)))
     world.send_order(orders.Free(C1))
     world.complete_all_io()
-    assert world.reported_facts() == [Freed(C1)]
+    assert world.items_reported_to_directory() == [Freed(C1)]
 
 
 def test_restarted_node_keeps_recovered_copies() -> None:
@@ -223,7 +223,7 @@ def test_first_read_detects_corrupt_recovered_copy() -> None:
     world.register()
     world.step_and_complete_io(make_read(C1, 0))
     assert world.replies[-1][1].refusal.reason == "Corrupt"
-    assert world.reported_facts()[-1] == CopyLost(C1, Reason.CORRUPT)
+    assert world.items_reported_to_directory()[-1] == CopyLost(C1, Reason.CORRUPT)
 
 
 def make_header_scan_event(copy: CopyId, name: str) -> events.InstanceFound:
@@ -258,7 +258,7 @@ def test_recovered_copies_are_scrubbed_one_at_a_time() -> None:
     world.complete_all_io()
     world.tick(100)
     assert world.pending_operations(LoadBlocks) == []
-    assert world.reported_facts() == []
+    assert world.items_reported_to_directory() == []
     assert [reply for _, reply in world.replies if isinstance(reply, requests.Blocks)] == [
         world.replies[-1][1]
     ]
@@ -280,7 +280,7 @@ def test_scrub_finds_corruption_without_a_read() -> None:
     world.step(make_header_scan_event(C1, "a"))
     world.register()
     world.complete_all_io()
-    assert world.reported_facts()[-1] == CopyLost(C1, Reason.CORRUPT)
+    assert world.items_reported_to_directory()[-1] == CopyLost(C1, Reason.CORRUPT)
     assert world.replies == []
 
 
@@ -300,7 +300,7 @@ def test_periodic_scrub_verifies_all_ssd_copies() -> None:
         "copies in memory must not be scrubbed"
     )
     world.complete_all_io()
-    assert world.reported_facts()[-1] == CopyLost(C1, Reason.CORRUPT)
+    assert world.items_reported_to_directory()[-1] == CopyLost(C1, Reason.CORRUPT)
 
 
 def test_unreadable_file_is_not_served_until_recovered() -> None:
@@ -327,7 +327,7 @@ def test_unreadable_file_can_be_freed() -> None:
     world.send_order(orders.Free(C1))
     world.expect_no_change(make_header_scan_event(C1, "a"))
     world.complete_all_io()
-    assert world.reported_facts()[-1] == Freed(C1)
+    assert world.items_reported_to_directory()[-1] == Freed(C1)
     world.expect_no_change(make_header_scan_event(C1, "a"))
 
 
