@@ -295,7 +295,7 @@ def meets_try_transition_preconditions(transition: Transition, view: BaseView) -
         parts.append(view.reported_manifest != 0)
     if event in (On.COPY_DONE, On.ENDED):
         parts.append(copy.role == INCOMING)
-        # The table looks up an incoming copy that is not the target under the role REPLICA.
+        # An incoming copy that is no move's target uses the transitions of a REPLICA.
         parts.append(
             copy.id == view.target
             if transition.role is not None and int(transition.role) == INCOMING

@@ -26,14 +26,14 @@ SLICE_S: Final = 0.05
 
 
 class Movers:
-    """A pool of mover threads. The event loop calls `finish_turns` when `fd` is readable."""
+    """A pool of mover threads. The event loop calls `finish_socket_transfers` when `fd` is readable."""
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(THREADS_MAX, "pinfold-mover")
         self._finished: deque[tuple[Future[None], Callable[[], None]]] = deque()
         self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
 
-    def start_turn(
+    def start_socket_transfer(
         self, socket_fd: int, event: int, move: Callable[[], bool], on_end: Callable[[], None]
     ) -> None:
         """Call `move` in a thread whenever the socket has the poll `event`, until it returns False.
@@ -45,9 +45,11 @@ class Movers:
             self._finished.append((turn, on_end))
             os.eventfd_write(self.fd, 1)
 
-        self._threads.submit(_run_turn, socket_fd, event, move).add_done_callback(report_end)
+        self._threads.submit(_transfer_until_blocked, socket_fd, event, move).add_done_callback(
+            report_end
+        )
 
-    def finish_turns(self) -> None:
+    def finish_socket_transfers(self) -> None:
         os.eventfd_read(self.fd)
         while self._finished:
             turn, on_end = self._finished.popleft()
@@ -61,7 +63,7 @@ class Movers:
         os.close(self.fd)
 
 
-def _run_turn(socket_fd: int, event: int, move: Callable[[], bool]) -> None:
+def _transfer_until_blocked(socket_fd: int, event: int, move: Callable[[], bool]) -> None:
     poller, until_s = select.poll(), monotonic() + SLICE_S
     poller.register(socket_fd, event)
     while move() and monotonic() < until_s and poller.poll(WAIT_MS):

@@ -48,7 +48,7 @@ class ServerWire(Listener):
     @cached_property
     def _movers(self) -> Movers:
         movers = Movers()
-        self._selector.register(movers.fd, movers.finish_turns)
+        self._selector.register(movers.fd, movers.finish_socket_transfers)
         return movers
 
     def count_lent_bytes(self) -> int:
@@ -99,7 +99,7 @@ class ServerWire(Listener):
                 self._flush_inbound_link(inbound)
             self._has_events |= self.wakes_on_send
 
-        pipe.start_mover = lambda: self._movers.start_turn(
+        pipe.start_mover = lambda: self._movers.start_socket_transfer(
             pipe.fd, POLLOUT, pipe.send_available_bytes, end_turn
         )
 
@@ -117,7 +117,9 @@ class ServerWire(Listener):
             else:
                 self._read_inbound_pipe(inbound, pipe)
 
-        self._movers.start_turn(pipe.fd, POLLIN, receiver.receive_available_bytes, end_turn)
+        self._movers.start_socket_transfer(
+            pipe.fd, POLLIN, receiver.receive_available_bytes, end_turn
+        )
 
     def _flush_inbound_link(self, inbound: InboundLink) -> None:
         bytes_before = inbound.outbox.bytes

@@ -40,7 +40,7 @@ def call_in_other_thread(function, *args):
 
 
 @pytest.mark.parametrize("widths", [(64, 128), (5, 8)], ids=["aligned", "unaligned"])
-def test_part_of_a_chunk_loads_into_other_blocks(widths):
+def test_partial_chunk_load_changes_only_its_target_blocks(widths):
     layers = make_layers("cpu", widths)
     for layer in layers:
         layer.random_(100)

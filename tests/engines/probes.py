@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 
-def count_tracked_event_chunks(engine):
+def count_chunks_kept_for_kv_events(engine):
     return len(engine.core.scheduler.connector.scheduler._events_tracker._pending_event_metadata)
 
 

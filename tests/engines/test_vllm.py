@@ -18,7 +18,7 @@ from pinfold.backends.tiers.runfiles import parse_hard_link_name
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_tier_config, require_engine, run_upstream_tests
-from tests.engines.probes import count_tracked_event_chunks
+from tests.engines.probes import count_chunks_kept_for_kv_events
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("vllm")
@@ -152,7 +152,7 @@ def test_kv_events_are_published_and_outage_is_logged_once(cluster, model, tmp_p
             lambda: published_hashes("BlockRemoved") == published_hashes("BlockStored"),
             "the removals are published",
         )
-        assert llm.run(count_tracked_event_chunks) == 0
+        assert llm.run(count_chunks_kept_for_kv_events) == 0
         cluster.kill("directory")
         assert llm.check(make_prompt(6)) == 0
         cluster.restart("directory")
