@@ -26,7 +26,7 @@ SLICE_S: Final = 0.05
 
 
 class Movers:
-    """A pool of mover threads. The event loop calls `finish_socket_transfers` when `fd` is readable."""
+    """The mover threads. The event loop calls `finish_socket_transfers` if `fd` is readable."""
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(THREADS_MAX, "pinfold-mover")
