@@ -23,6 +23,7 @@ from pinfold.loops.isolation import ONLINE, TenantIsolation, scheduling_delay_ms
 from pinfold.transport.base import MIB
 from pinfold.transport.buffers import BufferPool
 from pinfold.transport.envelope import VERSION
+from pinfold.transport.movers import MOVER_BYTES_MIN
 from pinfold.transport.runs import Destination
 
 if TYPE_CHECKING:
@@ -139,10 +140,10 @@ class FlowControl:
                         and current.places[0].instance == instance
                     )
 
+                # The event loop receives smaller writes itself, right after `is_still_reserved`.
+                loan = self._dram.lend_slots(instance) if sum(sizes) >= MOVER_BYTES_MIN else None
                 return Destination(
-                    *self._dram.expose(instance, spec, write.blocks),
-                    is_still_reserved,
-                    self._dram.lend_slots(instance),
+                    *self._dram.expose(instance, spec, write.blocks), is_still_reserved, loan
                 )
         if waited_ms < SLOT_WAIT_MS.get(check, 0):
             return None

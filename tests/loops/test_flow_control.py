@@ -21,6 +21,7 @@ from pinfold.core.requests import Read, Write
 from pinfold.loops.flow_control import READ_BUFFER_BYTES, WRITE_BUFFER_BYTES, FlowControl
 from pinfold.settings.sources import load
 from pinfold.transport.base import MIB
+from pinfold.transport.movers import MOVER_BYTES_MIN
 from tests.support.zmq_harness import (
     COPY,
     client_fixture,  # noqa: F401
@@ -121,3 +122,14 @@ def test_node_frees_buffers_of_stalled_reader_for_a_waiting_client(server, clien
         [],
         [("client/b", read)],
     ]
+
+
+def test_write_that_a_mover_receives_is_under_a_loan(server, node_machine):
+    with closing(DramTier(8_192)) as dram:
+        FlowControl(node_machine, server, dram)
+        instance, _ = reserve_slots(node_machine, MOVER_BYTES_MIN)
+        write = Write("client/a", "t", COPY, (0,), (0,))
+        destination = server.sink("client/a", write, (MOVER_BYTES_MIN,), 0)
+        dram.release(instance)
+        with destination.loan as is_valid:
+            assert not is_valid
