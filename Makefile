@@ -84,7 +84,7 @@ gpu: $(STAMP)
 	  echo "make gpu needs a GPU and a CUDA build of torch in $(VENV)." >&2; exit 1; }
 	PINFOLD_DEVICE=cuda $(BIN)/python -m pytest tests/backends/test_tier_hbm.py tests/client/test_transformer.py \
 	  tests/client/test_cuda.py tests/client/test_tensors.py tests/client/test_transformers_adapter.py $(PYTEST_FLAGS)
-	PINFOLD_DEVICE=cuda $(BIN)/python -m benchmarks first_token --write docs/performance.md
+	PINFOLD_DEVICE=cuda $(BIN)/python -m benchmarks first_token
 
 # Test real inference engines in a separate environment (4 GB). TORCH_INDEX: a package index with CPU builds of torch.
 engines:
@@ -141,7 +141,7 @@ mutation: $(STAMP)
 find: $(STAMP)
 	$(BIN)/python -m pytest -m nightly tests/core/test_symbolic.py $(FIND_FLAGS)
 
-# Interleaved benchmarks against Redis, etcd and others: ten minutes on two idle cores; BENCH_FLAGS="--quick" takes two.
+# Interleaved benchmarks against Redis, etcd and others: a quarter of an hour on two idle cores; BENCH_FLAGS="--quick" is shorter.
 bench: $(VENV)/.bench
 	$(BIN)/python -m benchmarks $(BENCH_FLAGS)
 
