@@ -259,6 +259,7 @@ class Listener(Dialer):
                 self._backlog.pop(inbound.identity, None)
                 if inbound.direct is not None:
                     self._close_pipe(inbound.direct)
+                    inbound.direct = None
         for link, dealer in list(self._links.values()):
             if not self._allowlist.role_of(link.endpoint):
                 self._fail_link(link, dealer, LinkState.DOWN)

@@ -180,6 +180,17 @@ def test_revoked_key_disconnects_only_its_client(cluster: AuthCluster) -> None:
     ]
 
 
+def test_server_survives_revoking_a_key_during_a_large_response(cluster: AuthCluster) -> None:
+    server, client = cluster.server, cluster.add_client()
+    client.send(server.address, make_node_stat_request())
+    poll_until(client, server, until=make_message_count_condition(1))
+    server.send(client.name, make_blocks(1, bytes(32 << 20)))
+    del cluster.roles[public_key_of(client.name)]
+    server._refresh_allowlist(0)
+    assert server.poll(100) == []
+    assert [problem.kind for problem in server.take_problems()] == ["UnknownKey"]
+
+
 def test_node_gets_allowlist_from_directory(
     cluster: AuthCluster, wires: Callable[..., Any]
 ) -> None:
