@@ -175,7 +175,7 @@ class PackedFiles(DirectFiles):
         return (
             super().size(name)
             if extent is None
-            else min(extent.length, super().size(extent.file) - extent.offset)
+            else max(0, min(extent.length, super().size(extent.file) - extent.offset))
         )
 
     def exists(self, name: str) -> bool:

@@ -8,6 +8,7 @@ import errno
 import os
 import shutil
 import threading
+from contextlib import closing
 
 import pytest
 
@@ -89,6 +90,16 @@ def test_releasing_one_copy_of_a_shared_file_frees_only_its_space(tier_set, ssd_
     assert blocks * 512 < 4.2 * 204_800
     ssd_tier.close()
     assert scan_after_restart(tmp_path / "ssd") == [1, 3, 5, 7]
+
+
+def test_truncated_shared_file_loses_only_its_last_copies(tier_set, ssd_tier, tmp_path):
+    tier_set.run_batch(CLONES)
+    ssd_tier.close()
+    path = next(tmp_path.glob("ssd/*.blocks"))
+    os.truncate(path, path.stat().st_size * 5 // 16)
+    with closing(SsdTier(tmp_path / "ssd")) as reopened:
+        report = reopened.scan()
+    assert (len(report.found), len(report.damaged)) == (2, 6)
 
 
 def test_corruption_in_a_shared_file_affects_only_one_copy(tier_set, ssd_tier, tmp_path):
