@@ -10,6 +10,7 @@ A `TierError` becomes a `WorkFailed` event. Any other exception is a bug, and `p
 
 from __future__ import annotations
 
+import math
 import os
 from bisect import insort
 from collections import Counter, defaultdict, deque
@@ -50,8 +51,6 @@ BATCH_BYTES: Final = 32 << 20
 BATCH_TASKS: Final = 64
 """The limits of a batch of SSD writes that share one sync."""
 YIELD_S: Final = 0.002
-INLINE_BYTES_MAX: Final = 2 << 20
-"""The most memory that a transfer copies or hashes in the submitting thread."""
 MEMORY_LANE: Final = "/memory"
 MEMORY_WORKERS_MAX: Final = 16
 WAKEUP_DELAY_S: Final = 0.02
@@ -166,11 +165,12 @@ class _Task:
 
 
 class ThreadedExecutor:
-    """An executor that runs small transfers on memory tiers inline, and all others in threads.
+    """An executor that runs transfers on memory tiers inline, and all others on worker threads.
 
     Transfers of one copy run in submission order. Local reads and releases, local writes, and each
     shared store have `workers` threads each, so a sync or a hung store delays no read. SSD writes
-    that are queued together run as one batch. Large memory transfers have one thread per CPU.
+    that are queued together run as one batch. Memory transfers that copy or hash more than
+    `inline_bytes_max`, or that had to wait for their copy, have one thread per CPU.
 
     At most `limit` tasks are queued or running locally, and as many per shared store. Any further
     task except a release fails immediately with `WorkFailed`. `inline` names the tiers whose I/O
@@ -198,6 +198,7 @@ class ThreadedExecutor:
         limit: int = 256,
         inline: Iterable[Tier] = (Tier.DRAM,),
         wake: Callable[[], None] | None = None,
+        inline_bytes_max: float = math.inf,
     ) -> None:
         if workers < 1 or limit < 1:
             raise TierRefused(
@@ -208,6 +209,7 @@ class ThreadedExecutor:
         self._limit = limit
         self._inline = frozenset(inline)
         self._wake = wake
+        self._inline_bytes_max = inline_bytes_max
         self._lock = RLock()
         self._copy_queues: dict[CopyId, deque[_Task]] = {}
         self._lanes: defaultdict[tuple[str, bool], _WorkerQueue] = defaultdict(
@@ -243,7 +245,7 @@ class ThreadedExecutor:
         if isinstance(work, _SINGLE_INSTANCE_TRANSFERS) and self._can_run_inline(work.instance):
             # With a full queue, blocking the caller is better than failing the transfer.
             is_full = self._task_counts[MEMORY_LANE] >= self._limit
-            if is_full or _count_bytes_to_process(work) <= INLINE_BYTES_MAX:
+            if is_full or _count_bytes_to_process(work) <= self._inline_bytes_max:
                 self._run_inline(work)
                 return
             lane = self._lanes[MEMORY_LANE, False]
@@ -379,7 +381,7 @@ class ThreadedExecutor:
         return _Task(
             transfer,
             {source.copy, target.copy},
-            self._lanes[store, reads and not store],
+            self._lanes[MEMORY_LANE, False] if inline else self._lanes[store, reads and not store],
             inline,
             batch_bytes,
             store,
@@ -404,8 +406,9 @@ class ThreadedExecutor:
         lane.wakeup.notify()
         if not lane.is_started:
             lane.is_started = True
+            is_memory_lane = lane is self._lanes[MEMORY_LANE, False]
             memory_workers = min(MEMORY_WORKERS_MAX, os.cpu_count() or 1)
-            for _ in range(memory_workers if task.store == MEMORY_LANE else self._lane_workers):
+            for _ in range(memory_workers if is_memory_lane else self._lane_workers):
                 # Daemon threads, so that a worker stuck in the kernel (on a dead network file
                 # system) cannot keep the process from exiting.
                 name = f"pinfold-bytework-{len(self._workers)}"

@@ -71,6 +71,8 @@ def make_boot_id(name: str) -> str:
     return f"{name}-{time.time_ns():x}-{os.urandom(8).hex()}"
 
 
+INLINE_BYTES_MAX = 2 << 20
+"""The most DRAM that one transfer copies or hashes in the event loop."""
 SWITCH_S = 0.0001
 """The GIL switch interval. With the default of 5 ms, a busy event loop starves the byte movers."""
 
@@ -130,7 +132,11 @@ class NodeProcess:
             wire = self._open_server_transport(memory_fd)
             stack.callback(wire.close)
             executor = ThreadedExecutor(
-                tiers, stores, workers=node_settings.workers, limit=node_settings.work_max
+                tiers,
+                stores,
+                workers=node_settings.workers,
+                limit=node_settings.work_max,
+                inline_bytes_max=INLINE_BYTES_MAX,
             )
             stack.callback(self._close_executor, executor)
             host = stack.enter_context(self._host)

@@ -524,7 +524,7 @@ def test_large_memory_transfers_leave_the_submitting_thread() -> None:
             return super()._compute_checksums(stored)
 
     tier = ThreadRecordingTier(2 * size // 4_096)
-    executor = ThreadedExecutor({Tier.DRAM: tier})
+    executor = ThreadedExecutor({Tier.DRAM: tier}, inline_bytes_max=size // 2)
     for number, slots in enumerate([range(1), range(1, 1 + size // 4_096)], 1):
         sample = make_sample(number, (4_096 * len(slots),), slots=tuple(slots), tier=Tier.DRAM)
         tier.write(sample.instance, sample.spec, (0,), sample.checksums, sample.data)
@@ -534,3 +534,30 @@ def test_large_memory_transfers_leave_the_submitting_thread() -> None:
     assert [thread == threading.get_ident() for thread in threads] == [True, False]
     assert executor.close()
     tier.close()
+
+
+def test_memory_transfers_in_threads_do_not_wait_for_a_hung_disk() -> None:
+    is_disk_back = threading.Event()
+
+    class HungTier(MemoryTier):
+        def write(self, *args):
+            is_disk_back.wait()
+
+    dram = DramTier(2)
+    executor = ThreadedExecutor(
+        {Tier.DRAM: dram, Tier.SSD: HungTier()}, workers=1, inline_bytes_max=0
+    )
+    on_disk, in_memory = make_sample(1), make_sample(2, (99,), slots=(0,), tier=Tier.DRAM)
+    for job, sample in enumerate([on_disk, *[in_memory] * 20]):
+        executor.submit(
+            StoreBlocks(
+                job, sample.instance, sample.spec, sample.blocks, sample.checksums, sample.data
+            )
+        )
+    done: list[Completion] = []
+    while len(done) < 20 and select.select([executor], [], [], 5)[0]:
+        done += executor.poll()
+    is_disk_back.set()
+    assert sorted(each.job for each in done) == list(range(1, 21))
+    assert executor.close()
+    dram.close()
