@@ -366,7 +366,8 @@ class Assembler:
             return None
         envelope, index = partial.envelope, len(partial.frames)
         sizes = envelope.groups[index]
-        if (header, size) != (pack_payload_frame_header(index + 1, envelope.number), sum(sizes)):
+        expected = PART_MAGIC, VERSION, index + 1, envelope.number
+        if (_PART_HEADER.unpack(header), size) != (expected, sum(sizes)):
             return None
         return envelope.message, sum(map(len, envelope.groups[:index])), sizes
 

@@ -50,7 +50,7 @@ from pinfold.core.errors import Refusal
 from pinfold.core.events import ClientMessage, PeerReturned, PeerUnreachable, Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, Peer
-from pinfold.core.requests import Blocks, HaveRead, Read, Write
+from pinfold.core.requests import Blocks, HaveRead, NodeRefused, Read, Write
 from pinfold.loops.future import CallFailed as CallFailed
 from pinfold.loops.future import CallFuture as CallFuture
 from pinfold.loops.future import ConnectionEnded as ConnectionEnded
@@ -305,7 +305,7 @@ class ClientLoop:
         self._is_awake = True
         for source, message in received:
             self._version_mismatches.pop(source, None)
-            reads = self._reads if type(message) is Blocks else None
+            reads = self._reads if type(message) in (Blocks, NodeRefused) else None
             if reads is not None and not reads.accept_response(source, message):
                 continue
             if type(message) in (

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import Any
+from typing import Any, Final
 
 from attrs import define, field
 
@@ -19,9 +19,12 @@ from pinfold.core.client import Client
 from pinfold.core.client.calls import CallId, GotGroup
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId
-from pinfold.core.requests import Blocks, Payload, Read
-from pinfold.loops.traces import strip_trace
+from pinfold.core.requests import Blocks, NodeRefused, Payload, Read
+from pinfold.loops.traces import TRACE_SEPARATOR
 from pinfold.transport.buffers import copy_blocks
+
+RETRY_PREFIX: Final = "!"
+"""Marks the token of a repeated request, because the first one may still be answered again."""
 
 
 class VerifiedPayload(tuple[Any, ...]):
@@ -33,7 +36,7 @@ class _ReadCall:
     buffers: Payload
     """`GetGroup.buffers`, or () to leave the blocks in the transport's memory."""
     requests: dict[str, tuple[str, Read]] = field(factory=dict)
-    """The requests in flight with their nodes, by token."""
+    """The requests in flight with their nodes, by the state machine's token."""
     offsets: dict[tuple[CopyId, int], int] = field(factory=dict)
     """Where each block starts in a single buffer, as far as the earlier blocks' sizes are known."""
     verified: dict[int, Any] = field(factory=dict)
@@ -76,24 +79,23 @@ class ReadReceiver:
             op = state.calls[call_id].op
             call = self._calls[call_id] = _ReadCall(getattr(op, "buffers", ()))
         # A late response to an abandoned attempt must not overwrite the bytes of this one.
-        for _, earlier in list(call.requests.values()):
-            if strip_trace(earlier).token not in state.exchanges:
-                self._forget_request(earlier.token)
+        for token in list(call.requests):
+            if token.partition(TRACE_SEPARATOR)[0] not in state.exchanges:
+                self._forget_request(token)
         self._calls_by_token[read.token] = call
         self._wire.send(
             *call.requests.setdefault(read.token, (node, evolve(read, unverified=True)))
         )
 
     def _find_call(self, node: str, response: Blocks) -> _ReadCall | None:
-        call = self._calls_by_token.get(response.token)
+        """Return the call whose current request this is the response to, or None."""
+        token = response.token.removeprefix(RETRY_PREFIX)
+        call = self._calls_by_token.get(token)
         if call is None:
             return None
-        asked, read = call.requests[response.token]
-        return (
-            call
-            if (asked, read.copy, read.blocks) == (node, response.copy, response.blocks)
-            else None
-        )
+        asked, read = call.requests[token]
+        expected = asked, read.token, read.copy, read.blocks
+        return call if expected == (node, response.token, response.copy, response.blocks) else None
 
     def _choose_frame_buffer(
         self, node: str, response: Blocks, position: int, sizes: Sequence[int]
@@ -103,14 +105,20 @@ class ReadReceiver:
             return None
         return call.find_target(response.copy, response.blocks[position], sizes)
 
-    def accept_response(self, node: str, response: Blocks) -> bool:
+    def accept_response(self, node: str, response: Blocks | NodeRefused) -> bool:
         """Put a response's blocks into the caller's buffers and verify them.
 
         Return False if the state machine must not see the response.
         """
-        call = self._find_call(node, response)
-        if call is None:
+        call = self._find_call(node, response) if isinstance(response, Blocks) else None
+        token = response.token = response.token.removeprefix(RETRY_PREFIX)
+        if isinstance(response, NodeRefused):
             return True
+        if call is None:
+            # Drop a second response to a request that has been repeated. The state machine rejects
+            # or ignores every other unexpected one.
+            waiting = self._calls_by_token.get(token)
+            return waiting is None or waiting.requests[token][1].unverified
         if call.buffers and len(response.data) == len(response.blocks):
             response.data = tuple(
                 [
@@ -118,14 +126,15 @@ class ReadReceiver:
                     for block, data in zip(response.blocks, response.data, strict=True)
                 ]
             )
-        read = call.requests[response.token][1]
+        read = call.requests[token][1]
         if _has_right_checksums(response):
             call.verified.update({id(block): block for block in response.data})
         elif read.unverified:
-            call.requests[response.token] = node, evolve(read, unverified=False)
-            self._wire.send(*call.requests[response.token])
+            self._wire.reclaim_read_buffer(node, token)
+            call.requests[token] = node, evolve(read, token=RETRY_PREFIX + token, unverified=False)
+            self._wire.send(*call.requests[token])
             return False
-        self._forget_request(response.token)
+        self._forget_request(token)
         return True
 
     def end_call(self, call_id: CallId, result: Any = None) -> None:
@@ -138,15 +147,16 @@ class ReadReceiver:
                 result.data = VerifiedPayload(result.data)
 
     def _forget_request(self, token: str) -> None:
-        node, _ = self._calls_by_token.pop(token).requests.pop(token)
-        self._wire.reclaim_read_buffer(node, token)
+        node, read = self._calls_by_token.pop(token).requests.pop(token)
+        self._wire.reclaim_read_buffer(node, read.token)
 
 
 def _move_block(data: Any, target: memoryview | None) -> Any:
     """Copy a block into `target`, unless it was received there. Return where it is now."""
     if target is None:
         return data
-    if getattr(data, "obj", None) is not target.obj:
+    # `obj` is None for a view of a raw address, so `bytes` needs its own test.
+    if not isinstance(data, memoryview) or data.obj is not target.obj:
         copy_blocks([data], target)
     return target
 

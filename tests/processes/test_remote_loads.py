@@ -14,10 +14,13 @@ import pytest
 
 import pinfold
 from pinfold.backends import checksums
+from pinfold.core.evolve import evolve
+from pinfold.core.requests import Blocks
+from pinfold.engines.chunks import view_memory_at_address
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing import ChaosCluster
 from pinfold.transport.base import KIB, MIB
-from pinfold.transport.buffers import BUFFER_POOL
+from pinfold.transport.buffers import BUFFER_POOL, buffer_address
 
 NUMBERS = count()
 
@@ -100,6 +103,34 @@ def test_memory_of_a_load_does_not_grow_with_the_prompt(cache, is_strided, limit
         tracemalloc.stop()
     assert peak < limit
     assert all(np.asarray(buffer).tobytes() == block for buffer in buffers)
+
+
+@pytest.mark.parametrize("size", [100, 200 * KIB])
+def test_load_fills_a_view_of_a_raw_address(cache, size):
+    key, block, memory = make_key(), os.urandom(size), bytearray(size)
+    cache.put_cache(key, [block])
+    cache.get_into(key, view_memory_at_address(buffer_address(memory), size))
+    assert memory == block
+
+
+def test_two_zeroed_responses_to_one_request_do_not_fail_the_read(cache, monkeypatch):
+    """A resent request is answered twice, and a demotion recalls the loan of both responses."""
+    key, block, wire = make_key(), os.urandom(KIB), cache._loop._wire
+    cache.put_cache(key, [block])
+    poll, zeroed = wire.poll, []
+
+    def zero_and_duplicate_first_response(timeout_ms):
+        received = []
+        for source, message in poll(timeout_ms):
+            if type(message) is Blocks and not zeroed:
+                zeroed.extend([(source, evolve(message, data=(bytes(KIB),))) for _ in range(2)])
+                received += zeroed
+            else:
+                received.append((source, message))
+        return received
+
+    monkeypatch.setattr(wire, "poll", zero_and_duplicate_first_response)
+    assert (cache.get_into(key, bytearray(KIB)).data, len(zeroed)) == ((block,), 2)
 
 
 def flip_bit_in_memory(cluster, node, pattern):
