@@ -65,7 +65,7 @@ class PinSession:
         if not messages:
             raise TimeoutError(
                 f"no response from the directory in {RESPONSE_TIMEOUT_MS} ms: "
-                f"{self.wire.take_transport_errors()}"
+                f"{self.wire.take_problems()}"
             )
         return messages
 

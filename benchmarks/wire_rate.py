@@ -102,9 +102,7 @@ def time_pipelined_requests(
             sent += 1
         responses = wire.poll(RESPONSE_TIMEOUT_MS)
         if not responses:
-            raise TimeoutError(
-                f"no response in {RESPONSE_TIMEOUT_MS} ms: {wire.take_transport_errors()}"
-            )
+            raise TimeoutError(f"no response in {RESPONSE_TIMEOUT_MS} ms: {wire.take_problems()}")
         received += len(responses)
     return TimedInterval(count, perf_counter() - started)
 

@@ -182,7 +182,7 @@ class _InMemoryTransport:
         lost, self._unreachable_peers = self._unreachable_peers, {}
         return [PeerUnreachable(peer) for peer in lost]
 
-    def take_transport_errors(self) -> list[Problem]:
+    def take_problems(self) -> list[Problem]:
         return []
 
 

@@ -329,7 +329,7 @@ class PolledWire(Protocol):
       when one of `fds` is readable (`ready_fds` then lists it). Queued messages are sent during
       `poll`, batched per peer, so the caller must keep polling.
     - `unreachable`: return each peer for which a delivery has failed since the last call.
-    - `take_transport_errors`: return the problems since the last call, for logging.
+    - `take_problems`: return the problems since the last call, for logging.
     - `post`: queue a message from another thread. The loop sends posted messages in order. Raises
       `WireBusy` or `WireClosed`.
     - `wake`: interrupt a waiting `poll`.
@@ -347,7 +347,7 @@ class PolledWire(Protocol):
 
     def unreachable(self) -> list[PeerUnreachable]: ...
 
-    def take_transport_errors(self) -> list[Problem]: ...
+    def take_problems(self) -> list[Problem]: ...
 
     def post(self, target: str, message: Any) -> None: ...
 

@@ -82,7 +82,7 @@ class PolledBase(ABC):
         peers, self._unreachable = self._unreachable, {}
         return [PeerUnreachable(peer) for peer in peers]
 
-    def take_transport_errors(self) -> list[Problem]:
+    def take_problems(self) -> list[Problem]:
         """Return the problems recorded since the last call, for logging.
 
         Beyond `problems_max`, the oldest ones are dropped and appear only in the counters.

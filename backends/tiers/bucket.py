@@ -103,9 +103,9 @@ class BucketStore(SharedStore):
         return max([int(term) for term in terms if term.isdecimal()], default=0)
 
     def release(self, instance: Instance) -> None:
-        self.release_unless_fenced(0, instance)
+        self.release_in(0, instance)
 
-    def release_unless_fenced(self, term: int, instance: Instance) -> None:
+    def release_in(self, term: int, instance: Instance) -> None:
         """Delete the object unless a term after `term` has fenced the store (see `FencedStore`)."""
         copy, intent = instance.copy, partial_file_name(instance.copy)
         self._pending_files.pop(copy, None)

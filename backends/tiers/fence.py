@@ -31,11 +31,11 @@ class FencedStore(Protocol):
     def fence(self, shard: int, term: int) -> None:
         """Block deletions that were ordered in terms before `term`.
 
-        Once this returns, no `release_unless_fenced` of an earlier term deletes an object that the
+        Once this returns, no `release_in` of an earlier term deletes an object that the
         shard's directory can adopt.
         """
 
-    def release_unless_fenced(self, term: int, instance: Instance) -> None:
+    def release_in(self, term: int, instance: Instance) -> None:
         """Release `instance` on behalf of `term`, unless a later term has fenced the store."""
 
 

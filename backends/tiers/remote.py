@@ -59,7 +59,7 @@ class RemoteDirectoryStore(SharedStore):
         self._files.vouch()
         fence.advance_fence(self._files.directory, shard, term)
 
-    def release_unless_fenced(self, term: int, instance: Instance) -> None:
+    def release_in(self, term: int, instance: Instance) -> None:
         """Delete the object unless a term after `term` has fenced the store (see `FencedStore`)."""
         with fence.lock_fence(self._files.directory, instance.copy.shard) as current:
             if term >= current or instance.copy in self._pending_files:

@@ -143,7 +143,7 @@ class TierSet:
                 del self._promoted[transfer.instance.copy]
             tier = self.tier_of(transfer.instance)
             if transfer.term and isinstance(tier, FencedStore):
-                tier.release_unless_fenced(transfer.term, transfer.instance)
+                tier.release_in(transfer.term, transfer.instance)
             else:
                 tier.release(transfer.instance)
             return InstanceReleased(transfer.job, transfer.instance.copy)

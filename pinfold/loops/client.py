@@ -91,7 +91,7 @@ class LoopWire(Protocol):
 
     def unreachable(self) -> Sequence[PeerUnreachable]: ...
 
-    def take_transport_errors(self) -> Sequence[Problem]: ...
+    def take_problems(self) -> Sequence[Problem]: ...
 
     def wake(self) -> None: ...
 
@@ -319,7 +319,7 @@ class ClientLoop:
         driver.flush()
         if received:
             self._rejected_by.clear()
-        for problem in self._wire.take_transport_errors():
+        for problem in self._wire.take_problems():
             self.problems.append(problem)
             if problem.kind == WrongVersion.__name__:
                 self._version_mismatches[problem.peer] = (

@@ -398,7 +398,7 @@ class DirectoryLoop:
             )
         for peer in wire.unreachable():
             self.log.debug("peer unreachable", peer=peer.peer)
-        for problem in wire.take_transport_errors():
+        for problem in wire.take_problems():
             self._count_event(f"problem_{problem.kind}")
             self.log.warn_rate_limited(
                 problem.kind, "refused a message", peer=problem.peer, detail=problem.detail

@@ -342,7 +342,7 @@ class NodeLoop:
             self._start_request(source, message)
         for unreachable in wire.unreachable():
             self.step(unreachable)
-        for problem in wire.take_transport_errors():
+        for problem in wire.take_problems():
             self.log.warn_rate_limited(
                 problem.kind, "refused a message", peer=problem.peer, detail=problem.detail
             )

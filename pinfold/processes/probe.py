@@ -63,7 +63,7 @@ def _query_with_retries(
             for _, message in wire.poll(max(0, min(resend_ms, deadline_ms) - clock_ms())):
                 if isinstance(message, response_type) and message.token == "probe":
                     return message
-            for problem in wire.take_transport_errors():
+            for problem in wire.take_problems():
                 reason = f"{problem.kind}: {problem.detail}"
     raise NoAnswer(f"no response from {endpoint} within {timeout_ms} ms ({reason})")
 

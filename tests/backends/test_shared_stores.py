@@ -78,9 +78,9 @@ class SharedStoreChecks:
         steward.fence(0, 9)
         assert list_store_page(steward, fence=(0, 10), sought=(sample.copy,)).found
         expect_error(TierIo, late.fence, 0, 9)
-        late.release_unless_fenced(9, sample.instance)
+        late.release_in(9, sample.instance)
         self.assert_readable(steward, sample)
-        late.release_unless_fenced(10, sample.instance)
+        late.release_in(10, sample.instance)
         self.assert_gone(steward, sample)
 
     def test_compressed_and_raw_objects_are_read_and_verified(self):
@@ -134,18 +134,18 @@ def test_deletion_from_old_term_spares_object_reused_by_new_term(stalls_before, 
                 steward.fence(0, 5)
                 if stalls_before == 2:
                     adopted.extend(list_store_page(steward, sought=(sample.copy,)).found)
-                    other.release_unless_fenced(4, sample.instance)
+                    other.release_in(4, sample.instance)
                 adopted.extend(list_store_page(steward, sought=(sample.copy,)).found)
             return getattr(memory, name)
 
     late._objects._s3 = StallingBucket()
-    late.release_unless_fenced(4, sample.instance)
+    late.release_in(4, sample.instance)
     assert bool(adopted) == (stalls_before == 0)
     if stalls_before < 2:
         TierConformance.assert_readable(steward, sample)
     else:
         expect_error(TierLost, steward.find, sample.copy)
-    steward.release_unless_fenced(5, sample.instance)
+    steward.release_in(5, sample.instance)
     assert steward.copies() == ()
 
 

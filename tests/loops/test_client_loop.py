@@ -70,7 +70,7 @@ class ClientHarness:
         peers, self.unreachable_peers = self.unreachable_peers, []
         return peers
 
-    def take_transport_errors(self) -> list[Problem]:
+    def take_problems(self) -> list[Problem]:
         return self.problems
 
     def wake(self) -> None:

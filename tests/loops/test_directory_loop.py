@@ -102,7 +102,7 @@ class DirectoryHarness:
     def unreachable(self) -> list[Any]:
         return []
 
-    def take_transport_errors(self) -> list[Problem]:
+    def take_problems(self) -> list[Problem]:
         problems, self.problems = self.problems, []
         return problems
 

@@ -31,7 +31,7 @@ class ScheduledProcess:
     """
 
     stop_reason, fds, ready_fds = "", (), ()
-    on_readable = pause = unreachable = take_transport_errors = lambda self, *given: []
+    on_readable = pause = unreachable = take_problems = lambda self, *given: []
     clock_us = int
 
     def __init__(self, name, store, stopped, claims):

@@ -93,7 +93,7 @@ class FakeWire:
     def unreachable(self) -> list[Any]:
         return []
 
-    def take_transport_errors(self) -> list[Any]:
+    def take_problems(self) -> list[Any]:
         return []
 
     def close(self) -> int:

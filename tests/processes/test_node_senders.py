@@ -54,7 +54,7 @@ class RecordingWire(list[tuple[str, Any]]):
     def unreachable(self) -> Any:
         return self.unreachable_events
 
-    def take_transport_errors(self) -> Any:
+    def take_problems(self) -> Any:
         return ()
 
 

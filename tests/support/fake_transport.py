@@ -51,7 +51,7 @@ class QueueWire:
     def unreachable(self) -> list[PeerUnreachable]:
         return []
 
-    def take_transport_errors(self) -> list[Problem]:
+    def take_problems(self) -> list[Problem]:
         return []
 
     def wake(self) -> None:

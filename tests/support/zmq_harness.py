@@ -66,7 +66,7 @@ def poll_until(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
     while not until(received):
         assert time.monotonic() < deadline, (
             f"timed out after {len(received)} messages; "
-            f"{[(w.take_transport_errors(), w.counters) for w in wires]}"
+            f"{[(w.take_problems(), w.counters) for w in wires]}"
         )
         for wire in wires:
             received += [pair for pair in wire.poll(2) if not isinstance(pair[1], PeerReturned)]

@@ -140,7 +140,7 @@ def test_invalid_write_batch_closes_only_its_connection(shared_memory_server, cl
             bytes(encode_message(WriteRun((item,), (1,)), client.name)[0]), [], descriptors
         )
     assert poll_until(client, shared_memory_server, until=lambda got: got or pipe.is_closed) == []
-    assert fault in shared_memory_server.take_transport_errors()[0].detail
+    assert fault in shared_memory_server.take_problems()[0].detail
     assert connect_and_get_direct_socket(client, shared_memory_server) is not pipe
 
 

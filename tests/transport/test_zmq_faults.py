@@ -92,7 +92,7 @@ def test_peer_with_other_metadata_store_id_is_rejected_with_remedy(
     )
     foreign_client.send(server.address, make_node_stat_request(1))
     poll_until(server, foreign_client, until=lambda _: foreign_client.counters.problems)
-    (problem,) = foreign_client.take_transport_errors()
+    (problem,) = foreign_client.take_problems()
     assert problem.kind == "WrongStore"
     assert "pinfold restore" in problem.detail, (
         "the error must give the remedy for a lost directory disk"
@@ -226,7 +226,7 @@ def test_server_counts_malformed_frames_and_continues(
     assert sorted(message.token for _, message in received) == ["5", "6", "t"]
     assert server.counters.incomplete == 2
     assert not marker.exists()
-    assert {problem.kind for problem in server.take_transport_errors()} == {"BadBytes"}
+    assert {problem.kind for problem in server.take_problems()} == {"BadBytes"}
 
 
 def test_damaged_message_does_not_drop_other_messages_in_its_batch(server: ServerWire) -> None:
@@ -252,7 +252,7 @@ def test_version_mismatch_is_reported_on_both_sides(server: ServerWire) -> None:
         head[2] = VERSION + 1
         dealer.send(bytes(head))
         poll_until(server, until=lambda _: server.counters.problems)
-        (problem,) = server.take_transport_errors()
+        (problem,) = server.take_problems()
         assert problem.kind == "WrongVersion"
         assert f"version {VERSION + 1}" in problem.detail
         assert decode_message([dealer.recv()])[1].reason == "WrongVersion"
@@ -298,7 +298,7 @@ def test_oversize_response_is_reported_not_raised(wires: Callable[..., Any]) -> 
     server = wires(ServerWire, limits=attrs.evolve(LONG_TIMEOUTS, message_bytes_max=64 * MIB))
     server.send("client/a", make_blocks(1, *[bytes(16 * MIB)] * 5))
     assert server.counters.refused_oversize == 1
-    assert [problem.kind for problem in server.take_transport_errors()] == ["Oversize"]
+    assert [problem.kind for problem in server.take_problems()] == ["Oversize"]
     with pytest.raises(MisuseError):
         server.send("client/a", object())
 
@@ -338,7 +338,7 @@ def test_cross_thread_queue_is_bounded_and_reports_invalid_messages(
     with pytest.raises(WireBusy):
         client.post("client/b", make_node_stat_request())
     client.poll(10)
-    assert [problem.kind for problem in client.take_transport_errors()] == ["MisuseError"]
+    assert [problem.kind for problem in client.take_problems()] == ["MisuseError"]
     client.close()
     client.wake()
     with pytest.raises(WireClosed):

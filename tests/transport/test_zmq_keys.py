@@ -83,7 +83,7 @@ def test_unknown_key_is_rejected_and_leaves_no_state(
     client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=has_rejected_key(server))
     poll_until(client, server, until=lambda _: client.unreachable())
-    assert "the server rejected the access key" in client.take_transport_errors()[0].detail
+    assert "the server rejected the access key" in client.take_problems()[0].detail
     assert (len(server._inbound), server._links, server.counters.received) == (0, {}, 0)
     poll_until(client, server, until=lambda _: not server._router._unidentified)
     # Once an operator adds the key to the allowlist, the next message is delivered.
@@ -100,7 +100,7 @@ def test_keyless_client_cannot_reach_secured_server(
 ) -> None:
     server, client = cluster.server, wires(ClientWire, "client/x")
     client.send(server.address, make_node_stat_request())
-    assert "requires authentication" in client.take_transport_errors()[0].detail
+    assert "requires authentication" in client.take_problems()[0].detail
     with ExitStack() as stack:
         dealer = stack.enter_context(zmq.Context()).socket(zmq.DEALER)
         stack.callback(dealer.close, 0)
@@ -119,7 +119,7 @@ def test_client_with_key_refuses_keyless_server(wires: Callable[..., Any]) -> No
     server, key = wires(ServerWire), generate_key_pair()
     client = wires(ClientWire, key.make_peer_name("client/a"), key=key)
     client.send(server.address, make_node_stat_request())
-    assert "has no server key" in client.take_transport_errors()[0].detail
+    assert "has no server key" in client.take_problems()[0].detail
     assert [event.peer for event in client.unreachable()] == [server.address]
 
 

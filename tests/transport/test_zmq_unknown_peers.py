@@ -219,7 +219,7 @@ with ServerWire() as server:
     problems = []
     while not problems:
         server.poll(10)
-        problems = server.take_transport_errors()
+        problems = server.take_problems()
     for fd in taken: os.close(fd)
     print(problems[0].kind, problems[0].detail)
 """

@@ -50,7 +50,7 @@ def test_request_and_response_are_delivered(server: ServerWire, client: ClientWi
     assert poll_until(server, client, until=make_message_count_condition(1)) == [
         (server.address, make_guard_released_response(7))
     ]
-    assert client.take_transport_errors() == server.take_transport_errors() == []
+    assert client.take_problems() == server.take_problems() == []
     assert client.unreachable() == server.unreachable() == []
 
 

@@ -302,7 +302,7 @@ class SimTier(MemoryTier):
         """Reject future deletions that were ordered in a term before `term` (see `FencedStore`)."""
         self._fence = max(self._fence, term)
 
-    def release_unless_fenced(self, term: int, instance: Instance) -> None:
+    def release_in(self, term: int, instance: Instance) -> None:
         """Delete an instance, unless `term` is older than the fenced term (see `FencedStore`)."""
         if term < self._fence and any(
             found.copy == instance.copy for found in super().scan().found

@@ -148,7 +148,7 @@ class SimProcess:
     def unreachable(self) -> list[PeerUnreachable]:
         return self.port.unreachable()
 
-    def take_transport_errors(self) -> list[Problem]:
+    def take_problems(self) -> list[Problem]:
         return []
 
     def post(self, target: str, message: Any) -> None:
