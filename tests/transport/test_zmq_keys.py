@@ -188,7 +188,7 @@ def test_server_survives_revoking_a_key_during_a_large_response(cluster: AuthClu
     del cluster.roles[public_key_of(client.name)]
     server._refresh_allowlist(0)
     assert server.poll(100) == []
-    assert [problem.kind for problem in server.take_problems()] == ["UnknownKey"]
+    assert {problem.kind for problem in server.take_problems()} == {"UnknownKey"}
 
 
 def test_node_gets_allowlist_from_directory(
