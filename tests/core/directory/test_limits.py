@@ -92,7 +92,7 @@ def test_client_sessions_max_does_not_affect_other_clients() -> None:
     assert world.open_session() > second
 
 
-def test_resumed_session_lists_a_bounded_number_of_holds() -> None:
+def test_resumed_session_lists_at_most_holds_told_max_holds() -> None:
     world = DirectoryHarness(holds_told_max=2)
     world.put("A")
     session = world.open_session("job")
@@ -252,7 +252,7 @@ def test_key_over_key_chars_max_is_refused() -> None:
     world.create("A")
 
 
-def test_keepalive_response_lists_a_bounded_number_of_lost_holds() -> None:
+def test_keepalive_response_lists_at_most_lost_told_max_lost_holds() -> None:
     limit = 2
     world = DirectoryHarness(N1, lost_told_max=limit)
     copies = [world.put(name) for name in "ABC"]
