@@ -73,6 +73,8 @@ def test_c16_batched_eviction_skips_groups_in_use() -> None:
     for copy in (C1, C2):
         node.send_order(orders.Free(copy))
     node.expect_refusal(make_read(C1, token="late"), "Freeing")
+    while node.pending_operations(CloneInstance):  # the read began a promotion and a demotion
+        node.complete_io(node.oldest_operation(CloneInstance))
     while node.pending_operations(ReleaseInstance):
         node.complete_io(node.oldest_operation(ReleaseInstance))
     assert (count_freed_reports(node, C1), count_freed_reports(node, C2)) == (0, 1)
