@@ -32,10 +32,9 @@ from pinfold.backends.tiers.files import translate_os_errors
 
 _LINK: Final = re.compile(r"(c[\d.]+)@(\d+)\+(\d+)(\.blocks\d*)")
 _OPEN_RUN: Final = re.compile(r"run-[0-9a-f]{16}\.part")
+_LIBC: Final = ctypes.CDLL(None)  # the playground imports this module, and has no `fallocate`
 _PUNCH_HOLE_KEEP_SIZE: Final = 3
 _PIECE_BYTES: Final = 8 << 20
-_fallocate = ctypes.CDLL(None).fallocate
-_fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
 
 @define(frozen=True)
@@ -328,4 +327,5 @@ def _punch_hole(fd: int, extent: Extent) -> bool:
 
     After a failure, the space is freed when the last link to the file is deleted.
     """
-    return not _fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, extent.offset, align_up(extent.length))
+    offset, length = ctypes.c_int64(extent.offset), ctypes.c_int64(align_up(extent.length))
+    return not _LIBC.fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, offset, length)
