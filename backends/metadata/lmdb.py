@@ -192,7 +192,7 @@ class LmdbStore(MetadataStore):
         existing store opens for reading, and `fence` makes this commit later.
         """
         inode = self._read_inode()
-        if self.is_data_file_copied and not copied:
+        if self.is_copy and not copied:
             problem = f"the store in {self._path} is a copy and may be out of date"
             raise StoreCopied(f"{problem}; run `pinfold restore` before using it")
         opens = verify_checksum(OPENS_KEY, self._database.get(OPENS_KEY) or b"") or b"0"
@@ -238,7 +238,7 @@ class LmdbStore(MetadataStore):
         return self._codec.validator.tables
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
-        self._database.check_usable(writing=True)
+        self._database.check(writing=True)
         batch = self._encode_writes(writes)
         if not batch:
             return Outcome.DONE
@@ -262,11 +262,11 @@ class LmdbStore(MetadataStore):
         return outcome
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
-        self._database.check_usable()
+        self._database.check()
         return self._codec.decode(self._scan_entries())
 
     def fence(self, term: int) -> None:
-        self._database.check_usable(writing=True)
+        self._database.check(writing=True)
         if self._needs_opening_commit:
             self._make_initial_durable_commit(new=False, copied=True)
             if self.failure is not None:
@@ -299,7 +299,7 @@ class LmdbStore(MetadataStore):
             self._lock = None
 
     @property
-    def is_data_file_copied(self) -> bool:
+    def is_copy(self) -> bool:
         """Whether the data file is a copy, whose original may have newer state."""
         return verify_checksum(FILE_KEY, self._database.get(FILE_KEY) or b"") not in (
             None,
@@ -313,7 +313,7 @@ class LmdbStore(MetadataStore):
         built next to `path` and renamed once durable, so `path` never holds a partial backup.
         Raises StoreForeign if `path` exists, StoreFull or StoreDamaged.
         """
-        self._database.check_usable()
+        self._database.check()
         target = Path(os.path.realpath(path))
         if target.exists():
             raise StoreForeign(f"{target} already exists; choose a new path for the backup")
@@ -344,9 +344,7 @@ class LmdbStore(MetadataStore):
             shutil.rmtree(partial, ignore_errors=True)
 
     def _scan_entries(self) -> Iterator[tuple[bytes, bytes]]:
-        return iter_entries_with_journal_applied(
-            chain.from_iterable(self._database.iter_entry_batches())
-        )
+        return iter_entries_with_journal_applied(chain.from_iterable(self._database.batches()))
 
     def _encode_writes(self, writes: Sequence[Write]) -> Batch:
         """Encode the last write to each key as a batch."""

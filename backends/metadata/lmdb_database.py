@@ -223,7 +223,7 @@ class Database:
         flags = self._env.flags()
         return bool(flags["sync"] and flags["metasync"] and not flags["writemap"])
 
-    def check_usable(self, *, writing: bool = False) -> None:
+    def check(self, *, writing: bool = False) -> None:
         """Raise StoreClosed or StoreUncertain if this handle cannot be used.
 
         With `writing`, also reject a read-only handle.
@@ -260,7 +260,7 @@ class Database:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None. Does not block while another thread commits."""
-        self.check_usable()
+        self.check()
         try:
             with self._begin_read_transaction() as transaction:
                 value: bytes | None = transaction.get(key)
@@ -277,7 +277,7 @@ class Database:
         transaction. Raises Overtaken, StoreClosed or StoreUncertain.
         """
         with self._lock:
-            self.check_usable(writing=True)
+            self.check(writing=True)
             while True:
                 try:
                     return self._write_transaction(batch, only_if)
@@ -363,7 +363,7 @@ class Database:
             return False  # address space ran out before the configured limit
         return True
 
-    def iter_entry_batches(self) -> Iterator[list[tuple[bytes, bytes]]]:
+    def batches(self) -> Iterator[list[tuple[bytes, bytes]]]:
         """Yield all entries of one snapshot in key order, in lists of bounded size.
 
         Commits can proceed between lists. Raises ScanInterrupted if the map had to grow, or
@@ -374,7 +374,7 @@ class Database:
         try:
             while True:
                 with self._lock:
-                    self.check_usable()
+                    self.check()
                     if reader.interrupted:
                         raise ScanInterrupted(
                             f"the store in {self.folder} was resized during this scan; restart "
@@ -394,7 +394,7 @@ class Database:
                         reader.transaction.abort()
 
     def _open_snapshot(self) -> _Reader:
-        self.check_usable()
+        self.check()
         used = self._env.info()["last_pgno"] * self._env.stat()["psize"]
         if not self._readonly and not self._readers and 2 * used > self.map_bytes:
             # Grow the memory map now, because growing it later would interrupt the snapshot.
@@ -443,7 +443,7 @@ class Database:
         """Write one snapshot durably to a new file in the empty `folder`.
 
         Keys in `replaced` get the values given there. Raises StoreDamaged at the first entry for
-        which `intact` returns False, and the same errors as `iter_entry_batches`.
+        which `intact` returns False, and the same errors as `batches`.
         """
         try:
             with lmdb.open(
@@ -453,7 +453,7 @@ class Database:
                 sync=False,
                 lib_version=LIB_VERSION,
             ) as env:
-                for batch in self.iter_entry_batches():
+                for batch in self.batches():
                     with env.begin(write=True) as transaction:
                         for key, value in batch:
                             if not intact(key, value):

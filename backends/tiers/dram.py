@@ -38,6 +38,18 @@ MADV_POPULATE_WRITE: Final = 23
 PREFAULT_BYTES: Final = 2**24
 
 
+class Roomy(numpy.ndarray[Any, Any]):
+    """A buffer whose first `headroom` bytes are unused. Release 0.2 offered it; no tier uses it."""
+
+    headroom = 64
+
+    def is_all(self, blocks: Sequence[Any]) -> bool:
+        """Return whether `blocks` are exactly this buffer's contents, contiguous and in order."""
+        ends = list(accumulate(map(len, blocks), initial=self.ctypes.data + self.headroom))
+        starts = [numpy.frombuffer(block, dtype=numpy.uint8).ctypes.data for block in blocks]
+        return all(map(len, blocks)) and ends == [*starts, self.ctypes.data + self.nbytes]
+
+
 class InPlacePayload(tuple[None, ...]):
     """The payload of a write whose bytes were received directly into the instance's slots."""
 
@@ -238,9 +250,9 @@ class DramTier(VolatileTier):
     def close(self) -> None:
         super().close()
         self._prefault_thread.join()
-        self.drop_shared_memory_references()
+        self.let_go()
 
-    def drop_shared_memory_references(self) -> None:
+    def let_go(self) -> None:
         """Drop this process's references to the shared memory.
 
         The kernel frees the memory once every process has done so.
@@ -279,7 +291,7 @@ def _after_fork_in_child() -> None:
     The child would otherwise keep their memory allocated after the parent closes them.
     """
     for tier in _tiers:
-        tier.drop_shared_memory_references()
+        tier.let_go()
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -234,7 +234,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
         ):
             raise StoreForeign(occupied_message)
         with open_lmdb_store(settings, data) as source:
-            if source.is_data_file_copied:
+            if source.is_copy:
                 raise StoreCopied(
                     f"the store in {data} is a copy and may be out of date; run `pinfold restore "
                     f"{data}` instead"
@@ -248,7 +248,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
             _install_store(staged, data)
     else:
         with suppress(StoreMissing), open_lmdb_store(settings, data) as existing:
-            if not existing.is_data_file_copied:
+            if not existing.is_copy:
                 raise StoreForeign(occupied_message)
         with (
             etcd.open_etcd_store(settings, remote, create=False) as store,

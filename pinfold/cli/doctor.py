@@ -204,7 +204,7 @@ def _diagnose_metadata_store(settings: Settings) -> Finding:
             tables = (
                 store if directory_settings.store == "lmdb" else CeilingStore(store, on_error=str)
             ).load()
-            if store.is_data_file_copied:
+            if store.is_copy:
                 message = (
                     f"{directory_settings.data} is a copy and may be out of date: run `pinfold "
                     "restore` before starting the directory"

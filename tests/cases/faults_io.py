@@ -362,7 +362,7 @@ def inject_bug_database_handles_stay_usable_after_fork(patch: pytest.MonkeyPatch
         database._pid = os.getpid()
         return original(database, *args, **kwargs)
 
-    for name in ("check_usable", "close"):
+    for name in ("check", "close"):
         wrap_method(patch, lmdb_database.Database, name, call_as_owning_process)
 
 
