@@ -10,8 +10,8 @@ python.runPython(`
 import json, play
 for world, faults in play.WORLDS.items():  # more worlds than the page caches
     for fault in faults:
-        play.show(world, fault, 0)
-outcomes = {fault: json.loads(play.walk("held_group", fault))["outcome"] for fault in ["", *play.WORLDS["held_group"]]}
+        play.describe_state_after(world, fault, 0)
+outcomes = {fault: json.loads(play.find_counterexample("held_group", fault))["outcome"] for fault in ["", *play.WORLDS["held_group"]]}
 `);
 // The page does not ship the simulator, so the determinism comparison needs the remaining sources.
 python.unpackArchive(new Uint8Array(readFileSync(new URL("../../build/play/sources.zip", import.meta.url))).buffer, "zip");
@@ -25,7 +25,7 @@ from pinfold.verify.simulator import simulate
 checked = check_world(load_world("held_group"))
 run = simulate(7, steps=60, profile="calm")
 begun = time.perf_counter()
-shown = [play.show("move", "", *[0] * steps) for steps in range(12)]
+shown = [play.describe_state_after("move", "", *[0] * steps) for steps in range(12)]
 json.dumps({
     "states": checked.states, "steps": checked.transitions, "digest": run.digest, "outcomes": outcomes,
     "shown": [json.loads(one) for one in shown], "click_ms": round((time.perf_counter() - begun) * 1000 / len(shown), 1),
