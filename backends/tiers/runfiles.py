@@ -32,7 +32,7 @@ from pinfold.backends.tiers.files import translate_os_errors
 
 _LINK: Final = re.compile(r"(c[\d.]+)@(\d+)\+(\d+)(\.blocks\d*)")
 _OPEN_RUN: Final = re.compile(r"run-[0-9a-f]{16}\.part")
-_LIBC: Final = ctypes.CDLL(None)  # the playground imports this module, and has no `fallocate`
+_LIBC: Final = ctypes.CDLL(None)
 _PUNCH_HOLE_KEEP_SIZE: Final = 3
 _PIECE_BYTES: Final = 8 << 20
 
@@ -327,5 +327,9 @@ def _punch_hole(fd: int, extent: Extent) -> bool:
 
     After a failure, the space is freed when the last link to the file is deleted.
     """
-    offset, length = ctypes.c_int64(extent.offset), ctypes.c_int64(align_up(extent.length))
-    return not _LIBC.fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, offset, length)
+    return not _fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, extent.offset, align_up(extent.length))
+
+
+def _fallocate(fd: int, mode: int, offset: int, length: int) -> int:
+    # Looked up only here, because the playground imports this module and has no such function.
+    return int(_LIBC.fallocate(fd, mode, ctypes.c_int64(offset), ctypes.c_int64(length)))
