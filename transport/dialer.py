@@ -262,6 +262,7 @@ class Dialer(Reactor):
 
         Only handshakes have been sent over ZeroMQ so far, so message order is preserved.
         """
+        self._close_direct_socket(link)  # that of an earlier handshake, if any
         name, _, port = name.partition(" ")
         name, port = Resolver.current.choose_direct_sockets(
             strip_public_key(link.endpoint), name, port
