@@ -53,6 +53,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="fail instead of skipping if the public traces are missing",
     )
+    group.addoption("--slow", action="store_true", help="also run the tests marked `slow`")
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("slow") and not item.config.getoption("--slow"):
+        pytest.skip("slow: pass --slow")
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
