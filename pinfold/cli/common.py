@@ -74,10 +74,11 @@ class CliContext:
             return config
         try:
             cells = parse_cell_endpoints(config.settings.client.endpoints)
-            addresses = cells[find_cell(cells, self.cell)]
+            addresses = cells[cell := find_cell(cells, self.cell)]
         except ValueError as error:
             raise ConfigError(f"--cell: {error}") from None
         flags = {
+            "site.cell": cell,
             "client.endpoints": ",".join(addresses),
             "node.directories": addresses[0],
             "node.standbys": ",".join(addresses[1:]),

@@ -8,6 +8,7 @@
     |-- logging      LoggingSettings
     |-- keys         KeySettings
     |-- etcd         EtcdSettings
+    |-- site         SiteSettings
     `-- stores       any number of StoreSettings, by name
 
 `build_section_schema` derives settings from the state machines' configuration classes, whose field
@@ -343,6 +344,13 @@ class EtcdSettings:
 
 
 @define(frozen=True)
+class SiteSettings:
+    cell: str = _declare_setting(
+        SettingKind.TEXT, "", "name of this server's cell; `--cell` sets it"
+    )
+
+
+@define(frozen=True)
 class ClientSettings:
     endpoints: tuple[str, ...] = _declare_setting(
         SettingKind.LIST, ("tcp://127.0.0.1:7400",), "addresses of the directory, or a cell list"
@@ -461,6 +469,7 @@ class Settings:
     node_limits: dict[str, Any]
     client_limits: dict[str, Any]
     etcd: EtcdSettings = EtcdSettings()
+    site: SiteSettings = SiteSettings()
 
     def directory_config(self) -> DirectoryConfig:
         """Return the directory state machine's configuration, with store capacities in slots."""
@@ -586,6 +595,7 @@ SECTIONS: Final[dict[str, type]] = {
     "logging": LoggingSettings,
     "keys": KeySettings,
     "etcd": EtcdSettings,
+    "site": SiteSettings,
 }
 
 CORE_CONFIGS: Final[dict[str, type]] = {
