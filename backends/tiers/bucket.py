@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Final
 
 from pinfold.backends.tier import Found, TierIo
-from pinfold.backends.tiers.blockfile import BlockFileHeader
+from pinfold.backends.tiers.blockfile import BlockFileHeader, compute_file_layout
 from pinfold.backends.tiers.fence import FENCE_PREFIX, make_superseded_error
 from pinfold.backends.tiers.filetier import parse_file_name, partial_file_name, published_file_name
 from pinfold.backends.tiers.objects import (
@@ -25,8 +25,10 @@ from pinfold.backends.tiers.objects import (
     map_in_parallel,
 )
 from pinfold.backends.tiers.shared import SharedStore, try_read_metadata
+from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId
+from pinfold.core.requests import Payload
 
 STARTUP_TIMEOUT_S: Final = 3.0
 """How long a starting node waits for each check of the bucket."""
@@ -83,6 +85,23 @@ class BucketStore(SharedStore):
     def _check_ownership(self) -> None:
         self._check_open()
         self._objects.vouch()
+
+    def count_parallel_transfers(self, size_bytes: int) -> int:
+        """Return how many transfers of this size hide the latency, within `run_bytes` of buffers.
+
+        Each result has threads of its own, because a thread's allocator keeps its peak memory. An
+        object above `RANGE_BYTES` is transferred in parallel parts instead.
+        """
+        return next((count for count in (32, 8) if count * size_bytes <= self.run_bytes), 1)
+
+    def load(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[tuple[int, ...], Payload]:
+        """Load blocks. A whole small object takes one request, together with its header."""
+        if len(blocks) < len(spec.sizes) or spec.size_bytes > RANGE_BYTES:
+            return super().load(instance, spec, blocks)
+        with self._objects.read_ahead(compute_file_layout(instance.copy, spec).file_bytes):
+            return super().load(instance, spec, blocks)
 
     def _get_header(self, copy: CopyId) -> BlockFileHeader:
         return self._headers(copy)

@@ -139,6 +139,7 @@ class _WorkerQueue:
     ready: list[_Task] = field(factory=list)
     """The tasks that can start, in deadline order."""
     is_started: bool = False
+    workers_min: int = 0
 
 
 @define(eq=False)
@@ -170,7 +171,8 @@ class ThreadedExecutor:
     Transfers of one copy run in submission order. Local reads and releases, local writes, and each
     shared store have `workers` threads each, so a sync or a hung store delays no read. SSD writes
     that are queued together run as one batch. Memory transfers that copy or hash more than
-    `inline_bytes_max`, or that had to wait for their copy, have one thread per CPU.
+    `inline_bytes_max`, or that had to wait for their copy, have one thread per CPU. A store with
+    `count_parallel_transfers` gets that many threads for reads, and as many for writes.
 
     At most `limit` tasks are queued or running locally, and as many per shared store. Any further
     task except a release fails immediately with `WorkFailed`. `inline` names the tiers whose I/O
@@ -378,14 +380,17 @@ class ThreadedExecutor:
                 batch_bytes = BATCH_BYTES // BATCH_RELEASES
             elif not reads:
                 batch_bytes = max(transfer.spec.size_bytes, BATCH_BYTES // BATCH_TASKS)
-        return _Task(
-            transfer,
-            {source.copy, target.copy},
-            self._lanes[MEMORY_LANE, False] if inline else self._lanes[store, reads and not store],
-            inline,
-            batch_bytes,
-            store,
+        lane = (
+            self._lanes[MEMORY_LANE, False] if inline else self._lanes[store, reads and not store]
         )
+        shared = self._tier_set.stores.get(source.place or target.place)
+        if count := getattr(shared, "count_parallel_transfers", None):
+            workers = count(
+                0 if isinstance(transfer, ReleaseInstance) else transfer.spec.size_bytes
+            )
+            lane = self._lanes[f"{store}/{workers}", reads]
+            lane.workers_min = workers
+        return _Task(transfer, {source.copy, target.copy}, lane, inline, batch_bytes, store)
 
     def _is_being_copied_to_store(self, load: LoadBlocks) -> bool:
         """Return whether the first task on this copy clones the same instance to a shared store.
@@ -408,7 +413,8 @@ class ThreadedExecutor:
             lane.is_started = True
             is_memory_lane = lane is self._lanes[MEMORY_LANE, False]
             memory_workers = min(MEMORY_WORKERS_MAX, os.cpu_count() or 1)
-            for _ in range(memory_workers if is_memory_lane else self._lane_workers):
+            workers = max(self._lane_workers, lane.workers_min)
+            for _ in range(memory_workers if is_memory_lane else workers):
                 # Daemon threads, so that a worker stuck in the kernel (on a dead network file
                 # system) cannot keep the process from exiting.
                 name = f"pinfold-bytework-{len(self._workers)}"

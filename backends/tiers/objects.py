@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from tempfile import SpooledTemporaryFile
-from threading import Thread
-from typing import IO, Final, TypeVar, cast
+from threading import Thread, local
+from typing import IO, Final, TypeVar
 
 from pinfold.backends.tier import TierCorrupt, TierIo, TierLost, TierRefused
 from pinfold.backends.tiers.files import MARK_NAME, Files, translate_os_errors
@@ -74,6 +74,11 @@ def map_in_parallel(
         yield from (future.result(0) for future in futures)
 
 
+class _ReadAhead(local):
+    length = 0
+    data = memoryview(b"")
+
+
 class BucketFiles(Files):
     """The objects under `s3://bucket/prefix`.
 
@@ -84,6 +89,7 @@ class BucketFiles(Files):
         self.directory = url  # type: ignore[assignment]  # used only in messages
         self.owner, self._lock = "", None
         self.staged: dict[str, IO[bytes]] = {}
+        self._ahead = _ReadAhead()
         bucket, _, prefix = url.removeprefix("s3://").partition("/")
         # Validate first, because obstore panics on malformed values.
         for name, value in os.environ.items():
@@ -155,38 +161,55 @@ class BucketFiles(Files):
             return bool(self._s3.head(name))
         return False
 
+    @contextmanager
+    def read_ahead(self, length: int) -> Iterator[None]:
+        """Make `start` download `length` bytes, for this thread's further reads of that object."""
+        self._ahead.length = length
+        try:
+            yield
+        finally:
+            vars(self._ahead).clear()
+
     def start(self, name: str, length: int) -> tuple[bytes, int]:
+        data = memoryview(bytearray(max(length, self._ahead.length)))
         with self._translate_lookup_errors(name), self._translate_s3_errors("reading", name):
-            response = self._s3.get(name, options={"range": (0, length)})
-            size = response.meta["size"]
-            return bytes(response.bytes()), size
+            count, size = self._download(name, 0, data)
+        if self._ahead.length:
+            self._ahead.data = data[:count]
+        return bytes(data[: min(length, count)]), size
+
+    def _download(self, name: str, offset: int, target: memoryview) -> tuple[int, int]:
+        """Fill `target` from `offset`. Return the number of bytes read, and the object's size."""
+        response = self._s3.get(name, options={"range": (offset, offset + len(target))})
+        count, size = 0, response.meta["size"]
+        # Stream in small pieces, because a thread's allocator never returns its peak memory.
+        for piece in response.stream(min_chunk_size=256 << 10):
+            target[count : count + len(piece)] = piece
+            count += len(piece)
+        return count, size
 
     @contextmanager
-    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
+    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes | memoryview]]:
         with self._translate_lookup_errors(f"reading {name}"):
             yield partial(self._read_range, name)
 
-    def _read_range(self, name: str, offset: int, length: int) -> bytes:
+    def _read_range(self, name: str, offset: int, length: int) -> bytes | memoryview:
         if file := self.staged.get(name):
             file.seek(offset)
             return file.read(length)
-        data = bytearray(length)
+        if offset + length <= len(self._ahead.data):
+            return self._ahead.data[offset : offset + length]
+        data = memoryview(bytearray(length))
 
-        # Stream each response in small pieces, because a thread's allocator never returns its peak
-        # memory.
         def download_range(position: int) -> None:
-            end = min(position + RANGE_BYTES, length)
-            for piece in self._s3.get(
-                name, options={"range": (offset + position, offset + end)}
-            ).stream(min_chunk_size=256 << 10):
-                memoryview(data)[position : position + len(piece)] = piece
-                position += len(piece)
-            if position != end:
-                raise TierCorrupt(f"{name} is truncated at byte {offset + position}")
+            target = data[position : position + RANGE_BYTES]
+            count, size = self._download(name, offset + position, target)
+            if count != len(target):
+                raise TierCorrupt(f"{name} is truncated at byte {size}")
 
         with self._translate_s3_errors("reading", name):
             list(map_in_parallel(download_range, range(0, length, RANGE_BYTES)))
-        return cast(bytes, data)
+        return data
 
     def create(self, name: str, size: int) -> None:
         self.vouch()
