@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
+from typing import Any
 
 from pinfold.core.events import PeerReturned
 from pinfold.core.ids import Peer
-from pinfold.core.requests import Blocks, Write
+from pinfold.core.requests import Blocks, Read, Write
 from pinfold.transport.base import LIMITS, Limits, MisuseError, Oversize, is_endpoint
 from pinfold.transport.codec import Block, encode_message, flatten_buffers
 from pinfold.transport.dialer import Dialer
 from pinfold.transport.direct import Pipe
-from pinfold.transport.envelope import WriteRun
+from pinfold.transport.envelope import RUN_READS_MAX, ReadRun, WriteRun
 from pinfold.transport.keys import KeyPair
 from pinfold.transport.links import Link, LinkState
 from pinfold.transport.runs import RUN_WRITES_MAX, WriteBatchSender
@@ -50,6 +51,7 @@ class ClientWire(Dialer):
         self._borrowed_writes: dict[str, dict[str, tuple[Write, list[Block]]]] = {}
         """Zero-copy writes that wait to be sent in the next batch, by node and request token."""
         self._senders: dict[str, WriteBatchSender] = {}
+        self._queued_reads: dict[str, list[Read]] = {}
         self._read_sink: ReadSink | None = None
         self._filling_tokens: dict[str, str] = {}
         """For each node, the token of the last response that got a buffer from the sink."""
@@ -62,11 +64,38 @@ class ClientWire(Dialer):
         """
         if not self._has_fixed_store:
             self._borrowed_writes.clear()
+            self._queued_reads.clear()
             for link, _ in list(self._links.values()):
                 self.counters.abandoned += link.outbox.clear()
                 self._drop_link(link)
             self.store_id = ""
         return not self._has_fixed_store
+
+    def send(self, target: str, message: Any) -> None:
+        """Queue a message. The unverified reads for one node travel as one `ReadRun`.
+
+        Other messages may overtake those reads.
+        """
+        if (
+            type(message) is Read
+            and message.unverified
+            and all(0 <= block < self.limits.blocks_max for block in message.blocks)
+        ):
+            self._queued_reads.setdefault(target, []).append(message)
+        else:
+            super().send(target, message)
+
+    def _send_queued_reads(self) -> None:
+        queued, self._queued_reads = self._queued_reads, {}
+        for target, reads in queued.items():
+            link = self._links[target][0] if target in self._links else None
+            if not (link and link.state is LinkState.UP and link.accepts_read_runs):
+                for read in reads:
+                    super().send(target, read)
+                continue
+            items = [(read.token, read.copy, read.blocks) for read in reads]
+            for first in range(0, len(items), RUN_READS_MAX):
+                super().send(target, ReadRun(tuple(items[first : first + RUN_READS_MAX])))
 
     def send_zero_copy_write(self, target: str, write: Write) -> None:
         """Send a write without copying it.
@@ -122,6 +151,8 @@ class ClientWire(Dialer):
             link.direct.choose_buffer = partial(self._choose_frame_buffer, link.endpoint)
 
     def _flush_outboxes(self) -> bool:
+        if self._queued_reads:
+            self._send_queued_reads()
         super()._flush_outboxes()
         for target, writes in list(self._borrowed_writes.items()):
             link = self._links[target][0] if target in self._links else None

@@ -361,6 +361,7 @@ class Dialer(Reactor):
                 if previous_state is not LinkState.UP and envelope.source == link.endpoint:
                     self._switch_to_unix_or_tcp_socket(link, dealer, message.near)
                 link.server_name = envelope.source
+                link.accepts_read_runs = message.accepts_read_runs
                 self.store_id = self.store_id or envelope.store
                 if link.was_lost:
                     link.was_lost = False

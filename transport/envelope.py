@@ -22,8 +22,8 @@ from attrs import define
 
 from pinfold.core.commands import Command, Query, SessionCall
 from pinfold.core.events import Message
-from pinfold.core.ids import Peer
-from pinfold.core.plain import payload_fields
+from pinfold.core.ids import CopyId, Peer
+from pinfold.core.plain import added_field, payload_fields
 from pinfold.core.requests import Write
 
 VERSION: Final = 9
@@ -34,6 +34,8 @@ unknown trailing fields.
 """
 OLDEST_VERSION: Final = 8
 """The oldest supported client version. Servers respond to such clients in the old format."""
+
+RUN_READS_MAX: Final = 512
 
 MAGIC: Final = b"PF"
 PREFIXES: Final = {version: MAGIC + bytes((version, 0)) for version in (OLDEST_VERSION, VERSION)}
@@ -62,6 +64,7 @@ class Welcome:
 
     nonce: str
     near: str = ""
+    accepts_read_runs: bool = added_field(False)
 
 
 @define
@@ -123,7 +126,14 @@ class WriteRun:
     regions: tuple[int, ...]
 
 
-Control = Hello | Welcome | Reject | Probe | KeysAsked | KeysTold | WriteRun
+@define
+class ReadRun:
+    """One request for several unverified reads: the token, copy and block indexes of each."""
+
+    reads: tuple[tuple[str, CopyId, tuple[int, ...]], ...]
+
+
+Control = Hello | Welcome | Reject | Probe | KeysAsked | KeysTold | WriteRun | ReadRun
 
 
 @define(eq=False)

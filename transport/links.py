@@ -55,6 +55,7 @@ class Link:
         """When the direct socket was opened."""
         self.is_tcp_blocked = False
         """Whether the server's direct TCP port has proved unreachable."""
+        self.accepts_read_runs = False
         self._limits = limits
         self.was_lost = False
         """Whether the link has failed since the last `Welcome`."""

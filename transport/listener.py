@@ -31,6 +31,7 @@ from pinfold.transport.envelope import (
     KeysAsked,
     KeysTold,
     Probe,
+    ReadRun,
     Reject,
     Welcome,
     WriteRun,
@@ -393,7 +394,7 @@ class Listener(Dialer):
             return super()._screen_message_and_identify_sender(connection, envelope)
         source, message = envelope.source, envelope.message
         inbound = self._inbound.find_by_routing_id(connection)
-        is_handshake = type(message) in CONTROL_TYPES and type(message) is not WriteRun
+        is_handshake = type(message) in CONTROL_TYPES and type(message) not in (WriteRun, ReadRun)
         if (
             inbound is None or inbound.identity != source or is_handshake
         ) and not self._on_handshake(connection, envelope):
@@ -445,7 +446,7 @@ class Listener(Dialer):
                 if inbound.direct is not None and inbound.nonce != nonce:
                     self._detach_direct_socket(inbound, inbound.direct)
                 inbound.nonce = nonce
-            self._send_control_message(routing_id, Welcome(nonce, self._direct_offer))
+            self._send_control_message(routing_id, Welcome(nonce, self._direct_offer, True))
             return False
         if isinstance(message, KeysAsked):
             if message.version != self._allowlist.version and self._allowlist.role_of(

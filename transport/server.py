@@ -7,9 +7,10 @@ from select import POLLIN, POLLOUT
 
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import Peer
-from pinfold.transport.base import BadBytes
+from pinfold.core.requests import Read
+from pinfold.transport.base import BadBytes, Oversize
 from pinfold.transport.direct import Pipe
-from pinfold.transport.envelope import Envelope, WriteRun
+from pinfold.transport.envelope import RUN_READS_MAX, Envelope, ReadRun, WriteRun
 from pinfold.transport.listener import Listener
 from pinfold.transport.movers import Movers
 from pinfold.transport.polled import monotonic_ms
@@ -24,9 +25,9 @@ buffer.
 
 
 class ServerWire(Listener):
-    """A `Listener`, with the same arguments, that also receives batches of writes (`runs.py`).
+    """A `Listener`, with the same arguments, that also receives batches of writes and reads.
 
-    `poll` returns the writes of a batch as individual messages.
+    `poll` returns their items as individual messages, so each is authorized and limited as usual.
     """
 
     sink: Sink | None = None
@@ -135,6 +136,13 @@ class ServerWire(Listener):
         self, connection: ConnectionKey, envelope: Envelope
     ) -> Peer | None:
         source = super()._screen_message_and_identify_sender(connection, envelope)
+        if source is not None and isinstance(envelope.message, ReadRun):
+            if len(envelope.message.reads) > RUN_READS_MAX:
+                raise Oversize(f"a run is limited to {RUN_READS_MAX} reads")
+            self._inbox += [
+                (source, Read(source, *read, unverified=True)) for read in envelope.message.reads
+            ]
+            return None
         if source is None or not isinstance(envelope.message, WriteRun):
             return source
         inbound = (

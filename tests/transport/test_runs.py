@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from pinfold import shared_buffer
-from pinfold.core.requests import Write
+from pinfold.core.requests import Read, Write
 from pinfold.transport.base import MIB
 from pinfold.transport.codec import encode_message
-from pinfold.transport.envelope import RunItem, WriteRun
+from pinfold.transport.envelope import RUN_READS_MAX, ReadRun, RunItem, WriteRun
 from pinfold.transport.runs import allocate_new_buffer_per_block
 from pinfold.transport.zmq import ServerWire
 from tests.support.zmq_harness import (
@@ -161,3 +161,26 @@ def test_stalled_sender_is_dropped_when_others_wait(wires, client, monkeypatch):
     assert [
         source for source, _ in poll_until(other, server, until=make_message_count_condition(1))
     ] == ["client/b"]
+
+
+@pytest.mark.parametrize("is_offered", [True, False])
+def test_reads_for_one_node_travel_as_one_request(server, client, is_offered):
+    """A node of release 0.3 does not offer runs, and gets each read by itself."""
+    connect_and_get_direct_socket(client, server)
+    link = client._links[server.address][0]
+    assert link.accepts_read_runs
+    link.accepts_read_runs = is_offered
+    reads = [Read(client.name, str(n), COPY, (n, n + 1), unverified=True) for n in range(600)]
+    accepted = client.counters.accepted
+    for read in reads:
+        client.send(server.address, read)
+    received = poll_until(client, server, until=make_message_count_condition(600))
+    assert received == [(client.name, read) for read in reads]
+    assert client.counters.accepted - accepted == (2 if is_offered else 600)
+
+
+def test_overlong_run_of_reads_is_refused(server, client):
+    client.send(server.address, ReadRun((("t", COPY, (0,)),) * (RUN_READS_MAX + 1)))
+    client.send(server.address, make_node_stat_request())
+    assert len(poll_until(client, server, until=make_message_count_condition(1))) == 1
+    assert [problem.kind for problem in server.take_problems()] == ["Oversize"]
