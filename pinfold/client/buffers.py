@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from functools import cached_property
 from itertools import accumulate, pairwise
 from math import prod
 from typing import Any
@@ -187,12 +188,6 @@ class ReadTarget:
         ]
         staged_parts = [part for block in self._staged_tensors for part in block.parts]
         self.streams: Any = _import_tensor_backend().Streams(staged_parts) if staged_parts else None
-        self.is_staged = bool(staged_parts)
-        """Whether the read fills tensors through staging memory.
-
-        The read's result then has no `data` views, because they would prevent the reuse of the
-        staging memory.
-        """
         self.is_on_device = not all(part.is_cpu for part in staged_parts)
         self._staged: dict[Block, Any] = {}
 
@@ -251,8 +246,12 @@ class ReadTarget:
             return memoryview(self._staged[block].numpy())
         return memoryview(self._staged.setdefault(block, bytearray(block.size)))
 
-    def flush_staging(self) -> None:
-        """Copy the verified staging memory to the caller's buffers, and wait for the copy."""
+    def flush_staging(self, data: Sequence[Buffer]) -> Any:
+        """Copy the verified staging memory to the caller's buffers, and wait for the copy.
+
+        `data` is the result of `copy_blocks`. Return what a read's result may keep of it, which
+        excludes the staging memory.
+        """
         staged, self._staged = self._staged, {}
         if self._staged_tensors:
             sources = [staged.pop(block) for block in self._staged_tensors]
@@ -260,8 +259,35 @@ class ReadTarget:
                 _import_tensor_backend().scatter_blocks(
                     sources, [block.parts for block in self._staged_tensors]
                 )
-        for block, data in staged.items():
+        for block, memory in staged.items():
             offset = 0
             for array in block.parts:
-                array[...] = sys.modules["numpy"].ndarray(array.shape, array.dtype, data, offset)
+                array[...] = sys.modules["numpy"].ndarray(array.shape, array.dtype, memory, offset)
                 offset += array.nbytes
+        if self._staged_tensors:
+            return ()
+        return data if self.views else StridedBlocks(self.blocks, list(map(len, data)))
+
+
+class StridedBlocks(Sequence[memoryview]):
+    """The bytes of blocks in the caller's strided arrays, which are copied only at first use."""
+
+    def __init__(self, blocks: list[Block], sizes: list[int]) -> None:
+        self._blocks, self._sizes = blocks, sizes
+
+    @cached_property
+    def _views(self) -> tuple[memoryview, ...]:
+        parts = [p for b in self._blocks for p in (b.parts if b.view is None else [b.view])]
+        whole = memoryview(b"".join([memoryview(part).tobytes() for part in parts]))
+        return tuple([whole[a:b] for a, b in pairwise(accumulate(self._sizes, initial=0))])
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._views[index]
+
+    def __len__(self) -> int:
+        return len(self._sizes)
+
+    def __eq__(self, other: object) -> bool:
+        return self._views == other
+
+    __hash__: Any = None

@@ -235,8 +235,7 @@ def make_get_into_request(group: Group, buffer: Any, near: str) -> Request[GotGr
         ):
             return got  # received in place
         views = target.copy_blocks([[block] for block in data])
-        target.flush_staging()
-        return evolve(got, data=() if target.is_staged else views)
+        return evolve(got, data=target.flush_staging(views))
 
     return Request(op, copy_to_target, reads_data=True, target=target)
 

@@ -51,9 +51,7 @@ class LocalReader:
             return cast(T, got)
         result = self._read_shared_memory(request.op, partial(_copy_blocks, request.target))
         if result is not None and request.target is not None:
-            request.target.flush_staging()
-            if request.target.is_staged:
-                result[0].data = ()
+            result[0].data = request.target.flush_staging(result[0].data)
         return cast(T | None, result and result[0])
 
     def _read_from_device(self, op: GetGroup, target: ReadTarget) -> GotGroup | None:

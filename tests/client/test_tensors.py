@@ -166,7 +166,7 @@ def test_future_is_done_only_when_its_buffer_is_filled(cache, monkeypatch, is_sh
     monkeypatch.setattr(
         ReadTarget,
         "flush_staging",
-        lambda target: (copying.set(), proceed.wait(30), finish(target)),
+        lambda *args: (copying.set(), proceed.wait(30), finish(*args))[-1],
     )
     if not is_shared:
         monkeypatch.setattr(type(cache._loop), "shared_memory", {})

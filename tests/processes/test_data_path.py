@@ -2,9 +2,11 @@
 
 import os
 import re
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import numpy
 import pytest
 
 import pinfold
@@ -154,3 +156,22 @@ def test_unsent_puts_of_a_timed_out_batch_fail_without_effect(cluster):
         )
         assert (done[-1].refusal.reason, done[-1].definite) == ("DeadlineReached", True)
         assert cache.find_prefix([make_key("late/1999")]) == 0
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_load_into_strided_arrays_keeps_no_second_copy(cluster, monkeypatch, is_shared):
+    chain = [make_key(f"strided/{at}") for at in range(24)]
+    pool = numpy.zeros((2, 24, MIB), numpy.uint8)
+    with connect(cluster) as cache:
+        cache.store_chain(chain, [[bytes([at]) * (2 * MIB)] for at in range(24)])
+        if not is_shared:
+            monkeypatch.setattr(type(cache._loop), "shared_memory", {})
+        tracemalloc.start()
+        try:
+            loaded = cache.load_prefix(chain, [pool[:, at] for at in range(24)])
+            kept, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert kept < 24 * MIB
+    assert (pool == numpy.arange(24, dtype=numpy.uint8)[:, None]).all()
+    assert [got.data == (bytes([at]) * (2 * MIB),) for at, got in enumerate(loaded)] == [True] * 24
