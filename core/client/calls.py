@@ -124,6 +124,8 @@ class GetGroup:
 
     Only for a read of all blocks. The state machine does not look at them.
     """
+    cached_route_only: bool = False
+    """Fail instead of asking the directory for a route."""
 
 
 @define

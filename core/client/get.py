@@ -90,6 +90,8 @@ def start_read_attempt(ctx: StepContext, record: CallRecord) -> None:
         routes.get_cached_route(ctx, op.group)
         replica_choice.count_read_and_refresh_route_if_due(ctx, ctx.state.routes[op.group])
         start_read(ctx, record, cached_route)
+    elif op.cached_route_only:
+        fail_call(ctx, record, Refusal("Unreachable", "no working route is cached"), definite=True)
     elif needs_pin(op):
         record = ctx.update_call(record, step="pin", sleep_until=0)
         queue_command(

@@ -25,6 +25,7 @@ from pinfold.core.answers import Refused, Route
 from pinfold.core.commands import Evict
 from pinfold.core.ids import GroupId, Key, Tier, group_id
 from pinfold.core.selection import MODEL_LABEL
+from pinfold.engines.outage import KnownChunks
 from pinfold.loops.client import CallFailed
 from pinfold.settings.cells import does_endpoint_list_name_cells, split_endpoints
 from pinfold.settings.units import parse_duration_ms, parse_size_bytes
@@ -96,6 +97,7 @@ class Chunks:
         self._warmed_up_at: dict[str, float] = {}
         """When each node's connection was last warmed up, by address."""
         self._cache = connect(endpoint, timeout_ms=parse_duration_ms(timeout), home=str(cell))
+        self._known = KnownChunks(self._cache)
         self._threads = ThreadPoolExecutor(threads, "pinfold")
         self._load_threads = ThreadPoolExecutor(threads, "pinfold-load")
         self._lock = Lock()  # guards the attributes below
@@ -174,6 +176,8 @@ class Chunks:
         ids = list(map(to_group_id, groups))
         if chain:
             self.link(ids)
+        if known := self._known.find_during_outage(ids):
+            return known
         may_have_pins = True
         try:
             routes = self._cache.locate_chain(
@@ -183,11 +187,13 @@ class Chunks:
         except CallFailed as failed:
             self.count_outcomes([refusal_reason_of(failed)])
             self._health.note([failed])
-            return [False] * len(groups)
+            self._known.on_lookup_failed(failed)
+            return self._known.find_during_outage(ids) or [False] * len(groups)
         finally:
             if request and may_have_pins:
                 self._record_pins(request)
         self._health.note(routes)
+        self._known.update(ids, routes)
         self._warm_up_connections(filter(None, routes))
         return [route is not None for route in routes]
 
@@ -211,8 +217,11 @@ class Chunks:
                 found.update(route.group for route in located.routes)
         except CallFailed as failed:
             self._health.note([failed])
+            self._known.on_lookup_failed(failed)
             return None
-        return [group in found for group in groups]
+        present = [group in found for group in groups]
+        self._known.update(groups, present)
+        return present
 
     def _warm_up_connections(self, routes: Iterable[Route]) -> None:
         """Connect in advance to the nodes from which chunks will be loaded.
@@ -309,7 +318,7 @@ class Chunks:
         No buffer is written after this method returns. `timeout_ms` overrides the option `timeout`.
         """
         with self._measure_time("load"):
-            results = self._cache.get_into_many(
+            results = self._known.load(
                 [
                     (
                         key,
@@ -330,6 +339,7 @@ class Chunks:
     def evict(self, groups: Sequence[GroupId]) -> list[bool]:
         """Evict chunks, and return which are gone. Pinned chunks stay."""
         gone = list[bool]()
+        self._known.update(groups, [False] * len(groups))
         for first in range(0, len(groups), EVICT_AT_ONCE):
             bodies = [Evict(group) for group in groups[first : first + EVICT_AT_ONCE]]
             try:
@@ -416,7 +426,7 @@ class Health:
                 self._log.info("pinfold: the cluster at %s is reachable again", self._endpoint)
             elif results and not responded and not self._is_down:
                 self._is_down = self._warn_rate_limited(
-                    "outage", f"is unreachable; prompts are recomputed ({results[0]})"
+                    "outage", f"is unreachable; new prompts are recomputed ({results[0]})"
                 )
             for kind in failures.keys() & MISCONFIGURED:
                 self._warn_rate_limited(kind, f"refuses chunks: {failures[kind]}")

@@ -28,10 +28,12 @@ except ImportError as error:
     ) from error
 
 from pinfold.client import Connection
+from pinfold.client.calls import to_group_id
+from pinfold.client.chains import take_loaded_prefix
 from pinfold.client.keys import chain_keys
 from pinfold.client.loop import CallFailed
 from pinfold.core.errors import PinfoldError
-from pinfold.core.ids import Key, Layout, Tier
+from pinfold.core.ids import GroupId, Key, Layout, Tier
 from pinfold.engines.identity import (
     LOCAL,
     Identity,
@@ -42,6 +44,7 @@ from pinfold.engines.identity import (
     hash_json_value,
 )
 from pinfold.engines.live_weights import LiveWeights
+from pinfold.engines.outage import KnownChunks
 
 LOG: Final = logging.getLogger(__name__)
 HARMLESS: Final = frozenset(
@@ -131,6 +134,7 @@ class PrefixCache:
         self.cached_tokens = 0
         """Prompt tokens that the latest `generate` call loaded from the cache."""
         self._warned: set[str] = set()
+        self._known = KnownChunks(cache)
         self._model_state: _ModelState | None = None
         base = model.get_base_model() if hasattr(model, "get_base_model") else model
         self._cache_argument = (
@@ -200,7 +204,7 @@ class PrefixCache:
             stored = len(chain)  # skip the store, which would wait for the same outage
         arguments.pop("past_key_values", None)
         output = self._generate_uncached(**arguments | {self._cache_argument: past})
-        if stored < len(chain):
+        if stored < len(chain) and not self._known.is_directory_down:
             self._store_suffix(chain, stored, past)
         return output
 
@@ -305,11 +309,12 @@ class PrefixCache:
         self, chain: list[Key], prompt_tokens: int, model_state: _ModelState, past_key_values: Any
     ) -> int:
         """Fill `past` with the cached prefix, and return its length in chunks."""
-        count = self._cache.find_prefix(chain)
+        count = self._find_prefix(list(map(to_group_id, chain)))
         if not count:
             return 0
         layers, buffers = self._allocate_kv(model_state, count * self._chunk_tokens)
-        count = len(self._cache.load_prefix(chain[:count], buffers))
+        results = self._known.load(list(zip(chain[:count], buffers, strict=True)))
+        count = len(take_loaded_prefix(results))
         # Leave at least the last prompt token to compute, because it yields the first logits.
         self.cached_tokens = length = min(count * self._chunk_tokens, prompt_tokens - 1)
         for layer, empty, (keys, values) in zip(
@@ -318,6 +323,19 @@ class PrefixCache:
             layer.update(*empty)  # initializes the layer; passing the data would copy it
             layer.keys, layer.values = keys[:, :, :length], values[:, :, :length]
         return count
+
+    def _find_prefix(self, groups: list[GroupId]) -> int:
+        found = self._known.find_during_outage(groups)
+        try:
+            if not found:
+                found = [route is not None for route in self._cache.locate_chain(groups)]
+                self._known.update(groups, found)
+        except CallFailed as failed:
+            self._known.on_lookup_failed(failed)
+            if not (found := self._known.find_during_outage(groups)):
+                raise
+            self._warn_cache_failure(failed)
+        return [*found, False].index(False)
 
     def _allocate_kv(self, model_state: _ModelState, length: int) -> tuple[Any, Any]:
         """Allocate the KV tensors, and return them by layer and as views by chunk.

@@ -133,7 +133,7 @@ def test_cluster_shares_prefixes_and_its_outage_is_a_miss(caplog):
 
 def test_chunk_lost_after_the_lookup_is_recomputed(cache, monkeypatch):
     cached = make_prefix_cache(make_tiny_model(), cache)
-    monkeypatch.setattr(cache, "find_prefix", len)
+    monkeypatch.setattr(cache, "locate_chain", list)
     assert [
         count_hit_tokens(cached, PROMPT[:, :70]),
         count_hit_tokens(cached),
@@ -278,3 +278,14 @@ def test_invalid_prefix_cache_arguments_are_refused(cache):
     ):
         with pytest.raises((TypeError, ValueError), match="must be"):
             make_prefix_cache(model, target, **options)
+
+
+def test_loaded_prompt_hits_while_the_directory_is_down():
+    with (
+        LocalCluster(ClusterOptions(("n1",), stores=())) as cluster,
+        pinfold.connect(cluster.endpoint, timeout_ms=3_000) as cache,
+    ):
+        cached = make_prefix_cache(make_tiny_model(), cache)
+        assert [count_hit_tokens(cached) for _ in range(2)] == [0, 128]
+        cluster.kill("directory")
+        assert [count_hit_tokens(cached) for _ in range(2)] == [128, 128]

@@ -1,6 +1,7 @@
 """A real vLLM keeps serving while the directory fails over."""
 
 import shutil
+import time
 
 import pytest
 
@@ -43,3 +44,27 @@ def test_vllm_output_is_unchanged_by_directory_failover():
     ]
     # These two prompts were stored before and after the failover, respectively.
     assert [cached_tokens(each) for each in responses[3:]] == [256, 256]
+
+
+@SLOW
+@pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd: apt install etcd-server")
+def test_vllm_keeps_its_hits_while_etcd_is_down():
+    options = ClusterOptions(("n1",), directories=2, etcd_members=1, start_ms=120_000)
+    with (
+        ChaosCluster(options) as cluster,
+        run_vllm_servers(MODEL, cluster.endpoint, "--no-enable-prefix-caching", count=1) as servers,
+    ):
+        [(engine, _)], words = servers, (ROOT / "LICENSE").read_text().split()
+        prompts = [" ".join(words[start : start + 260]) for start in range(0, 300, 100)]
+
+        def ask():
+            responses = [request_completion(engine, MODEL, prompt, 4) for prompt in prompts]
+            return [(each["choices"][0]["text"], cached_tokens(each)) for each in responses]
+
+        cluster.wait_until(lambda: [tokens for _, tokens in ask()] == [256] * 3, 120_000)
+        expected = ask()
+        cluster.kill("etcd1")
+        until = time.monotonic() + 60
+        while time.monotonic() < until:
+            assert ask() == expected
+            time.sleep(10)
