@@ -24,6 +24,7 @@ from tests.mutants.tests_run import CollectedTests
 
 RESULTS_FOLDER = ROOT / "build" / "mutants"
 PYTEST_OPTIONS = (
+    "--slow",
     "-s",
     "-p",
     "no:terminal",

@@ -31,6 +31,7 @@ def coverage_targets_reached_by_tests() -> dict[str, dict[str, list[str]]]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow
 def test_every_transition_and_refusal_is_covered_or_has_an_exemption(
     kind: str, coverage_targets_reached_by_tests: dict[str, dict[str, list[str]]]
 ) -> None:
@@ -46,6 +47,7 @@ def test_every_transition_and_refusal_is_covered_or_has_an_exemption(
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow
 def test_coverage_targets_declared_unreachable_are_never_reached(
     kind: str, coverage_targets_reached_by_tests: dict[str, dict[str, list[str]]]
 ) -> None:
@@ -60,6 +62,7 @@ def test_coverage_targets_declared_unreachable_are_never_reached(
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow
 def test_coverage_page_matches_measured_coverage(
     kind: str, coverage_targets_reached_by_tests: dict[str, dict[str, list[str]]]
 ) -> None:

@@ -146,6 +146,7 @@ def test_proof_report_lists_refuted_and_undecided_proofs_and_missed_bugs() -> No
     assert "SURVIVED" in "\n".join(format_report(survived))
 
 
+@pytest.mark.slow
 def test_sample_proofs_pass_and_broken_transitions_are_refuted() -> None:
     command = [
         sys.executable,
@@ -168,6 +169,7 @@ def test_sample_proofs_pass_and_broken_transitions_are_refuted() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # CrossHair inspects every class
+@pytest.mark.slow
 def test_failed_proof_is_rerun_per_invariant_to_find_the_culprit() -> None:
     canary = next(each for each in obligations.all_contracts() if each.breaks == "COPY-1")
     assert analyze_contract(canary).verdict == "refuted"

@@ -309,6 +309,7 @@ SEEN = {"faults": 0}
 
 @settings(max_examples=800)
 @given(case=draw_corrupted_transition_result())
+@pytest.mark.slow
 def test_proof_model_exposes_invariant_violations_of_real_records(
     case: tuple[TransitionCase, Record],
 ) -> None:
@@ -329,6 +330,7 @@ def test_proof_model_exposes_invariant_violations_of_real_records(
     assert blamed, (transition.name, after.group, after.copies)
 
 
+@pytest.mark.slow
 def test_record_corruption_produces_a_meaningful_number_of_violations() -> None:
     """The preceding test, which must run first, has to see enough violations to be meaningful."""
     if SEEN["faults"]:

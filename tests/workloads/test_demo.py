@@ -66,6 +66,7 @@ def run_pinfold(*arguments: str, timeout_s: int = 110) -> subprocess.CompletedPr
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_short_demo_survives_every_fault_and_cleans_up(tmp_path: Path) -> None:
     page = tmp_path / "report.html"
     result = run_pinfold(
@@ -95,6 +96,7 @@ def test_short_demo_survives_every_fault_and_cleans_up(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_replay_injects_no_faults_and_reports_same_json_fields_as_demo(tmp_path: Path) -> None:
     trace = tmp_path / "trace.jsonl"
     write_trace(trace, generate_requests(3, 30))
