@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
 
@@ -35,6 +36,9 @@ from pinfold.transport.sockets import Dealer
 class Dialer(Reactor):
     """A transport that connects to servers. The subclass `ServerWire` also listens."""
 
+    on_welcome: Callable[[Peer, Peer, Welcome], None] | None = None
+    """Called for each `Welcome`, with the dialed address and the server's own name."""
+
     def __init__(self, name: str, store_id: str, limits: Limits, key: KeyPair | None) -> None:
         super().__init__(name if key is None else key.make_peer_name(name), store_id, limits)
         self._key = key
@@ -63,6 +67,13 @@ class Dialer(Reactor):
                 self.counters.abandoned += outbox.clear()
                 self._mark_unreachable(peer)
 
+    def disconnect(self, endpoint: str) -> None:
+        """Close the connection to a server, if there is one, and drop its unsent messages."""
+        if endpoint in self._links:
+            link = self._links[endpoint][0]
+            self.counters.abandoned += link.outbox.clear()
+            self._drop_link(link)
+
     def close(self) -> int:
         """Close the transport (see `base.PolledWire`). In a forked child, only mark it closed."""
         if self._closed or os.getpid() != self._pid:
@@ -79,7 +90,7 @@ class Dialer(Reactor):
             # Clear these flags, or `_run_once` would return at once and this loop would spin.
             self._has_events = self._woken = False
             self._run_once(until_ms)
-        unsent = self._close_post_queue()
+        unsent, self.on_welcome = self._close_post_queue(), None
         for link, _ in list(self._links.values()):
             unsent += link.outbox.clear()
             self._drop_link(link)
@@ -355,7 +366,11 @@ class Dialer(Reactor):
             if public_key_of(envelope.source) != public_key_of(link.endpoint):
                 raise WrongSource(f"{link.endpoint} identifies itself as {envelope.source}")
             previous_state = link.state
-            if link.on_welcome(message.nonce, self._now_ms):
+            if self.on_welcome is not None:
+                self.on_welcome(link.endpoint, envelope.source, message)
+            if message.standby:
+                self._fail_link(link, dealer, LinkState.SILENT)
+            elif link.on_welcome(message.nonce, self._now_ms):
                 # If the server's own name differs from the address that was dialed, a proxy or
                 # tunnel is in between, so do not try a direct socket.
                 if previous_state is not LinkState.UP and envelope.source == link.endpoint:

@@ -65,6 +65,10 @@ class Welcome:
     nonce: str
     near: str = ""
     accepts_read_runs: bool = added_field(False)
+    directories: tuple[Peer, ...] = added_field(())
+    """The addresses of the leader and its standbys. Changes are sent with an empty `nonce`."""
+    standby: str = added_field("")
+    """From a standby: who leads, or why no directory does. `nonce` is then empty."""
 
 
 @define

@@ -79,6 +79,9 @@ class Listener(Dialer):
         allowlist: Allowlist | None = None,
         plain: bool = False,
     ) -> None:
+        self.standby = ""
+        """If not "", handshakes are not completed, and peers receive this text instead."""
+        self._directories: tuple[Peer, ...] = ()
         self._memory = memory
         self._can_read = can_read
         self._allowlist = allowlist or Allowlist()
@@ -122,6 +125,13 @@ class Listener(Dialer):
         self._selector.register(
             self._unix_listener.fileno(), lambda: self._accept_direct_socket(self._unix_listener)
         )
+
+    def announce_directories(self, addresses: tuple[Peer, ...]) -> None:
+        """Send the addresses of the leader and its standbys to all present and future peers."""
+        if addresses != self._directories:
+            self._directories = addresses
+            for inbound in self._inbound.list_links():
+                self._send_control_message(inbound.routing_id, Welcome("", directories=addresses))
 
     def _send_to_client(
         self, identity: str, envelope: bytes, frames: list[OutgoingFrame], size: int
@@ -446,7 +456,9 @@ class Listener(Dialer):
                 if inbound.direct is not None and inbound.nonce != nonce:
                     self._detach_direct_socket(inbound, inbound.direct)
                 inbound.nonce = nonce
-            self._send_control_message(routing_id, Welcome(nonce, self._direct_offer, True))
+            nonce = "" if self.standby else nonce
+            welcome = Welcome(nonce, self._direct_offer, True, self._directories, self.standby)
+            self._send_control_message(routing_id, welcome)
             return False
         if isinstance(message, KeysAsked):
             if message.version != self._allowlist.version and self._allowlist.role_of(

@@ -29,16 +29,20 @@ def seconds_since_host_boot() -> float:
 class Election:
     """One directory's participation in the election, under the `name` that operators see.
 
-    One thread calls `step`. Any thread may read the state.
+    `address` is published for nodes and clients. One thread calls `step`. Any thread may read the
+    state.
     """
 
-    def __init__(self, etcd: EtcdClient, name: str, lease_s: float) -> None:
-        self.name = name
+    def __init__(self, etcd: EtcdClient, name: str, lease_s: float, address: str = "") -> None:
+        self.name, self._address = name, address
+        self.leader = ""
+        self.addresses: dict[str, str] = {}
+        """Each running directory's address by name, or "" for an older one that publishes none."""
         self.leading = False
         self.lags_ms: dict[str, int] = {}
         """The replication lag that each live standby reports, by name."""
         self._etcd, self._lease_s = etcd, lease_s
-        self._value = f"{round(1_000 * lease_s)} {os.urandom(12).hex()} {name}".encode()
+        self._value = f"{round(1_000 * lease_s)} {os.urandom(12).hex()} {name} {address}".encode()
         self.condition = etcd.make_value_condition(LEADER, self._value)
         self._first_seen: dict[bytes, tuple[int, float]] = {}
         self._last_write_s = float("-inf")
@@ -49,6 +53,17 @@ class Election:
         revision, until_s = self._valid_lease
         return revision == term_revision and seconds_since_host_boot() < until_s
 
+    def read_members(self) -> EtcdView:
+        """Update `leader` and `addresses`, and return the control keys. Raises StoreError."""
+        view = self._etcd.read_prefix_snapshot(CONTROL, self._lease_s / 4)
+        _, _, self.leader, address, *_ = f"{view[LEADER].value.decode()}   ".split(" ")
+        self.addresses = {
+            key[len(STANDBYS) :].decode(): each.value.partition(b" ")[2].decode()
+            for key, each in view.items()
+            if key.startswith(STANDBYS)
+        } | ({self.leader: address} if self.leader else {})
+        return view
+
     def step(self, *, candidate: bool, lag_ms: int | None = None) -> None:
         """Renew the lease, take over as leader, or resign.
 
@@ -58,7 +73,7 @@ class Election:
         # Clear the times at which each lease was first seen. If the etcd read fails, they stay
         # cleared, so that an etcd outage does not count toward lease expiry.
         previously_seen, self._first_seen = self._first_seen, {}
-        view = etcd.read_prefix_snapshot(CONTROL, timeout_s)
+        view = self.read_members()
         now, leader = seconds_since_host_boot(), view[LEADER]
         seen = {key: (each.mod_revision, now) for key, each in view.items()}
         seen |= {
@@ -101,7 +116,8 @@ class Election:
             self._valid_lease = (0, 0.0)
             etcd.run_transaction([unchanged], [etcd.make_delete(LEADER)], timeout_s)
         elif is_due and lag_ms is not None:
-            etcd.run_transaction([], [etcd.make_put(standby_key, b"%d" % lag_ms)], timeout_s)
+            report = f"{lag_ms} {self._address}".encode()
+            etcd.run_transaction([], [etcd.make_put(standby_key, report)], timeout_s)
             self._last_write_s = now
         self._first_seen = seen
 

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from contextlib import suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 from pinfold.client.device import LocalDevice
 from pinfold.core.client.calls import Done, Op
@@ -183,9 +183,13 @@ class Loop(ClientLoop):
         try:
             wire: Any = make_wire()
             addresses = self.config.directories
-            self.attach_wire(
-                cast(Any, LeaderWire(wire, addresses, clock_ms)) if len(addresses) > 1 else wire
-            )
+
+            def follow_leader() -> None:
+                self._wire = leader_wire
+
+            # Without standbys, calls bypass the wrapper.
+            leader_wire: Any = LeaderWire(wire, addresses, clock_ms, on_learned=follow_leader)
+            self.attach_wire(leader_wire if len(addresses) > 1 else wire)
         except BaseException as error:  # noqa: BLE001  # re-raised by the constructor
             self._cause = error
             started.set()

@@ -1,20 +1,25 @@
 """Leader discovery among the addresses of one directory.
 
-Only the leader listens, and the highest term identifies it.
+Only the leader responds, and the highest term identifies it. Every directory lists the others in
+its handshake, so a peer needs only one address.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from pinfold.core.events import PeerReturned, PeerUnreachable
 from pinfold.core.ids import Peer
 from pinfold.core.reports import Heartbeat, Inventory, Register, Report
-from pinfold.transport.base import PolledWire
+from pinfold.core.requests import NodeAnswer
+from pinfold.transport.base import PolledWire, Problem, is_endpoint
+from pinfold.transport.envelope import Welcome
 
 LEADER_TIMEOUT_MS: Final = 100
 """If the leader has not responded for this long, requests are sent to every address."""
+LEARNED_MAX: Final = 16
+"""How many announced addresses are kept. A stopped directory stays known, because it may return."""
 
 
 class LeaderWire:
@@ -22,7 +27,7 @@ class LeaderWire:
 
     Responses appear to come from the first address. While the leader is unknown, requests go to
     every address, and the protocol tolerates the resulting duplicates. `on_new_leader` is called
-    with the address of each new leader.
+    with the address of each new leader, and `on_learned` when further addresses are announced.
     """
 
     def __init__(
@@ -31,6 +36,7 @@ class LeaderWire:
         addresses: Sequence[Peer],
         now_ms: Callable[[], int],
         on_new_leader: Callable[[Peer], object] = str,
+        on_learned: Callable[[], object] = str,
     ) -> None:
         self._wire, self._addresses, self._now_ms, self._on_new_leader = (
             wire,
@@ -38,6 +44,14 @@ class LeaderWire:
             now_ms,
             on_new_leader,
         )
+        self._configured, self._on_learned = addresses, on_learned
+        self._learned: list[Peer] = []
+        self._names: dict[Peer, Peer] = {}
+        """The name that the server at each configured address gives itself."""
+        self.standby = ""
+        """The last report of a standby about the leader."""
+        if hasattr(wire, "on_welcome"):
+            cast(Any, wire).on_welcome = self._learn_addresses
         self._leader, self._term = addresses[0], 0
         self._broadcast_from_ms: int | None = now_ms()
         self._down: set[Peer] = set()
@@ -51,7 +65,7 @@ class LeaderWire:
         return getattr(self._wire, name)
 
     def send(self, target: str, message: Any) -> None:
-        if target not in self._addresses:
+        if target not in self._configured:
             self._wire.send(target, message)
             return
         self._wire.send(self._leader, message)
@@ -77,7 +91,8 @@ class LeaderWire:
         for source, message in self._wire.poll(timeout_ms, fds):
             received += (
                 self._on_directory_message(source, message)
-                if source in self._addresses
+                # A node may have taken over the address of a former directory.
+                if source in self._addresses and not isinstance(message, NodeAnswer)
                 else [(source, message)]
             )
         return received
@@ -95,6 +110,42 @@ class LeaderWire:
             else [each for each in events if each.peer not in lost]
         )
 
+    def take_problems(self) -> list[Problem]:
+        """Return the transport's problems, without those of standbys while the leader is up."""
+        problems = self._wire.take_problems()
+        if not self._term or self._leader in self._down:
+            return problems
+        return [
+            each
+            for each in problems
+            if each.peer == self._leader or each.peer not in self._addresses
+        ]
+
+    def leave_cluster(self) -> bool:
+        """Forget the old cluster's directories, if the transport can leave that cluster."""
+        if has_left := getattr(self._wire, "leave_cluster", bool)():
+            self._addresses, self._learned = self._configured, []
+            self._leader, self._term = self._configured[0], 0
+        return has_left
+
+    def _learn_addresses(self, endpoint: Peer, name: Peer, welcome: Welcome) -> None:
+        if endpoint not in self._addresses:
+            return
+        self.standby = welcome.standby or self.standby
+        if endpoint in self._configured:
+            self._names[endpoint] = name
+            # Two connections to one server would displace each other, so keep the configured one.
+            if name not in self._configured:
+                cast(Any, self._wire).disconnect(name)
+                self._leader = endpoint if self._leader == name else self._leader
+        announced = filter(is_endpoint, welcome.directories)
+        self._learned = list(dict.fromkeys([*announced, *self._learned]))[:LEARNED_MAX]
+        known = {*self._configured, *self._names.values()}
+        learned = [address for address in self._learned if address not in known]
+        self._addresses = [*self._configured, *learned]
+        if learned:
+            self._on_learned()
+
     def _send_to_standbys(self, message: Any) -> None:
         for address in self._addresses:
             if address != self._leader:
@@ -104,7 +155,7 @@ class LeaderWire:
         self._down.discard(source)
         if isinstance(message, PeerReturned):
             self._broadcast_from_ms = self._now_ms()
-            return [(address, PeerReturned(address)) for address in reversed(self._addresses)]
+            return [(address, PeerReturned(address)) for address in reversed(self._configured)]
         term = getattr(message, "term", -1)
         if term >= self._term:
             if source != self._leader:

@@ -142,6 +142,7 @@ class NodeProcess:
             host = stack.enter_context(self._host)
             loop = self.make_loop(host, wire, executor)
             loop.stats.tracer = make_tracer()
+            loop.stats.count_event("learns_standbys")  # `doctor` warns about older nodes
             metrics_server = stack.enter_context(
                 open_metrics_endpoint(
                     node_settings.metrics,
@@ -224,11 +225,7 @@ class NodeProcess:
         addresses = list(
             dict.fromkeys([*machine.config.directories, *map(Peer, self.settings.node.standbys)])
         )
-        directory_wire: Any = (
-            LeaderWire(wire, addresses, clock_ms, self._on_new_leader)
-            if self.settings.node.standbys
-            else wire
-        )
+        directory_wire: Any = LeaderWire(wire, addresses, clock_ms, self._on_new_leader)
         return NodeLoop(
             machine,
             host,

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 from pinfold.core import answers, commands, requests
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import Peer
+from pinfold.loops.leader import LeaderWire
 from pinfold.processes.serving import clock_ms
 from pinfold.transport.keys import KeyPair, make_client_identity, strip_public_key
 from pinfold.transport.zmq import ClientWire
@@ -25,6 +26,8 @@ class NoAnswer(WorldError):
     """The endpoint did not respond in time. The request had no effect."""
 
     exit_code = 4
+    cause = ""
+    """The report of a standby or the reason for a rejection, or "" if no server responded."""
 
 
 def query_directory(
@@ -53,19 +56,24 @@ def _query_with_retries(
     """
     client = Peer(make_client_identity(f"probe-{os.urandom(8).hex()}", key))
     deadline_ms, resend_ms = clock_ms() + timeout_ms, 0
-    reason = "timed out"
-    with ClientWire(client, key=key) as wire:
+    reason, addresses = "", [Peer(address) for address in endpoint.split(",")]
+    with ClientWire(client, key=key) as transport:
+        wire = LeaderWire(transport, addresses, clock_ms)
         while clock_ms() < deadline_ms:
             if clock_ms() >= resend_ms:
                 resend_ms = clock_ms() + RESEND_MS
-                for address in endpoint.split(","):
-                    wire.send(address, make_query(client, "probe"))
+                wire.send(addresses[0], make_query(client, "probe"))
             for _, message in wire.poll(max(0, min(resend_ms, deadline_ms) - clock_ms())):
                 if isinstance(message, response_type) and message.token == "probe":
                     return message
             for problem in wire.take_problems():
                 reason = f"{problem.kind}: {problem.detail}"
-    raise NoAnswer(f"no response from {endpoint} within {timeout_ms} ms ({reason})")
+    reason = wire.standby or reason
+    error = NoAnswer(
+        f"no response from {endpoint} within {timeout_ms} ms ({reason or 'timed out'})"
+    )
+    error.cause = reason
+    raise error
 
 
 def fetch_status(

@@ -1,8 +1,8 @@
 """A directory on etcd: a process that alternates between warm standby and leader.
 
-A standby replicates the records and does not listen. Once elected, it runs an ordinary
-`DirectoryLoop`. When that term ends, it resigns and stands by again. It exits only on request, or
-on an error that waiting cannot fix.
+A standby replicates the records, and refers nodes and clients to the other directories. Once
+elected, it runs an ordinary `DirectoryLoop`. When that term ends, it resigns and stands by again.
+It exits only on request, or on an error that waiting cannot fix.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import gc
 import select
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from threading import Event, Thread
 from typing import Final
 
@@ -33,6 +33,7 @@ from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.driver import TermEnded
 from pinfold.core.errors import WorldError
+from pinfold.core.ids import NodeName, Peer
 from pinfold.loops import POLL_MS_MAX
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import Log
@@ -82,7 +83,7 @@ class ElectedDirectory:
             self._address = wire.address
         self._etcd = etcd.connect_etcd(settings)
         name = strip_public_key(self._address).partition("://")[2].replace("/", "_")
-        self._election = Election(self._etcd, name, settings.etcd.lease_ms / 1_000)
+        self._election = Election(self._etcd, name, settings.etcd.lease_ms / 1_000, self._address)
         self._allowlist = SharedAllowlist(self._etcd)
         self._allowlist_file = (
             None if self._key is None else AllowlistFile(allowlist_path(settings.keys))
@@ -97,6 +98,10 @@ class ElectedDirectory:
         self._loop: DirectoryLoop | None = None
         self._is_warm = self._announced = False
         self._synced_s = self._last_iteration_s = self._eligible_s = seconds_since_host_boot()
+        self._etcd_failure = ""
+        """Why the last election step failed, or "" if it succeeded."""
+        self._absent_nodes: dict[NodeName, int] = {}
+        """The leases that the term began with, until the first node reaches this leader."""
         self._usage: dict[str, int] = {}
         self._fatal: Exception | None = None
 
@@ -133,14 +138,15 @@ class ElectedDirectory:
 
         Return None if the process is asked to stop first.
         """
-        host, stop = self._host, Event()
+        host, stop, wire = self._host, Event(), None
         self.log.info("standing by")
         follower = self._start_periodic_thread(self._replicate_from_etcd, 2 * POLL_S, stop)
-        try:
+        with ExitStack() as stack:
+            stack.callback(stop.set)
             while not host.stop_reason:
                 self._record_liveness_and_raise_fatal_error()
                 store = self._store
-                if self._is_warm and store is not None and not self._announced:
+                if store is not None and not (self._announced or self._get_standby_problem()):
                     self._announced = True
                     details = {
                         "shard": store.identity.shard,
@@ -154,11 +160,45 @@ class ElectedDirectory:
                 if self._is_warm and self._announced and self._election.leading:
                     stop.set()
                 if not follower.is_alive():
+                    stack.close()
                     return self._store or self._wait_until_elected(metrics_url)
-                host.on_readable(tuple(select.select(host.fds, (), (), POLL_S / 4)[0]))
+                if wire is None and self._has_keys:
+                    wire = stack.enter_context(
+                        self._open_server_transport("", self._make_allowlist())
+                    )
+                if wire is None:
+                    host.on_readable(tuple(select.select(host.fds, (), (), POLL_S / 4)[0]))
+                else:
+                    self._refer_peers(wire, store)
             return None
-        finally:
-            stop.set()
+
+    def _refer_peers(self, wire: ServerWire, store: EtcdStore | None) -> None:
+        """Answer handshakes for a moment, as a standby."""
+        wire.store_id = wire.store_id if store is None else store.identity.store_id
+        wire.standby = f"the standby {self._election.name} " + (
+            f"knows no leader: {self._etcd_failure}"
+            if self._etcd_failure
+            else f"reports the leader in etcd as {self._election.leader or 'vacant'}"
+        )
+        self._announce_directories(wire)
+        wire.poll(round(250 * POLL_S), self._host.fds)
+        self._host.on_readable(wire.ready_fds)
+
+    def _announce_directories(self, wire: ServerWire) -> None:
+        # An older directory publishes only its host and port, and shares this one's key.
+        key = self._address.removeprefix(strip_public_key(self._address))
+        addresses = self._election.addresses.items()
+        wire.announce_directories(
+            tuple(sorted([Peer(address or f"tcp://{name}{key}") for name, address in addresses]))
+        )
+
+    def _get_standby_problem(self) -> str:
+        """Return why this standby could not take over now, or "" if it could."""
+        is_listed = self._election.leading or self._election.name in self._election.addresses
+        return self._etcd_failure or ("" if self._is_warm and is_listed else "loading the records")
+
+    def _make_allowlist(self) -> Allowlist | None:
+        return None if self._key is None else Allowlist(lambda: self._allowlist.roles)
 
     def _serve_as_leader(self, store: EtcdStore) -> int | None:
         """Serve as leader until superseded.
@@ -167,7 +207,7 @@ class ElectedDirectory:
         """
         settings, directory_settings = self.settings, self.settings.directory
         cluster = directory_settings.cluster or store.identity.store_id
-        allowlist = None if self._key is None else Allowlist(lambda: self._allowlist.roles)
+        allowlist = self._make_allowlist()
         with store, self._open_server_transport(store.identity.store_id, allowlist) as wire:
             loop = DirectoryLoop(
                 settings.directory_config(),
@@ -192,8 +232,12 @@ class ElectedDirectory:
                 if allowlist is not None:
                     allowlist.replace_roles(self._allowlist.read())
                 loop.start(store, even_if_full=True)
-                self._loop = loop
-                return self._run_leader_loop(loop)
+                self._loop, self._absent_nodes = loop, {**loop.machine.state.node_due}
+                code = self._run_leader_loop(loop, wire)
+                with suppress(StoreError):  # the successor may have started a moment ago
+                    self._election.read_members()
+                self._announce_directories(wire)
+                return code
             except FATAL:
                 raise
             except (StoreError, TermEnded) as error:
@@ -202,12 +246,15 @@ class ElectedDirectory:
             finally:
                 self._is_warm, self._store, self._loop = False, None, None
 
-    def _run_leader_loop(self, loop: DirectoryLoop) -> int:
+    def _run_leader_loop(self, loop: DirectoryLoop, wire: ServerWire) -> int:
         """Run the loop, and return its exit code or raise the reason to step down."""
         # The leader resigns when `idle_budget_ms` runs out without input. Starting `inputs` at -1
         # makes the first iteration initialize that budget.
         inputs, idle_budget_ms = -1, 0.0
+        announced = None
         while (code := loop.run_once()) is None:
+            if announced is not (announced := self._election.addresses):
+                self._announce_directories(wire)
             # Cap the elapsed time, so that a stall of this process does not count as time without
             # input.
             idle_budget_ms -= min(
@@ -220,13 +267,26 @@ class ElectedDirectory:
                 idle_budget_ms = loop.machine.config.node_lease_ms * (
                     1 if loop.machine.state.node_due else IDLE_LEASES
                 )
-            elif idle_budget_ms < 0 and self._election.lags_ms:
+            reason = "no node or client reaches this directory" if idle_budget_ms < 0 else ""
+            if self._absent_nodes and inputs:
+                reason = reason or self._check_for_absent_nodes(loop)
+            if reason and self._election.lags_ms:
                 # Stay out of the election for one lease, so that a standby wins it.
                 self._eligible_s = seconds_since_host_boot() + self.settings.etcd.lease_ms / 1_000
-                raise StoreFenced("no node or client reaches this directory")
+                raise StoreFenced(reason)
         if code == 3:
             raise StoreError(str(loop.store.failure or "etcd is not responding"))
         return code
+
+    def _check_for_absent_nodes(self, loop: DirectoryLoop) -> str:
+        """Return a reason to resign if all leases have expired before any node arrived.
+
+        Older nodes do not learn the standbys, and may know only the previous leader.
+        """
+        leases = loop.machine.state.node_due
+        if leases.items() - self._absent_nodes.items():
+            self._absent_nodes = {}
+        return "" if leases or not self._absent_nodes else "no node has reached this leader"
 
     def _open_server_transport(self, store_id: str, allowlist: Allowlist | None) -> ServerWire:
         directory_settings, plain = self.settings.directory, self.settings.keys.plain
@@ -278,12 +338,13 @@ class ElectedDirectory:
         stuck.
         """
         is_eligible = self._is_warm and seconds_since_host_boot() - self._last_iteration_s < STUCK_S
-        self._election.step(
-            candidate=is_eligible,
-            lag_ms=round(1_000 * (seconds_since_host_boot() - self._synced_s))
-            if is_eligible
-            else None,
-        )
+        lag_ms = round(1_000 * (seconds_since_host_boot() - self._synced_s))
+        try:
+            self._election.step(candidate=is_eligible, lag_ms=lag_ms if is_eligible else None)
+        except StoreError as error:
+            self._etcd_failure = str(error)
+            raise
+        self._etcd_failure = ""
 
     def _replicate_from_etcd(self) -> None:
         """Bring the standby's copy of the records up to date with etcd."""

@@ -1,12 +1,18 @@
 """Tests of how `LeaderWire` routes messages among the addresses of a highly available directory."""
 
+from pinfold.core.commands import Status
 from pinfold.core.events import PeerReturned, PeerUnreachable
 from pinfold.core.orders import RegisterAgain
 from pinfold.core.reports import Heartbeat
-from pinfold.loops.leader import LEADER_TIMEOUT_MS, LeaderWire
+from pinfold.loops.leader import LEADER_TIMEOUT_MS, LEARNED_MAX, LeaderWire
+from pinfold.transport.base import Problem
+from pinfold.transport.envelope import Welcome
+from pinfold.transport.zmq import ClientWire, ServerWire
 
 
 class FakeNetwork:
+    on_welcome = None
+
     def __init__(self):
         self.now, self.targets, self.inbox, self.lost, self.leaders = 0, "", [], "", []
         self.wire = LeaderWire(self, "ab", lambda: self.now, self.leaders.append)
@@ -68,3 +74,87 @@ def test_directory_is_unreachable_only_if_all_addresses_are():
     assert network.wire.unreachable() == [PeerUnreachable("a")]
     network.inbox = [("b", PeerReturned("b"))]
     assert {message.peer for _, message in network.wire.poll(0)} == {"a", "b"}
+
+
+def announce(network, source, *addresses):
+    network.disconnect = str
+    network.on_welcome(source, source, Welcome("", directories=addresses))
+
+
+def test_announced_addresses_are_kept_up_to_a_limit():
+    network = FakeNetwork()
+    announce(network, "a", "tcp://c:1", "client/not-an-address")
+    announce(network, "a", "tcp://d:1")
+    assert network.send_request() == "abtcp://d:1tcp://c:1"
+    for port in range(100):
+        announce(network, "b", f"tcp://e:{port}")
+    assert network.send_request().count("tcp://") == LEARNED_MAX
+
+
+def test_only_a_directory_can_announce_addresses():
+    network = FakeNetwork()
+    announce(network, "tcp://node:1", "tcp://node:1")
+    assert network.send_request() == "ab"
+
+
+def test_rejection_by_a_standby_counts_only_without_a_leader():
+    network, problems = FakeNetwork(), [Problem("a", "WrongStore", "")]
+    network.take_problems = lambda: problems
+    network.receive_response("b", 1)
+    assert network.wire.take_problems() == []
+    network.lost = "b"
+    network.wire.unreachable()
+    assert network.wire.take_problems() == problems
+
+
+def test_new_cluster_starts_without_old_addresses_and_term():
+    network = FakeNetwork()
+    network.leave_cluster = lambda: True
+    announce(network, "a", "tcp://c:1")
+    network.receive_response("tcp://c:1", 9)
+    assert network.wire.leave_cluster()
+    network.receive_response("b", 1)
+    assert network.send_request() == "b"
+    network.now += LEADER_TIMEOUT_MS
+    assert network.send_request() == "ba"
+
+
+def exchange_until(wire, address, servers, condition):
+    """Send queries until `condition(received)` holds, where `received` counts them by server."""
+    received = [0] * len(servers)
+    for _ in range(2_000):
+        wire.send(address, Status(wire.name, "token"))
+        wire.poll(2)
+        received = [n + len(server.poll(1)) for n, server in zip(received, servers, strict=True)]
+        if condition(received):
+            break
+    assert condition(received)
+    return received
+
+
+def test_standby_refers_a_new_peer_to_the_leader():
+    with ServerWire() as standby, ServerWire() as leader, ClientWire("client/a") as client:
+        standby.standby = "follows"
+        standby.announce_directories((leader.address, standby.address))
+        wire = LeaderWire(client, [standby.address], int)
+        received = exchange_until(wire, standby.address, [standby, leader], lambda got: got[1])
+        assert (received[0], wire.standby) == (0, "follows")
+
+
+def test_connected_peer_learns_of_a_new_standby():
+    with ServerWire() as first, ServerWire() as second, ClientWire("client/a") as client:
+        wire = LeaderWire(client, [first.address], int)
+        exchange_until(wire, first.address, [first], all)
+        first.announce_directories((first.address, second.address))
+        assert client.counters.refused_unreachable == 0
+        exchange_until(wire, first.address, [first, second], all)
+        assert first.counters.greetings == 1, "the peer did not have to ask again"
+
+
+def test_directory_known_by_an_alias_gets_one_connection():
+    with ServerWire() as leader, ClientWire("client/a") as client:
+        leader.announce_directories((leader.address,))
+        alias = leader.address.replace("127.0.0.1", "localhost")
+        wire = LeaderWire(client, [alias], int)
+        exchange_until(wire, alias, [leader], lambda got: got[0] > 20)
+        assert list(client._links) == [alias]

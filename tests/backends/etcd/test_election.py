@@ -121,10 +121,35 @@ def test_leader_that_receives_no_messages_resigns_if_a_standby_exists(
     monkeypatch.setattr(standby, "seconds_since_host_boot", lambda: 60 * loop.run_once.call_count)
     with suppress(StoreFenced):
         standby.ElectedDirectory._run_leader_loop(
-            Mock(settings=load({}).settings, _last_iteration_s=0, _election=Mock(lags_ms=standbys)),
+            Mock(
+                settings=load({}).settings,
+                _last_iteration_s=0,
+                _election=Mock(lags_ms=standbys),
+                _absent_nodes={},
+            ),
             loop,
+            Mock(),
         )
     assert loop.run_once.call_count == iterations
+
+
+@pytest.mark.parametrize(("leases", "resigns"), [([{}], True), ([{"n1": 9}, {}], False)])
+def test_leader_resigns_only_if_no_node_ever_arrives(leases, resigns):
+    directory, loop = Mock(_absent_nodes={"n1": 5}), Mock()
+    reasons = []
+    for loop.machine.state.node_due in [{"n1": 5}, *leases]:
+        reasons.append(bool(standby.ElectedDirectory._check_for_absent_nodes(directory, loop)))
+    assert reasons == [False] * len(leases) + [resigns]
+
+
+def test_directories_publish_their_addresses(etcd_server):
+    etcd = etcd_server.client()
+    members = [election.Election(etcd, name, LEASE, f"tcp://{name}:1#KEY") for name in "ab"]
+    for member in (*members, election.Election(etcd, "old", LEASE), *members):
+        run_election_step(member)
+    for member in members:
+        assert member.leader == "a"
+        assert member.addresses == {"a": "tcp://a:1#KEY", "b": "tcp://b:1#KEY", "old": ""}
 
 
 def test_outdated_allowlist_file_restores_no_revoked_key(etcd_server):
