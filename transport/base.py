@@ -122,6 +122,10 @@ class MisuseError(PinfoldError):
     """
 
 
+class RequestTooLarge(MisuseError):
+    """A client's request exceeds a limit of the transport, so it was not sent."""
+
+
 @define
 class Problem:
     """A message or connection that the transport refused.

@@ -43,7 +43,7 @@ def decode_key(key: str) -> bytes:
     """Decode a key into its 32 bytes. Raise ValueError if it is invalid."""
     raw = urlsafe_b64decode(f"{key}=")
     if len(raw) != 32 or encode_key(raw) != key:
-        raise ValueError(f"{key!r} is not a valid access key")
+        raise ValueError(f"{key[:80]!r} is not a valid access key")
     return raw
 
 
@@ -78,6 +78,10 @@ def make_client_identity(token: str, key: KeyPair | None) -> str:
     return name if key is None else key.make_peer_name(name)
 
 
+def hash_roles(roles: Mapping[str, str]) -> str:
+    return blake2b(repr(sorted(roles.items())).encode(), digest_size=16).hexdigest()
+
+
 class Allowlist:
     """The access keys that a server admits, with the role of each.
 
@@ -110,7 +114,7 @@ class Allowlist:
     def replace_roles(self, roles: Mapping[str, str]) -> bool:
         """Replace the list, and return whether it has changed."""
         entries = sorted(roles.items())
-        version = blake2b(repr(entries).encode(), digest_size=16).hexdigest()
+        version = hash_roles(roles)
         if version == self.version:
             return False
         self.version = version

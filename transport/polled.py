@@ -24,11 +24,12 @@ from pinfold.transport.base import (
     MisuseError,
     Oversize,
     Problem,
+    RequestTooLarge,
     WireBusy,
     WireClosed,
 )
 from pinfold.transport.codec import encode_envelope
-from pinfold.transport.envelope import VERSION
+from pinfold.transport.envelope import USER_INPUT_TYPES, VERSION
 from pinfold.transport.queues import OutgoingFrame, build_payload_frames
 
 
@@ -178,7 +179,7 @@ class PolledBase(ABC):
         """Return a message's encoded envelope, its payload frames and its total size in bytes.
 
         If the message exceeds a limit, record a problem and return None. A server must not exit
-        because a peer requested an oversized response.
+        because a peer requested an oversized response. A client's request raises RequestTooLarge.
         """
         number = self._message_number = self._message_number + 1
         try:
@@ -192,6 +193,8 @@ class PolledBase(ABC):
             )
         except Oversize as error:
             self.counters.refused_oversize += 1
+            if type(message) in USER_INPUT_TYPES:
+                raise RequestTooLarge(str(error)) from None
             self._record_problem(target, "Oversize", str(error))
             return None
         if not payload:

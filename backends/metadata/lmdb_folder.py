@@ -37,7 +37,10 @@ LOCK_NAME: Final = "pinfold.lock"
 DATA_NAME: Final = "data.mdb"
 READERS_NAME: Final = "lock.mdb"
 CLOSED_NAME: Final = "closed"
-ALLOWED_NAMES: Final = frozenset((LOCK_NAME, DATA_NAME, READERS_NAME, CLOSED_NAME, "lost+found"))
+CELL_NAME: Final = "cell"
+ALLOWED_NAMES: Final = frozenset(
+    (LOCK_NAME, DATA_NAME, READERS_NAME, CLOSED_NAME, CELL_NAME, "lost+found")
+)
 """Names that may already exist in the folder of a new store.
 
 These are the store's own files, left by an interrupted creation, and an empty disk's lost+found.

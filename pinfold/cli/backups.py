@@ -67,7 +67,7 @@ def run_backup_command(cli: CliContext, target: Path) -> None:
 
     Copies it to the new folder TARGET. The directory can keep running.
     """
-    settings = cli.config.settings
+    settings = cli.cell_settings
     _check_records_on_disk(settings, "there is nothing to back up")
     if settings.etcd.endpoints:
         _download_from_etcd(settings, etcd.connect_etcd(settings), target)
@@ -128,7 +128,7 @@ def run_restore_command(
     from pinfold.core.directory.recovery import restoration
     from pinfold.core.driver import Outcome
 
-    settings = cli.config.settings
+    settings = cli.cell_settings
     data = settings.directory.data
     if from_nodes and (source or free_newer):
         raise click.UsageError("--from-nodes cannot be combined with BACKUP or --free-newer")
@@ -221,7 +221,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
     """
     from pinfold.backends.base import StoreCopied, StoreDamaged, StoreForeign, StoreMissing
 
-    settings = cli.config.settings
+    settings = cli.cell_settings
     data, remote = settings.directory.data, _connect_etcd_unless_directory_runs(settings)
     occupied_message = (
         "the destination already holds a metadata store; use another "

@@ -10,7 +10,8 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -21,8 +22,14 @@ from attrs import define, field
 from pinfold.core.errors import PinfoldError, Refusal
 from pinfold.core.ids import CopyId, GroupId, HoldId, in_cell
 from pinfold.loops.logs import Log, escape_unprintable, make_log
-from pinfold.settings import SCHEMA
-from pinfold.settings.cells import find_cell, parse_cell_endpoints
+from pinfold.settings import SCHEMA, Settings
+from pinfold.settings.cells import (
+    Cells,
+    does_endpoint_list_name_cells,
+    find_cell,
+    parse_cell_endpoints,
+)
+from pinfold.settings.site import SITE_ORIGIN, depends_on_cell
 from pinfold.settings.sources import (
     NAME_PATTERN,
     Config,
@@ -57,9 +64,11 @@ class CliContext:
     def config(self) -> Config:
         """The configuration from flags, environment and file. Raises ConfigError."""
         if self._config is None:
-            self._config = self._select_cell(
-                load(self.flags, os.environ, self.file, flag_names=self.flag_names)
-            )
+            self._config = config = self.load_config(self.cell)
+            if config.settings.site.folder and not config.settings.site.cell:
+                with suppress(ValueError):
+                    (only_cell,) = parse_cell_endpoints(config.settings.client.endpoints)
+                    self._config = self.load_config(defaults={"site.cell": only_cell})
             for name in ("endpoints", "timeout", "dram", "ssd"):
                 if (variable := f"PINFOLD_{name.upper()}") in os.environ:
                     suggestion = (SCHEMA["client"].get(name) or SCHEMA["node"][name]).env_variable
@@ -68,28 +77,48 @@ class CliContext:
                     )
         return self._config
 
-    def _select_cell(self, config: Config) -> Config:
-        """With --cell, replace the cell list by that cell's addresses."""
-        if not self.cell:
-            return config
-        try:
-            cells = parse_cell_endpoints(config.settings.client.endpoints)
-            addresses = cells[cell := find_cell(cells, self.cell)]
-        except ValueError as error:
-            raise ConfigError(f"--cell: {error}") from None
+    def load_config(self, cell: str = "", defaults: Mapping[str, str] | None = None) -> Config:
+        """Load the configuration, with the cell list replaced by the addresses of `cell` if given.
+
+        `defaults` apply to the settings that the user has not set.
+        """
+        config = load(self.flags, os.environ, self.file, flag_names=self.flag_names)
         flags = {
-            "site.cell": cell,
-            "client.endpoints": ",".join(addresses),
-            "node.directories": addresses[0],
-            "node.standbys": ",".join(addresses[1:]),
+            path: text
+            for path, text in (defaults or {}).items()
+            if config.origins[path] in ("default", SITE_ORIGIN)
         }
+        if cell:
+            try:
+                cells = parse_cell_endpoints(config.settings.client.endpoints)
+                addresses = cells[cell := find_cell(cells, cell)]
+            except ValueError as error:
+                raise ConfigError(f"--cell: {error}") from None
+            flags |= {"site.cell": cell, "client.endpoints": ",".join(addresses)}
+            flags |= {"node.directories": addresses[0], "node.standbys": ",".join(addresses[1:])}
         flags = {path: text for path, text in flags.items() if text}
-        return load(
-            {**self.flags, **flags},
-            os.environ,
-            self.file,
-            flag_names=self.flag_names | dict.fromkeys(flags, "--cell"),
+        names = self.flag_names | dict.fromkeys(flags, "--cell")
+        return (
+            load(self.flags | flags, os.environ, self.file, flag_names=names) if flags else config
         )
+
+    def list_cells(self) -> Cells:
+        """Return the whole cell list, even with --cell, or {} if there is none."""
+        endpoints = self.load_config().settings.client.endpoints
+        try:
+            return (
+                parse_cell_endpoints(endpoints) if does_endpoint_list_name_cells(endpoints) else {}
+            )
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
+
+    @property
+    def cell_settings(self) -> Settings:
+        """The settings, for a command that uses one cell's stores. Raises ConfigError."""
+        for path, value in self.config.values.items():
+            if depends_on_cell(value):
+                raise ConfigError(f"{path} differs between cells: pass --cell NAME")
+        return self.config.settings
 
     def make_logger(self, process: str) -> Log:
         logging = self.config.settings.logging
@@ -207,14 +236,18 @@ def _on_set_option(
     context: click.Context, _parameter: click.Parameter, values: tuple[str, ...]
 ) -> None:
     for text in values:
-        path, equals, value = text.partition("=")
-        path = normalize_name(path)
+        written, equals, value = text.partition("=")
+        path = normalize_name(written)
         section, _, name = path.partition(".")
         if not equals:
             raise click.UsageError(f"--set takes section.key=value, not {text!r}", context)
-        if section not in SCHEMA:
-            raise make_unknown_name_error("--set", "section", section, SCHEMA)
-        if name not in SCHEMA[section]:
+        if section == "stores":
+            if "." not in name:
+                raise click.UsageError(f"--set takes stores.NAME.key=value, not {text!r}", context)
+            path = f"stores.{written.strip().partition('.')[2]}"  # a store's name keeps its case
+        elif section not in SCHEMA:
+            raise make_unknown_name_error("--set", "section", section, [*SCHEMA, "stores"])
+        elif name not in SCHEMA[section]:
             raise make_unknown_name_error(f"--set {section}", "key", name, SCHEMA[section])
         get_cli_context(context).set_flag(path, value, f"--set {path}")
 
@@ -344,6 +377,11 @@ def _parse_rate(text: str) -> int:
     from pinfold.settings.units import parse_rate
 
     return parse_rate(text)
+
+
+def strip_byte_order_mark(text: str) -> str:
+    """Clean a revision, which a shell may have read from a file."""
+    return text.removeprefix("\ufeff")
 
 
 DURATION = _ParsedParamType("duration", _parse_duration, "200ms, 1s or 5m")

@@ -22,6 +22,7 @@ from pinfold.cli.common import (
     CliContext,
     add_global_options,
     pass_cli,
+    strip_byte_order_mark,
     to_json_value,
 )
 from pinfold.client.calls import verify_checksums
@@ -61,7 +62,14 @@ RANGE_OPTION_ARGS = {
 @click.argument("source", default="-", type=click.File("rb"), metavar="[FILE]")
 @click.option("--tenant", default="default", show_default=True, help="Tenant that owns the data.")
 @click.option("--model", default="bytes", show_default=True, help="Model that produced the data.")
-@click.option("--model-revision", default="0", show_default=True, help="Model revision.")
+@click.option(
+    "--model-revision",
+    default="0",
+    type=strip_byte_order_mark,
+    metavar="TEXT",
+    show_default=True,
+    help="Model revision.",
+)
 @click.option(
     "--prefix", default="", help="Hash of the whole prefix.  [default: a hash of the input so far]"
 )
@@ -391,7 +399,11 @@ def iter_groups(conn: CliConnection, limit: int, **filters: Any) -> Iterator[ans
 @click.option("--tenant", default="", help="Filter by tenant.")
 @click.option("--model", default="", help="Filter by model.")
 @click.option(
-    "--revision", default="", help="Filter by model revision. NAME also matches NAME#VARIANT."
+    "--revision",
+    default="",
+    type=strip_byte_order_mark,
+    metavar="TEXT",
+    help="Filter by model revision. NAME also matches NAME#VARIANT.",
 )
 @click.option("--node", default="", help="Filter by node or shared store.")
 @click.option("--request", default="", help="Filter by request ID.")

@@ -5,14 +5,19 @@ They work on files (and on etcd, if configured), so they need no running cluster
 
 from __future__ import annotations
 
-import os
 import re
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import click
+from attrs import evolve
 
+from pinfold.cli.allowlists import (
+    is_site_folder,
+    list_etcd_settings,
+    publish_new_keys,
+    update_allowlists,
+)
 from pinfold.cli.common import (
     ETCD_OPTION,
     NODES_OPTION,
@@ -24,10 +29,10 @@ from pinfold.cli.common import (
 from pinfold.core.errors import Refusal, RefusalError
 from pinfold.loops.roles import parse_role
 from pinfold.settings import etcd
+from pinfold.settings.cells import format_cells
 from pinfold.settings.keys import (
     KeyFileError,
     allowlist_path,
-    edit_allowlist,
     key_file_path,
     make_cluster_keys,
     make_key,
@@ -35,6 +40,7 @@ from pinfold.settings.keys import (
     read_key,
     write_atomically,
 )
+from pinfold.settings.site import CELLS_NAME
 from pinfold.settings.sources import CONFIG_NAME, format_toml
 from pinfold.transport.keys import DIRECTORY, decode_key
 
@@ -53,7 +59,7 @@ ROLE_OPTION = click.option(
     required=True,
     callback=_parse_role,
     metavar="ROLE",
-    help="directory, node:NAME, client:TENANT or admin.",
+    help="directory, node:NAME, node:*, client:TENANT or admin.",
 )
 
 
@@ -87,10 +93,13 @@ def keys_command_group() -> None:
 def run_keys_new_command(cli: CliContext, folder: Path, role: str, name: str) -> None:
     """Create an access key in FOLDER.
 
-    Adds it to the allowlist in that folder, unless it is a directory's key.
+    Adds it to the allowlist in that folder, and in a site's folder to that of every cell, unless it
+    is a directory's key.
     """
     file = make_key(folder, role, name)
     public = read_key(file).pair.public
+    if role != DIRECTORY and is_site_folder(folder):
+        publish_new_keys(evolve(cli, file=str(folder / CONFIG_NAME), config=None), [file])
     document = {"file": str(file), "role": role, "key": public}
     hint = f"its address is tcp://HOST:PORT#{public}" if role == DIRECTORY else f"{public} {role}"
     cli.print_result(document, lambda: [str(file), hint])
@@ -149,7 +158,7 @@ def run_keys_add_command(cli: CliContext, public: str, role: str) -> None:
             )
     except ValueError as error:
         raise KeyFileError(str(error)) from None
-    _update_allowlist(cli, lambda roles: roles | {public: role})
+    update_allowlists(cli, lambda roles: roles | {public: role})
     _print_roles(cli, {public: role})
 
 
@@ -162,15 +171,19 @@ def run_keys_add_command(cli: CliContext, public: str, role: str) -> None:
 def run_keys_remove_command(cli: CliContext, who: str) -> None:
     """Revoke a key, or all keys of a role.
 
-    Their connections are closed within a second.
+    Their connections are closed within a second. In a site, a previous key of the directories is
+    removed from the cell list.
     """
+    if _remove_from_cell_list(cli, who.strip()):
+        _print_roles(cli, {who.strip(): DIRECTORY})
+        return
     revoked: dict[str, str] = {}
 
     def drop_matching_keys(roles: dict[str, str]) -> dict[str, str]:
         revoked.update({key: role for key, role in roles.items() if who.strip() in (key, role)})
         return {key: role for key, role in roles.items() if key not in revoked}
 
-    location = _update_allowlist(cli, drop_matching_keys)
+    location = update_allowlists(cli, drop_matching_keys)
     if not revoked:
         raise RefusalError(Refusal("UnknownKey", f"{who} is not on the allowlist {location}"))
     _print_roles(cli, revoked)
@@ -183,31 +196,31 @@ def run_keys_remove_command(cli: CliContext, who: str) -> None:
 @pass_cli
 def run_keys_list_command(cli: CliContext) -> None:
     """Print the allowlist."""
-    in_etcd = etcd.read_etcd_allowlist(cli.config.settings)
-    _print_roles(
-        cli, in_etcd.roles if in_etcd else read_allowlist(allowlist_path(cli.config.settings.keys))
-    )
+    lists = {
+        cell: in_etcd.roles
+        for cell, settings in list_etcd_settings(cli).items()
+        if (in_etcd := etcd.read_etcd_allowlist(settings))
+    } or {"": read_allowlist(allowlist_path(cli.config.settings.keys))}
+    merged = {key: role for roles in lists.values() for key, role in roles.items()}
+    _print_roles(cli, merged)
+    for cell, roles in lists.items():
+        for key in merged.keys() - roles:
+            cli.print_progress(f"{key} is missing in cell {cell}")
 
 
-def _update_allowlist(cli: CliContext, change: Callable[[dict[str, str]], dict[str, str]]) -> str:
-    """Apply `change` to the allowlist file, and to the allowlist in etcd if there is one.
-
-    Return the allowlist's location, for use in messages.
-    """
-    key_settings, in_etcd = cli.config.settings.keys, etcd.read_etcd_allowlist(cli.config.settings)
-    if in_etcd:
-        in_etcd.update(change)
-    if not in_etcd or (
-        (key_settings.list or key_settings.file)
-        and os.access(allowlist_path(key_settings), os.W_OK)
-    ):
-        file = allowlist_path(key_settings)
-        if change(before := read_allowlist(file)) != before:
-            with edit_allowlist(file) as roles:
-                changed = change(roles)
-                roles.clear()
-                roles.update(changed)
-    return "in etcd" if in_etcd else str(allowlist_path(key_settings))
+def _remove_from_cell_list(cli: CliContext, key: str) -> bool:
+    """Remove the addresses with `key` from a site's cell list. Return whether there were any."""
+    if not (folder := cli.config.settings.site.folder):
+        return False
+    cells = cli.list_cells()
+    kept = {
+        name: tuple(each for each in cells[name] if not each.endswith(f"#{key}")) for name in cells
+    }
+    if not all(kept.values()):
+        raise KeyFileError(f"{key} is the directories' only key: create another one first")
+    if kept != cells:
+        write_atomically(Path(folder, CELLS_NAME), format_cells(kept))
+    return kept != cells
 
 
 def _print_roles(cli: CliContext, roles: dict[str, str]) -> None:

@@ -12,7 +12,15 @@ from collections.abc import Callable
 import click
 
 from pinfold.cli.calls import CliConnection, make_refusal
-from pinfold.cli.common import COPY, DURATION, GROUP, CliContext, add_global_options, pass_cli
+from pinfold.cli.common import (
+    COPY,
+    DURATION,
+    GROUP,
+    CliContext,
+    add_global_options,
+    pass_cli,
+    strip_byte_order_mark,
+)
 from pinfold.cli.data import describe_group
 from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
@@ -120,6 +128,8 @@ def _wait_for_move(conn: CliConnection, accepted: answers.MoveAccepted) -> str:
 @click.option("--model", default="", help="With --tenant: purge only this model.")
 @click.option(
     "--revision",
+    type=strip_byte_order_mark,
+    metavar="TEXT",
     help="With --tenant: purge only this model revision. NAME also matches NAME#VARIANT.",
 )
 @click.option(

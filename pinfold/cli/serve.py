@@ -5,7 +5,7 @@ from __future__ import annotations
 import select
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,8 +22,11 @@ from pinfold.cli.common import (
     setting_option,
 )
 from pinfold.processes.serving import ProcessHost, run_server
+from pinfold.processes.site import derive_directory_settings, derive_node_settings
+from pinfold.settings import Settings
+from pinfold.settings.cells import Cells
 from pinfold.settings.memory import describe_memory_overcommit
-from pinfold.settings.sources import ConfigError
+from pinfold.settings.sources import Config, ConfigError
 
 if TYPE_CHECKING:
     from pinfold.processes.cells import LocalCells
@@ -59,6 +62,15 @@ def _add_process_options(command: F) -> F:
     return STORE_OPTION(ready(parent(command)))
 
 
+def _load_settings(
+    cli: CliContext, derive: Callable[[Config, Cells], tuple[str, dict[str, str]]]
+) -> Settings:
+    """Return a server's settings. In a site, `derive` finds its cell and further defaults."""
+    if not cli.config.settings.site.folder:
+        return cli.cell_settings
+    return cli.load_config(*derive(cli.config, cli.list_cells())).settings
+
+
 @click.command("directory")
 @setting_option("directory.bind", "--bind")
 @setting_option("directory.advertise", "--advertise")
@@ -79,10 +91,8 @@ def run_directory_command(cli: CliContext, ready_file: str, parent_fd: int) -> i
     """
     from pinfold.processes.directory import main
 
-    log = cli.make_logger("directory")
-    return run_server(
-        log, lambda: main(cli.config.settings, log, ready_file=ready_file, parent_fd=parent_fd)
-    )
+    log, settings = cli.make_logger("directory"), _load_settings(cli, derive_directory_settings)
+    return run_server(log, lambda: main(settings, log, ready_file=ready_file, parent_fd=parent_fd))
 
 
 @click.command("node")
@@ -108,10 +118,16 @@ def run_node_command(cli: CliContext, ready_file: str, parent_fd: int) -> int:
         raise ConfigError(
             "a node needs a name that is unique in the cluster: pass --name NAME, or set node.name"
         )
-    log = cli.make_logger("node")
-    return run_server(
-        log, lambda: main(cli.config.settings, log, ready_file=ready_file, parent_fd=parent_fd)
-    )
+    log, settings = cli.make_logger("node"), _load_settings(cli, derive_node_settings)
+    for store in settings.stores.values():
+        if (
+            settings.site.folder
+            and isinstance(store.path, Path)
+            and store.path.name == settings.site.cell
+        ):
+            with suppress(OSError):
+                store.path.mkdir(mode=0o700)
+    return run_server(log, lambda: main(settings, log, ready_file=ready_file, parent_fd=parent_fd))
 
 
 @click.command("up")

@@ -24,6 +24,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
+from pinfold.settings.files import read_text
+
 LOCAL: Final = "local"
 """`Key.model` of weights that are identified by content. Their path must not be part of the key."""
 WEIGHT_SUFFIXES: Final = frozenset({".safetensors", ".bin", ".pt", ".pth", ".gguf"})
@@ -100,6 +102,7 @@ class Identity:
         log: logging.Logger = LOG,
     ) -> None:
         check_options_are_strings(model=model, revision=revision, revision_file=revision_file)
+        revision = revision and revision.removeprefix("\ufeff")
         if revision and revision_file:
             raise ValueError("pinfold: set either revision or revision_file, not both")
         self._model, self._digest, self._file, self._log = (
@@ -162,9 +165,9 @@ class Identity:
     def _read_revision_file(self) -> tuple[str, int]:
         if self._file:
             try:
-                with Path(self._file).open(encoding="utf-8") as file:
-                    return file.read().strip(), os.fstat(file.fileno()).st_ctime_ns
-            except (OSError, UnicodeError) as error:
+                file = Path(self._file)
+                return read_text(file).strip(), file.stat().st_ctime_ns
+            except (OSError, ValueError) as error:
                 self._log.warning("pinfold: cannot read revision_file: %s", error)
         return "", 0
 

@@ -59,7 +59,14 @@ from pinfold.loops.host import POLL_MS_MAX
 from pinfold.loops.reads import ReadReceiver
 from pinfold.loops.traces import Span, Tracer, attach_trace, strip_trace
 from pinfold.loops.windows import BatchWindows, LongBatch, does_batch_exceed_in_flight_limit
-from pinfold.transport.base import MisuseError, Problem, UnknownKey, WrongStore, WrongVersion
+from pinfold.transport.base import (
+    MisuseError,
+    Problem,
+    RequestTooLarge,
+    UnknownKey,
+    WrongStore,
+    WrongVersion,
+)
 
 PROBLEMS_MAX: Final = 64
 
@@ -482,7 +489,10 @@ class ClientLoop:
                 future = self._futures.pop(call, None)
                 if future is not None:
                     future.mark_ended()
-                    future.set_exception(error)
+                    too_large = Failed(Refusal("TooLarge", str(error)), definite=True)
+                    future.set_exception(
+                        CallFailed(too_large) if isinstance(error, RequestTooLarge) else error
+                    )
                     self._inbox.append(CancelCall(call))
 
     def _reclaim_buffers(self, *calls: Any, result: Any = None) -> None:

@@ -654,6 +654,7 @@ class DirectoryLoop:
             self.machine.state.counters
             | merge_counters(counters, self._wire.counters)
             | self.extra_counters()
+            | (self._roles.collect_counters() if self._roles else {})
         )
 
     def _log_event_and_responses(self, event: Any, ready: Ready) -> None:

@@ -2,6 +2,7 @@
 
     directory        orders and notices to nodes, which recognize it by its address
     node:NAME        reports in its own name, a drain of itself, and reads at other nodes
+    node:*           the same as any node, for nodes that share a key
     client:TENANT    all client operations, on the groups of its tenant
     admin            all client operations
 
@@ -24,8 +25,9 @@ from pinfold.transport.keys import Allowlist
 
 ADMIN: Final = "admin"
 NODE: Final = "node"
+ANY_NODE: Final = "node:*"
 CLIENT: Final = "client"
-ROLE: Final = re.compile(r"directory|admin|(node|client):[A-Za-z0-9_.-]{1,128}")
+ROLE: Final = re.compile(r"directory|admin|node:\*|(node|client):[A-Za-z0-9_.-]{1,128}")
 """The pattern of a valid access key role.
 
 A tenant name may not contain a slash, because session names are stored as `TENANT/NAME`.
@@ -35,6 +37,7 @@ NODE_MESSAGES: Final = (reports.Register, reports.Heartbeat, reports.Inventory, 
 COPY_REQUESTS: Final = (requests.Write, requests.EndWrite, requests.AbortWrite, requests.Read)
 """Client requests to a node that refer to one copy."""
 
+VERSION_COUNTER: Final = "keys.version"
 FORBIDDEN: Final = Refusal("Forbidden", check="role")
 UNKNOWN_COPY: Final = Refusal("StaleCopy", check="copy_known")
 """A node's refusal for an unknown copy, also used to hide other tenants' copies."""
@@ -46,7 +49,7 @@ def parse_role(role: str) -> str:
     role = kind.strip().lower() + colon + name.strip()
     if ROLE.fullmatch(role) is None:
         raise ValueError(
-            f"invalid role {role!r}: use directory, node:NAME, client:TENANT or admin (names: "
+            f"invalid role {role[:80]!r}: use directory, node:NAME, client:TENANT or admin (names: "
             "letters, digits, - _ .)"
         )
     return role
@@ -73,6 +76,10 @@ class Roles:
     def __init__(self, allowlist: Allowlist) -> None:
         self._allowlist = allowlist
 
+    def collect_counters(self) -> dict[str, int]:
+        """Return the start of the allowlist's hash, from which key commands see their effect."""
+        return {VERSION_COUNTER: int(self._allowlist.version[:12] or "0", 16)}
+
     def _get_peer_role_kind_and_name(self, source: str) -> tuple[str, str]:
         kind, _, name = self._allowlist.role_of(source).partition(":")
         return kind, name
@@ -80,6 +87,8 @@ class Roles:
     def authorize_at_directory(self, source: str, message: Any) -> Any:
         """Return the event to pass to the directory, or None if the sender's role forbids it."""
         kind, name = self._get_peer_role_kind_and_name(source)
+        if name == "*":
+            name = getattr(getattr(message, "body", message), "node", name)
         if isinstance(message, NODE_MESSAGES):
             return message if (kind, name) == (NODE, message.node) else None
         if kind == CLIENT:

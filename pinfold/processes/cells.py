@@ -79,9 +79,8 @@ class LocalCells:
         values["directory.cluster"] = (
             values["directory.cluster"] and f"{values['directory.cluster']}-{name}"
         )
-        return evolve(
-            self._config, values=values, origins=self._config.origins | {"etcd.prefix": "--cells"}
-        )
+        origins = self._config.origins | dict.fromkeys(("etcd.prefix", "site.cell"), "--cells")
+        return evolve(self._config, values=values | {"site.cell": name}, origins=origins)
 
     @property
     def endpoint(self) -> str:

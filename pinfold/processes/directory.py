@@ -16,10 +16,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from pinfold.backends.base import MetadataStore, StoreError
 from pinfold.backends.metadata.ceiling import CeilingStore
+from pinfold.backends.metadata.cell_name import check_cell
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
@@ -36,6 +38,7 @@ from pinfold.processes.serving import (
     open_metrics_endpoint,
 )
 from pinfold.settings import Settings, make_transport_limits
+from pinfold.settings.files import replace_text
 from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
 from pinfold.transport.keys import DIRECTORY, Allowlist, KeyPair
 from pinfold.transport.zmq import ServerWire
@@ -135,8 +138,13 @@ class DirectoryProcess:
 
     def _open_default_store(self) -> MetadataStore:
         from pinfold.backends.metadata.lmdb import LmdbStore
+        from pinfold.backends.metadata.lmdb_folder import CELL_NAME
 
-        directory_settings = self.settings.directory
+        directory_settings, cell = self.settings.directory, self.settings.site.cell
+        cell_file, owner = directory_settings.data / CELL_NAME, ""
+        with suppress(OSError):
+            owner = cell_file.read_text("utf-8", "replace").strip()
+        check_cell(str(directory_settings.data), owner, cell or owner, "directory.data")
         store = LmdbStore(
             directory_settings.data,
             RECORD_TYPES,
@@ -148,6 +156,9 @@ class DirectoryProcess:
             versions=FORMAT,
             journal=True,
         )
+        if cell and not owner:
+            with suppress(OSError):  # a directory with a full disk still serves queries
+                replace_text(cell_file, f"{cell}\n")
         return (
             store
             if directory_settings.store == "lmdb"

@@ -15,6 +15,7 @@ from pinfold.settings.files import read_text
 
 Cells = dict[str, tuple[str, ...]]
 """Each cell's directory addresses, in the order listed."""
+ADDRESSES_MAX: Final = 1_024
 ROUTINGS: Final = ("consistent", "modulo", "range")
 ROUTE_BY: Final = ("request", "model", "layer", "group")
 
@@ -42,8 +43,11 @@ def parse_cell_endpoints(endpoints: str | Iterable[str]) -> Cells:
                 f"cannot read the cell list {entries[0][1:]}: {error.strerror}"
             ) from None
         entries = split_endpoints(re.sub(r"(^|\s)#.*", "", line) for line in text.splitlines())
+    entries = list(filter(None, entries))
+    if len(entries) > ADDRESSES_MAX:
+        raise ValueError(f"the cell list has {len(entries)} entries; the limit is {ADDRESSES_MAX}")
     cells: Cells = {}
-    for entry in filter(None, entries):
+    for entry in entries:
         if not CELL_PREFIX.match(entry):
             raise ValueError(
                 f"invalid cell {entry[:80]!r}: expected NAME=tcp://HOST:PORT, with letters, "
@@ -56,6 +60,10 @@ def parse_cell_endpoints(endpoints: str | Iterable[str]) -> Cells:
     if not cells:
         raise ValueError("the cell list is empty")
     return cells
+
+
+def format_cells(cells: Cells) -> str:
+    return "".join(f"{name}={address}\n" for name in cells for address in cells[name])
 
 
 def find_cell(cells: Iterable[str], name: str) -> str:

@@ -15,10 +15,8 @@ if TYPE_CHECKING:
     from pinfold.backends.metadata.etcd_client import EtcdClient
 
 
-def connect_etcd(settings: Settings) -> EtcdClient:
-    """Return an etcd client for the configured shard's key prefix. Raises ConfigError."""
-    from pinfold.backends.metadata.etcd_client import EtcdClient
-
+def check_etcd_settings(settings: Settings) -> None:
+    """Raise ConfigError if the `[etcd]` settings are unusable."""
     etcd_settings = settings.etcd
     if not etcd_settings.endpoints:
         raise ConfigError("no etcd is configured: pass --etcd URL,... or set etcd.endpoints")
@@ -45,6 +43,14 @@ def connect_etcd(settings: Settings) -> EtcdClient:
         raise ConfigError(
             "directory.store = memory cannot be combined with etcd: a standby needs the records"
         )
+
+
+def connect_etcd(settings: Settings) -> EtcdClient:
+    """Return an etcd client for the configured shard's key prefix. Raises ConfigError."""
+    from pinfold.backends.metadata.etcd_client import EtcdClient
+
+    check_etcd_settings(settings)
+    etcd_settings = settings.etcd
     return EtcdClient(
         etcd_settings.endpoints,
         f"{etcd_settings.prefix.rstrip('/')}/{settings.directory.shard}",
@@ -57,10 +63,19 @@ def connect_etcd(settings: Settings) -> EtcdClient:
 
 
 def open_etcd_store(settings: Settings, etcd: EtcdClient, **options: Any) -> EtcdStore:
-    """Open the directory's metadata store in etcd, passing `options` to `EtcdStore`."""
+    """Open the directory's metadata store in etcd, passing `options` to `EtcdStore`.
+
+    Raises StoreForeign for another cell's store.
+    """
+    from pinfold.backends.metadata import cell_name
     from pinfold.backends.metadata.etcd import EtcdStore
 
-    directory_settings = settings.directory
+    directory_settings, cell = settings.directory, settings.site.cell
+    if election := options.get("election"):
+        listed = [each.partition("://")[2].partition("#")[0] for each in settings.client.endpoints]
+        cell_name.claim_etcd_store(etcd, cell, [election.name, *listed])
+    elif cell:
+        cell_name.check_cell(etcd.name, cell_name.read_etcd_owner(etcd), cell, "etcd.prefix")
     return EtcdStore(
         etcd,
         RECORD_TYPES,

@@ -6,20 +6,26 @@ Reads accept the encodings and line endings of common editors. Writes preserve a
 from __future__ import annotations
 
 import codecs
+import errno
 import os
 import re
 import shutil
 import tomllib
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
+
+FILE_BYTES_MAX: Final = 2**20
 
 
-def read_text(file: Path) -> str:
+def read_text(file: Path, bytes_max: int = FILE_BYTES_MAX) -> str:
     """Decode UTF-8, or UTF-16 with a byte-order mark, with any line ending.
 
-    Raises OSError or ValueError.
+    Raises OSError, also for a file above `bytes_max`, or ValueError.
     """
-    raw = file.read_bytes()
+    with file.open("rb") as stream:
+        raw = stream.read(bytes_max + 1)
+    if len(raw) > bytes_max:
+        raise OSError(errno.EFBIG, f"the file exceeds the limit of {bytes_max >> 20} MiB")
     try:
         text = raw.decode(
             "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
@@ -38,6 +44,8 @@ def read_toml(file: Path) -> dict[str, Any]:
     text = read_text(file)
     try:
         return tomllib.loads(text)
+    except RecursionError:
+        raise ValueError("its values are nested too deeply") from None
     except tomllib.TOMLDecodeError as error:
         line_match = re.search(r"at line (\d+)", str(error))
         line = text.split("\n")[int(line_match[1]) - 1 if line_match else -1]

@@ -22,7 +22,7 @@ from typing import Final
 from attrs import define
 
 from pinfold.core.errors import WorldError
-from pinfold.loops.roles import ADMIN, NODE, parse_role
+from pinfold.loops.roles import ADMIN, ANY_NODE, NODE, parse_role
 from pinfold.settings.files import copy_owner, read_text, replace_text
 from pinfold.settings.schema import KeySettings
 from pinfold.transport.keys import DIRECTORY, KeyPair, decode_key
@@ -31,6 +31,7 @@ KEY_FILE_VARIABLE: Final = "PINFOLD_KEYS_FILE"
 ALLOWLIST_NAME: Final = "allowed"
 KEYS_MAX: Final = 10_000
 """The maximum size of an allowlist, which nodes receive in a single message."""
+ALLOWLIST_BYTES_MAX: Final = 8 * 2**20
 
 
 class KeyFileError(WorldError):
@@ -58,7 +59,7 @@ def read_key(file: Path) -> AccessKey:
         decode_key(fields["secret"])
     except OSError as error:
         raise KeyFileError(f"cannot read the key {file}: {error.strerror}") from None
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise KeyFileError(
             f"{file} is not a pinfold key ({error}): create one with `pinfold keys new`"
         ) from None
@@ -98,7 +99,7 @@ def load_server_key(settings: KeySettings, role: str) -> KeyPair | None:
     if not settings.file:
         return None
     access_key = read_key(Path(settings.file).expanduser())
-    if access_key.role != role:
+    if access_key.role not in (role, role.startswith(NODE) and ANY_NODE):
         raise KeyFileError(
             f"{settings.file} has the role {access_key.role}, but this process needs {role}"
         )
@@ -116,7 +117,7 @@ def load_client_key(file: str | Path = "") -> KeyPair | None:
 
 def key_file_path(folder: Path, name: str) -> Path:
     """Return the path of the key file for a role or a custom key name."""
-    return folder / f"{name.replace(':', '-')}.key"
+    return folder / f"{name.removesuffix(':*').replace(':', '-')}.key"
 
 
 def make_key(folder: Path, role: str, name: str = "") -> Path:
@@ -166,7 +167,7 @@ def read_allowlist(file: Path) -> dict[str, str]:
     """Return the role of each listed key. A missing file is empty. Raises KeyFileError."""
     roles: dict[str, str] = {}
     try:
-        lines = read_text(file).splitlines()
+        lines = read_text(file, ALLOWLIST_BYTES_MAX).splitlines()
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
@@ -218,7 +219,7 @@ def write_allowlist(file: Path, roles: Mapping[str, str]) -> None:
     if len(roles) > KEYS_MAX:
         raise KeyFileError(f"{file} would have {len(roles)} keys; the limit is {KEYS_MAX}")
     previous, lines = read_allowlist(file), list[str]()
-    for line in read_text(file).splitlines() if file.exists() else ():
+    for line in read_text(file, ALLOWLIST_BYTES_MAX).splitlines() if file.exists() else ():
         entry, separator, comment = line.partition("#")
         if not (fields := entry.split()):
             lines.append(line)

@@ -346,7 +346,15 @@ class EtcdSettings:
 @define(frozen=True)
 class SiteSettings:
     cell: str = _declare_setting(
-        SettingKind.TEXT, "", "name of this server's cell; `--cell` sets it"
+        SettingKind.TEXT,
+        "",
+        "name of this server's cell, which replaces `{cell}` in other settings; `--cell` sets it",
+    )
+    folder: str = _declare_setting(
+        SettingKind.TEXT, "", "folder of the cell list and access keys, relative to this file"
+    )
+    nodes: tuple[str, ...] = _declare_setting(
+        SettingKind.LIST, (), "the site's nodes as `CELL/NAME`, so that they need no `--cell`"
     )
 
 

@@ -51,6 +51,7 @@ from pinfold.settings.schema import (
     adjust_dependent_setting_defaults,
     parse_quotas,
 )
+from pinfold.settings.site import CELL_PATTERN, apply_site
 from pinfold.settings.stores import parse_store_location
 from pinfold.settings.units import (
     DURATION_HINT,
@@ -265,7 +266,7 @@ def make_unknown_name_error(
     origin: str, category: str, name: str, candidates: Iterable[str]
 ) -> ConfigError:
     """Return the error for an unknown name, with the closest known name as a suggestion."""
-    names = list(candidates)
+    names, name = list(candidates), name[:200]
     closest = difflib.get_close_matches(name, names, 1, 0.5)
     hint = f"; did you mean {closest[0]!r}?" if closest else f"; choose one of {', '.join(names)}"
     return ConfigError(f"{origin}: unknown {category} {name!r}{hint}")
@@ -334,6 +335,10 @@ def _parse_command_line_settings(
         origin = names.get(path, "--" + path.rpartition(".")[2].replace("_", "-"))
         if path == "stores":
             collected.parse_stores(text, origin)
+            continue
+        if path.startswith("stores."):
+            store, _, name = path.removeprefix("stores.").rpartition(".")
+            collected.add_store(store, {name: text}, origin, is_text=True)
             continue
         section, _, name = normalize_name(path).partition(".")
         spec = SCHEMA.get(section, {}).get(name)
@@ -417,8 +422,9 @@ def load(
     _parse_command_line_settings(collected, flags or {}, flag_names or {})
     _collect_environment(collected, environment)
     file = file or environment.get(FILE_VARIABLE)
+    file = Path(os.path.expanduser(file)) if file else None
     if file:
-        _collect_file(collected, Path(os.path.expanduser(file)))
+        _collect_file(collected, file)
     values, origins = {}, {}
     for spec in (spec for specs in SCHEMA.values() for spec in specs.values()):
         values[spec.path] = collected.values.get(spec.path, spec.default)
@@ -430,6 +436,7 @@ def load(
                 raise ConfigError(f"store {name!r} needs a path: set stores.{name}.path")
             values[path] = collected.values.get(path, spec.default)
             origins[path] = collected.origins.get(path, "default")
+    apply_site(values, origins, file)
     adjust_dependent_setting_defaults(values, explicit=collected.values)
     _check_consistency(values, origins)
     return Config(_build_settings(values, list(collected.stores)), values, origins)
@@ -461,6 +468,11 @@ def _check_consistency(values: Mapping[str, Any], origins: Mapping[str, str]) ->
                 f"{origins[path]}: {path} must be letters, digits, '-', '_' and '.', not "
                 f"{values[path]!r}"
             )
+    if (cell := values["site.cell"]) and not CELL_PATTERN.fullmatch(cell):
+        raise ConfigError(
+            f"{origins['site.cell']}: site.cell must be up to 63 letters, digits, '-' and '_', not "
+            f"{cell[:80]!r}"
+        )
     if not values["node.dram"] and not values["node.ssd"]:
         raise ConfigError("a node needs a tier: set node.dram or node.ssd above 0")
     for path in ("node.hbm", "node.dram", "node.ssd"):

@@ -17,7 +17,9 @@ def parse_store_location(text: str) -> Path | str:
     """Return a folder as a path, or a bucket as a canonical URL. Raises ValueError."""
     if not re.match(r"(?i)s3:|[a-z][a-z0-9+]*://", text):
         return Path(os.path.expanduser(text))
-    match = re.fullmatch(r"(?ai)s3://([\w.-]{3,255}(/(?!\.\.?(/|$))[\w.=+@:-]+)*)/*", text)
+    match = re.fullmatch(
+        r"(?ai)s3://([\w.-]{3,255}(/(?!\.\.?(/|$))([\w.=+@:-]|\{cell})+)*)/*", text
+    )
     if match is None:
         raise ParseError(
             text,

@@ -1,0 +1,137 @@
+"""Changes to the allowlist, which reach every cell or fail."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+from pinfold.cli.common import CliContext
+from pinfold.core.errors import WorldError
+from pinfold.loops.roles import ADMIN, VERSION_COUNTER
+from pinfold.processes.site import is_on_this_host
+from pinfold.settings import Settings, etcd
+from pinfold.settings.keys import (
+    allowlist_path,
+    edit_allowlist,
+    key_file_path,
+    load_client_key,
+    read_allowlist,
+    read_key,
+)
+from pinfold.settings.sources import CONFIG_NAME, load
+from pinfold.transport.keys import hash_roles
+
+CONFIRM_MS: Final = 2_000
+Roles = dict[str, str]
+
+
+def is_site_folder(folder: Path) -> bool:
+    file = folder / CONFIG_NAME
+    return os.access(file, os.R_OK) and bool(load(file=file).settings.site.folder)
+
+
+def list_etcd_settings(cli: CliContext) -> dict[str, Settings]:
+    """Return the settings of each cell if they select its etcd prefix, else the only settings."""
+    settings = cli.config.settings
+    if not settings.etcd.endpoints:
+        return {}
+    cells = {name: cli.load_config(name).settings for name in cli.list_cells()}
+    is_per_cell = len({each.etcd.prefix for each in cells.values()}) > 1
+    return cells if is_per_cell else {"": settings}
+
+
+def publish_new_keys(cli: CliContext, files: Iterable[Path]) -> None:
+    added = {key.pair.public: key.role for key in map(read_key, files)}
+    try:
+        update_allowlists(cli, lambda roles: roles | added)
+    except WorldError as error:
+        commands = [f"`pinfold keys add {key} --role {role}`" for key, role in added.items()]
+        raise WorldError(f"{error}. The key files exist: use {', '.join(commands)}") from None
+
+
+def update_allowlists(cli: CliContext, change: Callable[[Roles], Roles]) -> str:
+    """Apply the idempotent `change` to the allowlist file, and to each allowlist in etcd.
+
+    Return the location for use in messages. Raises WorldError if a cell may lack the change.
+    """
+    keys, targets = cli.config.settings.keys, list_etcd_settings(cli)
+    is_site = bool(cli.config.settings.site.folder) or len(targets) > 1
+    roles: Roles | None = None
+    if (keys.list or keys.file) and os.access(allowlist_path(keys), os.W_OK):
+        roles = _update_file(allowlist_path(keys), change)
+    failures: dict[str, str] = {}
+    in_etcd = False
+    for cell, settings in targets.items():
+        try:
+            if (stored := _update_etcd(settings, change, roles if is_site else None)) is not None:
+                in_etcd, roles = True, roles if len(targets) > 1 else stored
+            elif is_site:
+                failures[cell] = "it has no allowlist in etcd yet"
+        except WorldError as error:
+            if not is_site:
+                raise
+            failures[cell or settings.site.cell] = str(error)
+    if roles is None and not (in_etcd or failures):
+        roles = _update_file(allowlist_path(keys), change)
+    if len(targets) <= 1 and roles is not None and (is_site or not cli.cell):
+        cells = cli.list_cells()
+        for cell, addresses in cells.items() if len(cells) > 1 else ():
+            if problem := _find_other_allowlist(cli.config.settings, addresses, roles):
+                failures[cell] = problem
+    if failures:
+        problems = "; ".join(f"cell {cell}: {problem}" for cell, problem in failures.items())
+        raise WorldError(f"the change has not reached every cell, so repeat it ({problems})")
+    return "in etcd" if in_etcd else str(allowlist_path(keys))
+
+
+def _update_file(file: Path, change: Callable[[Roles], Roles]) -> Roles:
+    if change(roles := read_allowlist(file)) != roles:
+        with edit_allowlist(file) as roles:
+            changed = change(roles)
+            roles.clear()
+            roles.update(changed)
+    return roles
+
+
+def _update_etcd(
+    settings: Settings, change: Callable[[Roles], Roles], seed: Roles | None
+) -> Roles | None:
+    """Change the allowlist in etcd, and return it, or None if there is none.
+
+    A missing allowlist is created from `seed` if given, because the cell's first directory may have
+    an outdated file.
+    """
+    from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
+
+    with closing(etcd.connect_etcd(settings)) as client:
+        shared = SharedAllowlist(client)
+        shared.update(lambda roles: change(roles) if shared.revision else seed or roles)
+        return shared.roles if shared.revision else None
+
+
+def _find_other_allowlist(settings: Settings, addresses: tuple[str, ...], roles: Roles) -> str:
+    """Return why a cell's directory is not known to use `roles`, or "" if it does."""
+    from pinfold.processes import probe
+
+    admin = key_file_path(Path(settings.keys.list or settings.keys.file).parent, ADMIN)
+    deadline, reported = time.monotonic() + CONFIRM_MS / 1_000, None
+    # A stopped directory of this site and host will read the file that was just changed.
+    if settings.site.folder and all(
+        is_on_this_host(each) and probe.describe_connect_failure(each) for each in addresses
+    ):
+        return ""
+    while time.monotonic() < deadline:
+        with suppress(WorldError):
+            key = load_client_key(admin if admin.exists() else settings.keys.file)
+            report = probe.fetch_status(",".join(addresses), CONFIRM_MS, key)
+            reported = dict(report.counters).get(VERSION_COUNTER, 0)
+            if reported == int(hash_roles(roles)[:12], 16):
+                return ""
+        time.sleep(0.1)
+    if reported is None:
+        return "its directory does not answer the admin key"
+    return "its directory has another allowlist; copy the file there, or change it with --cell"

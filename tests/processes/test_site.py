@@ -1,0 +1,92 @@
+"""Cells of one site do not share a store, and key commands reach all of them or fail."""
+
+import shutil
+import subprocess
+from contextlib import ExitStack
+
+import pytest
+
+from pinfold.backends.base import StoreForeign
+from pinfold.backends.metadata.cell_name import claim_etcd_store
+from pinfold.backends.metadata.election import Election
+from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
+from pinfold.loops.logs import make_log
+from pinfold.processes.directory import DirectoryProcess
+from pinfold.processes.probe import find_free_port
+from pinfold.settings.sources import load
+from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+from tests.support.processes import PINFOLD, make_cli_runner
+
+pytestmark = NEEDS_ETCD
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory):
+    with EtcdServer(tmp_path_factory.mktemp("etcd")) as server:
+        yield server
+
+
+def test_etcd_store_refuses_another_cell(etcd):
+    client = etcd.client()
+    claim_etcd_store(client, "a", [])
+    claim_etcd_store(client, "a", [])
+    for other in ("b", ""):
+        with pytest.raises(StoreForeign, match="belongs to cell a"):
+            claim_etcd_store(client, other, [])
+
+
+def test_unnamed_store_is_claimed_only_by_its_own_cell(etcd):
+    client = etcd.client()
+    Election(client, "10.0.0.1:7400", 3).step(candidate=True)
+    with pytest.raises(StoreForeign, match=r"used by 10\.0\.0\.1:7400"):
+        claim_etcd_store(client, "b", ["10.0.0.3:7400"])
+    claim_etcd_store(client, "a", ["10.0.0.1:7400", "10.0.0.2:7400"])
+
+
+def test_lmdb_store_refuses_another_cell(tmp_path):
+    def open_as(cell):
+        settings = load({"site.cell": cell, "directory.data": str(tmp_path)}).settings
+        DirectoryProcess(settings, make_log("directory"))._open_store().close()
+
+    for cell in ("", "a", "a", ""):
+        open_as(cell)
+    with pytest.raises(StoreForeign, match="belongs to cell a"):
+        open_as("b")
+
+
+def test_key_commands_change_every_cell_in_etcd(etcd, tmp_path, capfd):
+    cli = make_cli_runner(capfd)
+    cli("site", str(tmp_path), "--endpoints", "a=:1,b=:2", "--etcd", etcd.urls[0])
+
+    def list_roles():
+        lists = [SharedAllowlist(etcd.client(f"/pinfold/{cell}/0")).read() for cell in "ab"]
+        return [sorted(each.values()) for each in lists]
+
+    cli("keys", "new", str(tmp_path), "--role", "client:x")
+    cli("site", str(tmp_path), "--tenants", "y")
+    assert list_roles() == 2 * [["admin", "client:x", "client:y", "node:*"]]
+    (tmp_path / "allowed").unlink()
+    cli("--config", f"{tmp_path}/pinfold.toml", "--cell", "a", "keys", "remove", "client:x")
+    assert list_roles() == 2 * [["admin", "client:y", "node:*"]]
+
+
+def test_revocation_fails_while_a_cell_has_an_old_file(tmp_path, capfd, monkeypatch):
+    monkeypatch.setattr("pinfold.cli.allowlists.CONFIRM_MS", 1_000)
+    cli, site, copy = make_cli_runner(capfd), tmp_path / "site", tmp_path / "other-host"
+    endpoints = f"a=127.0.0.1:{find_free_port()},b=127.0.0.1:{find_free_port()}"
+    cli("site", str(site), "--endpoints", endpoints, "--tenants", "x")
+    cli("keys", "new", str(site), "--role", "client:y")
+    shutil.copytree(site, copy)
+    with ExitStack() as stack:
+        for cell, folder in (("a", site), ("b", copy)):
+            command = [PINFOLD, "--config", folder / "pinfold.toml", "directory", "--cell", cell]
+            process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            assert b"ready" in process.stdout.readline()
+        remove = ("--config", f"{site}/pinfold.toml", "keys", "remove")
+        error = cli(*remove, "client:x", code=1).err
+        assert ("cell a" in error, "cell b: its directory has another" in error) == (False, True)
+        (copy / "allowed").unlink()
+        (copy / "allowed").symlink_to(site / "allowed")
+        cli(*remove, "client:y")
