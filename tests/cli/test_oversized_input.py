@@ -4,6 +4,7 @@ import pytest
 
 import pinfold
 from pinfold.engines.identity import Identity
+from pinfold.settings.cells import parse_cell_endpoints
 from tests.support.processes import make_cli_runner, make_small_cluster
 
 
@@ -72,3 +73,17 @@ def test_overlong_request_fails_alone(capfd):
             cli("evict", "--tenant", "t", "--revision", "\ufeffr", "--json").data["revision"] == "r"
         )
         assert not cache.list_groups().groups
+
+
+def test_huge_cell_list_is_not_cut_short(tmp_path):
+    (tmp_path / "cells").write_text(f"a=127.0.0.1:1\n#{'x' * 2**20}\nb=127.0.0.1:2\n")
+    with pytest.raises(ValueError, match="exceeds the limit of 1 MiB"):
+        parse_cell_endpoints(f"@{tmp_path}/cells")
+
+
+def test_overlong_query_is_refused_without_a_server():
+    with (
+        pinfold.connect("127.0.0.1:1", timeout_ms=500) as cache,
+        pytest.raises(pinfold.CallFailed, match="TooLarge"),
+    ):
+        cache.list_groups(tenant="x" * 5_000_000)

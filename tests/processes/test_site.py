@@ -10,10 +10,7 @@ from pinfold.backends.base import StoreForeign
 from pinfold.backends.metadata.cell_name import claim_etcd_store
 from pinfold.backends.metadata.election import Election
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
-from pinfold.loops.logs import make_log
-from pinfold.processes.directory import DirectoryProcess
 from pinfold.processes.probe import find_free_port
-from pinfold.settings.sources import load
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
 from tests.support.processes import PINFOLD, make_cli_runner
 
@@ -41,17 +38,6 @@ def test_unnamed_store_is_claimed_only_by_its_own_cell(etcd):
     with pytest.raises(StoreForeign, match=r"used by 10\.0\.0\.1:7400"):
         claim_etcd_store(client, "b", ["10.0.0.3:7400"])
     claim_etcd_store(client, "a", ["10.0.0.1:7400", "10.0.0.2:7400"])
-
-
-def test_lmdb_store_refuses_another_cell(tmp_path):
-    def open_as(cell):
-        settings = load({"site.cell": cell, "directory.data": str(tmp_path)}).settings
-        DirectoryProcess(settings, make_log("directory"))._open_store().close()
-
-    for cell in ("", "a", "a", ""):
-        open_as(cell)
-    with pytest.raises(StoreForeign, match="belongs to cell a"):
-        open_as("b")
 
 
 def test_key_commands_change_every_cell_in_etcd(etcd, tmp_path, capfd):

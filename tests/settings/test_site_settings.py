@@ -5,11 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from pinfold.backends.base import StoreForeign
 from pinfold.cli.common import CliContext
 from pinfold.cli.serve import _load_settings
+from pinfold.loops.logs import make_log
+from pinfold.processes.directory import DirectoryProcess
 from pinfold.processes.site import derive_directory_settings, derive_node_settings
 from pinfold.settings.keys import read_allowlist, read_key
-from pinfold.settings.sources import ConfigError
+from pinfold.settings.sources import ConfigError, load
 from tests.support.processes import make_cli_runner
 
 ENDPOINTS = "a=127.0.0.1:7400,a=127.0.0.1:7401,b=127.0.0.1:7402,b=127.0.0.1:7403"
@@ -136,3 +139,22 @@ def test_cluster_folder_is_not_converted(tmp_path, cli):
 def test_backup_asks_for_the_cell(site, cli):
     config = ("--config", f"{site}/pinfold.toml")
     assert "pass --cell" in cli(*config, "backup", f"{site}/backup", code=2).err
+
+
+def test_lmdb_store_refuses_another_cell(tmp_path):
+    def open_as(cell):
+        settings = load({"site.cell": cell, "directory.data": str(tmp_path)}).settings
+        DirectoryProcess(settings, make_log("directory"))._open_store().close()
+
+    for cell in ("", "a", "a", ""):
+        open_as(cell)
+    with pytest.raises(StoreForeign, match="belongs to cell a"):
+        open_as("b")
+
+
+def test_key_command_fails_unless_every_cell_confirms(tmp_path, cli, monkeypatch):
+    monkeypatch.setattr("pinfold.cli.allowlists.CONFIRM_MS", 50)
+    cli("keys", "cluster", str(tmp_path))
+    remove = ("--key", f"{tmp_path}/directory.key", "--endpoints", "a=:1,b=:2", "keys", "remove")
+    assert "cell b: its directory does not answer" in cli(*remove, "node:n1", code=1).err
+    cli(*remove, "node:n2", "--cell", "a")
