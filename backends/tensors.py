@@ -14,8 +14,12 @@ from typing import Any, Final
 
 import torch
 
+from pinfold.backends.tier import split_into_adjacent_blocks
+
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations
 
+WINDOW_BYTES: Final = 128 << 20
+"""The most pinned memory that one download uses. torch keeps pinned memory after its use."""
 CALLER_STREAMS: Final[ContextVar[Streams | None]] = ContextVar("pinfold_streams", default=None)
 """The CUDA streams that were current when the application called an asyncio method."""
 
@@ -122,17 +126,36 @@ def make_staging_buffers(streams: Streams, sizes: Sequence[int]) -> list[Any]:
 def download_blocks(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
     """Return a contiguous host copy of each block, which is given as a sequence of tensors.
 
-    Synchronizes once for all copies.
+    The copies are pageable, because a batch keeps them until it ends. Device tensors pass through
+    pinned memory, with one wait per `WINDOW_BYTES`. The driver stages a larger tensor itself.
     """
     streams = Streams(part for parts in blocks for part in parts)
-    with streams.make_current_and_sync_on_exit():
+    with torch.inference_mode():
         staged = make_staging_buffers(
-            streams, [sum(part.nbytes for part in parts) for parts in blocks]
+            Streams(()), [sum(part.nbytes for part in parts) for parts in blocks]
         )
-        for flat, parts in zip(staged, blocks, strict=True):
-            for region, part in split_bytes_by_tensor_sizes(flat, parts):
-                pack_tensor(region, part)
+        pairs = [
+            pair
+            for flat, parts in zip(staged, blocks, strict=True)
+            for pair in split_bytes_by_tensor_sizes(flat, parts)
+        ]
+        sizes = [-(-part.nbytes // 16) * 16 for _, part in pairs]
+        for run in split_into_adjacent_blocks(sizes, range(len(pairs)), WINDOW_BYTES):
+            _download_through_window(streams, [pairs[index] for index in run])
     return [memoryview(flat.numpy()) for flat in staged]
+
+
+def _download_through_window(streams: Streams, pairs: Sequence[tuple[Any, Any]]) -> None:
+    """Copy the tensor of each `(region, tensor)` pair into its region."""
+    sizes = [part.nbytes for _, part in pairs]
+    window = regions = [region for region, _ in pairs]
+    with streams.make_current_and_sync_on_exit():
+        if streams.by_device and sum(sizes) <= WINDOW_BYTES:
+            window = make_staging_buffers(streams, sizes)
+        for flat, (_, part) in zip(window, pairs, strict=True):
+            pack_tensor(flat, part)
+    for region, flat in zip(regions, window, strict=True) if window is not regions else ():
+        region.copy_(flat)
 
 
 def scatter_blocks(sources: Iterable[Any], blocks: Iterable[Sequence[Any]]) -> None:

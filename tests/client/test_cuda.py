@@ -14,6 +14,7 @@ import torch
 
 import pinfold
 from pinfold import Key, Layout, LocalCache, Tier
+from pinfold.backends import tensors
 from pinfold.backends.checksums import get_checksum_function
 from pinfold.backends.tiers.hbm import HbmTier
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
@@ -312,3 +313,25 @@ def test_lost_hbm_tier_gets_no_promotions_or_puts(gpu, tmp_path, monkeypatch):
             cache.put_cache(make_key(n), list(KV), tier=Tier.HBM).created for n in range(40)
         ), "the puts exceed the capacity of the remaining tiers"
         assert writes == []
+
+
+def test_long_chain_pins_only_a_window(gpu, monkeypatch):
+    """The window is smaller than a chunk, and no pinned memory outlives its download."""
+    pinned, real = [], tensors.Streams.allocate_staging
+
+    def allocate_and_record(streams, size):
+        memory = real(streams, size)
+        pinned.extend([memory] if streams.by_device else [])
+        return memory
+
+    monkeypatch.setattr(tensors, "WINDOW_BYTES", KV[0].nbytes)
+    monkeypatch.setattr(tensors.Streams, "allocate_staging", allocate_and_record)
+    for blocks in (
+        make_kv_tensor_with_pending_gpu_write(gpu),
+        [[make_zero_tensor_on_gpu().copy_(KV)]],
+    ):
+        views = tensors.download_blocks(blocks)
+        assert b"".join(views) == KV.numpy().tobytes()
+        starts = {torch.frombuffer(view, dtype=torch.uint8).data_ptr() for view in views}
+        assert starts.isdisjoint(memory.data_ptr() for memory in pinned)
+    assert [memory.nbytes for memory in pinned] == [KV[0].nbytes] * 3
