@@ -433,6 +433,11 @@ def _replay_embedded(
         "or full- with disk or store. Each runs at least once."
     ),
 )
+@click.option(
+    "--bucket",
+    metavar="URL",
+    help="With --faults, keep the shared store in a new prefix under s3://BUCKET/PREFIX.",
+)
 @click.option("--keep", is_flag=True, help="Keep the cluster's data folder.")
 @click.option(
     "--report",
@@ -448,6 +453,7 @@ def run_soak_command(
     seed: int,
     clients: int,
     faults: str | None,
+    bucket: str | None,
     keep: bool,
     report: Path | None,
 ) -> int:
@@ -465,6 +471,10 @@ def run_soak_command(
         "soak", seed, "", REQUESTS, clients, group_blocks=8, minutes=minutes, keep=keep
     )
     command = ["pinfold", "soak", "--minutes", f"{minutes:g}", "--seed", str(seed)]
+    if bucket is not None:
+        if faults is None or not bucket.startswith("s3://"):
+            raise click.UsageError("--bucket takes s3://BUCKET/PREFIX, and needs --faults")
+        command += ["--bucket", bucket := bucket.rstrip("/")]
     if faults is None:
         return _run_workload(
             cli,
@@ -487,7 +497,7 @@ def run_soak_command(
         raise click.BadParameter(str(error), param_hint="--faults") from None
     return _run_workload(
         cli,
-        lambda: FaultSoak(options, _print_stderr, kinds),
+        lambda: FaultSoak(options, _print_stderr, kinds, bucket or ""),
         [*command, "--faults", ",".join(kinds)],
         report,
     )

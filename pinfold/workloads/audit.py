@@ -101,7 +101,7 @@ def scan_shared_store(folder: Path | str) -> tuple[list[InventoryEntry], list[Fi
     return [*verified.values(), *unpublished], damaged
 
 
-def list_quiescence_blockers(state: DirectoryState, stores: Mapping[str, Path]) -> list[str]:
+def list_quiescence_blockers(state: DirectoryState, stores: Mapping[str, Path | str]) -> list[str]:
     """Describe everything that keeps the cluster from being idle.
 
     That is open sessions, holds, unfinished state transitions and orphaned objects.

@@ -445,7 +445,7 @@ class WorkloadRun:
 
     def _await_quiescence(self, cluster: LocalCluster) -> None:
         """Wait until the cluster is quiescent, and report a violation on timeout (LIVE-1)."""
-        stores = {STORE: self.data / "stores" / STORE}
+        stores = {STORE: cluster.config.settings.stores[STORE].path}
         deadline = time.monotonic() + self.quiesce_timeout_s
         unsettled = ["no status was received"]
         while unsettled and time.monotonic() < deadline:

@@ -128,16 +128,26 @@ class FaultSoak(SoakRun):
     cluster_type = ChaosCluster
 
     def __init__(
-        self, options: WorkloadOptions, log: Callable[[str], None], kinds: Sequence[str]
+        self,
+        options: WorkloadOptions,
+        log: Callable[[str], None],
+        kinds: Sequence[str],
+        bucket: str = "",
     ) -> None:
         super().__init__(evolve(options, clients=1, group_blocks=4, block_bytes=16 << 10), log)
         self._scenarios = [(kind, scenario) for kind in kinds for scenario in SCENARIOS[kind]]
+        self._store = (
+            {f"stores.{STORE}.path": f"{bucket}/soak-{time.time_ns():x}"} if bucket else {}
+        )
         self._random = random.Random(options.seed)
         self._baseline: list[ScoredCall] = []
 
     def _prepare_cluster(self) -> ClusterOptions:
         options = evolve(
-            super()._prepare_cluster(), values=SETTINGS, keys=True, store_capacity=f"{STORE_MIB}MiB"
+            super()._prepare_cluster(),
+            values=SETTINGS | self._store,
+            keys=True,
+            store_capacity=f"{STORE_MIB}MiB",
         )
         self.report.settings |= SETTINGS
         self.report.losses = {

@@ -344,24 +344,20 @@ class ChaosCluster(LocalCluster):
     def _inject_storage_fault(
         self, kind: str, name: str, seen_by: Names, value: float = 0
     ) -> InjectedFault:
-        folders = {each: self.data / each for each in self._members | self._spawned}
-        folders |= {each: self.data / "stores" / each for each in self.options.stores}
-        folders |= {
-            each: store.path
-            for each, store in self.config.settings.stores.items()
-            if isinstance(store.path, Path)
+        folders: dict[str, Path | str] = {
+            each: self.data / each for each in self._members | self._spawned
         }
+        folders |= {each: self.data / "stores" / each for each in self.options.stores}
+        folders |= {each: store.path for each, store in self.config.settings.stores.items()}
         folder = folders[_check_known_name(name, folders)]
+        target = str(folder.resolve()) if isinstance(folder, Path) else folder
         if name in self._spawned and not (self._folder / "agents" / name / "installed").exists():
             raise ClusterError(
                 f"storage faults need a running Python process, and {name} is not one: pause it "
                 "instead"
             )
         return self._inject_rules(
-            [
-                Rule(kind, source, str(folder.resolve()), value)
-                for source in self._parse_process_names(seen_by)
-            ]
+            [Rule(kind, source, target, value) for source in self._parse_process_names(seen_by)]
         )
 
     def _inject_rules(self, rules: list[Rule]) -> InjectedFault:

@@ -1,16 +1,18 @@
-"""Slow, hung and full storage for one process, simulated by wrapping `os` and LMDB's commit."""
+"""Slow, hung and full storage for one process, simulated by wrapping `os`, S3 and LMDB calls."""
 
 from __future__ import annotations
 
 import errno
 import os
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import wraps
 from typing import Any, Final
 
 from pinfold.backends.base import StoreFull
+from pinfold.backends.tier import TierRefused
+from pinfold.backends.tiers.files import translate_os_errors
 from pinfold.core.driver import Outcome
 from pinfold.testing.chaos.rules import POLL_S, Rule, Rules
 
@@ -50,6 +52,8 @@ class StorageFaults:
     def install(self) -> None:
         for call in (*DATA_CALLS, *METADATA_CALLS):
             setattr(os, call, self._wrap_os_call(call, getattr(os, call)))
+        with suppress(TierRefused):  # obstore is not installed
+            self._wrap_bucket_requests()
         with suppress(ImportError):
             from pinfold.backends.metadata.lmdb_database import Database
 
@@ -65,6 +69,21 @@ class StorageFaults:
                 return commit(database, *arguments, **options)
 
             setattr(Database, "write", write_with_faults)  # noqa: B010  type checkers reject the assignment
+
+    def _wrap_bucket_requests(self) -> None:
+        from pinfold.backends.tiers.objects import BucketFiles
+
+        real = BucketFiles._translate_s3_errors
+
+        @contextmanager
+        def request_with_faults(files: BucketFiles, verb: str, name: str = "") -> Iterator[None]:
+            call = "write" if verb == "writing" and ".blocks" in name else "read"
+            with translate_os_errors(f"{verb} {name}"):
+                self._apply_faults(call, files.directory)
+            with real(files, verb, name):
+                yield
+
+        setattr(BucketFiles, "_translate_s3_errors", request_with_faults)  # noqa: B010
 
     def _wrap_os_call(self, call: str, real: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(real)
@@ -100,6 +119,8 @@ class StorageFaults:
                 path = (
                     os.readlink(f"/proc/self/fd/{file}")
                     if isinstance(file, int)
+                    else file
+                    if str(file).startswith("s3://")
                     else os.path.abspath(os.fsdecode(file))
                 )
                 return [rule for rule in rules if f"{path}/".startswith(f"{rule.target}/")]
