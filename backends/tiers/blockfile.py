@@ -8,6 +8,7 @@
                header_checksum  u32      CRC-32 up to `data_offset`, with this field as 0
                data_bytes       u64      sum of the block sizes; the file ends after them
     offset 32  meta             JSON     {"copy", "spec", "checksums", "manifest"}
+               owner            UTF-8    the folder's mark, if there is one and it fits
                padding          zeros    up to `data_offset`
 
 The blocks are contiguous. "spec" is the `Spec` in plain form (key, sizes, checksum, ...). Numbers
@@ -72,6 +73,7 @@ class BlockFileHeader:
     checksums: tuple[int, ...]
     manifest: bytes
     layout: FileLayout
+    owner: str = ""
 
 
 def compute_file_layout(copy: CopyId, spec: Spec, *, compressed: bool = False) -> FileLayout:
@@ -100,6 +102,7 @@ def encode_header(
     checksums: Sequence[int],
     manifest: bytes,
     layout: FileLayout | None = None,
+    owner: str = "",
 ) -> bytes:
     """Encode a block file's header, padded to `data_offset`."""
     layout = layout or compute_file_layout(copy, spec)
@@ -109,7 +112,9 @@ def encode_header(
         copy, spec, checksums, manifest, (layout.offsets, layout.lengths) if layout.lengths else ()
     )
     header = bytearray(data_offset)
-    header[PREAMBLE_BYTES : PREAMBLE_BYTES + len(meta)] = meta
+    text = meta + owner.encode()
+    text = text if PREAMBLE_BYTES + len(text) <= data_offset else meta
+    header[PREAMBLE_BYTES : PREAMBLE_BYTES + len(text)] = text
     _PREAMBLE.pack_into(header, 0, MAGIC, version, 0, data_offset, len(meta), 0, data_bytes)
     _PREAMBLE.pack_into(
         header, 0, MAGIC, version, 0, data_offset, len(meta), zlib.crc32(header), data_bytes
@@ -171,7 +176,8 @@ def decode_header(name: str, header: bytes, file_bytes: int) -> BlockFileHeader:
         raise TierCorrupt(
             f"the header of {name} is inconsistent: its checksums do not match its manifest"
         )
-    return BlockFileHeader(copy, spec, checksums, manifest, layout)
+    owner = header[PREAMBLE_BYTES + meta_bytes :].partition(b"\0")[0].decode("utf-8", "replace")
+    return BlockFileHeader(copy, spec, checksums, manifest, layout, owner)
 
 
 def _encode_meta(

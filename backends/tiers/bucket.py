@@ -117,6 +117,10 @@ class BucketStore(SharedStore):
         if current < term:
             self._objects.put_object(f"{FENCE_PREFIX}{shard}/{term}")
 
+    def _renew_fence(self) -> None:
+        if term := self._read_fence_term(0):
+            self._objects.put_object(f"{FENCE_PREFIX}0/{term}")
+
     def _read_fence_term(self, shard: int) -> int:
         terms = [name.rpartition("/")[2] for name in self._objects.walk(f"{FENCE_PREFIX}{shard}")]
         return max([int(term) for term in terms if term.isdecimal()], default=0)

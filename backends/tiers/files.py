@@ -7,6 +7,7 @@ folder. Every call is complete when it returns: short reads and writes are conti
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
 import stat
@@ -34,6 +35,8 @@ FILE_MODE: Final = 0o600
 FOLDER_MODE: Final = 0o700
 """Owner-only permissions, because the cached data reveals users' prompts."""
 
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
+
 
 def to_tier_error(error: OSError, action: str, *, definite: bool = True) -> TierError:
     """Translate an OS error during `action` into a `TierError`."""
@@ -54,6 +57,18 @@ def translate_os_errors(action: str, *, definite: bool = True) -> Iterator[None]
         raise to_tier_error(error, action, definite=definite) from error
 
 
+def call_fallocate(fd: int, mode: int, offset: int, length: int) -> int:
+    """Call fallocate(2), and return 0 or the error number."""
+    # Looked up only here, because the playground imports this module and has no such function.
+    failed = _LIBC.fallocate(fd, mode, ctypes.c_int64(offset), ctypes.c_int64(length))
+    return ctypes.get_errno() if failed else 0
+
+
+def _call_syncfs(fd: int) -> None:
+    if _LIBC.syncfs(fd):
+        raise OSError(code := ctypes.get_errno(), os.strerror(code))
+
+
 def skip_bytes(views: list[memoryview], count: int) -> list[memoryview]:
     """Return what remains of `views` after a system call has transferred `count` bytes."""
     for index, view in enumerate(views):
@@ -70,6 +85,10 @@ class Files:
     reliably reports write-back errors, which could be lost if the inode were evicted in between. So
     there is one open file per unpublished copy.
     """
+
+    verified_identity: tuple[object, ...] = ()
+    """The result of `identify` when the mark first matched, or () after a foreign mark."""
+    _has_fallocate = False
 
     def __init__(self, directory: Path) -> None:
         self.directory = Path(directory)
@@ -109,6 +128,17 @@ class Files:
             os.rename(temp_path, self.directory / MARK_NAME)
         self.sync_directory()
 
+    def renew(self, name: str) -> None:
+        """Reset a file's age in place, so that age-based cleaning spares it."""
+        with translate_os_errors(f"renewing {name}"), suppress(FileNotFoundError):
+            os.utime(self._path_of(name))
+
+    def identify(self) -> tuple[object, ...]:
+        """Return a value that changes when the folder is unmounted or replaced."""
+        with translate_os_errors(f"checking {self.directory}"):
+            status = os.stat(self.directory)
+            return status.st_dev, status.st_ino, os.statvfs(self.directory).f_fsid
+
     def vouch(self) -> None:
         """Verify that the folder has the expected mark, and is still the folder that was locked.
 
@@ -122,6 +152,7 @@ class Files:
         if not marker:
             raise self._make_missing_ownership_marker_error()
         if marker != self.owner:
+            self.verified_identity = ()
             raise TierRefused(
                 f"{self.directory} is marked {marker!r}, expected {self.owner!r}: it belongs to "
                 "another cluster, node or store. Give each its own folder, or empty this one if "
@@ -134,6 +165,7 @@ class Files:
                 f"{self.directory} changed after it was opened: a disk was mounted there. Restart "
                 "the node"
             )
+        self.verified_identity = self.verified_identity or self.identify()
 
     def _make_missing_ownership_marker_error(self) -> TierIo:
         return TierIo(
@@ -270,16 +302,20 @@ class Files:
         with self._open_files_lock:
             self._open_files[name] = fd
 
-    def _preallocate(self, fd: int, size: int) -> None:
+    def _preallocate(self, fd: int, size: int, offset: int = 0) -> None:
         # Allocate all space now, so that a full disk is detected before the first block and the
         # blocks are contiguous.
         try:
             if size:
-                os.posix_fallocate(fd, 0, size)
+                # Probe first: where fallocate is unsupported, glibc writes to every page instead.
+                if not self._has_fallocate and (code := call_fallocate(fd, 0, offset, 1)):
+                    raise OSError(code, os.strerror(code))
+                self._has_fallocate = True
+                os.posix_fallocate(fd, offset, size)
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
                 raise
-            os.ftruncate(fd, size)
+            os.ftruncate(fd, offset + size)
 
     def write(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
         """Write `buffers` consecutively from `offset` into a file that `create` opened."""
@@ -306,10 +342,17 @@ class Files:
 
     def sync_directory(self) -> None:
         """Make the folder's entries durable."""
+        self._sync_folder(os.fsync)
+
+    def sync_file_system(self) -> None:
+        """Make all changes durable, including the holes that deletions have punched."""
+        self._sync_folder(_call_syncfs)
+
+    def _sync_folder(self, sync: Callable[[int], None]) -> None:
         with translate_os_errors(f"syncing the directory {self.directory}", definite=False):
             fd = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                os.fsync(fd)
+                sync(fd)
             finally:
                 os.close(fd)
 

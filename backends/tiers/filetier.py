@@ -323,7 +323,12 @@ class FileTier:
         renamed = False
         try:
             encoded = encode_header(
-                copy, header.spec, header.checksums, header.manifest, header.layout
+                copy,
+                header.spec,
+                header.checksums,
+                header.manifest,
+                header.layout,
+                self._files.owner,
             )
             self._files.write(part, 0, [memoryview(encoded)])
             self._files.sync(part)

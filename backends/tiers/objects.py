@@ -7,21 +7,21 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from tempfile import SpooledTemporaryFile
 from threading import Thread, local
-from typing import IO, Final, TypeVar
+from typing import IO, Any, Final, TypeVar, cast
 
 from pinfold.backends.tier import TierCorrupt, TierIo, TierLost, TierRefused
 from pinfold.backends.tiers.files import MARK_NAME, Files, translate_os_errors
 from pinfold.backends.tiers.shared import Misconfigured
 
 try:
-    from obstore.exceptions import BaseError
+    from obstore.exceptions import BaseError, InvalidPathError
     from obstore.store import S3Store
 except ImportError:
     raise TierRefused("an s3:// store needs obstore: pip install 'pinfold[s3]'") from None
@@ -104,13 +104,18 @@ class BucketFiles(Files):
             ):
                 raise Misconfigured(f"{name} contains a space or a line break: remove it")
         with self._translate_s3_errors("opening"):
-            # S3 expects a quick retry after a sporadic 500 or 503. By default, obstore would retry
-            # for minutes.
+            # `client_options` would replace the options from the environment, so use `config`.
+            allow_http = os.environ.get("AWS_ALLOW_HTTP", "true")
             self._s3 = S3Store(
                 bucket,
                 prefix=prefix or None,
-                client_options={"allow_http": True},
-                retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=1)},
+                config=cast(Any, {"allow_http": allow_http, "disable_bulk_delete": True}),
+                # Outlast throttling and slow errors. By default, obstore would retry for minutes.
+                retry_config={
+                    "max_retries": 8,
+                    "retry_timeout": timedelta(seconds=10),
+                    "backoff": {"max_backoff": timedelta(seconds=0.5)},
+                },
             )
 
     @contextmanager
@@ -146,11 +151,34 @@ class BucketFiles(Files):
             f"is, run: {remedy}"
         )
 
+    def renew(self, name: str) -> None:
+        with self._translate_s3_errors("reading", name):
+            content = bytes(self._s3.get(name).bytes())
+        self.put_object(name, content)
+
+    def identify(self) -> tuple[object, ...]:
+        return (self.directory,)
+
     def walk(self, prefix: str | None = None) -> Iterator[str]:
         yield from () if prefix else list(self.staged)
+        # obstore rejects a whole page for one foreign key such as `a//b`. Continue with a listing
+        # that starts at pinfold's names, and then with one that omits subfolders but has no pages.
+        listings: list[Callable[[], Iterable[Any]]] = [
+            lambda: self._s3.list(prefix, chunk_size=1_000),
+            lambda: self._s3.list(prefix, offset="c", chunk_size=1_000),
+            lambda: [self._s3.list_with_delimiter(prefix)["objects"]],
+        ]
+        last = ""
         with self._translate_s3_errors("listing"):
-            for page in self._s3.list(prefix, chunk_size=1_000):
-                yield from (each["path"] for each in page)
+            for listing in listings:
+                try:
+                    done = last
+                    for page in listing():
+                        yield from (last := each["path"] for each in page if each["path"] > done)
+                    return
+                except InvalidPathError:
+                    if listing is listings[-1]:
+                        raise
 
     def size(self, name: str) -> int:
         with self._translate_lookup_errors(name), self._translate_s3_errors("reading", name):
@@ -226,7 +254,7 @@ class BucketFiles(Files):
     def sync(self, name: str = "") -> None:
         """Do nothing, because a completed upload is already durable."""
 
-    sync_directory = sync
+    sync_directory = sync_file_system = sync
 
     def rename(self, old: str, new: str) -> None:
         with translate_os_errors(f"staging {old} in TMPDIR"):

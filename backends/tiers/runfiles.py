@@ -12,7 +12,6 @@ Opening the folder therefore erases the bytes that no link to their file names.
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import re
@@ -28,11 +27,11 @@ from attrs import define, field
 from pinfold.backends.tier import TierError, TierIo
 from pinfold.backends.tiers.blockfile import ALIGN_BYTES
 from pinfold.backends.tiers.direct import DirectFiles, align_up
+from pinfold.backends.tiers.files import call_fallocate as _fallocate
 from pinfold.backends.tiers.files import translate_os_errors
 
 _LINK: Final = re.compile(r"(c[\d.]+)@(\d+)\+(\d+)(\.blocks\d*)")
 _OPEN_RUN: Final = re.compile(r"run-[0-9a-f]{16}\.part")
-_LIBC: Final = ctypes.CDLL(None)
 _PUNCH_HOLE_KEEP_SIZE: Final = 3
 _PIECE_BYTES: Final = 8 << 20
 
@@ -200,7 +199,7 @@ class PackedFiles(DirectFiles):
         run = self._runs[batch.file]
         with translate_os_errors(f"creating {name}"):
             try:
-                os.posix_fallocate(self._open_files[batch.file], run.end, size)
+                self._preallocate(self._open_files[batch.file], size, run.end)
             except OSError:
                 os.ftruncate(self._open_files[batch.file], run.end)
                 raise
@@ -328,8 +327,3 @@ def _punch_hole(fd: int, extent: Extent) -> bool:
     After a failure, the space is freed when the last link to the file is deleted.
     """
     return not _fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, extent.offset, align_up(extent.length))
-
-
-def _fallocate(fd: int, mode: int, offset: int, length: int) -> int:
-    # Looked up only here, because the playground imports this module and has no such function.
-    return int(_LIBC.fallocate(fd, mode, ctypes.c_int64(offset), ctypes.c_int64(length)))

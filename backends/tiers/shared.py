@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from copy import copy as shallow_copy
 from importlib import import_module
 from itertools import islice
 from time import monotonic, time
@@ -23,7 +24,7 @@ from pinfold.backends.tier import (
 )
 from pinfold.backends.tiers import fence
 from pinfold.backends.tiers.blockfile import FileLayout, compute_file_layout
-from pinfold.backends.tiers.files import Files
+from pinfold.backends.tiers.files import MARK_NAME, Files
 from pinfold.backends.tiers.filetier import FileTier, PendingFile, parse_file_name
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
@@ -35,6 +36,10 @@ SCRUB_S: Final = 2.0
 
 No further object is read after this time.
 """
+RENEWAL_S: Final = 3_600.0
+"""The interval at which the mark and the fence are renewed. Expiry rules count in days."""
+WITNESSES_MAX: Final = 8
+"""How many objects are asked for their owner when the mark is missing."""
 
 
 class Misconfigured(TierIo):
@@ -65,6 +70,7 @@ class SharedStore(FileTier):
         # The start times of the previous and the current listing.
         self._listing_starts_ms = (int(time() * 1_000),) * 2
         self._scrub_queue: dict[CopyId, None] = {}
+        self._renew_at = 0.0
 
     def check(self, timeout_s: float = 0, *, write: bool = False) -> str:
         """Test access to the store, and return the content of its mark.
@@ -72,6 +78,43 @@ class SharedStore(FileTier):
         Raises Misconfigured, or TierIo if the store is unreachable.
         """
         return self._files.marked()
+
+    def maintain_mark(self) -> None:
+        """Keep the mark and the fence from expiring, and restore a mark that was deleted."""
+        self._check_open()
+        files = self._files
+        if files.owner and not files.marked():
+            with suppress(TierLost):
+                identity = files.identify()
+                if self._is_provably_same_store(identity) and files.identify() == identity:
+                    files.put_mark(files.owner)
+        if files.owner and monotonic() >= self._renew_at:
+            files.vouch()
+            files.renew(MARK_NAME)
+            self._renew_fence()
+            self._renew_at = monotonic() + RENEWAL_S
+
+    def _renew_fence(self) -> None:
+        self._files.renew(f"{fence.FENCE_PREFIX}0")
+
+    def _is_provably_same_store(self, identity: tuple[object, ...]) -> bool:
+        """Return whether a store without a mark is the one that had it.
+
+        Its objects name their owner. Without such objects, this process must have seen the mark in
+        the same place.
+        """
+        unchecked = FileTier(shallow_copy(self._files))
+        unchecked._files.owner = ""
+        names = islice(unchecked._files.walk(), NAMES_PER_PAGE)
+        copies = sorted([each[0] for each in map(parse_file_name, names) if each and each[1]])
+        owners = set()
+        for copy in copies[-WITNESSES_MAX:]:
+            with suppress(TierLost, TierCorrupt, TierRefused):
+                owners.add(unchecked._read_header(copy).owner)
+        owners.discard("")
+        return (
+            owners == {self._files.owner} if owners else identity == self._files.verified_identity
+        )
 
     def page(self, number: int, sought: Sequence[CopyId]) -> tuple[int, bool, tuple[CopyId, ...]]:
         """Return one page of the listing: its number, whether more follow, and the copy IDs.

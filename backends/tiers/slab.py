@@ -10,9 +10,10 @@ A read needs no message and no guard, and copies the data once.
 A table describes the data area. It has one row per contiguous piece of a block, and the rows of an
 instance form a linked list. The first row holds a stamp that is unique to the instance, and that is
 written last and cleared first. A reader that sees the same stamp before and after its copy has
-therefore read no later data. It still verifies the checksums. A hash index maps each group to its
-first row. A group that does not fit in the index (about one in a million) is read by message, as
-from another host.
+therefore read no later data. Python has no memory barriers, so the reader also follows a chain of
+checksums: the first row's binds the stamp and the group to the manifest, the manifest covers the
+rows, and the rows cover the data. A hash index maps each group to its first row. A group that does
+not fit in the index (about one in a million) is read by message, as from another host.
 
 Only the node's mapping is writable, so a bug in a reader cannot corrupt the data. Another process
 of the same user could still deliberately reopen the memory for writing. This module uses only the
@@ -25,6 +26,7 @@ import ctypes
 import mmap
 import os
 import struct
+import zlib
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -33,7 +35,7 @@ from attrs import define
 from pinfold.backends.checksums import CHECKSUM_NAMES
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
-from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, NodeName, Runs
+from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, NodeName, Runs, manifest_hash
 
 _MAGIC: Final = b"pinslab2"
 _HEADER: Final = struct.Struct("<8s2Q64p")
@@ -44,6 +46,8 @@ _INSTANCE_FIELDS: Final = struct.Struct("<4Q2I16s16s")
 In order: stamp; shard, revision and ordinal of the copy ID; number of byte ranges; checksum
 algorithm; group ID; manifest hash.
 """
+_BINDING: Final = struct.Struct("<I")
+"""Follows the instance fields: their CRC-32 with the lowest bit set, or 0 from an older node."""
 _PIECE_FIELDS: Final = struct.Struct("<4Q")
 """The fields that describe one contiguous byte range of a block, stored in each table row.
 
@@ -93,6 +97,7 @@ class Slab:
             raise ValueError(
                 "the shared memory layout is incompatible with this version of pinfold"
             )
+        memory.madvise(mmap.MADV_DONTDUMP)  # a core file would hold every tenant's data
         self.node = NodeName(name.decode())
         rows, index, data_offset = _compute_section_offsets(self.slots, size)
         self._rows = view[rows:index]
@@ -138,16 +143,11 @@ class Slab:
             _PIECE_FIELDS.pack_into(self._rows, row * _ROW_BYTES + _PIECE_OFFSET, *piece, next_row)
         first = rows[0]
         algorithm = CHECKSUM_NAMES.index(spec.checksum)
-        _INSTANCE_FIELDS.pack_into(
-            self._rows,
-            first * _ROW_BYTES,
-            0,
-            *instance.copy,
-            len(rows),
-            algorithm,
-            spec.group,
-            manifest,
+        head = _INSTANCE_FIELDS.pack(
+            self._next_stamp, *instance.copy, len(rows), algorithm, spec.group, manifest
         )
+        head += _BINDING.pack(zlib.crc32(head) | 1)
+        self._rows[first * _ROW_BYTES + 8 : first * _ROW_BYTES + len(head)] = head[8:]
         self._stamps[first * _ROW_BYTES // 8] = self._next_stamp
         self._next_stamp += 1
         self._instance_rows[instance.copy, instance.slots] = spec.group, rows
@@ -188,15 +188,20 @@ class Slab:
         return bool(self._stamps[entry.first_row * _ROW_BYTES // 8] == entry.stamp)
 
     def _read_entry(self, first: int, group: GroupId) -> SlabEntry | None:
+        head = bytes(self._rows[first * _ROW_BYTES : first * _ROW_BYTES + _PIECE_OFFSET])
         stamp, shard, revision, ordinal, count, algorithm, stored_group, manifest = (
-            _INSTANCE_FIELDS.unpack_from(self._rows, first * _ROW_BYTES)
+            _INSTANCE_FIELDS.unpack_from(head)
         )
         if not stamp or stored_group != group:
+            return None
+        (binding,) = _BINDING.unpack_from(head, _INSTANCE_FIELDS.size)
+        if binding not in (0, zlib.crc32(head[: _INSTANCE_FIELDS.size]) | 1):
             return None
         blocks: list[Pieces] = []
         checksums: list[int] = []
         pieces: list[Piece] = []
-        row, end = first, len(self.data)
+        sizes: list[int] = []
+        row, end, block_bytes = first, len(self.data), 0
         for _ in range(count):
             start, size, checksum, row = _PIECE_FIELDS.unpack_from(
                 self._rows, row * _ROW_BYTES + _PIECE_OFFSET
@@ -204,13 +209,14 @@ class Slab:
             if start + size > end or row >= self.slots:
                 return None  # the rows changed during this read
             pieces.append((start, start + size))
+            block_bytes += size
             if checksum != _BLOCK_CONTINUES:
+                sizes.append(block_bytes)
                 checksums.append(checksum)
                 blocks.append(tuple(pieces))
-                pieces = []
-        if not blocks:
-            # The node reused the rows during this read, so they describe no complete block.
-            return None
+                pieces, block_bytes = [], 0
+        if manifest_hash(CHECKSUM_NAMES[algorithm], tuple(sizes), tuple(checksums)) != manifest:
+            return None  # some rows belong to another instance
         copy = CopyId(shard, revision, ordinal)
         return SlabEntry(
             first,

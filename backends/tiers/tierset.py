@@ -150,6 +150,8 @@ class TierSet:
         store = self.stores.get(transfer.store)
         if store is None:
             raise TierRefused(f"this node has no store {transfer.store}")
+        if transfer.page and isinstance(store, SharedStore):
+            store.maintain_mark()
         if transfer.fence is not None and isinstance(store, FencedStore):
             store.fence(*transfer.fence)
         if not (transfer.page and isinstance(store, SharedStore)):

@@ -1,9 +1,14 @@
 """Tests of how a bucket is used: parallelism, expiry, throttling and options.
 
-They run in process on obstore's memory store. `test_tier_bucket.py` uses a real S3 server.
+They run in process, on a memory store or a mock. `test_tier_bucket.py` uses a real S3 server.
 """
 
+import os
 import threading
+import time
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from attrs import evolve
@@ -12,16 +17,20 @@ pytest.importorskip("obstore")
 
 from obstore.store import MemoryStore
 
-from pinfold.backends.tiers import objects
+from pinfold.backends.tier import TierIo, TierRefused
+from pinfold.backends.tiers import objects, shared
 from pinfold.backends.tiers.bucket import BucketStore
 from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier
-from pinfold.core.effects import CloneInstance, Instance
-from pinfold.core.events import InstanceCloned
+from pinfold.backends.tiers.remote import RemoteDirectoryStore
+from pinfold.backends.tiers.tierset import TierSet
+from pinfold.core.effects import CloneInstance, Instance, ListStore
+from pinfold.core.events import InstanceCloned, StoreListed, WorkFailed
 from pinfold.core.ids import Tier
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance as Suite
 from tests.support.processes import wait_until
+from tests.support.seaweed import local_aws_environment
 
 
 @pytest.fixture
@@ -59,3 +68,186 @@ def test_small_objects_load_in_parallel_with_one_request_each(memory):
 @pytest.mark.parametrize("size", [0, 2 << 20, (2 << 20) + 1, 8 << 20, 64 << 20])
 def test_parallel_transfers_fit_in_the_buffer_limit(memory, size):
     assert 0 <= BucketStore("s3://bucket").count_parallel_transfers(size) * size <= 64 << 20
+
+
+@pytest.fixture(params=["folder", "bucket"])
+def open_store(request, memory, tmp_path):
+    def open_and_claim(mark=""):
+        is_folder = request.param == "folder"
+        store = RemoteDirectoryStore(tmp_path / "s") if is_folder else BucketStore("s3://bucket")
+        if mark:
+            store.claim(mark, marked=False, used=False)
+        return store
+
+    return open_and_claim
+
+
+def scan(store):
+    return TierSet({}, {"cold": store}).run(ListStore(1, "cold", page=1))
+
+
+def restart(open_store, mark):
+    with pytest.raises(TierIo, match="no ownership marker"):
+        (store := open_store()).claim(mark, marked=True, used=True)
+    return store
+
+
+def expire_everything(store):
+    files = store._files
+    for name in files.names():
+        files.remove(name)
+
+
+def test_restarted_node_restores_mark_that_objects_vouch_for(open_store):
+    Suite.put(first := open_store("c1 cold"), sample := make_sample(1))
+    first._files.remove("mark")
+    assert scan(store := restart(open_store, "c1 cold")).objects == (sample.copy,)
+    assert store.check(5) == "c1 cold"
+
+
+def test_running_node_restores_mark_of_emptied_store(open_store):
+    Suite.put(store := open_store("c1 cold"), make_sample(1))
+    expire_everything(store)
+    assert isinstance(scan(restart(open_store, "c1 cold")), WorkFailed), "it may be another place"
+    assert scan(store) == StoreListed(1, "cold", (), page=1)
+    Suite.put(store, make_sample(2))
+
+
+def check_foreign_store_is_left_alone(open_store):
+    expire_everything(previous := open_store("c1 cold"))
+    Suite.put(other := open_store("c2 cold"), sample := make_sample(1))
+    other._files.remove("mark")
+    for store in (previous, restart(open_store, "c1 cold")):
+        assert isinstance(scan(store), WorkFailed)
+        assert store.check(5) == ""
+    assert scan(other).objects == (sample.copy,)
+
+
+def test_other_clusters_store_is_never_marked(open_store):
+    check_foreign_store_is_left_alone(open_store)
+
+
+def test_other_clusters_bucket_is_never_marked(memory):
+    def open_bucket(mark=""):
+        store = BucketStore("s3://bucket")
+        if mark:
+            store.claim(mark, marked=False, used=False)
+        return store
+
+    check_foreign_store_is_left_alone(open_bucket)
+
+
+def test_store_seen_with_foreign_mark_is_not_reclaimed(memory):
+    (store := BucketStore("s3://bucket")).claim("c1 cold", marked=False, used=False)
+    memory.put("mark", b"c2 cold")
+    with pytest.raises(TierRefused):
+        store.copies()
+    memory.delete("mark")
+    assert isinstance(scan(store), WorkFailed)
+
+
+def test_unmounted_folder_is_never_marked(tmp_path):
+    (store := RemoteDirectoryStore(folder := tmp_path / "s")).claim("c", marked=False, used=False)
+    folder.rename(tmp_path / "away")
+    assert isinstance(scan(store), WorkFailed)
+    folder.mkdir()
+    assert isinstance(scan(store), WorkFailed)
+    assert os.listdir(folder) == []
+
+
+def test_scan_renews_mark_and_fence(memory, tmp_path, monkeypatch):
+    folder, bucket = RemoteDirectoryStore(tmp_path), BucketStore("s3://bucket")
+
+    def scan_and_find_young_files():
+        for path in tmp_path.iterdir():
+            os.utime(path, (0, 0))
+        before = {each["path"]: each["e_tag"] for each in memory.list().collect()}
+        assert {type(scan(store)) for store in (folder, bucket)} == {StoreListed}
+        return {path.name for path in tmp_path.iterdir() if path.stat().st_mtime} | {
+            f"s3:{name}" for name, tag in before.items() if memory.head(name)["e_tag"] != tag
+        }
+
+    for store in (folder, bucket):
+        store.claim("c1 cold", marked=False, used=False)
+        store.fence(0, 7)
+    everything = {"mark", "fence.0", "s3:mark", "s3:fence.0/7"}
+    assert (scan_and_find_young_files(), scan_and_find_young_files()) == (everything, set())
+    monkeypatch.setattr(shared, "monotonic", lambda: time.monotonic() + shared.RENEWAL_S)
+    assert scan_and_find_young_files() == everything
+
+
+@contextmanager
+def serve(handler):
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            with local_aws_environment(f"http://127.0.0.1:{server.server_port}"):
+                yield
+        finally:
+            server.shutdown()
+
+
+@contextmanager
+def serve_responses(respond):
+    """Yield the requests to a loopback server whose status codes come from `respond`."""
+    requests = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_DELETE(self):
+            requests.append((self.command, self.headers["User-Agent"]))
+            self.send_response(respond(len(requests)))
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+        def log_message(self, *_):
+            pass
+
+    with serve(Handler):
+        yield requests
+
+
+def test_deletion_is_a_plain_request_with_the_environments_options(monkeypatch):
+    with serve_responses(lambda _: 204) as requests:
+        monkeypatch.setenv("AWS_USER_AGENT", "site/1")
+        objects.BucketFiles("s3://bucket").remove("name")
+        monkeypatch.setenv("AWS_TIMEOUT", "soon")
+        with pytest.raises(TierIo, match="soon"):
+            objects.BucketFiles("s3://bucket")
+    assert requests == [("DELETE", "site/1")]
+
+
+def test_request_outlasts_a_slow_error_and_throttling():
+    def respond(number):
+        time.sleep(1.1 if number == 1 else 0)
+        return {1: 500, 2: 503, 3: 429, 4: 503}.get(number, 204)
+
+    with serve_responses(respond) as requests:
+        objects.BucketFiles("s3://bucket").remove("name")
+    assert len(requests) == 5
+
+
+@pytest.mark.parametrize("foreign", ["/x", "a//x", "logs//x", "logs/../x", "logs/\x7f"])
+def test_foreign_key_does_not_fail_the_listing(foreign):
+    """obstore cannot create such keys, so a mock lists them, two keys per page."""
+    ours = [f"c0.{number}.0.blocks" for number in range(5)]
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            query = {name: each[0] for name, each in parse_qs(urlsplit(self.path).query).items()}
+            after = query.get("continuation-token") or query.get("start-after", "")
+            keys = sorted(f"kv/{name}" for name in (*ours, foreign))
+            keys = [k for k in keys if k > after and ("delimiter" not in query or "/" not in k[3:])]
+            date = "<Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified>"
+            rows = [f"<Contents><Key>{key}</Key>{date}</Contents>" for key in keys[:2]]
+            rows += (
+                [f"<NextContinuationToken>{keys[1]}</NextContinuationToken>"] if keys[2:] else []
+            )
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(f"<ListBucketResult>{''.join(rows)}</ListBucketResult>".encode())
+
+        def log_message(self, *_):
+            pass
+
+    with serve(Handler):
+        assert list(objects.BucketFiles("s3://bucket/kv").walk()) == ours
