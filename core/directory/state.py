@@ -456,8 +456,8 @@ class ScanProgress:
     steward: NodeName
     number: int
     revision: int
-    unseen: dict[CopyId, GroupId]
-    """Recorded copies that no page has listed yet. Updated in place."""
+    unseen: list[list[CopyId]]
+    """Recorded copies that no page has listed yet, in sorted sublists. Updated in place."""
     page: int = 1
     is_clean: bool = True
 
@@ -705,6 +705,8 @@ class DirectoryState:
 
     The next `Tick` evicts for them.
     """
+    over_quota: dict[str, int] = _make_dict_field()
+    """Tenants that holds keep above their quota. Each repair pass retries their eviction."""
     recounting: GroupId | None = None
     """Progress of recomputing tenant usage after a quota change: the ID of the last group
     processed, or None if no recomputation is running.
@@ -727,6 +729,8 @@ class DirectoryState:
     """Per draining node, how many of its copies the drain has examined since any record, hold or
     node last changed. The drain pauses once it has examined them all.
     """
+    drain_after: dict[NodeName, CopyId] = _make_dict_field()
+    """Per draining node, the last copy that the drain has examined."""
     eviction_blocked: bool = False
     """True if eviction could not reach a low watermark. Releasing a hold then triggers eviction
     again.
@@ -735,9 +739,9 @@ class DirectoryState:
     """The directory time at which the next `Tick` is needed."""
     placed: int = 0
     """The number of groups stored so far: the logical clock of eviction and placement."""
-    expiring_nodes: dict[NodeName, int] = _make_dict_field()
-    """Nodes whose lease has expired, with the number of their copies that still have to be made
-    absent or removed. Each `Tick` processes one batch.
+    expiring_nodes: dict[NodeName, CopyId] = _make_dict_field()
+    """Nodes whose lease has expired, with the last of their copies that was made absent or removed.
+    Each `Tick` processes one batch.
     """
     orphaned_owners: dict[Owner, None] = _make_dict_field()
     """Session names and IDs that have no session left but still have holds. Each `Tick` releases

@@ -43,6 +43,7 @@ def on_tick(ctx: StepContext) -> None:
         state.repair_at = now + ctx.config.repair_ms
         state.futile_visits.clear()  # a move's backoff may have ended since the last visit
         state.slow_to_free.clear()
+        state.quota_pressure, state.over_quota = state.over_quota | state.quota_pressure, {}
     for session in [session_id for session_id, due in state.session_due.items() if due <= now]:
         released = sessions.end_session(ctx, session)
         if released:

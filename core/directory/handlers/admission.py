@@ -104,8 +104,10 @@ def _choose_node_and_evict_for_put(
     )
     if node and (quota := quotas.quota_of(ctx.config, tenant, ctx.state.tenants)):
         booked_slots, records = booked.get(tenant, (0, 0))
-        if slots * 1000 > quota * ctx.config.high or not eviction.evict_for_quota(
-            ctx, tenant, booked_slots + slots, records + 1
+        if (
+            slots * 1000 > quota * ctx.config.high
+            or quotas.exceeds_quota(ctx.state, ctx.config, tenant, 0, 0)
+            or not eviction.evict_for_quota(ctx, tenant, booked_slots + slots, records + 1)
         ):
             return placement.NO_NODE
         booked[tenant] = booked_slots + slots, records + 1

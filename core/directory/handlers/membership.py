@@ -5,8 +5,6 @@ See Fencing and "Node leases and rejoining" in protocol.md.
 
 from __future__ import annotations
 
-from itertools import islice
-
 from pinfold.core import effects, orders
 from pinfold.core.answers import DrainAccepted, ItemAnswer
 from pinfold.core.commands import Drain
@@ -14,6 +12,7 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import pinning, purging
 from pinfold.core.directory.policy import read_rates, tenants
 from pinfold.core.directory.records import capacity, leases, migration
+from pinfold.core.directory.records.indexes import list_copies_after
 from pinfold.core.directory.records.ledger import (
     find_copy,
     gather_transition_inputs,
@@ -24,7 +23,7 @@ from pinfold.core.directory.state import DirectoryState, Group, Mark, Node, Node
 from pinfold.core.effects import Send
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, Reason, Role, Tier
+from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName, Peer, Reason, Role, Tier
 from pinfold.core.reports import Heartbeat, Register
 
 RECORDED_ADDRESS = Peer("")
@@ -339,7 +338,7 @@ def expire_node_lease(ctx: StepContext, node: Node) -> None:
     state.read_rates.pop(node.name, None)
     state.links[node.name] = NodeLink(0, ctx.now, False)
     ctx.increment_counter("lapses")
-    state.expiring_nodes[node.name] = len(state.copies_at.get(node.name, ()))
+    state.expiring_nodes[node.name] = NO_COPY
     mark_or_remove_copies_of_expired_node(ctx, node.name)
     for group_id in tuple(state.moves.get(node.name, ())):
         _abort_spill(ctx, state.groups[group_id])
@@ -352,19 +351,17 @@ def mark_or_remove_copies_of_expired_node(ctx: StepContext, name: NodeName) -> N
     been detected yet. The node cannot register again until all of its copies are processed.
     """
     state, config = ctx.state, ctx.config
-    copies_here = state.copies_at.get(name, {})
-    remaining = min(state.expiring_nodes.pop(name), len(copies_here))
-    batch = list(islice(copies_here.items(), min(remaining, config.housekeeping_items)))
-    for copy_id, group_id in batch:
-        if copy_id in copies_here:
-            copies_here[copy_id] = copies_here.pop(copy_id)
+    limit = config.housekeeping_items
+    batch = list_copies_after(state, name, state.expiring_nodes.pop(name), limit + 1)
+    for copy_id in batch[:limit]:
+        if group_id := state.group_of.get(copy_id):
             _mark_or_remove_copy_of_expired_node(ctx, copy_id, group_id, config.absent_limit_ms)
-    if remaining > len(batch):
-        state.expiring_nodes[name] = remaining - len(batch)
+    if len(batch) > limit:
+        state.expiring_nodes[name] = batch[-2]
         ctx.request_tick(ctx.now)
 
 
-def find_expiring_nodes(state: DirectoryState) -> dict[NodeName, int]:
+def find_expiring_nodes(state: DirectoryState) -> dict[NodeName, CopyId]:
     """Return the nodes with an expired lease whose copies are not all recorded as absent yet.
 
     This lets a new term resume the work that the previous term left unfinished.
@@ -378,7 +375,7 @@ def find_expiring_nodes(state: DirectoryState) -> dict[NodeName, int]:
             if not node.alive
         )
         if any(copy is not None and not copy.absent for copy in copies):
-            expiring[node.name] = len(copies_here)
+            expiring[node.name] = NO_COPY
     return expiring
 
 
@@ -428,7 +425,14 @@ def delete_node_record(ctx: StepContext, name: NodeName) -> None:
         ctx.persist.append((effects.MARKS, name, None))
     if state.restored.pop(name, None) is not None:
         ctx.persist.append((effects.RESTORED, name, None))
-    for table in (state.idle, state.links, state.numbers, state.shrunk, state.balanced_at):
+    for table in (
+        state.idle,
+        state.links,
+        state.numbers,
+        state.shrunk,
+        state.balanced_at,
+        state.drain_after,
+    ):
         table.pop(name, None)
     ctx.increment_counter("nodes_forgotten")
 
@@ -447,5 +451,6 @@ def handle_drain(ctx: StepContext, body: Drain) -> ItemAnswer | Refusal:
         state.nodes[node.name] = changed
         ctx.persist.append((effects.NODES, node.name, changed))
         state.futile_visits.clear()
+        state.drain_after.pop(node.name, None)
         ctx.request_tick(ctx.now)
     return DrainAccepted(node.name, len(state.copies_at.get(node.name, {})), ctx.revision)

@@ -52,7 +52,7 @@ PASS_START: Final = GroupId(b"")
 BATCHES_PER_TICK: Final = 16
 """Groups that all purges together examine per `Tick`, in multiples of `housekeeping_items`.
 
-The batch can be large, because nearly all groups do not match.
+The batch can be large, because it ends once a quarter of its groups have been evicted.
 """
 
 TENANT_PURGES_MAX: Final = 16
@@ -155,15 +155,14 @@ def advance_purges(ctx: StepContext, may_start: bool) -> None:
         if after == PASS_START and not may_start:
             continue
         batch = list(islice(iter_ids_greater_than(state.sorted_groups, after), batch_size))
-        found = [
-            group_id
-            for group_id in batch
-            if _purge_group(ctx, state.groups[group_id], state.purges[name])
-        ]
-        state.purge_passes[name] = (
-            (batch[-1], found_earlier or bool(found)) if batch else (PASS_START, False)
-        )
+        found, last_revision = found_earlier, ctx.revision + max(4, batch_size // 4)
+        for group_id in batch:
+            found = _purge_group(ctx, state.groups[group_id], state.purges[name]) or found
+            state.purge_passes[name] = group_id, found
+            if ctx.revision >= last_revision:
+                break
         if not batch:
+            state.purge_passes[name] = PASS_START, False
             _finish_purge_pass(ctx, name, found_earlier)
 
 

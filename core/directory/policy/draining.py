@@ -5,11 +5,10 @@ In a full cluster, the least valuable groups of any node are evicted to free spa
 
 from __future__ import annotations
 
-from itertools import islice
-
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement, ranking
 from pinfold.core.directory.records import capacity, health, migration
+from pinfold.core.directory.records.indexes import list_copies_after
 from pinfold.core.directory.records.ledger import (
     find_copy,
     gather_transition_inputs,
@@ -18,7 +17,7 @@ from pinfold.core.directory.records.ledger import (
 from pinfold.core.directory.records.table import MOVING, On
 from pinfold.core.directory.records.transitions import NULL_COPY, is_readable
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState, Group, Node
-from pinfold.core.ids import AUTHORITATIVE, REPLICA, Cause, NodeName, Reason
+from pinfold.core.ids import AUTHORITATIVE, NO_COPY, REPLICA, Cause, NodeName, Reason
 
 
 def has_drain_work(state: DirectoryState, config: DirectoryConfig, node: Node) -> bool:
@@ -41,8 +40,10 @@ def advance_drain(ctx: StepContext, node: Node) -> None:
     """
     state, config = ctx.state, ctx.config
     copies_here = state.copies_at.get(node.name, {})
-    first_revision = ctx.revision
-    for copy_id, group_id in list(islice(copies_here.items(), config.housekeeping_items)):
+    first_revision, limit = ctx.revision, min(config.housekeeping_items, len(copies_here))
+    batch = list_copies_after(state, node.name, state.drain_after.get(node.name, NO_COPY), limit)
+    batch += list_copies_after(state, node.name, NO_COPY, limit - len(batch))
+    for copy_id, group_id in [(copy_id, copies_here[copy_id]) for copy_id in batch]:
         if not has_drain_work(state, config, node):
             return
         while _evict_instead_of_moving(ctx, state.groups[group_id], node):
@@ -66,7 +67,7 @@ def advance_drain(ctx: StepContext, node: Node) -> None:
         ):
             state.futile_visits[node.name] = len(copies_here)
             return
-        copies_here[copy_id] = copies_here.pop(copy_id)
+        state.drain_after[node.name] = copy_id
         state.futile_visits[node.name] = state.futile_visits.get(node.name, 0) + 1
 
 

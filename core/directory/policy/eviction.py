@@ -87,7 +87,8 @@ def evict_for_quota(ctx: StepContext, tenant: str, slots: int, records: int = 1)
     fits = not slots or state.tenant_slots.get(tenant, 0) + slots - quota <= sum(
         [ranking.evictable_slots(ctx, scope) for scope in scopes]
     )
-    slots = slots if fits else 0
+    # A tenant that is already above its quota is reduced in batches first.
+    slots = slots if fits and not quotas.exceeds_quota(state, config, tenant, 0, 0) else 0
     records = records if slots else 0
     state.quota_pressure[tenant] = count = 0
     while (
@@ -109,6 +110,8 @@ def evict_for_quota(ctx: StepContext, tenant: str, slots: int, records: int = 1)
             or not _evict_victim(ctx, state.groups[rank[-1]], location)
         ):
             fits = fits and not (slots and needed)
+            if quotas.exceeds_quota(state, config, tenant, 0, 0):
+                state.over_quota[tenant] = 0
             break
         count += 1
     del state.quota_pressure[tenant]
@@ -153,6 +156,7 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
     Also free up to one batch toward the low watermark. Return False if `slots` cannot be freed.
     """
     state, config = ctx.state, ctx.config
+    slots = 0 if capacity.is_shrinking(ctx, location) else slots
     excess = _excess_slots(ctx, location, slots)
     missing = (
         state.used.get(location, 0)

@@ -149,7 +149,7 @@ def _can_place_on_node(ctx: StepContext, name: NodeName, slots: int, evicting: b
         state.nodes[name], slots
     ):
         return False
-    if not evicting or name in state.slow_to_free:
+    if not evicting or name in state.slow_to_free or capacity.is_shrinking(ctx, name):
         return capacity.has_capacity(
             ctx, name, slots + (state.claimed.get(name, 0) if evicting else 0)
         )

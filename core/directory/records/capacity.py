@@ -131,6 +131,15 @@ def has_capacity(ctx: StepContext, location: NodeName, slots: int) -> bool:
     return ctx.state.used.get(location, 0) + slots <= effective_capacity(ctx, location, slots)
 
 
+def is_shrinking(ctx: StepContext, location: NodeName) -> bool:
+    """Return whether eviction has yet to catch up with a location's reduced capacity.
+
+    Ticks evict the excess in batches. No request evicts there meanwhile, because it would have to
+    evict all of the excess in one step.
+    """
+    return location in ctx.state.shrunk and compute_slot_shortfall(ctx, location, 0) > 0
+
+
 def compute_slot_shortfall(ctx: StepContext, node: NodeName, slots: int) -> int:
     """Return how many slots must be evicted from a node so that `slots` more fit.
 

@@ -156,6 +156,19 @@ def remove_sorted(sublists: list[list[Id]], item: Id) -> None:
         del sublists[position]
 
 
+def discard_sorted(sublists: list[list[Id]], item: Id) -> None:
+    """Remove `item` if it is present."""
+    position = bisect_right(sublists, item, key=_first) - 1
+    if position >= 0 and sublists[position][bisect_right(sublists[position], item) - 1] == item:
+        remove_sorted(sublists, item)
+
+
+def list_copies_after(
+    state: DirectoryState, location: NodeName, after: CopyId, limit: int
+) -> list[CopyId]:
+    return list(islice(iter_ids_greater_than(state.sorted_copies.get(location, []), after), limit))
+
+
 def iter_ids_greater_than(sublists: list[list[Id]], item: Id) -> Iterator[Id]:
     """Return an iterator over the IDs greater than `item`, in order."""
     position = max(0, bisect_right(sublists, item, key=_first) - 1)

@@ -16,6 +16,7 @@ from pinfold.core.directory.records.holds import mark_hold_lost
 from pinfold.core.directory.records.indexes import (
     add_count,
     cache_route,
+    discard_sorted,
     insert_sorted,
     remove_sorted,
     schedule_group_background_work,
@@ -355,6 +356,8 @@ def _on_copy_removed(ctx: StepContext, copy: Copy) -> None:
     copies_here = state.copies_at[copy.node]
     del copies_here[copy.id]
     remove_sorted(state.sorted_copies[copy.node], copy.id)
+    if copy.store and (scan := state.scans.get(copy.node)) and scan.listing:
+        discard_sorted(scan.listing.unseen, copy.id)
     if not copies_here:
         del state.copies_at[copy.node], state.sorted_copies[copy.node]
         ctx.emptied.append(copy.node)

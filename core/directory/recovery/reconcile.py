@@ -5,7 +5,7 @@ See Fencing and Reconciliation in protocol.md.
 
 from __future__ import annotations
 
-from itertools import chain, islice
+from itertools import chain
 from typing import Final
 
 from pinfold.core import orders
@@ -14,7 +14,7 @@ from pinfold.core.directory.handlers import membership
 from pinfold.core.directory.records import migration
 from pinfold.core.directory.records.indexes import (
     does_inventory_entry_match_record,
-    iter_ids_greater_than,
+    list_copies_after,
 )
 from pinfold.core.directory.records.ledger import (
     find_authoritative_copy,
@@ -314,11 +314,7 @@ def _compare_next_copies(
     """
     state = ctx.state
     part, is_last_part = comparison.parts[0], len(comparison.parts) == 1
-    recorded = list(
-        islice(
-            iter_ids_greater_than(state.sorted_copies.get(node.name, []), comparison.after), limit
-        )
-    )
+    recorded = list_copies_after(state, node.name, comparison.after, limit)
     if not is_last_part:
         upto = part[-1].copy if part else comparison.after
         recorded = [copy_id for copy_id in recorded if copy_id <= upto]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Final
 
 from pinfold.core import orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import migration
-from pinfold.core.directory.records.ledger import NO_COPIES, find_copy, send_store_scan_order
+from pinfold.core.directory.records.indexes import discard_sorted
+from pinfold.core.directory.records.ledger import find_copy, send_store_scan_order
 from pinfold.core.directory.recovery import adoption
 from pinfold.core.directory.state import OrderedScan, ScanProgress
 from pinfold.core.evolve import evolve
@@ -29,11 +31,10 @@ def reconcile_scan_page(ctx: StepContext, scan: OrderedScan, fact: StoreScanned)
     """
     state, listing, sought = ctx.state, scan.listing, dict.fromkeys(scan.sought)
     if listing is None or fact.page <= 1:
-        listing = ScanProgress(
-            scan.node, scan.number, scan.revision, dict(state.copies_at.get(fact.store, {}))
-        )
+        recorded = [sublist.copy() for sublist in state.sorted_copies.get(fact.store, ())]
+        listing = ScanProgress(scan.node, scan.number, scan.revision, recorded)
     for copy_id in fact.objects:
-        listing.unseen.pop(copy_id, None)
+        discard_sorted(listing.unseen, copy_id)
     missing = [] if fact.more else _remove_or_recheck_copies_missing_from_scan(ctx, listing, sought)
     unknown = [
         object_id
@@ -69,9 +70,11 @@ def _remove_or_recheck_copies_missing_from_scan(
     Remove those that are known to be gone, and return those that must first be looked up by name.
     """
     state, missing = ctx.state, []
-    for copy_id, group_id in listing.unseen.items():
-        copy = find_copy(state.copies.get(group_id, NO_COPIES), copy_id)
-        if copy is None:
+    for copy_id in chain.from_iterable(map(tuple, listing.unseen.copy())):
+        if len(missing) == LOOKUPS_MAX:
+            break
+        group_id = state.group_of.get(copy_id)
+        if group_id is None or (copy := find_copy(state.copies[group_id], copy_id)) is None:
             continue
         group = state.groups[group_id]
         if copy.role is FREEING and state.ordered.get(copy_id, 0) <= listing.number:

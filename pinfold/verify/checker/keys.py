@@ -158,7 +158,7 @@ def make_directory_key(state: DirectoryState) -> Key:
         ),
         (tuple(state.slow_to_free), tuple(state.shared_prefixes), tuple(state.prefetches.items())),
         tuple(sorted(state.quota_pressure.items())),
-        tuple(sorted(state.futile_visits.items())),
+        (tuple(sorted(state.futile_visits.items())), tuple(sorted(state.drain_after.items()))),
         state.eviction_blocked,
         state.repair_at > clock,
         tuple(access_order),

@@ -7,24 +7,29 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from attrs import evolve, fields_dict
 
 from pinfold.core import commands as commands
 from pinfold.core.answers import Refused
 from pinfold.core.directory.policy import ranking
 from pinfold.core.directory.policy.policies import POLICIES
+from pinfold.core.directory.records import large_tables
+from pinfold.core.directory.state import DirectoryState, StoreSpec
 from pinfold.core.events import Tick
-from pinfold.core.ids import Peer
+from pinfold.core.ids import Peer, State
 from pinfold.core.reports import Heartbeat, Inventory, Register, Report, Sealed
 from tests.support.directory_harness import (
     CLIENT,
     MANIFEST,
     N1,
     N2,
+    STORE,
     DirectoryHarness,
     group_id_of,
     make_inventory_entry,
     make_spec,
 )
+from tests.support.directory_walk import DirectoryWalk
 
 NAMES = "ABCDE"
 FEW, MANY = 60, 240
@@ -229,3 +234,83 @@ def test_reused_session_name_inherits_no_orphaned_holds() -> None:
     opened = world.send_request(commands.OpenSession(CLIENT, "again", "job"))
     assert not isinstance(opened, Refused)
     assert (opened.holds, world.state.holds, world.state.orphaned_owners) == ((), {}, {})
+
+
+def test_split_tables_behave_like_dicts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The harness checks every step of a random walk, in which each restart splits the tables."""
+    monkeypatch.setattr(large_tables, "SPLIT_SIZE", 0)
+    walk = DirectoryWalk(3)
+    walk.run(100)
+    walk.restart_directory()
+    walk.run(400)
+    walk.settle()
+    assert type(walk.harness.state.groups) is large_tables.SplitTable
+
+
+def test_no_dict_grows_with_the_number_of_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Resizing a dict takes time in proportion to its size."""
+    monkeypatch.setattr(large_tables, "SPLIT_SIZE", 50)
+    world = FullNodeHarness(1_500, held=True, high=1000, low=1000, quotas=(("*", 10**6),))
+    world.step_without_invariant_checks(Heartbeat(N1, world.incarnation_of(N1), 1, 0, last=True))
+    while world.state.expiring_nodes:
+        world.step_without_invariant_checks(Tick())
+    tables = [(name, getattr(world.state, name)) for name in fields_dict(DirectoryState)]
+    tables += [
+        (name, inner) for name, table in tables if type(table) is dict for inner in table.values()
+    ]
+    assert [name for name, table in tables if type(table) is dict and len(table) > 1_200] == []
+
+
+@pytest.mark.parametrize("limit", ["quota", "node"])
+@pytest.mark.parametrize("wait", [False, True])
+def test_put_does_not_evict_all_excess_of_a_reduced_limit(limit: str, wait: bool) -> None:
+    world = FullNodeHarness(MANY, high=1000, low=1000)
+    step = world.step_without_invariant_checks
+    step(world.make_sequenced_command(commands.Drain(N2)))
+    if limit == "quota":
+        step(world.make_sequenced_command(commands.SetLimits("t", quota_bytes=10 * 4096)))
+        while world.state.recounting is not None:
+            step(Tick())
+    else:
+        step(Register(N1, "b1", Peer("node/n1"), 10))
+    step(world.make_sequenced_command(commands.Create(make_spec("new"), wait=wait)))
+    step(Tick())
+    assert 0 < world.get_counter("evictions") <= 6
+
+
+def test_purge_evicts_a_bounded_batch_per_step() -> None:
+    world = FullNodeHarness(MANY, high=1000, low=1000)
+    world.step_without_invariant_checks(world.make_sequenced_command(commands.Purge("t")))
+    world.step_without_invariant_checks(Tick())
+    assert world.get_counter("evictions_asked") == 8
+
+
+@pytest.mark.parametrize("limit", ["quota", "store"])
+def test_reduced_limit_evicts_coldest_first_and_held_groups_last(limit: str) -> None:
+    world = DirectoryHarness(N1, stores=100, high=1000, low=1000, eviction="lru")
+    for name in "ABCDEF":
+        world.put(name)
+        world.move_and_commit(name, STORE)
+    holds = [world.ref(name) for name in "ABC"]
+    world.send_request(commands.Locate(CLIENT, "l", tuple(map(group_id_of, "FED"))))
+
+    def reduce_to(slots: int) -> None:
+        if limit == "quota":
+            world.execute(commands.SetLimits("t", quota_bytes=slots * 4096, records=100))
+        else:
+            world.config = evolve(world.config, stores=(StoreSpec(STORE, slots),))
+            world.restart()
+        world.advance(1_500)
+
+    def list_kept() -> str:
+        return "".join(name for name in "ABCDEF" if world.is_in_state(name, State.REMOTE))
+
+    world.advance(1_000)
+    reduce_to(5)
+    # A restart orders groups that were used at about the same time by their creation.
+    assert list_kept() == ("ABCDE" if limit == "quota" else "ABCEF")
+    reduce_to(2)
+    assert list_kept() == "ABC"
+    world.execute(commands.Unref(holds[1]))
+    world.advance(1_500)
+    assert list_kept() == "AC"
