@@ -204,6 +204,8 @@ class HeartbeatSeen:
     """The node's share of each tenant's read limit, as (tenant, millionths). The entry for the
     tenant `*` applies to all tenants that are not listed.
     """
+    suspects: tuple[NodeName, ...] = added_field(())
+    """Shared stores that some node cannot read. The recipient probes them."""
 
 
 @define

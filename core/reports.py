@@ -87,6 +87,8 @@ class Symptom:
     part: Part
     subject: str
     detail: str
+    unreadable: bool = added_field(False)
+    """True if reads from this disk or shared store would hang or fail."""
 
 
 @define

@@ -274,7 +274,7 @@ class ThreadedExecutor:
                 )
                 return
             self._task_counts[task.store] += 1
-            if isinstance(work, LoadBlocks) and self._is_being_copied_to_store(work):
+            if isinstance(work, LoadBlocks) and self._can_overtake(work):
                 task.copies.clear()
             for copy in task.copies:
                 queue = self._copy_queues.setdefault(copy, deque())
@@ -370,8 +370,9 @@ class ThreadedExecutor:
             else (transfer.instance, transfer.instance)
         )
         store, batch_bytes = source.place or target.place, 0
-        if store and isinstance(transfer, ReleaseInstance):
-            # Releases get their own queue, so that a purge does not block reads.
+        if store and isinstance(transfer, ReleaseInstance | VerifyInstance):
+            # Releases and probes get their own queue, so that neither waits for transfers, and a
+            # purge does not block reads.
             store = NodeName(f"{store}/releases")
         inline = not store and source.tier in self._inline and target.tier in self._inline
         reads = isinstance(transfer, (LoadBlocks, ReleaseInstance)) or target.tier < source.tier
@@ -392,18 +393,16 @@ class ThreadedExecutor:
             lane.workers_min = workers
         return _Task(transfer, {source.copy, target.copy}, lane, inline, batch_bytes, store)
 
-    def _is_being_copied_to_store(self, load: LoadBlocks) -> bool:
-        """Return whether the first task on this copy clones the same instance to a shared store.
+    def _can_overtake(self, load: LoadBlocks) -> bool:
+        """Return whether the first task on this copy leaves the load's instance unchanged.
 
-        Such a clone only reads the instance, so the load need not wait for it.
+        The load then need not wait for a slower tier or store, which may hang.
         """
         queue = self._copy_queues.get(load.instance.copy)
         first = queue[0].transfer if queue else None
-        return (
-            isinstance(first, CloneInstance)
-            and bool(first.target.place)
-            and first.source == load.instance
-        )
+        if isinstance(first, CloneInstance):
+            return first.source == load.instance and first.target.tier > load.instance.tier
+        return isinstance(first, ReleaseInstance) and first.instance.tier > load.instance.tier
 
     def _enqueue_task(self, task: _Task) -> None:
         lane = task.lane

@@ -40,6 +40,7 @@ from pinfold.core.requests import Blocks, NodeRefused, Read
 
 TRANSIENT_REFUSALS = ("Overloaded", "NotVerified", "TierFailed")
 """Refusals by the source node after which a fetch is retried. Any other fails the fetch."""
+QUEUED_PER_JOB = 1_024
 
 
 def start_copy(ctx: StepContext, body: Reserve | Fetch, tier: Tier | None) -> None:
@@ -47,11 +48,9 @@ def start_copy(ctx: StepContext, body: Reserve | Fetch, tier: Tier | None) -> No
 
     If `tier` is None, no tier has space, and `CopyFailed(NO_SPACE)` is reported.
     """
-    if isinstance(body, Fetch):
-        reachable = body.source_address or body.source in ctx.config.stores
-        if len(ctx.state.jobs) >= ctx.config.jobs_max or not reachable:
-            _reject_order(ctx, body, Reason.FAILED)
-            return
+    if isinstance(body, Fetch) and not _can_accept_job(ctx, body):
+        _reject_order(ctx, body, Reason.FAILED)
+        return
     place = None if tier is None else ctx.allocate_instance(body.copy, body.spec, tier)
     if tier is not None and tier is not body.tier and len(ctx.config.tiers) > 1:
         # Report the actual tier, because the directory uses it to decide what to prefetch.
@@ -63,13 +62,44 @@ def start_copy(ctx: StepContext, body: Reserve | Fetch, tier: Tier | None) -> No
             Copy(body.copy, body.spec, Condition.RESERVED, (place,), writer=body.writer)
         )
     else:
-        _start_fetch(ctx, body, place)
+        ctx.set_copy_record(Copy(body.copy, body.spec, Condition.RESERVED, (place,)))
+        _queue_job(ctx, body)
 
 
-def _start_fetch(ctx: StepContext, body: Fetch, place: Place) -> None:
+def _can_accept_job(ctx: StepContext, body: Fetch | Spill) -> bool:
+    config = ctx.config
+    is_reachable = (
+        body.store in config.stores
+        if isinstance(body, Spill)
+        else bool(body.source_address) or body.source in config.stores
+    )
+    return is_reachable and sum(map(len, ctx.state.queued_jobs)) < QUEUED_PER_JOB * config.jobs_max
+
+
+def _queue_job(ctx: StepContext, body: Fetch | Spill) -> None:
+    queue = ctx.state.queued_jobs[isinstance(body, Fetch) and bool(body.source_address)]
+    queue[body.copy] = body, ctx.now + (body.deadline_ms or ctx.config.job_ms)
+    start_queued_jobs(ctx)
+
+
+def start_queued_jobs(ctx: StepContext) -> None:
+    """Start queued jobs in order. Peers have their own limit, so a hung store cannot block them."""
+    state = ctx.state
+    for is_peer, queue in enumerate(state.queued_jobs):
+        while queue and ctx.config.jobs_max > sum(
+            [bool(job.token) == is_peer for job in state.jobs.values()]
+        ):
+            body, deadline = queue.pop(next(iter(queue)))
+            job = CopyJob(body.copy, body.manifest, deadline, body.source_copy)
+            if isinstance(body, Spill):
+                _start_spill(ctx, body, job)
+            else:
+                _start_fetch(ctx, body, job)
+
+
+def _start_fetch(ctx: StepContext, body: Fetch, job: CopyJob) -> None:
     """Start fetching a copy from another node (by `Read`) or a store (by `CloneInstance`)."""
-    ctx.set_copy_record(Copy(body.copy, body.spec, Condition.RESERVED, (place,)))
-    job = _make_copy_job(ctx, body)
+    place = ctx.state.copies[body.copy].places[0]
     if body.source_address:
         job = evolve(
             job,
@@ -87,37 +117,40 @@ def _start_fetch(ctx: StepContext, body: Fetch, place: Place) -> None:
     ctx.submit_io(CloneInstance(op_id, source, place.instance, body.spec, body.manifest))
 
 
-def on_spill(ctx: StepContext, order: Order, body: Spill) -> None:
+def on_spill(ctx: StepContext, _order: Order, body: Spill) -> None:
+    if resend_result_if_order_is_duplicate(ctx, body.copy):
+        return
+    if _can_accept_job(ctx, body):
+        _queue_job(ctx, body)
+    else:
+        _record_failed_spill(ctx, body.copy, Reason.FAILED)
+        ctx.queue_report_to_directory(CopyFailed(body.copy, Reason.FAILED), body.copy.shard)
+
+
+def _start_spill(ctx: StepContext, body: Spill, job: CopyJob) -> None:
     """Start writing a local copy to a shared store.
 
     The clone operation guards the local data. The new object occupies no local slots.
     """
-    if resend_result_if_order_is_duplicate(ctx, body.copy):
-        return
     source = ctx.state.copies.get(body.source_copy)
     place = None if source is None else find_readable_instance(source, ctx.config)
     reason = Reason.NONE
-    if len(ctx.state.jobs) >= ctx.config.jobs_max or body.store not in ctx.config.stores:
-        reason = Reason.FAILED
+    if job.deadline <= ctx.now:
+        reason = Reason.DEADLINE
     elif place is None or source is None:
         reason = Reason.LOST
     elif source.manifest != body.manifest:
         reason = Reason.CORRUPT
     if place is None or reason:
         _record_failed_spill(ctx, body.copy, reason)
-        ctx.queue_report_to_directory(CopyFailed(body.copy, reason), order.shard)
+        ctx.queue_report_to_directory(CopyFailed(body.copy, reason), body.copy.shard)
         return
     target = Place(Instance(body.copy, Tier.REMOTE_SSD, (), body.store), (), Stage.FILLING)
     ctx.set_copy_record(Copy(body.copy, body.spec, Condition.RESERVED, (target,), store=body.store))
-    ctx.state.jobs[body.copy] = _make_copy_job(ctx, body)
+    ctx.state.jobs[body.copy] = job
     guarded = ((body.source_copy, place.instance.tier), (body.copy, Tier.REMOTE_SSD))
     op_id = ctx.begin_storage_op(OpKind.CLONE, body.copy, Tier.REMOTE_SSD, guarded)
     ctx.submit_io(CloneInstance(op_id, place.instance, target.instance, body.spec, body.manifest))
-
-
-def _make_copy_job(ctx: StepContext, body: Fetch | Spill) -> CopyJob:
-    deadline = ctx.now + (body.deadline_ms or ctx.config.job_ms)
-    return CopyJob(body.copy, body.manifest, deadline, body.source_copy)
 
 
 def resend_result_if_order_is_duplicate(ctx: StepContext, copy_id: CopyId) -> bool:

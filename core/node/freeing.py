@@ -176,6 +176,8 @@ def start_freeing(ctx: StepContext, copy: Copy, *, free_ordered: bool) -> None:
 
 def cancel_copy_job(ctx: StepContext, copy: CopyId) -> None:
     """Remove a copy's job. Its running storage operations keep their guards until they complete."""
+    for queue in ctx.state.queued_jobs:
+        queue.pop(copy, None)
     job = ctx.state.jobs.pop(copy, None)
     if job is not None:
         ctx.state.fetch_tokens.pop(job.token, None)

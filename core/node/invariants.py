@@ -263,7 +263,10 @@ def check_no_order_before_registration(state: NodeState, _config: NodeConfig) ->
 def check_pending_operations_can_finish(state: NodeState, config: NodeConfig) -> None:
     """ANSWER-1: check that pending work is bounded, refers to existing records and can finish."""
     _require(len(state.guards) <= config.guards_max, "ANSWER-1", "guards above their limit")
-    _require(len(state.jobs) <= config.jobs_max, "ANSWER-1", "jobs above their limit")
+    for is_peer, queue in enumerate(state.queued_jobs):
+        free = config.jobs_max - sum([bool(job.token) == is_peer for job in state.jobs.values()])
+        _require(free >= 0, "ANSWER-1", "jobs above their limit")
+        _require(not (queue and free), "ANSWER-1", "jobs wait below their limit")
     _require(
         sorted(state.guard_by_token.values()) == sorted(state.guards),
         "ANSWER-1",

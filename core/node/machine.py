@@ -74,6 +74,7 @@ class Node:
         ctx = StepContext(self.state, self.config, self.boot, now)
         handler(ctx, event)
         if not ctx.no_op:
+            copy_jobs.start_queued_jobs(ctx)
             admission.admit_queued_orders(ctx)
             tiering.rebalance_tiers(ctx)
             registration.flush_reports(ctx)

@@ -21,7 +21,7 @@ from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, GroupId, Key, Layout, NodeName, Peer, Reason, Runs, Tier
 from pinfold.core.node.allocator import SlotPool, make_slot_pool
-from pinfold.core.orders import Fetch, Reserve
+from pinfold.core.orders import Fetch, Reserve, Spill
 from pinfold.core.reports import Condition, Lasting, TierFill
 from pinfold.core.requests import Write
 
@@ -122,7 +122,9 @@ class NodeConfig:
     guards_max: int = 1_024
     """Maximum open guards."""
     jobs_max: int = 64
-    """Maximum concurrent copy jobs (transfers from other nodes, and to or from shared stores)."""
+    """Maximum concurrent transfers from other nodes, and as many to or from shared stores. Further
+    ones wait.
+    """
     reads_max: int = 256
     """Maximum concurrent read requests."""
     writes_max: int = 256
@@ -481,6 +483,9 @@ class NodeState:
     split_reads: dict[CopyId, int] = Factory(dict[CopyId, int])
     """The slots of each promoted copy whose first block was requested, but not yet its last."""
 
+    queued_jobs: tuple[dict[CopyId, tuple[Fetch | Spill, int]], ...] = Factory(lambda: ({}, {}))
+    """The orders beyond `jobs_max` with their deadlines: those for stores, then those for peers."""
+
     def copy(self) -> NodeState:
         """Return an independent state. Dicts are copied, and the immutable records are shared."""
         return NodeState(
@@ -518,6 +523,7 @@ class NodeState:
             dict(self.shared_reads),
             dict(self.recent_reads),
             dict(self.split_reads),
+            tuple(map(dict, self.queued_jobs)),
         )
 
 

@@ -1,8 +1,8 @@
 """A node's failure detector, which reports signs of partial failures (symptoms) in heartbeats.
 
 The detector watches the node's messages and storage I/O. The directory uses symptoms only to choose
-where to place groups (`core/directory/records/health.py`), so a false report cannot break an
-invariant.
+where to place and read groups (`core/directory/records/health.py`), so a false report cannot break
+an invariant.
 """
 
 from __future__ import annotations
@@ -12,17 +12,20 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, get_args
 
 from pinfold.core import events, orders, requests
-from pinfold.core.driver import Wire
-from pinfold.core.effects import CloneInstance, ListStore, Ready, Transfer
+from pinfold.core.driver import ByteWork, Wire
+from pinfold.core.effects import CloneInstance, Instance, ListStore, Ready, Transfer, VerifyInstance
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, NodeName, Peer, Reason, Tier
+from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier
 from pinfold.core.node import Node
+from pinfold.core.node.state import NO_SPEC, find_readable_instance
 from pinfold.core.reports import Heartbeat, Part, Symptom
 
 STALL_MS: Final = 2_000
-"""Storage I/O, or a read from another node, that takes this long is reported to the directory."""
+"""Disk I/O, or a read from another node, that takes this long is reported to the directory."""
 HUNG_MS: Final = 10_000
-"""A disk that completes no I/O for this long makes the node unready."""
+"""A disk that completes no I/O for this long makes the node unready, and a store unreadable."""
+STORE_PROBE_MS: Final = 900
+"""A store is probed once its I/O has waited this long, and is unreadable if the probe does too."""
 SYMPTOM_LINGER_MS: Final = 5_000
 """How long a disk or shared store is still reported as unhealthy after its last problem.
 
@@ -42,7 +45,10 @@ COMPLETION_TYPES: Final = frozenset(get_args(events.Completion))
 class FailureDetector:
     """A failure detector that sits between a node's driver and its transport."""
 
-    def __init__(self, machine: Node, wire: Wire, now: Callable[[], int]) -> None:
+    def __init__(
+        self, machine: Node, wire: Wire, now: Callable[[], int], storage_io: ByteWork
+    ) -> None:
+        self._storage_io = storage_io
         self._machine = machine
         self._wire = wire
         self._now = now
@@ -61,6 +67,10 @@ class FailureDetector:
         self._storage_symptoms: dict[NodeName, tuple[str, int]] = {}
         # Send time of the oldest unanswered read, by node address.
         self._read_sent_ms: dict[str, int] = {}
+        # The running probes by their (negative) job numbers, and since when none has succeeded.
+        self._probes: dict[int, NodeName] = {}
+        self._probed_ms: dict[NodeName, int] = {}
+        self._is_disk_hung = False
 
     def send(self, target: str, message: Any) -> None:
         if type(message) is Heartbeat:
@@ -85,6 +95,8 @@ class FailureDetector:
         elif kind is orders.HeartbeatSeen or kind is orders.Registered:
             now = self._renewed_ms[source] = self._now()
             self._lease_ms = getattr(message, "lease_ms", self._lease_ms)
+            for store in getattr(message, "suspects", ()):
+                self._probe_store(store)
             if source in self._heartbeat_sent_ms:
                 self._round_trips.append(now - self._heartbeat_sent_ms.pop(source))
 
@@ -105,6 +117,42 @@ class FailureDetector:
                     self._storage_symptoms[medium] = "is full", now
                 elif reason is Reason.FAILED and medium:
                     self._storage_symptoms[medium] = "returns I/O errors", now
+                    self._probe_store(medium)
+                elif medium:
+                    self._probed_ms.pop(medium, None)
+                elif reason is not Reason.FAILED:
+                    self._is_disk_hung = False
+                elif self._do_disk_reads_fail():
+                    self._storage_symptoms[DISK] = "returns I/O errors", now
+
+    def _probe_store(self, store: NodeName) -> None:
+        """Look up an object that cannot exist. A working store reports it as lost."""
+        if store in self._machine.config.stores:
+            number = self._machine.config.stores.index(store) + 1
+            self._probed_ms.setdefault(store, self._now())
+            if -number not in self._probes:
+                self._probes[-number] = store
+                instance = Instance(CopyId(0, 0, number), Tier.REMOTE_SSD, (), store)
+                self._storage_io.submit(VerifyInstance(-number, instance, NO_SPEC, b""))
+
+    def consume_probe_result(self, completion: events.Completion) -> bool:
+        store = self._probes.pop(completion.job, None)
+        if store and getattr(completion, "reason", None) is not Reason.FAILED:
+            self._probed_ms.pop(store, None)
+        return store is not None
+
+    def _do_disk_reads_fail(self) -> bool:
+        """Return whether the last reads failed for three copies, and not for one bad file."""
+        failing = self._machine.state.unreadable_since
+        return Tier.SSD in failing and len(failing) > 3
+
+    def needs_hung_disk(self, request: requests.Read | requests.Write) -> bool:
+        state = self._machine.state
+        copy = state.copies.get(request.copy) if self._is_disk_hung else None
+        if copy is None or not copy.places:
+            return copy is not None and copy.id in state.admission_queue
+        place = find_readable_instance(copy, self._machine.config) or copy.places[0]
+        return place.instance.tier is Tier.SSD
 
     def unready_reason(self) -> str:
         """Return why the node's lease or disk makes it unready, or "" if both are healthy."""
@@ -153,25 +201,40 @@ class FailureDetector:
         )
 
     def _detect_disk_and_store_failures(self) -> Iterator[Symptom]:
-        now = self._now()
+        now, oldest = self._now(), self._find_oldest_io_start_times()
+        silent = {
+            medium: now - max(since_ms, self._last_progress_ms.get(medium, 0))
+            for medium, since_ms in oldest.items()
+        }
+        self._is_disk_hung = silent.get(DISK, 0) >= STALL_MS
         stalled = {
             medium: now - since_ms
-            for medium, since_ms in self._find_oldest_io_start_times().items()
-            if now - since_ms >= STALL_MS
+            for medium, since_ms in oldest.items()
+            if now - since_ms >= (HUNG_MS if medium else STALL_MS)
         }
         # A stalled disk also stalls copies from it to a shared store, so blame only the disk.
-        for medium in [DISK] if DISK in stalled else stalled:
-            self._storage_symptoms[medium] = (
-                f"is slow or hung: I/O has waited {stalled[medium]} ms",
-                now,
-            )
-        for medium, (description, seen_ms) in self._storage_symptoms.items():
-            if now - seen_ms < SYMPTOM_LINGER_MS:
-                yield (
-                    Symptom(Part.STORE, medium, f"store {medium} {description}")
-                    if medium
-                    else Symptom(Part.DISK, "", f"disk {description}")
-                )
+        if DISK in stalled:
+            stalled = {DISK: stalled[DISK]}
+        unreadable = {store for store in stalled if store and silent[store] >= HUNG_MS}
+        if self._is_disk_hung or self._do_disk_reads_fail():
+            unreadable.add(DISK)
+        symptoms = self._storage_symptoms
+        for medium, waited_ms in stalled.items():
+            symptoms[medium] = f"is slow or hung: I/O has waited {waited_ms} ms", now
+        details = {
+            medium: detail
+            for medium, (detail, seen_ms) in symptoms.items()
+            if now - seen_ms < SYMPTOM_LINGER_MS
+        }
+        for store in self._machine.config.stores:
+            if (waited_ms := now - self._probed_ms.get(store, now)) >= STORE_PROBE_MS:
+                unreadable.add(store)
+                details.setdefault(store, f"is slow or hung: no probe succeeded in {waited_ms} ms")
+            if store in self._probed_ms or silent.get(store, 0) >= STORE_PROBE_MS:
+                self._probe_store(store)
+        for medium, detail in details.items():
+            part, name = (Part.STORE, f"store {medium}") if medium else (Part.DISK, "disk")
+            yield Symptom(part, medium, f"{name} {detail}", medium in unreadable)
 
     def _detect_unresponsive_peers(self) -> Iterator[Symptom]:
         """Yield a `Symptom` for each node that does not answer this node's reads, and probe it.

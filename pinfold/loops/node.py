@@ -125,7 +125,9 @@ class NodeLoop:
         self._flow_control = flow_control
         self._is_verbose = log.is_enabled("debug")
         self._sender = ReportBatcher(wire, log)
-        self._detector = FailureDetector(machine, self._sender, lambda: host.clock_us() // 1_000)
+        self._detector = FailureDetector(
+            machine, self._sender, lambda: host.clock_us() // 1_000, storage_io
+        )
         self.driver = make_driver(machine, wire=self._detector, bytework=storage_io)
         self._name = machine.config.name
         self._host = host
@@ -423,7 +425,8 @@ class NodeLoop:
             if self._flow_control is not None:
                 self._flow_control.has_io_progress = True
             for completion in completions:
-                self.step(completion)
+                if not self._detector.consume_probe_result(completion):
+                    self.step(completion)
         self.driver.flush()
 
     def _on_message(self, source: Peer, message: Any) -> None:
@@ -503,6 +506,9 @@ class NodeLoop:
         """Step the state machine. Its outputs are sent in this loop iteration or the next."""
         now_us, links = self._host.clock_us(), self.machine.state.links
         kind = type(event)
+        if kind in (requests.Read, requests.Write) and self._detector.needs_hung_disk(event):
+            self._refuse_request(event.client, event, Refusal("TierFailed", "the disk is hung"))
+            return
         shard = event.shard if kind is orders.Order else None
         previous_link = links.get(-1 if shard is None else shard)
         if kind is requests.NodeStat:

@@ -252,3 +252,15 @@ def test_hung_shared_store_does_not_block_local_io(blockable_tier, make_executor
     executor.submit(LoadBlocks(2, sample.instance, sample.spec, sample.blocks))
     assert [type(done) for done in wait_for_completions(executor, 1)] == [BlocksLoaded]
     blockable_tier.open.set()
+
+
+def test_hung_demotion_does_not_block_reads_from_memory(blockable_tier, make_executor):
+    memory, sample = MemoryTier(), make_sample(1, tier=Tier.DRAM)
+    put(memory, sample)
+    executor = make_executor({Tier.DRAM: memory, Tier.SSD: blockable_tier})
+    target = Instance(sample.copy, Tier.SSD)
+    executor.submit(CloneInstance(1, sample.instance, target, sample.spec, sample.manifest))
+    assert blockable_tier.reached.wait(20)
+    executor.submit(LoadBlocks(2, sample.instance, sample.spec, sample.blocks))
+    assert [type(done) for done in wait_for_completions(executor, 1)] == [BlocksLoaded]
+    blockable_tier.open.set()

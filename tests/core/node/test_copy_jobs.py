@@ -294,3 +294,31 @@ def test_spill_freed_midway_is_reported_only_after_object_is_deleted(world: Node
     world.expect_refusal(requests.AbortWrite(WRITER, "t", C2), "StaleCopy")
     world.complete_all_io()
     assert world.items_reported_to_directory()[-1] == Freed(C2)
+
+
+def make_store_fetch(copy):
+    return evolve(make_fetch("a", copy), source=STORE, source_address=Peer(""))
+
+
+def test_jobs_beyond_the_limit_start_in_order_unless_freed() -> None:
+    world = NodeHarness(make_config(dram=32, jobs_max=1))
+    world.register()
+    world.put(C9, "b")
+    spill = orders.Spill(make_copy_id(4), make_spec("b"), manifest_of("b"), C9, STORE, 5_000)
+    for body in (make_store_fetch(C1), make_store_fetch(C2), spill, spill, make_store_fetch(C3)):
+        world.send_order(body)
+    world.send_order(orders.Free(C2))
+    started = []
+    while clones := world.pending_operations(CloneInstance):
+        started += [clone.target.copy for clone in clones]
+        assert len(clones) == 1
+        world.fail_io(clones[0])
+    assert started == [C1, spill.copy, C3]
+
+
+def test_hung_store_does_not_block_fetches_from_peers() -> None:
+    world = NodeHarness(make_config(dram=32, jobs_max=1))
+    world.register()
+    for body in (make_store_fetch(C1), make_store_fetch(C2), make_fetch("a", C3)):
+        world.send_order(body)
+    assert len(world.sent_messages(requests.Read)) == 1
