@@ -1,5 +1,7 @@
 """Mutation testing: `make mutation`, or `python -m tests.mutation --module core/driver.py`.
 
+Without `--module`, it tries a random sample of 300 mutants of `core/`, which `--seed` determines.
+
 Results are saved in `build/mutation/`, one file per module, and a run resumes where the last one
 stopped. A mutant counts as new if its function has changed. `--again` retries the survivors after
 tests were added. `accepted.toml` exempts survivors that are equivalent or change only a message.
@@ -31,6 +33,7 @@ from attrs import define
 from tests.mutants.forked import Job, run_jobs_in_forked_processes
 from tests.mutation.fresh import PYTEST, import_name_of, make_fresh_import_job
 from tests.mutation.mutants import IMPORT_TIME, Mutant, generate_mutants
+from tests.mutation.probes import ReachProbes
 from tests.mutation.trial import (
     KILLED,
     NOT_PYTHON,
@@ -38,7 +41,6 @@ from tests.mutation.trial import (
     ONLY_BY_IMPORT,
     SURVIVED,
     TIMED_OUT,
-    CallTracer,
     Session,
     SuiteProfile,
     parse_mutant_outcome,
@@ -52,6 +54,8 @@ DEFERRED_FILE = RESULTS_FOLDER / "at_import"
 
 Swapping the function's code in a running process is not enough for these.
 """
+SAMPLE_SIZE = 300
+COUNTS = ("made", "killed", "timed_out", "survived", "accepted", "not_tried")
 OUTCOMES = (KILLED, TIMED_OUT, SURVIVED, NOT_REACHED, NOT_PYTHON)
 
 
@@ -62,6 +66,8 @@ class ModuleResults:
     module: str
     mutants: list[Mutant]
     by_key: dict[str, dict[str, Any]]
+    changes: set[tuple[str, str]]
+    """The function and change of every mutant, including those outside the sample."""
 
     @property
     def path(self) -> Path:
@@ -98,9 +104,25 @@ class ModuleResults:
 
 
 def load_module_results(module: str) -> ModuleResults:
-    results = ModuleResults(module, generate_mutants(module, (ROOT / module).read_text()), {})
+    mutants = generate_mutants(module, (ROOT / module).read_text())
+    results = ModuleResults(module, mutants, {}, {(each.function, each.change) for each in mutants})
     results.load()
     return results
+
+
+def load_sample(modules: Sequence[str], seed: int) -> list[ModuleResults]:
+    """Load the mutants whose keys have the lowest seeded hashes, so edits change few of them."""
+
+    def rank(mutant: Mutant) -> bytes:
+        return blake2b(f"{seed} {mutant.key}".encode()).digest()
+
+    sample, all_results = list[Mutant](), []
+    for module in modules:
+        all_results.append(results := load_module_results(module))
+        sample, results.mutants = sorted(sample + results.mutants, key=rank)[:SAMPLE_SIZE], []
+    for results in all_results:
+        results.mutants = [mutant for mutant in sample if mutant.module == results.module]
+    return all_results
 
 
 def load_exemptions() -> dict[tuple[str, str, str], dict[str, str]]:
@@ -134,9 +156,9 @@ class Progress:
 Defer = Callable[[Mutant, str, str], bool]
 
 
-def hash_config_and_source_files(config_section: dict[str, list[str]]) -> str:
+def hash_config_and_source_files(*config: object) -> str:
     """Return a digest of the configuration and of all files that affect the tests' results."""
-    digest = blake2b(repr(config_section).encode(), digest_size=8)
+    digest = blake2b(repr(config).encode(), digest_size=8)
     folders = ("core", "backends", "transport", "pinfold", "tests", "specs/worlds")
     for path in sorted(path for folder in folders for path in (ROOT / folder).rglob("*")):
         if (
@@ -184,10 +206,9 @@ def run_mutants_by_swapping_code(
 
     def run_tests_on_each_mutant(profile: SuiteProfile, session: Session) -> None:
         def defer_mutant_to_fresh_import(mutant: Mutant, outcome: str, killer: str) -> bool:
-            function = (mutant.module, mutant.function)
             if killer:
-                profile.record_kill(*function, killer)
-            runs_at_import = outcome in (SURVIVED, NOT_REACHED) and function in profile.at_import
+                profile.record_kill(mutant.module, mutant.function, killer)
+            runs_at_import = outcome in (SURVIVED, NOT_REACHED) and mutant.key in profile.at_import
             if outcome != ONLY_BY_IMPORT and not runs_at_import:
                 return False
             with DEFERRED_FILE.open("a") as file:
@@ -212,11 +233,11 @@ def run_mutants_by_swapping_code(
     DEFERRED_FILE.unlink(missing_ok=True)
     child = os.fork()  # fork, so that the parent process never imports pinfold
     if child == 0:
-        calls = CallTracer(ROOT, config_section["modules"])
-        sys.settrace(calls)
+        mutants = [mutant for _, chosen in worklist for mutant in chosen]
+        digest = hash_config_and_source_files(config_section, [mutant.key for mutant in mutants])
         session = Session(
-            calls,
-            RESULTS_FOLDER / f"calls-{hash_config_and_source_files(config_section)}.json",
+            ReachProbes(ROOT, mutants),
+            RESULTS_FOLDER / f"reach-{digest}.json",
             run_tests_on_each_mutant,
         )
         code = pytest.main(
@@ -229,7 +250,7 @@ def run_mutants_by_swapping_code(
 
 
 def run_mutants_with_fresh_import(
-    worklist: Worklist, tests: Sequence[str], deadline: float, quiet: bool
+    worklist: Worklist, tests: Sequence[str], seconds: float, deadline: float, quiet: bool
 ) -> None:
     """Try the mutants that need a fresh import of pinfold, each in its own process.
 
@@ -240,10 +261,12 @@ def run_mutants_with_fresh_import(
         chosen = [
             mutant for mutant in mutants if mutant.function == IMPORT_TIME or mutant.key in deferred
         ]
+        # The tests in the module's own folder are the likeliest killers.
+        own = "tests/" + "/".join(results.module.split("/")[:2])
+        arguments = ["-m", "not nightly and not processes", *sorted(tests, key=own.__ne__)]
+        name, path = import_name_of(results.module), ROOT / results.module
         jobs = (
-            make_fresh_import_job(
-                mutant, import_name_of(results.module), ROOT / results.module, tests
-            )
+            make_fresh_import_job(mutant, name, path, arguments, seconds=2 * seconds)
             for mutant in chosen
         )
         run_and_record_jobs(results, jobs, "by import", quiet, deadline)
@@ -274,11 +297,10 @@ def summarize_results(all_results: Sequence[ModuleResults]) -> list[dict[str, An
             for each in survivors
             if (each.module, each.function, each.change) not in exemptions
         ]
-        current = {(each.function, each.change) for each in results.mutants}
         stale = [
             key
             for module, *key in exemptions
-            if module == results.module and tuple(key) not in current
+            if module == results.module and tuple(key) not in results.changes
         ]
         rows.append(
             {
@@ -301,11 +323,19 @@ def summarize_results(all_results: Sequence[ModuleResults]) -> list[dict[str, An
 
 def main(argv: Sequence[str] | None = None) -> int:
     parts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pinfold"]["mutation"]
+    for part in parts:
+        paths = [path for pattern in part["modules"] for path in sorted(ROOT.glob(pattern))]
+        part["modules"] = [path.relative_to(ROOT).as_posix() for path in paths]
     modules = [module for part in parts for module in part["modules"]]
     parser = argparse.ArgumentParser(prog="make mutation", description=__doc__)
     parser.add_argument(
-        "--module", action="append", choices=modules, help="mutate only this module; repeatable"
+        "--module",
+        action="append",
+        choices=modules,
+        metavar="FILE",
+        help="try all mutants of this module; repeatable",
     )
+    parser.add_argument("--seed", type=int, default=2, help="selects the sample of core/")
     parser.add_argument("--again", action="store_true", help="try the survivors once more")
     parser.add_argument(
         "--sample",
@@ -315,7 +345,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         help="try one mutant in N, chosen by the digest of the change",
     )
     parser.add_argument(
-        "--seconds", type=float, default=float("inf"), help="CPU seconds of tests to run per mutant"
+        "--seconds", type=float, default=30, help="CPU seconds of tests to run per mutant"
     )
     parser.add_argument(
         "--minutes",
@@ -328,7 +358,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     deadline = time.monotonic() + options.minutes * 60
     RESULTS_FOLDER.mkdir(parents=True, exist_ok=True)
-    all_results = [load_module_results(module) for module in options.module or modules]
+    all_results = (
+        [load_module_results(module) for module in options.module]
+        if options.module
+        else load_sample([name for name in modules if name.startswith("core/")], options.seed)
+    )
     worklist = (
         []
         if options.report
@@ -348,7 +382,11 @@ def main(argv: Sequence[str] | None = None) -> int:
             for results, _ in selected:
                 results.load()  # a child process wrote the results
             run_mutants_with_fresh_import(
-                selected, part.get("tests_at_import", part["tests"]), deadline, options.json
+                selected,
+                part.get("tests_at_import", part["tests"]),
+                options.seconds,
+                deadline,
+                options.json,
             )
     rows = summarize_results(all_results)
     if options.json:
@@ -357,12 +395,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         for row in rows:
             for name in (*row["open"], *row["stale"]):
                 print(name)
-        for row in rows:
-            print(
-                f"{row['module']}: {row['made']} mutants, {row['killed']} killed, "
-                f"{row['timed_out']} timed out, {row['survived']} survived ({row['accepted']} "
-                f"accepted, {len(row['open'])} open), {row['not_tried']} not tried"
-            )
+        total = {name: sum(row[name] for row in rows) for name in COUNTS}
+        killed, counted = total["killed"] + total["timed_out"], total["made"] - total["accepted"]
+        print(", ".join(f"{count} {name.replace('_', ' ')}" for name, count in total.items()))
+        print(f"{killed / max(1, counted):.1%} killed, not counting the accepted survivors")
     if any(row["not_tried"] for row in rows):
         return 3
     return 1 if any(row["open"] or row["stale"] for row in rows) else 0

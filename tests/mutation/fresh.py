@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Sequence
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import spec_from_file_location
+from math import inf
 from pathlib import Path
 from types import CodeType
 
@@ -28,7 +30,7 @@ PYTEST = (
     "-W",
     "ignore:Module already imported",
 )
-FRESH_CPU_S_MAX = 120.0
+FRESH_CPU_S_MAX = 600.0
 
 
 class _MutantLoader(SourceFileLoader):
@@ -59,8 +61,12 @@ class _MutantFinder(MetaPathFinder):
 class _TestReporter:
     """A pytest plugin that reports to the parent process when a test starts or fails."""
 
-    def __init__(self, send: SendMessage) -> None:
-        self._send = send
+    def __init__(self, send: SendMessage, seconds: float) -> None:
+        self._send, self._seconds = send, seconds
+
+    def pytest_runtest_setup(self) -> None:
+        if time.process_time() > self._seconds:
+            pytest.exit("the CPU budget is used", pytest.ExitCode.OK)
 
     def pytest_runtest_logstart(self, nodeid: str) -> None:
         self._send(("began", nodeid))
@@ -82,11 +88,16 @@ def import_name_of(module: str) -> str:
 
 
 def make_fresh_import_job(
-    mutant: Mutant, name: str, path: Path, tests: Sequence[str], cpu_s: float = FRESH_CPU_S_MAX
+    mutant: Mutant,
+    name: str,
+    path: Path,
+    tests: Sequence[str],
+    cpu_s: float = FRESH_CPU_S_MAX,
+    seconds: float = inf,
 ) -> Job:
     """Return a job that imports the mutant as module `name` and runs `tests` until one fails.
 
-    `path` is the module's source file.
+    `path` is the module's source file. After `seconds` of CPU time, the mutant has survived.
     """
 
     def run_tests_with_mutant(send: SendMessage) -> None:
@@ -96,8 +107,8 @@ def make_fresh_import_job(
             send((NOT_PYTHON, ""))
             return
         sys.meta_path.insert(0, _MutantFinder(name, path, mutant.source))
-        code = pytest.main([*PYTEST, "-x", *tests], plugins=[_TestReporter(send)])
-        if code is pytest.ExitCode.OK:
+        code = pytest.main([*PYTEST, "-x", *tests], plugins=[_TestReporter(send, seconds)])
+        if code == pytest.ExitCode.OK:
             send((ENDED, ""))
 
     return Job(mutant, run_tests_with_mutant, cpu_s)

@@ -11,20 +11,19 @@ import gc
 import json
 import os
 import signal
-import sys
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 from pathlib import Path
-from types import CodeType, FrameType, FunctionType
+from types import CodeType, FunctionType
 
 import pytest
 from attrs import define, field
 
 from tests.mutants.forked import Job, JobResult, SendMessage, run_jobs_in_forked_processes
-from tests.mutation.mutants import IMPORT_TIME, Mutant
+from tests.mutation.mutants import Mutant
+from tests.mutation.probes import ReachProbes
 
 KILLED, SURVIVED, TIMED_OUT, NOT_REACHED, NOT_PYTHON = (
     "killed",
@@ -34,50 +33,46 @@ KILLED, SURVIVED, TIMED_OUT, NOT_REACHED, NOT_PYTHON = (
     "not Python",
 )
 ENDED, ONLY_BY_IMPORT = "ended", "only by import"
-BASELINE_CPU_S = 900.0
+BASELINE_CPU_S = 1_800.0
 TEST_CPU_S_MIN, TEST_CPU_FACTOR = 5.0, 20
 """A test times out after this multiple of its normal CPU time, but no earlier than the minimum."""
-WALL_FACTOR = 4
+WALL_FACTOR = 12
 """The wall-time limit as a multiple of the CPU limit, because other processes may use the cores."""
-
-Function = tuple[str, str]
-"""A module's path, and the name of an outermost function as `Class.name`."""
 
 
 @define
 class SuiteProfile:
-    """The collected tests, with each test's called functions, CPU time and count of killed mutants.
+    """The collected tests, each with the mutants that it reaches, its CPU time and its kills.
 
-    `at_import` has the functions that ran while modules were imported.
+    `at_import` has the keys of the mutants that were reached while modules were imported.
     """
 
     items: list[pytest.Item]
-    calls: dict[str, set[Function]] = field(factory=dict)
+    reached: dict[str, set[str]] = field(factory=dict)
     seconds: dict[str, float] = field(factory=dict)
-    at_import: set[Function] = field(factory=set)
-    kills: Counter[tuple[Function, str]] = field(factory=Counter)
+    at_import: set[str] = field(factory=set)
+    kills: Counter[tuple[str, str, str]] = field(factory=Counter)
 
     def record_kill(self, module: str, function: str, test: str) -> None:
-        self.kills[(module, function), test] += 1
-        self.kills[(module, ""), test] += 1
+        self.kills[module, function, test] += 1
+        self.kills[module, "", test] += 1
 
-    def select_tests(self, function: Function, seconds: float) -> list[pytest.Item]:
-        """Return the tests that call `function`, as many as fit in `seconds` but at least one.
+    def select_tests(self, mutant: Mutant, seconds: float) -> list[pytest.Item]:
+        """Return the tests that reach `mutant`, as many as fit in `seconds` but at least one.
 
-        Tests that killed mutants of this function come first, then those that killed mutants of its
+        Tests that killed mutants of its function come first, then those that killed mutants of its
         module, then the fastest.
         """
-        module = function[0]
 
         def rank_test(item: pytest.Item) -> tuple[int, int, float]:
             return (
-                -self.kills[function, item.nodeid],
-                -self.kills[(module, ""), item.nodeid],
+                -self.kills[mutant.module, mutant.function, item.nodeid],
+                -self.kills[mutant.module, "", item.nodeid],
                 self.seconds[item.nodeid],
             )
 
         reaching = sorted(
-            (item for item in self.items if function in self.calls.get(item.nodeid, ())),
+            (item for item in self.items if mutant.key in self.reached.get(item.nodeid, ())),
             key=rank_test,
         )
         used = accumulate(self.seconds[item.nodeid] for item in reaching)
@@ -116,44 +111,14 @@ def parse_mutant_outcome(job_result: JobResult) -> tuple[str, str]:
     return (SURVIVED, "") if event == ENDED else (KILLED, test)
 
 
-class CallTracer:
-    """A `sys.settrace` function that records which functions of the given modules are called."""
-
-    def __init__(self, root: Path, modules: Sequence[str]) -> None:
-        self.paths = {str((root / module).resolve()): module for module in modules}
-        self.seen: set[Function] = set()
-        self._function_by_code: dict[CodeType, Function | None] = {}
-
-    def __call__(self, frame: FrameType, event: str, arg: object) -> None:
-        code = frame.f_code
-        if code not in self._function_by_code:
-            module = self.paths.get(os.path.realpath(code.co_filename))
-            self._function_by_code[code] = (
-                None if module is None else (module, outermost_function(code.co_qualname))
-            )
-        function = self._function_by_code[code]
-        if function is not None:
-            self.seen.add(function)
-
-    def take_called_functions(self) -> set[Function]:
-        seen, self.seen = self.seen, set()
-        return seen
-
-
-def outermost_function(qualname: str) -> str:
-    """Reduce `Class.method.<locals>.inner` to `Class.method`, as `Mutant.function` names it."""
-    name = qualname.partition(".<locals>")[0]
-    return IMPORT_TIME if "<" in name else name
-
-
 class Session:
     """A pytest plugin that collects the tests and passes them to `body` instead of running them."""
 
     def __init__(
-        self, calls: CallTracer, cache_file: Path, body: Callable[[SuiteProfile, Session], None]
+        self, probes: ReachProbes, cache_file: Path, body: Callable[[SuiteProfile, Session], None]
     ) -> None:
         """`cache_file` stores the results of the tests without a mutant, until a source changes."""
-        self.calls = calls
+        self.probes = probes
         self.cache_file = cache_file
         self.body = body
         self.functions: dict[str, list[FunctionType]] = {}
@@ -169,13 +134,12 @@ class Session:
             self.collection_error = str(report.longrepr)
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
-        sys.settrace(None)
         if self.collection_error:
             raise pytest.UsageError(self.collection_error)
-        tests = SuiteProfile(list(session.items), at_import=self.calls.take_called_functions())
+        tests = SuiteProfile(list(session.items), at_import=self.probes.take_reached_keys())
         # Find the function objects before forking. `gc.freeze` runs at the fork, and hides them
         # from `gc.get_objects`.
-        self.functions = find_function_objects(self.calls.paths)
+        self.functions = find_function_objects(self.probes.by_path)
         self._measure_baseline(tests)
         self.body(tests, self)
         return True
@@ -188,17 +152,13 @@ class Session:
             yield item, bool(self.failed)
 
     def _measure_baseline(self, tests: SuiteProfile) -> None:
-        """Record each test's calls and CPU time without a mutant, or load them from the cache."""
+        """Record each test's reach and CPU time without a mutant, or load them from the cache."""
 
         def trace_tests(send: SendMessage) -> None:
             started = time.process_time()
-            threading.settrace(self.calls)
-            sys.settrace(self.calls)
             for item, failed in self.run_tests(tests.items):
                 now = time.process_time()
-                send(
-                    (item.nodeid, failed, now - started, sorted(self.calls.take_called_functions()))
-                )
+                send((item.nodeid, failed, now - started, sorted(self.probes.take_reached_keys())))
                 started = now
 
         if self.cache_file.exists():
@@ -213,15 +173,15 @@ class Session:
                     f"{', '.join(failed) or 'the run was aborted'}"
                 )
             self.cache_file.write_text(json.dumps(reports))
-        for nodeid, _, seconds, calls in reports:
+        for nodeid, _, seconds, reached in reports:
             tests.seconds[nodeid] = seconds
-            tests.calls[nodeid] = {(module, function) for module, function in calls}
+            tests.reached[nodeid] = set(reached)
 
     def make_mutant_job(
         self, tests: SuiteProfile, mutant: Mutant, path: str, seconds: float = float("inf")
     ) -> Job:
-        """Return a job that swaps in one mutated function and runs the tests that call it."""
-        items = tests.select_tests((mutant.module, mutant.function), seconds)
+        """Return a job that swaps in one mutated function and runs the tests that reach it."""
+        items = tests.select_tests(mutant, seconds)
 
         def run_tests_with_mutant(send: SendMessage) -> None:
             try:

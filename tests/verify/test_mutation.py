@@ -111,7 +111,7 @@ def body(tests, session):
     for done in run_all(jobs, 1):
         found[f"{done.key.function}: {done.key.change}"] = trial.parse_mutant_outcome(done)
 
-session = trial.Session(trial.CallTracer(root, ["toy.py"]), root / "kept.json", body)
+session = trial.Session(trial.ReachProbes(root, mutants), root / "kept.json", body)
 args = ["-q", "-p", "no:cacheprovider", "-c", str(root / "pytest.ini"), str(root)]
 code = pytest.main(args, plugins=[session])
 assert code == 0, code
@@ -183,11 +183,11 @@ def test_mutation_configuration_names_existing_files() -> None:
     parts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pinfold"]["mutation"]
     named = [name for part in parts for names in part.values() for name in names]
     accepted = tomllib.loads((ROOT / "tests/mutation/accepted.toml").read_text())["accepted"]
-    assert {entry["module"] for entry in accepted} <= {
-        module for part in parts for module in part["modules"]
+    assert {ROOT / entry["module"] for entry in accepted} <= {
+        path for part in parts for pattern in part["modules"] for path in ROOT.glob(pattern)
     }
-    files = [name.removeprefix("--deselect=").partition("::")[0] for name in named]
-    assert [name for name in files if not (ROOT / name).is_file()] == []
+    files = [name.rpartition("=")[2].partition("::")[0] for name in named]
+    assert [name for name in files if not any(ROOT.glob(name))] == []
     assert isinstance(
         generate_mutants(
             "core/directory/records/holds.py",
