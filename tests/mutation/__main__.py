@@ -55,6 +55,7 @@ DEFERRED_FILE = RESULTS_FOLDER / "at_import"
 Swapping the function's code in a running process is not enough for these.
 """
 SAMPLE_SIZE = 300
+SELECTION = ("--slow", "-m", "not nightly and not processes")
 COUNTS = ("made", "killed", "timed_out", "survived", "accepted", "not_tried")
 OUTCOMES = (KILLED, TIMED_OUT, SURVIVED, NOT_REACHED, NOT_PYTHON)
 
@@ -241,7 +242,7 @@ def run_mutants_by_swapping_code(
             run_tests_on_each_mutant,
         )
         code = pytest.main(
-            [*PYTEST, "-m", "not nightly and not processes", *config_section["tests"]],
+            [*PYTEST, *SELECTION, *config_section["tests"]],
             plugins=[session],
         )
         os._exit(code)
@@ -263,7 +264,7 @@ def run_mutants_with_fresh_import(
         ]
         # The tests in the module's own folder are the likeliest killers.
         own = "tests/" + "/".join(results.module.split("/")[:2])
-        arguments = ["-m", "not nightly and not processes", *sorted(tests, key=own.__ne__)]
+        arguments = [*SELECTION, *sorted(tests, key=own.__ne__)]
         name, path = import_name_of(results.module), ROOT / results.module
         jobs = (
             make_fresh_import_job(mutant, name, path, arguments, seconds=2 * seconds)

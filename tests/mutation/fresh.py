@@ -19,7 +19,6 @@ from tests.mutation.mutants import Mutant
 from tests.mutation.trial import ENDED, NOT_PYTHON
 
 PYTEST = (
-    "--slow",
     "-q",
     "-p",
     "no:cacheprovider",

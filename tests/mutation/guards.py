@@ -88,7 +88,7 @@ def make_safety_check_removal_jobs(safety_checks: Sequence[Guard]) -> list[Job]:
             mutant,
             import_name_of(mutant.module),
             ROOT / mutant.module,
-            trial_tests,
+            ["--slow", *trial_tests],
             CPU_S_MAX * len(trial_tests),
         )
         for mutant, trial_tests in trials
