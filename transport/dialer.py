@@ -330,6 +330,8 @@ class Dialer(Reactor):
             if is_connected:
                 # Try the direct TCP port again, because the network or the server may have changed.
                 link.is_tcp_blocked = False
+                if link.lookup is not None:
+                    link.lookup.has_connected = link.lookup.address == dealer.address
                 self._restart_handshake(link, dealer)
             elif link.state is not LinkState.DOWN:
                 self._fail_link(link, dealer, LinkState.DOWN)

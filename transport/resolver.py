@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import re
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from threading import Thread
 from typing import Final
 
 REFRESH_MS: Final = 500
 """Minimum interval between DNS lookups of an unreachable server."""
+LOOKUPS_PER_ADDRESS: Final = 4
+"""A name's next address is tried after this many lookups without a connection."""
 _HOSTNAME_ADDRESS: Final = re.compile(r"tcp://(?![\d.]+:)(\w[\w.-]*):(\d+)")
 
 
@@ -26,19 +28,22 @@ class Resolver:
 
     current: Resolver
 
-    def make_dns_lookup(self, address: str) -> Callable[[], str] | None:
-        """Return a blocking function that resolves `address` to numeric form or raises OSError.
+    def make_dns_lookup(self, address: str) -> Callable[[], Sequence[str]] | None:
+        """Return a blocking function that lists the numeric forms of `address`, IPv4 first.
 
-        Return None if the address needs no lookup.
+        The function raises OSError on failure. Return None if the address needs no lookup.
         """
         match = _HOSTNAME_ADDRESS.fullmatch(address)
         if match is None:
             return None
         host, port = match.groups()
 
-        def resolve_address() -> str:
-            results = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
-            return f"tcp://{results[0][4][0]}:{port}"
+        def resolve_address() -> list[str]:
+            results = socket.getaddrinfo(host, None, socket.AF_UNSPEC, socket.SOCK_STREAM)
+            hosts = {str(result[4][0]) for result in results}
+            return sorted(
+                f"tcp://[{ip}]:{port}" if ":" in ip else f"tcp://{ip}:{port}" for ip in hosts
+            )
 
         return resolve_address
 
@@ -53,11 +58,14 @@ Resolver.current = Resolver()
 class DnsLookup:
     """Repeated background DNS lookups of one server, at most one at a time.
 
-    `address` is the last successful result, or "" before the first.
+    `address` is the address to try, or "" before the first result. Once `has_connected` is set, it
+    is kept for as long as the name has it.
     """
 
-    def __init__(self, resolve: Callable[[], str], notify: Callable[[], None]) -> None:
+    def __init__(self, resolve: Callable[[], Sequence[str]], notify: Callable[[], None]) -> None:
         self.address = ""
+        self.has_connected = False
+        self._lookups = 0
         self._resolve = resolve
         self._notify = notify
         self._thread = Thread()
@@ -73,7 +81,9 @@ class DnsLookup:
 
     def _run_lookup(self) -> None:
         with suppress(OSError, UnicodeError):
-            address = self._resolve()
-            if address != self.address:
-                self.address = address
+            addresses = self._resolve()
+            address = addresses[self._lookups // LOOKUPS_PER_ADDRESS % len(addresses)]
+            self._lookups += 1
+            if address != self.address and not (self.has_connected and self.address in addresses):
+                self.address, self.has_connected = address, False
                 self._notify()

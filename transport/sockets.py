@@ -201,11 +201,7 @@ def _configure_socket(socket: _Socket, limits: Limits) -> None:
 
 
 def is_ipv6(endpoint: str) -> bool:
-    """Return whether an endpoint has a literal IPv6 address, as in `tcp://[::1]:7400`.
-
-    Host names are resolved as IPv4, because a name with both kinds of address does not reveal which
-    one the server listens on.
-    """
+    """Return whether an endpoint has a literal IPv6 address, as in `tcp://[::1]:7400`."""
     return endpoint.startswith("tcp://[")
 
 
@@ -381,6 +377,7 @@ class Dealer(_ZmqSocket):
         with suppress(zmq.ZMQError):
             if previous:
                 self.socket.disconnect(previous)
+            self.socket.setsockopt(zmq.IPV6, is_ipv6(address))
             self.socket.connect(address)
 
     def send(self, frame: OutgoingFrame) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import atexit
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from pathlib import Path
 from threading import Lock
@@ -68,18 +68,18 @@ class Agent(Resolver):
                 self._relays[os.getpid()] = Relay(self._rules)
             return self._relays[os.getpid()].get_or_open_relay_port(source, target, port)
 
-    def make_dns_lookup(self, address: str) -> Callable[[], str] | None:
+    def make_dns_lookup(self, address: str) -> Callable[[], Sequence[str]] | None:
         route = self._identify_connection(address)
         if route is None:
             return self._previous.make_dns_lookup(address)
 
-        def resolve_to_relay_address() -> str:
+        def resolve_to_relay_address() -> list[str]:
             started = time.monotonic()
             while time.monotonic() < started + sum(
                 self._rules.matching_rule_values("dns", *route[:2])
             ):
                 time.sleep(POLL_S)
-            return f"tcp://{HOST}:{self.get_relay_port(*route)}"
+            return [f"tcp://{HOST}:{self.get_relay_port(*route)}"]
 
         return resolve_to_relay_address
 
