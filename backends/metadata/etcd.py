@@ -13,8 +13,6 @@ from __future__ import annotations
 
 import json
 import os
-import time
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from threading import Event, Thread
@@ -40,6 +38,7 @@ from pinfold.backends.base import (
 from pinfold.backends.metadata import etcd_journal as journal
 from pinfold.backends.metadata.election import Election
 from pinfold.backends.metadata.etcd_client import EtcdClient, EtcdView, Operation, prefix_range_end
+from pinfold.backends.metadata.etcd_compaction import Compactor
 from pinfold.backends.metadata.etcd_journal import CONTROL, FOLD_BYTES, FOLDED, HEAD, ID, TERM
 from pinfold.backends.metadata.records import RecordCodec
 from pinfold.backends.metadata.validation import Schema
@@ -65,8 +64,8 @@ class EtcdStore(MetadataStore):
     """A metadata store in etcd, with the same arguments as `LmdbStore`.
 
     The caller closes `etcd`. With an `election`, only the leader can claim a term. History older
-    than `history_s` is compacted for the whole etcd cluster. `on_error` receives the errors of
-    background threads.
+    than `history_s` is compacted for the whole etcd cluster, unless `compact` is false. `on_error`
+    receives the errors of background threads.
     """
 
     shared = True
@@ -85,13 +84,14 @@ class EtcdStore(MetadataStore):
         versions: int | Mapping[str, int] = 1,
         election: Election | None = None,
         history_s: float = 120,
+        compact: bool = True,
         on_error: Callable[[str], object] = str,
     ) -> None:
         self.etcd = etcd
         self._codec = RecordCodec(schema, check=check, versions=versions)
         self._election, self._history_s, self._on_error = election, history_s, on_error
-        self._term = self._unfolded_bytes = self._last_applied = 0
-        self._uncertain = False
+        self._term = self._unfolded_bytes = self._last_applied = self._replica_revision = 0
+        self._uncertain, self._compact = False, compact
         self._closed = Event()
         self._replica: dict[str, dict[Any, Any]] | None = None
         self._fold_thread: Thread | None = None
@@ -115,6 +115,7 @@ class EtcdStore(MetadataStore):
                 f"the store {etcd.name} belongs to {identity.owner!r}, shard {identity.shard}; use "
                 "another etcd.prefix"
             )
+        self._check_not_rolled_back(view, etcd.progress)
         self._id_revision = view[ID].mod_revision
         self._term_revision = 0 if view.get_int(TERM) else view[TERM].mod_revision
         self._head, self._head_revision = view.get_int(HEAD), view[HEAD].mod_revision
@@ -157,6 +158,11 @@ class EtcdStore(MetadataStore):
         return self._read_control_keys().get_int(TERM)
 
     @property
+    def is_uncertain(self) -> bool:
+        """Whether the last commit has an unknown outcome."""
+        return self._uncertain
+
+    @property
     def tables(self) -> tuple[str, ...]:
         return self._codec.validator.tables
 
@@ -187,6 +193,7 @@ class EtcdStore(MetadataStore):
                 return Outcome.UNKNOWN if self._uncertain else Outcome.NOT_DONE
             self._unfolded_bytes += len(value)
         self._head, self.failure = self._head + 1, None
+        etcd.progress = self._id_revision, self._term, self._head
         self._merge_journal_if_due()
         return Outcome.DONE
 
@@ -212,7 +219,7 @@ class EtcdStore(MetadataStore):
         view = self._read_control_keys()
         self._term, self._term_revision = term, revision
         self._head, self._head_revision = view.get_int(HEAD), view[HEAD].mod_revision
-        if self._compact_thread.ident is None:
+        if self._compact and self._compact_thread.ident is None:
             self._compact_thread.start()
 
     def load(self) -> dict[str, dict[Any, Any]]:
@@ -242,8 +249,12 @@ class EtcdStore(MetadataStore):
             for table, key, record in codec.decode(journal.read_records(self.etcd, view)):
                 replica[table][key] = record
             self._replica, self._last_applied = replica, view.get_int(HEAD)
-            view = self._read_control_keys()
+            self._replica_revision, view = view.revision, self._read_control_keys()
         try:
+            # A snapshot restored with `--bump-revision` may have reached the same commit numbers
+            # with other commits. It is marked as compacted, so this read fails.
+            self.etcd.read_prefix_snapshot(HEAD, revision=self._replica_revision)
+            self._replica_revision = view.revision
             for changes in journal.read_commits(self.etcd, view, self._last_applied):
                 for table, key in [
                     codec.validator.decode_full_key(key) for key, value in changes if value is None
@@ -270,10 +281,21 @@ class EtcdStore(MetadataStore):
 
     def _read_control_keys(self) -> EtcdView:
         self._check_usable()
+        before = self.etcd.progress
         view = self.etcd.read_prefix_snapshot(CONTROL)
         if view[ID].mod_revision != self._id_revision:
             raise StoreFenced(f"the store {self.etcd.name} was replaced while it was open")
+        self._check_not_rolled_back(view, before)
         return view
+
+    def _check_not_rolled_back(self, view: EtcdView, before: tuple[int, int, int]) -> None:
+        """Detect a snapshot that was restored with `--bump-revision`. Raises StoreCopied."""
+        progress = view[ID].mod_revision, view.get_int(TERM), view.get_int(HEAD)
+        if progress[0] <= before[0] and any(map(int.__lt__, progress, before)):
+            raise StoreCopied(
+                f"{self.etcd.name} was rolled back; stop all directories and run `pinfold restore`"
+            )
+        self.etcd.progress, self.etcd.identity = progress, view[ID].value
 
     def _compare_and_swap(
         self, conditions: list[Operation], key: bytes, number: int, *extra_operations: Operation
@@ -342,15 +364,21 @@ class EtcdStore(MetadataStore):
             self._on_error(str(error))
 
     def _compact_history(self) -> None:
-        revisions: deque[tuple[float, int]] = deque()
+        compactor = Compactor(self.etcd, self._history_s)
         while not self._closed.wait(self._history_s / 4):
             try:
-                revisions.append((time.monotonic(), self.etcd.read_prefix_snapshot(HEAD).revision))
-                if time.monotonic() - revisions[0][0] >= self._history_s:
-                    with suppress(ScanInterrupted):  # etcd has already compacted this revision
-                        self.etcd.call_with_retry("Compact", 5.0, revision=revisions.popleft()[1])
+                compactor.step()
             except StoreError as error:
                 self._on_error(str(error))
+
+
+def mark_rolled_back_store(etcd: EtcdClient) -> None:
+    """Mark the store that `etcd` has used as a copy, so that restarted directories refuse it."""
+    if etcd.identity:
+        marked = json.dumps([*json.loads(etcd.identity)[:4], 0]).encode()
+        etcd.run_transaction(
+            [etcd.make_value_condition(ID, etcd.identity)], [etcd.make_put(ID, marked)]
+        )
 
 
 def replace_store(etcd: EtcdClient, source: MetadataStore, codec: RecordCodec) -> None:

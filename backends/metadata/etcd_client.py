@@ -1,7 +1,8 @@
 """A small, synchronous, thread-safe client of etcd's v3 API, confined to one key prefix.
 
 Each etcd member has its own channel, and a failed request moves on to the next member. A shared
-channel would stay connected to a member that hangs. Requests are retried, so every transaction must
+channel would stay connected to a member that hangs. A channel that keeps failing is replaced,
+because its endpoint may stand for several members. Requests are retried, so every transaction must
 be safe to apply twice. This is the only module that imports gRPC.
 """
 
@@ -10,6 +11,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,6 +36,8 @@ except ImportError:
 REQUEST_TIMEOUT_S: Final = 1.0
 RETRY_PERIOD_S: Final = 8.0
 """How long a request is retried. etcd elects a new leader in 1 to 2 s."""
+CONNECT_PERIOD_S: Final = 5.0
+"""How long a new channel may take to connect before it is replaced."""
 PAGE_BYTES: Final = 500_000
 PAGE_KEYS: Final = 4_000
 SPLIT_KEYS: Final = 50_000
@@ -82,6 +86,7 @@ _CHANNEL_OPTIONS: Final = (
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
     ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.service_config", '{"loadBalancingConfig":[{"pick_first":{"shuffleAddressList":true}}]}'),
 )
 
 
@@ -115,16 +120,37 @@ def prefix_range_end(prefix: bytes) -> bytes:
 
 def _read_credentials(file: str) -> bytes | None:
     try:
-        return Path(file).expanduser().read_bytes() if file else None
+        content = Path(file).expanduser().read_bytes() if file else None
     except OSError as error:
         raise StoreDenied(f"cannot read the etcd credentials in {file}: {error.strerror}") from None
+    if content == b"":  # gRPC aborts the process on a certificate without a key
+        raise StoreDenied(f"cannot read the etcd credentials in {file}: the file is empty")
+    return content
+
+
+class _Channel:
+    """A connection that closes when it is dropped. `tls` has the CA, key and certificate."""
+
+    def __init__(self, endpoint: str, tls: Sequence[bytes | None]) -> None:
+        self.endpoint, self.tls, self.failures = endpoint, tls, 0
+        self.opened_s, self.has_responded = time.monotonic(), False
+        scheme, _, target = endpoint.lower().rstrip("/").rpartition("://")
+        self.grpc = (
+            grpc.secure_channel(target, grpc.ssl_channel_credentials(*tls), _CHANNEL_OPTIONS)
+            if scheme == "https" or any(tls)
+            else grpc.insecure_channel(target, _CHANNEL_OPTIONS)
+        )
+        self.stubs: dict[str, Any] = {
+            method: self.grpc.unary_unary(f"/etcdserverpb.{service}/{method}")
+            for method, service in _SERVICES.items()
+        }
 
 
 class EtcdClient:
     """A connection to an etcd cluster, for the keys under `prefix`.
 
     `endpoints` are `http://HOST:PORT` or `https://HOST:PORT`. Without a scheme, TLS is enabled if a
-    certificate file is given.
+    certificate file is given. The credential files are read again after each failed request.
     """
 
     def __init__(
@@ -143,58 +169,48 @@ class EtcdClient:
         self.retry_period_s = retry_period_s
         self.cluster_id = self.unanswered_requests = 0
         self._prefix = prefix.encode() + b"/"
-        self._login = {
-            "name": user,
-            "password": (_read_credentials(password_file) or b"")
-            .decode("utf-8-sig", "replace")
-            .rstrip("\r\n"),
-        }
-        self._token = ""
+        self.progress = (0, 0, 0)
+        """The revision of the store's identity, and the highest term and commit number seen."""
+        self.identity = b""
+        self._user, self._token = user, ""
         self._member = self._revision = 0
-        tls = grpc.ssl_channel_credentials(
-            _read_credentials(ca_file), _read_credentials(key_file), _read_credentials(cert_file)
-        )
-        self._channels = [
-            grpc.secure_channel(target, tls, _CHANNEL_OPTIONS)
-            if scheme == "https" or ca_file or cert_file
-            else grpc.insecure_channel(target, _CHANNEL_OPTIONS)
-            for scheme, _, target in (
-                each.lower().rstrip("/").rpartition("://") for each in endpoints
-            )
-        ]
-        self._stubs: dict[str, list[Any]] = {
-            method: [
-                channel.unary_unary(f"/etcdserverpb.{service}/{method}")
-                for channel in self._channels
-            ]
-            for method, service in _SERVICES.items()
-        }
+        self._files = ca_file, key_file, cert_file, password_file
+        self._credentials = [_read_credentials(file) for file in self._files]
+        self._channels = [_Channel(endpoint, self._credentials[:3]) for endpoint in endpoints]
 
     def close(self) -> None:
         for channel in self._channels:
-            channel.close()
+            channel.grpc.close()
 
     def call_once(self, method: str, timeout_s: float, **fields: Any) -> Message:
         """Send one request to one etcd member.
 
         After StoreUnreachable, the request may still take effect.
         """
-        if self._login["name"] and not self._token and method != "Authenticate":
-            self._token = self.call_once("Authenticate", 3 * timeout_s, **self._login).token
+        if self._user and not self._token and method != "Authenticate":
+            password = (self._credentials[3] or b"").decode("utf-8-sig", "replace").rstrip("\r\n")
+            self._token = self.call_once(
+                "Authenticate", 3 * timeout_s, name=self._user, password=password
+            ).token
         member, token = self._member, self._token
+        channel = self._channels[member]
+        # With `hasleader`, a member that is cut off from the quorum fails at once.
+        metadata = (("hasleader", "true"), ("token", token))[: 2 if token else 1]
         try:
             request = _MESSAGE_CLASSES[method](**fields).SerializeToString()
-            reply = self._stubs[method][member](
-                request, timeout=timeout_s, metadata=(("token", token),) if token else None
-            )
+            reply = channel.stubs[method](request, timeout=timeout_s, metadata=metadata)
         except grpc.RpcError as error:
             code, detail = error.code().name, error.details() or ""
         else:
+            channel.failures, channel.has_responded = 0, True
             return _MESSAGE_CLASSES[f"{method}Reply"].FromString(reply)
+        channel.failures += code in ("UNAVAILABLE", "DEADLINE_EXCEEDED")
+        channel.has_responded |= "etcdserver" in detail
+        self._reconnect_if_needed(member)
         if "space exceeded" in detail:
             raise StoreFull(
-                "etcd has reached its quota: run `etcdctl defrag` on each member, then `etcdctl "
-                "alarm disarm`"
+                "etcd has reached its quota: run `etcdctl compact REVISION` with the current "
+                "revision, `etcdctl defrag` on each member, then `etcdctl alarm disarm`"
             )
         if code == "OUT_OF_RANGE":
             raise ScanInterrupted(f"etcd no longer has the revision being read: {detail}")
@@ -217,6 +233,16 @@ class EtcdClient:
             self._member = (member + 1) % len(self._channels)
         self.unanswered_requests += 1
         raise StoreUnreachable(f"cannot reach {self.name}: {detail}")
+
+    def _reconnect_if_needed(self, member: int) -> None:
+        """Replace a channel that keeps failing, or whose certificates have been renewed."""
+        with suppress(StoreDenied):  # a file is being replaced
+            self._credentials = [_read_credentials(file) for file in self._files]
+        channel, tls = self._channels[member], self._credentials[:3]
+        patience_s = 0.25 if channel.has_responded else CONNECT_PERIOD_S
+        is_stuck = channel.failures > 1 and time.monotonic() > channel.opened_s + patience_s
+        if is_stuck or channel.tls != tls:
+            self._channels[member] = _Channel(channel.endpoint, tls)
 
     def call_with_retry(
         self, method: str, timeout_s: float = REQUEST_TIMEOUT_S, **fields: Any

@@ -18,6 +18,7 @@ from collections.abc import Iterable, Mapping
 from heapq import nlargest
 from itertools import islice
 from typing import Any, Final
+from urllib.parse import quote
 
 from pinfold.backends.tiers.executor import get_copy_id_for_completion
 from pinfold.core.answers import Holder, Located
@@ -104,6 +105,12 @@ def merge_counters(process: Mapping[str, int], wire: Counters) -> dict[str, int]
     return {f"process.{name}": value for name, value in process.items()} | {
         f"wire.{name}": value for name, value in wire.as_dict().items()
     }
+
+
+def describe_readiness(reason: str, prefix: str = "") -> dict[str, int]:
+    """Return the counter `ready`, and one whose name carries the `reason` for not being ready."""
+    unready = {f"{prefix}unready.{quote(reason, ' :,;`()')}": 1} if reason else {}
+    return {f"{prefix}ready": int(not reason)} | unready
 
 
 def can_see_counter(name: str, session_prefix: str) -> bool:

@@ -28,8 +28,9 @@ from pinfold.backends.base import (
     StoreVersion,
 )
 from pinfold.backends.metadata.election import Election, seconds_since_host_boot
-from pinfold.backends.metadata.etcd import EtcdStore
+from pinfold.backends.metadata.etcd import EtcdStore, mark_rolled_back_store
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
+from pinfold.backends.metadata.etcd_compaction import Compactor
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.driver import TermEnded
 from pinfold.core.errors import WorldError
@@ -38,6 +39,7 @@ from pinfold.loops import POLL_MS_MAX
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import Roles
+from pinfold.loops.stats import describe_readiness
 from pinfold.metrics.traces import make_tracer
 from pinfold.processes.serving import (
     NO_AUTH_WARNING,
@@ -85,6 +87,7 @@ class ElectedDirectory:
         name = strip_public_key(self._address).partition("://")[2].replace("/", "_")
         self._election = Election(self._etcd, name, settings.etcd.lease_ms / 1_000, self._address)
         self._allowlist = SharedAllowlist(self._etcd)
+        self._compactor = Compactor(self._etcd, settings.etcd.history_ms / 1_000)
         self._allowlist_file = (
             None if self._key is None else AllowlistFile(allowlist_path(settings.keys))
         )
@@ -102,6 +105,7 @@ class ElectedDirectory:
         """Why the last election step failed, or "" if it succeeded."""
         self._absent_nodes: dict[NodeName, int] = {}
         """The leases that the term began with, until the first node reaches this leader."""
+        self._unknown_commits = 0
         self._usage: dict[str, int] = {}
         self._fatal: Exception | None = None
 
@@ -117,6 +121,10 @@ class ElectedDirectory:
             campaign = self._start_periodic_thread(self._run_election_step, POLL_S, stop)
             self._start_periodic_thread(self._measure_etcd_usage, 5.0, stop)
             self._start_periodic_thread(self._sync_allowlist, 0.25, stop)
+            # Every directory compacts, because a term may be shorter than `etcd.history`.
+            self._start_periodic_thread(
+                self._compactor.step, self.settings.etcd.history_ms / 4_000, stop
+            )
             try:
                 while store := self._wait_until_elected(
                     "" if metrics_server is None else metrics_server.url
@@ -127,6 +135,10 @@ class ElectedDirectory:
                     # disabled.
                     gc.collect()
                 return 0
+            except StoreCopied:
+                with suppress(StoreError):
+                    mark_rolled_back_store(self._etcd)
+                raise
             finally:
                 stop.set()
                 campaign.join()
@@ -244,6 +256,7 @@ class ElectedDirectory:
                 self.log.warning("stepping down", reason=str(error))
                 return None
             finally:
+                self._unknown_commits += store.is_uncertain
                 self._is_warm, self._store, self._loop = False, None, None
 
     def _run_leader_loop(self, loop: DirectoryLoop, wire: ServerWire) -> int:
@@ -355,6 +368,7 @@ class ElectedDirectory:
                 self._etcd,
                 create=not (data / "data.mdb").exists(),
                 election=self._election,
+                compact=False,
                 on_error=self._warn_sync_failure,
             )
             self._store.update_standby_records()
@@ -385,8 +399,13 @@ class ElectedDirectory:
 
     def _measure_etcd_usage(self) -> None:
         """Record etcd's database size and quota for the metrics."""
-        with suppress(StoreDenied):
+        try:
             status = self._etcd.call_with_retry("Status")
+        except StoreDenied:
+            # This read raises if the login itself is denied.
+            self._etcd.read_prefix_snapshot(b"c/id")
+            self._usage = {"etcd.denied.status": 1}
+        else:
             self._usage = {
                 "etcd.bytes.used": status.size,
                 "etcd.bytes.quota": status.quota or self.settings.etcd.quota_bytes,
@@ -399,9 +418,20 @@ class ElectedDirectory:
             for name, lag in self._election.lags_ms.items()
             if is_leader and name != own_name
         }
-        return {f"etcd.leader.{own_name}": int(is_leader)} | lags | self._usage
+        counters = {
+            f"etcd.leader.{own_name}": int(is_leader),
+            "etcd.denied.compaction": int(self._compactor.is_denied),
+            "process.terms_ended": self._unknown_commits,
+        }
+        reason = self._get_standby_problem() if self._loop is None else self._etcd_failure
+        if self._loop is not None and not (state := self._loop.machine.state).node_due:
+            is_cut_off = not all(node.draining for node in state.nodes.values())
+            reason = reason or "no node reaches the leader" * is_cut_off
+        if reason or not is_leader:
+            counters |= describe_readiness(reason, "process.")
+        return counters | lags | self._usage
 
     def _collect_counters(self) -> dict[str, int]:
         if self._loop is not None:
             return self._loop.collect_counters()
-        return self._collect_etcd_stats() | {"process.ready": int(self._is_warm)}
+        return self._collect_etcd_stats()

@@ -23,7 +23,9 @@ class EtcdServer:
         member_commands = local_etcd.build_member_commands(folder, members, quota).values()
         self.urls = [f"http://127.0.0.1:{port}" for port, _ in member_commands]
         fast_timing = ["--heartbeat-interval=10", "--election-timeout=100"] if members == 1 else []
-        self.commands = [[*command, *fast_timing] for _, command in member_commands]
+        self.commands = [
+            [*command, *fast_timing, "--bcrypt-cost=4"] for _, command in member_commands
+        ]
         self.processes, self.clients, self.options = [], [], {}
 
     def start(self):
@@ -68,6 +70,30 @@ class EtcdServer:
             *arguments,
         ]
         subprocess.run(command, check=True, capture_output=True, env={"PATH": os.environ["PATH"]})
+
+    def enable_login(self, folder):
+        """Create the documented role, and return the client options of its user."""
+        for command in (
+            "user add root:r",
+            "user add app:secret",
+            "role add app",
+            "role grant-permission app --prefix readwrite /pinfold/",
+            "user grant-role app app",
+            "auth enable",
+        ):
+            self.run_etcdctl(*command.split())
+        (folder / "password").write_text("secret\n")
+        return {"user": "app", "password_file": str(folder / "password")}
+
+    def restore_snapshot(self, file, *options):
+        """Restart the only member from a snapshot."""
+        self.kill()
+        shutil.rmtree(self.folder / "etcd1")
+        flags = [f for f in self.commands[0] if f.startswith(("--name", "--data-dir", "--initial"))]
+        tool = "etcdutl" if shutil.which("etcdutl") else "etcdctl"
+        command = [tool, "snapshot", "restore", file, *options, *flags]
+        subprocess.run(command, check=True, capture_output=True, env={"PATH": os.environ["PATH"]})
+        self.start()
 
     __enter__ = start
 

@@ -133,13 +133,18 @@ def test_leader_that_receives_no_messages_resigns_if_a_standby_exists(
     assert loop.run_once.call_count == iterations
 
 
-@pytest.mark.parametrize(("leases", "resigns"), [([{}], True), ([{"n1": 9}, {}], False)])
-def test_leader_resigns_only_if_no_node_ever_arrives(leases, resigns):
-    directory, loop = Mock(_absent_nodes={"n1": 5}), Mock()
-    reasons = []
-    for loop.machine.state.node_due in [{"n1": 5}, *leases]:
-        reasons.append(bool(standby.ElectedDirectory._check_for_absent_nodes(directory, loop)))
-    assert reasons == [False] * len(leases) + [resigns]
+def test_leader_resigns_if_no_node_ever_arrives():
+    def list_decisions(*leases):
+        directory, loop, decisions = Mock(_absent_nodes={"n1": 5}), Mock(), []
+        for each in leases:
+            loop.machine.state.node_due = each
+            decisions.append(
+                bool(standby.ElectedDirectory._check_for_absent_nodes(directory, loop))
+            )
+        return decisions
+
+    assert list_decisions({"n1": 5}, {}) == [False, True]
+    assert list_decisions({"n1": 5}, {"n1": 9}, {}) == [False, False, False]
 
 
 def test_directories_publish_their_addresses(etcd_server):

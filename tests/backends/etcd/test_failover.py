@@ -57,6 +57,7 @@ def is_access_key_accepted(cluster, file):
         return False
 
 
+@pytest.mark.slow
 def test_directory_elected_while_isolated_resigns():
     options = ClusterOptions(
         ("n1",), values=VALUES | {"directory.node_lease": "6s"}, directories=2, etcd_members=1
@@ -75,6 +76,7 @@ def test_directory_elected_while_isolated_resigns():
             assert cluster.leader() == leader
 
 
+@pytest.mark.slow
 def test_isolated_directory_without_live_nodes_resigns():
     values = VALUES | {"directory.node_lease": "600ms", "node.heartbeat": "100ms"}
     with ChaosCluster(
@@ -96,6 +98,7 @@ def test_isolated_directory_without_live_nodes_resigns():
             cluster.connect(timeout_ms=30_000).put_cache(make_cache_key(1), [BLOCK])
 
 
+@pytest.mark.slow
 def test_ha_cluster_survives_each_kind_of_failure():
     options = ClusterOptions(
         ("n1", "n2"), values=VALUES, keys=True, directories=2, etcd_members=1, start_ms=90_000

@@ -2,7 +2,6 @@
 
 import gc
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -123,6 +122,7 @@ class TestEtcdStore(StoreConformance):
                 store.etcd, lambda send: fault is Fault.UNKNOWN_DONE and send(), retried=False
             )
 
+    @pytest.mark.slow
     def test_a_commit_is_not_done_without_a_sync(self):
         """In etcd, a commit is durable once a quorum has it.
 
@@ -309,17 +309,7 @@ def test_restored_etcd_snapshot_is_refused(tmp_path):
         private_server.run_etcdctl("snapshot", "save", tmp_path / "snapshot")
         commit_record(store, 1, 1)
         store.load()
-        private_server.kill()
-        shutil.rmtree(tmp_path / "etcd1")
-        flags = [
-            flag
-            for flag in private_server.commands[0]
-            if flag.startswith(("--name", "--data-dir", "--initial"))
-        ]
-        private_server.run_etcdctl(
-            "snapshot", "restore", tmp_path / "snapshot", "--initial-cluster-token=restored", *flags
-        )
-        private_server.start()
+        private_server.restore_snapshot(tmp_path / "snapshot", "--initial-cluster-token=restored")
         with pytest.raises(base.StoreCopied, match="rolled back"):
             store.load()
         with pytest.raises(base.StoreCopied, match="pinfold restore"):
@@ -375,7 +365,6 @@ def test_etcd_accepts_mutual_tls_and_passwords(tmp_path):
         f"--trusted-ca-file={cert}",
         "--client-cert-auth",
     ]
-    private_server.commands[0] += ["--bcrypt-cost=4"]
     with private_server:
         for command in (
             "user add root:r",
