@@ -368,6 +368,9 @@ class SlotLedger:
                 )
             self._used[first:end] = b"\x01" * count
 
+    def is_any_used(self, instance: Instance) -> bool:
+        return any(self._used.find(1, first, first + count) >= 0 for first, count in instance.slots)
+
     def drop(self, instance: Instance) -> None:
         """Mark the slots of a claimed instance as free."""
         for first, count in instance.slots:

@@ -206,6 +206,8 @@ class HeartbeatSeen:
     """
     suspects: tuple[NodeName, ...] = added_field(())
     """Shared stores that some node cannot read. The recipient probes them."""
+    erase: int = added_field(0)
+    """A revision at which a purge asked for freed bytes to be erased (`Heartbeat.erased`), or 0."""
 
 
 @define

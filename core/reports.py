@@ -130,6 +130,10 @@ class Heartbeat:
     """
     shared: tuple[int, ...] = added_field(())
     """For each entry of `reads`, how many of the reads used shared memory. Empty if none did."""
+    erased: int = added_field(-1)
+    """The last `HeartbeatSeen.erase` after which the node zeroed its freed memory and synced its
+    deletions. 0 before the first, and -1 if the node cannot erase.
+    """
 
 
 class Condition(IntEnum):
@@ -174,6 +178,8 @@ class Inventory:
     entries: tuple[InventoryEntry, ...]
     page: bool = added_field(False)
     """True if only the copies named by an `Identify` are listed. Other copies may still exist."""
+    erased: int = added_field(-1)
+    """As in `Heartbeat`, which may arrive later."""
 
 
 @define

@@ -22,12 +22,14 @@ import numpy
 
 from pinfold.backends.tier import TierCorrupt, TierError, TierIo, TierRefused
 from pinfold.backends.tiers.direct import allocate_aligned_buffer
+from pinfold.backends.tiers.erasure import StaleSlots
 from pinfold.backends.tiers.slab import Pieces, create_slab, locate_blocks, merge_adjacent_ranges
 from pinfold.backends.tiers.volatile import StoredInstance, VolatileTier
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import SLOT_BYTES, CopyId, NodeName, Runs
 from pinfold.core.requests import Payload
+from pinfold.core.split_tables import split_if_large
 from pinfold.loans import LentBlock, Loan
 
 KEEP_GIL_BYTES_MAX: Final = 2**18
@@ -81,6 +83,7 @@ class DramTier(VolatileTier):
         self._prefault_thread.start()
         self._block_pieces: dict[tuple[CopyId, Runs], tuple[Pieces, ...]] = {}
         self._loans = WeakValueDictionary[tuple[CopyId, Runs], Loan]()
+        self._stale = StaleSlots(slots)
         _tiers.add(self)
 
     @property
@@ -102,6 +105,7 @@ class DramTier(VolatileTier):
             self._shared_slab.data,
         )
         pieces = merge_adjacent_ranges([piece for block in blocks for piece in block_pieces[block]])
+        self._begin_write(pieces)
         return [slab_data[start:end] for start, end in pieces], InPlacePayload([None] * len(blocks))
 
     def fill_in_place(
@@ -156,6 +160,21 @@ class DramTier(VolatileTier):
     def release(self, instance: Instance) -> None:
         self._recall_loan(instance)  # the slots get a new owner
         super().release(instance)
+        # Bytes may have been received in place without a `write`. A late release frees nothing.
+        if not self._slot_ledger.is_any_used(instance):
+            self._stale.mark(instance.slots)
+
+    def erase_freed(self) -> None:
+        """Zero the slots that were released and have not been written since."""
+        self._check_open()
+        slab = self._slab
+        self._stale.erase(lambda start, end: slab[start:end].fill(0))
+
+    def _begin_write(self, pieces: Sequence[tuple[int, int]]) -> None:
+        self._stale.begin_write(pieces)
+        for _, end in pieces:
+            if padding := -end % SLOT_BYTES:  # or it would keep the slot's previous bytes
+                self._shared_slab.data[end : end + padding] = bytes(padding)
 
     def write(
         self,
@@ -194,11 +213,13 @@ class DramTier(VolatileTier):
             )
 
     def _reserve_space(self, instance: Instance, spec: Spec) -> None:
+        self._block_pieces = split_if_large(self._block_pieces)
         self._block_pieces[instance.copy, instance.slots] = locate_blocks(instance, spec)
 
     def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
-        offset = 0
-        for start, end in self._block_pieces[instance.copy, instance.slots][block]:
+        offset, pieces = 0, self._block_pieces[instance.copy, instance.slots][block]
+        self._begin_write(pieces)
+        for start, end in pieces:
             piece = view[offset : offset + end - start]
             if len(piece) <= KEEP_GIL_BYTES_MAX:
                 self._shared_slab.data[start:end] = piece

@@ -208,6 +208,7 @@ class ThreadedExecutor:
                 f"{workers} and {limit}"
             )
         self._tier_set = TierSet(tiers, stores or {})
+        self.tiers = [*tiers.values(), *(stores or {}).values()]
         self._limit = limit
         self._inline = frozenset(inline)
         self._wake = wake

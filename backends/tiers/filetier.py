@@ -213,13 +213,18 @@ class FileTier:
 
     def release(self, instance: Instance) -> None:
         # The deletion is not synced. A copy that reappears after a power loss is intact, and the
-        # directory frees it again once a scan reports it.
+        # directory frees it again once a scan reports it. A purge calls `erase_freed`.
         self._check_open()
         with self._lock:
             self._pending_files.pop(instance.copy, None)
         self._files.remove(partial_file_name(instance.copy))
         self._files.remove(published_file_name(instance.copy))
         self._on_file_removed(instance.copy)
+
+    def erase_freed(self) -> None:
+        """Make all earlier deletions durable."""
+        with suppress(TierLost):  # the folder is not mounted
+            self._files.sync_file_system()
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         self._check_open()

@@ -33,6 +33,7 @@ from pinfold.backends.tier import (
     TierRefused,
     check_blocks,
 )
+from pinfold.backends.tiers.erasure import StaleSlots
 from pinfold.backends.tiers.slab import Piece, Pieces, locate_blocks, merge_adjacent_ranges
 from pinfold.backends.tiers.volatile import StoredInstance, VolatileTier
 from pinfold.core.commands import Spec
@@ -151,6 +152,7 @@ class HbmTier(VolatileTier):
         self._block_pieces: dict[tuple[CopyId, Runs], tuple[Pieces, ...]] = {}
         self._device_checksums: dict[tuple[CopyId, Runs], tuple[int, ...]] = {}
         self._newest: dict[GroupId, StoredInstance] = {}
+        self._stale = StaleSlots(slots)
         try:
             torch_device = torch.device(device)
             on_device = torch_device.type != "cpu"
@@ -275,6 +277,7 @@ class HbmTier(VolatileTier):
         self._check_instance(instance, spec)
         stored = self._get_or_create_instance(instance, spec)
         block_pieces = self._block_pieces[instance.copy, instance.slots]
+        self._stale.begin_write([piece for block in blocks for piece in block_pieces[block]])
         with self._upload.lock, self._run_on_stream(self._upload):
             for block, buffer in zip(blocks, data, strict=True):
                 for source, piece in split_bytes_by_tensor_sizes(
@@ -299,7 +302,17 @@ class HbmTier(VolatileTier):
     def _reserve_space(self, instance: Instance, spec: Spec) -> None:
         self._block_pieces[instance.copy, instance.slots] = locate_blocks(instance, spec)
 
+    def erase_freed(self) -> None:
+        """Zero the slots that were released and have not been written since."""
+
+        def zero(start: int, end: int) -> None:
+            with self._upload.lock, self._run_on_stream(self._upload):
+                self._slab[start:end].zero_()
+
+        self._stale.erase(zero)
+
     def _free_blocks(self, instance: Instance, spec: Spec) -> None:
+        self._stale.mark(instance.slots)
         del self._block_pieces[instance.copy, instance.slots]
         self._device_checksums.pop((instance.copy, instance.slots), None)
         if spec.group in self._newest and self._newest[spec.group].instance == instance:
@@ -339,6 +352,7 @@ class HbmTier(VolatileTier):
 
     def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
         offset = 0
+        self._stale.begin_write(self._block_pieces[instance.copy, instance.slots][block])
         with self._upload.lock:
             for part in _split_to_fit_staging_buffer(
                 self._block_pieces[instance.copy, instance.slots][block]

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Final, get_args
 
+from pinfold.backends.tiers.erasure import Eraser
 from pinfold.core import events, orders, requests
 from pinfold.core.driver import ByteWork, Wire
 from pinfold.core.effects import CloneInstance, Instance, ListStore, Ready, Transfer, VerifyInstance
@@ -18,7 +19,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import NO_SPEC, find_readable_instance
-from pinfold.core.reports import Heartbeat, Part, Symptom
+from pinfold.core.reports import Heartbeat, Inventory, Part, Symptom
 
 STALL_MS: Final = 2_000
 """Disk I/O, or a read from another node, that takes this long is reported to the directory."""
@@ -53,6 +54,7 @@ class FailureDetector:
         self._wire = wire
         self._now = now
         self.demands: Callable[[int], tuple[tuple[str, int, int], ...]] = lambda _now: ()
+        self.eraser: Eraser | None = None
         self._lease_ms = 0
         self._renewed_ms: dict[str, int] = {}  # time of the last lease renewal, by directory
         # Send time of the oldest unanswered heartbeat, by directory.
@@ -73,6 +75,8 @@ class FailureDetector:
         self._is_disk_hung = False
 
     def send(self, target: str, message: Any) -> None:
+        if self.eraser and type(message) in (Heartbeat, Inventory):
+            message = evolve(message, erased=self.eraser.erased)
         if type(message) is Heartbeat:
             self._heartbeat_sent_ms.setdefault(target, self._now())
             symptoms = (

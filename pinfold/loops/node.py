@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from attrs import frozen
 
 from pinfold.backends.tier import Damage, FolderTier, Found, TierError, TierIo
+from pinfold.backends.tiers.erasure import Eraser
 from pinfold.core import events, orders, requests
 from pinfold.core.driver import ByteWork, Driver
 from pinfold.core.effects import Instance, Ready, Reply, Transfer
@@ -134,6 +135,10 @@ class NodeLoop:
         self._wire = wire
         self._storage_io = storage_io
         storage_io.on_timing = self.stats.record_storage_io
+        if tiers := getattr(storage_io, "tiers", ()):
+            self._detector.eraser = Eraser(
+                tiers, lambda reason: log.warning("cannot erase purged data", reason=reason)
+            )
         self._folders = folders
         self._found = found
         self._retry_unreadable = retry_unreadable
@@ -451,6 +456,8 @@ class NodeLoop:
                 self._last_seen_ms[source] = self.now() + getattr(message, "left_ms", 0)
                 if type(message) is orders.HeartbeatSeen:
                     self._isolation.update_limits(message)
+                    if self._detector.eraser:
+                        self._detector.eraser.request(message.erase)
             self._detector.on_message(source, message)
             self.step(message)
             return

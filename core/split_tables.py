@@ -1,0 +1,116 @@
+"""Tables that never rehash all their entries at once.
+
+A `dict` does so whenever insertions have used up its free entries, even if its size is constant.
+That takes over 100 ms for a million entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, MutableMapping
+from itertools import chain
+from typing import Any, Final, TypeVar, cast
+
+SPLIT_SIZE: Final = 20_000
+PARTS: Final = 251
+T = TypeVar("T", bound=MutableMapping[Any, Any])
+
+
+class SplitTable(MutableMapping[Any, Any]):
+    """A table that takes over the dict `old`, and spreads new keys over small dicts by hash.
+
+    `old` gets no new keys, so it is never resized.
+    """
+
+    def __init__(self, old: dict[Any, Any]) -> None:
+        self._old, self._size = old, len(old)
+        self._parts: list[dict[Any, Any]] = [{} for _ in range(PARTS)]
+
+    def __getitem__(self, key: Any) -> Any:
+        return (self._old if key in self._old else self._parts[hash(key) % PARTS])[key]
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return (self._old if key in self._old else self._parts[hash(key) % PARTS]).get(key, default)
+
+    def __contains__(self, key: Any) -> bool:
+        return key in self._old or key in self._parts[hash(key) % PARTS]
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        part = self._old if key in self._old else self._parts[hash(key) % PARTS]
+        self._size += key not in part
+        part[key] = value
+
+    def pop(self, key: Any, *default: Any) -> Any:  # type: ignore[override]
+        part = self._old if key in self._old else self._parts[hash(key) % PARTS]
+        self._size -= key in part
+        return part.pop(key, *default)
+
+    __delitem__ = pop
+
+    def __iter__(self) -> Iterator[Any]:
+        return chain.from_iterable(filter(None, (self._old, *self._parts)))
+
+    def __len__(self) -> int:
+        return self._size
+
+    def copy(self) -> SplitTable:
+        merged: dict[Any, Any] = {}
+        for part in (self._old, *self._parts):
+            merged |= part  # atomic, unlike an iteration
+        return SplitTable(merged)
+
+
+class LinkedTable(MutableMapping[Any, Any]):
+    """An `OrderedDict` that never rehashes. Keys leave `old` for a doubly linked list behind it.
+
+    A link is `[previous, next, key, value]`.
+    """
+
+    def __init__(self, old: Any) -> None:
+        self._old, self._links, self._root = old, SplitTable({}), list[Any]()
+        self._root += self._root, self._root
+
+    def __getitem__(self, key: Any) -> Any:
+        return self._old[key] if key in self._old else self._links[key][3]
+
+    def __contains__(self, key: Any) -> bool:
+        return key in self._old or key in self._links
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        """Set a value, and move its key to the end."""
+        self.pop(key, None)
+        last = self._root[0]
+        self._links[key] = last[1] = self._root[0] = [last, self._root, key, value]
+
+    def pop(self, key: Any, *default: Any) -> Any:  # type: ignore[override]
+        if link := self._links.pop(key, None):
+            link[0][1], link[1][0] = link[1], link[0]
+            return link[3]
+        return self._old.pop(key, *default)
+
+    __delitem__ = pop
+
+    def move_to_end(self, key: Any) -> None:
+        self[key] = self[key]
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from self._old
+        link = self._root
+        while (link := link[1]) is not self._root:
+            yield link[2]
+
+    def __len__(self) -> int:
+        return len(self._old) + len(self._links)
+
+    def copy(self) -> LinkedTable:
+        return LinkedTable(dict(self.items()))
+
+
+def split_if_large(table: T) -> T:
+    """Return `table`, or its replacement if it is a large `dict` whose order does not matter."""
+    return cast(T, SplitTable(table)) if type(table) is dict and len(table) >= SPLIT_SIZE else table
+
+
+def link_if_large(table: T) -> T:
+    """Return `table`, or its replacement if it is large and must keep its order."""
+    is_large = type(table) is not LinkedTable and len(table) >= SPLIT_SIZE
+    return cast(T, LinkedTable(table)) if is_large else table
