@@ -17,6 +17,7 @@ usable_hits     usable prefix hits of a full cache (only if named)
 cells           directory CPU of two cells against one, and a capacity model (only if named)
 tenants         read latency next to a bulk writer, with and without limits (only if named)
 hot_chain       the share of a hot chain's reads that each node serves (only if named)
+node_pause      the longest pause of a node with 1,000,000 copies (only if named)
 
 Data goes into the temporary folder; set TMPDIR to use another disk.
 """
@@ -47,7 +48,15 @@ QUICK_SECTIONS = (
     "growth",
 )
 DEFAULT_SECTIONS = (*QUICK_SECTIONS, "first_token")
-SECTIONS = (*DEFAULT_SECTIONS, "usable_hits", "keys_rate", "cells", "tenants", "hot_chain")
+SECTIONS = (
+    *DEFAULT_SECTIONS,
+    "usable_hits",
+    "keys_rate",
+    "cells",
+    "tenants",
+    "hot_chain",
+    "node_pause",
+)
 
 
 def _exit_on_signal(signal_number: int, _frame: FrameType | None) -> None:

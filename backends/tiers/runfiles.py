@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from attrs import define, field
 
@@ -29,6 +29,7 @@ from pinfold.backends.tiers.blockfile import ALIGN_BYTES
 from pinfold.backends.tiers.direct import DirectFiles, align_up
 from pinfold.backends.tiers.files import call_fallocate as _fallocate
 from pinfold.backends.tiers.files import translate_os_errors
+from pinfold.core.split_tables import SplitTable
 
 _LINK: Final = re.compile(r"(c[\d.]+)@(\d+)\+(\d+)(\.blocks\d*)")
 _OPEN_RUN: Final = re.compile(r"run-[0-9a-f]{16}\.part")
@@ -80,7 +81,7 @@ class PackedFiles(DirectFiles):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        self._extents: dict[str, Extent] = {}
+        self._extents = cast(dict[str, Extent], SplitTable({}))
         self._runs: dict[str, _OpenRun] = {}
         self._batch = _Batch()
         self._is_supported: bool | None = None

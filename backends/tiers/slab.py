@@ -36,6 +36,7 @@ from pinfold.backends.checksums import CHECKSUM_NAMES
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, NodeName, Runs, manifest_hash
+from pinfold.core.split_tables import split_if_large
 
 _MAGIC: Final = b"pinslab2"
 _HEADER: Final = struct.Struct("<8s2Q64p")
@@ -150,6 +151,7 @@ class Slab:
         self._rows[first * _ROW_BYTES + 8 : first * _ROW_BYTES + len(head)] = head[8:]
         self._stamps[first * _ROW_BYTES // 8] = self._next_stamp
         self._next_stamp += 1
+        self._instance_rows = split_if_large(self._instance_rows)
         self._instance_rows[instance.copy, instance.slots] = spec.group, rows
         for position in self._hash_probe_positions(spec.group):
             if not self._index[position]:

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, MutableMapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
@@ -20,6 +20,7 @@ from pinfold.backends.tiers.runfiles import PackedFiles
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Tier
+from pinfold.core.split_tables import SplitTable
 
 LOCK_NAME: Final = "lock"
 
@@ -53,8 +54,8 @@ class SsdTier(FileTier):
         self.capacity_bytes = capacity_bytes
         self.used_bytes = 0
         """The total size of all copies' files, including damaged and unpublished ones."""
-        self._sizes: dict[CopyId, int] = {}
-        self._headers: dict[CopyId, BlockFileHeader] = {}
+        self._sizes: MutableMapping[CopyId, int] = SplitTable({})
+        self._headers: MutableMapping[CopyId, BlockFileHeader] = SplitTable({})
         self._removed: list[str] = []
         self._files.lock(LOCK_NAME)
         try:

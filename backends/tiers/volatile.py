@@ -29,6 +29,7 @@ from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Runs, manifest_hash
 from pinfold.core.requests import Payload
+from pinfold.core.split_tables import split_if_large
 
 
 @define(eq=False)
@@ -206,7 +207,7 @@ class VolatileTier:
             self._closed = True
             for stored in self._instances.values():
                 self._free_blocks(stored.instance, stored.spec)
-            self._instances.clear()
+            self._instances = {}
 
     def _check_open(self) -> None:
         if self._closed:
@@ -219,6 +220,7 @@ class VolatileTier:
             if stored is None:
                 self._reserve_space(instance, spec)
                 self._slot_ledger.claim(instance)
+                self._instances = split_if_large(self._instances)
                 stored = self._instances[key] = StoredInstance(
                     instance, spec, [None] * len(spec.sizes)
                 )

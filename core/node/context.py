@@ -21,6 +21,7 @@ from pinfold.core.node.state import (
     NodeConfig,
     NodeState,
     OpKind,
+    PartialInventory,
     Place,
     Stage,
     StorageOp,
@@ -37,6 +38,8 @@ from pinfold.core.requests import (
     NodeStat,
     Write,
 )
+from pinfold.core.sorted_ids import insert_sorted, remove_sorted
+from pinfold.core.split_tables import link_if_large, split_if_large
 
 NO_PEER: Final = Peer("")
 NO_STORE: Final = NodeName("")
@@ -56,8 +59,8 @@ class StepContext:
         self.now = now
         self.no_op = False
         self.has_facts = False
-        self.inventories_due: dict[int, None] = {}
-        """The shards that are sent a full inventory at the end of this step."""
+        self.inventories_due: dict[int, PartialInventory | None] = {}
+        """Per shard, the inventory to continue at the end of this step, or None to start one."""
         self.specs_requested: frozenset[CopyId] = frozenset()
         """The copies whose `Spec` the directory has requested, for inclusion in this step's
         inventory.
@@ -159,14 +162,19 @@ class StepContext:
         from the node's capacity. That capacity already excludes the node's fragmentation reserve
         (`NodeConfig.capacity`), so `short` is scaled down in proportion. Otherwise the reserve for
         a large configured disk could exceed a small real one.
+
+        While a tier has surplus files, the other tiers count as overhead, so that the directory
+        evicts until the files fit.
         """
         config, lru = self.config, self.state.lru
+        overfull = next(iter(self.state.surplus.values()), None)
         total = max(1, sum(tier_config.slots for tier_config in config.tiers))
         return tuple(
             evolve(
                 fill,
                 short=-(-fill.short * config.capacity // total),
-                overhead=tier_config.header_slots * len(lru[tier_config.tier]),
+                overhead=tier_config.header_slots * len(lru[tier_config.tier])
+                + (max(0, config.capacity - fill.capacity) if fill.tier is overfull else 0),
             )
             for fill, tier_config in zip(get_tier_usage(self.state), config.tiers, strict=True)
         )
@@ -178,8 +186,15 @@ class StepContext:
         return number
 
     def set_copy_record(self, copy: Copy) -> Copy:
+        if copy.id not in self.state.copies and not copy.store:
+            insert_sorted(self.state.sorted_ids.setdefault(copy.id.shard, []), copy.id)
+            self.state.copies = split_if_large(self.state.copies)
         self.state.copies[copy.id] = copy
         return copy
+
+    def delete_copy_record(self, copy_id: CopyId) -> None:
+        if not self.state.copies.pop(copy_id).store:
+            remove_sorted(self.state.sorted_ids[copy_id.shard], copy_id)
 
     def replace_copy_instance_in_tier(self, copy: Copy, place: Place) -> Copy:
         """Replace the copy's instance in `place`'s tier, and update the LRU and spare lists."""
@@ -188,6 +203,7 @@ class StepContext:
         if lru is not None:
             if place.stage is Stage.VERIFIED:
                 lru.setdefault(copy.id)
+                self.state.lru[tier] = link_if_large(lru)
             else:
                 lru.pop(copy.id, None)
         spares = self.state.spares.get(tier)
@@ -195,6 +211,7 @@ class StepContext:
             slots, count = self.state.slots[tier], copy.spec.slots
             if place.stage is Stage.SPARE:
                 spares[copy.id] = None
+                self.state.spares[tier] = link_if_large(spares)
                 self.state.slots[tier] = evolve(slots, spare=slots.spare + count)
             else:
                 del spares[copy.id]

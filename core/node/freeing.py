@@ -199,7 +199,7 @@ def release_retired_instances_not_in_use(ctx: StepContext, copy_id: CopyId) -> N
             copy = ctx.replace_copy_instance_in_tier(copy, evolve(place, stage=Stage.RELEASING))
             submit_release(ctx, copy_id, place.instance)
     if not copy.places and copy.condition is Condition.FREEING:
-        del ctx.state.copies[copy_id]
+        ctx.delete_copy_record(copy_id)
         ctx.state.unreadable_since.pop(copy_id, None)
         ctx.state.recent_reads.pop(copy_id, None)
         if copy.free_ordered:

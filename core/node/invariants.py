@@ -221,6 +221,15 @@ def check_verified_copies_match_lru_lists(state: NodeState, _config: NodeConfig)
         )
 
 
+def check_inventory_index(state: NodeState, _config: NodeConfig) -> None:
+    """INV-1: check that the index of inventories has each local copy, in order."""
+    indexed = [
+        copy for _, sublists in sorted(state.sorted_ids.items()) for ids in sublists for copy in ids
+    ]
+    local = sorted([copy.id for copy in state.copies.values() if not copy.store])
+    _require(indexed == local, "INV-1", "the sorted IDs differ from the local copies")
+
+
 def check_freeing_is_final(state: NodeState, _config: NodeConfig) -> None:
     """COPY-3: check that a FREEING copy has no transfer, pending write or usable instance."""
     for copy in state.copies.values():
@@ -339,6 +348,7 @@ NODE_INVARIANTS: Final[dict[str, tuple[NodeCheck, ...]]] = {
     ),
     "COPY-1": (check_readable_is_verified,),
     "COPY-2": (check_verified_copies_match_lru_lists,),
+    "INV-1": (check_inventory_index,),
     "COPY-3": (check_freeing_is_final,),
     "BYTES-1": (check_checksums_match_manifest,),
     "FENCE-1": (check_no_order_before_registration,),

@@ -7,6 +7,8 @@ whose checksums were verified or an error (BYTES-1). A reader can ask to verify 
 
 from __future__ import annotations
 
+from itertools import islice
+
 from pinfold.core.effects import LoadBlocks, StoreBlocks, VerifyInstance
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import BlocksLoaded, InstanceVerified, WorkFailed
@@ -28,6 +30,8 @@ from pinfold.core.node.state import (
     StorageOp,
     find_instance_in_tier,
     find_readable_instance,
+    get_id_range,
+    list_copies_in_range,
     make_block_mask,
 )
 from pinfold.core.node.tiering import promote_after_read, promote_before_read, record_read
@@ -43,6 +47,9 @@ from pinfold.core.requests import (
     WriteEnded,
     Written,
 )
+
+SCRUB_BATCH = 1_024
+"""The most copies that one step adds to the scrub queue, or skips in it."""
 
 
 def has_invalid_blocks(blocks: tuple[int, ...], count: int) -> bool:
@@ -580,16 +587,22 @@ def scrub_next_copy(ctx: StepContext) -> None:
     state, config = ctx.state, ctx.config
     if config.scrub_ms and state.scrub_at <= ctx.now:
         if state.scrub_at:
-            file_lrus = [lru for tier, lru in state.lru.items() if tier in state.spares]
-            state.scrub_queue |= {copy: True for lru in file_lrus for copy in lru}
+            for shard in state.sorted_ids:
+                state.scrub_passes.setdefault(shard, get_id_range(state, shard))
         state.scrub_at = ctx.now + config.scrub_ms
-    if not state.scrub_queue or state.scrub_read_at > ctx.now:
+    if state.scrub_passes and len(state.scrub_queue) < SCRUB_BATCH:
+        shard, ids = state.scrub_passes.popitem()
+        batch = list_copies_in_range(state, ids, SCRUB_BATCH)
+        if len(batch) == SCRUB_BATCH:
+            state.scrub_passes[shard] = batch[-1].id, ids[1]
+        for tier in state.spares:
+            state.scrub_queue |= {each.id: True for each in batch if each.id in state.lru[tier]}
+    if not (state.scrub_queue or state.scrub_passes) or state.scrub_read_at > ctx.now:
         return
     state.scrub_read_at = ctx.now + config.read_back_ms
     if any(op.kind is OpKind.LOAD and not op.client for op in state.ops.values()):
         return
-    while state.scrub_queue:
-        copy_id, always = next(iter(state.scrub_queue.items()))
+    for copy_id, always in list(islice(state.scrub_queue.items(), SCRUB_BATCH)):
         del state.scrub_queue[copy_id]
         copy = state.copies.get(copy_id)
         if (

@@ -74,6 +74,8 @@ class Node:
         ctx = StepContext(self.state, self.config, self.boot, now)
         handler(ctx, event)
         if not ctx.no_op:
+            if self.state.surplus:
+                tiering.give_slots_to_surplus_files(ctx)
             copy_jobs.start_queued_jobs(ctx)
             admission.admit_queued_orders(ctx)
             tiering.rebalance_tiers(ctx)
@@ -109,7 +111,7 @@ def earliest_timer_deadline(state: NodeState) -> int | None:
         deadlines.append(job.deadline)
         if job.retry_at:
             deadlines.append(job.retry_at)
-    if state.scrub_queue:
+    if state.scrub_queue or state.scrub_passes:
         deadlines.append(state.scrub_read_at)
     elif state.scrub_at:
         deadlines.append(state.scrub_at)
@@ -128,8 +130,8 @@ def on_tick(ctx: StepContext, _event: events.Tick) -> None:
 def recover_copy_found_at_startup(ctx: StepContext, event: events.InstanceFound) -> None:
     """Recover a copy that the startup scan found in a file tier.
 
-    A duplicate, or an instance that no longer fits because the tier was shrunk, is released.
-    Otherwise its space would be unaccounted for (CAP-1).
+    A duplicate is released, or its space would be unaccounted for (CAP-1). A file that no longer
+    fits because the tier was shrunk is kept, because only the directory knows what to evict.
     """
     state = ctx.state
     existing = state.copies.get(event.copy)
@@ -138,7 +140,7 @@ def recover_copy_found_at_startup(ctx: StepContext, event: events.InstanceFound)
         and existing.spec == NO_SPEC
         and existing.condition is Condition.RESERVED
     ):
-        del state.copies[event.copy]
+        ctx.delete_copy_record(event.copy)
         existing = None
         ctx.inventories_due[event.copy.shard] = None
     elif state.started or event.tier not in state.slots:
@@ -148,11 +150,14 @@ def recover_copy_found_at_startup(ctx: StepContext, event: events.InstanceFound)
         ctx.ignore_event()
         return
     place = ctx.allocate_instance(event.copy, event.spec, event.tier)
+    if existing is None and place is None and event.tier in state.spares:
+        place = Place(Instance(event.copy, event.tier), (), Stage.FILLING)
+        state.surplus[event.copy] = event.tier
     if existing is not None or place is None:
-        surplus = Place(
+        unwanted = Place(
             Instance(event.copy, event.tier), () if place is None else place.slots, Stage.RETIRING
         )
-        places = (surplus,) if existing is None else (*existing.places, surplus)
+        places = (unwanted,) if existing is None else (*existing.places, unwanted)
         copy = existing or Copy(event.copy, event.spec, Condition.FREEING, ())
         ctx.set_copy_record(evolve(copy, places=places))
         freeing.release_retired_instances_not_in_use(ctx, event.copy)

@@ -24,7 +24,10 @@ from pinfold.core.node.state import (
     DirectoryLink,
     NodeConfig,
     NodeState,
+    PartialInventory,
     find_readable_instance,
+    get_id_range,
+    list_copies_in_range,
 )
 from pinfold.core.node.tiering import restore_configured_tier_capacity
 from pinfold.core.orders import (
@@ -46,6 +49,8 @@ INVENTORY_IN_FLIGHT_MS = 200
 During that time the node ignores requests for another inventory, because each heartbeat response
 repeats the request until the directory has processed the first.
 """
+PARTS_PER_STEP, PARTS_PAUSE_MS = 2, 8
+"""The pace of an inventory, which leaves time for reads between its parts."""
 
 
 def on_registered(ctx: StepContext, event: Registered) -> None:
@@ -145,6 +150,7 @@ def on_heartbeat_ack(ctx: StepContext, event: HeartbeatSeen) -> None:
             del ctx.state.unacked_facts[fact.copy]
     pause_ms = len(ctx.state.copies) // 1_000 * INVENTORY_IN_FLIGHT_MS
     is_in_flight = pause_ms > 0 and ctx.now < link.inventory_at - ctx.config.inventory_ms + pause_ms
+    is_in_flight |= link.sending is not None
     if event.term > link.term or (event.inventory and not is_in_flight):
         switch_to_new_term_or_incarnation(ctx, link, event.term, event.incarnation)
         ctx.inventories_due[event.shard] = None
@@ -220,8 +226,9 @@ def run_directory_link_timers(ctx: StepContext) -> None:
         if link.heartbeat_at <= ctx.now:
             _send_heartbeat(ctx, link)
         if link.inventory_at <= ctx.now:
-            ctx.inventories_due[link.shard] = None
-            restore_configured_tier_capacity(ctx)
+            ctx.inventories_due[link.shard] = link.sending
+            if link.sending is None:
+                restore_configured_tier_capacity(ctx)
 
 
 def _send_register(ctx: StepContext, link: DirectoryLink) -> None:
@@ -302,41 +309,51 @@ def flush_reports(ctx: StepContext) -> None:
     if not (ctx.inventories_due or ctx.heartbeat_due or ctx.has_facts):
         return
     for link in list(ctx.state.links.values()):
-        inventory_due = link.shard in ctx.inventories_due and link.registered
-        if inventory_due:
-            for copy in ctx.state.copies.values():
-                if copy.id.shard == link.shard and copy.failed:
-                    # Report failed copies separately, because an inventory entry cannot express
-                    # failure.
-                    resend_write_or_transfer_result(ctx, copy)
+        is_due = link.shard in ctx.inventories_due and link.registered
+        parts = _build_next_inventory_parts(ctx, link) if is_due else []
         if ctx.heartbeat_due and link.registered:
-            _send_heartbeat(ctx, link)
+            _send_heartbeat(ctx, ctx.state.links[link.shard])
         ctx.send_queued_reports_to_directory(link)
-        if inventory_due:
-            _send_inventory(ctx, ctx.state.links[link.shard])
+        for part in parts:
+            ctx.send(link.peer, part)
 
 
-def _send_inventory(ctx: StepContext, link: DirectoryLink) -> None:
-    """Send the inventory of one shard's local copies, split into parts.
+def _build_next_inventory_parts(ctx: StepContext, link: DirectoryLink) -> list[Inventory]:
+    """Start or continue the inventory of one shard's local copies, and return its next parts.
 
-    Shared-store objects are not included, because they are not stored on this node.
+    All parts carry the order number of the start. Each copy that existed then is listed in its
+    current condition, unless it is gone for good (INV-1). Parts that are left over are empty.
     """
-    config = ctx.config
-    entries = build_inventory(ctx.state, config, link.shard)
-    snapshot = link.snapshot + 1
-    ctx.state.links[link.shard] = evolve(
-        link, snapshot=snapshot, inventory_at=ctx.now + config.inventory_ms
-    )
-    size = config.inventory_part
-    parts = max(1, -(-len(entries) // size))
-    for part in range(parts):
-        piece = _add_requested_specs_to_inventory(ctx, entries[part * size : (part + 1) * size])
-        ctx.send(
-            link.peer,
-            Inventory(
-                config.name, link.incarnation, link.term, link.number, snapshot, part, parts, piece
-            ),
+    state, config, size = ctx.state, ctx.config, ctx.config.inventory_part
+    sending = ctx.inventories_due[link.shard]
+    if sending is None:
+        count = max(1, -(-sum(map(len, state.sorted_ids.get(link.shard, ()))) // size))
+        first = Inventory(
+            config.name, link.incarnation, link.term, link.number, link.snapshot + 1, 0, count, ()
         )
+        sending = PartialInventory(first, get_id_range(state, link.shard), ctx.specs_requested)
+    message, ids, ctx.specs_requested = sending.message, sending.remaining, sending.specs_requested
+    parts = []
+    for part in range(message.part, min(message.part + PARTS_PER_STEP, message.parts)):
+        # The last part has no limit, because a delayed order may have added a copy to the range.
+        copies = list_copies_in_range(state, ids, size if part + 1 < message.parts else None)
+        ids = (copies[-1].id, ids[1]) if copies else ids
+        for copy in copies:
+            if copy.failed:  # an inventory entry cannot express failure
+                resend_write_or_transfer_result(ctx, copy)
+        entries = [_make_inventory_entry(config, copy) for copy in copies]
+        parts.append(
+            evolve(message, part=part, entries=_add_requested_specs_to_inventory(ctx, entries))
+        )
+    message = evolve(message, part=message.part + len(parts))
+    is_done = message.part == message.parts
+    state.links[link.shard] = evolve(
+        link,
+        snapshot=message.snapshot,
+        inventory_at=ctx.now + (config.inventory_ms if is_done else PARTS_PAUSE_MS),
+        sending=None if is_done else evolve(sending, message=message, remaining=ids),
+    )
+    return parts
 
 
 def on_copy_specs_requested(ctx: StepContext, order: Order, body: Identify) -> None:
@@ -345,7 +362,7 @@ def on_copy_specs_requested(ctx: StepContext, order: Order, body: Identify) -> N
     if body.page:
         state, config = ctx.state, ctx.config
         link = state.links[order.shard] = evolve(
-            state.links[order.shard], inventory_at=ctx.now + config.inventory_ms
+            state.links[order.shard], inventory_at=ctx.now + config.inventory_ms, sending=None
         )
         entries = _add_requested_specs_to_inventory(
             ctx,
@@ -391,18 +408,17 @@ def _add_requested_specs_to_inventory(
 
 
 def build_inventory(
-    state: NodeState, config: NodeConfig, shard: int, after: CopyId = NO_COPY
+    state: NodeState,
+    config: NodeConfig,
+    shard: int,
+    after: CopyId = NO_COPY,
+    limit: int | None = None,
 ) -> list[InventoryEntry]:
     """Return the node's copies of one shard after the ID `after`, in ID order.
 
     Shared-store objects are not included, because they are not stored on this node.
     """
-    copies = [
-        copy
-        for copy_id, copy in state.copies.items()
-        if copy_id.shard == shard and not copy.store and copy_id > after
-    ]
-    copies.sort(key=lambda copy: copy.id)
+    copies = list_copies_in_range(state, (after, get_id_range(state, shard)[1]), limit)
     return [_make_inventory_entry(config, copy) for copy in copies]
 
 
@@ -417,8 +433,9 @@ def on_list_copies(ctx: StepContext, request: ListCopies) -> None:
             request, "BadRequest", "the page limit must be at least 1", check="limit_positive"
         )
         return
-    entries = build_inventory(ctx.state, ctx.config, max(0, request.after.shard), request.after)
-    page = tuple(entries[: min(request.limit, ctx.config.inventory_part)])
+    limit, after = min(request.limit, ctx.config.inventory_part), request.after
+    entries = build_inventory(ctx.state, ctx.config, max(0, after.shard), after, limit + 1)
+    page = tuple(entries[:limit])
     ctx.reply(
         request.client, CopiesListed(ctx.config.name, request.token, page, len(entries) > len(page))
     )

@@ -13,17 +13,30 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from enum import IntEnum
+from itertools import islice
 from typing import Final
 
 from attrs import Factory, define
 
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
-from pinfold.core.ids import CopyId, GroupId, Key, Layout, NodeName, Peer, Reason, Runs, Tier
+from pinfold.core.ids import (
+    NO_COPY,
+    CopyId,
+    GroupId,
+    Key,
+    Layout,
+    NodeName,
+    Peer,
+    Reason,
+    Runs,
+    Tier,
+)
 from pinfold.core.node.allocator import SlotPool, make_slot_pool
 from pinfold.core.orders import Fetch, Reserve, Spill
-from pinfold.core.reports import Condition, Lasting, TierFill
+from pinfold.core.reports import Condition, Inventory, Lasting, TierFill
 from pinfold.core.requests import Write
+from pinfold.core.sorted_ids import iter_ids_greater_than
 
 SPEC_CHARS_MAX: Final = 2**20
 """Maximum characters of `Spec` data in one part of an inventory or store listing, to bound the
@@ -370,6 +383,19 @@ class ReleaseRetry:
     tries: int
 
 
+IdRange = tuple[CopyId, CopyId]
+"""The copies of one shard that a pass has yet to visit: after the first ID, up to the second."""
+
+
+@define
+class PartialInventory:
+    """An inventory that is being sent. `message` is its next part, without entries."""
+
+    message: Inventory
+    remaining: IdRange
+    specs_requested: frozenset[CopyId]
+
+
 @define
 class DirectoryLink:
     """The node's registration with one shard's directory.
@@ -402,6 +428,8 @@ class DirectoryLink:
     heartbeat_at: int = 0
     inventory_at: int = 0
     snapshot: int = 0
+    sending: PartialInventory | None = None
+    """The inventory that continues at `inventory_at`, or None if a new one starts then."""
 
 
 @define
@@ -482,6 +510,11 @@ class NodeState:
     """
     split_reads: dict[CopyId, int] = Factory(dict[CopyId, int])
     """The slots of each promoted copy whose first block was requested, but not yet its last."""
+    sorted_ids: dict[int, list[list[CopyId]]] = Factory(dict[int, list[list[CopyId]]])
+    """Per shard, the IDs of the local copies, so that a pass over them can proceed in batches."""
+    scrub_passes: dict[int, IdRange] = Factory(dict[int, IdRange])
+    surplus: OrderedDict[CopyId, Tier] = Factory(OrderedDict[CopyId, Tier])
+    """The files that a shrunk tier has no slots for. They get the next slots that become free."""
 
     queued_jobs: tuple[dict[CopyId, tuple[Fetch | Spill, int]], ...] = Factory(lambda: ({}, {}))
     """The orders beyond `jobs_max` with their deadlines: those for stores, then those for peers."""
@@ -523,6 +556,9 @@ class NodeState:
             dict(self.shared_reads),
             dict(self.recent_reads),
             dict(self.split_reads),
+            {shard: list(map(list, sublists)) for shard, sublists in self.sorted_ids.items()},
+            dict(self.scrub_passes),
+            self.surplus.copy(),
             tuple(map(dict, self.queued_jobs)),
         )
 
@@ -567,6 +603,25 @@ def get_tier_usage(state: NodeState) -> tuple[TierFill, ...]:
         TierFill(tier, slots.capacity, slots.used, slots.quarantined, short.get(tier, 0))
         for tier, slots in state.slots.items()
     )
+
+
+def get_id_range(state: NodeState, shard: int) -> IdRange:
+    """Return the range of a shard's current copies."""
+    sublists = state.sorted_ids.get(shard)
+    return NO_COPY, sublists[-1][-1] if sublists else NO_COPY
+
+
+def list_copies_in_range(state: NodeState, ids: IdRange, limit: int | None) -> list[Copy]:
+    """Return the first `limit` local copies in a range, in ID order."""
+    after, last = ids
+    copies = []
+    for copy_id in islice(
+        iter_ids_greater_than(state.sorted_ids.get(last.shard, []), after), limit
+    ):
+        if copy_id > last:
+            break
+        copies.append(state.copies[copy_id])
+    return copies
 
 
 def find_instance_in_tier(copy: Copy, tier: Tier) -> Place | None:

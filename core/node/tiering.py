@@ -51,6 +51,7 @@ from pinfold.core.node.state import (
 )
 from pinfold.core.orders import Prefetch
 from pinfold.core.reports import Condition, TierChanged
+from pinfold.core.split_tables import link_if_large
 
 MOVE_CANDIDATES_MAX = 64
 """Maximum number of copies that one demotion or flush may skip while it looks for a copy to move.
@@ -83,6 +84,25 @@ def rebalance_tiers(ctx: StepContext) -> None:
         # Drop the queued promotions: no demotion is running, so space for them will not become
         # free.
         state.promotions.clear()
+
+
+def give_slots_to_surplus_files(ctx: StepContext) -> None:
+    """Assign free slots to the files that have none, before any new copy can take them."""
+    state = ctx.state
+    for _ in range(PROMOTIONS_MAX):
+        copy_id, tier = next(iter(state.surplus.items()))
+        copy = state.copies.get(copy_id)
+        place = None if copy is None else find_instance_in_tier(copy, tier)
+        if copy and place and place.stage is Stage.VERIFIED and not place.slots:
+            allocation = ctx.allocate_instance(copy_id, copy.spec, tier)
+            if allocation is None:
+                return
+            ctx.replace_copy_instance_in_tier(copy, evolve(place, slots=allocation.slots))
+            _release_spare_instances_that_do_not_fit(ctx, tier)
+        del state.surplus[copy_id]
+        if not state.surplus:
+            ctx.heartbeat_due = True
+            return
 
 
 def _can_start_move(ctx: StepContext) -> bool:
@@ -400,7 +420,7 @@ def record_read(state: NodeState, copy: CopyId, count: int) -> None:
     places = state.copies[copy].places
     if len(state.slots) == 1 or not any(place.instance.tier in state.spares for place in places):
         return
-    recent = state.recent_reads
+    recent = state.recent_reads = link_if_large(state.recent_reads)
     recent[copy] = recent.pop(copy, None) is not None or count > 1
     in_memory = sum([len(lru) for tier, lru in state.lru.items() if tier not in state.spares])
     while len(recent) > max(1, in_memory):

@@ -109,7 +109,7 @@ def inject_bug_free_ignores_guards(patcher: Patcher) -> None:
                 copy = ctx.replace_copy_instance_in_tier(copy, evolve(place, stage=Stage.RELEASING))
                 freeing.submit_release(ctx, copy_id, place.instance)
         if not copy.places and copy.condition is Condition.FREEING:
-            del ctx.state.copies[copy_id]
+            ctx.delete_copy_record(copy_id)
             ctx.queue_report_to_directory(Freed(copy_id), copy_id.shard)
 
     patcher.replace_function(freeing.release_retired_instances_not_in_use, reclaim_despite_guards)

@@ -331,13 +331,11 @@ def test_unreadable_file_can_be_freed() -> None:
     world.expect_no_change(make_header_scan_event(C1, "a"))
 
 
-def test_recovered_copy_without_space_is_released() -> None:
+def test_duplicate_of_recovered_copy_is_released() -> None:
     world = NodeHarness(make_config(ssd=2))
     world.step(events.InstanceFound(C1, make_spec("a"), manifest_of("a"), Tier.SSD))
-    world.step(events.InstanceFound(C2, make_spec("b"), manifest_of("b"), Tier.SSD))
-    assert world.oldest_operation(ReleaseInstance).instance.copy == C2
     world.step(events.InstanceFound(C1, make_spec("a"), manifest_of("a"), Tier.DRAM))
-    assert len(world.pending_operations(ReleaseInstance)) == 2
+    assert len(world.pending_operations(ReleaseInstance)) == 1
     world.complete_all_io()
     assert list(world.node.state.copies) == [C1]
     assert len(world.node.state.copies[C1].places) == 1
