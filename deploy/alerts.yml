@@ -1,10 +1,11 @@
-# Prometheus alerting rules. The runbook is in docs/operations/troubleshooting.md.
+# Prometheus alerting rules, evaluated per cell. The runbook is in docs/operations/troubleshooting.md.
 groups:
   - name: pinfold
     rules:
       - record: pinfold:hit_ratio:rate5m
         expr: >
-          sum(rate(pinfold_hits_total[5m])) / (sum(rate(pinfold_hits_total[5m])) + sum(rate(pinfold_misses_total[5m])))
+          sum by (cell) (rate(pinfold_hits_total[5m]))
+          / (sum by (cell) (rate(pinfold_hits_total[5m])) + sum by (cell) (rate(pinfold_misses_total[5m])))
 
       - alert: PinfoldDown
         expr: up{job="pinfold"} == 0 or pinfold_up == 0
@@ -24,19 +25,19 @@ groups:
         annotations: {summary: "the directory's metadata could not be written"}
 
       - alert: PinfoldNoLeader
-        expr: max by (job) (pinfold_leader) == 0
+        expr: max by (job, cell) (pinfold_leader) == 0
         for: 1m
         labels: {severity: page}
         annotations: {summary: "no directory is the leader"}
 
       - alert: PinfoldNoStandby
-        expr: pinfold_leader == 1 unless on (job, instance) pinfold_standby_lag_seconds < 10
+        expr: pinfold_leader == 1 unless on (job, instance, cell) pinfold_standby_lag_seconds < 10
         for: 5m
         labels: {severity: warn}
         annotations: {summary: "the leader {{ $labels.directory }} has no up-to-date standby"}
 
       - alert: PinfoldEtcdNearQuota
-        expr: max(pinfold_etcd_bytes{kind="used"} / ignoring (kind) pinfold_etcd_bytes{kind="quota"}) > 0.8
+        expr: max by (cell) (pinfold_etcd_bytes{kind="used"} / ignoring (kind) pinfold_etcd_bytes{kind="quota"}) > 0.8
         labels: {severity: page}
         annotations: {summary: "etcd is at {{ $value | humanizePercentage }} of its quota"}
 
@@ -52,7 +53,7 @@ groups:
         annotations: {summary: "corrupt data was detected"}
 
       - alert: PinfoldDiskFails
-        expr: sum by (process) (rate(pinfold_failed_work_total{reason="FAILED"}[5m])) > 0
+        expr: sum by (cell, process) (rate(pinfold_failed_work_total{reason="FAILED"}[5m])) > 0
         for: 5m
         labels: {severity: warn}
         annotations: {summary: "storage I/O is failing on {{ $labels.process }}"}
@@ -64,27 +65,27 @@ groups:
         annotations: {summary: "the disk of {{ $labels.process }} has less space than configured"}
 
       - alert: PinfoldSlowCommits
-        expr: histogram_quantile(0.99, sum by (le) (rate(pinfold_commit_seconds_bucket[5m]))) > 0.1
+        expr: histogram_quantile(0.99, sum by (cell, le) (rate(pinfold_commit_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: {severity: warn}
         annotations: {summary: "p99 commit latency is {{ $value | humanizeDuration }}"}
 
       - alert: PinfoldSlowReads
-        expr: histogram_quantile(0.99, sum by (le, process) (rate(pinfold_read_seconds_bucket[5m]))) > 0.5
+        expr: histogram_quantile(0.99, sum by (cell, le, process) (rate(pinfold_read_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: {severity: warn}
         annotations: {summary: "p99 read latency is {{ $value | humanizeDuration }} at {{ $labels.process }}"}
 
       - alert: PinfoldNoSpace
-        expr: sum(rate(pinfold_room_in_vain_total[5m])) > 0
+        expr: sum by (cell) (rate(pinfold_room_in_vain_total[5m])) > 0
         for: 10m
         labels: {severity: warn}
         annotations: {summary: "eviction cannot free capacity for new groups"}
 
       - alert: PinfoldOverloaded
         expr: >
-          sum by (process) (rate(pinfold_shed_messages_total[5m])) > 0
-          or sum by (process) (rate(pinfold_read_refusals_total{reason="Overloaded"}[5m])) > 0
+          sum by (cell, process) (rate(pinfold_shed_messages_total[5m])) > 0
+          or sum by (cell, process) (rate(pinfold_read_refusals_total{reason="Overloaded"}[5m])) > 0
         for: 5m
         labels: {severity: warn}
         annotations: {summary: "{{ $labels.process }} is overloaded and shedding requests"}
@@ -96,8 +97,8 @@ groups:
 
       - alert: PinfoldStrangers
         expr: >
-          sum by (process) (rate(pinfold_dropped_messages_total[5m])) > 0.1
-          or sum by (process) (rate(pinfold_wire_problems_total[5m])) > 0.1
+          sum by (cell, process) (rate(pinfold_dropped_messages_total[5m])) > 0.1
+          or sum by (cell, process) (rate(pinfold_wire_problems_total[5m])) > 0.1
         for: 10m
         labels: {severity: warn}
         annotations: {summary: "{{ $labels.process }} is receiving invalid or unauthorized messages"}

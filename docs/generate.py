@@ -477,8 +477,8 @@ def generate_metrics_page() -> Blocks:
     """Yield metrics.md, the reference of the Prometheus metrics."""
     yield "# Prometheus metrics"
     yield (
-        "Every series also has a `process` label. The gauge `pinfold_up` is 1 if the process "
-        "responded to the scrape.\n"
+        "Every series also has a `process` label, and `cell` if the server knows its cell. The "
+        "gauge `pinfold_up` is 1 if the process responded to the scrape.\n"
         "See [monitoring](../operations/monitoring.md) for how to enable the endpoint."
     )
     for title, listed in METRICS_BY_SECTION.items():

@@ -67,7 +67,7 @@ _SCHEMA: Final = {
     "Compact": "1 int64 revision",
     "CompactReply": "",
     "Status": "",
-    "StatusReply": "3 int64 size, 12 int64 quota",
+    "StatusReply": "2 string version, 3 int64 size, 8 *string errors, 12 int64 quota",
     "Authenticate": "1 string name, 2 string password",
     "AuthenticateReply": "2 string token",
 }

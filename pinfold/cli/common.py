@@ -444,6 +444,8 @@ def format_error(cli: CliContext, error: PinfoldError) -> str:
     For a timeout, the message names the endpoints and states whether the operation may have taken
     effect.
     """
+    if causes := getattr(error, "__notes__", ()):
+        return f"{error_reason_of(error)}; {'; '.join(causes)}{DOCTOR_HINT}"
     if error_reason_of(error) == "DeadlineReached":
         effect = (
             "the operation had no effect"

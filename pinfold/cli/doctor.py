@@ -11,18 +11,19 @@ import os
 import sys
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import attrs
 import click
 from attrs import define, evolve
 
 from pinfold import __version__
+from pinfold.backends.base import StoreDenied, StoreError, StoreMissing
 from pinfold.backends.tiers.blockfile import VERSION as BLOCK_FILE_VERSION
 from pinfold.cli.common import CliContext, add_global_options, pass_cli
 from pinfold.cli.entry import EXTRAS
@@ -31,13 +32,18 @@ from pinfold.core.effects import META
 from pinfold.core.errors import WorldError
 from pinfold.settings import Settings
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
+from pinfold.settings.etcd import ETCD_DENIALS, connect_etcd, open_etcd_store
 from pinfold.settings.keys import load_client_key
 from pinfold.settings.memory import describe_memory_overcommit
+from pinfold.settings.site import depends_on_cell
 from pinfold.settings.sources import Config, ConfigError
 from pinfold.settings.stores import open_shared_store
 from pinfold.settings.units import format_rounded_size, format_size
 from pinfold.transport.envelope import VERSION as PROTOCOL_VERSION
 from pinfold.transport.keys import strip_public_key
+
+if TYPE_CHECKING:
+    from pinfold.backends.metadata.etcd_client import EtcdClient
 
 OK: Final = "ok"
 WARN: Final = "warn"
@@ -59,11 +65,15 @@ class Finding:
 
 
 def run_diagnostics(
-    load_config: Callable[[], Config], timeout_ms: int, backups: Path | None = None
+    load_config: Callable[[], Config],
+    timeout_ms: int,
+    backups: Path | None = None,
+    load_cell: Callable[[str], Config] | None = None,
 ) -> list[Finding]:
     """Run all checks in dependency order, and return their findings.
 
-    `backups` is the folder of the backups; None means next to the metadata folder.
+    `backups` is the folder of the backups; None means next to the metadata folder. `load_cell`
+    returns one cell's configuration.
     """
     findings = [
         _report_format_versions(),
@@ -87,17 +97,26 @@ def run_diagnostics(
     settings = config.settings
     if any(finding.verdict == FAIL for finding in findings):
         return findings
-    findings += [
-        _diagnose_metadata_store(settings),
-        _diagnose_backups(settings, backups or settings.directory.data.absolute().parent),
-    ]
-    findings += [
-        *_diagnose_shared_stores(settings),
-        _diagnose_memory(settings),
-        _diagnose_disk(settings),
-    ]
+    cells, running = {"": settings}, set[str]()
+    if load_cell and any(map(depends_on_cell, config.values.values())):
+        with suppress(ValueError):  # `_diagnose_cluster` reports an invalid cell list
+            names = parse_cell_endpoints(settings.client.endpoints)
+            cells = {f"cell {name}: ": load_cell(name).settings for name in names}
+    for label, cell in cells.items():
+        stores = [
+            *(
+                _diagnose_etcd(cell, running)
+                if cell.etcd.endpoints
+                else [_diagnose_metadata_store(cell)]
+            ),
+            _diagnose_backups(cell, backups or cell.directory.data.absolute().parent),
+            *_diagnose_shared_stores(cell),
+        ]
+        findings += [evolve(each, sentence=label + each.sentence) for each in stores]
+    findings += [_diagnose_memory(settings), _diagnose_disk(settings)]
     cluster, reachable = _diagnose_cluster(settings, config.origins, timeout_ms)
-    return [*findings, *cluster, _diagnose_port(settings, reachable)]
+    running |= set(map(strip_public_key, settings.client.endpoints if reachable else ()))
+    return [*findings, *cluster, _diagnose_port(settings, running)]
 
 
 def _report_format_versions() -> Finding:
@@ -185,7 +204,6 @@ def _diagnose_shared_memory() -> Finding:
 
 
 def _diagnose_metadata_store(settings: Settings) -> Finding:
-    from pinfold.backends.base import StoreError, StoreMissing
     from pinfold.backends.metadata.ceiling import CeilingStore
     from pinfold.backends.metadata.lmdb import LmdbStore
     from pinfold.core.directory.state import RECORD_TYPES
@@ -227,13 +245,77 @@ def _diagnose_metadata_store(settings: Settings) -> Finding:
         return Finding("store", FAIL, str(error))
 
 
+def _diagnose_etcd(settings: Settings, running: set[str]) -> list[Finding]:
+    """Check each etcd endpoint and the store, and add the directories' addresses to `running`."""
+    findings, working = [], None
+    with ExitStack() as stack:
+        for endpoint in settings.etcd.endpoints:
+            try:
+                etcd = connect_etcd(
+                    evolve(settings, etcd=evolve(settings.etcd, endpoints=(endpoint,)))
+                )
+                stack.enter_context(closing(etcd)).retry_period_s = 0.5
+                etcd.read_prefix_snapshot(b"c/id")
+                findings.append(_diagnose_etcd_quota(etcd, settings.etcd.quota_bytes))
+                working = etcd
+            except (WorldError, ConfigError) as error:
+                findings.append(Finding("etcd", FAIL, str(error)))
+        return findings + (_diagnose_etcd_store(settings, working, running) if working else [])
+
+
+def _diagnose_etcd_quota(etcd: EtcdClient, default_quota: int) -> Finding:
+    try:
+        status = etcd.call_with_retry("Status")
+    except StoreDenied:
+        return Finding("etcd", WARN, f"{etcd.name}: etcd {ETCD_DENIALS['status']}")
+    used = status.size / (status.quota or default_quota)
+    verdict = FAIL if status.errors else WARN if used > 0.8 else OK
+    summary = f"{etcd.name}: version {status.version}, at {used:.0%} of its quota"
+    return Finding("etcd", verdict, "; ".join([summary, *status.errors]))
+
+
+def _diagnose_etcd_store(settings: Settings, etcd: EtcdClient, running: set[str]) -> list[Finding]:
+    from pinfold.backends.metadata.election import Election
+    from pinfold.backends.metadata.etcd_compaction import Compactor, is_compacted
+
+    findings, compactor, election = [], Compactor(etcd, float("inf")), Election(etcd, "", 4)
+    try:
+        compactor.step()
+        if compactor.is_denied:
+            verdict = WARN if is_compacted(etcd, 1) else FAIL
+            findings.append(Finding("etcd", verdict, f"etcd {ETCD_DENIALS['compaction']}"))
+        election.read_members()
+        running.update(f"tcp://{name}" for name in election.addresses)
+        with open_etcd_store(settings, etcd, create=False) as store:
+            summary = f"{etcd.name} has store {store.identity.store_id}, term {store.term}"
+        return [*findings, Finding("store", OK, summary)]
+    except StoreError as error:
+        verdict = WARN if isinstance(error, StoreMissing) else FAIL
+        return [*findings, Finding("store", verdict, str(error))]
+
+
+def _diagnose_standbys(counters: Mapping[str, int]) -> list[Finding]:
+    from pinfold.processes.probe import describe_connect_failure
+
+    findings = []
+    for key, lag_ms in counters.items():
+        if (name := key.removeprefix("etcd.lag_ms.")) != key:
+            problem = describe_connect_failure(f"tcp://{name}")
+            summary = f"{name} is {lag_ms} ms behind" + (
+                problem and f", but unreachable from this host: {problem}"
+            )
+            findings.append(Finding("standby", WARN if problem or lag_ms > 10_000 else OK, summary))
+    if not findings and any(key.startswith("etcd.leader.") for key in counters):
+        return [Finding("standby", WARN, "no standby is ready: start another directory")]
+    return findings
+
+
 def _diagnose_backups(settings: Settings, folder: Path) -> Finding:
     """Report on the newest metadata backup in `folder`."""
     if settings.directory.store == "memory":
         return Finding(
             "backup", OK, "none is needed: each start rebuilds the metadata from nodes and stores"
         )
-    from pinfold.backends.base import StoreError
     from pinfold.backends.metadata.lmdb_folder import DATA_NAME
     from pinfold.cli.backups import open_lmdb_store
 
@@ -386,6 +468,8 @@ def _diagnose_cluster(
         )
     except WorldError as error:
         verdict = FAIL if origins["client.endpoints"] != "default" else WARN
+        if getattr(error, "cause", "").startswith("the standby"):
+            return [Finding("directory", verdict, str(error))], True
         problem = (
             probe.describe_connect_failure(endpoint)
             or "the port is open: check that it is a directory and that #KEY is correct"
@@ -402,6 +486,7 @@ def _diagnose_cluster(
             "directory", verdict, summary + (f", but not {', '.join(missing)}" if missing else "")
         )
     ]
+    findings += (standbys := _diagnose_standbys(dict(report.counters)))
     if report.trouble:
         findings.append(Finding("groups", FAIL, f"new groups are refused: {report.trouble}"))
     for line in nodes:
@@ -423,9 +508,12 @@ def _diagnose_cluster(
         ]
         if line.alive and not problem:
             try:
-                probe.fetch_node_status(
+                status = probe.fetch_node_status(
                     line.address, 2 * timeout_ms, load_client_key(settings.keys.file)
                 )
+                if standbys and "process.learns_standbys" not in dict(status.counters):
+                    advice = "is too old to learn the standbys: make sure that it has --standbys"
+                    findings.append(Finding("node", WARN, f"{line.node} {advice}"))
             except WorldError:
                 problem = "the port is open, but the node does not respond"
         if problem:
@@ -437,7 +525,7 @@ def _diagnose_cluster(
     return findings, True
 
 
-def _diagnose_port(settings: Settings, reachable: bool) -> Finding:
+def _diagnose_port(settings: Settings, running: set[str]) -> Finding:
     from pinfold.processes.probe import can_bind
 
     bind = settings.directory.bind
@@ -445,9 +533,7 @@ def _diagnose_port(settings: Settings, reachable: bool) -> Finding:
         return Finding("port", OK, f"{bind} needs no port")
     host, _, port = bind.removeprefix("tcp://").rpartition(":")
     host = "0.0.0.0" if host == "*" else host.strip("[]")
-    if reachable and (settings.directory.advertise or bind) in map(
-        strip_public_key, settings.client.endpoints
-    ):
+    if strip_public_key(settings.directory.advertise or bind) in running:
         return Finding("port", OK, f"{bind} is in use by the running directory")
     if can_bind(host, int(port)):
         return Finding("port", OK, f"{bind} is free")
@@ -471,7 +557,7 @@ def run_doctor_command(cli: CliContext, backups: Path | None) -> int:
     # Ignore a configuration error here, because `run_diagnostics` reports it.
     with suppress(ConfigError):
         timeout_ms = cli.config.explicit_values.get("client.timeout", timeout_ms)
-    findings = run_diagnostics(lambda: cli.config, timeout_ms, backups)
+    findings = run_diagnostics(lambda: cli.config, timeout_ms, backups, cli.load_config)
     failed = sum(1 for finding in findings if finding.verdict == FAIL)
     cli.print_result(
         {"failed": failed, "findings": [attrs.asdict(finding) for finding in findings]},

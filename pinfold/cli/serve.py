@@ -223,7 +223,11 @@ def run_up_command(
                 from pinfold.metrics.endpoint import MetricsEndpoint
 
                 url = stack.enter_context(
-                    MetricsEndpoint(config.settings.directory.metrics, cluster.figures)
+                    MetricsEndpoint(
+                        config.settings.directory.metrics,
+                        cluster.figures,
+                        lambda process: process.split("/")[1] if cells else "",
+                    )
                 ).url
             stack.enter_context(cluster)
             clusters = cluster.cells if isinstance(cluster, LocalCells) else {"": cluster}

@@ -42,7 +42,7 @@ from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.logs import Log, extract_log_fields
 from pinfold.loops.roles import FORBIDDEN, NODE_MESSAGES, Roles
 from pinfold.loops.sender import SafeSender
-from pinfold.loops.stats import DirectoryStats, can_see_counter, merge_counters
+from pinfold.loops.stats import DirectoryStats, can_see_counter, describe_readiness, merge_counters
 from pinfold.loops.throttle import Throttle, compute_request_cost, infer_tenant
 from pinfold.transport.base import PolledWire
 
@@ -649,7 +649,7 @@ class DirectoryLoop:
         counters = self.stats.collect_metrics(
             self.machine.state, self._config, self._host.clock_us()
         )
-        counters |= {"waiting": len(self._inbox), "ready": int(not self.unready_reason())}
+        counters |= {"waiting": len(self._inbox)} | describe_readiness(self.unready_reason())
         return (
             self.machine.state.counters
             | merge_counters(counters, self._wire.counters)

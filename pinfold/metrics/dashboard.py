@@ -9,6 +9,7 @@ can therefore be missing, and no panel can refer to a removed one.
 from __future__ import annotations
 
 import json
+import re
 import sys
 from typing import Any, Final
 
@@ -59,7 +60,7 @@ OVERVIEW_PANELS: Final[dict[str, tuple[str, Targets]]] = {
             )
         },
     ),
-    "Nodes": ("short", {"{{standing}}": "pinfold_nodes"}),
+    "Nodes": ("short", {"{{cell}} {{standing}}": "pinfold_nodes"}),
     "Hit rate": (
         "percentunit",
         {"hits": f"{HITS} / ({HITS} + {MISSES})", "usable prefix": PREFIX_HIT_RATE},
@@ -80,7 +81,7 @@ OVERVIEW_PANELS: Final[dict[str, tuple[str, Targets]]] = {
     ),
     "Tier utilization": (
         "percentunit",
-        {"{{process}} {{tier}}": "pinfold_tier_used_bytes / pinfold_tier_size_bytes"},
+        {"{{cell}} {{process}} {{tier}}": "pinfold_tier_used_bytes / pinfold_tier_size_bytes"},
     ),
 }
 
@@ -93,7 +94,7 @@ def _build_panel_queries(metric: Metric) -> tuple[str, Targets]:
 
     Node metrics are filtered by a dashboard variable, because there may be many nodes.
     """
-    name, labels = metric.name, ("process", *metric.labels)
+    name, labels = metric.name, ("cell", "process", *metric.labels)
     selector = '{process=~"$process"}' if NODE in metric.roles else ""
     unit = "s" if "_seconds" in name else "bytes" if "_bytes" in name else "short"
     if metric.kind == "histogram":
@@ -114,6 +115,12 @@ def _build_panel_queries(metric: Metric) -> tuple[str, Targets]:
     }
 
 
+def _select_cell(query: str) -> str:
+    """Restrict each metric in a query to the cells of the dashboard variable."""
+    query = re.sub(r"\bpinfold_\w+", r'\g<0>{cell=~"$cell"}', query)
+    return query.replace("}{", ", ")
+
+
 def _format_legend(label: str) -> str:
     return f"{{{{{label}}}}}"
 
@@ -123,7 +130,7 @@ def _build_panel(
 ) -> dict[str, Any]:
     width = WIDTH // PANELS_ACROSS
     queries = [
-        {"refId": chr(65 + position), "expr": targets[legend], "legendFormat": legend}
+        {"refId": chr(65 + position), "expr": _select_cell(targets[legend]), "legendFormat": legend}
         for position, legend in enumerate(targets)
     ]
     return {
@@ -179,6 +186,7 @@ def render_dashboard() -> str:
         "allValue": ".*",
         "current": {"text": ["All"], "value": ["$__all"]},
     }
+    cell = process | {"name": "cell", "query": "label_values(pinfold_up, cell)"}
     dashboard_json = {
         "uid": "pinfold",
         "title": "pinfold",
@@ -186,7 +194,7 @@ def render_dashboard() -> str:
         "schemaVersion": 39,
         "refresh": "30s",
         "time": {"from": "now-1h", "to": "now"},
-        "templating": {"list": [source, process]},
+        "templating": {"list": [source, cell, process]},
         "panels": panels,
     }
     return json.dumps(dashboard_json, indent=1) + "\n"

@@ -17,6 +17,7 @@ from socketserver import TCPServer
 from threading import BoundedSemaphore, Thread
 from types import TracebackType
 from typing import Any, Final, Self
+from urllib.parse import unquote
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
@@ -33,6 +34,7 @@ from pinfold.loops.stats import BUCKET_BOUNDS_US, extract_histograms
 from pinfold.metrics.definitions import METRICS, Metric, ProcessCounters
 
 CONNECTIONS_MAX: Final = 16
+UNREADY: Final = "process.unready."
 BUCKET_LABELS: Final = (*(f"{us / 1_000_000:g}" for us in BUCKET_BOUNDS_US), "+Inf")
 
 Sampler = Callable[[], Mapping[str, ProcessCounters | None]]
@@ -47,11 +49,16 @@ class CannotListen(WorldError):
 
 
 class MetricsEndpoint(Collector):
-    """Serves Prometheus metrics and health probes over HTTP, while its `with` block runs."""
+    """Serves Prometheus metrics and health probes over HTTP, while its `with` block runs.
 
-    def __init__(self, address: str, sample: Sampler) -> None:
+    `cell_of` returns the label `cell` of a process's series, or "" for no such label.
+    """
+
+    def __init__(
+        self, address: str, sample: Sampler, cell_of: Callable[[str], str] = lambda _: ""
+    ) -> None:
         host, _, port = address.rpartition(":")
-        self._sample = sample
+        self._sample, self._cell_of = sample, cell_of
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
         try:
@@ -74,6 +81,13 @@ class MetricsEndpoint(Collector):
         self._server.server_close()
 
     def collect(self) -> Iterable[Family]:
+        for family in self._build_families():
+            for series in family.samples:
+                if cell := self._cell_of(series.labels["process"]):
+                    series.labels["cell"] = cell
+            yield family
+
+    def _build_families(self) -> Iterable[Family]:
         samples = self._sample()
         up = GaugeMetricFamily(
             "pinfold_up", "1 if the process responded to the scrape.", labels=["process"]
@@ -106,6 +120,11 @@ class MetricsEndpoint(Collector):
         if path == "/readyz":
             failures += [
                 f"{process} is not ready"
+                + "".join(
+                    f": {unquote(key.removeprefix(UNREADY))}"
+                    for key in counters
+                    if key.startswith(UNREADY)
+                )
                 for process, counters in samples.items()
                 if counters is not None and not counters["process.ready"]
             ]

@@ -123,7 +123,11 @@ class DirectoryProcess:
                 loop.stats.count_event("without_keys")
             try:
                 with open_metrics_endpoint(
-                    directory_settings.metrics, DIRECTORY, host, loop.collect_counters
+                    directory_settings.metrics,
+                    DIRECTORY,
+                    host,
+                    loop.collect_counters,
+                    self.settings.site.cell,
                 ) as metrics_server:
                     loop.start(store, even_if_full=True)
                     self._announce_ready(

@@ -149,6 +149,7 @@ class NodeProcess:
                     f"{NODE}/{node_settings.name}",
                     host,
                     loop.collect_counters,
+                    self.settings.site.cell,
                 )
             )
             loop.start()

@@ -160,7 +160,11 @@ class ProcessHost:
 
 
 def open_metrics_endpoint(
-    address: str, process: str, host: ProcessHost, collect_counters: Callable[[], ProcessCounters]
+    address: str,
+    process: str,
+    host: ProcessHost,
+    collect_counters: Callable[[], ProcessCounters],
+    cell: str = "",
 ) -> AbstractContextManager[MetricsEndpoint | None]:
     """Open one process's metrics endpoint at `address`; "" disables it. Raises CannotListen."""
     if not address:
@@ -168,7 +172,9 @@ def open_metrics_endpoint(
     from pinfold.metrics.endpoint import MetricsEndpoint
 
     return MetricsEndpoint(
-        address, lambda: {process: host.call_in_loop(collect_counters, LIVENESS_TIMEOUT_S)}
+        address,
+        lambda: {process: host.call_in_loop(collect_counters, LIVENESS_TIMEOUT_S)},
+        lambda _: cell,
     )
 
 

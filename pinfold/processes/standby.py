@@ -115,7 +115,11 @@ class ElectedDirectory:
         with (
             self._host as host,
             open_metrics_endpoint(
-                self.settings.directory.metrics, DIRECTORY, host, self._collect_counters
+                self.settings.directory.metrics,
+                DIRECTORY,
+                host,
+                self._collect_counters,
+                self.settings.site.cell,
             ) as metrics_server,
         ):
             campaign = self._start_periodic_thread(self._run_election_step, POLL_S, stop)
@@ -186,13 +190,14 @@ class ElectedDirectory:
 
     def _refer_peers(self, wire: ServerWire, store: EtcdStore | None) -> None:
         """Answer handshakes for a moment, as a standby."""
-        wire.store_id = wire.store_id if store is None else store.identity.store_id
+        if store is not None:  # until then, the addresses in etcd may be another cell's
+            wire.store_id = store.identity.store_id
+            self._announce_directories(wire)
         wire.standby = f"the standby {self._election.name} " + (
             f"knows no leader: {self._etcd_failure}"
             if self._etcd_failure
             else f"reports the leader in etcd as {self._election.leader or 'vacant'}"
         )
-        self._announce_directories(wire)
         wire.poll(round(250 * POLL_S), self._host.fds)
         self._host.on_readable(wire.ready_fds)
 

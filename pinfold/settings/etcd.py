@@ -14,6 +14,12 @@ if TYPE_CHECKING:
     from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
     from pinfold.backends.metadata.etcd_client import EtcdClient
 
+ETCD_DENIALS = {
+    "compaction": "denies compaction, so it will fill up: start it with "
+    "--auto-compaction-retention=5m, or give etcd.user the root role",
+    "status": "hides its size from etcd.user, so the quota alert cannot fire: upgrade etcd",
+}
+
 
 def check_etcd_settings(settings: Settings) -> None:
     """Raise ConfigError if the `[etcd]` settings are unusable."""

@@ -48,6 +48,25 @@ tests:
           - {labels: '{alertname="PinfoldSlowReads"}', value: 1}
           - {labels: '{alertname="PinfoldStrangers"}', value: 1}
 
+  - name: a healthy cell does not hide another
+    interval: 1m
+    input_series:
+      - {series: 'pinfold_leader{job="a", cell="c1", directory="d1"}', values: "1x30"}
+      - {series: 'pinfold_standby_lag_seconds{job="a", cell="c1", directory="d2"}', values: "0x30"}
+      - {series: 'pinfold_leader{job="a", cell="c2", directory="d3"}', values: "0x30"}
+      - {series: 'pinfold_commit_seconds_bucket{cell="c1", le="0.1"}', values: "0+10000x30"}
+      - {series: 'pinfold_commit_seconds_bucket{cell="c1", le="0.2"}', values: "0+10000x30"}
+      - {series: 'pinfold_commit_seconds_bucket{cell="c1", le="+Inf"}', values: "0+10000x30"}
+      - {series: 'pinfold_commit_seconds_bucket{cell="c2", le="0.1"}', values: "0x30"}
+      - {series: 'pinfold_commit_seconds_bucket{cell="c2", le="0.2"}', values: "0+10x30"}
+      - {series: 'pinfold_commit_seconds_bucket{cell="c2", le="+Inf"}', values: "0+10x30"}
+    promql_expr_test:
+      - expr: count by (alertname, cell) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="PinfoldNoLeader", cell="c2"}', value: 1}
+          - {labels: '{alertname="PinfoldSlowCommits", cell="c2"}', value: 1}
+
   - name: no alert fires
     interval: 1m
     input_series:

@@ -48,7 +48,10 @@ def dashboard_queries() -> list[str]:
         for panel in json.loads(render_dashboard())["panels"]
         for target in panel.get("targets", ())
     ]
-    return [expr.replace("$__rate_interval", "1m").replace("$process", ".*") for expr in found]
+    return [
+        expr.replace("$__rate_interval", "1m").replace("$process", ".*").replace("$cell", ".*")
+        for expr in found
+    ]
 
 
 def test_deploy_files_and_docs_use_only_existing_metrics() -> None:

@@ -490,6 +490,19 @@ def test_hit_rate_survives_a_node_restart(cluster: LocalCluster, cache: Connecti
     assert compute_hit_rate(compute_counter_increases(read_counters(), before)) == 0.9
 
 
+def test_endpoint_gives_the_cell_and_the_reason_for_not_being_ready() -> None:
+    world = DirectoryHarness()
+    world.run_iteration(OPEN_SESSION)
+    world.loop._store_failure = reason = "cannot write /data/100%: no space"
+    counters = world.loop.collect_counters() | {"etcd.denied.compaction": 1}
+    with MetricsEndpoint(
+        "127.0.0.1:0", lambda: {"directory": counters}, lambda _: "c1"
+    ) as endpoint:
+        assert http_get(f"{endpoint.url}/readyz") == (503, f"directory is not ready: {reason}\n")
+        lines = http_get(f"{endpoint.url}/metrics")[1].splitlines()
+    assert [line for line in lines if line[0] != "#" and 'cell="c1"' not in line] == []
+
+
 def test_metrics_endpoint_recovers_from_its_connection_limit() -> None:
     with MetricsEndpoint("127.0.0.1:0", lambda: {"directory": {"process.ready": 1}}) as endpoint:
         address = "127.0.0.1", int(endpoint.url.rpartition(":")[2])

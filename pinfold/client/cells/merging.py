@@ -35,6 +35,8 @@ class FleetStatus(answers.StatusReport):
     """
 
     cells: Mapping[str, answers.StatusReport | None] = attrs.Factory(dict)
+    causes: Mapping[str, str] = attrs.Factory(dict)
+    """Why cells gave no report, such as a rejected key. `pinfold status` fills this in."""
 
 
 def merge_status(cells: Mapping[str, answers.StatusReport | None]) -> FleetStatus:
