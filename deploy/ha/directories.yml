@@ -1,4 +1,9 @@
-# A leader and a standby on etcd. Replaces ../kubernetes/directory.yml: see docs/operations/high-availability.md.
+# Generated from deploy/helm by `make manifests`. See docs/operations/kubernetes.md.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: pinfold-directory}
+spec: {maxUnavailable: 1, selector: {matchLabels: {app: pinfold-directory}}}
+---
 apiVersion: v1
 kind: Service
 metadata: {name: pinfold-directory}
@@ -17,9 +22,12 @@ spec:
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: pinfold-directory}}
   template:
-    metadata: {labels: {app: pinfold-directory}}
+    metadata:
+      labels: {app: pinfold-directory, app.kubernetes.io/name: pinfold, app.kubernetes.io/instance: "pinfold"}
     spec:
-      securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000}
+      securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
+      automountServiceAccountToken: false
+      enableServiceLinks: false
       terminationGracePeriodSeconds: 60
       affinity:
         podAntiAffinity:
@@ -27,39 +35,40 @@ spec:
             - {labelSelector: {matchLabels: {app: pinfold-directory}}, topologyKey: kubernetes.io/hostname}
       containers:
         - name: directory
-          image: pinfold
+          image: "pinfold"
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          resources: {"requests":{"cpu":"1","memory":"2Gi"}}
+          startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120} # a million groups take a minute to load
+          readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
+          livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 30, timeoutSeconds: 5, failureThreshold: 6}
           args:
             - directory
             - --bind=tcp://0.0.0.0:7400
-            - --advertise=tcp://$(POD).pinfold-directory:7400
+            - --advertise=tcp://$(POD).pinfold-directory.$(NAMESPACE).svc:7400
             - --metrics=0.0.0.0:9400
-            - --data=/var/lib/pinfold/directory
-            - --etcd=$(ETCD)
             - --key=/etc/pinfold/directory.key
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: ETCD, valueFrom: {secretKeyRef: {name: pinfold, key: etcd}}}
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: PINFOLD_CONFIG, value: /etc/pinfold/pinfold.toml}
-            - {name: PINFOLD_KEYS_FILE, value: /etc/pinfold/admin.key}
+            - {name: PINFOLD_DIRECTORY_DATA, value: "/var/lib/pinfold/directory"}
+            - {name: PINFOLD_KEYS_FILE, value: "/etc/pinfold/admin.key"}
           ports: [{name: pinfold, containerPort: 7400}, {name: metrics, containerPort: 9400}]
-          startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120} # a million groups take a minute to load
-          livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 30, timeoutSeconds: 5, failureThreshold: 6}
-          readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
-          resources: {requests: {cpu: "1", memory: 2Gi}}
-          volumeMounts: [{name: keys, mountPath: /etc/pinfold}, {name: data, mountPath: /var/lib/pinfold}]
+          volumeMounts:
+            - {name: keys, mountPath: /etc/pinfold}
+            - {name: data, mountPath: /var/lib/pinfold}
       volumes:
-        - {name: data, emptyDir: {}}
         - name: keys
           secret:
-            secretName: pinfold
+            secretName: "pinfold"
             defaultMode: 0440
             items:
               - {key: directory.key, path: directory.key}
               - {key: admin.key, path: admin.key}
               - {key: allowed, path: allowed}
               - {key: pinfold.toml, path: pinfold.toml}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata: {name: pinfold-directory}
-spec: {maxUnavailable: 1, selector: {matchLabels: {app: pinfold-directory}}}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: 20Gi}}

@@ -1,5 +1,9 @@
-# The storage nodes. Their disks are ephemeral, so each node is drained before its pod stops.
-# For persistent disks, add a volumeClaimTemplate and remove `lifecycle` and node.ephemeral.
+# Generated from deploy/helm by `make manifests`. See docs/operations/kubernetes.md.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: pinfold-node}
+spec: {maxUnavailable: 1, selector: {matchLabels: {app: pinfold-node}}}
+---
 apiVersion: v1
 kind: Service
 metadata: {name: pinfold-node}
@@ -8,25 +12,21 @@ spec:
   selector: {app: pinfold-node}
   ports: [{name: pinfold, port: 7401}]
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata: {name: pinfold-node}
-spec:
-  maxUnavailable: 1
-  selector: {matchLabels: {app: pinfold-node}}
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: pinfold-node}
 spec:
   serviceName: pinfold-node
-  replicas: 3 # each needs a key: `pinfold keys cluster`
+  replicas: 3
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: pinfold-node}}
   template:
-    metadata: {labels: {app: pinfold-node}}
+    metadata:
+      labels: {app: pinfold-node, app.kubernetes.io/name: pinfold, app.kubernetes.io/instance: "pinfold"}
     spec:
-      securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000}
+      securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
+      automountServiceAccountToken: false
+      enableServiceLinks: false
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -35,33 +35,38 @@ spec:
       terminationGracePeriodSeconds: 600 # the drain, and then node.stop_limit
       containers:
         - name: node
-          image: pinfold
+          image: "pinfold"
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          resources: {"limits":{"memory":"6Gi"},"requests":{"cpu":"2","memory":"6Gi"}}
+          startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120} # a million groups take a minute to load
+          readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
+          livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
           args:
             - node
             - --bind=tcp://0.0.0.0:7401
             - --metrics=0.0.0.0:9400
             - --data=/var/lib/pinfold
-            - --dram=4GiB
-            - --ssd=50GiB
-            - --set=node.ephemeral=true
           env:
             - {name: PINFOLD_NODE_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            # Not the pod's DNS name, which appears only after postStart and does not resolve in other namespaces.
+            # Not the pod's DNS name, which appears only after postStart.
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-            - {name: PINFOLD_NODE_ADVERTISE, value: "tcp://$(POD_IP):7401"}
             - {name: PINFOLD_CONFIG, value: /etc/pinfold/pinfold.toml}
-            - {name: PINFOLD_KEYS_FILE, value: /etc/pinfold/node.key}
-          lifecycle:
+            - {name: PINFOLD_KEYS_FILE, value: "/etc/pinfold/node.key"}
+            - {name: PINFOLD_NODE_ADVERTISE, value: "tcp://$(POD_IP):7401"}
+            - {name: PINFOLD_NODE_DRAM, value: "4GiB"}
+            - {name: PINFOLD_NODE_EPHEMERAL, value: "true"}
+            - {name: PINFOLD_NODE_SSD, value: "50GiB"}
+          lifecycle: # the disk ends with the pod
             postStart: {exec: {command: [pinfold, drain, --off, --wait, --timeout=5m]}}
             preStop: {exec: {command: [pinfold, drain, --wait, --timeout=9m]}}
           ports: [{name: pinfold, containerPort: 7401}, {name: metrics, containerPort: 9400}]
-          livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
-          readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
-          resources: {requests: {cpu: "2", memory: 6Gi}, limits: {memory: 6Gi}} # --dram plus process overhead
           volumeMounts:
             - {name: keys, mountPath: /etc/pinfold/pinfold.toml, subPath: pinfold.toml}
             - {name: keys, mountPath: /etc/pinfold/node.key, subPathExpr: node-$(PINFOLD_NODE_NAME).key}
             - {name: data, mountPath: /var/lib/pinfold}
       volumes:
-        - {name: keys, secret: {secretName: pinfold, defaultMode: 0440}}
+        - name: keys
+          secret:
+            secretName: "pinfold"
+            defaultMode: 0440
         - {name: data, emptyDir: {sizeLimit: 55Gi}}

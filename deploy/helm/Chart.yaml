@@ -1,0 +1,5 @@
+apiVersion: v2
+name: pinfold
+description: A distributed KV cache for LLM serving
+version: 0.1.0
+kubeVersion: ">=1.25.0-0"

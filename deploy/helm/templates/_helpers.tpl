@@ -1,0 +1,106 @@
+{{- define "pinfold.name" -}}
+{{ ternary .Release.Name (printf "%s-pinfold" .Release.Name) (contains "pinfold" .Release.Name) }}
+{{- end }}
+
+{{/* The cells as JSON, each with its object name prefix and its merged `directory` and `nodes`. */}}
+{{- define "pinfold.cells" -}}
+{{- $cells := dict }}
+{{- range .Values.cells | default (list (dict "name" "")) }}
+  {{- $cell := dict "name" .name "prefix" (printf "%s-%s" (include "pinfold.name" $) .name | trimSuffix "-") }}
+  {{- range $part, $own := dict "directory" .directory "nodes" .nodes }}
+    {{- $merged := deepCopy (get $.Values $part) }}
+    {{- range $key, $value := $own }}{{ $_ := set $merged $key $value }}{{ end }}
+    {{- $_ := set $cell $part $merged }}
+  {{- end }}
+  {{- if hasKey $cells .name }}{{ fail (printf "cells lists %s twice" .name) }}{{ end }}
+  {{- if gt (len $cell.prefix) 42 }}{{ fail (printf "%s exceeds 42 characters: shorten the release or cell name" $cell.prefix) }}{{ end }}
+  {{- if and .name (gt (int $cell.directory.replicas) 1) (not $.Values.etcd.endpoints) }}
+    {{- fail "standbys need etcd: set etcd.endpoints, or directory.replicas=1" }}
+  {{- end }}
+  {{- if $cell.nodes.perHost }}
+    {{- if not $cell.nodes.tenant }}{{ fail "with access keys, only one tenant can map a node's memory: set nodes.tenant" }}{{ end }}
+    {{- if or $cell.nodes.persistent (not .name) }}{{ fail "nodes.perHost needs a cell, and cannot be combined with nodes.persistent" }}{{ end }}
+    {{- range $cells }}
+      {{- if and .nodes.perHost (or (not .nodes.nodeSelector) (not $cell.nodes.nodeSelector) (deepEqual .nodes.nodeSelector $cell.nodes.nodeSelector)) }}
+        {{- fail "a host can run one node: give each cell its own nodes.nodeSelector" }}
+      {{- end }}
+    {{- end }}
+    {{- if and $.Values.networkPolicy.enabled (not $.Values.networkPolicy.hostCIDRs) }}
+      {{- fail "nodes.perHost uses the hosts' addresses: set networkPolicy.hostCIDRs" }}
+    {{- end }}
+  {{- end }}
+  {{- $_ := set $cells .name $cell }}
+{{- end }}
+{{- toJson $cells }}
+{{- end }}
+
+{{/* The cell list, in which Kubernetes fills in the directories' public key. */}}
+{{- define "pinfold.cellList" -}}
+{{- $entries := list }}
+{{- range $cell := include "pinfold.cells" . | fromJson }}
+  {{- range until (int $cell.directory.replicas) }}
+    {{- $entries = append $entries (printf "%s=tcp://%s-directory-%d.%s-directory.%s.svc:7400#$(DIRECTORY_KEY)" $cell.name $cell.prefix . $cell.prefix $.Release.Namespace) }}
+  {{- end }}
+{{- end }}
+{{- join "," $entries }}
+{{- end }}
+
+{{- define "pinfold.any" }}{{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}{{ end }}
+
+{{/* The environment of a server, its hooks and `kubectl exec`. Takes the root, the cell and the server's own settings. */}}
+{{- define "pinfold.env" -}}
+{{- $root := index . 0 }}{{ $cell := index . 1 }}{{ $settings := index . 2 }}{{ $values := $root.Values }}
+{{- if $cell.name -}}
+- {name: DIRECTORY_KEY, valueFrom: {secretKeyRef: {name: {{ $values.keysSecret | quote }}, key: directory.pub}}}
+  {{- $_ := set $settings "site.cell" $cell.name }}
+  {{- $_ := set $settings "client.endpoints" (include "pinfold.cellList" $root) }}
+{{- else -}}
+- {name: PINFOLD_CONFIG, value: /etc/pinfold/pinfold.toml}
+{{- end }}
+{{- range $path, $value := $values.settings }}{{ $_ := set $settings $path $value }}{{ end }}
+{{- range $path, $value := $settings }}
+  {{- if kindIs "float64" $value }}{{ $value = toJson $value }}{{ else if kindIs "slice" $value }}{{ $value = join "," $value }}{{ end }}
+- {name: PINFOLD_{{ replace "." "_" $path | upper }}, value: {{ quote $value }}}
+{{- end }}
+{{- $stores := list }}
+{{- range $name, $store := $values.stores }}
+  {{- $stores = append $stores (printf "%s=%s%s,%s%s" $name (trimSuffix "/" $store.path) (ternary "" "/{cell}" (empty $cell.name)) $store.capacity (ternary ",zstd" "" (eq (toString $store.compression) "zstd"))) }}
+{{- end }}
+{{- with $stores }}
+- {name: PINFOLD_STORES, value: {{ join ";" . | quote }}}
+{{- end }}
+{{- end }}
+
+{{/* The pod fields that directories and nodes share. Takes the root and the cell's `directory` or `nodes`. */}}
+{{- define "pinfold.pod" -}}
+{{- $values := (index . 0).Values }}{{ $part := index . 1 -}}
+securityContext: {runAsNonRoot: true, runAsUser: {{ int64 $values.user }}, fsGroup: {{ int64 $values.user }}, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+{{- range $key, $value := merge (pick $values "imagePullSecrets" "serviceAccountName") (pick $part "nodeSelector" "tolerations") }}
+  {{- with $value }}
+{{ $key }}: {{ toJson . }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "pinfold.container" -}}
+image: {{ (index . 0).Values.image | quote }}
+securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+resources: {{ toJson (index . 1).resources }}
+startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120} # a million groups take a minute to load
+readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
+{{- end }}
+
+{{- define "pinfold.claim" -}}
+volumeClaimTemplates:
+  - metadata: {name: data}
+    spec:
+      accessModes: [ReadWriteOnce]
+      resources: {requests: {storage: {{ .storage }}}}
+      {{- with .storageClassName }}
+      storageClassName: {{ quote . }}
+      {{- end }}
+{{- end }}
+
+{{- define "pinfold.labels" }}app.kubernetes.io/name: pinfold, app.kubernetes.io/instance: {{ quote .Release.Name }}{{ end }}

@@ -1,0 +1,66 @@
+# See docs/operations/kubernetes.md.
+
+image: pinfold # built from deploy/Containerfile
+imagePullSecrets: [] # [{name: registry}]
+serviceAccountName: "" # for S3 credentials from a web identity
+user: 1000 # the user ID of all processes
+ipv6: false
+
+# The Secret with the folder that `pinfold site` wrote.
+keysSecret: pinfold
+
+# Each cell has its own directories and nodes. An entry's `directory` and `nodes` override those below.
+# With no cells, the chart runs one cluster from the pinfold.toml and the per-node keys of `pinfold keys cluster`.
+cells:
+  - name: c1
+
+# Any setting of docs/reference/configuration.md, such as {directory.node_lease: 5s}.
+settings: {}
+
+directory:
+  replicas: 1 # a leader and its standbys; more than 1 needs etcd
+  storage: 20Gi # cannot change later. Use an SSD: without etcd, every command waits for a disk sync
+  storageClassName: ""
+  resources: {requests: {cpu: "1", memory: 2Gi}}
+  nodeSelector: {}
+  tolerations: []
+
+nodes:
+  replicas: 3
+  # Run one node on each selected host instead, in the host's network, for shared-memory reads.
+  perHost: false
+  tenant: "" # the tenant whose engines may map the nodes' DRAM
+  dram: 4GiB
+  ssd: 50GiB
+  storage: 55Gi # `ssd` plus a margin
+  # Keep each node's disk in a volume claim. Otherwise a node is drained before its pod stops.
+  persistent: false
+  storageClassName: ""
+  resources: {requests: {cpu: "2", memory: 6Gi}, limits: {memory: 6Gi}} # `dram` plus process overhead
+  nodeSelector: {}
+  tolerations: []
+
+etcd:
+  endpoints: [] # [https://etcd-0.etcd:2379, ...]
+  prefix: /pinfold # each cell appends its name
+  tlsSecret: "" # with ca.crt, and tls.crt and tls.key if clientCertificate is true
+  clientCertificate: true
+  user: ""
+  passwordSecret: "" # with the key `password`
+
+# Shared stores, such as {cold: {path: "s3://cache/kv", capacity: 10TiB}}. Each cell appends its name to the path.
+stores: {}
+s3:
+  endpoint: ""
+  region: ""
+  credentialsSecret: "" # with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+
+monitoring:
+  enabled: false # a PodMonitor and a PrometheusRule, which need the Prometheus Operator, and a dashboard for Grafana's sidecar
+  labels: {} # the labels by which Prometheus selects them
+
+networkPolicy:
+  enabled: false
+  clients: [] # peers that may use the cache, such as [{namespaceSelector: {matchLabels: {team: serving}}}]
+  monitoring: [] # peers that may read the metrics
+  hostCIDRs: [] # with nodes.perHost: the hosts' addresses
