@@ -24,7 +24,7 @@ MUTANT_FLAGS ?=
 MUTATION_FLAGS ?=
 FIND_FLAGS ?=
 
-.PHONY: setup newest demo soak test torch transformers demo-transformers gpu engines format lint types explore check check-full prove spec mutants mutants-full mutation find bench play reference docs release clean
+.PHONY: setup newest demo soak test torch transformers demo-transformers gpu engines format lint types explore check check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
 
 setup: $(STAMP)
 
@@ -161,6 +161,10 @@ play: $(STAMP)
 # Regenerate docs/reference/ after changing a public docstring, command, setting, metric or error.
 reference: $(STAMP)
 	$(BIN)/python docs/generate.py
+
+# Regenerate deploy/kubernetes/ and deploy/ha/directories.yml after changing the Helm chart. Needs helm.
+manifests:
+	$(PYTHON) deploy/generate.py
 
 # Build the site in build/site. Fails on an unlisted page or a broken link. Includes the playground if `make play` has run.
 MERMAID := 12.4.1

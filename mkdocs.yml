@@ -39,6 +39,8 @@ nav:
       - docs/engines/weight-updates.md
   - Operations:
       - docs/operations/deployment.md
+      - docs/operations/site.md
+      - docs/operations/kubernetes.md
       - docs/operations/capacity.md
       - docs/operations/cells.md
       - docs/operations/tenants.md

@@ -19,7 +19,8 @@ def render_manifest(name: str) -> str:
     command += [f"--set=directory.replicas={directories}", f"--show-only=templates/{template}"]
     text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     lines = [line for line in text.splitlines() if line and not line.startswith("# Source:")]
-    return HEADER + "\n".join(lines[1:]) + "\n"
+    documents = ("\n".join(lines) + "\n").split("---\n")[1:]
+    return HEADER + "---\n".join(sorted(documents, key=lambda each: "policy/v1" in each))
 
 
 if __name__ == "__main__":

@@ -1,9 +1,4 @@
 # Generated from deploy/helm by `make manifests`. See docs/operations/kubernetes.md.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata: {name: pinfold-directory}
-spec: {maxUnavailable: 1, selector: {matchLabels: {app: pinfold-directory}}}
----
 apiVersion: v1
 kind: Service
 metadata: {name: pinfold-directory}
@@ -72,3 +67,8 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 20Gi}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: pinfold-directory}
+spec: {maxUnavailable: 1, selector: {matchLabels: {app: pinfold-directory}}}

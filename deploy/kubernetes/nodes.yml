@@ -1,9 +1,4 @@
 # Generated from deploy/helm by `make manifests`. See docs/operations/kubernetes.md.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata: {name: pinfold-node}
-spec: {maxUnavailable: 1, selector: {matchLabels: {app: pinfold-node}}}
----
 apiVersion: v1
 kind: Service
 metadata: {name: pinfold-node}
@@ -70,3 +65,8 @@ spec:
             secretName: "pinfold"
             defaultMode: 0440
         - {name: data, emptyDir: {sizeLimit: 55Gi}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: pinfold-node}
+spec: {maxUnavailable: 1, selector: {matchLabels: {app: pinfold-node}}}

@@ -10,7 +10,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent import futures
 from contextlib import suppress
 from typing import Any, Final, TypeVar
@@ -19,6 +19,7 @@ from pinfold.client.device import LocalDevice
 from pinfold.core.client.calls import Done, Op
 from pinfold.core.client.state import ClientConfig, ClientState
 from pinfold.core.errors import WorldError
+from pinfold.core.ids import Peer
 from pinfold.loops.client import CallFailed as CallFailed
 from pinfold.loops.client import CallFuture, ClientLoop, LoopWire
 from pinfold.loops.client import ConnectionEnded as ConnectionEnded
@@ -42,6 +43,8 @@ class Loop(ClientLoop):
     `make_wire` is called in that thread, which then owns the transport. The constructor re-raises
     any exception from `make_wire`.
     """
+
+    add_directories: Callable[[Iterable[Peer]], None]
 
     def __init__(self, config: ClientConfig, make_wire: Callable[[], LoopWire]) -> None:
         self._init_state(config)
@@ -189,6 +192,7 @@ class Loop(ClientLoop):
 
             # Without standbys, calls bypass the wrapper.
             leader_wire: Any = LeaderWire(wire, addresses, clock_ms, on_learned=follow_leader)
+            self.add_directories = leader_wire.add_addresses
             self.attach_wire(leader_wire if len(addresses) > 1 else wire)
         except BaseException as error:  # noqa: BLE001  # re-raised by the constructor
             self._cause = error
@@ -206,6 +210,7 @@ class Loop(ClientLoop):
         except BaseException as error:  # noqa: BLE001  # raised to all waiting and future callers
             self._cause = error
         finally:
+            self.add_directories = lambda _: None  # break the reference cycle
             self.shut_down()
 
 

@@ -6,7 +6,7 @@ its handshake, so a peer needs only one address.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, cast
 
 from pinfold.core.events import PeerReturned, PeerUnreachable
@@ -138,7 +138,10 @@ class LeaderWire:
             if name not in self._configured:
                 cast(Any, self._wire).disconnect(name)
                 self._leader = endpoint if self._leader == name else self._leader
-        announced = filter(is_endpoint, welcome.directories)
+        self.add_addresses(filter(is_endpoint, welcome.directories))
+
+    def add_addresses(self, announced: Iterable[Peer]) -> None:
+        """Also look for the leader at these addresses. Another thread may call this, repeatedly."""
         self._learned = list(dict.fromkeys([*announced, *self._learned]))[:LEARNED_MAX]
         known = {*self._configured, *self._names.values()}
         learned = [address for address in self._learned if address not in known]

@@ -5,7 +5,9 @@ import subprocess
 from contextlib import ExitStack
 
 import pytest
+from attrs import evolve
 
+import pinfold
 from pinfold.backends.base import StoreForeign
 from pinfold.backends.metadata.cell_name import claim_etcd_store
 from pinfold.backends.metadata.election import Election
@@ -76,3 +78,38 @@ def test_revocation_fails_while_a_cell_has_an_old_file(tmp_path, capfd, monkeypa
         (copy / "allowed").unlink()
         (copy / "allowed").symlink_to(site / "allowed")
         cli(*remove, "client:y")
+
+
+def test_client_keeps_its_pin_while_the_directory_key_is_rotated(tmp_path, capfd):
+    cli, config = make_cli_runner(capfd), tmp_path / "pinfold.toml"
+    flags = f"--endpoints 127.0.0.1:{find_free_port()} --nodes n1 --dram 8MiB --ssd 8MiB"
+    old = cli("site", str(tmp_path), *flags.split(), "--json").data["key"]
+    key = pinfold.Key("t", "m", "r", pinfold.Layout(), "p", 1)
+    with ExitStack() as stack:
+
+        def start(*arguments):
+            command = [PINFOLD, "--config", config, *arguments]
+            process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            assert b"ready" in process.stdout.readline()
+            return process
+
+        directory = start("directory")
+        cache = stack.enter_context(
+            pinfold.connect(f"@{tmp_path}/cells", key=tmp_path / "admin.key")
+        )
+        (tmp_path / "directory.key").unlink()
+        cache.status()
+        cli("site", str(tmp_path))
+        start("node", "--name", "n1")
+        hold = cache.put_cache(key, [b"kv"], keep_pin=True).hold
+        directory.terminate()
+        directory.wait()
+        start("directory")
+        cli("--config", str(config), "keys", "remove", old)
+        cache.set_cells(f"@{tmp_path}/cells")
+        cache.put_cache(evolve(key, prefix="q"), [b"kv"])
+        assert [line.hold.sequence for line in cache.describe(key).holds] == [hold.sequence]
+        cache.unpin_cache(hold)
+        assert not cache.describe(key).holds

@@ -75,24 +75,26 @@ class CellLoop(Loop):
             listed, cells = parse_cell_endpoints(entries), dict[str, Cell]()
             for name in filter(None, (router.home, labels.split_node_name(self.config.near)[0])):
                 find_cell(listed, name)
-            existing = {
-                (each_cell.name, *sorted(each_cell.loop.config.directories)): each_cell
-                for each_cell in (*router.cells.values(), *self._removed)
-            }
+            existing = (*router.cells.values(), *self._removed)
             try:
                 for name, addresses in sorted(listed.items()):
-                    cells[name] = existing.get(
-                        (name, *sorted(map(Peer, addresses)))
+                    # A common address shows that it is the same cluster, so keep the session.
+                    cell = cells[name] = next(
+                        (old for old in existing if old.name == name and old.listed & {*addresses}),
+                        None,
                     ) or self._open_cell(name, addresses)
+                    cell.listed = set(addresses)
+                    if not cell.listed.issubset(cell.loop.config.directories):
+                        cell.loop.add_directories(map(Peer, addresses))
             except BaseException:
                 self._close_cells(
-                    [cell for cell in cells.values() if cell not in existing.values()], False, 0
+                    [cell for cell in cells.values() if cell not in existing], False, 0
                 )
                 raise
             until = clock_ms() + self.config.timeout_ms
             self._removed = {
                 cell: self._removed.get(cell, until)
-                for cell in existing.values()
+                for cell in existing
                 if cell not in cells.values()
             }
             router.cells, self._entries = cells, entries

@@ -61,6 +61,8 @@ class Cell:
     another cell.
     """
     addresses: set[str] = field(factory=set)
+    listed: set[str] = field(factory=set)
+    """The directory addresses in the latest cell list."""
     _next_warning_at: float = 0.0
 
     def record_probe(self, failed: CallFailed | None) -> None:
