@@ -60,6 +60,8 @@ class Route:
     moving: bool = False
     replicas: tuple[Replica, ...] = added_field(())
     """Other copies that can serve the read."""
+    loadable: bool = added_field(False)
+    """True for a shared store if the directory supports `Await loaded`."""
 
     @property
     def cell(self) -> str:
@@ -368,7 +370,7 @@ class Located:
 class Awaited:
     """The result of an `Await`.
 
-    `outcome` is `"readable"`, `"settled"`, `"gone"`, `"drained"`, `"purged"` or `"timeout"`.
+    `outcome` is the awaited condition, `"gone"`, `"failed"` (only for a load) or `"timeout"`.
     """
 
     group: GroupId
@@ -532,6 +534,8 @@ class StatusReport:
     """The tenant limits that were set at run time."""
     hottest: tuple[HotChain, ...] = added_field(())
     """Up to ten chains with the most read traffic in the last few seconds."""
+    unreachable_chunks: int = added_field(0)
+    """Cached groups that follow a missing group in their chain, so that no prefix hit uses them."""
 
 
 @define

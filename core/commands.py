@@ -384,7 +384,8 @@ class Await:
 
     `want` is `"readable"` (the group, or `copy` if given), `"settled"` (migration `copy` has
     ended), `"gone"` (the group's record is deleted), `"drained"` (`node` is empty) or `"purged"`
-    (the purge named in `node` has deleted all its data).
+    (the purge named in `node` has deleted all its data). `"loaded"` queues a load from the group's
+    shared store, preferably to `node`, and waits for it.
     """
 
     client: Peer

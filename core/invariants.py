@@ -117,6 +117,11 @@ def _build_invariants() -> dict[str, Invariant]:
             (directory.check_space_accounting, *NODE_INVARIANTS.get("CAP-1", ())),
             "whole state; every node step",
         ),
+        "CHAIN-1": Invariant(
+            "spilling and eviction leave no group behind a gap in a shared store; gaps are counted",
+            (directory.check_unreachable_groups,),
+            "whole state; tests",
+        ),
         "LEASE-1": Invariant(
             "a lease does not end while its renewal waits to be read", (), "simulator"
         ),

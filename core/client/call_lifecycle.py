@@ -18,13 +18,13 @@ from pinfold.core.client.sequencing import (
 )
 from pinfold.core.client.state import CallRecord
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import CopyId, GroupId, Peer, State, why_unreadable
+from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, State, why_unreadable
 
-NO_PEER = Peer("")
+NO_PEER, NO_NODE = Peer(""), NodeName("")
 REPLICATING_MAX = 32
 """Maximum number of puts that may request replicas at the same time.
 
-This is kept below `node.jobs_max`, because a node fails any transfer beyond that limit.
+This is kept below `node.jobs_max`, because older nodes fail any transfer beyond that limit.
 """
 
 
@@ -146,15 +146,17 @@ def long_poll_for_copy_condition(
     *,
     promise: str = "",
     after_ms: int = 0,
+    node: NodeName = NO_NODE,
+    slices: int = 1,
 ) -> None:
     """Long-poll the directory until the condition `want` holds for a copy.
 
-    Each poll lasts at most `await_slice_ms`, which bounds the delay caused by a lost response. If
+    Each poll lasts at most `slices` times `await_slice_ms`, which a lost response can cost. If
     the directory has promised a notification under the token `promise`, poll only after `after_ms`.
     """
-    slice_ms = max(1, min(ctx.config.await_slice_ms, record.deadline - ctx.now))
+    slice_ms = max(1, min(slices * ctx.config.await_slice_ms, record.deadline - ctx.now))
     message = commands.Await(
-        ctx.config.client, promise or ctx.new_token(), want, group, copy, timeout_ms=slice_ms
+        ctx.config.client, promise or ctx.new_token(), want, group, copy, node, slice_ms
     )
     ctx.update_call(record, promise=message.token)
     rpc.send_request(

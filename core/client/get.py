@@ -321,6 +321,8 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
         # attempt count, because the call must not fail if other loads keep evicting the new
         # replica.
         start_read_attempt(ctx, record if record.rotten else ctx.update_call(record, attempt=0))
+    elif isinstance(answer, answers.Awaited) and record.step == "load":
+        _on_load_outcome(ctx, record, answer.outcome)
     elif isinstance(answer, answers.Awaited):
         pause_call(ctx, record)
     else:
@@ -336,8 +338,29 @@ def _on_pinned(ctx: StepContext, record: CallRecord, answer: answers.Pinned) -> 
 def _on_route_received(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
     if route.address:
         start_read(ctx, ctx.update_call(record, waits=0), route)
+    elif route.loadable and record.attempt + 2 < ctx.config.route_attempts:
+        _await_load(ctx, release_call_resources(ctx, record))
     else:
         load_from_shared_store(ctx, release_call_resources(ctx, record), route)
+
+
+def _await_load(ctx: StepContext, record: CallRecord, slices: int = 1) -> None:
+    """Wait in the directory's queue of loads from shared stores."""
+    op = record.op
+    assert isinstance(op, GetGroup)
+    record = ctx.update_call(record, step="load")
+    long_poll_for_copy_condition(
+        ctx, record, "loaded", op.group, NO_COPY, node=_get_preferred_node(ctx, op), slices=slices
+    )
+
+
+def _on_load_outcome(ctx: StepContext, record: CallRecord, outcome: str) -> None:
+    """Read a loaded group. A failed load uses an attempt, and the last asks for a replica."""
+    if outcome == "timeout":
+        _await_load(ctx, record, slices=4)  # all chunks of a long prompt poll
+    else:
+        attempt = 0 if outcome == "loaded" and not record.rotten else record.attempt + 1
+        start_read_attempt(ctx, ctx.update_call(record, attempt=attempt))
 
 
 def load_from_shared_store(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
@@ -384,7 +407,9 @@ def _on_refusal(
         return
     assert isinstance(op, GetGroup)
     reason = refusal.reason
-    if reason == "MoveInProgress" and (op.policy in WAITING_POLICIES or record.step == "bring"):
+    if record.step == "load":  # an older directory has taken over
+        _on_load_outcome(ctx, record, "failed")
+    elif reason == "MoveInProgress" and (op.policy in WAITING_POLICIES or record.step == "bring"):
         _wait_for_group_state(ctx, record, "settled", NO_COPY)
     elif reason == "NotSealed" and op.policy in WAITING_POLICIES:
         _wait_for_group_state(ctx, record, "readable", NO_COPY)

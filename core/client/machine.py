@@ -260,7 +260,13 @@ def fall_back_to_preferred_node(ctx: StepContext) -> None:
     """
     for call in list(ctx.state.calls):
         record = ctx.state.calls[call]
-        if isinstance(record.op, GetGroup) and record.step in ("seek", "pin", "await", "bring"):
+        if isinstance(record.op, GetGroup) and record.step in (
+            "seek",
+            "pin",
+            "await",
+            "bring",
+            "load",
+        ):
             get.read_from_preferred_node(ctx, release_call_resources(ctx, record))
     deliver_completions(ctx)
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from pinfold.core.answers import Refused
 from pinfold.core.directory.policy.ranking import compute_eviction_index_entries
+from pinfold.core.directory.records.chains import follows_gap
 from pinfold.core.directory.records.holds import iter_holds_in_record
 from pinfold.core.directory.records.indexes import (
     compute_group_deadlines_and_work,
@@ -350,6 +351,14 @@ def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
         "group_of": (group_of, state.group_of),
         "copies_at": (copies_at, state.copies_at),
         "children": (Counter([group.spec.parent for group in with_parent]), state.children),
+        "first_child": (
+            {(group.spec.parent, group.id) for group in with_parent},
+            state.first_child.items() | _flatten_to_pairs(state.other_children),
+        ),
+        "loading": (
+            _sum_by_key([entry for pending in unsettled.values() for entry in pending.loading]),
+            state.loading,
+        ),
         "offloaded": (
             Counter(
                 [
@@ -530,7 +539,16 @@ def _check_lease_table(
             )
 
 
+def check_unreachable_groups(state: DirectoryState, config: DirectoryConfig) -> None:
+    """CHAIN-1: exactly the groups behind a gap count as unreachable, unless they await a check."""
+    for group_id in (*state.groups, *state.unreachable) if state.last_now is not None else ():
+        if follows_gap(state, group_id) is not (group_id in state.unreachable):
+            if group_id not in state.chain_checks:
+                _raise_violation("CHAIN-1", "reachability is miscounted", state, group_id)
+
+
 GLOBAL_CHECKS: Final = (
+    check_unreachable_groups,
     check_space_accounting,
     check_hold_counts,
     check_stored_responses_match_window,

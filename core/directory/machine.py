@@ -33,7 +33,15 @@ from pinfold.core.directory.handlers import (
     validation,
 )
 from pinfold.core.directory.policy import balancing, ranking, redundancy, tenants, usage
-from pinfold.core.directory.records import holds, indexes, large_tables, leases, migration, quotas
+from pinfold.core.directory.records import (
+    chains,
+    holds,
+    indexes,
+    large_tables,
+    leases,
+    migration,
+    quotas,
+)
 from pinfold.core.directory.recovery import reconcile, restoration, rollback
 from pinfold.core.directory.state import (
     SELF_KEY,
@@ -174,6 +182,9 @@ class Directory:
         usage.rebuild_access_stats(state)
         balancing.rebuild_hot_groups(state)
         ranking.rebuild_ranks(state, self.config)
+        for parent in state.children:
+            if chains.is_missing(state, parent):
+                chains.queue_children(state, parent)
         state.expiring_nodes = membership.find_expiring_nodes(state)
         state.orphaned_owners = holds.find_ended_sessions_with_holds(state)
         state.purge_passes = purging.restart_purge_passes(state)

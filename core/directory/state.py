@@ -370,6 +370,8 @@ class PendingWork:
     """True if the group's deferred eviction can proceed now, or its EVICTED record can be
     deleted.
     """
+    loading: tuple[tuple[NodeName, int], ...] = ()
+    """Copies that are being loaded from a shared store, as (node, slots)."""
 
 
 @define
@@ -546,6 +548,9 @@ class DirectoryState:
     """Per group, the number of its children (groups that have it as parent) that are not
     evicted.
     """
+    first_child: dict[GroupId, GroupId] = _make_dict_field()
+    other_children: dict[GroupId, dict[GroupId, None]] = _make_dict_field()
+    """Together, the IDs of those children. Most groups have one, which needs no inner dict."""
     offloaded: dict[GroupId, int] = _make_dict_field()
     """Per group, the number of its children in a shared store or on an unreachable node."""
     last_used: dict[GroupId, int] = _make_dict_field()
@@ -586,12 +591,14 @@ class DirectoryState:
     """The pending deadlines and background work of each group that has any.
 
     Such a group is WRITING, moving, EVICTING or EVICTED, has a deferred eviction, or has a copy
-    with a deadline. The next seven fields are indexes over this table.
+    with a deadline. The next eight fields are indexes over this table.
     """
     timed: dict[int, dict[CopyId, GroupId]] = _make_dict_field()
     """Copies that will be aborted, dropped or freed at a deadline, by that deadline."""
     coming: dict[NodeName, int] = _make_dict_field()
     """The number of INCOMING copies at each location."""
+    loading: dict[NodeName, int] = _make_dict_field()
+    """Per node, the slots that are being loaded from shared stores."""
     leaving: dict[NodeName, int] = _make_dict_field()
     """Per node or store, the slots that are about to become free: those of FREEING copies, of
     unpinned RETIRING copies and of the source copies of moves.
@@ -630,12 +637,12 @@ class DirectoryState:
     unreadable_stores: dict[NodeName, int] = _make_dict_field()
     """Shared stores from which every fetch has failed, and the time of the first failure."""
     unreachable_stores: dict[NodeName, int] = _make_dict_field()
-    """Shared stores with copies that none of the live nodes can reach, and since when.
+    """Shared stores with copies that none of the live nodes can read, and since when.
 
     Empty while no node is alive.
     """
     sought: dict[GroupId, None] = _make_dict_field()
-    """Groups that a client tried to replicate while their shared store was unreachable."""
+    """Groups that a client requested while their shared store was unreachable."""
     access: dict[GroupId, AccessStats] = _make_dict_field()
     touches: int = 0
     """The serial number of the last use of any group."""
@@ -673,11 +680,15 @@ class DirectoryState:
     """The time of the next load-balancing round."""
     balanced_at: dict[NodeName, int] = _make_dict_field()
     """The time of each node's last load-balancing round."""
-    prefetches: dict[GroupId, NodeName | None] = _make_dict_field()
-    """Groups to load from a shared store, oldest first (see `prefetch.py`).
-
-    The value is the preferred node, or None once the load has started.
-    """
+    prefetches: dict[tuple[bool, NodeName], dict[GroupId, None]] = _make_dict_field()
+    """Queues of groups to load from shared stores, by (no reader waits yet, preferred node)."""
+    fresh: dict[GroupId, int] = _make_dict_field()
+    """When each group was loaded from a shared store, for `repair_ms` after that, oldest first."""
+    transfer_windows: dict[NodeName, int] = _make_dict_field()
+    """Per node, the number of loads, and of spills, that shared stores can finish in time."""
+    unreachable: dict[GroupId, None] = _make_dict_field()
+    chain_checks: dict[GroupId, bool] = _make_dict_field()
+    """Groups whose parent has changed (see `chains.py`). True: evict the group if it is spilled."""
     deferred: dict[SessionId, DeferredCommands] = _make_dict_field()
     claimed: dict[NodeName, int] = _make_dict_field()
     """Slots that deferred commands wait for, per node."""
@@ -690,6 +701,8 @@ class DirectoryState:
 
     No further put waits for such a node until the node frees a copy or the next repair pass runs.
     """
+    stuck_freeing: dict[NodeName, int] = _make_dict_field()
+    """Per node, at most how many FREEING slots an abandoned transfer may still be using."""
     last_placed: NodeName = NodeName("")
     waiters: dict[tuple[str, str], Waiter] = _make_dict_field()
     waiters_on: dict[GroupId | NodeName, dict[tuple[str, str], None]] = _make_dict_field()
@@ -910,8 +923,7 @@ class DirectoryConfig:
     """Maximum concurrent migrations from a draining node."""
     spill_moves_max: int = 32
     """Maximum concurrent migrations from a node that is spilling. Further victims wait, or are
-    evicted if a write is waiting for capacity. Keep it below `node.jobs_max`, because the node
-    fails jobs beyond that.
+    evicted if a write is waiting for capacity. A slow store gets fewer.
     """
     quotas: tuple[tuple[str, int], ...] = ()
     """Maximum slots per tenant. `*` applies to each tenant that is not listed."""

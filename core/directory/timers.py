@@ -20,7 +20,7 @@ from pinfold.core.directory.policy import (
     tenants,
     usage,
 )
-from pinfold.core.directory.records import holds, ledger, migration, quotas
+from pinfold.core.directory.records import health, holds, ledger, migration, quotas
 from pinfold.core.directory.records.indexes import must_keep_retiring_copy
 from pinfold.core.directory.records.ledger import (
     find_copy,
@@ -30,7 +30,7 @@ from pinfold.core.directory.records.ledger import (
 from pinfold.core.directory.records.table import On
 from pinfold.core.directory.recovery import reconcile
 from pinfold.core.directory.state import SELF_KEY
-from pinfold.core.ids import CopyId, GroupId, Reason, Role, State
+from pinfold.core.ids import CopyId, GroupId, Reason, Role, State, Tier
 
 RETIRING = Role.RETIRING
 
@@ -154,7 +154,7 @@ def _resend_free_order(ctx: StepContext, copy_id: CopyId) -> None:
 
 
 def _track_unreachable_stores(ctx: StepContext) -> None:
-    """Track the shared stores that no live node can reach, as after a change of node settings.
+    """Track the shared stores that no live node can read.
 
     Such a store counts as unreadable, so groups that are requested from it are eventually lost.
     """
@@ -164,7 +164,7 @@ def _track_unreachable_stores(ctx: StepContext) -> None:
     unreachable = [
         store
         for store in stores
-        if has_live_node and not ledger.choose_node_to_maintain_store(state, store)
+        if has_live_node and not health.can_load(state, store, Tier.REMOTE_SSD)
     ]
     state.unreachable_stores = {
         location: state.unreachable_stores.get(location, now) for location in unreachable
@@ -217,6 +217,7 @@ def next_tick_time(ctx: StepContext) -> int:
     if (
         state.ending
         or state.quota_pressure
+        or state.chain_checks
         or any(state.evicting_to_low.values())
         or state.orphaned_owners
         or state.expiring_nodes

@@ -208,6 +208,10 @@ def _format_status(report: answers.StatusReport, performance_lines: list[str]) -
         else []
     )
     lines += [f"no new groups: {report.trouble}"] if report.trouble else []
+    if report.unreachable_chunks:
+        lines.append(
+            f"{report.unreachable_chunks} chunks are unreachable: an earlier one is missing"
+        )
     counters = dict(report.counters)
     lines += [] if hasattr(report, "cells") else _format_failover_status(counters)
     lines += [NO_AUTH_WARNING] if counters.get("process.without_keys") else []

@@ -261,6 +261,7 @@ class DirectoryStats(Stats):
             "alive": alive,
             "away": unreachable,
             "unsettled": len(state.unsettled),
+            "unreachable_chunks": len(state.unreachable),
         }
         values |= {"groups": len(state.groups), "sessions": len(state.sessions)}
         values["misses"] = values.get("misses", 0) + state.counters.get("pins_missed", 0)

@@ -244,6 +244,12 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
     ),
     "Capacity and usage": (
         _make_gauge("groups", _DIRECTORY_ONLY, "process.groups", "Groups in the directory."),
+        _make_gauge(
+            "unreachable_chunks",
+            _DIRECTORY_ONLY,
+            "process.unreachable_chunks",
+            "Cached chunks that follow a missing chunk, so that no prefix lookup reaches them.",
+        ),
         _make_gauge("sessions", _DIRECTORY_ONLY, "process.sessions", "Open sessions."),
         _make_gauge(
             "unsettled_groups",

@@ -9,7 +9,7 @@ import pytest
 from pinfold.core import client
 from pinfold.core.directory import Directory
 from pinfold.core.directory.handlers import pinning, sessions
-from pinfold.core.directory.records import ledger
+from pinfold.core.directory.records import chains, ledger
 from pinfold.core.evolve import evolve
 from pinfold.loops.directory import DirectoryLoop
 from tests.cases.switches import wrap_function, wrap_method
@@ -64,6 +64,20 @@ def inject_bug_sequence_window_is_unbounded(patch: pytest.MonkeyPatch) -> None:
             ctx.config = before
 
     wrap_function(patch, sessions.check_sequence, check_command_without_window_limit)
+
+
+@declare_test_mutant(
+    "store",
+    "Capacity; CHAIN-1",
+    "a spilled tail stays in the shared store after its parent is evicted",
+    tests=("[spilled_chain]", "test_evicted_parent_takes_its_spilled_descendants"),
+)
+def inject_bug_spilled_tails_outlive_their_parent(patch: pytest.MonkeyPatch) -> None:
+
+    def queue_without_evicting(original: Any, state: Any, parent: Any, **_: Any) -> None:
+        original(state, parent)
+
+    wrap_function(patch, chains.queue_children, queue_without_evicting)
 
 
 @declare_test_mutant(

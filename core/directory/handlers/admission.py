@@ -15,11 +15,12 @@ from pinfold.core.commands import Batch, Cancel, Command, Create
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import creation
 from pinfold.core.directory.policy import eviction, placement, tenants
-from pinfold.core.directory.records import capacity, quotas
+from pinfold.core.directory.records import capacity, health, migration, quotas
 from pinfold.core.directory.records.indexes import add_count
+from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DeferredCommands
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import GroupId, NodeName, SessionId
+from pinfold.core.ids import GroupId, NodeName, Reason, SessionId
 
 WAIT_MS: Final = 200
 """The longest time that a put waits at the directory for free space.
@@ -83,7 +84,10 @@ def _choose_node_and_evict_for_put(
     """
     spec = item.spec
     existing = ctx.state.groups.get(spec.group)
-    if existing is not None and not creation.would_start_write(ctx, session, existing):
+    replaces = existing is not None and not creation.would_start_write(ctx, session, existing)
+    if replaces and any(
+        health.can_load_copy(ctx.state, copy) for copy in ctx.state.copies[spec.group]
+    ):
         return placement.NO_NODE
     if spec.group in planned or creation.check_create(ctx, session, item) is not None:
         return placement.NO_NODE
@@ -102,6 +106,8 @@ def _choose_node_and_evict_for_put(
         evicting=True,
         planned=len(planned),
     )
+    if node and replaces and not _evict_unloadable_group(ctx, spec.group):
+        return placement.NO_NODE
     if node and (quota := quotas.quota_of(ctx.config, tenant, ctx.state.tenants)):
         booked_slots, records = booked.get(tenant, (0, 0))
         if (
@@ -115,6 +121,13 @@ def _choose_node_and_evict_for_put(
         eviction.evict_to_fit(ctx, node, slots)
         planned[spec.group] = node
     return node
+
+
+def _evict_unloadable_group(ctx: StepContext, group_id: GroupId) -> bool:
+    """Evict a group that only a failing disk or store has, so that a put can store it again."""
+    return any(map(is_readable, ctx.state.copies[group_id])) and not migration.try_evict_group(
+        ctx, ctx.state.groups[group_id], Reason.EVICTED
+    )
 
 
 def enqueue_behind_deferred_command(ctx: StepContext, command: Command) -> None:

@@ -21,7 +21,7 @@ from pinfold.core.directory.records.ledger import (
     try_transition,
 )
 from pinfold.core.directory.records.table import On
-from pinfold.core.directory.records.transitions import NULL_COPY, Facts
+from pinfold.core.directory.records.transitions import NULL_COPY, Facts, is_readable
 from pinfold.core.directory.state import Copy, DirectoryConfig, Group
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
@@ -65,7 +65,9 @@ def handle_create(
     if refusal is None:
         return _reserve_copy(ctx, session, hold, body, group, facts)
     if refusal.reason == "Exists":
-        copy = pinning.choose_readable_copy(ctx, group.id, body.node)
+        copy = pinning.choose_readable_copy(ctx, group.id, body.node) or next(
+            filter(is_readable, ctx.state.copies[group.id]), None
+        )
         if copy is not None:
             facts = Facts(ctx.revision, ctx.now, readable=1)
             if body.pin:

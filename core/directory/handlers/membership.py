@@ -11,7 +11,7 @@ from pinfold.core.commands import Drain
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import pinning, purging
 from pinfold.core.directory.policy import read_rates, tenants
-from pinfold.core.directory.records import capacity, leases, migration
+from pinfold.core.directory.records import capacity, health, leases, migration
 from pinfold.core.directory.records.indexes import list_copies_after
 from pinfold.core.directory.records.ledger import (
     find_copy,
@@ -274,6 +274,9 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
     response = orders.HeartbeatSeen(
         meta.shard, meta.term, node.incarnation, needs_inventory, event.facts
     )
+    if ctx.config.stores:
+        failing = [health.list_unreadable_media(state, name) for name in state.node_due]
+        response.suspects = tuple([name for name in node.stores if any(name in f for f in failing)])
     if state.tenants:
         response = evolve(
             response,

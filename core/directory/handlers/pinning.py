@@ -5,6 +5,7 @@ See Holds and Reads in protocol.md.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from pinfold.core.answers import ItemAnswer, Pinned, PrefixPinned, Referred, Replica, Route
@@ -13,7 +14,7 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import prefetch, read_rates
 from pinfold.core.directory.policy.usage import record_chain_use
 from pinfold.core.directory.policy.usage import record_group_use as record_group_use
-from pinfold.core.directory.records import holds, indexes
+from pinfold.core.directory.records import health, holds, indexes
 from pinfold.core.directory.records.ledger import (
     NO_COPIES,
     check_transition,
@@ -59,7 +60,7 @@ def build_read_route(ctx: StepContext, group: Group, copy: Copy) -> Route:
     state = ctx.state
     result = indexes.make_route(state, group, copy)
     for other in state.copies[group.id] if not copy.store else ():
-        if other.id != copy.id and is_readable(other) and not other.store:
+        if other.id != copy.id and not other.store and health.can_load_copy(state, other):
             tier = state.hints.get(other.id, other.tier)
             # Offer a replica that is on SSD only if the group is read frequently. A lookup
             # prefetches only the main copy into memory, not the replicas.
@@ -88,12 +89,22 @@ def pick_best_copy(readable: list[Copy], near: NodeName) -> Copy:
     )
 
 
+def iter_loadable_routes(ctx: StepContext, groups: tuple[GroupId, ...]) -> Iterator[Route | None]:
+    """Yield each group's cached route, or None if it has none that can be read in time."""
+    state, ssd = ctx.state, Tier.SSD
+    for route in ctx.cached_routes(groups):
+        is_fine = (
+            route is None or route.tier < ssd or health.can_load(state, route.node, route.tier)
+        )
+        yield route if is_fine else None
+
+
 def choose_readable_copy(ctx: StepContext, group_id: GroupId, near: NodeName) -> Copy | None:
-    """Return the copy that a reader should use, or None if the group has no readable copy."""
+    """Return the copy that a reader should use, or None if no copy can be read in time."""
     copies = ctx.state.copies.get(group_id, NO_COPIES)
-    if len(copies) == 1 and is_readable(copies[0]):
-        return copies[0]
-    readable = [copy for copy in copies if is_readable(copy)]
+    readable = [copy for copy in copies if health.can_load_copy(ctx.state, copy)]
+    if not readable and any(copy.node in ctx.state.unreachable_stores for copy in copies):
+        ctx.state.sought[group_id] = None
     nodes = [copy.node for copy in readable if not copy.store]
     if (
         len(nodes) > 1
@@ -118,7 +129,7 @@ def handle_pin(
     if refusal is not None:
         return refusal
     cached = ctx.state.routes.get(group.id)
-    if cached is not None and body.copy in (NO_COPY, cached.copy):
+    if cached is not None and cached.tier < Tier.SSD and body.copy in (NO_COPY, cached.copy):
         _take_pin(ctx, hold, group.id, cached.copy, body.request)
         return Pinned(group.id, cached, hold, ctx.revision)
     readable = choose_readable_copy(ctx, group.id, body.near)
@@ -188,7 +199,7 @@ def handle_pin_prefix(
         return holds.refuse_too_many_holds(ctx, session)
     routes: list[Route] = []
     skipped: list[tuple[GroupId, str]] = []
-    for group_id, cached in zip(body.groups, ctx.cached_routes(body.groups), strict=True):
+    for group_id, cached in zip(body.groups, iter_loadable_routes(ctx, body.groups), strict=True):
         found = cached or _find_pinnable_route(ctx, group_id, body.near)
         if type(found) is Route and len(routes) < holds_left:
             routes.append(found)

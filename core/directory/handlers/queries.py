@@ -52,7 +52,9 @@ def handle_locate(ctx: StepContext, event: Locate) -> QueryAnswer:
         )
     routes: list[Route] = []
     missing: list[Missing] = []
-    for group_id, route in zip(event.groups, ctx.cached_routes(event.groups), strict=True):
+    for group_id, route in zip(
+        event.groups, pinning.iter_loadable_routes(ctx, event.groups), strict=True
+    ):
         group = ctx.find_group_visible_to_tenant(group_id) if route is None else None
         copy = (
             pinning.choose_readable_copy(ctx, group_id, event.near) if group is not None else None
@@ -222,6 +224,7 @@ def handle_status(ctx: StepContext, event: Status) -> QueryAnswer:
         ctx.now,
         state.meta.store_id,
         counters,
+        unreachable_chunks=len(state.unreachable),
         hottest=read_rates.list_hottest_chains(ctx),
         limits=tuple(
             [
@@ -279,7 +282,7 @@ def _make_store_summary(ctx: StepContext, name: NodeName) -> NodeLine:
     )
 
 
-AWAIT_CONDITIONS = ("readable", "settled", "gone", "drained", "purged")
+AWAIT_CONDITIONS = ("readable", "settled", "gone", "drained", "purged", "loaded")
 NODE_FIELD_CONDITIONS = ("drained", "purged")  # these name their node or purge in `Await.node`
 
 
@@ -304,7 +307,8 @@ def handle_await(ctx: StepContext, event: Await) -> None:
             "no such purge: if the directory was restored since, purge again",
             check="known_purge",
         )
-    elif len(state.waiters) >= config.waiters_max:
+    elif 8 * len(state.waiters) >= (7 if event.want == "loaded" else 8) * config.waiters_max:
+        # Loads leave some waiters for the notifications of puts.
         refusal = Refusal(
             "Overloaded",
             f"{config.waiters_max} waiters",
@@ -324,6 +328,8 @@ def handle_await(ctx: StepContext, event: Await) -> None:
         return
     due = ctx.now + min(max(0, event.timeout_ms), config.wait_ms_max)
     waiter = Waiter(event.client, event.token, event.want, event.group, event.copy, event.node, due)
+    if event.want == "loaded":
+        prefetch.request_load(ctx, event.group, event.node)
     outcome = _evaluate_wait(ctx, waiter)
     if outcome or event.timeout_ms <= 0:
         _respond_to_waiter(ctx, waiter, outcome or "timeout")
@@ -373,6 +379,8 @@ def _evaluate_wait(ctx: StepContext, waiter: Waiter) -> str:
     group = state.groups.get(waiter.group)
     if group is None:
         return "gone"
+    if waiter.want == "loaded":
+        return prefetch.get_load_outcome(state, group.id, waiter.node)
     if waiter.want == "settled":
         live = group.state in table.MOVING and (
             waiter.copy == NO_COPY or group.target == waiter.copy

@@ -7,14 +7,15 @@ See Capacity in protocol.md.
 
 from __future__ import annotations
 
-from itertools import islice
+from itertools import chain, filterfalse, islice
 from typing import Final
 
 from pinfold.core.commands import Spec
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import policies, ranking
+from pinfold.core.directory.policy.policies import END_OF_TIME
 from pinfold.core.directory.policy.ranking import EXPIRY, TAIL
-from pinfold.core.directory.records import capacity, health, migration, quotas
+from pinfold.core.directory.records import capacity, chains, health, migration, quotas
 from pinfold.core.directory.records.capacity import FUTILE_EVICTION_COUNTER
 from pinfold.core.directory.records.ledger import (
     find_copy,
@@ -22,7 +23,7 @@ from pinfold.core.directory.records.ledger import (
     try_transition,
 )
 from pinfold.core.directory.records.table import On
-from pinfold.core.directory.state import NEVER_USED, SELF_KEY, Copy, Group
+from pinfold.core.directory.state import NEVER_USED, SELF_KEY, Copy, Group, Rank
 from pinfold.core.ids import LOCAL, REPLICA, Cause, NodeName, Reason
 
 TENANTS_PER_TICK: Final = 4
@@ -42,6 +43,7 @@ def run_eviction(ctx: StepContext) -> None:
     """
     state = ctx.state
     _evict_expired_groups(ctx)
+    _check_chains(ctx)
     for tenant in tuple(islice(state.quota_pressure, TENANTS_PER_TICK)):
         if not evict_for_quota(ctx, tenant, state.quota_pressure[tenant]):
             ctx.increment_counter(FUTILE_EVICTION_COUNTER)
@@ -73,6 +75,20 @@ def _evict_expired_groups(ctx: StepContext) -> None:
         ):
             return
         ctx.increment_counter("expirations")
+
+
+def _check_chains(ctx: StepContext) -> None:
+    """Update a batch of groups whose parent has changed, and evict the abandoned spilled ones."""
+    state = ctx.state
+    for _ in range(ctx.config.housekeeping_items):
+        if not state.chain_checks:
+            return
+        group_id, evict = state.chain_checks.popitem()
+        follows_gap = chains.follows_gap(state, group_id)
+        if follows_gap is not (group_id in state.unreachable):
+            chains.update_reachability(state, group_id)
+        if evict and follows_gap and any(copy.store for copy in state.copies[group_id]):
+            _evict_whole_group(ctx, state.groups[group_id])
 
 
 def evict_for_quota(ctx: StepContext, tenant: str, slots: int, records: int = 1) -> bool:
@@ -174,19 +190,24 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
         if count >= config.housekeeping_items and not (slots and missing > 0):
             state.evicting_to_low[location] = True
             break
-        group = state.groups[rank[-1]]
-        spills = spilling and _find_replica_at_location(ctx, group, location) is None
+        group, freed = state.groups[rank[-1]], rank[-2]
+        spills = (
+            spilling
+            and group.id not in state.unreachable
+            and _find_replica_at_location(ctx, group, location) is None
+        )
+        window = min(config.spill_moves_max, state.transfer_windows.get(location, END_OF_TIME))
         if not (
             spills
-            and len(state.moves.get(location, ())) < config.spill_moves_max
+            and len(state.moves.get(location, ())) < window
             and _spill_victim(ctx, group, location)
         ):
             if spills and missing <= 0:
                 state.evicting_to_low[location] = False
                 break
-            if not _evict_victim(ctx, group, location):
+            if not (freed := _drop_victim(ctx, rank, location)):
                 break
-        excess, missing = excess - rank[-2], missing - rank[-2]
+        excess, missing = excess - freed, missing - freed
         if excess <= 0:
             break
     return True
@@ -211,9 +232,30 @@ def evict_to_fit(ctx: StepContext, node: NodeName, slots: int) -> None:
     for count, rank in enumerate(ranking.iter_victims(ctx, node)):
         if missing <= 0 and (rank[0] != TAIL or count >= ctx.config.housekeeping_items):
             break
-        excess, missing = excess - rank[-2], missing - rank[-2]
-        if not _evict_victim(ctx, ctx.state.groups[rank[-1]], node) or excess <= 0:
+        freed = _drop_victim(ctx, rank, node)
+        excess, missing = excess - freed, missing - freed
+        if not freed or excess <= 0:
             break
+
+
+def _drop_victim(ctx: StepContext, rank: Rank, location: NodeName) -> int:
+    """Evict a victim that is not spilled, and return the slots freed, or 0 on failure.
+
+    A chain whose tail is in a shared store waits to follow it, if a tail among the less valuable
+    half can be evicted instead.
+    """
+    state = ctx.state
+
+    def precedes_spill(entry: Rank) -> bool:
+        group = state.groups[entry[-1]]
+        return group.id in state.offloaded and not _find_replica_at_location(ctx, group, location)
+
+    if rank[-1] in state.offloaded and capacity.can_spill(ctx, location):
+        ranking.refresh_ranks(ctx)
+        entries = chain.from_iterable(state.eviction_order.get(location, ()))
+        tails = [each for each in islice(entries, ctx.config.housekeeping_items) if each[0] == TAIL]
+        rank = next(filterfalse(precedes_spill, (rank, *tails[: (len(tails) + 1) // 2])), rank)
+    return rank[-2] if _evict_victim(ctx, state.groups[rank[-1]], location) else 0
 
 
 def would_chunk_evict_its_prompt_prefix(ctx: StepContext, spec: Spec) -> bool:
@@ -293,6 +335,8 @@ def _evict_whole_group(ctx: StepContext, group: Group) -> bool:
     if migration.try_evict_group(ctx, group, Reason.EVICTED) is not None:
         return False
     ctx.increment_counter("evictions")
+    if ctx.config.spill:
+        chains.queue_children(ctx.state, group.id, evict=True)
     return True
 
 

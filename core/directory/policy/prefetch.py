@@ -1,27 +1,29 @@
 """Prefetching of looked-up chunks from SSD and shared stores into memory before they are read.
 
-Prefetches are hints: losing one costs only latency.
+Prefetches are hints: losing one costs only latency. Loads that readers wait for start before them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 from pinfold.core.answers import Route
 from pinfold.core.commands import Replicate
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement
-from pinfold.core.directory.records import capacity, health, migration
+from pinfold.core.directory.records import capacity, health, migration, quotas
+from pinfold.core.directory.records.indexes import remove_nested_item, set_nested_item
+from pinfold.core.directory.state import DirectoryState
 from pinfold.core.effects import Send
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import GroupId, NodeName, Role, State, Tier
+from pinfold.core.ids import GroupId, NodeName, Role, Tier
 from pinfold.core.orders import Prefetch
 
 QUEUE_MAX: Final = 4_096
-IN_FLIGHT_MAX: Final = 32
-"""Maximum prefetches from shared stores in flight."""
+IN_FLIGHT_MAX: Final = capacity.TRANSFERS_MAX
+"""Maximum loads from shared stores in flight per node. They take at most a quarter of its space."""
 
 
 def request_prefetch(ctx: StepContext, routes: Sequence[Route], near: NodeName) -> None:
@@ -39,61 +41,105 @@ def request_prefetch(ctx: StepContext, routes: Sequence[Route], near: NodeName) 
         ctx.send.append(Send(state.nodes[name].address, Prefetch(state.meta.shard, copies)))
     # Limit the total size, so that a long chain does not evict its own start.
     budget = max([node.capacity for node in state.nodes.values()], default=0)
+    key = True, near if near in state.nodes else placement.NO_NODE
     for route in slow:
-        if not route.address and budget > 0 and len(state.prefetches) < QUEUE_MAX:
+        if not route.address and budget > 0 and len(state.prefetches.get(key, ())) < QUEUE_MAX:
             budget -= 2 * state.groups[route.group].spec.slots
-            state.prefetches.setdefault(route.group, near)
+            set_nested_item(state.prefetches, key, route.group, None)
             ctx.request_tick(ctx.now)
 
 
+def request_load(ctx: StepContext, group_id: GroupId, near: NodeName) -> None:
+    """Queue the load of a group that a reader waits for."""
+    state = ctx.state
+    for key in [key for key in state.prefetches if key[0]]:
+        remove_nested_item(state.prefetches, key, group_id)
+    if _needs_load(state, group_id):
+        set_nested_item(
+            state.prefetches, (False, near if near in state.nodes else ""), group_id, None
+        )
+        ctx.request_tick(ctx.now)
+
+
+def get_load_outcome(state: DirectoryState, group_id: GroupId, near: NodeName) -> str:
+    """Return the outcome of `Await loaded`, or "" while the load is queued or running."""
+    copies = state.copies[group_id]
+    if any(not copy.store and health.can_load_copy(state, copy) for copy in copies):
+        return "loaded"
+    queue = state.prefetches.get((False, near if near in state.nodes else placement.NO_NODE), ())
+    return "" if group_id in queue or _is_loading(state, group_id) else "failed"
+
+
+def _is_loading(state: DirectoryState, group_id: GroupId) -> bool:
+    return any(
+        copy.role is Role.INCOMING and not any(health.list_unreadable_media(state, copy.node))
+        for copy in state.copies[group_id]
+    )
+
+
+def _needs_load(state: DirectoryState, group_id: GroupId) -> bool:
+    loadable = [
+        copy for copy in state.copies.get(group_id, ()) if health.can_load_copy(state, copy)
+    ]
+    return len(loadable) == 1 and loadable[0].store and not _is_loading(state, group_id)
+
+
 def advance_prefetches(ctx: StepContext) -> None:
-    """Keep up to `IN_FLIGHT_MAX` of the oldest queued prefetches running."""
-    queue, running = ctx.state.prefetches, 0
-    for group_id, near in list(islice(queue.items(), 4 * IN_FLIGHT_MAX)):
-        copies = ctx.state.copies[group_id]
-        is_running: bool | None = any(copy.role is Role.INCOMING for copy in copies)
-        if (
-            near is not None
-            and len(copies) == 1
-            and ctx.state.groups[group_id].state is State.REMOTE
-        ):
-            is_running = _start_prefetch(ctx, group_id, near) if running < IN_FLIGHT_MAX else None
-        if is_running is None:
-            return
-        if is_running:
-            queue[group_id] = None
-            running += 1
-        else:
-            del queue[group_id]
+    """Start queued loads in order, as far as the nodes' windows and free space allow."""
+    state = ctx.state
+    for group_id in list(
+        takewhile(lambda each: ctx.now - state.fresh[each] >= ctx.config.repair_ms, state.fresh)
+    ):
+        del state.fresh[group_id]
+        state.unranked[group_id] = None
+    for key, queue in sorted(state.prefetches.items()):
+        for group_id in list(islice(queue, 4 * IN_FLIGHT_MAX)):
+            is_wanted = key[0] or group_id in state.waiters_on
+            if (
+                is_wanted
+                and _needs_load(state, group_id)
+                and not _start_load(ctx, group_id, key[1], len(queue))
+            ):
+                break
+            remove_nested_item(state.prefetches, key, group_id)
+            if group_id in state.waiters_on:
+                ctx.touched[group_id] = None
 
 
-def _start_prefetch(ctx: StepContext, group_id: GroupId, near: NodeName) -> bool | None:
-    """Start copying a group from its shared store to a node, and return whether the copy started.
+def _start_load(ctx: StepContext, group_id: GroupId, near: NodeName, queued: int) -> bool:
+    """Start copying a group from its shared store to a node, or give up. Return False to wait.
 
-    The preferred node is `near`, and then the node of the group's parent. Return None if space is
-    still being freed, so that the caller retries.
+    The preferred node is `near`, and then the node of the group's parent.
     """
     state = ctx.state
-    spec = state.groups[group_id].spec
+    spec, copies = state.groups[group_id].spec, state.copies[group_id]
+    slots, store = spec.slots, next(copy.node for copy in copies if copy.role is Role.AUTHORITATIVE)
+    room = {
+        name: min(
+            state.transfer_windows.get(name, IN_FLIGHT_MAX), max(1, node.capacity // 4 // slots)
+        )
+        - state.loading.get(name, 0) // slots
+        for name, node in state.nodes.items()
+        if store in node.stores
+        and store not in health.list_unreadable_media(state, name)
+        and capacity.can_accept_copies(ctx, name)
+    }
+    if room.get(near, 1) <= 0:
+        return False
     parent_copies = state.copies.get(spec.parent, ()) if spec.parent else ()
     home = next((copy.node for copy in parent_copies if not copy.store), placement.NO_NODE)
-    avoid = tuple(
-        [
-            name
-            for name, node in state.nodes.items()
-            if state.copies[group_id][0].node not in node.stores
-        ]
-    )
-    avoid += health.list_nodes_unable_to_reach_source(state, state.copies[group_id][0].node)
+    avoid = tuple([name for name in state.nodes if room.get(name, 0) <= 0])
     target = placement.choose_node(
-        ctx, spec.slots, preferred=near, home=home, avoid=avoid, evicting=True
+        ctx, slots, preferred=near, home=home, avoid=avoid, evicting=True
     )
     if not target:
+        return all(count > 0 for count in room.values())
+    # Free the space of a whole window at once, because each eviction takes a round trip.
+    eviction.evict_to_fit(ctx, target, slots * min(queued, room[target]))
+    if not capacity.has_capacity(ctx, target, slots):
         return False
-    eviction.evict_to_fit(ctx, target, spec.slots)
-    if not capacity.has_capacity(ctx, target, spec.slots):
-        return None
-    if isinstance(migration.begin_replication(ctx, Replicate(group_id, target)), Refusal):
-        return False
-    ctx.increment_counter("prefetches")
+    if quotas.exceeds_quota(state, ctx.config, spec.key.tenant, slots, 1):
+        eviction.evict_for_quota(ctx, spec.key.tenant, slots)
+    if not isinstance(migration.begin_replication(ctx, Replicate(group_id, target)), Refusal):
+        ctx.increment_counter("prefetches")
     return True

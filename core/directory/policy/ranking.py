@@ -120,11 +120,15 @@ def compute_eviction_index_entries(
     for copy in copies:
         if copy.role is REPLICA and not copy.absent and copy.id not in state.pinned:
             if any(is_readable(other) for other in copies if other is not copy):
-                entries += (
-                    (copy.node, _compute_leaf_eviction_rank(state, config, group, copy.slots)),
+                # A replica that was just loaded is evicted last, because its reader is coming.
+                rank = (
+                    (EXTENDED, state.fresh[group_id], copy.slots, group_id)
+                    if group_id in state.fresh
+                    else _compute_leaf_eviction_rank(state, config, group, copy.slots)
                 )
+                entries += ((copy.node, rank),)
                 if has_quota:
-                    entries += (((copy.node, tenant), (TAIL, priority, *entries[-1][1][1:])),)
+                    entries += (((copy.node, tenant), (rank[0], priority, *rank[1:])),)
         if copy.role is not AUTHORITATIVE or not is_evictable(state, group, copies):
             continue
         extended = state.children.get(group_id, 0) > (

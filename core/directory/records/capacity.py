@@ -146,7 +146,12 @@ def compute_slot_shortfall(ctx: StepContext, node: NodeName, slots: int) -> int:
     Space that queued puts are waiting for counts as used.
     """
     state = ctx.state
-    taken = state.used.get(node, 0) + state.claimed.get(node, 0) - state.freeing.get(node, 0)
+    freeing = (
+        count_slots_being_freed(state, node)
+        if _has_stalled_transfers(state, node)
+        else state.freeing.get(node, 0)
+    )
+    taken = state.used.get(node, 0) + state.claimed.get(node, 0) - freeing
     return taken + slots - effective_capacity(ctx, node, slots)
 
 
@@ -154,15 +159,16 @@ def count_slots_being_freed(state: DirectoryState, location: NodeName) -> int:
     """Return the slots that will become free without further eviction.
 
     While a node's shared store is failing, only FREEING copies count, because its migrations may
-    never finish.
+    never finish. A hung transfer also keeps its copy from being freed.
     """
-    link = state.links.get(location)
-    is_stalled = (
-        link is not None
-        and link.symptoms
-        and any(symptom.part is Part.STORE for symptom in link.symptoms)
-    )
-    return (state.freeing if is_stalled else state.leaving).get(location, 0)
+    if _has_stalled_transfers(state, location):
+        return state.freeing.get(location, 0) - state.stuck_freeing.get(location, 0)
+    return state.leaving.get(location, 0)
+
+
+def _has_stalled_transfers(state: DirectoryState, node: NodeName) -> bool:
+    link = state.links.get(node)
+    return bool(link and link.symptoms and any(each.part is Part.STORE for each in link.symptoms))
 
 
 def slots_above_watermark(ctx: StepContext, node: NodeName, slots: int) -> int:
@@ -202,6 +208,21 @@ def can_spill(ctx: StepContext, location: NodeName) -> bool:
         store for store in config.stores if not health.is_store_failing(state, location, store.name)
     ]
     return any(store.overflow and store.name in node.stores for store in working)
+
+
+TRANSFERS_MAX: Final = 32
+TRANSFER_MS: Final = 2_000
+
+
+def adapt_transfer_window(ctx: StepContext, node: NodeName, took_ms: int) -> None:
+    """Adapt a node's concurrent transfers with shared stores, so that each takes `TRANSFER_MS`.
+
+    More of them would only occupy the node's space for longer, and miss their deadlines together.
+    """
+    window = ctx.state.transfer_windows.pop(node, TRANSFERS_MAX)
+    window = max(2, window * 3 // 4) if took_ms > TRANSFER_MS else window + 1
+    if window < TRANSFERS_MAX:
+        ctx.state.transfer_windows[node] = window
 
 
 def stores_with_capacity(ctx: StepContext, node: Node, slots: int) -> list[NodeName]:

@@ -1,15 +1,16 @@
 """Node health, derived from the symptoms that nodes report.
 
-Symptoms are only preferences: an unhealthy node or store is still used if there is no healthy
-alternative.
+For new copies, symptoms are only preferences: an unhealthy node or store is still used if there is
+no healthy alternative. Lookups never return a copy on an unreadable disk or store.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from pinfold.core.directory.state import DirectoryState
-from pinfold.core.ids import NodeName
+from pinfold.core.directory.records.transitions import is_readable
+from pinfold.core.directory.state import Copy, DirectoryState
+from pinfold.core.ids import NodeName, Tier
 from pinfold.core.reports import Part, Symptom
 
 NODE_WIDE_PARTS: Final = (Part.INBOUND, Part.DISK, Part.LATENCY)
@@ -55,6 +56,30 @@ def is_node_avoided(state: DirectoryState, node: NodeName) -> bool:
 
 def is_store_failing(state: DirectoryState, node: NodeName, store: NodeName) -> bool:
     return does_node_report_component_failure(state, node, Part.STORE, subject=store)
+
+
+def list_unreadable_media(state: DirectoryState, node: NodeName) -> list[str]:
+    """Return the shared stores that a node cannot read, and "" for its own disk."""
+    link = state.links.get(node)
+    return [each.subject for each in link.symptoms if each.unreadable] if link else []
+
+
+def can_load(state: DirectoryState, location: NodeName, tier: Tier) -> bool:
+    """Return whether a copy can be read in time: not only a failing disk or store has it."""
+    if tier < Tier.SSD:
+        return True
+    if location in state.nodes:
+        return "" not in list_unreadable_media(state, location)
+    return any(
+        node.alive
+        and location in node.stores
+        and location not in list_unreadable_media(state, name)
+        for name, node in state.nodes.items()
+    )
+
+
+def can_load_copy(state: DirectoryState, copy: Copy) -> bool:
+    return is_readable(copy) and can_load(state, copy.node, state.hints.get(copy.id, copy.tier))
 
 
 def list_nodes_unable_to_reach_source(

@@ -98,6 +98,13 @@ def update_group_counts(
         add_count(state.prioritized, group.spec.key.tenant, delta)
     if parent is not None:
         add_count(state.children, parent, delta)
+        if delta > 0:
+            if state.first_child.setdefault(parent, group.id) != group.id:
+                set_nested_item(state.other_children, parent, group.id, None)
+        elif state.first_child.get(parent) == group.id:
+            del state.first_child[parent]
+        else:
+            remove_nested_item(state.other_children, parent, group.id)
         if is_group_in_shared_store_or_unreachable(group, copies):
             add_count(state.offloaded, parent, delta)
         state.unranked[parent] = None
@@ -242,6 +249,8 @@ def make_route(state: DirectoryState, group: Group, copy: Copy) -> Route:
         len(sizes),
         sum(sizes),
         moving,
+        (),
+        copy.store,
     )
 
 
@@ -250,6 +259,8 @@ def _add_pending_work(state: DirectoryState, group_id: GroupId, pending: Pending
         set_nested_item(state.timed, due, copy_id, group_id)
     for location in pending.incoming:
         state.coming[location] = state.coming.get(location, 0) + 1
+    for location, slots in pending.loading:
+        add_count(state.loading, location, slots)
     if pending.writer:
         set_nested_item(state.writes, pending.writer, group_id, None)
     if pending.is_removable:
@@ -269,6 +280,8 @@ def _remove_pending_work(state: DirectoryState, group_id: GroupId, pending: Pend
         remove_nested_item(state.timed, due, copy_id)
     for location in pending.incoming:
         add_count(state.coming, location, -1)
+    for location, slots in pending.loading:
+        add_count(state.loading, location, -slots)
     if pending.writer:
         remove_nested_item(state.writes, pending.writer, group_id)
     if pending.is_removable:
@@ -353,6 +366,7 @@ def compute_group_deadlines_and_work(
         source,
         group.writer if group_state is WRITING else NO_SESSION,
         group_state is EVICTED or (group.leaving and _is_eviction_unblocked(state, group, copies)),
+        tuple([(node, group.spec.slots) for node in incoming]) if group_state is REMOTE else (),
     )
 
 

@@ -17,7 +17,8 @@ SPLIT_SIZE: Final = 20_000
 PARTS: Final = 251
 TABLES: Final = (
     "groups copies holds group_of routes charged children offloaded last_used by_request by_block "
-    "pinned referred holders requested unsettled ordered hints access ranks"
+    "pinned referred holders requested unsettled ordered hints access ranks "
+    "first_child other_children unreachable"
 )
 """The tables that can grow with the number of groups. No step depends on their order."""
 NESTED_TABLES: Final = attrgetter("copies_at", "held", "timed")

@@ -11,7 +11,7 @@ from typing import Any
 
 from pinfold.core import effects, orders
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.records import capacity, health, quotas, table
+from pinfold.core.directory.records import capacity, chains, health, quotas, table
 from pinfold.core.directory.records.holds import mark_hold_lost
 from pinfold.core.directory.records.indexes import (
     add_count,
@@ -274,12 +274,22 @@ def _replace_record(
         ctx.request_tick(ctx.now + after.spec.ttl_ms)
     state.groups[group_id] = after
     state.copies[group_id] = new_copies
+    if (after.spec.parent or group_id in state.children or group_id in state.unreachable) and (
+        previous is None
+        or previous.spec is not after.spec
+        or quotas.is_live_group(previous) is not quotas.is_live_group(after)
+    ):
+        chains.update_reachability(state, group_id)
+        if state.chain_checks:
+            ctx.request_tick(ctx.now)
     ctx.persist.append(
         (effects.GROUPS, group_id, GroupRecord(after, new_copies, state.last_used.get(group_id, 0)))
     )
     ctx.touched[group_id] = None
     if new_copies is not before:
         _track_copy_changes(ctx, after, before, new_copies)
+    if previous is not None and (previous.failures or group_id in state.unsettled):
+        _count_stuck_slots(state, previous, before, new_copies)
     if ctx.config.quotas or state.tenants or state.charged:
         quotas.update_quota_usage(ctx, after)
     if after.state is EVICTING or after.state is EVICTED:
@@ -288,6 +298,17 @@ def _replace_record(
     schedule_group_background_work(ctx, group_id)
     if group_id not in state.unsettled:
         cache_route(state, after, new_copies)
+
+
+def _count_stuck_slots(
+    state: DirectoryState, group: Group, before: tuple[Copy, ...], new_copies: tuple[Copy, ...]
+) -> None:
+    """Count the newly FREEING copies that were the source or target of an unfinished transfer."""
+    for copy in new_copies:
+        old = find_copy(before, copy.id) if copy.role is FREEING and not copy.store else None
+        if old and old.role is not FREEING:
+            if old.role is INCOMING or group.failures or old.id == group.source:
+                add_count(state.stuck_freeing, copy.node, copy.slots)
 
 
 def _track_copy_changes(
@@ -365,6 +386,8 @@ def _on_copy_removed(ctx: StepContext, copy: Copy) -> None:
     if copy.role is FREEING:
         add_count(state.freeing, copy.node, -copy.slots)
         state.slow_to_free.pop(copy.node, None)
+        if stuck := state.stuck_freeing.get(copy.node):
+            state.stuck_freeing[copy.node] = min(stuck, state.freeing.get(copy.node, 0))
 
 
 def delete_group_record(ctx: StepContext, group: Group) -> Refusal | None:
@@ -383,7 +406,6 @@ def delete_group_record(ctx: StepContext, group: Group) -> Refusal | None:
         state.unsaved,
         state.last_used,
         state.shared_prefixes,
-        state.prefetches,
     ):
         soft.pop(group.id, None)
     unindex_group(state, group)

@@ -28,7 +28,7 @@ from pinfold.core.directory.records.table import MOVING, On
 from pinfold.core.directory.records.transitions import NULL_COPY, can_take_over
 from pinfold.core.directory.state import Copy, Group
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import NO_COPY, Cause, CopyId, NodeName, Reason, Role, Tier
+from pinfold.core.ids import NO_COPY, Cause, CopyId, NodeName, Reason, Role, State, Tier
 
 
 def handle_move(ctx: StepContext, body: Move) -> ItemAnswer | Refusal:
@@ -248,13 +248,15 @@ def choose_replica_node(ctx: StepContext, group: Group) -> NodeName:
     If a node already has a replica or an incoming copy of the group, return that node. Otherwise
     return the least full node that can fetch the group.
     """
-    for copy in ctx.state.copies.get(group.id, NO_COPIES):
-        if copy.role in (Role.INCOMING, Role.REPLICA) and not copy.absent:
-            return copy.node
     owner = find_authoritative_copy(ctx.state.copies.get(group.id, NO_COPIES))
     cut_off = (
         () if owner is None else health.list_nodes_unable_to_reach_source(ctx.state, owner.node)
     )
+    for copy in ctx.state.copies.get(group.id, NO_COPIES):
+        if health.can_load_copy(ctx.state, copy) and copy.role is Role.REPLICA:
+            return copy.node
+        if copy.role is Role.INCOMING and copy.node not in cut_off:
+            return copy.node
     for name in sorted(
         capacity.list_candidate_nodes(ctx, group.spec.slots, NodeName("")), key=cut_off.__contains__
     ):
@@ -295,6 +297,9 @@ def on_copy_transfer_completed(
         # A spill exists to free the source's space, so skip the grace period.
         facts.grace_due = min(facts.grace_due, ctx.now + 1)
     refusal = try_transition(ctx, group, On.COPY_DONE, copy, facts)
+    if refusal is None and group.state is State.REMOTE:
+        ctx.state.fresh.pop(group.id, None)
+        ctx.state.fresh[group.id] = ctx.now
     if refusal is None and moving and group.cause is Cause.DRAIN:
         ctx.request_tick(ctx.now)
     if refusal is None and moving:

@@ -11,7 +11,7 @@ from typing import Final
 from pinfold.core import orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership
-from pinfold.core.directory.records import migration
+from pinfold.core.directory.records import capacity, migration
 from pinfold.core.directory.records.indexes import (
     does_inventory_entry_match_record,
     list_copies_after,
@@ -148,6 +148,10 @@ def _on_transfer_ended(
     """
     state, source = ctx.state, find_authoritative_copy(ctx.state.copies[group.id])
     store = source.node if source is not None and source.store and not copy.store else NodeName("")
+    if source is not None and copy.role is INCOMING and (store or copy.store):
+        capacity.adapt_transfer_window(
+            ctx, copy.node if store else source.node, ctx.now - copy.due + ctx.config.move_ms
+        )
     if isinstance(fact, CopyDone):
         state.unreadable_stores.pop(copy.node if copy.store else store, None)
         return migration.on_copy_transfer_completed(ctx, group, copy, fact.manifest)

@@ -117,9 +117,13 @@ def _plan_single_cell_op(
             )
     if len(chosen) != 1 or (cell := chosen.pop()) is None:
         return make_failure("BadRequest", "a command or batch must belong to exactly one cell")
-    outcome: CellOutcome = (yield {cell: op})[cell]
-    for spec in written if isinstance(outcome, Done) else ():
+    for spec in written:
         router.remember_group_cell(spec.group, cell)
+    parent = op.spec.parent if hasattr(op, "spec") else None
+    if parent and router.first_cell_to_try(parent) not in (None, cell):
+        # The cell would take a parent in another cell for a gap, and not spill the group.
+        op = evolve(op, spec=evolve(op.spec, parent=None))
+    outcome: CellOutcome = (yield {cell: op})[cell]
     return outcome
 
 

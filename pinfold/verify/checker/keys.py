@@ -156,7 +156,9 @@ def make_directory_key(state: DirectoryState) -> Key:
                 for deferred in state.deferred.values()
             ]
         ),
-        (tuple(state.slow_to_free), tuple(state.shared_prefixes), tuple(state.prefetches.items())),
+        (tuple(state.slow_to_free), tuple(state.shared_prefixes)),
+        tuple([(key, tuple(queue)) for key, queue in sorted(state.prefetches.items())]),
+        (tuple(state.fresh), tuple(state.chain_checks.items())),
         tuple(sorted(state.quota_pressure.items())),
         (tuple(sorted(state.futile_visits.items())), tuple(sorted(state.drain_after.items()))),
         state.eviction_blocked,
@@ -290,6 +292,7 @@ def make_node_key(state: NodeState) -> Key:
             )
         ),
         tuple([tuple(copy) for copy in state.reads]),
+        tuple([tuple(copy) for queue in state.queued_jobs for copy in queue]),
         state.next_id,
         state.move_retry_at > 0,
         tuple(map(int, state.lost_tiers)),

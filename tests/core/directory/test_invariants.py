@@ -244,6 +244,11 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
         lambda w: w.state.node_leases.update({N1: Lease(9)}),
     ),
     "a due that nobody looks at": ("DUR-1", "timed", lambda w: w.state.timed.clear()),
+    "a reachable group counted as unreachable": (
+        "CHAIN-1",
+        "miscounted",
+        lambda w: w.state.unreachable.update({A: None}),
+    ),
 }
 
 
