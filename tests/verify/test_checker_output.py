@@ -18,6 +18,7 @@ from pinfold.verify.checker.check import WorldResult, check_world
 from pinfold.verify.checker.search import CheckOutcome, explore
 from pinfold.verify.checker.world import PackedWorld, World
 from pinfold.verify.checker.world_file import WorldFileError, load_world, parse_world
+from pinfold.verify.course.toy_machine import ShelfWorld
 from pinfold.verify.mutants import planted
 from tests.support.transcript import parse_transcript, replay_transcript
 from tests.verify.test_checker import TINY
@@ -270,3 +271,15 @@ def test_unreadable_world_file_is_rejected(tmp_path: Path) -> None:
 
 def test_exit_code_page_lists_checker_exit_codes() -> None:
     assert {int(outcome) for outcome in CheckOutcome} | set(EXIT_CODES.values()) <= set(MEANINGS)
+
+
+@pytest.mark.parametrize("returns_false", [False, True])
+def test_initial_state_is_checked(returns_false):
+    class BrokenFromTheStart(ShelfWorld):
+        def check(self, state):
+            if state == self.initial() and not returns_false:
+                raise InvariantViolation("OWN-1", "two holders")
+            return state != self.initial()
+
+    result = explore(BrokenFromTheStart())
+    assert (result.outcome, result.path) == (CheckOutcome.SAFETY, [])

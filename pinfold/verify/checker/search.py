@@ -17,7 +17,7 @@ from array import array
 from collections.abc import Callable
 from enum import IntEnum
 from itertools import islice, pairwise
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 from attrs import define, field
 
@@ -170,6 +170,7 @@ def _search_and_decide_verdict(
     started = time.perf_counter()
     try:
         first = world.initial()
+        _check_state(world, first)
         graph.numbers[first] = 0
         graph.parents.append(0)
         _search_breadth_first(
@@ -211,6 +212,11 @@ def _search_and_decide_verdict(
     return result
 
 
+def _check_state(world: Explorable, state: Key) -> None:
+    if cast(Any, world).check(state) is False:
+        raise InvariantViolation("check", "the world's `check` returned False")
+
+
 def _search_breadth_first(
     world: Explorable,
     graph: _StateGraph,
@@ -225,7 +231,7 @@ def _search_breadth_first(
         graph.starts.append,
         graph.targets.append,
     )
-    successors, check = world.successors, world.check
+    successors = world.successors
     level: list[Key] = list(numbers)
     index = 0
     while level:
@@ -250,7 +256,7 @@ def _search_breadth_first(
                     next_level.append(after)
                     add_parent(index)
                     world.trying = label
-                    check(after)
+                    _check_state(world, after)
                 if not fault and number != index:
                     has_successor = True
                     add_target(number)
@@ -287,7 +293,7 @@ def _record_violation(
         _record_path(world, graph, result, result.at)
         result.path.append((world.shown(graph.get_state_by_number(result.at)), label))
     else:
-        result.path = [((), label)]
+        result.path = [((), label)] if label[0] else []
     result.end = ()
 
 
