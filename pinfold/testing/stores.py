@@ -506,6 +506,14 @@ class StoreConformance(StoreContents):
                 synchronous or not done, "a commit returned DONE although no sync succeeded"
             )
 
+    def test_a_term_is_not_claimed_without_a_sync(self) -> None:
+        """`fence` raises if all syncs fail, unless the store's files use O_DSYNC."""
+        store, synchronous = self._make_local_store()
+        with store, ThreadPoolExecutor(1) as thread:
+            thread.submit(crashes.fail_syncs_in_this_thread).result()
+            failed = thread.submit(store.fence, 7).exception() is not None
+            assert_true(synchronous or failed, "`fence` returned although no sync succeeded")
+
     def test_a_killed_writer_leaves_whole_commits(self) -> None:
         """SIGKILL during a commit neither tears that commit nor loses an earlier one."""
         store, _ = self._make_local_store()

@@ -22,6 +22,7 @@ def test_reference_store_passes_conformance_suite() -> None:
 def test_every_store_suite_test_catches_a_faulty_store() -> None:
     failed_in_test_store_sqlite = {
         "test_a_commit_is_not_done_without_a_sync",
+        "test_a_term_is_not_claimed_without_a_sync",
         "test_a_killed_writer_leaves_whole_commits",
     }
     assert (

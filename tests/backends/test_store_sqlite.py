@@ -57,6 +57,16 @@ class TestSqliteStore(StoreConformance):
         with pytest.raises(AssertionError, match="although no sync succeeded"):
             self.test_a_commit_is_not_done_without_a_sync()
 
+    def test_suite_rejects_sqlite_store_with_unsynced_fence(self, monkeypatch):
+        def fence(store, term):
+            store.db.execute("PRAGMA synchronous = OFF")
+            store.db.execute("UPDATE store SET term = ?", (term,))
+            store.db.execute("PRAGMA synchronous = FULL")
+
+        monkeypatch.setattr(SqliteStore, "fence", fence)
+        with pytest.raises(AssertionError, match="although no sync succeeded"):
+            self.test_a_term_is_not_claimed_without_a_sync()
+
     def test_suite_rejects_sqlite_store_without_transactions(self):
         self.inject_defect = lambda store: setattr(store, "transaction", nullcontext)
         with pytest.raises(AssertionError, match="was torn"):
