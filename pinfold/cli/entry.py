@@ -23,7 +23,7 @@ EXTRAS: Final = {
 }
 """The extra that installs each library, by import name. The `server` extra includes them all."""
 
-NON_SERVER_EXTRAS: Final = {"textual": "top"}
+NON_SERVER_EXTRAS: Final = {"textual": "top", "coverage": "coverage"}
 """The extra that installs each library that `server` does not include."""
 
 

@@ -10,7 +10,8 @@ from functools import partial
 from itertools import count
 from math import inf
 from pathlib import Path
-from typing import Final
+from tempfile import TemporaryDirectory
+from typing import Any, Final
 
 import click
 from attrs import asdict
@@ -28,6 +29,49 @@ from pinfold.verify.simulator.run import PROFILES
 EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 NEW_FILE = click.Path(dir_okay=False, path_type=Path)
 POSITIVE = click.FloatRange(min=0, min_open=True)
+
+
+COVERAGE_OPTION = click.option(
+    "--coverage",
+    type=click.FloatRange(0, 100),
+    is_flag=False,
+    flag_value=0,
+    metavar="[PERCENT]",
+    help="List the state machines' statements that never ran; fail if under PERCENT did.",
+)
+
+
+class _CoverageRun:
+    """Measures statement coverage, unless `minimum` (in percent) is None."""
+
+    def __init__(self, minimum: float | None) -> None:
+        self._minimum = minimum
+        if minimum is not None:
+            context = click.get_current_context()
+            self._folder = Path(context.with_resource(TemporaryDirectory()))
+
+    def trace(self, run: Callable[..., Any]) -> Callable[..., Any]:
+        if self._minimum is None:
+            return run
+        from pinfold.verify.statements import run_and_save_lines
+
+        return partial(run_and_save_lines, self._folder, run)
+
+    def print_result(
+        self, cli: CliContext, report: dict[str, Any], lines: list[str], *, with_scoring: bool
+    ) -> int:
+        """Print a command's result with the coverage. Return 1 if that is too low, else 0."""
+        if self._minimum is None:
+            cli.print_result(report, lambda: lines)
+            return 0
+        from pinfold.verify.statements import summarize_saved_lines
+
+        found = summarize_saved_lines(self._folder, with_scoring=with_scoring)
+        report["coverage"] = asdict(found) | {"percent": found.percent}
+        cli.print_result(report, lambda: lines + found.format_lines())
+        if found.percent < self._minimum:
+            click.echo(f"coverage is below the required {self._minimum:g}%", err=True)
+        return int(found.percent < self._minimum)
 
 
 def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str | None) -> str:
@@ -95,9 +139,11 @@ def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str |
     type=NEW_FILE,
     help="Write the first counterexample here, in the Informal Trace Format.",
 )
+@COVERAGE_OPTION
 @pass_cli
 def run_check_command(
     cli: CliContext,
+    coverage: float | None,
     worlds: tuple[str, ...],
     every: bool,
     deep: bool,
@@ -117,8 +163,8 @@ def run_check_command(
     reachability of quiescence. With --mutant, a violation is expected and the shortest
     counterexample is printed.
 
-    Exit codes: 0 passed, 1 a mutant survived (--mutants), 3 incomplete (limit reached), 11
-    deadlock, 12 invariant violated, 13 quiescence unreachable.
+    Exit codes: 0 passed, 1 a mutant survived or coverage is too low, 3 incomplete (limit reached),
+    11 deadlock, 12 invariant violated, 13 quiescence unreachable.
     """
     if worlds and (every or deep):
         raise click.UsageError("pass --world or --all, not both")
@@ -128,6 +174,9 @@ def run_check_command(
         raise click.UsageError("--fresh and --write-results require --deep")
     if mutants and (mutant or fresh or write_results):
         raise click.UsageError("--mutants can only be combined with --world or --all")
+    if coverage is not None and (deep or mutants):
+        raise click.UsageError("--coverage cannot be combined with --deep or --mutants")
+    measured = _CoverageRun(coverage)
     names = checker.select_worlds(worlds, every, deep)
     if not names:
         raise click.UsageError("pass --world NAME or --all")
@@ -164,10 +213,12 @@ def run_check_command(
             states_max=max_states,
             jobs=jobs,
             on_result=print_model_check_result,
+            run_one=measured.trace(checker.check_world),
         )
     _write_counterexample(results, scenario, itf)
-    cli.print_result(checker.build_json_report(results), lambda: checker.format_summary(results))
-    return checker.worst_exit_code(results)
+    report, lines = checker.build_json_report(results), checker.format_summary(results)
+    code = measured.print_result(cli, report, lines, with_scoring=False)
+    return checker.worst_exit_code(results) or code
 
 
 def _run_mutants(
@@ -305,9 +356,11 @@ def _parse_seeds(text: str) -> range:
     type=click.Path(path_type=Path, dir_okay=False),
     help="Write the client history here.",
 )
+@COVERAGE_OPTION
 @pass_cli
 def run_simulate_command(
     cli: CliContext,
+    coverage: float | None,
     seed: int | None,
     seeds: str | None,
     steps: int | None,
@@ -332,8 +385,8 @@ def run_simulate_command(
     Checks invariants after every event, runs the cluster to quiescence, then checks the client
     history. With --mutant, a violation is expected.
 
-    Exit codes: 0 passed, 3 a fault of the profile never occurred or the history check was
-    inconclusive, 12 invariant violated, 13 no quiescence.
+    Exit codes: 0 passed, 1 coverage is too low, 3 a fault of the profile never occurred or the
+    history check was inconclusive, 12 invariant violated, 13 no quiescence.
     """
     shrink = shrink or shrink_seconds is not None
     if (seed is None) == (seeds is None) and (seeds or not minutes):
@@ -349,6 +402,9 @@ def run_simulate_command(
         raise click.UsageError(
             "--twice cannot be combined with --actions or --shrink, or with --scenario"
         )
+    if twice and coverage is not None:
+        raise click.UsageError("--coverage cannot be combined with --twice")
+    measured = _CoverageRun(coverage)
 
     def print_outcome(outcome: SimulationResult) -> None:
         for text in [*simulator.format_failure(outcome), simulator.format_result(outcome)]:
@@ -378,17 +434,16 @@ def run_simulate_command(
     outcomes = simulator.run_all(
         map(make_plan, seed_values),
         jobs=jobs,
-        run_one=runner,
+        run_one=measured.trace(runner),
         on_result=print_outcome,
         seconds=60 * (minutes or inf),
         stop_at_first=stop_at_first,
     )
     if scenario is not None and not any(outcome.has_failed for outcome in outcomes):
         click.echo(f"no run failed, so {scenario} was not written", err=True)
-    cli.print_result(
-        simulator.build_json_report(outcomes), lambda: simulator.format_summary(outcomes)
-    )
-    return simulator.worst_exit_code(outcomes)
+    report, lines = simulator.build_json_report(outcomes), simulator.format_summary(outcomes)
+    code = measured.print_result(cli, report, lines, with_scoring=True)
+    return simulator.worst_exit_code(outcomes) or code
 
 
 def _parse_actions(text: str) -> list[object]:

@@ -6,5 +6,6 @@
 - `mutants`: deliberate bugs that the checks must detect
 - `course`: the bugs that the course (`docs/learn/`) introduces, and its toy state machine
 - `coverage`: the transitions, preconditions, refusals and events that a run exercised
+- `statements`: the statements that a run executed
 - `workers`: a process pool whose workers exit with their parent
 """

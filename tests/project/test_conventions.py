@@ -43,6 +43,7 @@ CORE_BANNED_CALLS = {"breakpoint", "eval", "exec", "hash", "id", "input", "open"
 # module per layer may import the library.
 HEAVY_LIBRARIES: dict[str, set[str]] = {
     "click": {"pinfold"},
+    "coverage": {"pinfold"},
     "google": {"backends"},
     "grpc": {"backends"},
     "lmcache": {"pinfold"},

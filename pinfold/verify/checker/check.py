@@ -191,6 +191,7 @@ def check_worlds(
     jobs: int = 1,
     folder: Path | None = None,
     on_result: Callable[[WorldResult], None] | None = None,
+    run_one: Callable[..., WorldResult] = check_world,
 ) -> list[WorldResult]:
     """Check the named worlds on up to `jobs` processes, and return the results in the same order.
 
@@ -202,7 +203,7 @@ def check_worlds(
     if jobs > 1 and len(files) > 1:
         with make_worker_pool(jobs) as pool:
             futures = [
-                pool.submit(check_world, file, mutant=mutant, states_max=limits[file.name])
+                pool.submit(run_one, file, mutant=mutant, states_max=limits[file.name])
                 for file in files
             ]
             for future in as_completed(futures):
@@ -212,9 +213,7 @@ def check_worlds(
                     on_result(result)
     else:
         for file in files:
-            result = done[file.name] = check_world(
-                file, mutant=mutant, states_max=limits[file.name]
-            )
+            result = done[file.name] = run_one(file, mutant=mutant, states_max=limits[file.name])
             if on_result is not None:
                 on_result(result)
     return [done[name] for name in names]
