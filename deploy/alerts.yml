@@ -41,6 +41,12 @@ groups:
         labels: {severity: page}
         annotations: {summary: "etcd is at {{ $value | humanizePercentage }} of its quota"}
 
+      - alert: PinfoldEtcdNotCompacted
+        expr: min by (cell) (pinfold_etcd_denied{call="compaction"}) == 1
+        for: 15m
+        labels: {severity: warn}
+        annotations: {summary: "nothing compacts etcd's history, so etcd will fill up"}
+
       - alert: PinfoldNodeAway
         expr: pinfold_nodes{standing="away"} > 0
         for: 5m

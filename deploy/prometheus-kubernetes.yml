@@ -1,4 +1,8 @@
 # Prometheus configuration for Kubernetes, with service discovery for the pods of deploy/kubernetes/.
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
+
 rule_files: [alerts.yml]
 
 scrape_configs:

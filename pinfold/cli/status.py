@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Any
 
@@ -28,6 +28,7 @@ from pinfold.cli.common import (
 )
 from pinfold.cli.data import format_group_line, iter_groups
 from pinfold.cli.limits import format_limits, list_limits_by_cell
+from pinfold.client.cells.merging import FleetStatus
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import calls
 from pinfold.core.ids import NO_COPY, SLOT_BYTES, CopyId, GroupId, HoldId, NodeName, Peer
@@ -44,6 +45,9 @@ from pinfold.metrics.latency import (
 )
 from pinfold.metrics.summary import ClusterSummary, SummaryWindow, format_node_status
 from pinfold.processes.serving import NO_AUTH_WARNING, ProcessHost, clock_ms
+from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
+from pinfold.settings.etcd import ETCD_DENIALS
+from pinfold.settings.keys import load_client_key
 from pinfold.settings.units import format_rounded_size, format_rounded_time
 
 NODE_TIMEOUT_MS = 2_000
@@ -51,6 +55,8 @@ NODE_TIMEOUT_MS = 2_000
 
 SAMPLE_TIMEOUT_MS = 2_000
 """The time after which `top` reports that the directory is not responding, and tries again."""
+
+PROBE_TIMEOUT_MS = 500
 
 WATCHED_MAX = 10_000
 """The maximum number of groups that one sample of `watch` compares."""
@@ -61,6 +67,48 @@ def _fetch_status(conn: CliConnection, timeout_ms: int = 0) -> answers.StatusRep
         commands.Status(conn.config.client, ""), timeout_ms
     )
     return report
+
+
+def _fetch_status_or_explain(cli: CliContext, conn: CliConnection) -> answers.StatusReport:
+    """Return the status, with the cause for each cell that gives none. Raises CallFailed."""
+    try:
+        report = _fetch_status(conn)
+    except CallFailed as error:
+        if error.refusal.reason in ("DeadlineReached", "BreakerOpen"):
+            for name, cause in _find_causes_of_silence(cli, ()).items():
+                error.add_note(f"{name and f'cell {name}: '}{cause}")
+            if (etcd := cli.config.settings.etcd.endpoints) and not hasattr(error, "__notes__"):
+                error.add_note(f"no leader responds: check the directories, and etcd at {etcd[0]}")
+        raise
+    if isinstance(report, FleetStatus) and not all(report.cells.values()):
+        report.causes = _find_causes_of_silence(cli, filter(report.cells.get, report.cells))
+        for name, cause in report.causes.items():
+            report.trouble = report.trouble.replace(
+                f"cell {name}: not responding", f"cell {name}: {cause}"
+            )
+    return report
+
+
+def _find_causes_of_silence(cli: CliContext, responding: Iterable[str]) -> dict[str, str]:
+    """Probe the other cells, and return the causes that their directories give, by cell."""
+    from pinfold.processes import probe
+
+    endpoints, key = (
+        cli.config.settings.client.endpoints,
+        load_client_key(cli.config.settings.keys.file),
+    )
+    cells = (
+        parse_cell_endpoints(endpoints)
+        if does_endpoint_list_name_cells(endpoints)
+        else {"": endpoints}
+    )
+    causes = {}
+    for name in sorted(cells.keys() - responding):
+        try:
+            probe.fetch_status(",".join(cells[name]), PROBE_TIMEOUT_MS, key)
+        except probe.NoAnswer as error:
+            causes[name] = error.cause
+    return {name: cause for name, cause in causes.items() if cause}
 
 
 def collect_counters(
@@ -94,17 +142,18 @@ def collect_counters(
     type=DURATION,
     help="Measure hit rate and latency over this interval, not since startup.",
 )
+@click.option("--counters", "raw", is_flag=True, help="Also print the directory's raw counters.")
 @add_global_options
 @pass_cli
-def run_status_command(cli: CliContext, node: str, during: int) -> None:
+def run_status_command(cli: CliContext, node: str, during: int, raw: bool) -> None:
     """Show cluster health, usage, hit rate and latency."""
     with CliConnection(cli) as conn:
-        report = _fetch_status(conn)
+        report = _fetch_status_or_explain(cli, conn)
         if not node:
             counters = collect_counters(conn, report)
             if during:
                 time.sleep(during / 1_000)
-                report = _fetch_status(conn)
+                report = _fetch_status_or_explain(cli, conn)
                 counters = compute_counter_increases(collect_counters(conn, report), counters)
             latencies = compute_stage_latencies(counters)
             unresponsive = [
@@ -134,7 +183,8 @@ def run_status_command(cli: CliContext, node: str, during: int) -> None:
                 lambda: _format_status(
                     report,
                     lines
-                    + _format_performance(compute_hit_rate(counters), unresponsive, latencies),
+                    + _format_performance(compute_hit_rate(counters), unresponsive, latencies)
+                    + [f"{name} {n}" for name, n in report.counters if raw and "/" not in name],
                 ),
             )
             return
@@ -193,10 +243,15 @@ def _format_status(report: answers.StatusReport, performance_lines: list[str]) -
             f"{report.holds} holds"
         )
     ]
+    causes = getattr(report, "causes", {})
     for name, cell in getattr(report, "cells", {}).items():
         lines.append(
             f"{name:12} cell      "
-            + (f"{cell.groups} groups, {cell.holds} holds" if cell else "not responding")
+            + (
+                f"{cell.groups} groups, {cell.holds} holds"
+                if cell
+                else causes.get(name, "not responding")
+            )
         )
         lines += [
             f"{'':12} {line}"
@@ -251,11 +306,7 @@ def _format_status(report: answers.StatusReport, performance_lines: list[str]) -
         )
         lines.append(f"{tenant:12} tenant    {used}/{quota}")
     lines += [format_limits(*each) for each in list_limits_by_cell(report)]
-    return (
-        lines
-        + performance_lines
-        + [f"{name} {value}" for name, value in report.counters if "/" not in name]
-    )
+    return lines + performance_lines
 
 
 def _format_failover_status(counters: ProcessCounters) -> list[str]:
@@ -279,7 +330,11 @@ def _format_failover_status(counters: ProcessCounters) -> list[str]:
             "etcd         "
             f"{format_rounded_size(size['used'])}/{format_rounded_size(size['quota'])}{warning}"
         )
-    return lines
+    return lines + [
+        f"etcd         {message}"
+        for call, message in ETCD_DENIALS.items()
+        if counters.get(f"etcd.denied.{call}")
+    ]
 
 
 def _count_slots_kept_in_reserve(line: answers.NodeLine) -> int:

@@ -36,7 +36,7 @@ from pinfold.loops.isolation import TenantIsolation
 from pinfold.loops.logs import Log, extract_log_fields
 from pinfold.loops.roles import Roles
 from pinfold.loops.sender import ReportBatcher
-from pinfold.loops.stats import NodeStats, merge_counters
+from pinfold.loops.stats import NodeStats, describe_readiness, merge_counters
 from pinfold.transport.base import PolledWire
 
 if TYPE_CHECKING:
@@ -580,7 +580,7 @@ class NodeLoop:
         )
         counters |= {
             "waiting": len(self._isolation.background) + queued,
-            "ready": int(not self.unready_reason()),
+            **describe_readiness(self.unready_reason()),
         }
         return merge_counters(counters, self._wire.counters)
 

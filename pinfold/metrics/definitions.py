@@ -147,6 +147,13 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
             "Database size of an etcd member (`used`), and its `quota`.",
             "kind",
         ),
+        _make_gauge(
+            "etcd_denied",
+            _DIRECTORY_ONLY,
+            "etcd.denied.",
+            "1 if etcd denies `compaction` and does not compact by itself, or hides its `status`.",
+            "call",
+        ),
     ),
     "Reads": (
         _make_counter(

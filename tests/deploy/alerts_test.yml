@@ -25,6 +25,7 @@ tests:
       - {series: 'pinfold_leader{job="a", directory="d1"}', values: "0x30"}
       - {series: 'pinfold_leader{job="b", directory="d1"}', values: "1x30"}
       - {series: 'pinfold_standby_lag_seconds{job="b", directory="d2"}', values: "60x30"}
+      - {series: 'pinfold_etcd_denied{call="compaction"}', values: "1x30"}
       - {series: 'pinfold_etcd_bytes{kind="used"}', values: "90x30"}
       - {series: 'pinfold_etcd_bytes{kind="quota"}', values: "100x30"}
     promql_expr_test:
@@ -36,6 +37,7 @@ tests:
           - {labels: '{alertname="PinfoldDiskShort"}', value: 1}
           - {labels: '{alertname="PinfoldDown"}', value: 1}
           - {labels: '{alertname="PinfoldEtcdNearQuota"}', value: 1}
+          - {labels: '{alertname="PinfoldEtcdNotCompacted"}', value: 1}
           - {labels: '{alertname="PinfoldNoLeader"}', value: 1}
           - {labels: '{alertname="PinfoldNoStandby"}', value: 1}
           - {labels: '{alertname="PinfoldNoSpace"}', value: 1}

@@ -53,6 +53,7 @@ pinfold_commit_seconds
 pinfold_copies_rotten_total
 pinfold_dropped_messages_total
 pinfold_etcd_bytes kind
+pinfold_etcd_denied call
 pinfold_evictions_total cause
 pinfold_failed_commits_total outcome
 pinfold_failed_work_total reason
@@ -495,6 +496,7 @@ def test_endpoint_gives_the_cell_and_the_reason_for_not_being_ready() -> None:
     world.run_iteration(OPEN_SESSION)
     world.loop._store_failure = reason = "cannot write /data/100%: no space"
     counters = world.loop.collect_counters() | {"etcd.denied.compaction": 1}
+    assert metric_value("etcd_denied", counters) == 1
     with MetricsEndpoint(
         "127.0.0.1:0", lambda: {"directory": counters}, lambda _: "c1"
     ) as endpoint:
