@@ -44,8 +44,8 @@ def _build_invariants() -> dict[str, Invariant]:
         ),
         "INV-1": Invariant(
             "no inventory changes a copy ordered after it was taken, except by presence",
-            (),
-            "transcripts; Hypothesis cluster model",
+            NODE_INVARIANTS.get("INV-1", ()),
+            "node state machine; transcripts; Hypothesis cluster model",
         ),
         "COPY-1": Invariant(
             "readable only after verification",

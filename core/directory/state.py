@@ -414,6 +414,8 @@ class NodeLink:
     node in an `Identify` order.
     """
     demands: tuple[tuple[str, int, int], ...] = ()
+    erased: int = -1
+    """The node's last `Heartbeat.erased`."""
 
 
 @define
@@ -629,6 +631,8 @@ class DirectoryState:
     """The tier that a copy's node last reported, if it differs from the tier in the record."""
     partial_inventories: dict[NodeName, PartialInventory] = _make_dict_field()
     comparing: dict[NodeName, InventoryComparison] = _make_dict_field()
+    freed_during_inventory: dict[NodeName, dict[CopyId, None]] = _make_dict_field()
+    """Copies that the inventory in progress may still list, although they are not unknown."""
     scans: dict[NodeName, OrderedScan] = _make_dict_field()
     clean_scans: dict[NodeName, int] = _make_dict_field()
     """Per shared store, the revision at the start of the last scan that found no unrecorded
@@ -760,6 +764,8 @@ class DirectoryState:
     """Session names and IDs that have no session left but still have holds. Each `Tick` releases
     one batch of these holds.
     """
+    erasures: dict[str, int] = _make_dict_field()
+    """Per purge that has no copy left, the revision that all nodes must report as `erased`."""
     purge_passes: dict[str, tuple[GroupId, bool]] = _make_dict_field()
     """Per running purge, the progress of its current pass over all groups: the last group examined,
     and whether the pass has found a copy that is still to be deleted.

@@ -25,6 +25,7 @@ from pinfold.backends.tiers.tierset import TierSet
 from pinfold.core.effects import CloneInstance, Instance
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.keys import key_file_path
+from pinfold.testing import ChaosCluster
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FolderTierConformance as Suite
 from pinfold.testing.tiers import expect_error
@@ -244,3 +245,33 @@ def test_cluster_survives_frozen_bucket(bucket_url, s3_server, tmp_path, capfd, 
         check_reads((0, 1, 2, 3, 4, 11))
         make_cli_runner(capfd)("evict", "--tenant", "team")
         assert BucketStore(bucket_url).copies() == ()
+
+
+@pytest.mark.slow
+def test_cluster_survives_expiry_and_store_faults(bucket_url):
+    values = {"stores": f"cold={bucket_url},1GiB", "node.dram": "8MiB", "node.ssd": "0"}
+    data, raw = [os.urandom(1 << 16)] * 2, BucketFiles(bucket_url)
+
+    def move_to_bucket(number):
+        cache.put_cache(make_key(number), data)
+        cache.await_settled(make_key(number), cache.move_cache(make_key(number), "cold").move)
+        return [
+            copy.node for copy in cache.describe(make_key(number)).copies if copy.node == "cold"
+        ]
+
+    with ChaosCluster(ClusterOptions(nodes=("n1",), stores=(), values=values)) as cluster:
+        cache = cluster.connect()
+        assert move_to_bucket(0)
+        wait_until(lambda: len(cache.describe(make_key(0)).copies) == 1, "only the object is left")
+        raw.remove(*[name for name in raw.names() if name != "mark"])
+        with pytest.raises(pinfold.CallFailed, match=r"NotFound|Evicted|Lost"):
+            cache.get_cache(make_key(0))
+        assert move_to_bucket(0), "it can be stored again at once"
+        with cluster.fill_disk("cold"):
+            assert not move_to_bucket(1)
+        cluster.terminate("n1")
+        raw.remove("mark")
+        cluster.restart("n1")
+        wait_until(raw.marked, "the mark is restored")
+        wait_until(lambda: cache.find_prefix([make_key(0)]), "the store is readable")
+        assert list(map(bytes, cache.get_cache(make_key(0)).data)) == data

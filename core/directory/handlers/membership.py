@@ -244,6 +244,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
         stuck=event.stuck,
         symptoms=event.symptoms,
         demands=event.demands,
+        erased=event.erased,
     )
     # The node is still scanning these stores. Postpone their next scan, because a new order would
     # invalidate the result of the running one.
@@ -274,6 +275,8 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
     response = orders.HeartbeatSeen(
         meta.shard, meta.term, node.incarnation, needs_inventory, event.facts
     )
+    if state.erasures and purging.has_reported_only_known_copies(state, node):
+        response.erase = max(state.erasures.values())
     if ctx.config.stores:
         failing = [health.list_unreadable_media(state, name) for name in state.node_due]
         response.suspects = tuple([name for name in node.stores if any(name in f for f in failing)])
@@ -337,6 +340,7 @@ def expire_node_lease(ctx: StepContext, node: Node) -> None:
     leases.clear_node_expiry(ctx, node.name)
     state.partial_inventories.pop(node.name, None)
     state.comparing.pop(node.name, None)
+    state.freed_during_inventory.pop(node.name, None)
     state.evicting_to_low.pop(node.name, None)
     state.read_rates.pop(node.name, None)
     state.links[node.name] = NodeLink(0, ctx.now, False)

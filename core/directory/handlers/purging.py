@@ -6,7 +6,7 @@ A purge has three phases:
 - The current revision is recorded as `last`. A matching copy that was reserved at or before that
   revision counts as *purged*.
 - The purge is complete (`gone`) once no purged copy is recorded, every node is alive, and no node
-  or shared store has unrecorded copies.
+  or shared store has unrecorded copies. Each node must then also erase the bytes that it has freed.
 
 The purge's record is kept until `purges_max` forces it out. If the directory is restored and adopts
 the nodes' data, it can therefore still free the purged copies.
@@ -193,7 +193,7 @@ def _finish_purge_pass(ctx: StepContext, name: str, found: bool) -> None:
     if no purged copy can remain.
     """
     state = ctx.state
-    purged = state.purges[name]
+    purged, erasure = state.purges[name], state.erasures.pop(name, 0)
     if not purged.last:
         ctx.next_revision()
         _save_purge(ctx, name, evolve(purged, last=ctx.revision))
@@ -213,13 +213,26 @@ def _finish_purge_pass(ctx: StepContext, name: str, found: bool) -> None:
     ]:
         # The check above does not stop at the first store that needs a scan, so that all stores are
         # scanned at the same time.
+        if _list_nodes_yet_to_erase(state, erasure or ctx.revision + 1):
+            if not erasure:
+                erasure = ctx.next_revision()
+                _save_purge(ctx, name, purged)  # only a write makes the revision durable
+            state.erasures[name] = erasure
+            return
         del state.purge_passes[name]
         _save_purge(ctx, name, evolve(purged, gone=True))
         ctx.emptied.append(NodeName(name))
 
 
+def _list_nodes_yet_to_erase(state: DirectoryState, revision: int) -> list[NodeName]:
+    """Return the live nodes that can erase freed bytes, and have not done so since `revision`."""
+    return [name for name, link in state.links.items() if 0 <= link.erased < revision]
+
+
 def describe_purge_blocker(state: DirectoryState) -> str:
     """Describe what the running purges are waiting for."""
+    if erasing := _list_nodes_yet_to_erase(state, max(state.erasures.values(), default=0)):
+        return f"{', '.join(erasing)} to erase freed memory and sync the disks"
     locations = [
         name
         for name, node in state.nodes.items()

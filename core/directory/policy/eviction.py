@@ -172,6 +172,8 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
     Also free up to one batch toward the low watermark. Return False if `slots` cannot be freed.
     """
     state, config = ctx.state, ctx.config
+    if location in state.comparing and not state.links[location].ready:
+        return False  # the node's copies are returning, so only some of them are ranked
     slots = 0 if capacity.is_shrinking(ctx, location) else slots
     excess = _excess_slots(ctx, location, slots)
     missing = (

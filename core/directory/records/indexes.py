@@ -7,17 +7,17 @@ them after each change of a record and after each end of a hold.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from bisect import bisect_right
+from collections.abc import Iterable
+from itertools import islice
 from operator import itemgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from pinfold.core.answers import Route
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records.table import READABLE
 from pinfold.core.directory.records.transitions import NULL_COPY, can_be_promoted, is_readable
-from pinfold.core.directory.state import Copy, DirectoryState, Group, PendingWork, Rank
+from pinfold.core.directory.state import Copy, DirectoryState, Group, PendingWork
 from pinfold.core.ids import (
     AUTHORITATIVE,
     EVICTED,
@@ -37,6 +37,10 @@ from pinfold.core.ids import (
     SessionId,
 )
 from pinfold.core.reports import Condition, InventoryEntry
+from pinfold.core.sorted_ids import SUBLIST_SIZE, Id
+from pinfold.core.sorted_ids import insert_sorted as insert_sorted
+from pinfold.core.sorted_ids import iter_ids_greater_than as iter_ids_greater_than
+from pinfold.core.sorted_ids import remove_sorted as remove_sorted
 
 
 def add_count(counts: dict[Any, int], key: Any, delta: int) -> None:
@@ -121,14 +125,6 @@ def is_group_in_shared_store_or_unreachable(group: Group, copies: tuple[Copy, ..
     return False
 
 
-SUBLIST_SIZE: Final = 512
-"""The initial length of a sorted sublist. A sublist is split when it exceeds twice this length."""
-_first: Final = itemgetter(0)
-
-
-Id = TypeVar("Id", CopyId, GroupId, Rank)
-
-
 def split_into_sublists(ids: list[Id]) -> list[list[Id]]:
     """Split a sorted list of IDs into short sublists, which keep insertions cheap."""
     return [ids[start : start + SUBLIST_SIZE] for start in range(0, len(ids), SUBLIST_SIZE)]
@@ -142,30 +138,9 @@ def sort_copy_ids(ids: Iterable[CopyId]) -> list[CopyId]:
     return sorted(sorted(ids, key=itemgetter(2)), key=itemgetter(1))
 
 
-def insert_sorted(sublists: list[list[Id]], item: Id) -> None:
-    if not sublists:
-        sublists.append([item])
-        return
-    position = len(sublists) - 1
-    if sublists[position][0] > item:
-        position = max(0, bisect_right(sublists, item, key=_first) - 1)
-    sublist = sublists[position]
-    insort(sublist, item)
-    if len(sublist) > 2 * SUBLIST_SIZE:
-        sublists[position : position + 1] = [sublist[:SUBLIST_SIZE], sublist[SUBLIST_SIZE:]]
-
-
-def remove_sorted(sublists: list[list[Id]], item: Id) -> None:
-    position = bisect_right(sublists, item, key=_first) - 1
-    sublist = sublists[position]
-    del sublist[bisect_left(sublist, item)]
-    if not sublist:
-        del sublists[position]
-
-
 def discard_sorted(sublists: list[list[Id]], item: Id) -> None:
     """Remove `item` if it is present."""
-    position = bisect_right(sublists, item, key=_first) - 1
+    position = bisect_right(sublists, item, key=itemgetter(0)) - 1
     if position >= 0 and sublists[position][bisect_right(sublists[position], item) - 1] == item:
         remove_sorted(sublists, item)
 
@@ -174,16 +149,6 @@ def list_copies_after(
     state: DirectoryState, location: NodeName, after: CopyId, limit: int
 ) -> list[CopyId]:
     return list(islice(iter_ids_greater_than(state.sorted_copies.get(location, []), after), limit))
-
-
-def iter_ids_greater_than(sublists: list[list[Id]], item: Id) -> Iterator[Id]:
-    """Return an iterator over the IDs greater than `item`, in order."""
-    position = max(0, bisect_right(sublists, item, key=_first) - 1)
-    first = sublists[position] if sublists else []
-    return chain(
-        islice(first, bisect_right(first, item), None),
-        chain.from_iterable(islice(sublists, position + 1, None)),
-    )
 
 
 NO_SESSION: Final = SessionId(0)

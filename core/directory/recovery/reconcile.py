@@ -134,6 +134,8 @@ def _apply_node_report_item(ctx: StepContext, node: Node, fact: Fact) -> Refusal
     # report, and let a scan determine whether the object still exists.
     if copy.store and copy.role not in (FREEING, INCOMING) and state.restored:
         return Refusal("StaleReport", f"{fact.copy} was adopted after that order", check="legal")
+    if node.name in state.partial_inventories or node.name in state.comparing:
+        state.freed_during_inventory.setdefault(node.name, {})[copy.id] = None
     return migration.on_copy_gone(
         ctx, group, copy, Reason.NONE if copy.role is FREEING else Reason.LOST
     )
@@ -160,6 +162,10 @@ def _on_transfer_ended(
         expire_unreadable_copy(
             ctx, state.groups[group.id], source, state.unreadable_stores.setdefault(store, ctx.now)
         )
+    elif refusal is None and source and store and fact.reason is Reason.LOST:
+        # The object has expired, unless the fetch began while another copy was the source.
+        if group.epoch <= copy.id.revision:
+            migration.on_copy_gone(ctx, state.groups[group.id], source, Reason.LOST)
     return refusal
 
 
@@ -269,7 +275,7 @@ def on_inventory(ctx: StepContext, event: Inventory) -> None:
         event.term, event.number, current, ordered_parts
     )
     state.links[node.name] = evolve(
-        state.links.get(node.name) or NodeLink(), has_unknown_copies=False
+        state.links.get(node.name) or NodeLink(), has_unknown_copies=False, erased=event.erased
     )
     compare_inventory_batch(ctx, node.name)
 
@@ -353,9 +359,11 @@ def _compare_next_copies(
         )
     else:
         for entry in unknown:
-            _free_unknown_copy(ctx, node, entry.copy, entry)
+            if entry.copy not in state.freed_during_inventory.get(node.name, ()):
+                _free_unknown_copy(ctx, node, entry.copy, entry)
     if is_last_part:
         del state.comparing[node.name]
+        state.freed_during_inventory.pop(node.name, None)
         _finish_inventory_comparison(ctx, node, comparison)
     else:
         state.comparing[node.name] = evolve(

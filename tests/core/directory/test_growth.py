@@ -10,10 +10,10 @@ import pytest
 from attrs import evolve, fields_dict
 
 from pinfold.core import commands as commands
+from pinfold.core import split_tables
 from pinfold.core.answers import Refused
 from pinfold.core.directory.policy import ranking
 from pinfold.core.directory.policy.policies import POLICIES
-from pinfold.core.directory.records import large_tables
 from pinfold.core.directory.state import DirectoryState, StoreSpec
 from pinfold.core.events import Tick
 from pinfold.core.ids import Peer, State
@@ -238,18 +238,18 @@ def test_reused_session_name_inherits_no_orphaned_holds() -> None:
 
 def test_split_tables_behave_like_dicts(monkeypatch: pytest.MonkeyPatch) -> None:
     """The harness checks every step of a random walk, in which each restart splits the tables."""
-    monkeypatch.setattr(large_tables, "SPLIT_SIZE", 0)
+    monkeypatch.setattr(split_tables, "SPLIT_SIZE", 0)
     walk = DirectoryWalk(3)
     walk.run(100)
     walk.restart_directory()
     walk.run(400)
     walk.settle()
-    assert type(walk.harness.state.groups) is large_tables.SplitTable
+    assert type(walk.harness.state.groups) is split_tables.SplitTable
 
 
 def test_no_dict_grows_with_the_number_of_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     """Resizing a dict takes time in proportion to its size."""
-    monkeypatch.setattr(large_tables, "SPLIT_SIZE", 50)
+    monkeypatch.setattr(split_tables, "SPLIT_SIZE", 50)
     world = FullNodeHarness(1_500, held=True, high=1000, low=1000, quotas=(("*", 10**6),))
     world.step_without_invariant_checks(Heartbeat(N1, world.incarnation_of(N1), 1, 0, last=True))
     while world.state.expiring_nodes:

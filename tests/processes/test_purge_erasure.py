@@ -1,0 +1,33 @@
+"""After a purge, a real node's memory and disk hold none of the tenant's bytes."""
+
+from pathlib import Path
+
+import pytest
+
+import pinfold
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+SECRET, OTHER = b"purge-me", b"keep-me!"
+
+
+def test_purge_leaves_no_bytes_in_memory_or_on_disk():
+    def make_key(tenant, number):
+        return pinfold.Key(tenant, "m", "r", pinfold.Layout(), str(number), 1)
+
+    def read_memory_and_disk():
+        descriptors = Path(f"/proc/{cluster.member('n1').pid}/fd").iterdir()
+        slab = next(path for path in descriptors if "memfd:pinfold" in str(path.resolve()))
+        files = (cluster.data / "n1" / "ssd").iterdir()
+        return slab.read_bytes(), b"".join(path.read_bytes() for path in files)
+
+    values = {"node.dram": "2MiB", "node.ssd": "16MiB"}
+    options = ClusterOptions(nodes=("n1",), stores=(), values=values)
+    with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
+        cache.put_many([(make_key("a", number), [SECRET * 8_192]) for number in range(64)])
+        cache.put_many([(make_key("b", number), [OTHER * 600]) for number in range(8)])
+        assert all(SECRET in each for each in read_memory_and_disk())
+        assert cache.await_purged(cache.purge("a").purge).outcome == "purged"
+        assert not any(SECRET in each for each in read_memory_and_disk())
+        for number in range(8):
+            assert bytes(cache.get_cache(make_key("b", number)).data[0]) == OTHER * 600
