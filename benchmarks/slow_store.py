@@ -1,0 +1,311 @@
+"""A slow or hung bucket: SeaweedFS behind the chaos kit's relay, with three full nodes.
+
+To run some measurements alone:
+
+    python -m benchmarks.slow_store loads small_loads spills hang hits
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
+from functools import cache, partial
+from importlib import import_module
+from itertools import count
+from pathlib import Path
+from random import Random
+from statistics import median, quantiles
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pinfold
+from benchmarks import show
+from benchmarks.engine_load import KIB, MIB, get_process_context
+from benchmarks.measure import RunSize, SectionResult, Table, log_progress
+from pinfold.testing import ChaosCluster, ClusterOptions
+
+READERS, CHUNK_BYTES, NODE_CHUNKS, STORE = 8, 2 * MIB, 128, "cold"
+REQUEST_MS, STORE_CHUNKS_PER_S, HANG_S = 30, 12, 36
+Chain = list[pinfold.Key]
+Row = tuple[str, str, str]
+NAMES = count()
+
+
+def make_chain(chunks: int) -> Chain:
+    salt = str(next(NAMES))
+    return pinfold.chain_keys(
+        range(chunks), ("model", "1"), pinfold.Layout(), 1, chunk_tokens=1, salt=salt
+    )
+
+
+@cache
+def connect(endpoint: str) -> pinfold.Connection:
+    return pinfold.connect(endpoint)
+
+
+@cache
+def make_chunk(size: int) -> list[bytes]:
+    return [Random(size).randbytes(size)]
+
+
+def store_chain(engine: pinfold.Connection, chain: Chain, start: int = 0, size: int = 0) -> int:
+    """Store the chunks from `start` on, and return how many puts failed."""
+    chunks = [make_chunk(size or CHUNK_BYTES)] * (len(chain) - start)
+    results = engine.store_chain(chain, chunks, start=start)
+    return sum(isinstance(result, pinfold.CallFailed) for result in results)
+
+
+def load_chain(endpoint: str, chain: Chain, timeout_ms: int = 0) -> int:
+    engine = connect(endpoint)
+    found = chain[: engine.find_prefix(chain)]
+    loaded = engine.load_prefix(found, timeout_ms=timeout_ms)
+    assert all(got.data[0] == make_chunk(len(got.data[0]))[0] for got in loaded[-1:])
+    return len(loaded)
+
+
+def serve_request(endpoint: str, chain: Chain) -> int:
+    hits = load_chain(endpoint, chain)
+    store_chain(connect(endpoint), chain, hits)
+    return hits
+
+
+def time_requests(endpoint: str, seconds: float, chain: Chain) -> list[tuple[float, float, int]]:
+    """Return the start, duration and hits of each request."""
+    end, requests = time.monotonic() + seconds, []
+    while (began := time.monotonic()) < end:
+        hits = load_chain(endpoint, chain)
+        requests.append((began, time.monotonic() - began, hits))
+        time.sleep(0.2)
+    return requests
+
+
+class Bench:
+    """A cluster whose nodes reach the bucket through the relay, and its reader processes."""
+
+    def __init__(self, cluster: ChaosCluster, pool: ProcessPoolExecutor) -> None:
+        self.cluster, self.pool, self.endpoint = cluster, pool, cluster.endpoint
+        self.engine = cluster.connect()
+        self.writer = partial(pool.submit, put_at_rate, self.endpoint)
+
+    def read_counter(self, name: str) -> int:
+        return dict(self.engine.status().counters).get(name, 0)
+
+    def fill_nodes(self) -> None:
+        """Put new prompts until the nodes start to spill or evict."""
+        nodes = [line for line in self.engine.status().nodes if not line.store]
+        free_bytes = sum(line.capacity * 9 // 10 - line.used for line in nodes) * 4 * KIB
+        chains = [make_chain(8) for _ in range(free_bytes // (8 * CHUNK_BYTES) + 2)]
+        self.writer(chains, 1e6).result()
+        self.cluster.wait_until(lambda: not self.read_counter("process.unsettled"))
+
+    def store_in_bucket(self, chains: Sequence[Chain], size: int = 0, start: int = 0) -> None:
+        list(self.pool.map(partial(put_and_move, self.endpoint, size, start), chains))
+        self.cluster.wait_until(lambda: not self.read_counter("process.unsettled"))
+
+    def load_from_bucket(self, chains: Sequence[Chain], delay_ms: float) -> tuple[int, float]:
+        """Return the chunks that the readers load from the bucket, and the seconds it takes."""
+        for chain in chains:
+            for route in self.engine.locate(chain, prefix=False, touch=False).routes:
+                if route.address:
+                    self.engine.drop_replica(route.group, route.copy)
+        self.cluster.wait_until(lambda: not self.read_counter("process.unsettled"))
+        self.fill_nodes()
+        with self.cluster.latency("nodes", "s3", ms=delay_ms / 2 or 1e-6):
+            began = time.monotonic()
+            loaded = sum(
+                self.pool.map(partial(load_chain, self.endpoint, timeout_ms=60_000), chains)
+            )
+            return loaded, time.monotonic() - began
+
+
+def put_and_move(endpoint: str, size: int, start: int, chain: Chain) -> None:
+    """Store a chain, and move its chunks from `start` on to the bucket."""
+    engine, step = connect(endpoint), 32 * MIB // (size or CHUNK_BYTES)
+    for first in range(0, len(chain), step):
+        assert not store_chain(engine, chain[: first + step], first, size)
+        keys = chain[max(first, start) : first + step]
+        for key, accepted in [(key, engine.move_cache(key, STORE)) for key in keys]:
+            engine.await_settled(key, accepted.move)
+
+
+def put_at_rate(endpoint: str, chains: Sequence[Chain], chunks_per_s: float) -> tuple[int, float]:
+    """Return the failed puts and the achieved chunks per second."""
+    engine, began, failed, done = connect(endpoint), time.monotonic(), 0, 0
+    for chain in chains:
+        engine.find_prefix(chain)
+        failed += store_chain(engine, chain)
+        done += len(chain)
+        time.sleep(max(0, began + done / chunks_per_s - time.monotonic()))
+    return failed, done / (time.monotonic() - began)
+
+
+@contextmanager
+def start_bench(pool: ProcessPoolExecutor, port: int, *, bucket: bool = True) -> Iterator[Bench]:
+    values = {"node.dram": f"{NODE_CHUNKS * CHUNK_BYTES // MIB}MiB", "node.ssd": "0"}
+    if bucket:
+        values[f"stores.{STORE}.path"] = f"s3://cache/run{next(NAMES)}"
+        values[f"stores.{STORE}.capacity"] = "100GiB"
+    cluster = ChaosCluster(ClusterOptions(stores=(), values=values))
+    os.environ["AWS_ENDPOINT_URL"] = f"http://{cluster.address('s3', source='nodes', port=port)}"
+    with cluster:
+        try:
+            yield Bench(cluster, pool)
+        finally:
+            cluster.heal()
+
+
+Start = Callable[..., Any]
+
+
+def measure_loads(start: Start) -> Iterator[Row]:
+    chains = [make_chain(128) for _ in range(READERS)]
+    with start() as bench:
+        bench.store_in_bucket(chains)
+        loaded, slow_s = bench.load_from_bucket(chains, REQUEST_MS)
+        control, fast_s = bench.load_from_bucket(chains, 0)
+    yield (
+        "Chunks loaded at 30 ms per request: 128 of 2 MiB",
+        f"{loaded / 128 / READERS:.1%}",
+        "100%",
+    )
+    slow, fast = loaded / slow_s / 3, control / fast_s / 3
+    yield (
+        "Chunks per second and node at 30 ms, relative to no delay",
+        f"{slow / fast:.2f} ({slow:.0f} / {fast:.0f})",
+        "0.7",
+    )
+
+
+def measure_small_loads(start: Start) -> Iterator[Row]:
+    chains = [make_chain(1_024) for _ in range(READERS // 2)]
+    with start() as bench:
+        bench.store_in_bucket(chains, 256 * KIB)
+        loaded, _ = bench.load_from_bucket(chains * 2, REQUEST_MS)
+    share = loaded / 1_024 / READERS
+    yield "Chunks loaded at 30 ms per request: 1,024 of 256 KiB", f"{share:.1%}", "100%"
+
+
+def measure_spills(start: Start, seconds: int = 20) -> Iterator[Row]:
+    rate = 4 * STORE_CHUNKS_PER_S
+    filler = [make_chain(16) for _ in range(3 * NODE_CHUNKS // 16)]
+    chains = [make_chain(16) for _ in range(seconds * rate // 16)]
+
+    def count_stored(prefix: bool) -> int:
+        located = [
+            bench.engine.locate(keys, prefix=prefix, touch=False) for keys in filler + chains
+        ]
+        return sum(route.node == STORE for each in located for route in each.routes)
+
+    with start() as bench:
+        bench.cluster.limit_bandwidth("nodes", "s3", bytes_per_s=STORE_CHUNKS_PER_S * CHUNK_BYTES)
+        bench.writer(filler, 1e6).result()
+        before, began = bench.read_counter("moves_committed"), time.monotonic()
+        _, achieved = bench.writer(chains, rate).result()
+        spilled = bench.read_counter("moves_committed") - before
+        used = spilled / (time.monotonic() - began) / STORE_CHUNKS_PER_S
+        bench.cluster.wait_until(lambda: not bench.read_counter("process.unsettled"), 60_000)
+        stored, usable = count_stored(False), count_stored(True)
+        kept = stored / bench.read_counter("moves_committed")
+    name = f"Unreachable share of a store {achieved / STORE_CHUNKS_PER_S:.1f} times slower than the puts"
+    yield name, f"{1 - usable / stored:.1%}", "5%"
+    yield "Share of its bandwidth that spills use", f"{used:.0%}", "70%"
+    yield "Share of the spilled chunks that are kept", f"{kept:.0%}", ""
+
+
+def measure_hang(start: Start) -> Iterator[Row]:
+    """Each prompt has four chunks on a node, then four in the bucket. A writer runs throughout."""
+    chains, rate = [make_chain(8) for _ in range(READERS)], 24
+
+    def run_load(seconds: int, prompts: list[Chain]) -> tuple[list[Any], int, int]:
+        puts = [make_chain(8) for _ in range(seconds * rate // 8)]
+        writer = bench.writer(puts, rate)
+        runs = bench.pool.map(partial(time_requests, bench.endpoint, seconds), prompts)
+        return [each for run in runs for each in run], writer.result()[0], 8 * len(puts)
+
+    with start() as bench:
+        bench.fill_nodes()
+        bench.store_in_bucket(chains, start=4)
+        control, _, _ = run_load(5, [chain[:4] for chain in chains])
+        with bench.cluster.partition("nodes", "s3"):
+            requests, failed, puts = run_load(HANG_S, chains)
+        since = (
+            min(requests)[0]
+            + 2 * bench.cluster.config.settings.directory_config().node_lease_ms / 1e3
+        )
+    late = [each for each in requests if each[0] >= since]
+    assert median(hits for _, _, hits in late) == 4
+    hung, healthy = (quantiles([each[1] for each in run], n=100) for run in (late, control))
+    yield (
+        "Delay that a hung bucket adds after two leases, median / p99",
+        " / ".join(f"{1e3 * (hung[at] - healthy[at]):.0f} ms" for at in (49, 98)),
+        "100 ms",
+    )
+    yield f"Puts that fail in a hang of {HANG_S} s", f"{failed} of {puts}", "0"
+
+
+def measure_hits(start: Start) -> Iterator[Row]:
+    prompts = [make_chain(8) for _ in range(120)]
+    requests = Random(1).choices(prompts, [1 / rank**0.7 for rank in range(1, 121)], k=320)
+    rates = []
+    for bucket in (True, False):
+        with start(bucket=bucket) as bench:
+            bench.fill_nodes()
+            bench.cluster.limit_bandwidth(
+                "nodes", "s3", bytes_per_s=STORE_CHUNKS_PER_S * CHUNK_BYTES
+            )
+            hits = sum(bench.pool.map(partial(serve_request, bench.endpoint), requests))
+            rates.append(hits / 8 / len(requests))
+    yield (
+        "Usable hit rate with a slow store, relative to none",
+        f"{rates[0] / rates[1]:.2f} ({rates[0]:.0%} / {rates[1]:.0%})",
+        "0.98",
+    )
+
+
+MEASUREMENTS: dict[str, Callable[[Start], Iterator[Row]]] = {
+    "loads": measure_loads,
+    "small_loads": measure_small_loads,
+    "spills": measure_spills,
+    "hang": measure_hang,
+    "hits": measure_hits,
+}
+
+
+def run(_size: RunSize | None, names: Sequence[str] = tuple(MEASUREMENTS)) -> SectionResult:
+    result = SectionResult(
+        f"SeaweedFS behind a relay, three full nodes of {NODE_CHUNKS * CHUNK_BYTES // MIB} MiB, "
+        f"{READERS} readers, chunks of 2 MiB. The slow store moves {2 * STORE_CHUNKS_PER_S} MiB/s."
+    )
+    if shutil.which("weed") is None:
+        result.missing.append("SeaweedFS is missing: install it, with `weed` on PATH")
+        return result
+    rows: list[tuple[Any, ...]] = []
+    with (
+        TemporaryDirectory() as folder,
+        import_module("tests.support.seaweed").run_seaweed(Path(folder)),
+        ProcessPoolExecutor(READERS + 1, get_process_context()) as pool,
+    ):
+        start = partial(start_bench, pool, int(os.environ["AWS_ENDPOINT_URL"].rpartition(":")[2]))
+        for name in names:
+            began = time.monotonic()
+            rows += (measured := list(MEASUREMENTS[name](start)))
+            log_progress(
+                f"  {name}: {[row[1] for row in measured]}, {time.monotonic() - began:.0f} s"
+            )
+    result.tables.append(Table("Slow storage", ("Measurement", "Result", "Target"), rows))
+    return result
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser("benchmarks.slow_store", description=__doc__)
+    parser.add_argument("names", nargs="+", choices=MEASUREMENTS)
+    print(*show.format_markdown("slow_store", run(None, parser.parse_args().names)), sep="\n")
+
+
+if __name__ == "__main__":
+    main()
