@@ -18,6 +18,7 @@ cells           directory CPU of two cells against one, and a capacity model (on
 tenants         read latency next to a bulk writer, with and without limits (only if named)
 hot_chain       the share of a hot chain's reads that each node serves (only if named)
 node_pause      the longest pause of a node with 1,000,000 copies (only if named)
+slow_store      loads, spills and hits with a slow or hung S3 bucket (only if named)
 
 Data goes into the temporary folder; set TMPDIR to use another disk.
 """
@@ -55,6 +56,7 @@ SECTIONS = (
     "cells",
     "tenants",
     "hot_chain",
+    "slow_store",
     "node_pause",
 )
 

@@ -13,7 +13,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from importlib import import_module
 from itertools import count
@@ -57,7 +57,10 @@ def store_chain(engine: pinfold.Connection, chain: Chain, start: int = 0, size: 
     """Store the chunks from `start` on, and return how many puts failed."""
     chunks = [make_chunk(size or CHUNK_BYTES)] * (len(chain) - start)
     results = engine.store_chain(chain, chunks, start=start)
-    return sum(isinstance(result, pinfold.CallFailed) for result in results)
+    failures = [result for result in results if isinstance(result, pinfold.CallFailed)]
+    if failures:
+        log_progress(f"  a put failed: {failures[0]}")
+    return len(failures)
 
 
 def load_chain(endpoint: str, chain: Chain, timeout_ms: int = 0) -> int:
@@ -129,8 +132,11 @@ def put_and_move(endpoint: str, size: int, start: int, chain: Chain) -> None:
     for first in range(0, len(chain), step):
         assert not store_chain(engine, chain[: first + step], first, size)
         keys = chain[max(first, start) : first + step]
-        for key, accepted in [(key, engine.move_cache(key, STORE)) for key in keys]:
-            engine.await_settled(key, accepted.move)
+        # SeaweedFS delays or fails writes while it adds volumes.
+        while routes := [route for route in engine.locate(keys).routes if route.address]:
+            with suppress(pinfold.CallFailed):
+                for move in [engine.move_cache(route.group, STORE) for route in routes]:
+                    engine.await_settled(move.group, move.move)
 
 
 def put_at_rate(endpoint: str, chains: Sequence[Chain], chunks_per_s: float) -> tuple[int, float]:
@@ -163,17 +169,17 @@ Start = Callable[..., Any]
 
 
 def measure_loads(start: Start) -> Iterator[Row]:
-    chains = [make_chain(128) for _ in range(READERS)]
+    chains = [make_chain(128) for _ in range(READERS // 2)]
     with start() as bench:
         bench.store_in_bucket(chains)
-        loaded, slow_s = bench.load_from_bucket(chains, REQUEST_MS)
-        control, fast_s = bench.load_from_bucket(chains, 0)
+        loaded, slow_s = bench.load_from_bucket(chains * 2, REQUEST_MS)
+        control, fast_s = bench.load_from_bucket(chains * 2, 0)
     yield (
         "Chunks loaded at 30 ms per request: 128 of 2 MiB",
         f"{loaded / 128 / READERS:.1%}",
         "100%",
     )
-    slow, fast = loaded / slow_s / 3, control / fast_s / 3
+    slow, fast = loaded / 2 / slow_s / 3, control / 2 / fast_s / 3  # two readers per prompt
     yield (
         "Chunks per second and node at 30 ms, relative to no delay",
         f"{slow / fast:.2f} ({slow:.0f} / {fast:.0f})",
@@ -182,10 +188,10 @@ def measure_loads(start: Start) -> Iterator[Row]:
 
 
 def measure_small_loads(start: Start) -> Iterator[Row]:
-    chains = [make_chain(1_024) for _ in range(READERS // 2)]
+    chains = [make_chain(1_024) for _ in range(READERS // 4)]
     with start() as bench:
         bench.store_in_bucket(chains, 256 * KIB)
-        loaded, _ = bench.load_from_bucket(chains * 2, REQUEST_MS)
+        loaded, _ = bench.load_from_bucket(chains * 4, REQUEST_MS)
     share = loaded / 1_024 / READERS
     yield "Chunks loaded at 30 ms per request: 1,024 of 256 KiB", f"{share:.1%}", "100%"
 
@@ -211,7 +217,7 @@ def measure_spills(start: Start, seconds: int = 20) -> Iterator[Row]:
         bench.cluster.wait_until(lambda: not bench.read_counter("process.unsettled"), 60_000)
         stored, usable = count_stored(False), count_stored(True)
         kept = stored / bench.read_counter("moves_committed")
-    name = f"Unreachable share of a store {achieved / STORE_CHUNKS_PER_S:.1f} times slower than the puts"
+    name = f"Unreachable share of a store {achieved / STORE_CHUNKS_PER_S:.1f} times too slow"
     yield name, f"{1 - usable / stored:.1%}", "5%"
     yield "Share of its bandwidth that spills use", f"{used:.0%}", "70%"
     yield "Share of the spilled chunks that are kept", f"{kept:.0%}", ""

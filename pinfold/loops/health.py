@@ -25,12 +25,14 @@ STALL_MS: Final = 2_000
 """Disk I/O, or a read from another node, that takes this long is reported to the directory."""
 HUNG_MS: Final = 10_000
 """A disk that completes no I/O for this long makes the node unready, and a store unreadable."""
-STORE_PROBE_MS: Final = 900
-"""A store is probed once its I/O has waited this long, and is unreadable if the probe does too."""
+PROBE_AFTER_MS, PROBE_TIMEOUT_MS = 400, 1_800
+"""A store is probed once it has completed no I/O for the first time, and is unreadable if no probe
+succeeds within the second. Half of that suffices if another node cannot read the store either.
+"""
 SYMPTOM_LINGER_MS: Final = 5_000
-"""How long a disk or shared store is still reported as unhealthy after its last problem.
+"""How long an error, or a slow disk, is still reported after it was last seen.
 
-Without this delay, a slow disk or store would look healthy as soon as the directory stopped placing
+Without this delay, the disk or store would look healthy as soon as the directory stopped placing
 groups on it.
 """
 PROBE_MS: Final = 60_000
@@ -72,6 +74,7 @@ class FailureDetector:
         # The running probes by their (negative) job numbers, and since when none has succeeded.
         self._probes: dict[int, NodeName] = {}
         self._probed_ms: dict[NodeName, int] = {}
+        self._suspects: tuple[NodeName, ...] = ()
         self._is_disk_hung = False
 
     def send(self, target: str, message: Any) -> None:
@@ -99,7 +102,8 @@ class FailureDetector:
         elif kind is orders.HeartbeatSeen or kind is orders.Registered:
             now = self._renewed_ms[source] = self._now()
             self._lease_ms = getattr(message, "lease_ms", self._lease_ms)
-            for store in getattr(message, "suspects", ()):
+            self._suspects = getattr(message, "suspects", ())
+            for store in self._suspects:
                 self._probe_store(store)
             if source in self._heartbeat_sent_ms:
                 self._round_trips.append(now - self._heartbeat_sent_ms.pop(source))
@@ -222,19 +226,21 @@ class FailureDetector:
         unreadable = {store for store in stalled if store and silent[store] >= HUNG_MS}
         if self._is_disk_hung or self._do_disk_reads_fail():
             unreadable.add(DISK)
-        symptoms = self._storage_symptoms
-        for medium, waited_ms in stalled.items():
-            symptoms[medium] = f"is slow or hung: I/O has waited {waited_ms} ms", now
         details = {
-            medium: detail
-            for medium, (detail, seen_ms) in symptoms.items()
-            if now - seen_ms < SYMPTOM_LINGER_MS
+            medium: f"is slow or hung: I/O has waited {waited_ms} ms"
+            for medium, waited_ms in stalled.items()
         }
+        if DISK in details:
+            self._storage_symptoms[DISK] = details[DISK], now
+        for medium, (detail, seen_ms) in self._storage_symptoms.items():
+            if now - seen_ms < SYMPTOM_LINGER_MS:
+                details.setdefault(medium, detail)
         for store in self._machine.config.stores:
-            if (waited_ms := now - self._probed_ms.get(store, now)) >= STORE_PROBE_MS:
+            waited_ms = now - self._probed_ms.get(store, now)
+            if waited_ms >= PROBE_TIMEOUT_MS // (1 + (store in self._suspects)):
                 unreadable.add(store)
                 details.setdefault(store, f"is slow or hung: no probe succeeded in {waited_ms} ms")
-            if store in self._probed_ms or silent.get(store, 0) >= STORE_PROBE_MS:
+            if store in self._probed_ms or silent.get(store, 0) >= PROBE_AFTER_MS:
                 self._probe_store(store)
         for medium, detail in details.items():
             part, name = (Part.STORE, f"store {medium}") if medium else (Part.DISK, "disk")

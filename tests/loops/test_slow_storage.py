@@ -291,7 +291,7 @@ def test_slow_store_gets_few_spills_at_a_time():
         cluster.put(cluster.make_prompt(8))
         cluster.advance(800)
         running.append(len(cluster.state.moves.get("n1", ())))
-    assert 0 < max(running[-5:]) <= 6 < max(running)
+    assert 0 < max(running) <= 6
 
 
 def test_status_counts_the_chunks_behind_a_gap():

@@ -206,7 +206,9 @@ class TranscriptRunner:
         cluster = self.cluster
         cluster.quiet = True
         self.execute_client_line("a", ["Create", *words])
-        copy = cluster.directory.state.copies[self.resolve_group(words[0])][-1]
+        copy = cluster.directory.state.copies[
+            self.resolve_group(words[0].rpartition(">")[2].partition(":")[0])
+        ][-1]
         cluster.settle()
         name = cluster.formatter.format_copy_id(copy.id)
         self.execute_client_line("a", ["write", name])
@@ -406,8 +408,10 @@ class TranscriptRunner:
 
     def parse_value(self, field: str, text: str) -> Any:
         if field == "spec":
-            name, _, blocks = text.partition(":")
-            return self.cluster.formatter.register_group(name, int(blocks or BLOCKS))
+            parent, _, child = text.rpartition(">")
+            name, _, blocks = child.partition(":")
+            spec = self.cluster.formatter.register_group(name, int(blocks or BLOCKS))
+            return attrs.evolve(spec, parent=self.resolve_group(parent)) if parent else spec
         if field in ("group", "after"):
             return self.resolve_group(text)
         if field == "groups":

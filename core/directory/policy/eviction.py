@@ -13,7 +13,6 @@ from typing import Final
 from pinfold.core.commands import Spec
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import policies, ranking
-from pinfold.core.directory.policy.policies import END_OF_TIME
 from pinfold.core.directory.policy.ranking import EXPIRY, TAIL
 from pinfold.core.directory.records import capacity, chains, health, migration, quotas
 from pinfold.core.directory.records.capacity import FUTILE_EVICTION_COUNTER
@@ -198,7 +197,7 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
             and group.id not in state.unreachable
             and _find_replica_at_location(ctx, group, location) is None
         )
-        window = min(config.spill_moves_max, state.transfer_windows.get(location, END_OF_TIME))
+        window = capacity.get_transfer_window(state, location, config.spill_moves_max)
         if not (
             spills
             and len(state.moves.get(location, ())) < window

@@ -116,7 +116,8 @@ def _start_load(ctx: StepContext, group_id: GroupId, near: NodeName, queued: int
     slots, store = spec.slots, next(copy.node for copy in copies if copy.role is Role.AUTHORITATIVE)
     room = {
         name: min(
-            state.transfer_windows.get(name, IN_FLIGHT_MAX), max(1, node.capacity // 4 // slots)
+            capacity.get_transfer_window(state, name, IN_FLIGHT_MAX),
+            max(1, node.capacity // 4 // slots),
         )
         - state.loading.get(name, 0) // slots
         for name, node in state.nodes.items()

@@ -210,19 +210,23 @@ def can_spill(ctx: StepContext, location: NodeName) -> bool:
     return any(store.overflow and store.name in node.stores for store in working)
 
 
-TRANSFERS_MAX: Final = 32
+TRANSFERS_AT_FIRST, TRANSFERS_MAX = 4, 32
 TRANSFER_MS: Final = 2_000
 
 
 def adapt_transfer_window(ctx: StepContext, node: NodeName, took_ms: int) -> None:
-    """Adapt a node's concurrent transfers with shared stores, so that each takes `TRANSFER_MS`.
+    """Adapt a node's concurrent transfers with shared stores, to finish in `TRANSFER_MS`.
 
     More of them would only occupy the node's space for longer, and miss their deadlines together.
     """
-    window = ctx.state.transfer_windows.pop(node, TRANSFERS_MAX)
-    window = max(2, window * 3 // 4) if took_ms > TRANSFER_MS else window + 1
-    if window < TRANSFERS_MAX:
-        ctx.state.transfer_windows[node] = window
+    window = get_transfer_window(ctx.state, node, max(TRANSFERS_MAX, ctx.config.spill_moves_max))
+    ctx.state.transfer_windows[node] = (
+        max(2, window * 7 // 8) if took_ms > TRANSFER_MS else window + (2 * took_ms < TRANSFER_MS)
+    )
+
+
+def get_transfer_window(state: DirectoryState, node: NodeName, limit: int) -> int:
+    return min(limit, state.transfer_windows.get(node, TRANSFERS_AT_FIRST))
 
 
 def stores_with_capacity(ctx: StepContext, node: Node, slots: int) -> list[NodeName]:
