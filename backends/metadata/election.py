@@ -13,7 +13,7 @@ import time
 from typing import Final
 
 from pinfold.backends.metadata.etcd_client import EtcdClient, EtcdView
-from pinfold.backends.metadata.etcd_journal import CONTROL, TERM
+from pinfold.backends.metadata.etcd_journal import CONTROL, TERM, check_not_rolled_back
 
 LEADER: Final = b"c/leader"
 STANDBYS: Final = b"c/standby/"
@@ -55,7 +55,9 @@ class Election:
 
     def read_members(self) -> EtcdView:
         """Update `leader` and `addresses`, and return the control keys. Raises StoreError."""
+        before = self._etcd.progress
         view = self._etcd.read_prefix_snapshot(CONTROL, self._lease_s / 4)
+        check_not_rolled_back(self._etcd, view, before)  # an idle leader reads nothing else
         _, _, self.leader, address, *_ = f"{view[LEADER].value.decode()}   ".split(" ")
         self.addresses = {
             key[len(STANDBYS) :].decode(): each.value.partition(b" ")[2].decode()

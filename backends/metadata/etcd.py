@@ -115,7 +115,7 @@ class EtcdStore(MetadataStore):
                 f"the store {etcd.name} belongs to {identity.owner!r}, shard {identity.shard}; use "
                 "another etcd.prefix"
             )
-        self._check_not_rolled_back(view, etcd.progress)
+        self._record_progress(view, etcd.progress)
         self._id_revision = view[ID].mod_revision
         self._term_revision = 0 if view.get_int(TERM) else view[TERM].mod_revision
         self._head, self._head_revision = view.get_int(HEAD), view[HEAD].mod_revision
@@ -285,16 +285,11 @@ class EtcdStore(MetadataStore):
         view = self.etcd.read_prefix_snapshot(CONTROL)
         if view[ID].mod_revision != self._id_revision:
             raise StoreFenced(f"the store {self.etcd.name} was replaced while it was open")
-        self._check_not_rolled_back(view, before)
+        self._record_progress(view, before)
         return view
 
-    def _check_not_rolled_back(self, view: EtcdView, before: tuple[int, int, int]) -> None:
-        """Detect a snapshot that was restored with `--bump-revision`. Raises StoreCopied."""
-        progress = view[ID].mod_revision, view.get_int(TERM), view.get_int(HEAD)
-        if progress[0] <= before[0] and any(map(int.__lt__, progress, before)):
-            raise StoreCopied(
-                f"{self.etcd.name} was rolled back; stop all directories and run `pinfold restore`"
-            )
+    def _record_progress(self, view: EtcdView, before: tuple[int, int, int]) -> None:
+        progress = journal.check_not_rolled_back(self.etcd, view, before)
         self.etcd.progress, self.etcd.identity = progress, view[ID].value
 
     def _compare_and_swap(

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from hashlib import sha256
 from typing import Final
 
-from pinfold.backends.base import StoreDamaged, StoreFenced
+from pinfold.backends.base import StoreCopied, StoreDamaged, StoreFenced
 from pinfold.backends.metadata.etcd_client import EtcdClient, EtcdView, Operation, prefix_range_end
 from pinfold.backends.metadata.records import add_checksum, verify_checksum
 from pinfold.packing import Packer
@@ -47,6 +47,23 @@ def _split_into_pieces(data: bytes) -> list[bytes]:
 
 def _large_record_prefix(key: bytes) -> bytes:
     return b"x/" + sha256(key).digest()
+
+
+def check_not_rolled_back(
+    etcd: EtcdClient, view: EtcdView, before: tuple[int, int, int]
+) -> tuple[int, int, int]:
+    """Return the store's progress, or raise StoreCopied if it is behind `before`.
+
+    This detects a snapshot that was restored with `--bump-revision`.
+    """
+    progress = view[ID].mod_revision, view.get_int(TERM), view.get_int(HEAD)
+    # A new identity starts afresh, unless it only marks the store as a copy.
+    is_replaced = progress[0] > before[0] and not view[ID].value.endswith(b" 0]")
+    if not is_replaced and any(map(int.__lt__, progress, before)):
+        raise StoreCopied(
+            f"{etcd.name} was rolled back; stop all directories and run `pinfold restore`"
+        )
+    return progress
 
 
 def encode_commit(number: int, changes: Iterable[Change]) -> list[tuple[bytes, bytes]]:

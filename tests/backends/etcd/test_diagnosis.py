@@ -1,12 +1,13 @@
 """What `doctor`, `status`, `/readyz` and the metrics report about a cluster on a real etcd."""
 
+import shutil
 from contextlib import suppress
 
 import pytest
 
 from benchmarks.failover import BLOCK, make_cache_key
 from pinfold.backends.base import StoreDenied
-from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.processes.cluster import ClusterError, ClusterOptions, LocalCluster
 from pinfold.processes.probe import find_free_port
 from pinfold.testing import ChaosCluster
 from tests.metrics.test_metrics import http_get
@@ -96,3 +97,26 @@ def test_etcd_outage_shows_in_status_readiness_and_metrics(capfd):
                 'pinfold_failed_commits_total{cell="east",outcome="unknown",process="directory"}'
             )
             assert f"{series} 1.0" in http_get(f"{url}/metrics")[1]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("etcdutl"), reason="needs etcd 3.5: run fetch_newer")
+@pytest.mark.parametrize("directories", [1, 2])
+def test_idle_directories_refuse_a_bumped_snapshot_until_restore(tmp_path, capfd, directories):
+    with EtcdServer(tmp_path) as server:
+        values = VALUES | {"etcd.endpoints": server.urls[0]}
+        with ChaosCluster(
+            ClusterOptions(("n1",), values=values, directories=directories)
+        ) as cluster:
+            server.run_etcdctl("snapshot", "save", tmp_path / "snapshot")
+            cluster.connect().put_cache(make_cache_key(1), [BLOCK])
+            server.restore_snapshot(
+                tmp_path / "snapshot", "--bump-revision=1000000", "--mark-compacted"
+            )
+            cluster.wait_until(lambda: len(cluster.ended()) == directories, 15_000)
+            assert {member.exit_code for member in cluster.ended()} == {5}
+            with pytest.raises(ClusterError, match="pinfold restore"):
+                cluster.restart("directory")
+            make_cli_runner(capfd, ("--config", str(cluster.config_file)))("restore")
+            cluster.restart("directory")
+            cluster.wait_until(lambda: cluster.status().groups == 1)

@@ -19,6 +19,7 @@ import pytest
 
 from pinfold.backends import base
 from pinfold.backends.metadata import etcd_client, etcd_compaction
+from pinfold.backends.metadata.election import Election
 from pinfold.backends.metadata.etcd import EtcdStore, mark_rolled_back_store
 from pinfold.backends.metadata.etcd_compaction import Compactor
 from pinfold.core.driver import Outcome
@@ -158,6 +159,8 @@ def check_that_reset_key_is_refused(etcd_server, key):
     with pytest.raises(base.StoreCopied, match="rolled back"):
         EtcdStore(etcd, KIT_SCHEMA)
     mark_rolled_back_store(etcd)
+    with pytest.raises(base.StoreCopied, match="rolled back"):
+        Election(etcd, "idle leader", 120).step(candidate=True)
     with pytest.raises(base.StoreCopied, match="pinfold restore"):
         EtcdStore(etcd_server.client(prefix), KIT_SCHEMA)
 
