@@ -1,6 +1,7 @@
 """Slow and hung storage on the real loops, in simulated time and with the default settings."""
 
 from itertools import count
+from random import Random
 
 import pytest
 
@@ -309,3 +310,19 @@ def test_status_counts_the_chunks_behind_a_gap():
     assert count_unreachable() == 140
     cluster.put(keys[:10], 9)
     assert count_unreachable() == 0
+
+
+def test_chains_that_wait_for_the_store_do_not_attract_new_ones():
+    """Their node looks coldest, but would evict warmer chains than the others."""
+
+    def count_hits(spill):
+        cluster, hits = Cluster(spill=spill), 0
+        cluster.latency_ms, cluster.spill_ms = 2, 83
+        prompts = [cluster.make_prompt(4) for _ in range(120)]
+        for keys in Random(1).choices(prompts, [rank**-0.7 for rank in range(1, 121)], k=400):
+            loaded = cluster.load(keys[: cluster.find(keys)])
+            cluster.put(keys, loaded)
+            hits += loaded
+        return hits
+
+    assert count_hits(True) >= 0.98 * count_hits(False)

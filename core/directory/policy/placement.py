@@ -9,6 +9,7 @@ whose next eviction victim is the coldest.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
 from typing import Final
 
 from pinfold.core.directory.context import StepContext
@@ -164,6 +165,10 @@ def _make_node_view(ctx: StepContext, name: NodeName, slots: int, home: NodeName
     high, low = capacity.watermarks_of(ctx, name)
     full = (used + slots) * 1000 > (high if name == home else low) * limit
     rank = ranking.peek_next_victim(ctx, name) if full else None
+    if rank is not None and rank[-1] in state.offloaded and capacity.can_spill(ctx, name):
+        # Chains that wait for a slow store are not what a new copy would evict.
+        ranks = islice(state.eviction_order[name][0], ctx.config.housekeeping_items)
+        rank = next((each for each in ranks if each[-1] not in state.offloaded), rank)
     victim = (
         state.access.get(rank[-1], NEVER_USED)[3]
         if rank is not None and rank[0] == ranking.TAIL

@@ -111,8 +111,13 @@ def capacity_in_groups(ctx: StepContext) -> int:
     slots = sum(
         [node.capacity for node in state.nodes.values() if node.alive and not node.draining]
     )
-    slots += (
-        sum([store.capacity for store in config.stores if store.overflow]) if config.spill else 0
+    # A store that is slower than the puts may never fill, so only its contents count.
+    slots += sum(
+        [
+            state.used.get(store.name, 0)
+            for store in config.stores
+            if store.overflow and config.spill
+        ]
     )
     return min(config.groups_max, slots * len(state.group_of) // max(1, sum(state.used.values())))
 
