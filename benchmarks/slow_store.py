@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
@@ -260,10 +261,10 @@ def measure_hits(start: Start) -> Iterator[Row]:
     rates = []
     for bucket in (True, False):
         with start(bucket=bucket) as bench:
-            bench.fill_nodes()
             bench.cluster.limit_bandwidth(
                 "nodes", "s3", bytes_per_s=STORE_CHUNKS_PER_S * CHUNK_BYTES
             )
+            bench.fill_nodes()
             hits = sum(bench.pool.map(partial(serve_request, bench.endpoint), requests))
             rates.append(hits / 8 / len(requests))
     yield (
@@ -310,6 +311,7 @@ def run(_size: RunSize | None, names: Sequence[str] = tuple(MEASUREMENTS)) -> Se
 def main() -> None:
     parser = argparse.ArgumentParser("benchmarks.slow_store", description=__doc__)
     parser.add_argument("names", nargs="+", choices=MEASUREMENTS)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the servers first
     print(*show.format_markdown("slow_store", run(None, parser.parse_args().names)), sep="\n")
 
 
