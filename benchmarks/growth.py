@@ -5,9 +5,10 @@ The setup is one node and one-block groups, with invariant checks and garbage co
 - `put`, `get`: all steps of one operation, in batches of 32.
 - `full`: the longest step, for each policy, while new groups evict old ones and the node frees them
   at once.
+- `fill`: the longest step while the groups are put.
 - `query`: one query or refusal.
 - `event`: the longest step caused by an event of a session that pins every group, or of the node
-  that stores every group.
+  that stores every group, or by a scan of the groups.
 - `restart`: from opening the metadata store on disk until the directory can respond.
 """
 
@@ -30,6 +31,7 @@ from pinfold.core import effects
 from pinfold.core.directory import Directory
 from pinfold.core.directory.policy import ranking
 from pinfold.core.directory.policy.policies import POLICIES
+from pinfold.core.directory.records.indexes import insert_sorted
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, GroupRecord
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
@@ -167,6 +169,25 @@ class GrowthHarness(DirectoryHarness):
         assert not self.directory.state.holds
         self.session, self.sequence = previous
 
+    def advance_clock(self, ms: int = 2_000) -> None:
+        for _ in range(ms // 10):
+            self.now += 10
+            self.send_heartbeat()
+
+    def scan_for_repairs(self) -> None:
+        """Promise a second copy of every group, which no node can take."""
+        state = self.directory.state
+        for group in state.groups.values():
+            group.writer = SessionId(-2)
+            insert_sorted(state.under_replicated, group.id)
+        self.advance_clock(3 * self.directory.config.node_lease_ms)
+        assert state.counters.get("repairs", 0) == 0
+
+    def run_command(self, body: Any) -> None:
+        """Send a command, and run the first two seconds of its background work."""
+        self.send_command([body])
+        self.advance_clock()
+
     def send_heartbeat(self, last: bool = False) -> None:
         self.step(
             Heartbeat(
@@ -187,7 +208,7 @@ class GrowthHarness(DirectoryHarness):
 
     def send_inventory(self) -> None:
         copies, number = (
-            list(self.directory.state.copies_at[NODE]),
+            sorted(self.directory.state.copies_at[NODE]),
             self.directory.state.numbers.get(NODE, 0),
         )
         entries = [InventoryEntry(copy, Condition.VERIFIED, HASH, Tier.DRAM, 1) for copy in copies]
@@ -236,6 +257,7 @@ def measure_directory(groups: int, churn: int, folder: str) -> dict[str, float]:
     results: dict[str, float] = {
         "bytes per group": round((read_resident_bytes() - before) / groups)
     }
+    results["fill, ms"] = round(bench.longest_s * 1e3, 2)
     results["restart, s"] = round(bench.measure_restart_s(folder), 2)
     results |= {f"{kind}, us": value for kind, value in bench.measure_operations_us().items()}
     group = next(iter(bench.directory.state.groups))
@@ -269,6 +291,12 @@ def measure_directory(groups: int, churn: int, folder: str) -> dict[str, float]:
         "session end": bench.pin_all_and_close_session,
         "node lease expiry": bench.expire_node_lease,
         "node return": bench.rejoin_node,
+        "repair scan": bench.scan_for_repairs,
+        "purge scan": lambda: bench.run_command(commands.Purge("t", "another model")),
+        "reduced quota": lambda: bench.run_command(
+            commands.SetLimits("t", quota_bytes=groups * 4_000)
+        ),
+        "drain": lambda: bench.run_command(commands.Drain(NODE)),
     }
     return results | {
         f"event: {name}, ms": bench.measure_longest_step_ms(run) for name, run in events.items()

@@ -510,6 +510,16 @@ class HotChain:
 
 
 @define
+class PendingPurge:
+    """A purge that has not finished, as listed in a status report."""
+
+    tenant: str
+    model: str
+    revision: str
+    waiting_for: str
+
+
+@define
 class StatusReport:
     """Cluster status.
 
@@ -536,6 +546,9 @@ class StatusReport:
     """Up to ten chains with the most read traffic in the last few seconds."""
     unreachable_chunks: int = added_field(0)
     """Cached groups that follow a missing group in their chain, so that no prefix hit uses them."""
+    under_replicated: int = added_field(0)
+    """The number of groups with fewer readable copies than their put requested."""
+    purges: tuple[PendingPurge, ...] = added_field(())
 
 
 @define

@@ -228,6 +228,8 @@ class Drain:
 
     node: NodeName
     on: bool = True
+    forget: bool = added_field(False)
+    """If true, retire a stopped node for good: drop its copies and its registration."""
 
 
 @define

@@ -122,6 +122,21 @@ def _build_invariants() -> dict[str, Invariant]:
             (directory.check_unreachable_groups,),
             "whole state; tests",
         ),
+        "REPL-1": Invariant(
+            "promised copies are kept, and missing ones are counted and repaired",
+            (directory.check_promised_copies, directory.check_state_never_regresses),
+            "whole state; two states; quiescence",
+        ),
+        "REPL-2": Invariant(
+            "a group is lost only when no copy can return",
+            (directory.check_state_never_regresses,),
+            "two states",
+        ),
+        "PURGE-1": Invariant(
+            "a purge ends without a drained dead node, and applies to it if it returns",
+            (),
+            "simulator",
+        ),
         "LEASE-1": Invariant(
             "a lease does not end while its renewal waits to be read", (), "simulator"
         ),

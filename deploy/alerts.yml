@@ -53,6 +53,12 @@ groups:
         labels: {severity: warn}
         annotations: {summary: "{{ $value }} nodes are unreachable"}
 
+      - alert: PinfoldUnderReplicated
+        expr: pinfold_under_replicated_groups > 0
+        for: 10m
+        labels: {severity: warn}
+        annotations: {summary: "{{ $value }} groups have fewer copies than requested"}
+
       - alert: PinfoldRot
         expr: increase(pinfold_copies_rotten_total[1h]) > 0
         labels: {severity: warn}

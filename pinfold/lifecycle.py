@@ -74,6 +74,8 @@ EVENT_DESCRIPTIONS: Final[dict[On, str]] = {
     On.DROP_REPLICA: "a replica is removed",
     On.DELETE: "the record of a group without copies is deleted",
     On.FOUND: "after a restore, a node or shared store reports a complete, unrecorded copy",
+    On.PROMISE: "a put's number of copies is recorded",
+    On.TAKE_OVER: "a replica swaps roles with an absent or draining owner",
 }
 
 EFFECT_DESCRIPTIONS: Final[dict[str, str]] = {
@@ -94,6 +96,7 @@ OTHER_COPY_DESCRIPTIONS: Final[dict[str, str]] = {
         "unchanged; if the source was lost, the same as `retire_or_free_outdated_copy`"
     ),
     "retire_authoritative_copy": "the authoritative copy becomes RETIRING for its grace period",
+    "demote_authoritative_copy": "the authoritative copy becomes a REPLICA",
     "retire_or_free_copy_of_evicted_group": (
         "held copies become RETIRING, absent ones are dropped, and the rest become FREEING"
     ),

@@ -47,6 +47,16 @@ def can_retiring_copy_become_authoritative(
     return all_of(role == RETIRING, negate(copy.absent), copy.id >= view.created, state in READABLE)
 
 
+def can_absent_copy_return(state: State, view: BaseView, copy: CopyBefore) -> bool:
+    """Return whether a copy is absent, and could be promoted if its node returned."""
+    return all_of(
+        any_of(copy.role == REPLICA, copy.role == RETIRING),
+        copy.absent,
+        copy.id >= view.created,
+        state in READABLE,
+    )
+
+
 def survives_eviction(copy: CopyBefore) -> bool:
     """Return whether a copy stays in the record after an eviction."""
     return any_of(negate(copy.absent), copy.pins > 0)
@@ -164,6 +174,7 @@ def are_copy_counts_and_ids_consistent(transition: Transition, view: BaseView) -
             negate(promote),
             all_of(view.promote == NONE, negate(view.promote_store), negate(view.spare)),
         ),
+        implies(view.promote_absent, view.spare),
         implies(any_of(negate(promote), view.spare), view.readable == known_readable),
         implies(
             promote,
@@ -207,6 +218,7 @@ def is_unaffected_copy_valid(transition: Transition, view: Any) -> bool:
     other_readable = is_readable_copy(other.role, other.absent)
     replica = all_of(other.role == REPLICA, negate(other.absent))
     spare = can_retiring_copy_become_authoritative(transition.state, view, other, other.role)
+    away = can_absent_copy_return(transition.state, view, other)
     distinct_authority = all_of(authority, other.id != view.authority)
     distinct_promote = all_of(promote, other.id != view.promote)
     distinct_target = all_of(target, other.id != view.target)
@@ -219,12 +231,21 @@ def is_unaffected_copy_valid(transition: Transition, view: Any) -> bool:
         else True,
         is_copy_valid(transition.state, view, other, other.role),
         implies(replica, all_of(view.promote >= 0, negate(view.spare), view.promote <= other.id)),
-        implies(spare, all_of(view.promote >= 0, implies(view.spare, view.promote <= other.id))),
+        implies(all_of(away, negate(target)), view.promote >= 0),
+        implies(
+            spare,
+            all_of(
+                view.promote >= 0,
+                negate(view.promote_absent),
+                implies(view.spare, view.promote <= other.id),
+            ),
+        ),
         implies(
             other.id == view.promote,
             all_of(
                 implies(negate(view.spare), replica),
-                implies(view.spare, spare),
+                implies(all_of(view.spare, negate(view.promote_absent)), spare),
+                implies(view.promote_absent, away),
                 other.store == view.promote_store,
             ),
         ),
@@ -259,11 +280,14 @@ def are_copies_with_special_roles_valid(transition: Transition, view: Named) -> 
             promote,
             all_of(
                 view.promote_copy.id == view.promote,
-                negate(view.promote_copy.absent),
+                view.promote_copy.absent == view.promote_absent,
+                implies(
+                    view.promote_absent, can_absent_copy_return(state, view, view.promote_copy)
+                ),
                 view.promote_copy.store == view.promote_store,
                 implies(negate(view.spare), view.promote_copy.role == REPLICA),
                 implies(
-                    view.spare,
+                    all_of(view.spare, negate(view.promote_absent)),
                     can_retiring_copy_become_authoritative(
                         state, view, view.promote_copy, view.promote_copy.role
                     ),

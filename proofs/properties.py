@@ -15,6 +15,7 @@ from typing import Final, cast
 from pinfold.core.directory.records.table import MOVING, READABLE, On, Transition
 from pinfold.core.ids import Role, State
 from proofs.given import (
+    can_absent_copy_return,
     can_retiring_copy_become_authoritative,
     is_authoritative_copy_in_shared_store,
     is_readable_copy,
@@ -47,6 +48,7 @@ ROLE_CHANGES: Final = {
     (INCOMING, AUTHORITATIVE),
     (INCOMING, REPLICA),
     (INCOMING, FREEING),
+    (AUTHORITATIVE, REPLICA),
     (AUTHORITATIVE, RETIRING),
     (AUTHORITATIVE, FREEING),
     (REPLICA, AUTHORITATIVE),
@@ -209,7 +211,7 @@ def move_fields_match_state(transition: Transition, view: View, after: RecordAft
 
     A group that is being evicted has no incoming copy, and an EVICTED group has no copies. During a
     write, the writer's copy is the only incoming one and is on a node. A group is not declared lost
-    while an intact copy exists.
+    while an intact copy exists, or an absent one can return (REPL-2).
     """
     group = after.group
     state = group.state
@@ -222,6 +224,7 @@ def move_fields_match_state(transition: Transition, view: View, after: RecordAft
     intact = any_of(
         all_of(view.other.role == REPLICA, negate(view.other.absent)),
         can_retiring_copy_become_authoritative(transition.state, view, view.other, view.other.role),
+        can_absent_copy_return(transition.state, view, view.other),
     )
     if transition.state in READABLE and transition.event is not On.EVICT:
         parts.append(

@@ -40,7 +40,7 @@ not yet in the group's record.
 
 A FOUND event also adds a copy to the record, but that copy has an older ID.
 """
-NO_COPY_EVENTS = (On.REF, On.LEAVE, On.EVICT, On.DELETE)
+NO_COPY_EVENTS = (On.REF, On.LEAVE, On.EVICT, On.DELETE, On.PROMISE)
 """Events that apply to a whole group, not to one of its copies. The transition receives
 `NULL_COPY`.
 """
@@ -116,7 +116,8 @@ class BaseView:
       eviction.
     - `manifest`, `reported_manifest`: the manifest hash in the record and in a node's report, or 0
       for none.
-    - `spare`: true if the copy to promote is RETIRING.
+    - `spare`: true if the copy to promote is not readable: it is RETIRING or absent.
+    - `promote_absent`: true if that copy is absent.
 
     The other fields are named as in `Group` and `Facts`.
     """
@@ -147,6 +148,7 @@ class BaseView:
     incarnation: int
     promote_store: bool
     spare: bool
+    promote_absent: bool
     authority_absent: bool
     leaving: bool
     allow_pinned: bool

@@ -40,7 +40,12 @@ Spare(d, c) ==          \* a retiring copy that is intact and can be promoted ag
 Kept(d, c) == Spare(d, c) /\ \A e \in Copy : ~CanRead(d, e)       \* the group has no readable copy
 Promotable(d, c) ==
   LET replicas == {e \in Copy \ {c} : d.list[e].role = "REPLICA" /\ ~d.list[e].absent}
-  IN Least(IF replicas # {} THEN replicas ELSE {e \in Copy \ {c} : Spare(d, e)})
+      spares == {e \in Copy \ {c} : Spare(d, e)}
+      Absent(role) ==     \* a copy that can return is promoted if the group would otherwise be lost
+        {e \in Copy \ {c} : /\ d.list[e].role = role /\ d.list[e].absent /\ e >= d.created
+                            /\ d.state \in Readable /\ d.target \in {NoCopy, c}}
+  IN Least(IF replicas # {} THEN replicas ELSE IF spares # {} THEN spares
+           ELSE IF Absent("REPLICA") # {} THEN Absent("REPLICA") ELSE Absent("RETIRING"))
 Others(d, c) == {e \in Copy \ {c} : Listed(d, e)}
 Moving(d) == d.state = "MIGRATING_OUT"
 

@@ -30,6 +30,11 @@ _RETRY_MS: Final = 1
 Retries are needed because a ZeroMQ ROUTER socket cannot signal that one peer's queue has space.
 """
 
+RESTORED: Final = (
+    "The directory was restored as another cluster: restart its nodes, and empty the folders that "
+    "the replaced cluster marked"
+)
+
 ConnectionKey = str | bytes
 """A connection's key: the endpoint if it is outgoing, or the routing ID if it is incoming."""
 
@@ -41,6 +46,10 @@ class Reactor(PolledBase):
         super().__init__(name, store_id, limits)
         self.ready_fds: tuple[int, ...] = ()
         """The readable descriptors among the `fds` of the last poll."""
+        self.is_restored = False
+        """Set by a directory whose metadata came from `pinfold restore`."""
+        self.is_superseded = False
+        """Whether such a directory has rejected this peer's store ID."""
         self._batch_version = VERSION  # protocol version of the batch being read
         self._assembler = Assembler(limits, self.counters)
         self._inbox: list[tuple[Peer, Any]] = []
@@ -186,10 +195,17 @@ class Reactor(PolledBase):
         if self._batch_version != VERSION and is_endpoint(envelope.source):
             raise make_version_error(self._batch_version)
         if self.store_id and envelope.store not in ("", self.store_id):
+            is_told = isinstance(connection, str) and RESTORED in getattr(
+                envelope.message, "detail", ""
+            )
+            self.is_superseded |= is_told
+            remedy = (
+                "If the directory has lost its metadata, stop it and run `pinfold restore` with a "
+                "backup or --from-nodes"
+            )
             raise WrongStore(
                 f"the peer belongs to store {envelope.store}, expected {self.store_id}: check the "
-                "address. If the directory has lost its metadata, stop it and run `pinfold "
-                "restore` with a backup or --from-nodes"
+                f"address. {RESTORED if is_told or self.is_restored else remedy}"
             )
         source = self._screen_message_and_identify_sender(connection, envelope)
         if source is None:

@@ -20,13 +20,19 @@ from pinfold.core.directory.records.chains import follows_gap
 from pinfold.core.directory.records.holds import iter_holds_in_record
 from pinfold.core.directory.records.indexes import (
     compute_group_deadlines_and_work,
+    count_spare_copies,
     is_group_in_shared_store_or_unreachable,
     make_route,
 )
 from pinfold.core.directory.records.ledger import NO_COPIES, find_authoritative_copy, find_copy
 from pinfold.core.directory.records.quotas import count_charged_copies, is_live_group, quota_of
 from pinfold.core.directory.records.table import MOVING, READABLE, On, find_transition
-from pinfold.core.directory.records.transitions import Facts, can_be_promoted, is_readable
+from pinfold.core.directory.records.transitions import (
+    Facts,
+    can_be_promoted,
+    is_intact_secondary,
+    is_readable,
+)
 from pinfold.core.directory.state import (
     SELF_KEY,
     Copy,
@@ -456,6 +462,17 @@ def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
         _check_eviction_order(state, config)
 
 
+def check_promised_copies(state: DirectoryState, config: DirectoryConfig) -> None:
+    """REPL-1: exactly the groups that lack promised copies are listed for repair."""
+    if list(chain.from_iterable(state.under_replicated)) != sorted(
+        group.id
+        for group in state.groups.values()
+        if group.wanted_copies > 1 and group.state in READABLE and not group.leaving
+        if count_spare_copies(group, state.copies[group.id]) < 0
+    ):
+        _raise_violation("REPL-1", "the under-replicated groups differ from the records", state)
+
+
 def _check_eviction_order(state: DirectoryState, config: DirectoryConfig) -> None:
     """DUR-1: the eviction order matches the records, holds and access statistics.
 
@@ -554,6 +571,7 @@ GLOBAL_CHECKS: Final = (
     check_stored_responses_match_window,
     check_indexes,
     check_lease_tracking,
+    check_promised_copies,
 )
 
 
@@ -568,7 +586,7 @@ def check_all(state: DirectoryState, config: DirectoryConfig) -> None:
 def check_state_never_regresses(before: DirectoryState, after: DirectoryState) -> None:
     """Check that nothing regressed between two states of one metadata store, even across restarts.
 
-    Covers EPOCH-1, OWN-1, HOLD-1, COPY-3, MOVE-1, MOVE-2 and DUR-1.
+    Covers EPOCH-1, OWN-1, HOLD-1, COPY-3, MOVE-1, MOVE-2, DUR-1, REPL-1 and REPL-2.
     """
     for name in ("term", "revision", "clock_ms"):
         if getattr(after.meta, name) < getattr(before.meta, name):
@@ -589,6 +607,8 @@ def check_state_never_regresses(before: DirectoryState, after: DirectoryState) -
             continue
         if later.epoch < group.epoch or later.version < group.version:
             _raise_violation("EPOCH-1", "epoch or version decreased", after, group_id)
+        if later.wanted_copies < group.wanted_copies:
+            _raise_violation("REPL-1", "the promised copies decreased", after, group_id)
         if (
             group.leaving
             and not later.leaving
@@ -665,6 +685,10 @@ def _check_intact_copies_kept(
         if any(copy.id in intact and can_be_promoted(later, copy) for copy in copies):
             _raise_violation(
                 "MOVE-1", "a loss is reported while an intact copy exists", after, group.id
+            )
+        if any(copy.absent and is_intact_secondary(later, copy) for copy in copies):
+            _raise_violation(
+                "REPL-2", "a loss is reported while a copy can return", after, group.id
             )
     elif later.state in READABLE and not any(map(is_readable, (*before.copies[group.id], *copies))):
         if any(copy.id in intact and copy.role is Role.FREEING for copy in copies):

@@ -107,7 +107,7 @@ class Directory:
             group.id = spec.group = group_id  # Use the same ID object everywhere, to save memory
             if spec.request or spec.block_ids:
                 indexes.index_group(state, group)
-            if spec.parent is not None or spec.priority:
+            if spec.parent is not None or spec.priority or group.wanted_copies > 1:
                 indexes.update_group_counts(state, group, group_copies, 1)
             if record.used:
                 state.last_used[group_id] = record.used
@@ -189,7 +189,7 @@ class Directory:
         state.orphaned_owners = holds.find_ended_sessions_with_holds(state)
         state.purge_passes = purging.restart_purge_passes(state)
         large_tables.split_large_tables(state)
-        state.alarm_at = meta.clock_ms
+        state.alarm_at = state.started_at = meta.clock_ms
         if cluster and SELF_KEY not in state.marks:
             state.marks[SELF_KEY] = Mark(cluster)
             writes.append((effects.MARKS, SELF_KEY, state.marks[SELF_KEY]))

@@ -92,6 +92,8 @@ class Group:
     - `leaving`: an eviction is deferred until the write and all holds end.
     - `created`: the revision at which the current content began. Older copies may hold other bytes.
     - `failures`, `move_after` (directory time, ms): the backoff between the group's moves.
+    - `writer`: the writer's session in WRITING. Afterward, -N stores `wanted_copies`. Release 0.3
+      would refuse a new field, but keeps this one unchanged.
     """
 
     id: GroupId
@@ -109,6 +111,11 @@ class Group:
     created: int = 0
     failures: int = 0
     move_after: int = 0
+
+    @property
+    def wanted_copies(self) -> int:
+        """The most copies that a put of the current content was promised."""
+        return -self.writer if self.writer < 0 else 1
 
 
 @define
@@ -195,8 +202,8 @@ class Node:
     copies_max: int = added_field(0)
     host: str = added_field("")
     retired: bool = added_field(False)
-    """True if the node was fully drained when its lease ended. A purge does not wait for such a
-    node to return.
+    """True if the node was fully drained when its lease ended, or was drained afterward. A purge
+    does not wait for such a node to return.
     """
 
 
@@ -589,6 +596,8 @@ class DirectoryState:
     """The copy IDs at each location, sorted and split into short sublists."""
     sorted_groups: list[list[GroupId]] = field(factory=list)
     """All group IDs, sorted and split into short sublists (see `indexes.py`)."""
+    under_replicated: list[list[GroupId]] = field(factory=list)
+    """The groups with fewer readable copies than they were promised, in sorted sublists."""
     unsettled: dict[GroupId, PendingWork] = _make_dict_field()
     """The pending deadlines and background work of each group that has any.
 
@@ -676,6 +685,11 @@ class DirectoryState:
     """Prompt prefixes that many chains share and that may need a second copy, each identified by
     its last group (see `shared_prefixes.py`).
     """
+    repairing: dict[GroupId, CopyId] = _make_dict_field()
+    """The replicas that repairs have started, by group (see `redundancy.py`)."""
+    repair_after: GroupId | None = None
+    """The last group that the current pass over `under_replicated` examined, or None."""
+    started_at: int = 0
     read_rates: dict[NodeName, NodeReadRates] = _make_dict_field()
     hot: dict[GroupId, HotGroup] = _make_dict_field()
     balancing: dict[tuple[GroupId, NodeName], int] = _make_dict_field()
@@ -790,6 +804,7 @@ class DirectoryState:
             values[index] = {key: inner.copy() for key, inner in values[index].items()}
         copied = DirectoryState(*values)
         copied.sorted_groups = [sublist.copy() for sublist in self.sorted_groups]
+        copied.under_replicated = [sublist.copy() for sublist in self.under_replicated]
         copied.sorted_copies = {
             location: [sublist.copy() for sublist in sublists]
             for location, sublists in self.sorted_copies.items()

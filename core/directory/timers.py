@@ -16,6 +16,7 @@ from pinfold.core.directory.policy import (
     eviction,
     prefetch,
     ranking,
+    redundancy,
     shared_prefixes,
     tenants,
     usage,
@@ -52,6 +53,9 @@ def on_tick(ctx: StepContext) -> None:
         holds.release_orphaned_holds(ctx, owner, ctx.config.housekeeping_items)
     for name in tuple(state.expiring_nodes):
         membership.mark_or_remove_copies_of_expired_node(ctx, name)
+    for node in tuple(state.nodes.values()):
+        if node.boot == membership.FORGOTTEN and node.name not in state.expiring_nodes:
+            membership.forget_node(ctx, node.name)
     for name in [name for name, due in state.node_due.items() if due <= now]:
         membership.expire_node_lease(ctx, state.nodes[name])
     for name in tuple(state.comparing):
@@ -61,6 +65,7 @@ def on_tick(ctx: StepContext) -> None:
     _finish_evictions(ctx)
     if state.recounting is not None:
         quotas.recount_quota_usage_of_next_groups(ctx, state.recounting)
+    redundancy.advance_repairs(ctx, is_repair_due)
     eviction.run_eviction(ctx)
     for node in [node for node in state.nodes.values() if node.draining]:
         draining.advance_drain(ctx, node)
@@ -206,7 +211,7 @@ def next_tick_time(ctx: StepContext) -> int:
     due += [deferral.due for deferral in state.deferred.values()]
     if (expiring := ranking.peek_next_victim(ctx, ranking.EXPIRY)) is not None:
         due.append(expiring[0])
-    if state.shared_prefixes or state.unsaved or state.balancing:
+    if state.shared_prefixes or state.unsaved or state.balancing or state.repair_after is not None:
         due.append(now + ctx.config.retry_after_ms)
     if state.hot and not state.balancing:
         due.append(state.balance_at)
@@ -217,6 +222,7 @@ def next_tick_time(ctx: StepContext) -> int:
     if (
         state.ending
         or state.quota_pressure
+        or state.pressure
         or state.chain_checks
         or any(state.evicting_to_low.values())
         or state.orphaned_owners
@@ -230,8 +236,16 @@ def next_tick_time(ctx: StepContext) -> int:
         # A fallback: a released hold or a freed copy usually triggers a `Tick` sooner.
         due.append(now + ctx.config.repair_ms)
     draining_nodes = [node for node in state.nodes.values() if node.draining]
-    if any(draining.has_drain_work(state, ctx.config, node) for node in draining_nodes):
+    if any(
+        node.boot == membership.FORGOTTEN or draining.has_drain_work(state, ctx.config, node)
+        for node in draining_nodes
+    ):
         due.append(now)
-    if ctx.config.stores or any(state.copies_at.get(node.name) for node in draining_nodes):
+    if (
+        ctx.config.stores
+        or state.under_replicated
+        or state.repairing
+        or any(state.copies_at.get(node.name) for node in draining_nodes)
+    ):
         due.append(state.repair_at)
     return min(due, default=now + ctx.config.repair_ms)

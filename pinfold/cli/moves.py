@@ -316,6 +316,7 @@ def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> s
 @click.command("drain")
 @click.argument("node", required=False, default="")
 @click.option("--off", is_flag=True, help="Return the node to service.")
+@click.option("--forget", is_flag=True, help="Retire a stopped node for good, and drop its copies.")
 @click.option(
     "--wait/--no-wait",
     default=False,
@@ -323,30 +324,42 @@ def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> s
 )
 @add_global_options
 @pass_cli
-def run_drain_command(cli: CliContext, node: str, off: bool, wait: bool) -> None:
+def run_drain_command(cli: CliContext, node: str, off: bool, forget: bool, wait: bool) -> None:
     """Move all groups off a node.
 
-    No new groups are placed on a draining node. The default node is node.name.
+    No new groups are placed on a draining node. The default node is node.name. Purges stop waiting
+    for a node that is drained while it is unreachable.
     """
     name = NodeName(node or cli.config.settings.node.name)
     if not name:
         raise click.UsageError("no node given: pass its name, or set node.name")
-    outcome = "used again" if off else "draining"
+    if off and forget:
+        raise click.UsageError("pass either --off or --forget")
+    outcome = "used again" if off else "forgotten" if forget else "draining"
     with CliConnection(cli) as conn:
         accepted = _request_drain(
             conn,
-            commands.Drain(name, not off),
+            commands.Drain(name, not off, forget),
             clock_ms() + conn.config.timeout_ms if off and wait else 0,
         )
 
-        def format_progress(_last: answers.Awaited) -> str:
+        def fetch_node_lines() -> list[answers.NodeLine]:
             report: answers.StatusReport = conn.send_query(commands.Status(conn.config.client, ""))
-            return (
-                f"{name} is still draining: "
-                f"{sum(line.copies for line in report.nodes if line.node == name)} copies are left"
-            )
+            return [line for line in report.nodes if line.node == name]
 
-        if wait and not off:
+        def format_progress(_last: answers.Awaited) -> str:
+            lines = fetch_node_lines()
+            hint = (
+                ""
+                if all(line.alive for line in lines)
+                else ". It is unreachable: start it, or pass --forget"
+            )
+            left = sum(line.copies for line in lines)
+            return f"{name} is still draining: {left} copies are left{hint}"
+
+        if forget and any(line.draining for line in fetch_node_lines()):
+            raise make_refusal("BadRequest", f"{name} was only drained: upgrade the directory")
+        if wait and not off and not forget:
             outcome = _wait_with_progress(
                 cli,
                 conn,

@@ -263,6 +263,11 @@ def _format_status(report: answers.StatusReport, performance_lines: list[str]) -
         else []
     )
     lines += [f"no new groups: {report.trouble}"] if report.trouble else []
+    if report.under_replicated:
+        lines.append(f"{report.under_replicated} groups have fewer copies than requested")
+    for purge in report.purges:
+        selection = " ".join(filter(None, (purge.tenant, purge.model, purge.revision)))
+        lines.append(f"the purge of {selection} waits for {purge.waiting_for}")
     if report.unreachable_chunks:
         lines.append(
             f"{report.unreachable_chunks} chunks are unreachable: an earlier one is missing"

@@ -596,10 +596,12 @@ class AsyncConnection(ConnectionBase):
         )
 
     async def drain(
-        self, node: str, *, on: bool = True, timeout_ms: int = 0
+        self, node: str, *, on: bool = True, forget: bool = False, timeout_ms: int = 0
     ) -> answers.DrainAccepted:
         return await self._run_request(
-            calls.make_command_request(commands.Drain(NodeName(node), on), answers.DrainAccepted),
+            calls.make_command_request(
+                commands.Drain(NodeName(node), on, forget), answers.DrainAccepted
+            ),
             timeout_ms,
         )
 

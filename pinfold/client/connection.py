@@ -978,13 +978,18 @@ class Connection(ConnectionBase):
             timeout_ms,
         )
 
-    def drain(self, node: str, *, on: bool = True, timeout_ms: int = 0) -> answers.DrainAccepted:
+    def drain(
+        self, node: str, *, on: bool = True, forget: bool = False, timeout_ms: int = 0
+    ) -> answers.DrainAccepted:
         """Start moving all groups off a node (see `await_drained`).
 
-        With `on=False`, return the node to service.
+        With `on=False`, return the node to service. With `forget=True`, retire a stopped node for
+        good: its copies are dropped, and holds on them are lost.
         """
         return self._run_request(
-            calls.make_command_request(commands.Drain(NodeName(node), on), answers.DrainAccepted),
+            calls.make_command_request(
+                commands.Drain(NodeName(node), on, forget), answers.DrainAccepted
+            ),
             timeout_ms,
         )
 

@@ -261,6 +261,7 @@ class DirectoryStats(Stats):
             "alive": alive,
             "away": unreachable,
             "unsettled": len(state.unsettled),
+            "under_replicated": sum(map(len, state.under_replicated)),
             "unreachable_chunks": len(state.unreachable),
         }
         values |= {"groups": len(state.groups), "sessions": len(state.sessions)}

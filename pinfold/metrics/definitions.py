@@ -97,6 +97,12 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
             "authorities_lost",
             "Groups that lost their primary copy. A replica may take over.",
         ),
+        _make_gauge(
+            "under_replicated_groups",
+            _DIRECTORY_ONLY,
+            "process.under_replicated",
+            "Groups with fewer readable copies than their put requested.",
+        ),
         _make_counter(
             "copies_rotten",
             _DIRECTORY_ONLY,

@@ -22,7 +22,7 @@ from typing import Any
 from pinfold.backends.base import MetadataStore, StoreError
 from pinfold.backends.metadata.ceiling import CeilingStore
 from pinfold.backends.metadata.cell_name import check_cell
-from pinfold.core.directory.recovery.restoration import starting_revision_for_time
+from pinfold.core.directory.recovery.restoration import is_restored_term, starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
@@ -90,6 +90,8 @@ class DirectoryProcess:
         except BaseException:
             store.close()
             raise
+        if directory_settings.store != "memory" and is_restored_term(store.term):
+            wire.is_restored = True
 
         def compute_lowest_usable_revision() -> int:
             """Return the lowest revision to use: 0 for a new cluster, else one based on the

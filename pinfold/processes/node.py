@@ -62,6 +62,8 @@ from pinfold.transport.buffers import configure_malloc_to_reuse_frames
 from pinfold.transport.keys import Allowlist, public_key_of
 from pinfold.transport.zmq import ServerWire
 
+REJOIN = -1
+"""The result of `NodeProcess.run` if the node must start again, with a new boot ID."""
 READ_RETRY_S = 1.0
 """The interval between attempts to read the copies that were unreadable at startup."""
 
@@ -164,6 +166,10 @@ class NodeProcess:
             }
             ready_info["metrics"] = "" if metrics_server is None else metrics_server.url
             while (code := loop.run_once()) is None:
+                # A node with folders stays: their marks would keep it from joining anyway.
+                if wire.is_superseded and not self._folders and not host.stop_reason:
+                    self.log.warning("dropping the cache to join the restored cluster")
+                    return REJOIN
                 if ready_info and not loop.unready_reason():
                     announce_ready(ready_info, self._ready_file)
                     ready_info = {}
@@ -344,6 +350,7 @@ class NodeProcess:
 def main(settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1) -> int:
     """Run a node until it stops, and return the exit code."""
     sys.setswitchinterval(SWITCH_S)
-    return NodeProcess(
-        settings, log.bind(node=settings.node.name), ready_file=ready_file, parent_fd=parent_fd
-    ).run()
+    log, code = log.bind(node=settings.node.name), REJOIN
+    while code == REJOIN:
+        code = NodeProcess(settings, log, ready_file=ready_file, parent_fd=parent_fd).run()
+    return code

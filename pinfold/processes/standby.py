@@ -31,7 +31,7 @@ from pinfold.backends.metadata.election import Election, seconds_since_host_boot
 from pinfold.backends.metadata.etcd import EtcdStore, mark_rolled_back_store
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.backends.metadata.etcd_compaction import Compactor
-from pinfold.core.directory.recovery.restoration import starting_revision_for_time
+from pinfold.core.directory.recovery.restoration import is_restored_term, starting_revision_for_time
 from pinfold.core.driver import TermEnded
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import NodeName, Peer
@@ -226,6 +226,7 @@ class ElectedDirectory:
         cluster = directory_settings.cluster or store.identity.store_id
         allowlist = self._make_allowlist()
         with store, self._open_server_transport(store.identity.store_id, allowlist) as wire:
+            wire.is_restored = is_restored_term(store.term)
             loop = DirectoryLoop(
                 settings.directory_config(),
                 self._host,

@@ -9,6 +9,7 @@ tests:
       - {series: 'pinfold_ready{process="directory"}', values: "0x30"}
       - {series: 'pinfold_failed_commits_total{outcome="refused"}', values: "0+1x30"}
       - {series: 'pinfold_nodes{standing="away"}', values: "1x30"}
+      - {series: 'pinfold_under_replicated_groups', values: "3x30"}
       - {series: 'pinfold_copies_rotten_total', values: "0x20 1x10"}
       - {series: 'pinfold_failed_work_total{process="node/n1", reason="FAILED"}', values: "0+5x30"}
       - {series: 'pinfold_tier_short_bytes{process="node/n1"}', values: "4096 0 4096 4096 0 4096x25"}
@@ -46,6 +47,7 @@ tests:
           - {labels: '{alertname="PinfoldOldHold"}', value: 1}
           - {labels: '{alertname="PinfoldOverloaded"}', value: 1}
           - {labels: '{alertname="PinfoldRot"}', value: 1}
+          - {labels: '{alertname="PinfoldUnderReplicated"}', value: 1}
           - {labels: '{alertname="PinfoldSlowCommits"}', value: 1}
           - {labels: '{alertname="PinfoldSlowReads"}', value: 1}
           - {labels: '{alertname="PinfoldStrangers"}', value: 1}

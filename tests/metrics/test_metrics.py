@@ -99,6 +99,7 @@ pinfold_tier_short_bytes tier
 pinfold_tier_size_bytes tier
 pinfold_tier_used_bytes tier
 pinfold_unsettled_groups
+pinfold_under_replicated_groups
 pinfold_waiting_messages
 pinfold_wire_problems_total kind
 """

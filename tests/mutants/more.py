@@ -8,9 +8,11 @@ import pytest
 
 from pinfold.core import client
 from pinfold.core.directory import Directory
-from pinfold.core.directory.handlers import pinning, sessions
+from pinfold.core.directory.handlers import pinning, purging, sessions
+from pinfold.core.directory.policy import redundancy
 from pinfold.core.directory.records import chains, ledger
 from pinfold.core.evolve import evolve
+from pinfold.core.ids import NO_COPY
 from pinfold.loops.directory import DirectoryLoop
 from tests.cases.switches import wrap_function, wrap_method
 from tests.mutants.record import declare_test_mutant
@@ -111,3 +113,47 @@ def inject_bug_stale_responses_are_accepted(patch: pytest.MonkeyPatch) -> None:
 
     wrap_function(patch, client.on_query_answer, accept_stale_response)
     patch.setattr(DirectoryLoop, "_check_not_superseded", lambda _: None)
+
+
+@declare_test_mutant(
+    "move",
+    "Promised copies; REPL-1",
+    "a lost copy is never replaced",
+    tests=("test_lost_copy_is_repaired",),
+)
+def inject_bug_lost_copies_are_not_repaired(patch: pytest.MonkeyPatch) -> None:
+    wrap_function(patch, redundancy.advance_repairs, lambda original, ctx, is_repair_due: None)
+
+
+@declare_test_mutant(
+    "lease expiry",
+    "Node leases and rejoining; REPL-2",
+    "a group is declared lost although an absent copy can return",
+    tests=("test_group_survives_while_an_absent_copy_can_return",),
+)
+def inject_bug_absent_copies_are_no_heirs(patch: pytest.MonkeyPatch) -> None:
+
+    def gather_without_absent_heir(
+        original: Any, ctx: Any, group: Any, *args: Any, **overrides: Any
+    ) -> Any:
+        facts = original(ctx, group, *args, **overrides)
+        heir = ledger.find_copy(ctx.state.copies.get(group.id, ()), facts.promote)
+        if heir is not None and heir.absent:
+            facts.promote = NO_COPY
+        return facts
+
+    wrap_function(patch, ledger.gather_transition_inputs, gather_without_absent_heir)
+
+
+@declare_test_mutant(
+    "lease expiry",
+    "Node leases and rejoining; PURGE-1",
+    "a purge keeps waiting for a node that was drained",
+    tests=("test_draining_dead_node_releases_purge",),
+)
+def inject_bug_purges_wait_for_drained_nodes(patch: pytest.MonkeyPatch) -> None:
+
+    def list_drained_nodes_too(original: Any, state: Any) -> Any:
+        return original(state) + [name for name, node in state.nodes.items() if node.draining]
+
+    wrap_function(patch, purging._list_unreported_locations, list_drained_nodes_too)

@@ -9,12 +9,13 @@ from pathlib import Path
 
 import pytest
 
+import pinfold
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core import effects
 from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
-from pinfold.processes.cluster import ClusterError, LocalCluster
+from pinfold.processes.cluster import ClusterError, ClusterOptions, LocalCluster
 from tests.support.directory_harness import N1, DirectoryHarness, group_id_of
 from tests.support.processes import Cli, make_cli_runner, make_small_cluster, wait_until
 
@@ -167,3 +168,31 @@ def test_directory_refuses_a_copied_metadata_folder(
     assert re.search(r"1 in .*; the newest is .*before-1, 0.0 hours old, at revision \d+", findings)
     cluster.restart("directory")
     cluster.wait_ready()
+
+
+@pytest.mark.slow
+def test_node_that_joined_a_blank_directory_joins_after_the_restore(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    """The directory restarts without its metadata, as a new cluster, and n1 restarts meanwhile."""
+    values = {"node.dram": "8MiB", "node.ssd": "0"}
+    keys = [pinfold.Key("t", "m", "r", pinfold.Layout(), name, 1) for name in ("kept", "stray")]
+    with LocalCluster(ClusterOptions(("n1", "n2"), stores=(), values=values)) as cluster:
+        with pinfold.connect(cluster.endpoint) as cache:
+            cache.put_cache(keys[0], [b"kept"], node="n2")
+            cluster_id = cache.status().store_id
+        kill_directory_and_delete_metadata(cluster)
+        cluster.kill("n1")
+        cluster.restart("directory")
+        cluster.restart("n1")
+        with pinfold.connect(cluster.endpoint) as cache:
+            cache.put_cache(keys[1], [b"stray"])
+        cluster.terminate("directory")
+        cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
+        cli("restore", "--from-nodes", "--cluster", cluster_id)
+        cluster.restart("directory")
+        cluster.wait_ready(["n1", "n2"])
+        with pinfold.connect(cluster.endpoint) as cache:
+            assert (cache.status().groups, bytes(cache.get_cache(keys[0]).data[0])) == (1, b"kept")
+            cache.put_cache(keys[1], [b"again"], node="n1")
+            assert cache.get_cache(keys[1]).route.node == "n1"

@@ -157,6 +157,7 @@ SETTERS: Final[dict[str, Callable[[TransitionCase, bool], None]]] = {
 
 DIMENSIONS: Final[dict[On, dict[str, tuple[tuple[str, str, Any], ...]]]] = {
     On.ADOPT: {"store": (("copy", "store", False), ("copy", "store", True))},
+    On.TAKE_OVER: {"store": (("copy", "store", False), ("copy", "store", True))},
     On.COPY_DONE: {"store": (("copy", "store", False), ("copy", "store", True))},
     On.ENDED: {
         "gone": (("facts", "gone", False), ("facts", "gone", True)),
@@ -217,7 +218,7 @@ def expected_next_state(transition: Transition, case: TransitionCase) -> State:
     if len(transition.next_states) == 1:
         return transition.next_states[0]
     facts, copy = case.build_facts(), case.build_copy()
-    if transition.event in (On.ADOPT, On.COPY_DONE, On.FOUND):
+    if transition.event in (On.ADOPT, On.TAKE_OVER, On.COPY_DONE, On.FOUND):
         return State.REMOTE if copy.store else State.LOCAL
     leaves = (
         facts.gone or transition.event is On.GONE or (transition.event is On.DUE and copy.absent)

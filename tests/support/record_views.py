@@ -15,7 +15,7 @@ from pinfold.core.directory import Directory
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import ledger
 from pinfold.core.directory.records.table import MOVING, READABLE, On, Transition
-from pinfold.core.directory.records.transitions import NULL_COPY, Facts
+from pinfold.core.directory.records.transitions import NULL_COPY, Facts, is_readable
 from pinfold.core.directory.state import (
     SELF_KEY,
     Copy,
@@ -395,7 +395,8 @@ def _build_fields_shared_by_proof_inputs(
         "wanted_epoch": facts.wanted_epoch,
         "incarnation": facts.incarnation,
         "promote_store": read.promote_store,
-        "spare": any(copy.id == read.promote and copy.role is Role.RETIRING for copy in others),
+        "spare": any(copy.id == read.promote and not is_readable(copy) for copy in others),
+        "promote_absent": any(copy.id == read.promote and copy.absent for copy in others),
         "authority_absent": read.authority_absent,
         "leaving": group.leaving,
         "allow_pinned": facts.allow_pinned,

@@ -78,7 +78,7 @@ def test_profile_injects_all_its_faults_and_quiesces(profile: str) -> None:
 def test_storm_fault_profile_includes_every_counted_fault() -> None:
     assert set(PROFILES["storm"].faults) == set(FAULTS)
     assert set(FAULT_COUNTERS) == set(FAULTS).union(
-        *(PROFILES[name].faults for name in ("devices", "purges", "hot"))
+        *(PROFILES[name].faults for name in ("devices", "purges", "hot", "copies"))
     )
     assert all(FAULT_COUNTERS.values())
     assert len(set(PROFILES["storm"].required_faults)) >= 25

@@ -19,7 +19,7 @@ from pinfold.core.directory.records.ledger import (
     try_transition,
 )
 from pinfold.core.directory.records.table import On
-from pinfold.core.directory.state import DirectoryState, Group, Mark, Node, NodeLink
+from pinfold.core.directory.state import SELF_KEY, DirectoryState, Group, Mark, Node, NodeLink
 from pinfold.core.effects import Send
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
@@ -33,6 +33,8 @@ NO_BOOT = ""
 
 Any process may register under that node's name, and the first one gets it.
 """
+FORGOTTEN = "forgotten"
+"""The boot ID recorded for a node that is being retired for good."""
 
 
 def on_register(ctx: StepContext, event: Register) -> None:
@@ -58,10 +60,10 @@ def on_register(ctx: StepContext, event: Register) -> None:
     if event.cluster != state.cluster:
         _send_cluster_id(ctx, event)
         return
-    if event.node in state.expiring_nodes:
+    existing = state.nodes.get(event.node)
+    if event.node in state.expiring_nodes or (existing and existing.boot == FORGOTTEN):
         ctx.increment_counter("registrations_put_off")  # the node will retry
         return
-    existing = state.nodes.get(event.node)
     if existing is not None and existing.boot == event.boot and existing.alive:
         _confirm_registration(ctx, existing, event)
         return
@@ -444,17 +446,45 @@ def delete_node_record(ctx: StepContext, name: NodeName) -> None:
     ctx.increment_counter("nodes_forgotten")
 
 
+def forget_node(ctx: StepContext, name: NodeName) -> None:
+    """Drop a batch of a retired node's copies, or its records once it has no copies."""
+    state = ctx.state
+    if name not in state.copies_at:
+        delete_node_record(ctx, name)
+        if restore := state.restored.get(SELF_KEY):  # its data must not be adopted if it returns
+            state.restored[name] = restore
+            ctx.persist.append((effects.RESTORED, name, restore))
+    for copy_id in list_copies_after(state, name, NO_COPY, ctx.config.housekeeping_items):
+        group_id = state.group_of.get(copy_id)
+        if group_id and (copy := find_copy(state.copies[group_id], copy_id)):
+            migration.on_copy_gone(ctx, state.groups[group_id], copy, Reason.LOST)
+
+
 def handle_drain(ctx: StepContext, body: Drain) -> ItemAnswer | Refusal:
     """Start or stop draining a node. Background work then moves its copies."""
     state = ctx.state
     if ctx.tenant:
         return Refusal("Forbidden", "a tenant's key cannot drain a node", check="all_tenants")
     node = state.nodes.get(body.node)
-    if node is None:
+    is_marked = (
+        body.node and body.node in state.marks and not capacity.is_shared_store(ctx, body.node)
+    )
+    if node is None and is_marked and body.on:
+        # In-memory metadata keeps only the mark of a node, but purges still wait for that node.
+        node = Node(body.node, RECORDED_ADDRESS, NO_BOOT, ctx.revision, 0, (), alive=False)
+    if node is None or node.boot == FORGOTTEN:
         return Refusal("UnknownNode", f"{body.node!r}", check="known_node")
-    if node.draining != body.on:
+    if body.forget and (node.alive or not body.on):
+        remedy = "only a stopped node can be forgotten: stop it, and wait until its lease has ended"
+        return Refusal("BadRequest", remedy, check="node_stopped")
+    changed = evolve(
+        node,
+        draining=body.on,
+        retired=body.on and not node.alive,
+        boot=FORGOTTEN if body.forget else node.boot,
+    )
+    if changed != node:
         ctx.next_revision()
-        changed = evolve(node, draining=body.on)
         state.nodes[node.name] = changed
         ctx.persist.append((effects.NODES, node.name, changed))
         state.futile_visits.clear()

@@ -5,8 +5,9 @@ A purge has three phases:
 - A pass over all groups evicts the matching ones. Meanwhile, a matching `Create` is refused.
 - The current revision is recorded as `last`. A matching copy that was reserved at or before that
   revision counts as *purged*.
-- The purge is complete (`gone`) once no purged copy is recorded, every node is alive, and no node
-  or shared store has unrecorded copies. Each node must then also erase the bytes that it has freed.
+- The purge is complete (`gone`) once no purged copy is recorded, every node is alive or retired,
+  and no node or shared store has unrecorded copies. Each live node must then also erase the bytes
+  that it has freed. A retired node frees its copies if it returns.
 
 The purge's record is kept until `purges_max` forces it out. If the directory is restored and adopts
 the nodes' data, it can therefore still free the purged copies.
@@ -19,7 +20,7 @@ from itertools import islice
 from typing import Final
 
 from pinfold.core import effects
-from pinfold.core.answers import ItemAnswer, PurgeAccepted
+from pinfold.core.answers import ItemAnswer, PendingPurge, PurgeAccepted
 from pinfold.core.commands import Purge, Spec
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import migration
@@ -182,6 +183,10 @@ def _purge_group(ctx: StepContext, group: Group, purged: Purged) -> bool:
             try_transition(
                 ctx, group, On.LEAVE, NULL_COPY, gather_transition_inputs(ctx, group, NULL_COPY)
             )
+    for copy in ctx.state.copies[group.id]:
+        if copy.absent and copy.id.revision <= purged.last:  # dropped if RETIRING and unpinned
+            current = ctx.state.groups[group.id]
+            try_transition(ctx, current, On.DUE, copy, gather_transition_inputs(ctx, current, copy))
     copies = ctx.state.copies.get(group.id, NO_COPIES)
     return any(not purged.last or copy.id.revision <= purged.last for copy in copies)
 
@@ -197,14 +202,7 @@ def _finish_purge_pass(ctx: StepContext, name: str, found: bool) -> None:
     if not purged.last:
         ctx.next_revision()
         _save_purge(ctx, name, evolve(purged, last=ctx.revision))
-    elif (
-        found
-        or not all(
-            node.retired or has_reported_only_known_copies(state, node)
-            for node in state.nodes.values()
-        )
-        or _is_any_post_restore_inventory_pending(state)
-    ):
+    elif found or _list_unreported_locations(state):
         return
     elif not [
         store
@@ -229,21 +227,32 @@ def _list_nodes_yet_to_erase(state: DirectoryState, revision: int) -> list[NodeN
     return [name for name, link in state.links.items() if 0 <= link.erased < revision]
 
 
+def _list_unreported_locations(state: DirectoryState) -> list[NodeName]:
+    """Return the nodes and stores whose inventory every purge waits for."""
+    return [
+        name
+        for name in {**state.nodes, **state.marks}
+        if name != SELF_KEY and not ((node := state.nodes.get(name)) and node.retired)
+        if (node and not has_reported_only_known_copies(state, node))
+        or (name in state.marks and is_post_restore_inventory_pending(state, name))
+    ]
+
+
+def list_pending_purges(ctx: StepContext) -> tuple[PendingPurge, ...]:
+    """Return the first 100 running purges that the caller may see."""
+    purges = [ctx.state.purges[name] for name in ctx.state.purge_passes]
+    visible = [purge for purge in purges if ctx.tenant in ("", purge.tenant)][:100]
+    blocker = describe_purge_blocker(ctx.state) if visible else ""
+    return tuple(
+        [PendingPurge(each.tenant, each.model, each.revision, blocker) for each in visible]
+    )
+
+
 def describe_purge_blocker(state: DirectoryState) -> str:
     """Describe what the running purges are waiting for."""
     if erasing := _list_nodes_yet_to_erase(state, max(state.erasures.values(), default=0)):
         return f"{', '.join(erasing)} to erase freed memory and sync the disks"
-    locations = [
-        name
-        for name, node in state.nodes.items()
-        if not (node.retired or has_reported_only_known_copies(state, node))
-    ]
-    locations += [
-        location
-        for location in state.marks
-        if location not in (SELF_KEY, *locations)
-        and is_post_restore_inventory_pending(state, location)
-    ]
+    locations = _list_unreported_locations(state)
     return (
         f"an inventory from {', '.join(locations)}"
         if locations
@@ -272,15 +281,6 @@ def _is_store_free_of_orphans(ctx: StepContext, store: NodeName, since: int) -> 
     if scan is not None and not scan.node:
         state.scans[store] = evolve(scan, due=ctx.now)
     return False
-
-
-def _is_any_post_restore_inventory_pending(state: DirectoryState) -> bool:
-    """Return whether any node or store has yet to report its contents after a restore."""
-    return any(
-        is_post_restore_inventory_pending(state, location)
-        for location in state.marks
-        if location != SELF_KEY
-    )
 
 
 def restart_purge_passes(state: DirectoryState) -> dict[str, tuple[GroupId, bool]]:

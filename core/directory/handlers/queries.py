@@ -21,7 +21,7 @@ from pinfold.core.answers import (
 )
 from pinfold.core.commands import Await, Describe, ListGroups, Locate, Status
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.handlers import pinning, purging, validation
+from pinfold.core.directory.handlers import membership, pinning, purging, validation
 from pinfold.core.directory.handlers.sessions import send_response
 from pinfold.core.directory.policy import prefetch, read_rates
 from pinfold.core.directory.records import capacity, health, table
@@ -213,7 +213,11 @@ def _make_group_summary(ctx: StepContext, group: Group) -> GroupLine:
 
 def handle_status(ctx: StepContext, event: Status) -> QueryAnswer:
     state = ctx.state
-    lines = [_make_node_summary(ctx, name) for name in sorted(state.nodes)]
+    lines = [
+        _make_node_summary(ctx, name)
+        for name in sorted(state.nodes)
+        if state.nodes[name].boot != membership.FORGOTTEN
+    ]
     lines += [_make_store_summary(ctx, store.name) for store in ctx.config.stores]
     counters = tuple(sorted(state.counters.items()))
     return StatusReport(
@@ -225,6 +229,8 @@ def handle_status(ctx: StepContext, event: Status) -> QueryAnswer:
         state.meta.store_id,
         counters,
         unreachable_chunks=len(state.unreachable),
+        under_replicated=sum(map(len, state.under_replicated)),
+        purges=purging.list_pending_purges(ctx),
         hottest=read_rates.list_hottest_chains(ctx),
         limits=tuple(
             [

@@ -14,7 +14,7 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement, read_rates
 from pinfold.core.directory.policy.read_rates import SERVED
 from pinfold.core.directory.records import capacity, health, migration, quotas
-from pinfold.core.directory.records.indexes import add_count
+from pinfold.core.directory.records.indexes import add_count, needs_all_replicas
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import Copy, DirectoryState, HotGroup
 from pinfold.core.errors import Refusal
@@ -98,7 +98,7 @@ def _plan_replica_drops(ctx: StepContext) -> None:
         is_warm = 8 * read_rates.read_rate_of(state, group_id) >= (
             old.rate or read_rates.ONCE_A_SECOND
         )
-        if replicas:
+        if replicas and not needs_all_replicas(state.groups[group_id], state.copies[group_id]):
             state.hot[group_id] = HotGroup(
                 old.rate,
                 ctx.now if is_warm else old.warm_at,
@@ -286,7 +286,7 @@ def _start_transfer(ctx: StepContext, group_id: GroupId, target: NodeName, task:
 def _drop_unneeded_replica(ctx: StepContext, group_id: GroupId, node: NodeName) -> None:
     """Drop an automatic replica that is no longer needed.
 
-    The replica is kept if it is pinned or the group's owner is unreachable.
+    It is kept if it is pinned, stands in for a promised copy, or the owner is unreachable.
     """
     state = ctx.state
     has_owner = any(
@@ -295,7 +295,8 @@ def _drop_unneeded_replica(ctx: StepContext, group_id: GroupId, node: NodeName) 
     for copy in (
         automatic_replicas_of(state, group_id) if has_owner and group_id in state.hot else ()
     ):
-        if copy.node == node and copy.id not in state.pinned:
+        is_needed = needs_all_replicas(state.groups[group_id], state.copies[group_id])
+        if copy.node == node and copy.id not in state.pinned and not is_needed:
             if not isinstance(
                 migration.handle_drop_replica(ctx, DropReplica(group_id, copy.id)), Refusal
             ):

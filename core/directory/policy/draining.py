@@ -6,9 +6,9 @@ In a full cluster, the least valuable groups of any node are evicted to free spa
 from __future__ import annotations
 
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.policy import eviction, placement, ranking
+from pinfold.core.directory.policy import eviction, placement, ranking, redundancy
 from pinfold.core.directory.records import capacity, health, migration
-from pinfold.core.directory.records.indexes import list_copies_after
+from pinfold.core.directory.records.indexes import list_copies_after, needs_all_replicas
 from pinfold.core.directory.records.ledger import (
     find_copy,
     gather_transition_inputs,
@@ -17,7 +17,7 @@ from pinfold.core.directory.records.ledger import (
 from pinfold.core.directory.records.table import MOVING, On
 from pinfold.core.directory.records.transitions import NULL_COPY, is_readable
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState, Group, Node
-from pinfold.core.ids import AUTHORITATIVE, NO_COPY, REPLICA, Cause, NodeName, Reason
+from pinfold.core.ids import AUTHORITATIVE, NO_COPY, Cause, CopyId, GroupId, NodeName, Reason
 
 
 def has_drain_work(state: DirectoryState, config: DirectoryConfig, node: Node) -> bool:
@@ -49,26 +49,42 @@ def advance_drain(ctx: StepContext, node: Node) -> None:
         while _evict_instead_of_moving(ctx, state.groups[group_id], node):
             if ctx.revision - first_revision >= config.housekeeping_items:
                 return
-        group, copies = state.groups[group_id], state.copies[group_id]
-        copy = find_copy(copies, copy_id)
-        if copy is None:
-            continue
-        if copy.role is REPLICA and not copy.absent:
-            # Keep the last readable copy until the owner returns or this copy is promoted.
-            if any(is_readable(other) for other in copies if other is not copy):
-                try_transition(
-                    ctx, group, On.DROP_REPLICA, copy, gather_transition_inputs(ctx, group, copy)
-                )
-        elif (
-            copy.role is AUTHORITATIVE
-            and not copy.absent
-            and group.state not in MOVING
-            and not _move_or_evict_group(ctx, group, node)
-        ):
+        if not _drain_copy(ctx, group_id, copy_id, node):
             state.futile_visits[node.name] = len(copies_here)
             return
         state.drain_after[node.name] = copy_id
         state.futile_visits[node.name] = state.futile_visits.get(node.name, 0) + 1
+
+
+def _drain_copy(ctx: StepContext, group_id: GroupId, copy_id: CopyId, node: Node) -> bool:
+    """Replace, drop or move one copy. Return False if the whole drain must wait."""
+    state = ctx.state
+    if state.groups[group_id].wanted_copies > 1:
+        repair = redundancy.repair_group(ctx, state.groups[group_id])
+        if repair is not redundancy.Repair.IDLE:
+            return repair is redundancy.Repair.PENDING
+    group, copies = state.groups[group_id], state.copies[group_id]
+    copy = find_copy(copies, copy_id)
+    if copy is None or not is_readable(copy):
+        return True
+    if needs_all_replicas(group, copies) and _is_any_node_recovering(ctx):
+        return True
+    if copy.role is AUTHORITATIVE:
+        return group.state in MOVING or _move_or_evict_group(ctx, group, node)
+    # Keep the last readable copy until the owner returns or this copy is promoted.
+    if any(is_readable(other) for other in copies if other is not copy):
+        try_transition(
+            ctx, group, On.DROP_REPLICA, copy, gather_transition_inputs(ctx, group, copy)
+        )
+    return True
+
+
+def _is_any_node_recovering(ctx: StepContext) -> bool:
+    """Return whether a node in service is degraded or has yet to send its inventory."""
+    return any(
+        node.alive and not node.draining and not capacity.can_accept_copies(ctx, name)
+        for name, node in ctx.state.nodes.items()
+    )
 
 
 def _find_drain_targets(
@@ -140,10 +156,8 @@ def _move_or_evict_group(ctx: StepContext, group: Group, node: Node) -> bool:
         refusal = migration.begin_move(ctx, group, name, cause=Cause.DRAIN, allow_pinned=True)
         if refusal is None or refusal.reason == "MoveTooSoon":
             return True
-    if not targets and any(
-        health.is_node_avoided(ctx.state, name) for name in ctx.state.nodes if name != node.name
-    ):
-        return False  # the degraded node may accept the group once it recovers
+    if not targets and _is_any_node_recovering(ctx):
+        return False  # that node may accept the group once it recovers
     if not targets and migration.try_evict_group(ctx, group, Reason.DRAINED) is None:
         ctx.increment_counter("evictions")
     elif not targets and not group.leaving:

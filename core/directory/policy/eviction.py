@@ -16,12 +16,15 @@ from pinfold.core.directory.policy import policies, ranking
 from pinfold.core.directory.policy.ranking import EXPIRY, TAIL
 from pinfold.core.directory.records import capacity, chains, health, migration, quotas
 from pinfold.core.directory.records.capacity import FUTILE_EVICTION_COUNTER
+from pinfold.core.directory.records.indexes import needs_all_replicas
 from pinfold.core.directory.records.ledger import (
+    find_authoritative_copy,
     find_copy,
     gather_transition_inputs,
     try_transition,
 )
 from pinfold.core.directory.records.table import On
+from pinfold.core.directory.records.transitions import NULL_COPY
 from pinfold.core.directory.state import NEVER_USED, SELF_KEY, Copy, Group, Rank
 from pinfold.core.ids import LOCAL, REPLICA, Cause, NodeName, Reason
 
@@ -197,11 +200,12 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
             and group.id not in state.unreachable
             and _find_replica_at_location(ctx, group, location) is None
         )
-        window = capacity.get_transfer_window(state, location, config.spill_moves_max)
+        source = (find_authoritative_copy(state.copies[group.id]) or NULL_COPY).node
+        window = capacity.get_transfer_window(state, source, config.spill_moves_max)
         if not (
             spills
-            and len(state.moves.get(location, ())) < window
-            and _spill_victim(ctx, group, location)
+            and len(state.moves.get(source, ())) < window
+            and _spill_victim(ctx, group, source)
         ):
             if spills and missing <= 0:
                 state.evicting_to_low[location] = False
@@ -296,6 +300,9 @@ def evict_least_valuable(ctx: StepContext, location: NodeName) -> bool:
 
 
 def _find_replica_at_location(ctx: StepContext, group: Group, location: NodeName) -> Copy | None:
+    """Return the group's replica at `location`, if it may be evicted without its group."""
+    if needs_all_replicas(group, ctx.state.copies[group.id]):
+        return None
     return next(
         (
             copy

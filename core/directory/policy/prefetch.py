@@ -65,7 +65,8 @@ def get_load_outcome(state: DirectoryState, group_id: GroupId, near: NodeName) -
     """Return the outcome of `Await loaded`, or "" while the load is queued or running."""
     copies = state.copies[group_id]
     if any(not copy.store and health.can_load_copy(state, copy) for copy in copies):
-        return "loaded"
+        # A reader that prefers the store would pin the store's copy again, and loop.
+        return "failed" if any(copy.store and copy.node == near for copy in copies) else "loaded"
     queue = state.prefetches.get((False, near if near in state.nodes else placement.NO_NODE), ())
     return "" if group_id in queue or _is_loading(state, group_id) else "failed"
 

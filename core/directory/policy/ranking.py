@@ -23,6 +23,7 @@ from pinfold.core.directory.records import quotas
 from pinfold.core.directory.records.indexes import (
     add_count,
     insert_sorted,
+    needs_all_replicas,
     remove_sorted,
     split_into_sublists,
 )
@@ -117,8 +118,11 @@ def compute_eviction_index_entries(
     entries: tuple[tuple[Scope, Rank], ...] = ()
     tenant, priority = spec.key.tenant, spec.priority if config.eviction == ADAPTIVE else 0
     has_quota = (config.quotas or state.tenants) and quotas.quota_of(config, tenant, state.tenants)
+    # A promised replica ranks like the authoritative copy: evicting it evicts the whole group.
+    is_promised = needs_all_replicas(group, copies)
     for copy in copies:
-        if copy.role is REPLICA and not copy.absent and copy.id not in state.pinned:
+        is_replica = copy.role is REPLICA and not copy.absent
+        if is_replica and not is_promised and copy.id not in state.pinned:
             if any(is_readable(other) for other in copies if other is not copy):
                 # A replica that was just loaded is evicted last, because its reader is coming.
                 rank = (
@@ -129,7 +133,8 @@ def compute_eviction_index_entries(
                 entries += ((copy.node, rank),)
                 if has_quota:
                     entries += (((copy.node, tenant), (rank[0], priority, *rank[1:])),)
-        if copy.role is not AUTHORITATIVE or not is_evictable(state, group, copies):
+        is_essential = copy.role is AUTHORITATIVE or (is_replica and is_promised)
+        if not is_essential or not is_evictable(state, group, copies):
             continue
         extended = state.children.get(group_id, 0) > (
             0 if copy.store or copy.absent else state.offloaded.get(group_id, 0)
@@ -144,7 +149,7 @@ def compute_eviction_index_entries(
             entries += ((copy.node, rank),)
         if has_quota or tenant in state.prioritized:
             entries += (((copy.node, tenant), (rank[0], priority, *rank[1:])),)
-        if spec.ttl_ms > 0 and config.eviction in (ADAPTIVE, "ttl"):
+        if spec.ttl_ms > 0 and not is_replica and config.eviction in (ADAPTIVE, "ttl"):
             entries += (
                 (
                     EXPIRY,

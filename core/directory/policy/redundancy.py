@@ -1,15 +1,41 @@
-"""`Replicate` with a number of copies: the directory's side of a synchronously replicated put."""
+"""Promised copies: the directory's side of a put with `copies`, and the repair of lost copies.
+
+See "Promised copies" in protocol.md.
+"""
 
 from __future__ import annotations
+
+from enum import IntEnum
+from itertools import islice
+from typing import Final
 
 from pinfold.core.answers import ItemAnswer, ReplicaAccepted
 from pinfold.core.commands import DropReplica, Replicate
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.policy import balancing, placement, ranking
+from pinfold.core.directory.policy import balancing, eviction, placement, ranking
 from pinfold.core.directory.records import capacity, health, migration, quotas
+from pinfold.core.directory.records.indexes import iter_ids_greater_than
+from pinfold.core.directory.records.ledger import (
+    find_copy,
+    gather_transition_inputs,
+    try_transition,
+)
+from pinfold.core.directory.records.table import MOVING, On
 from pinfold.core.directory.records.transitions import is_readable
+from pinfold.core.directory.state import Copy, Group
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import FREEING, INCOMING, RETIRING
+from pinfold.core.ids import FREEING, INCOMING, LOCAL, REPLICA, RETIRING, GroupId, NodeName
+
+DELAY_LEASES: Final = 2
+"""How many node leases a repair waits for an absent copy, so that a restart copies nothing."""
+
+
+class Repair(IntEnum):
+    IDLE = 0
+    """No copy is missing, or no node can take one."""
+    PENDING = 1
+    BLOCKED = 2
+    """Waiting for a transfer slot or for free space, as any other repair would."""
 
 
 def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
@@ -28,11 +54,12 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
     automatic = balancing.automatic_replicas_of(state, group.id)
     lasting = [copy for copy in readable if copy not in automatic]
     if len(lasting) >= body.copies:
+        migration.raise_wanted_copies(ctx, group, body.copies)
         return ReplicaAccepted(group.id, lasting[-1].id, ctx.next_revision(), enough=True)
     for copy in copies:
         if copy.role is INCOMING:
             return ReplicaAccepted(group.id, copy.id, ctx.next_revision())
-    slots, parent = group.spec.slots, group.spec.parent
+    slots = group.spec.slots
     if (
         0
         < quotas.quota_of(ctx.config, group.spec.key.tenant, state.tenants) * ctx.config.high
@@ -57,17 +84,7 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
             f"only {available} nodes can hold a copy: ask for fewer copies, or see `pinfold status`"
         )
         return Refusal("NodeNotReady", detail, check="enough_nodes")
-    avoid += tuple([copy.node for copy in copies if copy.role is not FREEING])
-    hosts = [state.nodes[copy.node].host for copy in readable if not copy.store]
-    same_host = tuple([node.name for node in state.nodes.values() if node.host in hosts])
-    home = next(
-        (copy.node for copy in state.copies.get(parent or group.id, ()) if copy.node not in avoid),
-        placement.NO_NODE,
-    )
-    target = body.target or placement.choose_node(
-        ctx, slots, home=home, avoid=avoid + same_host, evicting=True
-    )
-    target = target or placement.choose_node(ctx, slots, home=home, avoid=avoid, evicting=True)
+    target = body.target or _choose_node_for_copy(ctx, group, readable[0].node)
     if not target:
         # Drop automatic replicas, so that their nodes can take the requested copies.
         if automatic and lasting and not any(copy.role is RETIRING for copy in copies):
@@ -82,7 +99,10 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
             retry_after_ms=ctx.config.retry_after_ms,
         )
     pending_slots = state.pressure.get((target,), 0)
-    response = migration.begin_replication(ctx, Replicate(group.id, target, body.deadline_ms))
+    ordinal = max(body.copies, group.wanted_copies) if body.copies > 1 else 0
+    response = migration.begin_replication(
+        ctx, Replicate(group.id, target, body.deadline_ms), ordinal
+    )
     # Add these slots to those already requested at the target, so that the next tick evicts enough
     # for all refused replicas of the batch.
     if isinstance(response, Refusal) and not capacity.has_capacity(ctx, target, slots):
@@ -93,3 +113,124 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
             (target,),
         )
     return response
+
+
+def _choose_node_for_copy(ctx: StepContext, group: Group, source: NodeName) -> NodeName:
+    """Return a node without a copy of the group, if possible on another host, or ""."""
+    state, slots = ctx.state, group.spec.slots
+    avoid = (
+        *[copy.node for copy in state.copies[group.id] if copy.role is not FREEING],
+        *health.list_nodes_unable_to_reach_source(state, source),
+    )
+    hosts = [state.nodes[copy.node].host for copy in _list_staying_copies(ctx, group)]
+    same_host = tuple([node.name for node in state.nodes.values() if node.host in hosts])
+    parent_copies = state.copies.get(group.spec.parent or group.id, ())
+    home = next((copy.node for copy in parent_copies if copy.node not in avoid), placement.NO_NODE)
+    return placement.choose_node(
+        ctx, slots, home=home, avoid=avoid + same_host, evicting=True
+    ) or placement.choose_node(ctx, slots, home=home, avoid=avoid, evicting=True)
+
+
+def _list_staying_copies(ctx: StepContext, group: Group) -> list[Copy]:
+    """Return a group's readable copies on live nodes that are not draining."""
+    return [
+        copy
+        for copy in ctx.state.copies[group.id]
+        if is_readable(copy) and (node := ctx.state.nodes.get(copy.node))
+        if node.alive and not node.draining
+    ]
+
+
+def advance_repairs(ctx: StepContext, is_repair_due: bool) -> None:
+    """Follow up the finished repairs, and examine a batch of under-replicated groups.
+
+    A failed repair keeps its transfer slot until the next repair pass, which paces the retries.
+    """
+    state = ctx.state
+    for group_id, copy_id in tuple(state.repairing.items()):
+        copy = find_copy(state.copies.get(group_id, ()), copy_id)
+        if copy is not None and is_readable(copy):
+            del state.repairing[group_id]
+            repair_group(ctx, state.groups[group_id])
+        elif is_repair_due and (copy is None or copy.role is not INCOMING):
+            del state.repairing[group_id]
+    # Nodes report their copies again in each term, and after a rebuild none is recorded until then.
+    earliest = ctx.now - DELAY_LEASES * ctx.config.node_lease_ms
+    if state.started_at > earliest or (state.repair_after is None and not is_repair_due):
+        return
+    pending = iter_ids_greater_than(state.under_replicated, state.repair_after or GroupId(b""))
+    batch = list(islice(pending, ctx.config.housekeeping_items))
+    if not batch:
+        state.repair_after = None
+    for group_id in batch:
+        may_return = any(
+            copy.absent and copy.due - ctx.config.absent_limit_ms > earliest
+            for copy in state.copies[group_id]
+        )
+        outcome = repair_group(ctx, state.groups[group_id], may_copy=not may_return)
+        if outcome is Repair.BLOCKED and not is_repair_due:
+            return
+        state.repair_after = group_id
+
+
+def repair_group(ctx: StepContext, group: Group, *, may_copy: bool = True) -> Repair:
+    """Take the next step toward a group's promised copies on nodes that are in service."""
+    state, slots, tenant = ctx.state, group.spec.slots, group.spec.key.tenant
+    if group.state in MOVING:
+        return Repair.PENDING
+    if group.state is not LOCAL or group.leaving:
+        return Repair.IDLE
+    staying = _list_staying_copies(ctx, group)
+    if len(staying) >= group.wanted_copies:
+        drop_surplus_replicas(ctx, group.id)
+        return Repair.IDLE
+    source = _hand_over(ctx, group, staying)
+    if (
+        not may_copy
+        or group.id in state.repairing
+        or INCOMING in [copy.role for copy in state.copies[group.id]]
+    ):
+        return Repair.PENDING
+    if len(state.repairing) >= ctx.config.drain_moves_max:
+        return Repair.BLOCKED
+    target = source and _choose_node_for_copy(ctx, group, source)
+    if not target or (
+        quotas.exceeds_quota(state, ctx.config, tenant, slots, 1)
+        and (tenant in state.quota_pressure or not eviction.evict_for_quota(ctx, tenant, slots))
+    ):
+        return Repair.PENDING if tenant in state.quota_pressure else Repair.IDLE
+    response = migration.begin_replication(ctx, Replicate(group.id, target))
+    if not isinstance(response, ReplicaAccepted):
+        return Repair.IDLE if capacity.has_capacity(ctx, target, slots) else Repair.BLOCKED
+    state.repairing[group.id] = response.copy
+    ctx.increment_counter("repairs")
+    return Repair.PENDING
+
+
+def _hand_over(ctx: StepContext, group: Group, staying: list[Copy]) -> NodeName:
+    """Swap an absent or draining owner's role with a replica's, because only owners are copied.
+
+    Return the owner's node, or "" if no copy is readable.
+    """
+    candidates = staying or list(filter(is_readable, ctx.state.copies[group.id]))
+    if not candidates:
+        return placement.NO_NODE
+    owner = min(candidates, key=lambda copy: copy.role)
+    if owner.role is REPLICA:
+        try_transition(ctx, group, On.TAKE_OVER, owner, gather_transition_inputs(ctx, group, owner))
+    return owner.node
+
+
+def drop_surplus_replicas(ctx: StepContext, group_id: GroupId) -> None:
+    """Reduce a group to its promised copies, after a repair or after a copy has returned."""
+    group = ctx.state.groups[group_id]
+    if group.wanted_copies == 1 or group.state is not LOCAL:
+        return
+    kept = sorted(_list_staying_copies(ctx, group), key=lambda copy: copy.role)[
+        : group.wanted_copies
+    ]
+    if len(kept) == group.wanted_copies:
+        _hand_over(ctx, group, kept)
+        for copy in ctx.state.copies[group_id]:
+            if is_readable(copy) and find_copy(tuple(kept), copy.id) is None:
+                migration.handle_drop_replica(ctx, DropReplica(group_id, copy.id))

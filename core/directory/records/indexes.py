@@ -30,6 +30,7 @@ from pinfold.core.ids import (
     REPLICA,
     RETIRING,
     WRITING,
+    Cause,
     CopyId,
     GroupId,
     NodeName,
@@ -94,9 +95,11 @@ def unindex_group(state: DirectoryState, group: Group) -> None:
 def update_group_counts(
     state: DirectoryState, group: Group, copies: tuple[Copy, ...], delta: int
 ) -> None:
-    """Add a group to the counts that the eviction order depends on (1), or remove it (-1)."""
+    """Add a group to the indexes that eviction and repair depend on (1), or remove it (-1)."""
     if group.state is EVICTING or group.state is EVICTED:
         return
+    if group.wanted_copies > 1 and not group.leaving and count_spare_copies(group, copies) < 0:
+        (insert_sorted if delta > 0 else remove_sorted)(state.under_replicated, group.id)
     parent = group.spec.parent
     if group.spec.priority:
         add_count(state.prioritized, group.spec.key.tenant, delta)
@@ -112,6 +115,19 @@ def update_group_counts(
         if is_group_in_shared_store_or_unreachable(group, copies):
             add_count(state.offloaded, parent, delta)
         state.unranked[parent] = None
+
+
+def count_spare_copies(group: Group, copies: tuple[Copy, ...]) -> int:
+    """Return how many more readable copies a group has than it needs, which may be negative.
+
+    A copy in a shared store outlives any node, so it suffices alone.
+    """
+    in_store = [copy.store for copy in copies if is_readable(copy)]
+    return len(in_store) - (1 if any(in_store) else group.wanted_copies)
+
+
+def needs_all_replicas(group: Group, copies: tuple[Copy, ...]) -> bool:
+    return group.wanted_copies > 1 and count_spare_copies(group, copies) <= 0
 
 
 def is_group_in_shared_store_or_unreachable(group: Group, copies: tuple[Copy, ...]) -> bool:
@@ -321,6 +337,8 @@ def compute_group_deadlines_and_work(
         elif copy.id == group.source:
             source = copy.node
             leaving += ((copy.node, copy.slots),)
+        elif group.cause is Cause.PRESSURE and group.source != NO_COPY and group.wanted_copies > 1:
+            leaving += ((copy.node, copy.slots),)  # the spill makes this replica evictable
         if copy.due:
             due += ((copy.due, copy.id),)
     return PendingWork(

@@ -7,6 +7,7 @@ holds, orders to nodes, and the groups whose waiters must be checked.
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Any
 
 from pinfold.core import effects, orders
@@ -27,7 +28,7 @@ from pinfold.core.directory.records.table import READABLE, On, Transition
 from pinfold.core.directory.records.transitions import (
     NULL_COPY,
     Facts,
-    can_be_promoted,
+    is_intact_secondary,
     is_readable,
 )
 from pinfold.core.directory.state import (
@@ -55,6 +56,7 @@ from pinfold.core.ids import (
 from pinfold.core.reports import Part
 
 NO_COPIES: tuple[Copy, ...] = ()
+_SUCCESSION = attrgetter("absent", "role", "id")
 
 
 def find_authoritative_copy(copies: tuple[Copy, ...]) -> Copy | None:
@@ -93,9 +95,10 @@ def gather_transition_inputs(ctx: StepContext, group: Group, copy: Copy, **overr
         if is_readable(other):
             readable += 1
             readable_pins += state.pinned.get(other.id, 0)
-        if is_group_readable and other.id != copy.id and can_be_promoted(group, other):
-            if successor is None or (other.role, other.id) < (successor.role, successor.id):
-                successor = other
+        if is_group_readable and other.id != copy.id and is_intact_secondary(group, other):
+            successor = min(successor or other, other, key=_SUCCESSION)
+    if successor is not None and successor.absent and group.target not in (NO_COPY, copy.id):
+        successor = None  # the move may still deliver a readable copy
     now = ctx.now
     facts = Facts(
         ctx.revision + 1,

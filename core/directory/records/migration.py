@@ -187,6 +187,8 @@ def _make_incoming_copy(
     ordinal: int = 0,
 ) -> Copy:
     state, config = ctx.state, ctx.config
+    if not ordinal and group.wanted_copies > 1:
+        ordinal = group.wanted_copies  # so that a rebuild from the nodes recovers the number
     copy_id = CopyId(state.meta.shard, ctx.revision + 1, ordinal)
     tier = Tier.REMOTE_SSD if store else Tier.DRAM
     incarnation = 0 if store else state.nodes[target].incarnation
@@ -266,6 +268,12 @@ def choose_replica_node(ctx: StepContext, group: Group) -> NodeName:
         ):
             return name
     return NodeName("")
+
+
+def raise_wanted_copies(ctx: StepContext, group: Group, copies: int) -> None:
+    if copies > group.wanted_copies:
+        facts = gather_transition_inputs(ctx, group, NULL_COPY, wanted_copies=copies)
+        try_transition(ctx, group, On.PROMISE, NULL_COPY, facts)
 
 
 def handle_drop_replica(ctx: StepContext, body: DropReplica) -> ItemAnswer | Refusal:

@@ -47,6 +47,8 @@ class On(IntEnum):
 
     The copy's role is REPLICA if it has the record's content, and otherwise AUTHORITATIVE.
     """
+    PROMISE = 18
+    TAKE_OVER = 19
 
 
 Predicate = Callable[[Group, Copy, Facts], bool]
@@ -171,6 +173,8 @@ REPLICATE             = Rule(On.REPLICATE,    INCOMING,      (_NOT_LEAVING, _HAS
 REPLICA_DONE          = Rule(On.COPY_DONE,    REPLICA,       (_IS_INCOMING, _MANIFEST_OK),                                     t.finish_replica,        None,                  ("wake",))
 REPLICA_ABORTED       = Rule(On.ENDED,        REPLICA,       (_IS_INCOMING,),                                                  t.abort_replica,         None,                  ("Free",))
 DROP_REPLICA          = Rule(On.DROP_REPLICA, None,          _CAN_DROP,                                                        t.retire_replica)
+PROMISE               = Rule(On.PROMISE,      None,          (),                                                               t.set_wanted_copies)
+TAKE_OVER             = Rule(On.TAKE_OVER,    REPLICA,       (_IS_READABLE,),                                                  t.transfer_ownership,    t.demote_authoritative_copy,    ("wake",))
 DEFER_EVICTION        = Rule(On.LEAVE,        None,          (),                                                               t.defer_eviction)
 EVICT                 = Rule(On.EVICT,        None,          (_EPOCH_OK, _UNPINNED, _UNREFERENCED),                            t.start_eviction,        t.retire_or_free_copy_of_evicted_group,        ("Free", "wake"))
 OWNER_GONE            = Rule(On.GONE,         AUTHORITATIVE, (),                                                               t.remove_authoritative_copy,      t.promote_after_loss,  ("Free", "lose", "wake"))
@@ -209,6 +213,7 @@ READABLE_RULES: Final[dict[Rule, NextStates]] = {
     **dict.fromkeys(
         (
             REF,
+            PROMISE,
             DEFER_EVICTION,
             REPLICATE,
             REPLICA_DONE,
@@ -249,6 +254,7 @@ STATE_RULES: Final[dict[State, dict[Rule, NextStates]]] = {
         RECREATE: (WRITING,),
         PIN: SAME_STATE,
         MOVE_OUT: (MIGRATING_OUT,),
+        TAKE_OVER: STABLE_STATES,
         **STABLE_RULES,
         OWNER_GONE: (*STABLE_STATES, *EVICTION_STATES),
         **NODE_OWNER_RULES,

@@ -61,7 +61,8 @@ class Facts:
     - `refs`: the live refs on the group.
     - `others`, `readable`: the number of other copies, and of readable copies.
     - `newest`: the highest revision in the ID of another copy that is not FREEING.
-    - `promote`: the copy to promote if the authoritative one is lost, or NO_COPY.
+    - `promote`: the copy to promote if the authoritative one is lost, or NO_COPY. It is absent only
+      if the group would otherwise be lost.
     - `promote_store`: that copy is in a shared store.
     - `gone`: the affected copy no longer exists.
     - `wanted_epoch`: the epoch that the caller expects, or 0 for any.
@@ -97,6 +98,7 @@ class Facts:
     backoff_ms: int = 0
     incarnation: int = 0
     writer: SessionId = SessionId(0)
+    wanted_copies: int = 1
 
 
 def with_new_epoch(
@@ -182,17 +184,18 @@ def is_readable(copy: Copy) -> bool:
     return (copy.role is AUTHORITATIVE or copy.role is REPLICA) and not copy.absent
 
 
+def is_intact_secondary(group: Group, copy: Copy) -> bool:
+    """Like `can_be_promoted`, but the copy may be absent."""
+    return (copy.role is REPLICA or copy.role is RETIRING) and copy.id.revision >= group.created
+
+
 def can_be_promoted(group: Group, copy: Copy) -> bool:
     """Return whether a copy can become authoritative without a transfer.
 
     A RETIRING copy can. A FREEING copy never can, because its `Free` may have been sent. A copy
     older than the last `Create` may hold different bytes.
     """
-    return (
-        (copy.role is REPLICA or copy.role is RETIRING)
-        and not copy.absent
-        and copy.id.revision >= group.created
-    )
+    return is_intact_secondary(group, copy) and not copy.absent
 
 
 def is_target(group: Group, copy: Copy, facts: Facts) -> bool:
@@ -399,6 +402,18 @@ def retire_authoritative_copy(
     group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
 ) -> Copy | None:
     return with_role(other, RETIRING, facts.grace_due) if other.role is AUTHORITATIVE else other
+
+
+def demote_authoritative_copy(
+    group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
+) -> Copy | None:
+    return with_role(other, REPLICA) if other.role is AUTHORITATIVE else other
+
+
+def set_wanted_copies(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+    after = with_new_version(group)
+    after.writer = SessionId(-facts.wanted_copies)
+    return after, copy
 
 
 def transfer_ownership(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:

@@ -209,6 +209,7 @@ def _adopt_copy(ctx: StepContext, location: NodeName, store: bool, entry: Invent
         is not None
     ):
         return False
+    migration.raise_wanted_copies(ctx, state.groups[group.id], entry.copy.ordinal)
     ctx.increment_counter("copies_adopted")
     if state.used[location] > capacity.capacity_of(ctx, location):
         state.shrunk[location] = None

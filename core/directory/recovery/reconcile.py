@@ -11,6 +11,7 @@ from typing import Final
 from pinfold.core import orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership
+from pinfold.core.directory.policy import redundancy
 from pinfold.core.directory.records import capacity, migration
 from pinfold.core.directory.records.indexes import (
     does_inventory_entry_match_record,
@@ -71,7 +72,7 @@ def on_report(ctx: StepContext, event: Report) -> None:
     if node is None:
         membership.refuse_incarnation(ctx, event.node, event.incarnation)
         return
-    if ctx.state.prefetches:
+    if ctx.state.prefetches or ctx.state.repairing:
         ctx.request_tick(ctx.now)
     for fact in event.facts:
         refusal = _apply_node_report_item(ctx, node, fact)
@@ -469,6 +470,7 @@ def _reconcile_verified_copy(
             gather_transition_inputs(ctx, group, copy, incarnation=node.incarnation),
         )
         ctx.increment_counter("returns")
+        redundancy.drop_surplus_replicas(ctx, group.id)
     _update_tier_hint(ctx, copy, inventory_entry.tier)
 
 

@@ -53,6 +53,11 @@ def starting_revision_for_time(nanoseconds: int) -> int:
     return 0 if floor >> REVISION_BITS else floor
 
 
+def is_restored_term(term: int) -> bool:
+    """Return whether a term follows a restore, which derives the term from the clock."""
+    return term > 2**40
+
+
 def fence_sessions_and_nodes(ctx: StepContext) -> None:
     """End all sessions and registrations, which may have advanced since the backup."""
     state = ctx.state

@@ -143,6 +143,27 @@ def create_hot_spot(run: Run, client: int, group: int, flag: int) -> None:
         run.world.counts.increment("hot spots replicated")
 
 
+def put_copies(run: Run, client: int, group: int, which: int) -> None:
+    """Put a group with two copies, or sometimes three."""
+    if CLIENTS[client] in run.world.members:
+        run.world.counts.increment("puts with copies")
+        run.submit_put(CLIENTS[client], group, NodeName(""), False, TIMEOUTS_MS[3], 2 + which // 13)
+
+
+def retire_node(run: Run, client: int, node: int, flag: int) -> None:
+    """Crash a node for longer than its lease, then drain each dead node, or forget it if `flag`."""
+    world, names = run.world, run.world.shape.node_names
+    victim = names[node % len(names)]
+    if f"node/{victim}" in world.members:
+        world.crash_node(f"node/{victim}")
+        world.after(world.shape.scale_duration_ms(3_000), lambda: world.revive_node(victim))
+    advance_time_by_long_pause(run, 1_400)
+    nodes = {} if run.world.directory is None else run.world.directory.state.nodes
+    for name in [name for name, node in nodes.items() if not node.alive]:
+        run.world.counts.increment("dead nodes drained")
+        _submit_command(run, client, commands.Drain(name, forget=bool(flag)))
+
+
 @set_action_name("pin")
 def pin_group(run: Run, client: int, group: int, policy: int, place: int) -> None:
     """Pin a copy of a group.

@@ -25,6 +25,8 @@ from pinfold.verify.simulator.actions import (
     Action,
     create_hot_spot,
     purge_groups,
+    put_copies,
+    retire_node,
     select_node_process,
     set_action_name,
 )
@@ -617,6 +619,8 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
         "folders without a mark refused",
     ),
     create_hot_spot: ("hot spots replicated",),
+    put_copies: ("puts with copies",),
+    retire_node: ("dead nodes drained",),
 }
 """For each fault, the names of the `faulty_io.FaultCounts` counters that prove it took effect."""
 

@@ -27,6 +27,7 @@ from pinfold.core.client.calls import (
 )
 from pinfold.core.client.get import needs_pin
 from pinfold.core.client.routes import is_copy_current
+from pinfold.core.directory.handlers.purging import make_purge_id
 from pinfold.core.events import ProcessExited
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import (
@@ -57,6 +58,9 @@ from pinfold.verify.simulator.world import World
 BLOCK_BYTES = 16
 GROUPS = 6
 CLIENTS = ("client/a", "client/b")
+UNUSED_TENANT = "unused"
+UNUSED_PURGE = make_purge_id(UNUSED_TENANT, "", "")
+"""The name of a purge that matches no group."""
 ENGINE = Peer("client/engine")
 """A simulated engine, which accesses node memory directly under guards."""
 BURST_CLIENT = Peer("client/crowd")
@@ -391,7 +395,8 @@ class Run:
             self.seen[client] = max(self.seen[client], (outcome.term, outcome.revision))
         if isinstance(value, answers.Awaited) and value.outcome == "purged":
             awaited: Any = call.op
-            self._check_no_copy_survives_purge(self.purges.get(awaited.query.node, -1))
+            self.world.counts.increment("purges to the last byte")
+            self.check_no_copy_survives_purge(self.purges.get(awaited.query.node, -1), "LIN-1")
         if isinstance(value, answers.BatchAnswer):
             for command, item in zip(body.items, value.items, strict=True):
                 self._on_command_response(client, command, item)
@@ -491,24 +496,24 @@ class Run:
             self.moves[client][response.group] = response.move
         elif isinstance(response, answers.EvictAccepted) and not response.waiting:
             self._record_eviction(response)
-        elif isinstance(response, answers.PurgeAccepted):
+        elif isinstance(response, answers.PurgeAccepted) and response.purge != UNUSED_PURGE:
             self.purges[response.purge] = response.revision
             self.world.counts.increment("purges")
             wait = commands.Await(Peer(""), "", "purged", node=NodeName(response.purge))
             self.submit_call(client, Ask(wait), self.world.shape.scale_duration_ms(10_000))
 
-    def _check_no_copy_survives_purge(self, since: int) -> None:
+    def check_no_copy_survives_purge(self, since: int, invariant: str) -> None:
         """Check that no copy from before a completed purge remains, even on an unreachable node."""
-        self.world.counts.increment("purges to the last byte")
         places = {
             f"the memory of {process.address}": process.tiers[Tier.DRAM]
             for process in self.world.nodes()
+            if process.machine.config.name not in self.world.abandoned
         }
         for place, tier in {**places, **self.world.disks, "the store": self.world.remote}.items():
             old = [copy for copy in tier.copies() if copy.revision <= since]
-            if old:
+            if old and place.removeprefix("node/") not in self.world.abandoned:
                 raise make_violation(
-                    "LIN-1", f"a purge is reported complete, but {place} has {old}"
+                    invariant, f"a purge is reported complete, but {place} has {old}"
                 )
 
     def _record_eviction(self, response: answers.EvictAccepted) -> None:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from pinfold.core.client import Client
 from pinfold.core.client.state import audit_client_state
+from pinfold.core.commands import Command, Drain
 from pinfold.core.directory import Directory
 from pinfold.core.directory.invariants import check_state_never_regresses
 from pinfold.core.directory.state import DirectoryState
@@ -80,6 +81,9 @@ def _check_directory_step_invariants(
             and current.boot == previous.boot
         ):
             world.counts.increment("lapses and returns in one boot")
+    if isinstance(event, Command) and isinstance(event.body, Drain) and event.body.on:
+        if (node := after.nodes.get(event.body.node)) and not node.alive:
+            world.abandoned.add(node.name)
     check_losses_are_real_and_evictions_unheld(world, event, before, after)
     if type(event) is Tick:
         check_no_lease_expires_with_renewal_queued(process.loop, before, after)

@@ -15,12 +15,13 @@ from pinfold.core.client.calls import CloseSessionOp, Do, Done, ReadRoute
 from pinfold.core.client.state import SessionPhase
 from pinfold.core.directory import Directory
 from pinfold.core.directory.records.holds import iter_holds
+from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DirectoryState, Owner
-from pinfold.core.ids import HoldKind, NodeName, Role, SessionId
+from pinfold.core.ids import HoldKind, NodeName, Role, SessionId, State
 from pinfold.verify.history import check as history_check
 from pinfold.verify.simulator.checks import check_loaded_records_match_committed, make_violation
 from pinfold.verify.simulator.config import SIBLING_CLIENTS, STORE
-from pinfold.verify.simulator.model import CLIENTS, GrantedHold, Run
+from pinfold.verify.simulator.model import CLIENTS, UNUSED_TENANT, GrantedHold, Run
 
 SETTLE_MS = 15_000
 """The time limit for quiescence, long enough for all leases, deadlines and backoff to expire."""
@@ -49,23 +50,67 @@ def quiesce_and_check(run: Run) -> None:
     check_pinned_copies_readable(run)
     release_all_holds(run)
     _advance_until(run, "all holds are released", _list_unreleased_holds)
+    _check_repairs_and_drain(run)
     close_sessions(run)
     _advance_until(run, "nothing is left over", _list_cleanup_blockers)
+    _advance_until(
+        run, "purges end", lambda run: list(_directory_state(run).purge_passes), "PURGE-1"
+    )
+    run.world.abandoned.clear()
+    for purge in _directory_state(run).purges.values():
+        if purge.tenant != UNUSED_TENANT:
+            run.check_no_copy_survives_purge(purge.last, "PURGE-1")
     _check_metadata_store_matches_directory(run)
     _check_tiers_match_node_records(run)
     _check_client_history(run)
 
 
-def _advance_until(run: Run, goal: str, find_blockers: Any) -> None:
+def _check_repairs_and_drain(run: Run) -> None:
+    """Check that promised copies return, and that a drain ends and preserves them (REPL-1)."""
+
+    def list_short_groups(run: Run) -> list[str]:
+        state = _directory_state(run)
+        nodes = sum(not node.draining for node in state.nodes.values())
+        return [
+            f"group {group.id.hex()[:6]} lacks a copy"
+            for group in state.groups.values()
+            if group.state is State.LOCAL
+            and sum(map(is_readable, state.copies[group.id])) < min(group.wanted_copies, nodes)
+        ]
+
+    if all(group.wanted_copies == 1 for group in _directory_state(run).groups.values()):
+        return
+    _advance_until(run, "promised copies return", list_short_groups, "REPL-1")
+    name = NodeName(run.world.shape.node_names[0])
+    run.submit_call(OPERATOR, Do(commands.Drain(name)), 5_000)
+    _advance_until(
+        run, "a drain ends", lambda run: list(_directory_state(run).copies_at.get(name, ()))
+    )
+    _advance_until(run, "a drain preserves copies", list_short_groups, "REPL-1")
+    run.submit_call(
+        OPERATOR, Do(commands.Purge(UNUSED_TENANT)), 5_000
+    )  # must not wait for the node
+    _advance_until(
+        run,
+        "a purge starts",
+        lambda run: (
+            []
+            if UNUSED_TENANT in {purge.tenant for purge in _directory_state(run).purges.values()}
+            else ["no record"]
+        ),
+    )
+
+
+def _advance_until(run: Run, goal: str, find_blockers: Any, invariant: str = "LIVE-1") -> None:
     """Advance time until `find_blockers` returns an empty list.
 
-    Raises a LIVE-1 violation with the remaining blockers after `SETTLE_MS`.
+    Raises a violation with the remaining blockers after `SETTLE_MS`.
     """
     deadline = run.world.now + run.world.shape.scale_duration_ms(SETTLE_MS)
     while blockers := find_blockers(run):
         if run.world.now >= deadline:
             raise make_violation(
-                "LIVE-1", f"not reached within {SETTLE_MS} ms: {goal}: {blockers[:6]}"
+                invariant, f"not reached within {SETTLE_MS} ms: {goal}: {blockers[:6]}"
             )
         run.world.advance(run.world.shape.scale_duration_ms(250))
 

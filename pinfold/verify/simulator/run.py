@@ -21,8 +21,10 @@ from pinfold.verify.simulator.actions import (
     evict_group,
     get_group,
     purge_groups,
+    put_copies,
     put_group,
     release_hold,
+    retire_node,
 )
 from pinfold.verify.simulator.config import (
     NETWORK_FAULT_LEVELS,
@@ -143,6 +145,15 @@ _HOT: Final[dict[Action, int]] = {
 }
 _HOT_SHAPE: Final = {"nodes": 3, "dram": 16, "quota": 60, "balance_mib_per_s": 1}
 
+_COPIES: Final[dict[Action, int]] = {
+    put_copies: 30,
+    retire_node: 3,
+    purge_groups: 1,
+    fault_actions.crash_directory: 1,
+    fault_actions.crash_node: 5,
+    fault_actions.partition_node: 4,
+}
+
 PROFILES: Final[dict[str, Profile]] = {
     each.name: each
     for each in (
@@ -193,6 +204,7 @@ PROFILES: Final[dict[str, Profile]] = {
             {"wire": _QUIET, "memory": True, "ssd": 0},
         ),
         Profile("hot", "hot spots, with crashes and partitions", _HOT, _HOT_SHAPE),
+        Profile("copies", "repairs, purges and retired nodes", _COPIES, {"nodes": 3}),
         Profile(
             "storm",
             "all faults except device faults",

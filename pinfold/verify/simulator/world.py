@@ -105,6 +105,8 @@ class World(VirtualTime):
         # Copies whose data an injected fault corrupted, deleted or made unreadable.
         self.damaged: dict[CopyId, None] = {}
         self.remote = SimTier(self.counts, self.damaged, durable=True)
+        self.abandoned: set[str] = set()
+        """The nodes that were drained while dead. Purges reach them only when they return."""
         self.checks: list[Callable[[], None]] = []
         self.on_reply = on_reply
         self.on_message: dict[str, Callable[[Any], None]] = {}

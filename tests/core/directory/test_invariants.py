@@ -23,6 +23,7 @@ from pinfold.core.ids import (
     HoldId,
     HoldKind,
     NodeName,
+    Reason,
     Role,
     SessionId,
     State,
@@ -218,6 +219,11 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
         "ordered",
         lambda w: w.state.ordered.update({CopyId(0, 1, 9): 3}),
     ),
+    "a needless repair": (
+        "REPL-1",
+        "under-replicated",
+        lambda w: w.state.under_replicated.append([A]),
+    ),
     "a tier of nothing": (
         "DUR-1",
         "hints",
@@ -324,6 +330,26 @@ def test_state_that_goes_backward_between_steps_violates_invariant(name: str) ->
     assert caught.value.invariant == invariant
 
 
+@pytest.mark.parametrize("invariant", ["REPL-1", "REPL-2"])
+def test_broken_promise_violates_invariant(invariant: str) -> None:
+    world = DirectoryHarness()
+    world.put("A")
+    world.add_replica("A", N2)
+    world.execute(commands.Replicate(A, NodeName(""), copies=2))
+    world.send_heartbeat(N2, last=True)
+    before = world.state.copy()
+    if invariant == "REPL-1":
+        overwrite_group_record_fields(world, writer=0)
+    else:
+        world.state.meta = evolve(world.state.meta, revision=world.state.meta.revision + 1)
+        overwrite_copy_record_fields(world, 0, role=Role.FREEING)
+        overwrite_group_record_fields(
+            world, state=State.EVICTING, reason=Reason.LOST, epoch=world.state.meta.revision
+        )
+    with pytest.raises(InvariantViolation, match=invariant):
+        check_state_never_regresses(before, world.state)
+
+
 def test_reviving_a_copy_being_freed_violates_invariant() -> None:
     world = DirectoryHarness()
     world.put("A")
@@ -341,6 +367,7 @@ def test_every_directory_invariant_has_test_case_that_violates_it() -> None:
     COPY-2 check first.
     """
     raised = {case[0] for case in (*CORRUPTIONS.values(), *REGRESSIONS.values())}
+    raised.add("REPL-2")  # by test_broken_promise_violates_invariant
     directory_checks = {
         name: [check for check in listed.checks if check.__module__ == invariants.__name__]
         for name, listed in INVARIANTS.items()

@@ -162,6 +162,16 @@ class TransitionSetup:
             node, [evolve(make_inventory_entry(copy, manifest=manifest), spec=make_spec("A"))]
         )
 
+    def promise_two_copies(self, transition: Transition) -> None:
+        assert self.world.execute(
+            commands.Replicate(group_id_of("A"), NodeName(""), copies=2)
+        ).enough
+
+    def drain_owner_of_two_copies(self, transition: Transition) -> None:
+        self.promise_two_copies(transition)
+        self.world.execute(commands.Drain(N1))
+        self.world.tick()
+
     def defer_eviction(self, transition: Transition) -> None:
         if transition.state is not State.WRITING:
             self.world.ref("A")
@@ -197,6 +207,8 @@ TRIGGERS: dict[On, Callable[[TransitionSetup, Transition], object]] = {
         commands.DropReplica(group_id_of("A"), setup.replica)
     ),
     On.DELETE: TransitionSetup.delete_record,
+    On.PROMISE: TransitionSetup.promise_two_copies,
+    On.TAKE_OVER: TransitionSetup.drain_owner_of_two_copies,
 }
 """For each event, the commands, reports or passage of time that trigger it."""
 
