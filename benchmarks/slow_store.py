@@ -134,7 +134,9 @@ def put_and_move(endpoint: str, size: int, start: int, chain: Chain) -> None:
         assert not store_chain(engine, chain[: first + step], first, size)
         keys = chain[max(first, start) : first + step]
         # SeaweedFS delays or fails writes while it adds volumes.
-        while routes := [route for route in engine.locate(keys).routes if route.address]:
+        while routes := [
+            route for route in engine.locate(keys, prefix=False).routes if route.address
+        ]:
             with suppress(pinfold.CallFailed):
                 for move in [engine.move_cache(route.group, STORE) for route in routes]:
                     engine.await_settled(move.group, move.move)
