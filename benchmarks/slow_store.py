@@ -134,12 +134,17 @@ def put_and_move(endpoint: str, size: int, start: int, chain: Chain) -> None:
         assert not store_chain(engine, chain[: first + step], first, size)
         keys = chain[max(first, start) : first + step]
         # SeaweedFS delays or fails writes while it adds volumes.
-        while routes := [
-            route for route in engine.locate(keys, prefix=False).routes if route.address
+        deadline = time.monotonic() + 60
+        while keys := [
+            key
+            for key, route in zip(keys, engine.locate_chain(keys, new_request=False), strict=True)
+            if route is None or route.address
         ]:
+            assert time.monotonic() < deadline, "the bucket accepts no writes"
             with suppress(pinfold.CallFailed):
-                for move in [engine.move_cache(route.group, STORE) for route in routes]:
+                for move in [engine.move_cache(key, STORE) for key in keys]:
                     engine.await_settled(move.group, move.move)
+            time.sleep(0.01)
 
 
 def put_at_rate(endpoint: str, chains: Sequence[Chain], chunks_per_s: float) -> tuple[int, float]:
