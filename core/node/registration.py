@@ -278,8 +278,11 @@ def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False
         if ctx.state.shared_reads
         else ()
     )
-    for copy, _ in reads:
-        del ctx.state.reads[copy]
+    if len(reads) == len(ctx.state.reads):
+        ctx.state.reads.clear()  # much faster
+    else:
+        for copy, _ in reads:
+            del ctx.state.reads[copy]
     ctx.state.links[link.shard] = evolve(link, heartbeat_at=ctx.now + config.heartbeat_ms)
     ctx.send(
         link.peer,

@@ -264,11 +264,13 @@ def test_cluster_survives_expiry_and_store_faults(bucket_url):
         assert move_to_bucket(0)
         wait_until(lambda: len(cache.describe(make_key(0)).copies) == 1, "only the object is left")
         raw.remove(*[name for name in raw.names() if name != "mark"])
-        with pytest.raises(pinfold.CallFailed, match=r"NotFound|Evicted|Lost"):
+        with pytest.raises(pinfold.CallFailed, match=r"reason LOST|UnknownGroup"):
             cache.get_cache(make_key(0))
         assert move_to_bucket(0), "it can be stored again at once"
+        (_,) = stored = [name for name in raw.names() if name.endswith(".blocks")]
         with cluster.fill_disk("cold"):
-            assert not move_to_bucket(1)
+            move_to_bucket(1)
+            assert [name for name in raw.names() if name.endswith(".blocks")] == stored
         cluster.terminate("n1")
         raw.remove("mark")
         cluster.restart("n1")
