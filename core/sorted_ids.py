@@ -19,7 +19,7 @@ def insert_sorted(sublists: list[list[Id]], item: Id) -> None:
         sublists.append([item])
         return
     position = len(sublists) - 1
-    if sublists[position][0] > item:
+    if sublists[position][0] > item:  # type: ignore[operator]
         position = max(0, bisect_right(sublists, item, key=_first) - 1)
     sublist = sublists[position]
     insort(sublist, item)

@@ -21,7 +21,7 @@ class SplitTable(MutableMapping[Any, Any]):
     `old` gets no new keys, so it is never resized.
     """
 
-    def __init__(self, old: dict[Any, Any]) -> None:
+    def __init__(self, old: MutableMapping[Any, Any]) -> None:
         self._old, self._size = old, len(old)
         self._parts: list[dict[Any, Any]] = [{} for _ in range(PARTS)]
 
@@ -39,7 +39,7 @@ class SplitTable(MutableMapping[Any, Any]):
         self._size += key not in part
         part[key] = value
 
-    def pop(self, key: Any, *default: Any) -> Any:  # type: ignore[override]
+    def pop(self, key: Any, *default: Any) -> Any:
         part = self._old if key in self._old else self._parts[hash(key) % PARTS]
         self._size -= key in part
         return part.pop(key, *default)
@@ -81,7 +81,7 @@ class LinkedTable(MutableMapping[Any, Any]):
         last = self._root[0]
         self._links[key] = last[1] = self._root[0] = [last, self._root, key, value]
 
-    def pop(self, key: Any, *default: Any) -> Any:  # type: ignore[override]
+    def pop(self, key: Any, *default: Any) -> Any:
         if link := self._links.pop(key, None):
             link[0][1], link[1][0] = link[1], link[0]
             return link[3]

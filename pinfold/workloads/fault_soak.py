@@ -62,6 +62,12 @@ def _slow_dns_and_kill_node(cluster: ChaosCluster, node: str, _other: str) -> No
     cluster.kill(node)  # the node's peers now resolve its address repeatedly
 
 
+def _slow_store(cluster: ChaosCluster, *_: str) -> None:
+    # A store counts as slow once a transfer takes 10 s. One to a bucket makes fewer calls.
+    is_bucket = isinstance(cluster.config.settings.stores[STORE].path, str)
+    cluster.slow_disk(STORE, ms=5_000 if is_bucket else 1_000)
+
+
 def _make_node_and_directory_scenarios(
     inject: Callable[[ChaosCluster, str], object],
 ) -> list[FaultScenario]:
@@ -102,9 +108,7 @@ SCENARIOS: Final[dict[str, list[FaultScenario]]] = {
     "slow-disk": [FaultScenario("{a}", lambda cluster, a, _: cluster.slow_disk(a, ms=500))],
     "hung-disk": _make_node_and_directory_scenarios(ChaosCluster.hang_disk),
     "full-disk": _make_node_and_directory_scenarios(ChaosCluster.fill_disk),
-    "slow-store": [
-        FaultScenario(STORE, lambda cluster, *_: cluster.slow_disk(STORE, ms=1_000), STORE)
-    ],
+    "slow-store": [FaultScenario(STORE, _slow_store, STORE)],
     "hung-store": [FaultScenario(STORE, lambda cluster, *_: cluster.hang_disk(STORE), STORE)],
     "full-store": [FaultScenario(STORE, lambda cluster, *_: cluster.fill_disk(STORE), STORE)],
     "slow-dns": [FaultScenario("{a}, killed", _slow_dns_and_kill_node)],
