@@ -49,17 +49,18 @@ def test_shrunk_node_evicts_only_after_all_copies_have_returned():
     world = DirectoryHarness(housekeeping_items=2, eviction="lru")
     for name in "ABCDEFGH":
         world.put(name)
-    world.execute(commands.Unpin(world.pin("A")))
+    for name in "ACD":
+        world.execute(commands.Unpin(world.pin(name)))
     world.ref("B")
     world.send_heartbeat(N1, last=True)
     for _ in range(5):
         world.tick()
-    world.step(Register(N1, "b2", Peer("node/n1"), 4, over=world.incarnation_of(N1)))
+    world.step(Register(N1, "b2", Peer("node/n1"), 5, over=world.incarnation_of(N1)))
     world.send_inventory(N1)
     for _ in range(10):
         world.tick()
     kept = "".join(name for name in "ABCDEFGH" if world.is_in_state(name, State.LOCAL))
-    assert kept in ("ABH", "ABGH")
+    assert kept in ("ABCD", "ABCDH")
 
 
 def test_expired_object_can_be_stored_again_at_once():
