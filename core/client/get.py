@@ -344,11 +344,12 @@ def _on_route_received(ctx: StepContext, record: CallRecord, route: answers.Rout
         load_from_shared_store(ctx, release_call_resources(ctx, record), route)
 
 
-def _await_load(ctx: StepContext, record: CallRecord, slices: int = 1) -> None:
+def _await_load(ctx: StepContext, record: CallRecord) -> None:
     """Wait in the directory's queue of loads from shared stores."""
     op = record.op
     assert isinstance(op, GetGroup)
     record = ctx.update_call(record, step="load")
+    slices = 1 + len(ctx.state.calls) // 32  # all chunks of a long prompt poll, so each does rarely
     long_poll_for_copy_condition(
         ctx, record, "loaded", op.group, NO_COPY, node=_get_preferred_node(ctx, op), slices=slices
     )
@@ -357,7 +358,7 @@ def _await_load(ctx: StepContext, record: CallRecord, slices: int = 1) -> None:
 def _on_load_outcome(ctx: StepContext, record: CallRecord, outcome: str) -> None:
     """Read a loaded group. A failed load uses an attempt, and the last asks for a replica."""
     if outcome == "timeout":
-        _await_load(ctx, record, slices=4)  # all chunks of a long prompt poll
+        _await_load(ctx, record)
     else:
         attempt = 0 if outcome == "loaded" and not record.rotten else record.attempt + 1
         start_read_attempt(ctx, ctx.update_call(record, attempt=attempt))
