@@ -15,6 +15,17 @@ PARTS: Final = 251
 T = TypeVar("T", bound=MutableMapping[Any, Any])
 
 
+def _hash_key(key: Any) -> int:
+    """Return a key's part. Unlike `hash`, this is equal in all processes, and so is the order."""
+    if isinstance(key, bytes):
+        return int.from_bytes(key) % PARTS
+    if isinstance(key, tuple):  # the middle field of a copy or hold ID is a counter
+        return _hash_key(key[1]) if len(key) == 3 else sum(map(_hash_key, key)) % PARTS
+    if isinstance(key, str):
+        return _hash_key(key.encode(errors="replace"))
+    return key % PARTS if isinstance(key, int) else 0
+
+
 class SplitTable(MutableMapping[Any, Any]):
     """A table that takes over the dict `old`, and spreads new keys over small dicts by hash.
 
@@ -26,21 +37,21 @@ class SplitTable(MutableMapping[Any, Any]):
         self._parts: list[dict[Any, Any]] = [{} for _ in range(PARTS)]
 
     def __getitem__(self, key: Any) -> Any:
-        return (self._old if key in self._old else self._parts[hash(key) % PARTS])[key]
+        return (self._old if key in self._old else self._parts[_hash_key(key)])[key]
 
     def get(self, key: Any, default: Any = None) -> Any:
-        return (self._old if key in self._old else self._parts[hash(key) % PARTS]).get(key, default)
+        return (self._old if key in self._old else self._parts[_hash_key(key)]).get(key, default)
 
     def __contains__(self, key: Any) -> bool:
-        return key in self._old or key in self._parts[hash(key) % PARTS]
+        return key in self._old or key in self._parts[_hash_key(key)]
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        part = self._old if key in self._old else self._parts[hash(key) % PARTS]
+        part = self._old if key in self._old else self._parts[_hash_key(key)]
         self._size += key not in part
         part[key] = value
 
     def pop(self, key: Any, *default: Any) -> Any:
-        part = self._old if key in self._old else self._parts[hash(key) % PARTS]
+        part = self._old if key in self._old else self._parts[_hash_key(key)]
         self._size -= key in part
         return part.pop(key, *default)
 

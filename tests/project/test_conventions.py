@@ -207,8 +207,6 @@ def test_core_calls_no_nondeterministic_builtin() -> None:
         if isinstance(node, ast.Call)
         and isinstance(node.func, ast.Name)
         and node.func.id in CORE_BANNED_CALLS
-        # The hash only picks a part of a table whose order no step depends on.
-        and (path.name, node.func.id) != ("split_tables.py", "hash")
     ]
     assert violations == []
 
