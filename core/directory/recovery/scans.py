@@ -69,7 +69,7 @@ def _remove_or_recheck_copies_missing_from_scan(
 
     Remove those that are known to be gone, and return those that must first be looked up by name.
     """
-    state, missing = ctx.state, []
+    state, missing = ctx.state, list[CopyId]()
     for copy_id in chain.from_iterable(map(tuple, listing.unseen.copy())):
         if len(missing) == LOOKUPS_MAX:
             break
