@@ -16,6 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTEST_FLAGS ?=
 DEMO_FLAGS   ?=
 SOAK_FLAGS   ?=
+MONTH_FLAGS  ?=
 BENCH_FLAGS  ?=
 PROVE_FLAGS  ?=
 SPEC_FLAGS   ?=
@@ -24,7 +25,7 @@ MUTANT_FLAGS ?=
 MUTATION_FLAGS ?=
 FIND_FLAGS ?=
 
-.PHONY: setup newest demo soak test torch transformers demo-transformers gpu engines format lint types explore check check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
+.PHONY: setup newest demo soak month test torch transformers demo-transformers gpu engines format lint types explore check check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
 
 setup: $(STAMP)
 
@@ -56,6 +57,10 @@ demo: $(STAMP)
 # A 20-minute soak test with default settings and continuous faults (docs/workloads.md). SOAK_FLAGS="--minutes 120 --seed 7"
 soak: $(STAMP)
 	$(BIN)/pinfold soak $(SOAK_FLAGS)
+
+# A month of routine work on a full site under load (docs/chaos.md). Needs etcd, weed and openssl. MONTH_FLAGS="drain keys"
+month: $(STAMP)
+	$(BIN)/python -m tests.month $(MONTH_FLAGS)
 
 # One worker runs a whole file, so that its fixtures are built once.
 test: $(STAMP)

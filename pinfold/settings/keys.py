@@ -60,8 +60,9 @@ def read_key(file: Path) -> AccessKey:
     except OSError as error:
         raise KeyFileError(f"cannot read the key {file}: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        cause = f"{error} is missing" if isinstance(error, KeyError) else error
         raise KeyFileError(
-            f"{file} is not a pinfold key ({error}): create one with `pinfold keys new`"
+            f"{file} is not a pinfold key ({cause}): create one with `pinfold keys new`"
         ) from None
     return AccessKey(fields["role"], KeyPair(fields["public"], fields["secret"]))
 

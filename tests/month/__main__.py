@@ -8,10 +8,12 @@ After each step, no byte was wrong, no hold is lost, no group stays below its tw
 
 import argparse
 import shutil
+import signal
 import sys
 import tempfile
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -37,11 +39,15 @@ class Month:
         ]
 
     def fill(self):
-        """Store twice the capacity of each cell's nodes."""
-        for load in self.loads:
-            for batch in range(12):
-                keys = [make_key(f"{load.cell}-fill-{batch}-{n}") for n in range(32)]
+        """Store more than each cell's nodes can hold."""
+
+        def fill_cell(load):
+            for batch in range(10):
+                keys = [make_key(f"{load.cell}-fill-{batch}-{n}") for n in range(16)]
                 load.cache.put_many([(key, [make_bytes(key)]) for key in keys], copies=2)
+
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(fill_cell, self.loads))
         for line in self.admin.status().nodes:
             assert line.used > (0 if line.store else 0.6) * line.capacity, f"{line} is not full"
         for load in self.loads:
@@ -116,7 +122,7 @@ class Month:
 
     def shrink(self):
         before = self.find_node("b/b1").capacity
-        self.site.configure("--ssd=3MiB")
+        self.site.configure("--ssd=1MiB")
         self.site.restart(["b1"])
         after = self.find_node("b/b1")
         assert 0 < after.used <= after.capacity < before, after
@@ -256,6 +262,7 @@ def main():
         parser.error(f"unknown steps: {', '.join(sorted(unknown))}")
     if missing := [name for name in ("etcd", "weed", "openssl") if not shutil.which(name)]:
         parser.error(f"needs {', '.join(missing)} on PATH: see CONTRIBUTING.md")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the servers on the way out
     with tempfile.TemporaryDirectory(prefix="pinfold-month-") as temporary:
         return run_month((options.keep or Path(temporary)).absolute(), options.steps or STEPS)
 

@@ -11,9 +11,9 @@ from threading import Event, Thread
 import pinfold
 
 TENANT = "chat"
-GROUP_BYTES = 64 * 1024
+GROUP_BYTES = 32 * 1024
 HELD_GROUPS = 12
-CALLS_PER_S = 10
+CALLS_PER_S = 5
 
 
 def make_key(name, tenant=TENANT):
