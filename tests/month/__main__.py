@@ -87,7 +87,7 @@ class Month:
             assert "a/a1" in self.site.run("status")["unhealthy"]
 
         eventually(check_diagnosis)
-        self.site.run("retire", "a/a1")
+        self.site.run("drain", "a/a1", "--forget")
         self.site.run("keys", "remove", "node:a1")
 
     def keys(self):
@@ -178,7 +178,7 @@ class Month:
         assert reason == "Forbidden", f"the old key in cell {cell}: {reason}"
 
     def check_copies(self):
-        """Wait until each present group has had two readable copies, or has been evicted."""
+        """Wait until each present group has had two readable copies, or one in the bucket."""
         waiting, page = [], None
         while page is None or page.more:
             page = self.admin.list_groups(after=page.last if page else b"", limit=1_000)
@@ -191,7 +191,8 @@ class Month:
                 return failed.refusal.reason != "UnknownGroup"
             roles = (Role.AUTHORITATIVE, Role.REPLICA)
             kept = [copy for copy in record.copies if copy.role in roles]
-            return bool(kept) and len({copy.node for copy in kept if not copy.absent}) < 2
+            nodes = {copy.node for copy in kept if not copy.absent}
+            return bool(kept) and len(nodes) < 2 and not any(copy.store for copy in kept)
 
         def check():
             waiting[:] = filter(is_below, waiting)
@@ -208,6 +209,7 @@ class Month:
         assert sorted(nodes) == sorted(f"{name[0]}/{name}" for name in self.site.nodes), list(nodes)
         assert all(line["ready"] and not line["draining"] for line in nodes.values()), nodes
         assert status["unhealthy"] == [], status["unhealthy"]
+        assert (status["under_replicated"], status["purges"]) == (0, []), status["under_replicated"]
         for cell in CELLS:
             counters = dict(status["cells"][cell]["counters"])
             roles = [
