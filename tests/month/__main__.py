@@ -65,7 +65,7 @@ class Month:
             assert [(line.draining, line.copies) for line in lines] == len(nodes) * [(True, 0)]
             self.site.restart(names)
             self.site.run_together([("drain", node, "--off", "--wait") for node in nodes])
-            self.check_copies()
+            eventually(self.check_repair)
 
     def add(self):
         self.site.configure("--nodes=a/a4")
@@ -148,7 +148,7 @@ class Month:
     def restart_in_turn(self, names):
         for pair in pair_across_cells(names):
             self.site.restart(pair)
-            self.check_copies()
+            eventually(self.check_repair)
 
     def find_node(self, name):
         return next(line for line in self.admin.status().nodes if line.node == name)
@@ -177,12 +177,17 @@ class Month:
                 reason = "accepted"
         assert reason == "Forbidden", f"the old key in cell {cell}: {reason}"
 
+    def check_repair(self):
+        """Check what an operator waits for before the next restart."""
+        status = self.admin.status()
+        assert all(status.cells.values()), status.trouble
+        assert not status.under_replicated, f"{status.under_replicated} groups lack copies"
+
     def check_copies(self):
         """Wait until each present group has had two readable copies, or one in the bucket."""
-        waiting, page = [], None
-        while page is None or page.more:
-            page = self.admin.list_groups(after=page.last if page else b"", limit=1_000)
-            waiting += [line.group for line in page.groups]
+        page = eventually(lambda: self.admin.list_groups(limit=1_000))
+        assert not page.more
+        waiting = [line.group for line in page.groups]
 
         def is_below(group):
             try:
@@ -224,7 +229,7 @@ class Month:
         self.check_copies()
         eventually(self.check_status)
         for load in self.loads:
-            load.check_holds()
+            eventually(load.check_holds)
             assert not load.wrong, f"wrong bytes in {load.wrong}"
 
     def count_calls(self):

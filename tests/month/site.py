@@ -6,6 +6,7 @@ import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 
+from pinfold import CallFailed
 from pinfold.processes.probe import find_free_port
 from tests.support.certificates import issue_certificate, make_tls_etcd
 from tests.support.processes import PINFOLD
@@ -89,12 +90,12 @@ def pair_across_cells(names):
 
 
 def eventually(check, seconds=30):
-    """Repeat `check` until its assertions hold."""
+    """Repeat `check` until its calls succeed and its assertions hold."""
     deadline = time.monotonic() + seconds
     while True:
         try:
             return check()
-        except AssertionError:
+        except (AssertionError, CallFailed):
             if time.monotonic() > deadline:
                 raise
         time.sleep(0.3)
