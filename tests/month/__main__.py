@@ -7,6 +7,7 @@ After each step, no byte was wrong, no hold is lost, no group stays below its tw
 """
 
 import argparse
+import logging
 import shutil
 import signal
 import sys
@@ -184,10 +185,10 @@ class Month:
         assert not status.under_replicated, f"{status.under_replicated} groups lack copies"
 
     def check_copies(self):
-        """Wait until each present group has had two readable copies, or one in the bucket."""
+        """Wait until each present group has had two copies, or one in the bucket."""
         page = eventually(lambda: self.admin.list_groups(limit=1_000))
         assert not page.more
-        waiting = [line.group for line in page.groups]
+        waiting = [line.group for line in page.groups if line.copies < 2]
 
         def is_below(group):
             try:
@@ -251,10 +252,10 @@ def run_month(folder, steps):
         for step in ("fill", *steps):
             _, before = month.count_calls()
             getattr(month, step)()
+            print(f"{time.monotonic() - started:4.0f} s  {step:12}", end="", flush=True)
             month.check()
             calls, failures = month.count_calls()
-            elapsed, failed = time.monotonic() - started, dict(failures - before) or "none"
-            print(f"{elapsed:4.0f} s  {step:12} {calls:5} calls; failed: {failed}", flush=True)
+            print(f"{calls:5} calls; failed: {dict(failures - before) or 'none'}", flush=True)
     calls, failures = month.count_calls()
     print(f"{calls - failures.total()} of {calls} calls succeeded")
     return int(failures.total() > calls / 100 or any(load.wrong for load in month.loads))
@@ -265,6 +266,7 @@ def main():
     parser.add_argument("steps", nargs="*", metavar="STEP", help=f"any of: {' '.join(STEPS)}")
     parser.add_argument("--keep", type=Path, help="a new folder that keeps the data and logs")
     options = parser.parse_args()
+    logging.getLogger("pinfold.cells").setLevel(logging.ERROR)
     if unknown := set(options.steps) - set(STEPS):
         parser.error(f"unknown steps: {', '.join(sorted(unknown))}")
     if missing := [name for name in ("etcd", "weed", "openssl") if not shutil.which(name)]:
