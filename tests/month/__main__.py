@@ -16,6 +16,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from obstore.store import S3Store
@@ -134,7 +135,9 @@ class Month:
             with self.site.connect("operator", "admin.key", home=cell) as cache:
                 for key in keys[cell]:
                     cache.put_cache(key, [make_bytes(key)], copies=2, tier=pinfold.Tier.SSD)
-                cache.await_settled(key, cache.move_cache(key, f"{cell}/cold").move)
+                # A full store refuses a move until it has evicted.
+                moved = eventually(partial(cache.move_cache, key, f"{cell}/cold"))
+                cache.await_settled(key, moved.move)
         samples = [make_bytes(key)[:64] for cell in CELLS for key in keys[cell]]
         assert self.find_stored_bytes(samples), "the tenant has nothing on the disks"
         assert self.site.run("evict", "--tenant=former", "--timeout=60s")["outcome"] == "purged"
@@ -185,10 +188,10 @@ class Month:
         assert not status.under_replicated, f"{status.under_replicated} groups lack copies"
 
     def check_copies(self):
-        """Wait until each present group has had two copies, or one in the bucket."""
+        """Wait until each present group has had two readable copies, or one in the bucket."""
         page = eventually(lambda: self.admin.list_groups(limit=1_000))
         assert not page.more
-        waiting = [line.group for line in page.groups if line.copies < 2]
+        waiting = [line.group for line in page.groups]
 
         def is_below(group):
             try:

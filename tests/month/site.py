@@ -91,11 +91,14 @@ def pair_across_cells(names):
 
 def eventually(check, seconds=30):
     """Repeat `check` until its calls succeed and its assertions hold."""
-    deadline = time.monotonic() + seconds
+    started, is_reported = time.monotonic(), False
     while True:
         try:
             return check()
-        except (AssertionError, CallFailed):
-            if time.monotonic() > deadline:
+        except (AssertionError, CallFailed) as error:
+            if time.monotonic() > started + seconds:
                 raise
+            if time.monotonic() > started + 5 and not is_reported:
+                is_reported = True
+                print(f"(waiting: {str(error)[:300]})", end=" ", flush=True)
         time.sleep(0.3)
