@@ -15,6 +15,7 @@ from pinfold.core.reports import Heartbeat, Inventory, Register, Report
 from pinfold.core.requests import NodeAnswer
 from pinfold.transport.base import PolledWire, Problem, is_endpoint
 from pinfold.transport.envelope import Welcome
+from pinfold.transport.keys import strip_public_key
 
 LEADER_TIMEOUT_MS: Final = 100
 """If the leader has not responded for this long, requests are sent to every address."""
@@ -48,6 +49,8 @@ class LeaderWire:
         self._learned: list[Peer] = []
         self._names: dict[Peer, Peer] = {}
         """The name that the server at each configured address gives itself."""
+        self._superseded: list[Peer] = []
+        """Addresses whose server now has another key. ZeroMQ would redial them without backoff."""
         self.standby = ""
         """The last report of a standby about the leader."""
         if hasattr(wire, "on_welcome"):
@@ -139,6 +142,10 @@ class LeaderWire:
                 cast(Any, self._wire).disconnect(name)
                 self._leader = endpoint if self._leader == name else self._leader
         self.add_addresses(filter(is_endpoint, welcome.directories))
+        current = {strip_public_key(each): each for each in (*welcome.directories, endpoint)}
+        self._superseded = [
+            each for each in self._addresses if current.get(strip_public_key(each), each) != each
+        ]
 
     def add_addresses(self, announced: Iterable[Peer]) -> None:
         """Also look for the leader at these addresses. Another thread may call this, repeatedly."""
@@ -164,4 +171,7 @@ class LeaderWire:
             if source != self._leader:
                 self._on_new_leader(source)
             self._leader, self._term, self._broadcast_from_ms = source, term, None
+            for address in self._superseded:
+                if address != source:
+                    cast(Any, self._wire).disconnect(address)
         return [(self._addresses[0], message)]

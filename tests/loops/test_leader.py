@@ -1,5 +1,7 @@
 """Tests of how `LeaderWire` routes messages among the addresses of a highly available directory."""
 
+from types import SimpleNamespace
+
 from pinfold.core.commands import Status
 from pinfold.core.events import PeerReturned, PeerUnreachable
 from pinfold.core.orders import RegisterAgain
@@ -158,3 +160,17 @@ def test_directory_known_by_an_alias_gets_one_connection():
         wire = LeaderWire(client, [alias], int)
         exchange_until(wire, alias, [leader], lambda got: got[0] > 20)
         assert list(client._links) == [alias]
+
+
+def test_address_with_a_rotated_key_is_not_redialed():
+    old, new = (f"tcp://127.0.0.1:1#{letter * 43}" for letter in "on")
+    closed = []
+    wire = SimpleNamespace(
+        on_welcome=None,
+        disconnect=closed.append,
+        poll=lambda *_: [(new, SimpleNamespace(term=1))],
+    )
+    leader_wire = LeaderWire(wire, [old, new], lambda: 0)
+    wire.on_welcome(new, new, Welcome("nonce"))
+    leader_wire.poll(0)
+    assert closed == [old]
