@@ -34,7 +34,7 @@ STEPS = ("restart", "drain", "add", "retire", "keys", "certificate", "shrink", "
 
 class Month:
     def __init__(self, site):
-        self.site, self.admin = site, site.connect("operator", "admin.key")
+        self.site, self.admin = site, site.connect("operator", "admin.key", cell_wait_ms=2_000)
         self.loads = [
             Load(cell, site.connect(f"engine-{cell}", "client-chat.key", home=cell))
             for cell in CELLS
@@ -50,7 +50,7 @@ class Month:
 
         with ThreadPoolExecutor() as threads:
             list(threads.map(fill_cell, self.loads))
-        for line in self.admin.status().nodes:
+        for line in eventually(self.fetch_status).nodes:
             assert line.used > (0 if line.store else 0.6) * line.capacity, f"{line} is not full"
         for load in self.loads:
             load.start()
@@ -63,8 +63,8 @@ class Month:
         for names in pair_across_cells(self.site.nodes):
             nodes = [f"{name[0]}/{name}" for name in names]
             self.site.run_together([("drain", node, "--wait", "--timeout=60s") for node in nodes])
-            lines = [line for line in self.admin.status().nodes if line.node in nodes]
-            assert [(line.draining, line.copies) for line in lines] == len(nodes) * [(True, 0)]
+            for line in map(self.find_node, nodes):
+                assert (line.draining, line.copies) == (True, 0), line
             self.site.restart(names)
             self.site.run_together([("drain", node, "--off", "--wait") for node in nodes])
             eventually(self.check_repair)
@@ -101,7 +101,7 @@ class Month:
             (site.files / file).rename(site.folder / file)
         site.configure()
         self.admin.close()
-        self.admin = site.connect("operator", "admin.key")
+        self.admin = site.connect("operator", "admin.key", cell_wait_ms=2_000)
         site.run("keys", "new", str(site.files), "--role=client:chat", "--name=chat-2")
         for load in self.loads:
             load.switch_connection(
@@ -155,7 +155,12 @@ class Month:
             eventually(self.check_repair)
 
     def find_node(self, name):
-        return next(line for line in self.admin.status().nodes if line.node == name)
+        return next(line for line in eventually(self.fetch_status).nodes if line.node == name)
+
+    def fetch_status(self):
+        status = self.admin.status()
+        assert all(status.cells.values()), status.trouble
+        return status
 
     def find_stored_bytes(self, samples):
         """Return the files of live nodes and the objects that contain any of `samples`."""
@@ -183,8 +188,7 @@ class Month:
 
     def check_repair(self):
         """Check what an operator waits for before the next restart."""
-        status = self.admin.status()
-        assert all(status.cells.values()), status.trouble
+        status = self.fetch_status()
         assert not status.under_replicated, f"{status.under_replicated} groups lack copies"
 
     def check_copies(self):
