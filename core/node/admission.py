@@ -43,10 +43,8 @@ def admit_queued_orders(ctx: StepContext) -> None:
         queued = next(iter(state.admission_queue.values()))
         body = queued.order
         if queued.demand and not ctx.can_allocate(body.spec, body.tier):
-            # Start demotions only if none is running. Otherwise `rebalance_tiers` starts more at
-            # the end of this step.
             if not tiering.has_outgoing_move(state, body.tier):
-                tiering.start_demotions(ctx)
+                tiering.rebalance_tiers(ctx)
             if tiering.has_outgoing_move(state, body.tier):
                 return
         tier = next(

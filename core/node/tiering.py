@@ -352,7 +352,7 @@ def queue_promotion(ctx: StepContext, copy: Copy) -> None:
     if place is None or not ctx.config.promote or len(ctx.state.promotions) >= PROMOTIONS_MAX:
         return
     for tier_config in ctx.config.tiers:
-        if tier_config.tier is place.instance.tier:
+        if tier_config.tier is place.instance.tier or copy.id in ctx.state.surplus:
             return
         if can_make_space(ctx, copy.spec, tier_config.tier):
             ctx.state.promotions[copy.id] = (tier_config.tier, copy.spec.slots)

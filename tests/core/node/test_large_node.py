@@ -4,7 +4,7 @@ import random
 from collections import OrderedDict
 
 from pinfold.core import events, orders, split_tables
-from pinfold.core.effects import LoadBlocks, ReleaseInstance
+from pinfold.core.effects import CloneInstance, LoadBlocks, ReleaseInstance
 from pinfold.core.ids import Tier
 from pinfold.core.node import io, registration
 from pinfold.core.reports import Heartbeat, Inventory, Register
@@ -12,6 +12,7 @@ from tests.support.node_harness import (
     NodeHarness,
     make_config,
     make_copy_id,
+    make_read,
     make_spec,
     manifest_of,
 )
@@ -90,6 +91,33 @@ def test_shrunk_tier_keeps_its_files_until_the_directory_evicts():
         world.complete_all_io()
     ssd = world.sent_messages(Heartbeat)[-1].tiers[-1]
     assert (ssd.used, ssd.overhead, sorted(world.node.state.copies)) == (8, 0, IDS[:4])
+
+
+def test_surplus_file_is_read_without_a_promotion():
+    """As a spare, it would be deleted, or be demoted into slots that the tier does not have."""
+    world = start_node_with_files(ssd=8)
+    world.step(make_read(IDS[0], 0, 1))
+    assert [load.instance.tier for load in world.pending_operations(LoadBlocks)] == [Tier.SSD]
+    assert not world.pending_operations(CloneInstance)
+
+
+def test_order_admitted_to_a_full_disk_displaces_a_spare_before_the_next_demotion():
+    world = NodeHarness(make_config(local_moves_max=1))
+    world.register()
+    world.put(IDS[0], "coldest")
+    world.put(IDS[1], "promoted", tier=Tier.SSD)
+    world.read(IDS[1], 0, 1)
+    world.complete_all_io()
+    assert IDS[1] in world.node.state.spares[Tier.SSD]
+    world.put(IDS[2], "file", tier=Tier.SSD)
+    world.reserve(IDS[3], "unsealed")
+    for copy, blocks, tier in zip(
+        IDS[4:], (4, 3, 1), (Tier.DRAM, Tier.SSD, Tier.DRAM), strict=False
+    ):
+        world.reserve(copy, f"queued {blocks}", blocks, tier)
+    assert len(world.node.state.admission_queue) == 3
+    world.complete_all_io()
+    assert (world.used_slots(Tier.DRAM), world.used_slots(Tier.SSD)) == (8, 8)
 
 
 def test_large_tables_are_replaced(monkeypatch):
