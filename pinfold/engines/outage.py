@@ -10,6 +10,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import compress
 from threading import Lock, Thread
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ from pinfold.loops.client import CallFailed
 
 PROBE_MS: Final = 1_000
 PROBE_PAUSE_S: Final = 0.05
+PROBE_GROUPS: Final = [bytes([n]) * 16 for n in range(0, 256, 15)]  # in several cells
 
 
 class KnownChunks:
@@ -68,9 +70,7 @@ class KnownChunks:
         results = self._cache._run_requests(requests, timeout_ms)
         loaded = [isinstance(result, GotGroup) for result in results]
         groups = [op.group for op in ops]
-        new = [
-            g for g, is_ok in zip(groups, loaded, strict=True) if is_ok and g not in self._groups
-        ]
+        new = [g for g in compress(groups, loaded) if g not in self._groups]
         self.update(groups, loaded)
         if new and self._cache._loop.shared_memory and not self.is_directory_down:
             # A shared-memory read caches no route, which is needed once the chunk is on SSD.
@@ -90,7 +90,7 @@ class KnownChunks:
         with suppress(WorldError):  # the connection is closed
             while True:
                 try:
-                    self._cache.locate([bytes(16)], touch=False, timeout_ms=PROBE_MS)
+                    self._cache.locate(PROBE_GROUPS, touch=False, timeout_ms=PROBE_MS)
                     break
                 except CallFailed as failed:
                     if not _is_unanswered(failed):
@@ -102,4 +102,4 @@ class KnownChunks:
 
 
 def _is_unanswered(failed: CallFailed) -> bool:
-    return failed.refusal.reason in UNREACHABLE_REASONS or failed.refusal.reason == "Degraded"
+    return failed.refusal.reason in {*UNREACHABLE_REASONS, "Degraded"}

@@ -1,0 +1,61 @@
+"""The requests that a client of several cells sends to each."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from pinfold.client import calls
+from pinfold.client.cells.plans import make_failure, plan_op_across_cells
+from pinfold.client.cells.routing import Cell, Router
+from pinfold.core.answers import Located
+from pinfold.core.client.calls import Done, PutGroup
+from pinfold.core.commands import Spec
+from pinfold.core.ids import Key, Layout, group_id
+from pinfold.engines.outage import KnownChunks
+from pinfold.settings import ClientSettings
+from pinfold.settings.cells import ROUTINGS
+
+UNREACHABLE = make_failure("Unreachable", "")
+
+
+def make_router(**settings):
+    router = Router(ClientSettings(**settings))
+    router.cells = {name: Cell(name, None, None) for name in "ab"}
+    return router
+
+
+@pytest.mark.parametrize("parent_cell", "ab")
+def test_put_names_its_parent_only_in_the_same_cell(parent_cell):
+    router, parent, key = make_router(home="a"), bytes(16), Key("t", "m", "r", Layout(), "p", 1)
+    router.remember_group_cell(parent, router.cells[parent_cell])
+    put = PutGroup(Spec(group_id(key), key, (1,), parent=parent), (0,))
+    sent = next(plan_op_across_cells(router, put))[router.cells["a"]]
+    assert sent.spec.parent == (parent if parent_cell == "a" else None)
+
+
+@pytest.mark.parametrize("routing", ROUTINGS)
+@pytest.mark.parametrize("down", "ab")
+def test_one_silent_cell_is_no_outage_for_an_engine(routing, down):
+    """During an outage, an engine loads only by cached routes, also from the healthy cells."""
+    router, deadline = make_router(routing=routing), time.monotonic() + 1
+
+    def locate(groups, **_):
+        plan = plan_op_across_cells(router, calls.make_locate_request(groups, False, False, "").op)
+        outcomes = None
+        while True:
+            assert time.monotonic() < deadline, "the outage does not end"
+            try:
+                steps = plan.send(outcomes)
+            except StopIteration as stop:
+                if stop.value is UNREACHABLE:
+                    raise UNREACHABLE from None
+                return
+            outcomes = {
+                cell: UNREACHABLE if cell.name == down else Done(Located((), ())) for cell in steps
+            }
+
+    known = KnownChunks(SimpleNamespace(locate=locate))
+    known.is_directory_down = True
+    known._probe_directory()
+    assert not known.is_directory_down
