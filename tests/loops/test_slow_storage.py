@@ -326,3 +326,28 @@ def test_chains_that_wait_for_the_store_do_not_attract_new_ones():
         return hits
 
     assert count_hits(True) >= 0.98 * count_hits(False)
+
+
+@pytest.mark.parametrize("keep_pin", [False, True])
+def test_reader_that_prefers_the_store_fails_instead_of_looping(keep_pin):
+    cluster = Cluster(nodes=1)
+    (key,) = cluster.put_in_store(1)
+    began = cluster.now
+    (result,) = cluster.run([GetGroup(group_id(key), keep_pin=keep_pin, near=STORE)], 1_000)
+    assert result.refusal.check == "target_is_node"
+    assert cluster.now - began < 100
+
+
+def test_puts_that_need_a_hung_disk_are_refused_at_once():
+    cluster = Cluster(nodes=1, dram=8, ssd=64, spill=False)
+    cluster.hung.add(("n1", DISK))
+    cluster.put(cluster.make_prompt(8))  # memory is full, and its demotions hang
+    cluster.advance(3_100)
+    (key,), began = cluster.make_prompt(1), cluster.now
+    spec = commands.Spec(group_id(key), key, (1,))
+    (result,) = cluster.run([PutGroup(spec, (0,))], 1_000)
+    assert "the disk is hung" in result.refusal.detail
+    assert cluster.now - began < 200
+    cluster.hung.clear()
+    cluster.advance(100)
+    assert cluster.load(cluster.put([key])) == 1
