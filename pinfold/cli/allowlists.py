@@ -9,6 +9,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
+from attrs import evolve
+
 from pinfold.cli.common import CliContext
 from pinfold.core.errors import WorldError
 from pinfold.loops.roles import ADMIN, VERSION_COUNTER
@@ -22,6 +24,7 @@ from pinfold.settings.keys import (
     read_allowlist,
     read_key,
 )
+from pinfold.settings.site import CELLS_NAME
 from pinfold.settings.sources import CONFIG_NAME, load
 from pinfold.transport.keys import hash_roles
 
@@ -32,6 +35,13 @@ Roles = dict[str, str]
 def is_site_folder(folder: Path) -> bool:
     file = folder / CONFIG_NAME
     return os.access(file, os.R_OK) and bool(load(file=file).settings.site.folder)
+
+
+def select_whole_site(cli: CliContext) -> CliContext:
+    """Use a site's own cell list, because --endpoints may omit cells."""
+    folder = cli.config.settings.site.folder
+    flags = {"client.endpoints": f"@{folder}/{CELLS_NAME}"} if folder else {}
+    return evolve(cli, flags=cli.flags | flags, config=None)
 
 
 def list_etcd_settings(cli: CliContext) -> dict[str, Settings]:
@@ -58,6 +68,7 @@ def update_allowlists(cli: CliContext, change: Callable[[Roles], Roles]) -> str:
 
     Return the location for use in messages. Raises WorldError if a cell may lack the change.
     """
+    cli = select_whole_site(cli)
     keys, targets = cli.config.settings.keys, list_etcd_settings(cli)
     is_site = bool(cli.config.settings.site.folder) or len(targets) > 1
     roles: Roles | None = None

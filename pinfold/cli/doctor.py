@@ -30,6 +30,7 @@ from pinfold.cli.entry import EXTRAS
 from pinfold.core.directory.state import FORMAT
 from pinfold.core.effects import META
 from pinfold.core.errors import WorldError
+from pinfold.processes.site import is_on_this_host
 from pinfold.settings import Settings
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
 from pinfold.settings.etcd import ETCD_DENIALS, connect_etcd, open_etcd_store
@@ -114,9 +115,10 @@ def run_diagnostics(
         ]
         findings += [evolve(each, sentence=label + each.sentence) for each in stores]
     findings += [_diagnose_memory(settings), _diagnose_disk(settings)]
-    cluster, reachable = _diagnose_cluster(settings, config.origins, timeout_ms)
-    running |= set(map(strip_public_key, settings.client.endpoints if reachable else ()))
-    return [*findings, *cluster, _diagnose_port(settings, running)]
+    findings += _diagnose_cluster(settings, config.origins, timeout_ms, running)
+    if settings.site.folder and config.origins["directory.bind"] == "default":
+        return findings  # the cell list gives the ports
+    return [*findings, _diagnose_port(settings, running)]
 
 
 def _report_format_versions() -> Finding:
@@ -435,32 +437,25 @@ def _diagnose_disk(settings: Settings) -> Finding:
 
 
 def _diagnose_cluster(
-    settings: Settings, origins: Mapping[str, str], timeout_ms: int
-) -> tuple[list[Finding], bool]:
-    """Check the directory, and that this host can reach each node.
-
-    Return the findings, and whether the directory responded.
-    """
+    settings: Settings, origins: Mapping[str, str], timeout_ms: int, running: set[str]
+) -> list[Finding]:
+    """Check the directory and each node, and add a responding cell's addresses to `running`."""
     from pinfold.processes import probe
 
     if does_endpoint_list_name_cells(settings.client.endpoints):
         try:
             cells = parse_cell_endpoints(settings.client.endpoints)
         except ValueError as error:
-            return [Finding("cells", FAIL, str(error))], False
+            return [Finding("cells", FAIL, str(error))]
         cell_settings = {
             name: evolve(settings, client=evolve(settings.client, endpoints=cells[name]))
             for name in cells
         }
-        cell_findings = [
-            (name, finding)
-            for name in cells
-            for finding in _diagnose_cluster(cell_settings[name], origins, timeout_ms)[0]
-        ]
         return [
             evolve(finding, sentence=f"cell {name}: {finding.sentence}")
-            for name, finding in cell_findings
-        ], False
+            for name, cell in cell_settings.items()
+            for finding in _diagnose_cluster(cell, origins, timeout_ms, running)
+        ]
     endpoint = settings.client.endpoints[0]
     try:
         report = probe.fetch_status(
@@ -469,12 +464,14 @@ def _diagnose_cluster(
     except WorldError as error:
         verdict = FAIL if origins["client.endpoints"] != "default" else WARN
         if getattr(error, "cause", "").startswith("the standby"):
-            return [Finding("directory", verdict, str(error))], True
+            running.update(settings.client.endpoints)
+            return [Finding("directory", verdict, str(error))]
         problem = (
             probe.describe_connect_failure(endpoint)
             or "the port is open: check that it is a directory and that #KEY is correct"
         )
-        return [Finding("directory", verdict, f"{error}; {problem}")], False
+        return [Finding("directory", verdict, f"{error}; {problem}")]
+    running.update(settings.client.endpoints)
     nodes = [line for line in report.nodes if not line.store]
     missing = [line.node for line in nodes if not (line.alive and line.ready)]
     verdict = OK if nodes and not missing else WARN
@@ -522,7 +519,7 @@ def _diagnose_cluster(
                 "the firewall and node.advertise"
             )
             findings.append(Finding("node", FAIL, problem_message))
-    return findings, True
+    return findings
 
 
 def _diagnose_port(settings: Settings, running: set[str]) -> Finding:
@@ -533,7 +530,11 @@ def _diagnose_port(settings: Settings, running: set[str]) -> Finding:
         return Finding("port", OK, f"{bind} needs no port")
     host, _, port = bind.removeprefix("tcp://").rpartition(":")
     host = "0.0.0.0" if host == "*" else host.strip("[]")
-    if strip_public_key(settings.directory.advertise or bind) in running:
+    own = strip_public_key(settings.directory.advertise or bind)
+    if any(
+        each == own or (each.endswith(f":{port}") and is_on_this_host(each))
+        for each in map(strip_public_key, running)
+    ):
         return Finding("port", OK, f"{bind} is in use by the running directory")
     if can_bind(host, int(port)):
         return Finding("port", OK, f"{bind} is free")

@@ -16,6 +16,7 @@ from pinfold.cli.allowlists import (
     is_site_folder,
     list_etcd_settings,
     publish_new_keys,
+    select_whole_site,
     update_allowlists,
 )
 from pinfold.cli.common import (
@@ -198,7 +199,7 @@ def run_keys_list_command(cli: CliContext) -> None:
     """Print the allowlist."""
     lists = {
         cell: in_etcd.roles
-        for cell, settings in list_etcd_settings(cli).items()
+        for cell, settings in list_etcd_settings(select_whole_site(cli)).items()
         if (in_etcd := etcd.read_etcd_allowlist(settings))
     } or {"": read_allowlist(allowlist_path(cli.config.settings.keys))}
     merged = {key: role for roles in lists.values() for key, role in roles.items()}
@@ -212,7 +213,7 @@ def _remove_from_cell_list(cli: CliContext, key: str) -> bool:
     """Remove the addresses with `key` from a site's cell list. Return whether there were any."""
     if not (folder := cli.config.settings.site.folder):
         return False
-    cells = cli.list_cells()
+    cells = select_whole_site(cli).list_cells()
     kept = {
         name: tuple(each for each in cells[name] if not each.endswith(f"#{key}")) for name in cells
     }

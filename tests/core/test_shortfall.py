@@ -184,7 +184,7 @@ def test_status_and_doctor_show_disk_smaller_than_configured(
     settings = load({}).settings
     found = {
         finding.what: (finding.verdict, finding.sentence)
-        for finding in _diagnose_cluster(settings, {}, 1_000)[0]
+        for finding in _diagnose_cluster(settings, {}, 1_000, set())
     }
     assert found["groups"] == ("fail", "new groups are refused: the disk is full")
     assert found["node"][0] == "warn"

@@ -113,3 +113,30 @@ def test_client_keeps_its_pin_while_the_directory_key_is_rotated(tmp_path, capfd
         assert [line.hold.sequence for line in cache.describe(key).holds] == [hold.sequence]
         cache.unpin_cache(hold)
         assert not cache.describe(key).holds
+
+
+def test_revocation_ignores_a_partial_endpoint_list(etcd, tmp_path, capfd, monkeypatch):
+    cli, prefix = make_cli_runner(capfd), f"/{tmp_path.name}"
+    flags = f"--endpoints a=:1,b=:2 --etcd {etcd.urls[0]} --set etcd.prefix={prefix}"
+    cli("site", str(tmp_path), *flags.split())
+    cli("keys", "new", str(tmp_path), "--role", "client:x")
+    monkeypatch.setenv("PINFOLD_CLIENT_ENDPOINTS", "a=127.0.0.1:1")
+    cli("--config", f"{tmp_path}/pinfold.toml", "keys", "remove", "client:x")
+    for cell in "ab":
+        roles = SharedAllowlist(etcd.client(f"{prefix}/{cell}/0")).read()
+        assert sorted(roles.values()) == ["admin", "node:*"]
+
+
+def test_doctor_accepts_the_port_of_a_running_cell(tmp_path, capfd):
+    cli, port = make_cli_runner(capfd), find_free_port()
+    cli("site", str(tmp_path), "--endpoints", f"127.0.0.1:{port}", "--dram", "8MiB")
+    config = ("--config", f"{tmp_path}/pinfold.toml")
+    command = [PINFOLD, *config, "directory"]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as process:
+        try:
+            assert b"ready" in process.stdout.readline()
+            assert "\nok    port" not in cli(*config, "doctor").out
+            report = cli(*config, "--set", f"directory.bind=:{port}", "doctor").out
+            assert "in use by the running directory" in report
+        finally:
+            process.kill()
