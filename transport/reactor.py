@@ -48,8 +48,8 @@ class Reactor(PolledBase):
         """The readable descriptors among the `fds` of the last poll."""
         self.is_restored = False
         """Set by a directory whose metadata came from `pinfold restore`."""
-        self.is_superseded = False
-        """Whether such a directory has rejected this peer's store ID."""
+        self.superseded_by: ConnectionKey = ""
+        """The last such directory that rejected this peer's store ID."""
         self._batch_version = VERSION  # protocol version of the batch being read
         self._assembler = Assembler(limits, self.counters)
         self._inbox: list[tuple[Peer, Any]] = []
@@ -198,7 +198,8 @@ class Reactor(PolledBase):
             is_told = isinstance(connection, str) and RESTORED in getattr(
                 envelope.message, "detail", ""
             )
-            self.is_superseded |= is_told
+            if is_told:
+                self.superseded_by = connection
             remedy = (
                 "If the directory has lost its metadata, stop it and run `pinfold restore` with a "
                 "backup or --from-nodes"

@@ -109,6 +109,8 @@ class NodeProcess:
         self._dram: DramTier | None = None
         self._roles: Roles | None = None
         self._allowlist = Allowlist()
+        addresses = settings.node.directories + settings.node.standbys
+        self._addresses = list(map(Peer, dict.fromkeys(addresses)))
 
     def run(self) -> int:
         """Serve until asked to stop, and return the exit code.
@@ -166,10 +168,12 @@ class NodeProcess:
             }
             ready_info["metrics"] = "" if metrics_server is None else metrics_server.url
             while (code := loop.run_once()) is None:
-                # A node with folders stays: their marks would keep it from joining anyway.
-                if wire.is_superseded and not self._folders and not host.stop_reason:
-                    self.log.warning("dropping the cache to join the restored cluster")
-                    return REJOIN
+                rejecter, wire.superseded_by = wire.superseded_by, ""
+                # Another cell may have a learned address now, and marked folders cannot join.
+                if rejecter in self._addresses and not (self._folders or host.stop_reason):
+                    if loop.unready_reason():
+                        self.log.warning("dropping the cache to join the restored cluster")
+                        return REJOIN
                 if ready_info and not loop.unready_reason():
                     announce_ready(ready_info, self._ready_file)
                     ready_info = {}
@@ -229,10 +233,7 @@ class NodeProcess:
     ) -> NodeLoop:
         machine = Node(self.settings.node_config(wire.address), self.boot)
         found: deque[Found] = deque()
-        addresses = list(
-            dict.fromkeys([*machine.config.directories, *map(Peer, self.settings.node.standbys)])
-        )
-        directory_wire: Any = LeaderWire(wire, addresses, clock_ms, self._on_new_leader)
+        directory_wire: Any = LeaderWire(wire, self._addresses, clock_ms, self._on_new_leader)
         return NodeLoop(
             machine,
             host,

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import re
 import shutil
+import subprocess
+import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -16,8 +19,9 @@ from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.processes.cluster import ClusterError, ClusterOptions, LocalCluster
+from pinfold.processes.probe import find_free_port
 from tests.support.directory_harness import N1, DirectoryHarness, group_id_of
-from tests.support.processes import Cli, make_cli_runner, make_small_cluster, wait_until
+from tests.support.processes import PINFOLD, Cli, make_cli_runner, make_small_cluster, wait_until
 
 
 def test_restore_drops_sessions_and_never_reuses_ids() -> None:
@@ -196,3 +200,30 @@ def test_node_that_joined_a_blank_directory_joins_after_the_restore(
             assert (cache.status().groups, bytes(cache.get_cache(keys[0]).data[0])) == (1, b"kept")
             cache.put_cache(keys[1], [b"again"], node="n1")
             assert cache.get_cache(keys[1]).route.node == "n1"
+
+
+def test_node_keeps_its_cache_when_another_restored_cluster_takes_a_standby_address(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    own, former = (f"127.0.0.1:{find_free_port()}" for _ in range(2))
+    key = pinfold.Key("t", "m", "r", pinfold.Layout(), "held", 1)
+    log = tmp_path / "log"
+    make_cli_runner(capfd)("restore", "--from-nodes", "--cluster=other", f"--data={tmp_path}/b")
+    with ExitStack() as stack:
+
+        def start(arguments):
+            command, errors = [PINFOLD, *arguments.split()], stack.enter_context(log.open("a"))
+            process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=errors)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            assert b"ready" in process.stdout.readline()
+
+        start(f"directory --bind {own} --data a")
+        start(f"node --name n1 --endpoints {own} --standbys {former} --dram 8MiB --ssd 0")
+        cache = stack.enter_context(pinfold.connect(own))
+        cache.put_cache(key, [b"kv"], keep_pin=True)
+        start(f"directory --bind {former} --data b")
+        wait_until(lambda: "WrongStore" in log.read_text(), "the other cluster rejects the node")
+        time.sleep(0.5)
+        assert "dropping the cache" not in log.read_text()
+        assert bytes(cache.get_cache(key).data[0]) == b"kv"
