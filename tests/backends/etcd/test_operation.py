@@ -9,6 +9,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import time
 from contextlib import closing, suppress
 from pathlib import Path
 from select import select
@@ -23,9 +24,11 @@ from pinfold.backends.metadata.election import Election
 from pinfold.backends.metadata.etcd import EtcdStore, mark_rolled_back_store
 from pinfold.backends.metadata.etcd_compaction import Compactor
 from pinfold.core.driver import Outcome
+from pinfold.processes.probe import find_free_port
 from pinfold.testing.records import KIT_SCHEMA, Small
 from tests.backends.etcd.test_store_etcd import commit_record, open_store_and_claim_term
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+from tests.support.processes import PINFOLD, wait_until
 
 pytestmark = NEEDS_ETCD
 
@@ -194,3 +197,34 @@ def test_standby_never_serves_commits_that_a_bumped_snapshot_lost(tmp_path):
         with open_store_and_claim_term(server.client("p")) as restarted:
             commit_record(restarted, 3, 3)
         assert sorted(late.load()["small"]) == [1, 3]
+
+
+@pytest.mark.slow
+def test_history_is_compacted_although_every_term_is_shorter(tmp_path):
+    with EtcdServer(tmp_path) as server:
+        etcd, terms = server.client("/pinfold/0"), set()
+        command = [
+            PINFOLD,
+            "directory",
+            "--bind",
+            f"127.0.0.1:{find_free_port()}",
+            "--etcd",
+            server.urls[0],
+        ]
+        command += ["--set", "etcd.history=2s"]
+        with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as process:
+            try:
+                assert b"ready" in process.stdout.readline()
+                first = etcd.read_prefix_snapshot(b"c/id").revision
+
+                def end_term_and_check():
+                    view = etcd.read_prefix_snapshot(b"c/")
+                    terms.add(view.get_int(b"c/term"))
+                    etcd.run_transaction([], [etcd.make_put(b"c/leader", b"200 x rival")])
+                    time.sleep(0.8)
+                    return etcd_compaction.is_compacted(etcd, first)
+
+                wait_until(end_term_and_check, "the history is compacted")
+                wait_until(lambda: end_term_and_check() and len(terms) > 2, "terms have ended")
+            finally:
+                process.kill()
