@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any
 
 from pinfold.core.events import PeerReturned
-from pinfold.core.ids import Peer
+from pinfold.core.ids import CopyId, Peer
 from pinfold.core.requests import Blocks, Read, Write
 from pinfold.transport.base import LIMITS, Limits, MisuseError, Oversize, is_endpoint
 from pinfold.transport.codec import Block, encode_message, flatten_buffers
@@ -79,7 +79,9 @@ class ClientWire(Dialer):
         if (
             type(message) is Read
             and message.unverified
-            and all(0 <= block < self.limits.blocks_max for block in message.blocks)
+            # Any other read may not be serializable, which must raise here.
+            and type(message.copy) is CopyId
+            and all(type(n) is int and 0 <= n < 2**63 for n in (*message.copy, *message.blocks))
         ):
             self._queued_reads.setdefault(target, []).append(message)
         else:

@@ -11,7 +11,7 @@ import pytest
 
 from pinfold import shared_buffer
 from pinfold.core.requests import Read, Write
-from pinfold.transport.base import MIB
+from pinfold.transport.base import MIB, MisuseError
 from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import RUN_READS_MAX, ReadRun, RunItem, WriteRun
 from pinfold.transport.runs import allocate_new_buffer_per_block
@@ -184,3 +184,8 @@ def test_overlong_run_of_reads_is_refused(server, client):
     client.send(server.address, make_node_stat_request())
     assert len(poll_until(client, server, until=make_message_count_condition(1))) == 1
     assert [problem.kind for problem in server.take_problems()] == ["Oversize"]
+
+
+def test_unserializable_read_raises_in_send(server, client):
+    with pytest.raises(MisuseError):
+        client.send(server.address, Read(client.name, "t", object(), (0,), unverified=True))
