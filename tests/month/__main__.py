@@ -17,6 +17,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
+from itertools import compress
 from pathlib import Path
 
 from obstore.store import S3Store
@@ -208,11 +209,9 @@ class Month:
             return bool(kept) and len(nodes) < 2 and not any(copy.store for copy in kept)
 
         def check():
-            waiting[:] = filter(is_below, waiting)
-            assert not waiting, (
-                f"{len(waiting)} groups stay below their copies, such as "
-                f"{self.admin.describe(waiting[0]).copies}"
-            )
+            with ThreadPoolExecutor(16) as threads:
+                waiting[:] = list(compress(waiting, threads.map(is_below, waiting)))
+            assert not waiting, f"below their copies: {[group.hex() for group in waiting]}"
 
         eventually(check)
 
