@@ -475,6 +475,8 @@ class World(VirtualTime):
         self.commit_ms = self.shape.commit_ms
         self.store.clear_faults()
         self.remote.clear_faults()
+        for disk in self.disks.values():  # also those of dead nodes
+            disk.is_unmounted = False
         for process in list(self.members.values()):
             process.outputs_until_crash = None
             process.clock.adjust(self.now, rate=1_000)
