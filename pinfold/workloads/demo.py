@@ -445,7 +445,8 @@ class WorkloadRun:
 
     def _await_quiescence(self, cluster: LocalCluster) -> None:
         """Wait until the cluster is quiescent, and report a violation on timeout (LIVE-1)."""
-        stores = {STORE: cluster.config.settings.stores[STORE].path}
+        configured = cluster.config.settings.stores.get(STORE)
+        stores = {STORE: configured.path if configured else self.data / "stores" / STORE}
         deadline = time.monotonic() + self.quiesce_timeout_s
         unsettled = ["no status was received"]
         while unsettled and time.monotonic() < deadline:

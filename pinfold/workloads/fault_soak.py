@@ -64,7 +64,8 @@ def _slow_dns_and_kill_node(cluster: ChaosCluster, node: str, _other: str) -> No
 
 def _slow_store(cluster: ChaosCluster, *_: str) -> None:
     # A store counts as slow once a transfer takes 10 s. One to a bucket makes fewer calls.
-    is_bucket = isinstance(cluster.config.settings.stores[STORE].path, str)
+    store = cluster.config.settings.stores.get(STORE)
+    is_bucket = store is not None and isinstance(store.path, str)
     cluster.slow_disk(STORE, ms=5_000 if is_bucket else 1_000)
 
 
