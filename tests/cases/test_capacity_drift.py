@@ -8,8 +8,8 @@ from pinfold.core.answers import Created, Exists, Joined, MoveAccepted, ReplicaA
 from pinfold.core.audit import audit_cluster
 from pinfold.core.client.calls import CancelCall, GetGroup
 from pinfold.core.effects import CloneInstance, StoreBlocks
-from pinfold.core.ids import CopyId, NodeName, Reason, Tier
-from pinfold.core.reports import CopyFailed, Freed
+from pinfold.core.ids import CopyId, NodeName, Tier
+from pinfold.core.reports import Freed
 from pinfold.core.requests import Read
 from tests.cases.embedded_world import Cluster, make_put
 from tests.cases.embedded_world import group_id_of as cluster_group_id
@@ -223,13 +223,14 @@ def test_c65_aborted_operation_stops_counting_against_in_flight_limit() -> None:
         assert len(node.node.state.jobs) == len(STAGES) - 1
         fetch_up_to_stage(node, make_copy_id(first + 8), "asked")
         node.send_order(make_fetch("one too many", make_copy_id(first + 9)))
-        assert node.items_reported_to_directory()[-1] == CopyFailed(
-            make_copy_id(first + 9), Reason.FAILED
-        )
+        assert [list(queue) for queue in node.node.state.queued_jobs if queue] == [
+            [make_copy_id(first + 9)]
+        ]
         for number in range(10):
             node.send_order(orders.Free(make_copy_id(first + number)))
         node.complete_all_io()
         assert node.node.state.jobs == node.node.state.fetch_tokens == {}
+        assert not any(node.node.state.queued_jobs)
         assert node.used_slots() == 0
 
     put = make_client_put("g")
