@@ -33,15 +33,8 @@ from pinfold.core.directory.handlers import (
     validation,
 )
 from pinfold.core.directory.policy import balancing, ranking, redundancy, tenants, usage
-from pinfold.core.directory.records import (
-    chains,
-    holds,
-    indexes,
-    large_tables,
-    leases,
-    migration,
-    quotas,
-)
+from pinfold.core.directory.records import chains, holds, indexes, leases, migration, quotas
+from pinfold.core.directory.records.large_tables import split_large_tables
 from pinfold.core.directory.recovery import reconcile, restoration, rollback
 from pinfold.core.directory.state import (
     SELF_KEY,
@@ -188,7 +181,7 @@ class Directory:
         state.expiring_nodes = membership.find_expiring_nodes(state)
         state.orphaned_owners = holds.find_ended_sessions_with_holds(state)
         state.purge_passes = purging.restart_purge_passes(state)
-        large_tables.split_large_tables(state)
+        split_large_tables(state)
         state.alarm_at = state.started_at = meta.clock_ms
         if cluster and SELF_KEY not in state.marks:
             state.marks[SELF_KEY] = Mark(cluster)
@@ -260,7 +253,7 @@ class Directory:
         if type(event) is Tick:
             state.alarm_at = timers.next_tick_time(ctx)
         if ctx.revision >> 10 != meta.revision >> 10:
-            large_tables.split_large_tables(state)
+            split_large_tables(state)
         if ctx.touched:
             state.futile_visits.clear()
         commits = bool(ctx.persist) or (

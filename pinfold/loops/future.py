@@ -15,6 +15,7 @@ WAIT_DESCRIPTIONS: Final = {
     "seek": "the directory to locate the group",
     "pin": "the directory to pin the group",
     "bring": "the group to be loaded from its shared store",
+    "load": "a node to load the group from its shared store",
     "read": "the node to send the data",
     "create": "the directory to reserve space for the group",
     "write": "the node to acknowledge the data",

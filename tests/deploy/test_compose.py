@@ -165,7 +165,7 @@ def test_grafana_provisioning_finds_prometheus_and_dashboard() -> None:
         for mount_path, page in files.items()
         if mount_path.startswith(f"{provider['options']['path']}/")
     )
-    variable, _ = dashboard["templating"]["list"]
+    variable, *_ = dashboard["templating"]["list"]
     assert (variable["type"], variable["query"]) == ("datasource", source["type"])
 
 

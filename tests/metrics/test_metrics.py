@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 from attrs import evolve
 
+from pinfold import chain_keys
 from pinfold.backends.metadata.memory import Fault
 from pinfold.cli.status import _format_performance
 from pinfold.client import CallFailed, Connection, connect
@@ -98,8 +99,9 @@ pinfold_tier_quarantined_bytes tier
 pinfold_tier_short_bytes tier
 pinfold_tier_size_bytes tier
 pinfold_tier_used_bytes tier
-pinfold_unsettled_groups
 pinfold_under_replicated_groups
+pinfold_unreachable_chunks
+pinfold_unsettled_groups
 pinfold_waiting_messages
 pinfold_wire_problems_total kind
 """
@@ -216,6 +218,17 @@ def test_reads_and_writes_increase_their_metrics(cluster: LocalCluster, cache: C
         lambda: expect_refusal(lambda: cache.put_cache(second, [b"x"], timeout_ms=500)),
         "tenant_throttled_total",
     )
+
+
+@pytest.mark.processes
+def test_missing_copies_and_chain_gaps_show_in_metrics():
+    with make_small_cluster("n1", "n2") as cluster, connect(cluster.endpoint) as cache:
+        chain = chain_keys(range(2), ("model", "1"), Layout(), 1, chunk_tokens=1)
+        cache.store_chain(chain, [[b"kv"]] * 2, copies=2)
+        expect_metrics_to_increase(
+            cluster, lambda: cache.evict_cache(chain[0]), "unreachable_chunks"
+        )
+        expect_metrics_to_increase(cluster, lambda: cache.drain("n2"), "under_replicated_groups")
 
 
 @pytest.mark.processes
