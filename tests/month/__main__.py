@@ -196,7 +196,8 @@ class Month:
         """Wait until each present group has had two readable copies, or one in the bucket."""
         page = eventually(lambda: self.admin.list_groups(limit=1_000))
         assert not page.more
-        waiting = [line.group for line in page.groups]
+        unconfirmed = set().union(*(load.unconfirmed for load in self.loads))
+        waiting = [line.group for line in page.groups if line.group not in unconfirmed]
 
         def is_below(group):
             try:

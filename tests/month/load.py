@@ -9,6 +9,7 @@ from itertools import count
 from threading import Event, Thread
 
 import pinfold
+from pinfold.core.ids import group_id
 
 TENANT = "chat"
 GROUP_BYTES = 32 * 1024
@@ -31,6 +32,8 @@ class Load:
         self.cell, self.cache = cell, cache
         self.held = {make_key(f"{cell}-held-{n}"): None for n in range(HELD_GROUPS)}
         self.outcomes, self.wrong = [], []
+        self.unconfirmed = set()
+        """Groups whose put is running or has failed, and so has promised no copies."""
         self._recent, self._numbers = deque(maxlen=200), count()
         self._stop, self._thread = Event(), Thread(target=self._run, daemon=True)
         for key in self.held:
@@ -38,7 +41,9 @@ class Load:
 
     def put(self, key=None):
         key = key or make_key(f"{self.cell}-{next(self._numbers)}")
+        self.unconfirmed.add(group_id(key))
         self.cache.put_cache(key, [make_bytes(key)], copies=2)
+        self.unconfirmed.remove(group_id(key))
         self._recent.append(key)
         return key
 
