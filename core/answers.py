@@ -39,6 +39,8 @@ class Replica:
     node: NodeName
     address: Peer
     tier: Tier
+    is_fallback: bool = added_field(False)
+    """Whether to read this copy only if the others fail."""
 
 
 @define

@@ -34,6 +34,7 @@ def choose_copy(ctx: StepContext, route: Route) -> Route:
     copies = (Replica(route.copy, route.node, route.address, route.tier), *route.replicas)
     suspects = [peer for peer, breaker in state.breakers.items() if breaker.failed_at_ms >= since]
     healthy = [replica for replica in copies if replica.address not in suspects] or copies
+    healthy = [replica for replica in healthy if not replica.is_fallback] or healthy
     state.random, index = random_below(state.random, len(healthy))
     return route_to_next_copy(
         evolve(

@@ -62,15 +62,15 @@ def build_read_route(ctx: StepContext, group: Group, copy: Copy) -> Route:
     for other in state.copies[group.id] if not copy.store else ():
         if other.id != copy.id and not other.store and health.can_load_copy(state, other):
             tier = state.hints.get(other.id, other.tier)
-            # Offer a replica that is on SSD only if the group is read frequently. A lookup
-            # prefetches only the main copy into memory, not the replicas.
-            if (
-                tier <= Tier.DRAM
-                or read_rates.read_rate_of(state, group.id) >= read_rates.ONCE_A_SECOND
-            ):
-                result.replicas += (
-                    Replica(other.id, other.node, state.nodes[other.node].address, tier),
-                )
+            # A lookup prefetches only the main copy into memory, so a replica on SSD shares the
+            # reads only if they are frequent.
+            is_cold = (
+                tier > Tier.DRAM
+                and read_rates.read_rate_of(state, group.id) < read_rates.ONCE_A_SECOND
+            )
+            if not is_cold or group.wanted_copies > 1:
+                address = state.nodes[other.node].address
+                result.replicas += (Replica(other.id, other.node, address, tier, is_cold),)
     return result
 
 

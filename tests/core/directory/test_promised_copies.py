@@ -4,8 +4,12 @@ import pytest
 
 from pinfold.core import commands
 from pinfold.core.answers import Refused
+from pinfold.core.client import Client
+from pinfold.core.client.replica_choice import choose_copy
+from pinfold.core.client.rpc import StepContext, record_peer_failure_in_breaker
+from pinfold.core.client.state import ClientConfig
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NodeName, Role, State
+from pinfold.core.ids import NodeName, Role, State, Tier
 from pinfold.core.reports import Sealed
 from pinfold.loops.stats import DirectoryStats
 from tests.support.directory_harness import (
@@ -260,3 +264,18 @@ def test_group_survives_while_an_absent_copy_can_return(cause):
     world.register(N2)
     assert world.is_in_state("A", State.LOCAL)
     assert (set(world.readable("A")), world.state.holds[ref].lost) == ({N2}, False)
+
+
+def test_cold_copy_on_ssd_is_offered_as_a_fallback():
+    """Otherwise reads fail until the lease of the main copy's dead node expires."""
+    cluster = Cluster(nodes=(N1, N2))
+    cluster.put_copies("g")
+    cluster.state.hints[cluster.readable("g")[N2]] = Tier.SSD
+    lookup = commands.Locate(CLIENT, "t", (group_id_of("g"),))
+    [route] = cluster.run_query(lookup).routes
+    assert [(replica.node, replica.is_fallback) for replica in route.replicas] == [(N2, True)]
+    client = Client(ClientConfig(CLIENT, ("directory/0",), "boot"))
+    ctx = StepContext(client.state, client.config, 0)
+    assert {choose_copy(ctx, route).node for _ in range(20)} == {N1}
+    record_peer_failure_in_breaker(ctx, route.address)
+    assert choose_copy(ctx, route).node == N2
