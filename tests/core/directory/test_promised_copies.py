@@ -268,7 +268,7 @@ def test_group_survives_while_an_absent_copy_can_return(cause):
 
 def test_cold_copy_on_ssd_is_offered_as_a_fallback():
     """Otherwise reads fail until the lease of the main copy's dead node expires."""
-    cluster = Cluster(nodes=(N1, N2))
+    cluster = Cluster(N1, N2)
     cluster.put_copies("g")
     cluster.state.hints[cluster.readable("g")[N2]] = Tier.SSD
     lookup = commands.Locate(CLIENT, "t", (group_id_of("g"),))
