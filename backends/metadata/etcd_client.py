@@ -169,7 +169,7 @@ class EtcdClient:
         self.retry_period_s = retry_period_s
         self.cluster_id = self.unanswered_requests = 0
         self._prefix = prefix.encode() + b"/"
-        self.progress = (0, 0, 0)
+        self.progress: tuple[int, int, int] = (0, 0, 0)
         """The revision of the store's identity, and the highest term and commit number seen."""
         self.identity = b""
         self._user, self._token = user, ""

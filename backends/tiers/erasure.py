@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterable
 from threading import Lock, Thread
 from time import sleep
-from typing import Final
+from typing import Any, Final
 
 from pinfold.backends.tier import TierError
 from pinfold.core.ids import SLOT_BYTES, Runs
@@ -53,7 +53,7 @@ class StaleSlots:
 class Eraser:
     """Calls `erase_freed` of the tiers that have it, in a thread, because a disk may hang."""
 
-    def __init__(self, tiers: Iterable[object], on_error: Callable[[str], object] = str) -> None:
+    def __init__(self, tiers: Iterable[Any], on_error: Callable[[str], object] = str) -> None:
         self._calls = [tier.erase_freed for tier in tiers if hasattr(tier, "erase_freed")]
         self._on_error, self._thread = on_error, Thread()
         self.erased = 0
