@@ -14,7 +14,7 @@ from tests.model_based import test_mutants_die as model
 from tests.mutants.kills import Kill, format_failure, identify_oracle_that_raised
 
 DRIVER = "seeds"
-SEEDS = {"mixed": 12, "diet": 24, "memory": 4, "copies": 25}
+SEEDS = {"mixed": 12, "diet": 24, "memory": 29, "copies": 25}
 """The number of seeds per simulator profile. Unlisted profiles get 2.
 
 "diet" is not a real profile. It selects the mutant's entry in `TARGETED_RUNS`, which has actions
