@@ -21,6 +21,7 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing import ChaosCluster
 from pinfold.transport.base import KIB, MIB
 from pinfold.transport.buffers import BUFFER_POOL, buffer_address
+from tests.support.processes import wait_until
 
 NUMBERS = count()
 
@@ -143,7 +144,9 @@ def flip_bit_in_memory(cluster, node, pattern):
 @pytest.mark.parametrize("size", [4 * KIB, 4 * MIB])
 def test_corrupt_memory_is_discarded_and_another_copy_is_read(cluster, cache, size):
     key, block, buffer = make_key(), os.urandom(size), bytearray(size)
-    cache.put_cache(key, [block], copies=2)
+    cache.put_cache(key, [block], node="n1")
+    cache.replicate(key, "n2")  # not `copies=2`, whose repair would race with the second flip
+    wait_until(lambda: cache.locate([key], near="n2").routes[0].node == "n2", "n2 has a copy")
     flip_bit_in_memory(cluster, "n1", block[:64])
     assert cache.get_into(key, buffer, near="n1").route.node == "n2"
     assert buffer == block

@@ -101,6 +101,7 @@ def test_one_address_leaves_a_member_that_stops_responding(tmp_path, etcd_server
         with closing(etcd_client.EtcdClient([url], "p", retry_period_s=3)) as etcd:
             assert etcd.call_with_retry("Status").size
             first.processes[0].send_signal(signal.SIGSTOP)
+            os.waitpid(first.processes[0].pid, os.WUNTRACED)
             assert etcd.call_with_retry("Status", 0.1).size
 
 

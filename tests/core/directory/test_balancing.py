@@ -14,6 +14,7 @@ from pinfold.core.client.routes import is_copy_current
 from pinfold.core.directory import invariants
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import read_rates
+from pinfold.core.directory.policy.balancing import automatic_replicas_of
 from pinfold.core.ids import group_id
 from pinfold.core.requests import HaveRead
 from pinfold.workloads.hit_rate import ENGINE, EngineCluster, make_cache_keys
@@ -202,6 +203,9 @@ def test_user_requested_replicas_stay_when_automatic_ones_expire(
     cluster_with_replicated_hot_chain.advance(35_000)
     first, second, *_ = cluster_with_replicated_hot_chain.nodes_storing_chunks(HOT)
     assert (len(first), second) == (copies, {"n1"})
+    state = cluster_with_replicated_hot_chain.state
+    assert "repairs" not in state.counters
+    assert not any(automatic_replicas_of(state, group) for group in state.groups)
 
 
 def test_put_with_too_few_nodes_fails_and_releases_pin():
