@@ -426,7 +426,8 @@ class Health:
                 self._log.info("pinfold: the cluster at %s is reachable again", self._endpoint)
             elif results and not responded and not self._is_down:
                 self._is_down = self._warn_rate_limited(
-                    "outage", f"is unreachable; new prompts are recomputed ({results[0]})"
+                    "outage",
+                    f"is unreachable; prompts are recomputed unless seen before ({results[0]})",
                 )
             for kind in failures.keys() & MISCONFIGURED:
                 self._warn_rate_limited(kind, f"refuses chunks: {failures[kind]}")
