@@ -15,6 +15,7 @@ import os
 from bisect import insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from operator import attrgetter
 from threading import Condition, RLock, Thread, get_ident
 from time import monotonic, monotonic_ns
@@ -138,7 +139,8 @@ class _WorkerQueue:
     wakeup: Condition
     ready: list[_Task] = field(factory=list)
     """The tasks that can start, in deadline order."""
-    is_started: bool = False
+    workers: int = 0
+    idle_workers: int = 0
     workers_min: int = 0
 
 
@@ -409,21 +411,23 @@ class ThreadedExecutor:
         lane = task.lane
         insort(lane.ready, task, key=_BY_DEADLINE)
         lane.wakeup.notify()
-        if not lane.is_started:
-            lane.is_started = True
-            is_memory_lane = lane is self._lanes[MEMORY_LANE, False]
-            memory_workers = min(MEMORY_WORKERS_MAX, os.cpu_count() or 1)
-            workers = max(self._lane_workers, lane.workers_min)
-            for _ in range(memory_workers if is_memory_lane else workers):
-                # Daemon threads, so that a worker stuck in the kernel (on a dead network file
-                # system) cannot keep the process from exiting.
-                name = f"pinfold-bytework-{len(self._workers)}"
-                self._workers.append(
-                    Thread(target=self._run_worker, args=(lane,), name=name, daemon=True)
-                )
-                self._workers[-1].start()
+        if not lane.workers:
+            lane.workers = lane.idle_workers = 1
+            self._start_worker(lane)
+
+    def _start_worker(self, lane: _WorkerQueue) -> None:
+        # A daemon thread, so that a worker stuck in the kernel (on a dead network file system)
+        # cannot keep the process from exiting.
+        name = f"pinfold-bytework-{len(self._workers)}"
+        worker = Thread(target=self._run_worker, args=(lane,), name=name, daemon=True)
+        worker.start()
+        self._workers.append(worker)
 
     def _run_worker(self, lane: _WorkerQueue) -> None:
+        """Run a lane's tasks. Workers start each other, because a start can stall the caller."""
+        workers_max = max(self._lane_workers, lane.workers_min)
+        if lane is self._lanes[MEMORY_LANE, False]:
+            workers_max = min(MEMORY_WORKERS_MAX, os.cpu_count() or 1)
         while True:
             with self._lock:
                 while not lane.ready and not self._closing:
@@ -441,7 +445,15 @@ class ThreadedExecutor:
                     if task.batch_bytes and (size := size + task.batch_bytes) <= BATCH_BYTES:
                         lane.ready.remove(task)
                         tasks.append(task)
+                needs_worker = lane.idle_workers == 1 and lane.workers < workers_max
+                lane.workers += needs_worker
+                lane.idle_workers += needs_worker - 1
+            if needs_worker:
+                with suppress(RuntimeError):  # no thread is available, so use those that run
+                    self._start_worker(lane)
             self._run_batch(tasks)
+            with self._lock:
+                lane.idle_workers += 1
 
     def _run_batch(self, tasks: list[_Task]) -> None:
         started_ns = monotonic_ns()
