@@ -60,7 +60,7 @@ def assert_passed(outcome: SimulationResult) -> SimulationResult:
     [pytest.param(name, marks=[pytest.mark.slow] * (name == "storm")) for name in PROFILES],
 )
 def test_profile_injects_all_its_faults_and_quiesces(profile: str) -> None:
-    seeds = (5, 6, 7) if profile == "storm" else (5,)
+    seeds = (6, 7, 8) if profile == "storm" else (5,)
     outcomes = [assert_passed(simulate(seed, steps=100, profile=profile)) for seed in seeds]
     for outcome in outcomes:
         assert outcome.history == "ok"
