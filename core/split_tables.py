@@ -19,8 +19,10 @@ def _hash_key(key: Any) -> int:
     """Return a key's part. Unlike `hash`, this is equal in all processes, and so is the order."""
     if isinstance(key, bytes):
         return int.from_bytes(key) % PARTS
-    if isinstance(key, tuple):  # the middle field of a copy or hold ID is a counter
-        return _hash_key(key[1]) if len(key) == 3 else sum(map(_hash_key, key)) % PARTS
+    if isinstance(key, tuple):
+        if len(key) == 3 and isinstance(key[1], int):  # the counter in a copy or hold ID
+            return key[1] % PARTS
+        return sum(map(_hash_key, key)) % PARTS
     if isinstance(key, str):
         return _hash_key(key.encode(errors="replace"))
     return key % PARTS if isinstance(key, int) else 0

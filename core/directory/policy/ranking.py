@@ -45,7 +45,7 @@ has children. The last two elements are the group's slots and ID.
 """
 EXPIRY: Final[Scope] = ()
 """The key of the eviction index that lists all groups with a TTL, in order of expiry."""
-UNRANKED_BATCHES: Final = 4
+UNRANKED_BATCHES: Final = 2
 """How many groups may have outdated eviction index entries before a step refreshes them, in
 multiples of `housekeeping_items`.
 """

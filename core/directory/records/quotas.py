@@ -17,7 +17,7 @@ from pinfold.core.directory.state import DirectoryConfig, DirectoryState, Group
 from pinfold.core.ids import EVICTED, EVICTING, INCOMING, REPLICA, RETIRING, SLOT_BYTES, GroupId
 from pinfold.core.limits import OTHERS, TenantLimits, limits_of
 
-RECOUNT_BATCHES: Final = 16
+RECOUNT_BATCHES: Final = 2
 
 
 def quota_of(
