@@ -16,6 +16,7 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy.policies import ADAPTIVE
 from pinfold.core.directory.state import NEVER_USED, DirectoryState, GroupRecord
 from pinfold.core.ids import GroupId
+from pinfold.core.split_tables import link_if_large
 
 ANNOUNCED_MAX: Final = 65_536
 ANNOUNCED_MS: Final = 60_000
@@ -125,6 +126,8 @@ def capacity_in_groups(ctx: StepContext) -> int:
 def persist_last_access_times(ctx: StepContext) -> None:
     """Persist the last use of a batch of groups in their records."""
     state = ctx.state
+    # A large dict would take ever longer to skip the entries that were removed from its front.
+    state.unsaved = link_if_large(state.unsaved)
     for group in list(islice(state.unsaved, ctx.config.housekeeping_items)):
         used = state.last_used[group] = state.unsaved.pop(group)
         ctx.persist.append(
