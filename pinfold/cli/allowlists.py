@@ -41,7 +41,7 @@ def select_whole_site(cli: CliContext) -> CliContext:
     """Use a site's own cell list, because --endpoints may omit cells."""
     folder = cli.config.settings.site.folder
     flags = {"client.endpoints": f"@{folder}/{CELLS_NAME}"} if folder else {}
-    return evolve(cli, flags=cli.flags | flags, config=None)
+    return evolve(cli, flags={**cli.flags, **flags}, config=None)
 
 
 def list_etcd_settings(cli: CliContext) -> dict[str, Settings]:
