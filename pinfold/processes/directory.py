@@ -14,12 +14,13 @@ Exit codes:
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from pinfold.backends.base import MetadataStore, StoreError
+from pinfold.backends.base import MetadataStore, StoreDenied, StoreError
 from pinfold.backends.metadata.ceiling import CeilingStore
 from pinfold.backends.metadata.cell_name import check_cell
 from pinfold.core.directory.recovery.restoration import is_restored_term, starting_revision_for_time
@@ -148,8 +149,11 @@ class DirectoryProcess:
 
         directory_settings, cell = self.settings.directory, self.settings.site.cell
         cell_file, owner = directory_settings.data / CELL_NAME, ""
-        with suppress(OSError):
-            owner = cell_file.read_text("utf-8", "replace").strip()
+        if os.path.lexists(cell_file):
+            try:
+                owner = cell_file.read_text("utf-8", "replace").strip()
+            except OSError as error:
+                raise StoreDenied(f"cannot tell which cell owns the store: {error}") from error
         check_cell(str(directory_settings.data), owner, cell or owner, "directory.data")
         store = LmdbStore(
             directory_settings.data,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.backends.base import StoreForeign
+from pinfold.backends.base import StoreDenied, StoreForeign
 from pinfold.cli.common import CliContext
 from pinfold.cli.serve import _load_settings
 from pinfold.loops.logs import make_log
@@ -150,6 +150,18 @@ def test_lmdb_store_refuses_another_cell(tmp_path):
         open_as(cell)
     with pytest.raises(StoreForeign, match="belongs to cell a"):
         open_as("b")
+
+
+def test_lmdb_store_with_an_unreadable_cell_name_is_not_claimed(tmp_path):
+    settings = load({"site.cell": "b", "directory.data": str(tmp_path)}).settings
+    process = DirectoryProcess(settings, make_log("directory"))
+    process._open_store().close()
+    cell_file = tmp_path / "cell"
+    cell_file.unlink()
+    cell_file.symlink_to(cell_file)  # unreadable even for root
+    with pytest.raises(StoreDenied, match="which cell owns the store"):
+        process._open_store().close()
+    assert cell_file.is_symlink()
 
 
 def test_key_command_fails_unless_every_cell_confirms(tmp_path, cli, monkeypatch):
