@@ -35,15 +35,33 @@ same for all groups of a chain.
 """
 
 
+PURPOSE_BITS: Final = 8
+
+
 class CopyId(NamedTuple):
     """The permanent ID of one copy of a group, never reused (COPY-3).
 
-    `revision` is the directory revision at which the copy was reserved.
+    `revision` is the directory revision at which the copy was reserved. `ordinal` packs `purpose`
+    and `content_revision`, because the ID is stored with the data and so survives a rebuild.
     """
 
     shard: int
     revision: int
     ordinal: int
+
+    @property
+    def purpose(self) -> int:
+        """1 for an automatic replica, N for one of N promised copies, and otherwise 0."""
+        return self.ordinal % (1 << PURPOSE_BITS)
+
+    @property
+    def content_revision(self) -> int:
+        """A revision at which the copy's content was current. It orders a group's contents.
+
+        It differs from `revision` only for a copy made of adopted content, which a node that has
+        not registered yet may supersede.
+        """
+        return self.ordinal >> PURPOSE_BITS or self.revision
 
     @property
     def cell(self) -> str:

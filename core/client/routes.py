@@ -69,7 +69,7 @@ def forget_route(ctx: StepContext, group: GroupId, copy: CopyId = NO_COPY) -> No
     if cached is not None and (
         copy in (NO_COPY, cached.route.copy) or _is_replica(cached.route, copy)
     ):
-        _insert_lru(ctx, ctx.state.left, group, cached.route.copy.revision)
+        _insert_lru(ctx, ctx.state.left, group, cached.route.copy.content_revision)
         del ctx.state.routes[group]
 
 
@@ -85,8 +85,10 @@ def is_copy_current(state: ClientState, group: GroupId, copy: CopyId) -> bool:
     before = state.left.get(group, 0)
     cached = state.routes.get(group)
     oldest_allowed = max(before, state.left.get(group, 0))
-    return copy.revision >= oldest_allowed and (
-        cached is None or copy >= cached.route.copy or _is_replica(cached.route, copy)
+    return copy.content_revision >= oldest_allowed and (
+        cached is None
+        or copy.content_revision >= cached.route.copy.content_revision
+        or _is_replica(cached.route, copy)
     )
 
 

@@ -130,7 +130,7 @@ def find_groups_at_risk(
     def is_surviving_copy(group: Group, copy: Copy) -> bool:
         is_complete = (
             copy.role in (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING)
-            and copy.id.revision >= group.created
+            and copy.id.content_revision >= group.created
         )
         return is_complete and (copy.node != node or copy.id in on_disk)
 

@@ -31,7 +31,7 @@ from pinfold.core.ids import (
 )
 
 AUTOMATIC_ORDINAL: Final = 1
-"""The ordinal in the copy ID of a replica that load balancing created.
+"""The purpose in the copy ID of a replica that load balancing created.
 
 It distinguishes these automatic replicas from those that clients requested, even after a restart.
 """
@@ -54,7 +54,7 @@ REPLICATE, MOVE, DROP, RUNNING = range(4)
 def rebuild_hot_groups(state: DirectoryState) -> None:
     """Rebuild the table of groups with automatic replicas at the start of a term."""
     groups = [
-        group_id for copy, group_id in state.group_of.items() if copy.ordinal == AUTOMATIC_ORDINAL
+        group_id for copy, group_id in state.group_of.items() if copy.purpose == AUTOMATIC_ORDINAL
     ]
     state.hot = {
         group_id: HotGroup(
@@ -71,7 +71,7 @@ def automatic_replicas_of(state: DirectoryState, group_id: GroupId) -> list[Copy
     return [
         copy
         for copy in state.copies.get(group_id, ())
-        if copy.id.ordinal == AUTOMATIC_ORDINAL and copy.role in (INCOMING, REPLICA)
+        if copy.id.purpose == AUTOMATIC_ORDINAL and copy.role in (INCOMING, REPLICA)
     ]
 
 

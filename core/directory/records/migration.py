@@ -26,9 +26,19 @@ from pinfold.core.directory.records.ledger import (
 )
 from pinfold.core.directory.records.table import MOVING, On
 from pinfold.core.directory.records.transitions import NULL_COPY, can_take_over
-from pinfold.core.directory.state import Copy, Group
+from pinfold.core.directory.state import SELF_KEY, Copy, Group
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import NO_COPY, Cause, CopyId, NodeName, Reason, Role, State, Tier
+from pinfold.core.ids import (
+    NO_COPY,
+    PURPOSE_BITS,
+    Cause,
+    CopyId,
+    NodeName,
+    Reason,
+    Role,
+    State,
+    Tier,
+)
 
 
 def handle_move(ctx: StepContext, body: Move) -> ItemAnswer | Refusal:
@@ -160,7 +170,7 @@ def list_current_copies_at_target(ctx: StepContext, group: Group, target: NodeNa
         for copy in ctx.state.copies.get(group.id, NO_COPIES)
         if copy.node == target
         and copy.role is not Role.FREEING
-        and copy.id.revision >= group.created
+        and copy.id.content_revision >= group.created
     ]
 
 
@@ -189,6 +199,10 @@ def _make_incoming_copy(
     state, config = ctx.state, ctx.config
     if not ordinal and group.wanted_copies > 1:
         ordinal = group.wanted_copies  # so that a rebuild from the nodes recovers the number
+    restore = state.restored.get(SELF_KEY)
+    source = find_authoritative_copy(state.copies.get(group.id, NO_COPIES))
+    if restore and source and source.id.content_revision <= restore.revision:
+        ordinal |= source.id.content_revision << PURPOSE_BITS
     copy_id = CopyId(state.meta.shard, ctx.revision + 1, ordinal)
     tier = Tier.REMOTE_SSD if store else Tier.DRAM
     incarnation = 0 if store else state.nodes[target].incarnation

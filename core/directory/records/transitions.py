@@ -60,7 +60,7 @@ class Facts:
     - `pins`, `readable_pins`: the live pins on the affected copy, and on all readable copies.
     - `refs`: the live refs on the group.
     - `others`, `readable`: the number of other copies, and of readable copies.
-    - `newest`: the highest revision in the ID of another copy that is not FREEING.
+    - `newest`: the highest content revision of another copy that is not FREEING.
     - `promote`: the copy to promote if the authoritative one is lost, or NO_COPY. It is absent only
       if the group would otherwise be lost.
     - `promote_store`: that copy is in a shared store.
@@ -186,7 +186,8 @@ def is_readable(copy: Copy) -> bool:
 
 def is_intact_secondary(group: Group, copy: Copy) -> bool:
     """Like `can_be_promoted`, but the copy may be absent."""
-    return (copy.role is REPLICA or copy.role is RETIRING) and copy.id.revision >= group.created
+    is_secondary = copy.role is REPLICA or copy.role is RETIRING
+    return is_secondary and copy.id.content_revision >= group.created
 
 
 def can_be_promoted(group: Group, copy: Copy) -> bool:
@@ -319,7 +320,7 @@ def is_absent(group: Group, copy: Copy, facts: Facts) -> bool:
 
 
 def is_newest(group: Group, copy: Copy, facts: Facts) -> bool:
-    return copy.id.revision > facts.newest
+    return copy.id.content_revision > facts.newest
 
 
 def has_no_copies(group: Group, copy: Copy, facts: Facts) -> bool:

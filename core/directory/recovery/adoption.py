@@ -3,7 +3,7 @@
 A restore is recorded with its revision. Each node and shared store is then *awaited* until it has
 reported all of its contents. The directory asks it to identify its unknown copies from before the
 restore. Each complete copy joins the group that has the same content, or recreates its group. If
-one key has two contents, the one with the newest copy wins. See "Directory restart and restore" in
+one key has two contents, the one written last wins. See "Directory restart and restore" in
 protocol.md.
 """
 
@@ -17,13 +17,22 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import creation, purging
 from pinfold.core.directory.records import capacity, migration
 from pinfold.core.directory.records.ledger import NO_COPIES, gather_transition_inputs
-from pinfold.core.directory.records.table import READABLE, On
+from pinfold.core.directory.records.table import MOVING, READABLE, On
 from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, Group, NodeLink
 from pinfold.core.directory.state import (
     is_post_restore_inventory_pending as is_post_restore_inventory_pending,
 )
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import AUTHORITATIVE, FREEING, NO_COPY, REPLICA, CopyId, NodeName, Tier
+from pinfold.core.ids import (
+    AUTHORITATIVE,
+    FREEING,
+    NO_COPY,
+    REPLICA,
+    CopyId,
+    NodeName,
+    Reason,
+    Tier,
+)
 from pinfold.core.reports import Condition, InventoryEntry, StoreScanned
 
 IDENTIFY_PAGE_MAX: Final = 1_024
@@ -188,18 +197,18 @@ def _adopt_copy(ctx: StepContext, location: NodeName, store: bool, entry: Invent
     )
     incarnation = 0 if store else state.nodes[location].incarnation
     copy = Copy(entry.copy, location, store, entry.tier, role, spec.slots, incarnation)
-    revisions = [
-        other.id.revision
-        for other in state.copies.get(group.id, NO_COPIES)
-        if other.role is not FREEING
-    ]
+    copies = state.copies.get(group.id, NO_COPIES)
+    newest = max([each.id.content_revision for each in copies if each.role is not FREEING] or [0])
+    if role is AUTHORITATIVE and group.state in MOVING and copy.id.content_revision > newest:
+        migration.abort_incoming_copy(ctx, group, group.target, Reason.CANCELLED)
+        group = state.groups.get(spec.group) or Group(spec.group, spec)
     at_target = bool(migration.list_current_copies_at_target(ctx, group, location))
     facts = gather_transition_inputs(
         ctx,
         group,
         copy,
         manifest=entry.manifest,
-        newest=max(revisions, default=0),
+        newest=newest,
         at_target=at_target,
     )
     if (
@@ -209,7 +218,7 @@ def _adopt_copy(ctx: StepContext, location: NodeName, store: bool, entry: Invent
         is not None
     ):
         return False
-    migration.raise_wanted_copies(ctx, state.groups[group.id], entry.copy.ordinal)
+    migration.raise_wanted_copies(ctx, state.groups[group.id], entry.copy.purpose)
     ctx.increment_counter("copies_adopted")
     if state.used[location] > capacity.capacity_of(ctx, location):
         state.shrunk[location] = None

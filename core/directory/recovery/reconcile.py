@@ -458,7 +458,7 @@ def _reconcile_verified_copy(
         else:
             migration.on_copy_transfer_completed(ctx, group, copy, inventory_entry.manifest)
         return
-    if inventory_entry.manifest != group.manifest and copy.id.revision >= group.created:
+    if inventory_entry.manifest != group.manifest and copy.id.content_revision >= group.created:
         migration.on_copy_gone(ctx, group, copy, Reason.CORRUPT)
         return
     if copy.absent:

@@ -167,14 +167,14 @@ def inject_bug_copy_is_reused_after_free_order(patcher: Patcher) -> None:
         return (
             copy.role in (Role.REPLICA, Role.RETIRING, Role.FREEING)
             and not copy.absent
-            and copy.id.revision >= group.created
+            and copy.id.content_revision >= group.created
         )
 
     def list_copies_including_freeing(ctx: StepContext, group: Group, target: Any) -> list[Copy]:
         return [
             copy
             for copy in ctx.state.copies.get(group.id, ())
-            if copy.node == target and copy.id.revision >= group.created
+            if copy.node == target and copy.id.content_revision >= group.created
         ]
 
     patcher.disable_precondition(transitions.can_take_over)

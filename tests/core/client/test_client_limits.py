@@ -12,12 +12,26 @@ from pinfold.core import requests as requests
 from pinfold.core.client import Client
 from pinfold.core.client.calls import Ask, AskNode, Do, Done, Failed, GetGroup
 from pinfold.core.client.pacing import BreakerLimits
-from pinfold.core.client.routes import cache_route, is_copy_current, update_route_cache
+from pinfold.core.client.routes import (
+    cache_route,
+    forget_route,
+    is_copy_current,
+    update_route_cache,
+)
 from pinfold.core.client.rpc import StepContext
 from pinfold.core.client.state import Degradation
 from pinfold.core.errors import Refusal
 from pinfold.core.events import PeerReturned, PeerUnreachable
-from pinfold.core.ids import CopyId, GroupId, HoldId, MovePolicy, NodeName, Peer, Reason
+from pinfold.core.ids import (
+    PURPOSE_BITS,
+    CopyId,
+    GroupId,
+    HoldId,
+    MovePolicy,
+    NodeName,
+    Peer,
+    Reason,
+)
 from tests.support.client_harness import (
     CLIENT,
     DIRECTORY,
@@ -355,6 +369,19 @@ def test_client_rejects_older_copies_even_after_dropping_cached_route() -> None:
         is_copy_current(harness.client.state, PUT_GROUP, CopyId(0, revision, 0))
         for revision in (8, 9, 10)
     ] == [False, True, True]
+
+
+@pytest.mark.parametrize("dropped", [False, True])
+def test_client_rejects_late_copy_of_older_adopted_content(dropped):
+    harness = ClientHarness()
+    ctx = StepContext(harness.client.state, harness.client.config, 0)
+    cache_route(ctx, make_route(PUT, CopyId(0, 50, 0)), NodeName(""), 1, 120)
+    if dropped:
+        forget_route(ctx, PUT_GROUP)
+    assert [
+        is_copy_current(harness.client.state, PUT_GROUP, CopyId(0, 110, content << PURPOSE_BITS))
+        for content in (49, 50)
+    ] == [False, True]
 
 
 class ObservedDict(OrderedDict[Any, Any]):

@@ -161,6 +161,67 @@ def test_newer_content_wins_adoption_in_either_order(
     )
 
 
+@pytest.mark.parametrize("restores", [1, 2])
+@pytest.mark.parametrize("pinned", [False, True])
+@pytest.mark.parametrize("copy_it", ["add_replica", "move_and_commit"])
+def test_copying_older_content_does_not_make_it_newer(
+    world_after_metadata_restore, copy_it, pinned, restores
+):
+    world = world_after_metadata_restore
+    older, newer = make_unrecorded_copy_id(1), make_unrecorded_copy_id(2)
+    world.register(N1, ready=False)
+    world.send_inventory(N1, [make_inventory_entry_with_spec(older)])
+    world.register(N3)
+    world.advance(300)
+    copied = getattr(world, copy_it)("A", N3)
+    assert copied.revision > newer.revision
+    if restores == 2:
+        world.restore()
+        world.register(N3, ready=False)
+        world.send_inventory(N3, [make_inventory_entry_with_spec(copied)])
+    if pinned:
+        world.pin("A", copy=copied)
+
+    world.register(N2, ready=False)
+    world.send_inventory(N2, [make_inventory_entry_with_spec(newer, manifest=OTHER_MANIFEST)])
+
+    assert world.get_group("A").manifest == OTHER_MANIFEST
+    assert world.role_of(newer) is Role.AUTHORITATIVE
+    assert world.role_of(copied) is Role.RETIRING
+    world.report_copy_lost(newer)
+    assert world.get_group("A").state not in READABLE, "the older content was promoted"
+
+
+@pytest.mark.parametrize(("found", "wins"), [(1, False), (3, True)])
+def test_only_newer_content_cancels_move_of_adopted_content(
+    world_after_metadata_restore, found, wins
+):
+    world = world_after_metadata_restore
+    world.register(N1, ready=False)
+    world.send_inventory(N1, [make_inventory_entry_with_spec(make_unrecorded_copy_id(2))])
+    world.register(N3)
+    world.advance(300)
+    target = world.start_move("A", N3)
+    entry = make_inventory_entry_with_spec(make_unrecorded_copy_id(found), manifest=OTHER_MANIFEST)
+    world.register(N2, ready=False)
+    world.send_inventory(N2, [entry])
+    assert world.get_group("A").manifest == (OTHER_MANIFEST if wins else MANIFEST)
+    assert world.role_of(target) is (Role.FREEING if wins else Role.INCOMING)
+
+
+def test_copy_of_adopted_content_keeps_promised_copies(world_after_metadata_restore):
+    world = world_after_metadata_restore
+    world.register(N1, ready=False)
+    world.send_inventory(N1, [make_inventory_entry_with_spec(CopyId(0, 1_001, 2))])
+    world.register(N3)
+    world.advance(300)
+    moved = world.move_and_commit("A", N3)
+    world.restore()
+    world.register(N3, ready=False)
+    world.send_inventory(N3, [make_inventory_entry_with_spec(moved)])
+    assert world.get_group("A").wanted_copies == 2
+
+
 def test_pinned_copy_is_not_freed_when_newer_one_is_adopted(
     world_after_metadata_restore: DirectoryHarness,
 ) -> None:
