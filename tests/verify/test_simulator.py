@@ -20,6 +20,7 @@ from pinfold.cli import main
 from pinfold.core.client.calls import Do
 from pinfold.core.commands import Ref
 from pinfold.core.errors import InvariantViolation
+from pinfold.core.ids import CopyId
 from pinfold.verify.history import load_history
 from pinfold.verify.history.check import check_history
 from pinfold.verify.mutants import MUTANTS
@@ -117,6 +118,19 @@ def test_simulator_allows_newer_copy_to_appear_after_restore():
     the same group.
     """
     assert_passed(simulate(112, steps=150, profile="shipped"))
+
+
+def test_simulator_detects_older_content_that_wins_by_being_replicated(monkeypatch):
+    write_old = [("put", (0, 0, 0, 0, 3)), ("wait", (400,))]
+    replace_without_n1 = [("pause_node", (0, 6)), ("wait", (2000,)), ("evict", (0, 0, 0))]
+    write_new = [("wait", (200,)), ("put", (0, 0, 1, 0, 3)), ("wait", (400,))]
+    rebuild_without_n2 = [("pause_node", (1, 7)), ("crash_directory", (1, 5)), ("wait", (2400,))]
+    replicate = [("replicate", (0, 0, 2)), ("wait", (2400,)), ("wait", (2400,))]
+    actions = (*write_old, *replace_without_n1, *write_new, *rebuild_without_n2, *replicate)
+    plan = evolve(make_plan(0, steps=1, profile="memory"), actions=actions)
+    assert_passed(run_plan(plan))
+    monkeypatch.setattr(CopyId, "content_revision", property(lambda copy: copy.revision))
+    assert "freed in favor of older content" in "".join(format_failure(run_plan(plan)))
 
 
 def test_simulator_undoes_wrong_disk_faults_before_final_checks() -> None:

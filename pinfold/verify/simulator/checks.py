@@ -14,6 +14,7 @@ from pinfold.core.directory import Directory
 from pinfold.core.directory.handlers.purging import is_copy_purged
 from pinfold.core.directory.invariants import check_all, check_state_never_regresses
 from pinfold.core.directory.records.transitions import is_readable
+from pinfold.core.directory.records.table import READABLE
 from pinfold.core.directory.state import DURABLE, Copy, DirectoryState, Group
 from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
@@ -167,7 +168,7 @@ def check_sole_copies_kept(
     """COPY-2: check that a directory that started without records never frees a group's only copy.
 
     A verified copy of an unknown group must not be freed until its node has reported its whole
-    inventory, unless the group was purged.
+    inventory, unless the group was purged. Nor may it lose to older content (LIN-1).
     """
     for order in [send.message for send in ready.send if isinstance(send.message, Order)]:
         copy_id = (
@@ -195,6 +196,11 @@ def check_sole_copies_kept(
                 raise make_violation(
                     "COPY-2", f"{process.address} was ordered to free the only copy, {copy_id}"
                 )
+            kept = after.groups.get(copy.spec.group)
+            if kept and kept.state in READABLE and kept.created <= world.blank_start_revision:
+                written_at = world.written_at.get(copy.manifest, 0)
+                if written_at > world.written_at.get(kept.manifest, written_at):
+                    raise make_violation("LIN-1", f"{copy_id} was freed in favor of older content")
 
 
 def check_no_lease_expires_with_renewal_queued(

@@ -174,15 +174,13 @@ class Run:
         self.purges: dict[str, int] = {}
         """The revision at which the directory last accepted a purge, by the purge's name."""
         self.newest_seen_seal: dict[tuple[str, int, GroupId], int] = {}
-        """The newest content that a client has written or read, as an index into `sealed`.
+        """The newest content that a client has written or read, as a value of `World.written_at`.
 
         The key is (client, the client's start count, group).
         """
         self.seen: dict[str, tuple[int, int]] = dict.fromkeys(self.held, (0, 0))
         self.sealed: dict[GroupId, list[bytes]] = {spec.group: [] for spec in SPECS}
         """Each group's manifests, in the order in which they became readable."""
-        self.sealed_copies: dict[tuple[GroupId, int], CopyId] = {}
-        """The copy in which each content first became readable, by (group, index in `sealed`)."""
         self.version_of: dict[bytes, int] = {}
         self.evicted_seals: dict[GroupId, int] = dict.fromkeys(self.sealed, 0)
         """For each group, how many entries of `sealed` (its successive contents) have been evicted.
@@ -274,19 +272,10 @@ class Run:
                 or not is_copy_current(state, group, copy_id)
             ):
                 continue
-            if copy.writer and copy_id.revision > self.creations.get(group, (0,))[0]:
-                # The directory has not committed this copy's write yet. So the copy is not stale,
-                # even if its manifest equals that of older content.
-                continue
             newest_seen = self.newest_seen_seal.get((client, incarnation, group), 0)
-            if self.seals_before_restore and copy_id > self.sealed_copies.get(
-                (group, newest_seen), copy_id
-            ):
-                # After a metadata restore, the directory first adopted a copy with older content.
-                # This copy is newer than that one, so it is not stale (see "Directory restart and
-                # restore" in protocol.md).
-                continue
-            if 0 <= self._find_last_manifest_index(group, copy.manifest) < newest_seen:
+            written_at = self.world.written_at.get(copy.manifest, newest_seen)
+            # A repeated put has the manifest of older content until the directory commits it.
+            if max(written_at, copy_id.revision if copy.writer else 0) < newest_seen:
                 raise make_violation(
                     "LIN-1",
                     f"{client} may read {copy_id} of g{GROUP_NUMBERS[group]}, and has seen a newer "
@@ -303,7 +292,7 @@ class Run:
         """Record that the calling client has seen the content with this manifest."""
         key = call.client, call.incarnation, group
         self.newest_seen_seal[key] = max(
-            self.newest_seen_seal.get(key, 0), self._find_last_manifest_index(group, sealed)
+            self.newest_seen_seal.get(key, 0), self.world.written_at.get(sealed, 0)
         )
 
     def cancel_call(self, number: int) -> None:
@@ -680,8 +669,8 @@ class Run:
         # of the group may reappear.
         if sealed and self.creations.get(group) != (created, sealed):
             self.creations[group] = created, sealed
-            if owner is not None:
-                self.sealed_copies[group, len(self.sealed[group])] = owner[2]
+            if owner and (sealed not in self.world.written_at or owner[2].revision == created):
+                self.world.written_at[sealed] = owner[2].revision
             self.sealed[group].append(sealed)
         recorded_owner = self.owners.setdefault((group, epoch), owner)
         if recorded_owner != owner:

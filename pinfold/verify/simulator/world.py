@@ -97,6 +97,8 @@ class World(VirtualTime):
         Its first revision, `blank_start_revision`, is higher than every earlier revision.
         """
         self.blank_start_revision = -1
+        self.written_at: dict[bytes, int] = {}
+        """The revision of the put that wrote each manifest. Adoption does not change it."""
         self.members: dict[str, SimProcess] = {}
         self.deposed: SimProcess | None = None
         """A superseded directory that is unaware of its successor and still gets messages."""
