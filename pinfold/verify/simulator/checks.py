@@ -13,8 +13,8 @@ from pinfold.core.commands import Batch, Command, KeepAlive, Move
 from pinfold.core.directory import Directory
 from pinfold.core.directory.handlers.purging import is_copy_purged
 from pinfold.core.directory.invariants import check_all, check_state_never_regresses
-from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.records.table import READABLE
+from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DURABLE, Copy, DirectoryState, Group
 from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
