@@ -72,6 +72,8 @@ nav:
       - docs/learn/5_late.md
       - docs/learn/6_crashes.md
       - docs/learn/7_proof.md
+      - docs/learn/8_lock.md
+      - docs/learn/own_machine.md
       - docs/learn/checks.md
       - docs/learn/play.md
   - Specification:

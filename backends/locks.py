@@ -7,7 +7,6 @@ child inherits the lock's descriptor and closes it immediately.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 import weakref
@@ -35,7 +34,7 @@ class WriterLock:
             self.created_file = not path.exists()
             """Whether this lock created the lock file."""
             self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, mode)
-            if not _try_flock(self._descriptor, fcntl.LOCK_EX):
+            if not _try_flock(self._descriptor, exclusive=True):
                 holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()
                 self.release()
                 raise LockHeld(holder or "unknown")
@@ -65,7 +64,7 @@ class WriterLock:
         except FileNotFoundError:
             return False
         try:
-            return not _try_flock(descriptor, fcntl.LOCK_SH)
+            return not _try_flock(descriptor, exclusive=False)
         finally:
             os.close(descriptor)
 
@@ -92,14 +91,21 @@ class WriterLock:
         self.release()
 
 
-def _try_flock(descriptor: int, lock_mode: int) -> bool:
+def lock_without_waiting(descriptor: int, *, exclusive: bool) -> None:
+    """Call flock(2). Raises BlockingIOError if the file is locked."""
+    import fcntl  # The simulator imports this module on Windows too.
+
+    fcntl.flock(descriptor, (fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+
+
+def _try_flock(descriptor: int, *, exclusive: bool) -> bool:
     """Try to lock the file, and return False after `LOCK_TRIES` attempts.
 
     The retries outlast a holder that is only probing the lock (`is_held`) or is just exiting.
     """
     for attempt in range(LOCK_TRIES):
         try:
-            fcntl.flock(descriptor, lock_mode | fcntl.LOCK_NB)
+            lock_without_waiting(descriptor, exclusive=exclusive)
             return True
         except BlockingIOError:
             if attempt < LOCK_TRIES - 1:
@@ -119,4 +125,5 @@ def _after_fork_in_child() -> None:
         lock.release()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork_in_child)

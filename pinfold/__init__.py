@@ -68,6 +68,8 @@ from pinfold.core.limits import TenantLimits
 from pinfold.core.reports import Part, Symptom, TierFill
 from pinfold.core.requests import NodeStatus
 from pinfold.platforms import IS_LINUX
+from pinfold.verify.machine_states import BadMachine
+from pinfold.verify.machines import MachineResult, check_machine
 
 if TYPE_CHECKING or IS_LINUX:
     from pinfold.backends.base import StoreError
@@ -97,6 +99,7 @@ __all__ = [
     "AsyncConnection",
     "AsyncWriter",
     "Awaited",
+    "BadMachine",
     "CallFailed",
     "Cause",
     "ClientConfig",
@@ -129,6 +132,7 @@ __all__ = [
     "Listed",
     "LocalCache",
     "Located",
+    "MachineResult",
     "Missing",
     "MisuseError",
     "MoveAccepted",
@@ -169,6 +173,7 @@ __all__ = [
     "Writer",
     "advise",
     "chain_keys",
+    "check_machine",
     "connect",
     "connect_async",
     "shared_buffer",

@@ -1,4 +1,4 @@
-"""Generates `specs/lifecycle.md` from the transition table, `core/directory/records/table.py`.
+"""The transition table (`core/directory/records/table.py`) as a page and a `transitions` machine.
 
 python -m pinfold.lifecycle > specs/lifecycle.md
 """
@@ -128,6 +128,34 @@ A transition maps a state, an event and a copy's role to the possible next state
 (checks) are evaluated in order. The first that fails determines the refusal, and nothing changes
 (REFUSE-1).
 """
+
+
+def build_lifecycle_machine() -> Any:
+    """Return a block group's life cycle as a `transitions.Machine` that is its own model.
+
+    A trigger is an event in lower case, then the copy's role if the event has several, then
+    `_to_STATE` if the table allows several next states. A precondition holds unless its name is in
+    the machine's set `failing`.
+    """
+    from transitions import Machine
+
+    machine: Any = Machine(
+        states=[state.name for state in State], initial="EVICTED", auto_transitions=False
+    )
+    machine.failing = set()
+    for row in TRANSITIONS:
+        roles = {other.role for other in TRANSITIONS if other.event is row.event}
+        role = f"_{row.role.name}" if row.role is not None and len(roles) > 1 else ""
+        checks = {check.name for check in row.checks}
+        for target in row.next_states:
+            choice = f"_to_{target.name}" if len(row.next_states) > 1 else ""
+            machine.add_transition(
+                f"{row.event.name}{role}{choice}".lower(),
+                row.state.name,
+                target.name,
+                conditions=lambda checks=checks: checks.isdisjoint(machine.failing),
+            )
+    return machine
 
 
 def format_lifecycle_page() -> str:

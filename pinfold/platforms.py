@@ -1,6 +1,7 @@
 """The platform check.
 
-Only `pinfold.core` is portable; the rest uses epoll, eventfd, memfd and file locks.
+`pinfold.core` and `pinfold.verify` are portable; servers and clients use epoll, eventfd, memfd and
+file locks.
 """
 
 import sys

@@ -77,9 +77,9 @@ _GIL_COPY_BYTES_MAX: Final = 8 * MIB
 Such a copy takes a few milliseconds, even into untouched pages.
 """
 
-_copy_with_gil = ctypes.PyDLL(None).memmove
-_copy_with_gil.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
-_copy_with_gil.restype = ctypes.c_void_p
+_copy_with_gil = ctypes.PYFUNCTYPE(
+    ctypes.c_void_p, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
+)(ctypes.cast(ctypes.memmove, ctypes.c_void_p).value or 0)
 
 _ALIASED_BYTES: Final = range(16 * KIB, 512 * KIB)
 _ALIASED_OFFSETS: Final = range(1, 32)

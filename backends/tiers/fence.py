@@ -10,13 +10,13 @@ node that crashes does not.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, Protocol, runtime_checkable
 
+from pinfold.backends.locks import lock_without_waiting
 from pinfold.backends.tier import TierIo
 from pinfold.backends.tiers.files import FILE_MODE, MARK_NAME, translate_os_errors
 from pinfold.core.effects import Instance
@@ -40,16 +40,15 @@ class FencedStore(Protocol):
 
 
 @contextmanager
-def lock_fence(folder: Path, shard: int, lock_mode: int = fcntl.LOCK_SH) -> Iterator[int]:
+def lock_fence(folder: Path, shard: int, *, exclusive: bool = False) -> Iterator[int]:
     """Lock the deletion fence, and yield the oldest term that may delete (0 if unset).
 
     The term cannot change while the lock is held. Raises TierError instead of waiting for the lock.
     """
     with translate_os_errors(f"locking the deletion fence of {folder}"), ExitStack() as stack:
         try:
-            fcntl.flock(
-                stack.enter_context((folder / MARK_NAME).open("r+b")), lock_mode | fcntl.LOCK_NB
-            )
+            mark = stack.enter_context((folder / MARK_NAME).open("r+b"))
+            lock_without_waiting(mark.fileno(), exclusive=exclusive)
         except OSError as error:
             # Continue without a lock if the folder has no mark yet or its file system has no locks.
             if error.errno not in (errno.ENOENT, errno.ENOSYS, errno.EOPNOTSUPP):
@@ -72,7 +71,7 @@ def advance_fence(folder: Path, shard: int, term: int) -> None:
     with lock_fence(folder, shard) as current:
         if current == term:
             return
-    with lock_fence(folder, shard, fcntl.LOCK_EX) as current:
+    with lock_fence(folder, shard, exclusive=True) as current:
         if current > term:
             raise make_superseded_error(folder, current, term)
         fd = os.open(folder / f"{FENCE_PREFIX}{shard}", os.O_WRONLY | os.O_CREAT, FILE_MODE)

@@ -14,7 +14,7 @@ import stat
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from threading import Lock
 from typing import Final
@@ -35,7 +35,11 @@ FILE_MODE: Final = 0o600
 FOLDER_MODE: Final = 0o700
 """Owner-only permissions, because the cached data reveals users' prompts."""
 
-_LIBC: Final = ctypes.CDLL(None, use_errno=True)
+
+@cache
+def _load_libc() -> ctypes.CDLL:
+    """Load the C library on first use, because the simulator imports this module on any system."""
+    return ctypes.CDLL(None, use_errno=True)
 
 
 def to_tier_error(error: OSError, action: str, *, definite: bool = True) -> TierError:
@@ -59,13 +63,12 @@ def translate_os_errors(action: str, *, definite: bool = True) -> Iterator[None]
 
 def call_fallocate(fd: int, mode: int, offset: int, length: int) -> int:
     """Call fallocate(2), and return 0 or the error number."""
-    # Looked up only here, because the playground imports this module and has no such function.
-    failed = _LIBC.fallocate(fd, mode, ctypes.c_int64(offset), ctypes.c_int64(length))
+    failed = _load_libc().fallocate(fd, mode, ctypes.c_int64(offset), ctypes.c_int64(length))
     return ctypes.get_errno() if failed else 0
 
 
 def _call_syncfs(fd: int) -> None:
-    if _LIBC.syncfs(fd):
+    if _load_libc().syncfs(fd):
         raise OSError(code := ctypes.get_errno(), os.strerror(code))
 
 

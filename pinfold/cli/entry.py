@@ -10,8 +10,6 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from pinfold.platforms import require_linux
-
 EXTRAS: Final = {
     "click": "cli",
     "zmq": "wire",
@@ -23,8 +21,8 @@ EXTRAS: Final = {
 }
 """The extra that installs each library, by import name. The `server` extra includes them all."""
 
-NON_SERVER_EXTRAS: Final = {"textual": "top", "coverage": "coverage"}
-"""The extra that installs each library that `server` does not include."""
+NON_SERVER_EXTRAS: Final = {"textual": "top", "coverage": "coverage", "transitions": "cli"}
+"""The extra that installs each library that servers do not need."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -33,7 +31,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     docs/reference/errors.md lists the exit codes.
     """
     try:
-        require_linux("the command line")
         from pinfold.cli.root import run
 
         return run(arguments)

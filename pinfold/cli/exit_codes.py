@@ -33,6 +33,7 @@ MODULES: Final = (
     "pinfold.processes.probe",
     "pinfold.processes.cluster",
     "pinfold.metrics.endpoint",
+    "pinfold.verify.machine_states",
 )
 """Modules that define the exceptions that users can see."""
 

@@ -129,12 +129,12 @@ def _format_verdict(
         if result.passed
     ]
     if first.passed and code_status == "whole":
-        next_lesson = LESSONS[(LESSONS.index(lesson) + 1) % len(LESSONS)]
+        pages = [*(each.name for each in LESSONS), "own_machine"]
         return [
             *passed_lines,
             (
                 "The code is unmodified. If you have fixed the bug, continue with "
-                f"docs/learn/{next_lesson.name}.md."
+                f"docs/learn/{pages[LESSONS.index(lesson) + 1]}.md."
             ),
             f"To start the lesson, make the edit above and run `{command}` again.",
             f"`{command} --broken` makes the edit in a temporary copy instead.",

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from difflib import get_close_matches
 from importlib import import_module
 from typing import Any, Final
@@ -20,7 +22,7 @@ from pinfold.cli.common import (
     print_error,
 )
 from pinfold.core.errors import InvariantViolation, PinfoldError
-from pinfold.processes.serving import discard_stdout
+from pinfold.platforms import IS_LINUX, require_linux
 from pinfold.transport.base import MisuseError
 
 MODULES: Final = {
@@ -63,6 +65,9 @@ HEADINGS: Final = {
 }
 """The section of `pinfold --help` that lists each module's commands."""
 
+PORTABLE_MODULES: Final = ("verify", "learn")
+"""The modules whose commands do not need Linux."""
+
 COMMAND_MODULES: Final = {
     command: module for module, commands in MODULES.items() for command in commands
 }
@@ -86,16 +91,19 @@ class LazyGroup(click.Group):
                 f"; did you mean {suggestions[0]!r}?" if suggestions else " (see 'pinfold --help')"
             )
             raise click.UsageError(f"unknown command {cmd_name!r}{hint}", ctx)
+        if module not in PORTABLE_MODULES:
+            require_linux(f"the command {cmd_name!r}")
         commands: dict[str, click.Command] = {
             each.name or "": each for each in import_module(f".{module}", __package__).COMMANDS
         }
         return commands[cmd_name]
 
     def commands_by_heading(self, ctx: click.Context) -> dict[str, list[click.Command]]:
-        """Return all commands, grouped by their heading in `pinfold --help`."""
+        """Return the available commands, grouped by their heading in `pinfold --help`."""
         by_heading: dict[str, list[click.Command]] = {}
         for name, module in COMMAND_MODULES.items():
-            by_heading.setdefault(HEADINGS[module], []).append(self.get_command(ctx, name))
+            if IS_LINUX or module in PORTABLE_MODULES:
+                by_heading.setdefault(HEADINGS[module], []).append(self.get_command(ctx, name))
         return by_heading
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -130,6 +138,15 @@ class LazyGroup(click.Group):
 def root(context: click.Context) -> None:
     """pinfold is a distributed KV cache for LLM serving."""
     context.ensure_object(CliContext)
+
+
+def discard_stdout() -> None:
+    """Redirect stdout to /dev/null after its reader has gone.
+
+    Otherwise the interpreter reports an error when it flushes stdout at exit.
+    """
+    with suppress(OSError):
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def run(arguments: Sequence[str] | None = None) -> int:

@@ -17,10 +17,11 @@ import click
 from attrs import asdict
 
 from pinfold.cli.common import CliContext, add_global_options, pass_cli
-from pinfold.verify import simulator
+from pinfold.verify import machines, simulator
 from pinfold.verify.checker import check as checker
 from pinfold.verify.checker import full_run
 from pinfold.verify.checker.full_run import update_results_page as write_section
+from pinfold.verify.checker.search import CheckOutcome
 from pinfold.verify.checker.world_file import load_world
 from pinfold.verify.mutants import MUTANTS
 from pinfold.verify.simulator import BadRun, SimulationResult
@@ -86,12 +87,13 @@ def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str |
 
 @click.command("check")
 @add_global_options
+@click.argument("target", required=False, metavar="[MODULE:NAME | WORLD.toml]")
 @click.option(
     "--world",
     "worlds",
     multiple=True,
     metavar="NAME",
-    help="A bounded configuration from specs/worlds. Repeatable.",
+    help="A bounded configuration from specs/worlds, or a .toml file. Repeatable.",
 )
 @click.option("--all", "every", is_flag=True, help="Check all fast configurations.")
 @click.option("--deep", is_flag=True, help="With --all: include the deep configurations.")
@@ -143,6 +145,7 @@ def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str |
 @pass_cli
 def run_check_command(
     cli: CliContext,
+    target: str | None,
     coverage: float | None,
     worlds: tuple[str, ...],
     every: bool,
@@ -163,9 +166,25 @@ def run_check_command(
     reachability of quiescence. With --mutant, a violation is expected and the shortest
     counterexample is printed.
 
+    MODULE:NAME checks your own machine instead. MODULE is a module or a .py file that defines
+    `invariants`. NAME is a `transitions.Machine`, or the initial state for its `successors`.
+
     Exit codes: 0 passed, 1 a mutant survived or coverage is too low, 3 incomplete (limit reached),
     11 deadlock, 12 invariant violated, 13 quiescence unreachable.
     """
+    if target and ":" in target and not target.endswith(".toml"):
+        if any((worlds, every, deep, mutant, mutants, scenario, itf, coverage is not None)):
+            raise click.UsageError("MODULE:NAME can only be combined with --max-states")
+        result = machines.check_module(target, max_states or machines.STATES_MAX)
+        cli.print_result(
+            asdict(result, recurse=False)
+            | {"trace": [*map(repr, result.trace)], "diagram": result.diagram},
+            lambda: f"{result}\n\n{result.diagram}".rstrip().splitlines(),
+        )
+        return int(CheckOutcome[result.outcome])
+    if target and target.endswith(".py"):
+        raise click.UsageError(f"name the machine or initial state: {target}:NAME")
+    worlds += (target,) if target else ()
     if worlds and (every or deep):
         raise click.UsageError("pass --world or --all, not both")
     if deep and not every:

@@ -17,7 +17,6 @@ import os
 import resource
 import signal
 import socket
-import sys
 import time
 from collections import deque
 from collections.abc import Callable
@@ -258,12 +257,3 @@ def run_server(log: Log, serve: Callable[[], int]) -> int:
 
 def exit_code_of(error: BaseException) -> int:
     return int(getattr(error, "exit_code", 1))
-
-
-def discard_stdout() -> None:
-    """Redirect stdout to /dev/null after its reader has gone.
-
-    Otherwise the interpreter reports an error when it flushes stdout at exit.
-    """
-    with suppress(OSError):
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,6 +1,7 @@
 """Verification tools: model checking, deterministic simulation and fault injection.
 
 - `checker`: model checker for bounded configurations of the production state machines
+- `machines`, `machine_states`: the same search for a user's own state machine
 - `simulator`: seeded simulation of whole clusters on virtual time, with fault injection
 - `history`: recording and linearizability checking of client histories
 - `mutants`: deliberate bugs that the checks must detect

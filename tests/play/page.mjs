@@ -45,6 +45,19 @@ try {
   await page.setViewportSize({ width: 390, height: 800 });
   said.too_wide = await page.evaluate(() => document.documentElement.scrollWidth > innerWidth);
   await shot("phone");
+
+  await page.goto(`${address}lock.html`);
+  const check = async () => {
+    await page.click("#check");
+    await page.waitForFunction(() => document.getElementById("result").textContent !== "Checking.");
+    return page.innerText("#result");
+  };
+  said.lock = [await check()];
+  const source = await page.inputValue("#source");
+  for (const fix of [" and self.tokens[client] >= max(self.written, default=0)", " and"]) {
+    await page.fill("#source", source.replace("return client in self.tokens", `$&${fix}`));
+    said.lock.push(await check());
+  }
 } finally {
   await browser.close();
 }

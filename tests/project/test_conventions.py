@@ -59,6 +59,7 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
     "textual": {"pinfold"},
     "torch": {"backends", "pinfold"},  # pinfold/ needs torch only for SGLang, which installs it
     "transformers": {"pinfold"},
+    "transitions": {"pinfold"},
     "vllm": {"pinfold"},
     "xxhash": {"backends"},
     "zmq": {"transport"},
@@ -73,6 +74,7 @@ LIGHT_LIBRARIES = {"attr", "attrs"}
 MULTI_MODULE_LIBRARIES = {
     "vllm": "pinfold/engines/vllm/",
     "click": "pinfold/cli/",
+    "transitions": ("pinfold/lifecycle.py", "pinfold/verify/course/"),
     "numpy": ("backends/tiers/dram.py", "backends/checksums.py"),
     "torch": ("backends/tiers/hbm.py", "backends/tensors.py", "pinfold/engines/"),
 }

@@ -64,6 +64,8 @@ def test_lesson_page_shows_the_real_code_change_and_counterexample(
         "".join(line[1:] for line in edit.splitlines(True) if line[0] in kept)
         for kept in ("- ", "+ ")
     )
+    if lesson.name == "8_lock":  # the page starts with the bug, and its edit is the fix
+        old, new = (text.strip() for text in (new, old))
     assert old in lesson.right or lesson.right.strip() in old
     assert new in lesson.wrong or lesson.wrong.strip() in new
     page_lines = [
@@ -171,7 +173,7 @@ def test_learn_lists_lessons_and_rejects_bad_input(capsys: pytest.CaptureFixture
     assert [f"{each.name}.md" for each in LESSONS] == re.findall(
         r"^\| \d \| \[.*?\]\((.*?)\)", contents, re.MULTILINE
     )
-    for arguments in (["learn", "8"], ["learn", "--broken"]):
+    for arguments in (["learn", "9"], ["learn", "--broken"]):
         assert main(arguments) == 2
         assert capsys.readouterr().err.count("\n") == 1
 

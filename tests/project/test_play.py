@@ -116,6 +116,10 @@ def test_playground_can_step_share_state_by_url_and_find_a_violation(address: st
     assert result["verdict"].startswith("7 steps to the violation")
     assert len(result["way"]) == 6
     assert not result["too_wide"]
+    stale, fenced, unfinished = result["lock"]
+    assert "  5  a writes: tokens={}, written=[2, 1]\nSAFETY: no_stale_write" in stale
+    assert fenced.startswith("FINE: no violation in all")
+    assert "cannot load lock.py: SyntaxError" in unfinished
 
 
 @pytest.mark.processes

@@ -9,8 +9,11 @@ from pathlib import Path
 
 import attr
 import attrs
+import six
+import transitions
 
 import pinfold
+from pinfold.verify.course.lessons import LESSONS, package_folder
 
 HERE = Path(__file__).resolve().parent
 FILES = HERE / "files"
@@ -31,7 +34,7 @@ def main() -> None:
     for name in PYODIDE_FILES:
         shutil.copy(PYODIDE_FOLDER / name, FILES)
     with zipfile.ZipFile(BUILD / "sources.zip", "w", zipfile.ZIP_DEFLATED) as archive:
-        for package in (pinfold, attr, attrs):
+        for package in (pinfold, attr, attrs, transitions):
             root = Path(package.__path__[0])
             # `pinfold/core` and its siblings are symbolic links.
             for folder, _, names in os.walk(root, followlinks=True):
@@ -40,6 +43,10 @@ def main() -> None:
                 ]:
                     archive.write(path, path.relative_to(root.parent).as_posix())
         archive.write(HERE / "play.py", "play.py")
+        archive.write(six.__file__, "six.py")  # `transitions` imports it
+    lesson = LESSONS[8]
+    source = (package_folder() / lesson.file).read_text(encoding="utf-8")
+    (FILES / "lock.txt").write_text(source.replace(lesson.right, lesson.wrong), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ python.unpackArchive(readBytes(sources).buffer, "zip");
 const compileArchive = python.runPython(`
 import io, sys, zipfile
 from importlib._bootstrap_external import _code_to_hash_pyc
-import play
+import pkgutil, play, transitions
 for world, faults in play.WORLDS.items():
     for fault in faults:
         play.describe_state_after(world, fault, 0)

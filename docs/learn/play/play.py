@@ -6,8 +6,10 @@ Every result is a function of (world, fault, steps), so the page's URL identifie
 from __future__ import annotations
 
 import json
+import re
 from contextlib import nullcontext
 from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 from pinfold.verify.checker.state_view import (
@@ -18,6 +20,7 @@ from pinfold.verify.checker.state_view import (
 from pinfold.verify.checker.world import State, World
 from pinfold.verify.checker.world_file import load_world, parse_world
 from pinfold.verify.course.lessons import OWN
+from pinfold.verify.machines import check_module
 from pinfold.verify.mutants import MUTANTS, planted
 
 WORLDS = {
@@ -70,6 +73,13 @@ def find_counterexample(name: str, fault: str, *steps: int) -> str:
                 _build_world(name, fault), _replay_steps(name, fault, steps)
             )
         )
+
+
+def check_source(source: str) -> str:
+    """Check the machine that the editor's code defines, and return the transcript as JSON."""
+    Path("lock.py").write_text(source, encoding="utf-8")
+    name = "initial" if re.search(r"^initial\b", source, re.MULTILINE) else "machine"
+    return json.dumps(str(check_module(f"lock.py:{name}")))
 
 
 def _inject_fault(fault: str) -> Any:

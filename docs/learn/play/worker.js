@@ -10,10 +10,10 @@ const ready = (async () => {
   return python.pyimport("play");
 })();
 
-onmessage = async ({ data: { number, name, world, fault, steps } }) => {
+onmessage = async ({ data: { number, name, world, fault, steps, source } }) => {
   try {
     const play = await ready;
-    const text = name === "list_worlds" ? play.list_worlds() : play[name](world, fault, ...steps);
+    const text = name === "list_worlds" ? play.list_worlds() : name === "check_source" ? play.check_source(source) : play[name](world, fault, ...steps);
     postMessage({ number, answer: JSON.parse(text) });
   } catch (error) {
     postMessage({ number, error: String(error).trim().split("\n").pop() });

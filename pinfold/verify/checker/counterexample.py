@@ -160,10 +160,11 @@ def build_itf_trace(world: World, result: SearchResult) -> dict[str, Any]:
             if label[0]
             else "begin"
         )
+    name = world.file.name
     meta: dict[str, Any] = {
         "format": "ITF",
         "format-description": DESCRIPTION,
-        "source": f"specs/worlds/{world.file.name}.toml",
+        "source": name if name.endswith(".toml") else f"specs/worlds/{name}.toml",
         "description": f"{result.outcome.name}: {result.what.splitlines()[0]}",
         "status": "violation",
         "invariant": result.invariant,

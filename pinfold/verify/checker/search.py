@@ -143,17 +143,18 @@ def explore(
     *,
     states_max: int = 1_000_000,
     seconds_max: float = 0.0,
+    depth_max: int = 0,
     progress: Callable[[int, int, int], None] | None = None,
 ) -> SearchResult:
     """Search a world until every state is visited, a violation is found or a limit is reached.
 
     `progress` is called periodically with the number of states found, the number not yet expanded,
-    and the depth. If `seconds_max` is 0, there is no time limit.
+    and the depth. If `seconds_max` or `depth_max` is 0, there is no such limit.
     """
     gc_was_enabled = gc.isenabled()
     gc.disable()
     try:
-        return _search_and_decide_verdict(world, states_max, seconds_max, progress)
+        return _search_and_decide_verdict(world, states_max, seconds_max, depth_max, progress)
     finally:
         if gc_was_enabled:
             gc.enable()
@@ -163,6 +164,7 @@ def _search_and_decide_verdict(
     world: Explorable,
     states_max: int,
     seconds_max: float,
+    depth_max: int,
     progress: Callable[[int, int, int], None] | None,
 ) -> SearchResult:
     result = SearchResult()
@@ -179,6 +181,7 @@ def _search_and_decide_verdict(
             result,
             states_max,
             started + seconds_max if seconds_max else 0.0,
+            depth_max,
             progress,
         )
     except InvariantViolation as error:
@@ -223,6 +226,7 @@ def _search_breadth_first(
     result: SearchResult,
     states_max: int,
     deadline: float,
+    depth_max: int,
     progress: Callable[[int, int, int], None] | None,
 ) -> None:
     numbers, add_parent, add_start, add_target = (
@@ -235,6 +239,9 @@ def _search_breadth_first(
     level: list[Key] = list(numbers)
     index = 0
     while level:
+        if 0 < depth_max <= result.depth:
+            result.limit = f"depth {depth_max}"
+            return
         next_level: list[Key] = []
         for state in level:
             if len(numbers) > states_max or (

@@ -273,15 +273,16 @@ def worlds_folder() -> Path:
 
 
 def load_world(name: str, folder: Path | None = None) -> WorldFile:
-    """Load the world with this name.
+    """Load the world with this name, or from this path if `name` ends in `.toml`.
 
     Raises `WorldFileError` if the world is unknown or its file cannot be read.
     """
     source_folder = folder or worlds_folder()
     stem = name.removesuffix("_shipped")
-    path = source_folder / f"{stem}.toml"
+    is_path = name.endswith(".toml")
+    path = Path(name) if is_path else source_folder / f"{stem}.toml"
     available = world_names(source_folder)
-    if name not in available:
+    if not is_path and name not in available:
         suggestions = get_close_matches(name, available, 1, 0.5)
         hint = (
             f"did you mean {suggestions[0]!r}?"

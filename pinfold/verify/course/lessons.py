@@ -13,6 +13,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from functools import partial
 from importlib.resources import files
 from pathlib import Path
@@ -27,10 +28,13 @@ from pinfold.verify.checker.state_view import format_step_summary
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world, parse_world
 from pinfold.verify.course.toy_machine import ShelfWorld
+from pinfold.verify.machines import check_module
 
 TRANSITIONS_FILE: Final = "core/directory/records/transitions.py"
 SHELF: Final = "shelf"
 """The name of the toy world of lessons 1 and 6, which `toy_machine.py` defines in Python."""
+
+LOCK: Final = "pinfold.verify.course.lease_lock:machine"
 
 READER: Final = "moved_while_read"
 OWN: Final = {
@@ -178,6 +182,14 @@ LESSONS: Final = (
         *_make_edit_that_disables_precondition("unreferenced", "facts.refs == 0"),
         ("held_group", "lost_messages"),
     ),
+    Lesson(
+        "8_lock",
+        "a lease lock of your own",
+        "verify/course/lease_lock.py",
+        "return client in self.tokens and self.tokens[client] >= max(self.written, default=0)\n",
+        "return client in self.tokens\n",
+        (LOCK,),
+    ),
 )
 
 
@@ -207,6 +219,13 @@ def detect_whether_lesson_code_is_edited(lesson: Lesson) -> tuple[str, int]:
 
 def model_check_lesson_world(name: str) -> LessonResult:
     """Model-check a world against the current code."""
+    if name == LOCK:
+        started, found = time.perf_counter(), check_module(name)
+        invariant = found.what.partition(":")[0] if found.steps else ""
+        seconds = round(time.perf_counter() - started, 3)
+        return LessonResult(
+            name, found.outcome, invariant, found.what, found.steps, found.states, seconds
+        )
     world: Explorable
     if name == SHELF:
         world, format_step = ShelfWorld(), ShelfWorld().told
