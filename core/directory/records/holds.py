@@ -328,6 +328,10 @@ def release_hold(
         return Refusal("AlreadyDone", "", check="hold_live", holder=str(hold_id))
     if found.kind is not kind and not found.lost:
         return Refusal("BadRequest", f"{hold_id} is a {found.kind.name}", check="hold_kind")
+    # The client forgets all `parts` holds after any other response, and would leak the live ones.
+    parts_max = len(record.run) + ~record.id.ordinal - hold_id.ordinal if record else 1
+    if parts < 1 or (parts > parts_max and (record or not found.lost)):
+        return Refusal("BadRequest", f"parts must be 1 to {parts_max}, got {parts}", check="parts")
     if record is not None or parts > 1:
         return _release_prefix_pins(ctx, session, owner, record, hold_id, parts)
     ctx.next_revision()

@@ -322,3 +322,16 @@ def test_pin_on_unreadable_copy_is_refused_as_stale(world: DirectoryHarness) -> 
         == "copy_is_readable"
     )
     world.expect_refusal(commands.Pin(group_id_of("A"), world.put("B")), "StaleCopy")
+
+
+def test_unpin_with_invalid_parts_is_refused(world: DirectoryHarness) -> None:
+    """After any other response, the client and the directory would disagree about live holds."""
+    world.put("A")
+    single = world.pin("A")
+    prefix = world.execute(commands.PinPrefix((group_id_of("A"),) * 2))
+    assert isinstance(prefix, PrefixPinned)
+    first, second = prefix.holds
+    for hold, parts in ((single, 0), (single, 2), (first, -1), (first, 3), (second, 2)):
+        assert world.expect_refusal(commands.Unpin(hold, parts), "BadRequest").check == "parts"
+    assert list(world.state.pinned.values()) == [3]
+    assert isinstance(world.execute(commands.Unpin(first, 2)), Released)
