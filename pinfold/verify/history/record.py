@@ -219,14 +219,15 @@ def _list_notification_tokens(command: commands.Command) -> list[str]:
 def _make_command_ops(client: str, command: commands.Command, timestamp: int) -> Iterator[Op]:
     items = command.body.items if isinstance(command.body, commands.Batch) else (command.body,)
     ordinal = 0
-    for body in items:
+    for index, body in enumerate(items):
+        count = len(body.groups) if isinstance(body, commands.PinPrefix) else 1
         yield Op(
             client,
             OP_NAMES[type(body)],
             timestamp,
             session=int(command.session),
             number=command.sequence,
-            item=ordinal,
+            item=ordinal if count else ~index,  # an empty prefix pin has no ordinal
             group=_format_group_id(body),
             hold=str(getattr(body, "hold", "")),
             request=getattr(body, "request", ""),
@@ -234,7 +235,7 @@ def _make_command_ops(client: str, command: commands.Command, timestamp: int) ->
             pinned_too=bool(getattr(body, "allow_pinned", False))
             or isinstance(body, commands.Drain | commands.Purge),
         )
-        ordinal += len(body.groups) if isinstance(body, commands.PinPrefix) else 1
+        ordinal += count
 
 
 def _make_query_op(client: str, message: Any, timestamp: int, session: int) -> Op:
