@@ -111,7 +111,9 @@ def _check_group_was_lost_or_unheld(
             for copy_id in readable
             if copy_id in after.pinned and not remaining[copy_id].absent
         ]
-        if pinned and not moved:
+        # One step may first drop a pinned replica, as a drain does, and then evict the group.
+        was_dropped = len(readable) > 1 and group.version > before.groups[group.id].version + 1
+        if pinned and not moved and not was_dropped:
             raise make_violation("USE-1", f"evicted while {pinned[0]} is pinned")
         for hold_id in set(after.holds) & set(before.holds):
             hold = after.holds[hold_id]
