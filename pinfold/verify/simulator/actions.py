@@ -38,6 +38,7 @@ POOLS: dict[str, range] = {
     "tier": range(3),
     "storm": range(len(NETWORK_FAULT_LEVELS)),
     "length": range(8),
+    "dice": range(1_000_000),
 }
 TIMEOUTS_MS = (200, 600, 1_500, 4_000)
 FAULT_DURATIONS_MS = (5, 50, 50, 200, 600, 1_500, 3_000, 6_000)
@@ -88,10 +89,7 @@ def _select_hold(run: Run, client: int, hold_index: int) -> GrantedHold | None:
 
 
 def _submit_command(run: Run, client: int, body: Any, timeout: int = 2) -> None:
-    if CLIENTS[client] in run.world.members:
-        run.submit_call(
-            CLIENTS[client], Do(body), run.world.shape.scale_duration_ms(TIMEOUTS_MS[timeout])
-        )
+    _submit_call(run, client, Do(body), timeout)
 
 
 def _submit_call(run: Run, client: int, op: Any, timeout: int = 2) -> None:
@@ -299,7 +297,7 @@ def drain_node(run: Run, client: int, node: int, flag: int) -> None:
 
 @set_action_name("locate")
 def locate_groups(run: Run, client: int, group: int, flag: int) -> None:
-    groups = tuple(spec.group for spec in SPECS[group:])
+    groups = tuple(spec.group for spec in SPECS[group:GROUPS])
     _submit_call(
         run, client, Ask(commands.Locate(QUERY_PEER, "", groups, prefix=bool(flag), prefetch=True))
     )

@@ -31,7 +31,7 @@ from pinfold.core.errors import InvariantViolation, PinfoldError
 from pinfold.verify.coverage import Coverage, record_coverage
 from pinfold.verify.mutants import planted
 from pinfold.verify.simulator.actions import argument_ranges
-from pinfold.verify.simulator.config import Rng, choose_cluster_config_for_seed
+from pinfold.verify.simulator.config import Rng
 from pinfold.verify.simulator.custom import register_custom_faults
 from pinfold.verify.simulator.fault_actions import ACTIONS
 from pinfold.verify.simulator.model import Run
@@ -177,10 +177,9 @@ class RunPlan:
             yield generator.next_action()
 
     def execute(self, generate: Callable[[Run], Iterator[Step]] | None = None) -> Run | Failure:
-        shape = evolve(choose_cluster_config_for_seed(self.seed), **self.profile.shape)
         return run_simulation(
             self.seed,
-            shape,
+            self.profile.make_shape(self.seed),
             generate or self.generate_actions,
             None if self.trace is not None else self.last,
         )

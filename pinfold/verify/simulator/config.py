@@ -6,9 +6,9 @@ Every production timer also runs in a simulation, but leases, deadlines and back
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from attrs import frozen
+from attrs import field, frozen
 
 from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.client.state import ClientConfig
@@ -91,12 +91,23 @@ class ClusterShape:
     through_codec: bool = False
     eviction: str = "lru"
     placement: str = "least_loaded"
+    spread: int = 6
+    """The number of groups that drawn calls use."""
+    tenant: str = ""
+    """The only tenant that the access key of `client/b` allows; "": no access keys."""
+    clock_floor: bool = False
+    """Whether each term skips ahead to a revision that is derived from the clock."""
+    settings: dict[str, dict[str, Any]] = field(factory=dict)
+    """Changes to the configuration of the "directory", each "node" and each "client"."""
     directory_loop: directory.Limits = directory.Limits(batch_max=16)
     node_loop: node.Limits = node.Limits(stop_ms=2_000)
 
     @property
     def node_names(self) -> list[str]:
         return [f"n{index + 1}" for index in range(self.nodes)]
+
+    def apply_settings(self, machine: str, config: Any) -> Any:
+        return evolve(config, **self.settings.get(machine, {}))
 
     def scale_duration_ms(self, short_ms: int) -> int:
         """Scale a duration meant for the simulator's short leases to this cluster's timeouts."""

@@ -37,6 +37,7 @@ from pinfold.verify.simulator.config import (
     NETWORK_FAULT_LEVELS,
     SIBLING_CLIENTS,
 )
+from pinfold.verify.simulator.drawing import call
 from pinfold.verify.simulator.faulty_io import SimTier
 from pinfold.verify.simulator.model import (
     BURST_CLIENT,
@@ -625,5 +626,5 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
 """For each fault, the names of the `faulty_io.FaultCounts` counters that prove it took effect."""
 
 ACTIONS: Final[dict[str, Action]] = {
-    action.__name__: action for action in (*CLIENT_ACTIONS, *FAULT_COUNTERS)
+    action.__name__: action for action in (*CLIENT_ACTIONS, call, *FAULT_COUNTERS)
 }

@@ -30,7 +30,7 @@ from pinfold.core.commands import Spec
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import Instance, Write
 from pinfold.core.errors import InvariantViolation
-from pinfold.core.ids import CopyId
+from pinfold.core.ids import CopyId, Key
 from pinfold.core.requests import Payload
 
 SLOW_MS = 100
@@ -314,6 +314,9 @@ class SimTier(MemoryTier):
     def stored_blocks_of_copy(self, copy: Any) -> dict[Any, bytes]:
         """Return the stored data of a copy, by block."""
         return {key: data for key, data in self._bytes.items() if key[0] == copy}
+
+    def list_keys(self) -> dict[CopyId, Key]:
+        return {each.instance.copy: each.spec.key for each in self._instances.values()}
 
     def get_stored_block(self, key: Any) -> bytes | None:
         return self._bytes.get(key)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections import deque
+from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
@@ -16,6 +17,7 @@ from attrs import define, frozen
 from pinfold.core import answers, commands, requests
 from pinfold.core.client.calls import (
     Ask,
+    BeginGroup,
     Do,
     Done,
     Failed,
@@ -24,10 +26,10 @@ from pinfold.core.client.calls import (
     PutDone,
     PutGroup,
     ReadRoute,
+    WriteBlocks,
 )
 from pinfold.core.client.get import needs_pin
 from pinfold.core.client.routes import is_copy_current
-from pinfold.core.directory.handlers.purging import make_purge_id
 from pinfold.core.events import ProcessExited
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import (
@@ -59,8 +61,6 @@ BLOCK_BYTES = 16
 GROUPS = 6
 CLIENTS = ("client/a", "client/b")
 UNUSED_TENANT = "unused"
-UNUSED_PURGE = make_purge_id(UNUSED_TENANT, "", "")
-"""The name of a purge that matches no group."""
 ENGINE = Peer("client/engine")
 """A simulated engine, which accesses node memory directly under guards."""
 BURST_CLIENT = Peer("client/crowd")
@@ -73,9 +73,16 @@ INTERNAL_REFUSALS = frozenset(
 
 
 def make_group_spec(number: int) -> commands.Spec:
-    """Build the spec of a group of one to three blocks. Every third group starts a new chain."""
-    key = Key("t", "m", "1", Layout(), f"g{number}", 1 + number % 3, root=f"g{number - number % 3}")
-    parent = make_group_spec(number - 1).group if number % 3 else None
+    """Build the spec of a group.
+
+    The first `GROUPS` have one to three blocks, in chains of three. The others have one block, in
+    chains of six with various tenants, models and revisions.
+    """
+    length, count = (3, 1 + number % 3) if number < GROUPS else (6, 1)
+    chain, root = number // 6, f"g{number - number % length}"
+    owner = "tu"[chain % 2], ("m", "m2")[chain // 3], ("1", "2#a")[chain // 2 % 2]
+    key = Key(*owner, Layout(), f"g{number}", count, root=root)
+    parent = make_group_spec(number - 1).group if number % length else None
     blocks = tuple(f"g{number}.{block}" for block in range(key.blocks))
     return commands.Spec(
         group_id(key),
@@ -88,7 +95,7 @@ def make_group_spec(number: int) -> commands.Spec:
     )
 
 
-SPECS = tuple(make_group_spec(number) for number in range(GROUPS))
+SPECS = tuple(make_group_spec(number) for number in range(30))
 GROUP_NUMBERS = {spec.group: number for number, spec in enumerate(SPECS)}
 
 
@@ -111,6 +118,13 @@ def compute_manifest(number: int, version: int) -> bytes:
     return manifest_hash(
         "crc32", SPECS[number].sizes, compute_checksums(make_group_blocks(number, version))
     )
+
+
+def _list_released_holds(body: Any) -> list[HoldId]:
+    if not isinstance(body, commands.Unpin | commands.Unref):
+        return []
+    session, sequence, first = body.hold
+    return [HoldId(session, sequence, first + part) for part in range(getattr(body, "parts", 1))]
 
 
 @frozen
@@ -163,6 +177,8 @@ class Run:
         self.calls = self.versions = self.tokens = 0
         self.pending: dict[int, PendingCall] = {}
         self.futures: dict[int, Future[Done]] = {}
+        self.callbacks: dict[int, Callable[[Any], object]] = {}
+        """Functions that receive the outcomes of calls, by call number."""
         self.answers: dict[str, int] = {}
         self.held: dict[str, dict[HoldId, GrantedHold]] = {
             client: {} for client in (*CLIENTS, *SIBLING_CLIENTS)
@@ -171,8 +187,8 @@ class Run:
         self.moves: dict[str, dict[GroupId, CopyId]] = {client: {} for client in self.held}
         self.first_copies: dict[GroupId, CopyId] = {}
         """The ID of the copy that each group's first put created. These IDs soon become stale."""
-        self.purges: dict[str, int] = {}
-        """The revision at which the directory last accepted a purge, by the purge's name."""
+        self.purges: dict[str, tuple[commands.Purge, int]] = {}
+        """Each purge and the revision at which the directory last accepted it, by its name."""
         self.newest_seen_seal: dict[tuple[str, int, GroupId], int] = {}
         """The newest content that a client has written or read, as a value of `World.written_at`.
 
@@ -229,9 +245,16 @@ class Run:
         for client in CLIENTS:
             self.world.start_client(client)
 
-    def submit_call(self, client: str, op: Any, timeout_ms: int) -> int:
-        """Submit a call to a client, and return the call's number."""
+    def submit_call(
+        self, client: str, op: Any, timeout_ms: int, then: Callable[[Any], object] = id
+    ) -> int:
+        """Submit a call to a client, and return the call's number. `then` receives the outcome."""
         self.calls += 1
+        self.callbacks[self.calls] = then
+        body = getattr(op, "body", None)
+        for item in getattr(body, "items", [body]):
+            for held in self.held[client].values():
+                held.releasing |= held.hold in _list_released_holds(item)
         group: Any = getattr(op, "group", None) or getattr(getattr(op, "spec", None), "group", None)
         seals = len(self.sealed.get(group, ()))
         floor = (
@@ -251,7 +274,9 @@ class Run:
             client, incarnation, op, self.world.now, timeout_ms, floor, self.seen[client]
         )
         number = self.calls
-        self.futures[number] = self.world.call(client, number, op, timeout_ms)
+        future = self.futures[number] = self.world.call(client, number, op, timeout_ms)
+        if isinstance(op, PutGroup):
+            future.add_done_callback(lambda _: mark_buffers_reusable_by_caller(op.data))
         return number
 
     def _check_shared_memory_reads_not_stale(self, client: str, incarnation: int) -> None:
@@ -260,6 +285,8 @@ class Run:
         A client may read the memory of a node on its own host without asking the directory.
         """
         state = self.world.members[client].machine.state
+        if self.world.members[client].machine.config.routes_max < len(SPECS):
+            return  # the client may have forgotten what it has seen
         for copy_id, copy in [
             entry
             for process in self.world.nodes()
@@ -303,23 +330,38 @@ class Run:
     def submit_put(
         self, client: str, number: int, node: Any, keep: bool, timeout_ms: int, copies: int = 1
     ) -> None:
+        tier = Tier.HBM if self.world.shape.hbm and number % 2 else Tier.DRAM
+        op = PutGroup(SPECS[number], (), (), node, tier, self.make_shared_request_id(), keep)
+        self.submit_call(client, self.add_new_content(evolve(op, copies=copies)), timeout_ms)
+
+    def add_new_content(self, op: PutGroup) -> PutGroup:
+        number = GROUP_NUMBERS[op.spec.group]
         self.versions += 1
         data = tuple([BorrowedBuffer(block) for block in make_group_blocks(number, self.versions)])
         self.version_of[compute_manifest(number, self.versions)] = self.versions
-        tier = Tier.HBM if self.world.shape.hbm and number % 2 else Tier.DRAM
-        op = PutGroup(
-            SPECS[number],
-            compute_checksums(data),
-            data,
-            node,
-            tier,
-            self.make_shared_request_id(),
-            keep_pin=keep,
-            copies=copies,
-        )
-        call = self.submit_call(client, op, timeout_ms)
-        if call in self.futures:
-            self.futures[call].add_done_callback(lambda _: mark_buffers_reusable_by_caller(data))
+        return evolve(op, checksums=compute_checksums(data), data=data)
+
+    def stream_put(self, client: str, op: PutGroup, timeout_ms: int) -> None:
+        """Put a group in three calls: begin it, write its blocks, and publish it."""
+
+        def publish(begun: Any) -> None:
+            held = self.held[client].get(getattr(begun, "hold", None))
+            if held and not held.releasing:
+                del self.held[client][held.hold]  # the put takes the pin over
+            elif hasattr(begun, "hold"):
+                begun = evolve(begun, hold=None)
+            self.submit_call(client, evolve(op, data=(), begun=begun), timeout_ms)
+
+        def write(outcome: Done | Failed) -> None:
+            begun = getattr(outcome, "value", None)
+            if isinstance(begun, answers.Created):
+                blocks = WriteBlocks(begun, tuple(range(len(op.data))), op.checksums, op.data)
+                self.submit_call(client, blocks, timeout_ms, lambda _: publish(begun))
+            elif begun:
+                publish(begun)
+
+        begin = BeginGroup(op.spec, op.node, op.tier, op.request, op.keep_pin)
+        self.submit_call(client, begin, timeout_ms, write)
 
     def on_metadata_restored(self) -> None:
         """Update the model after a metadata restore.
@@ -372,9 +414,14 @@ class Run:
         self.answers[name] = self.answers.get(name, 0) + 1
         if isinstance(outcome, Failed):
             self._on_call_failed(call, outcome)
-            return
+        else:
+            self._on_call_done(number, call, outcome)
+        self.callbacks.pop(number)(outcome)
+
+    def _on_call_done(self, number: int, call: PendingCall, outcome: Done) -> None:
+        client = call.client
         value: Any = outcome.value
-        body: Any = getattr(call.op, "body", None)
+        body: Any = getattr(call.op, "body", call.op)
         if isinstance(call.op, Ask) and (outcome.term, outcome.revision) < call.seen:
             raise make_violation(
                 "LIN-1",
@@ -385,11 +432,12 @@ class Run:
         if isinstance(value, answers.Awaited) and value.outcome == "purged":
             awaited: Any = call.op
             self.world.counts.increment("purges to the last byte")
-            self.check_no_copy_survives_purge(self.purges.get(awaited.query.node, -1), "LIN-1")
+            if awaited.query.node in self.purges:
+                self.check_no_copy_survives_purge(*self.purges[awaited.query.node], "LIN-1")
         if isinstance(value, answers.BatchAnswer):
             for command, item in zip(body.items, value.items, strict=True):
                 self._on_command_response(client, command, item)
-        elif isinstance(call.op, Do):
+        elif isinstance(call.op, Do | BeginGroup):
             self._on_command_response(client, body, value)
         elif isinstance(value, GotGroup):
             self._on_get_done(call, value)
@@ -472,7 +520,8 @@ class Run:
             if response.hold in self.released:
                 raise make_violation("HOLD-1", f"{response.hold} has ended twice")
             self.released[response.hold] = None
-            granted.pop(response.hold, None)
+            for hold in _list_released_holds(body):
+                granted.pop(hold, None)
         elif isinstance(response, answers.RequestReleased):
             holds = self.world.members[client].machine.state.holds
             for hold in [
@@ -485,13 +534,13 @@ class Run:
             self.moves[client][response.group] = response.move
         elif isinstance(response, answers.EvictAccepted) and not response.waiting:
             self._record_eviction(response)
-        elif isinstance(response, answers.PurgeAccepted) and response.purge != UNUSED_PURGE:
-            self.purges[response.purge] = response.revision
+        elif isinstance(response, answers.PurgeAccepted) and body.tenant != UNUSED_TENANT:
+            self.purges[response.purge] = body, response.revision
             self.world.counts.increment("purges")
             wait = commands.Await(Peer(""), "", "purged", node=NodeName(response.purge))
             self.submit_call(client, Ask(wait), self.world.shape.scale_duration_ms(10_000))
 
-    def check_no_copy_survives_purge(self, since: int, invariant: str) -> None:
+    def check_no_copy_survives_purge(self, purge: Any, since: int, invariant: str) -> None:
         """Check that no copy from before a completed purge remains, even on an unreachable node."""
         places = {
             f"the memory of {process.address}": process.tiers[Tier.DRAM]
@@ -499,7 +548,14 @@ class Run:
             if process.machine.config.name not in self.world.abandoned
         }
         for place, tier in {**places, **self.world.disks, "the store": self.world.remote}.items():
-            old = [copy for copy in tier.copies() if copy.revision <= since]
+            old = [
+                copy
+                for copy, key in tier.list_keys().items()
+                if copy.revision <= since
+                and purge.tenant == key.tenant
+                and purge.model in ("", key.model)
+                and purge.revision in ("", key.model_revision.partition("#")[0])
+            ]
             if old and place.removeprefix("node/") not in self.world.abandoned:
                 raise make_violation(
                     invariant, f"a purge is reported complete, but {place} has {old}"

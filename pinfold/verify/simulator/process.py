@@ -167,7 +167,7 @@ class BorrowedBuffer(bytes):
     returned = False
 
 
-def mark_buffers_reusable_by_caller(data: tuple[BorrowedBuffer, ...]) -> None:
+def mark_buffers_reusable_by_caller(data: tuple[Any, ...]) -> None:
     """Mark buffers as returned to the caller, who may then reuse them."""
     for block in data:
         block.returned = True

@@ -7,6 +7,7 @@ readable.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from pinfold.core import commands
@@ -17,7 +18,7 @@ from pinfold.core.directory import Directory
 from pinfold.core.directory.records.holds import iter_holds
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DirectoryState, Owner
-from pinfold.core.ids import HoldKind, NodeName, Role, SessionId, State
+from pinfold.core.ids import HoldId, HoldKind, NodeName, Role, SessionId, State
 from pinfold.verify.history import check as history_check
 from pinfold.verify.simulator.checks import check_loaded_records_match_committed, make_violation
 from pinfold.verify.simulator.config import SIBLING_CLIENTS, STORE
@@ -42,9 +43,9 @@ def quiesce_and_check(run: Run) -> None:
         if client not in run.world.members:
             run.world.start_client(client)
         # This command makes a restarted client resume its named session and learn its holds.
-        run.submit_call(client, Do(commands.ReleaseRequest("")), ms(5_000))
+        _submit(run, Do(commands.ReleaseRequest("")), client)
     for name in run.world.shape.node_names:
-        run.submit_call(OPERATOR, Do(commands.Drain(NodeName(name), False)), ms(5_000))
+        _submit(run, Do(commands.Drain(NodeName(name), False)))
     _advance_until(run, "every call is answered, every job has ended", _list_unfinished_work)
     check_clients_and_directory_agree_on_holds(run)
     check_pinned_copies_readable(run)
@@ -58,8 +59,7 @@ def quiesce_and_check(run: Run) -> None:
     )
     run.world.abandoned.clear()
     for purge in _directory_state(run).purges.values():
-        if purge.tenant != UNUSED_TENANT:
-            run.check_no_copy_survives_purge(purge.last, "PURGE-1")
+        run.check_no_copy_survives_purge(purge, purge.last, "PURGE-1")
     _check_metadata_store_matches_directory(run)
     _check_tiers_match_node_records(run)
     _check_client_history(run)
@@ -82,23 +82,12 @@ def _check_repairs_and_drain(run: Run) -> None:
         return
     _advance_until(run, "promised copies return", list_short_groups, "REPL-1")
     name = NodeName(run.world.shape.node_names[0])
-    run.submit_call(OPERATOR, Do(commands.Drain(name)), 5_000)
+    _insist(run, commands.Drain(name))
     _advance_until(
         run, "a drain ends", lambda run: list(_directory_state(run).copies_at.get(name, ()))
     )
     _advance_until(run, "a drain preserves copies", list_short_groups, "REPL-1")
-    run.submit_call(
-        OPERATOR, Do(commands.Purge(UNUSED_TENANT)), 5_000
-    )  # must not wait for the node
-    _advance_until(
-        run,
-        "a purge starts",
-        lambda run: (
-            []
-            if UNUSED_TENANT in {purge.tenant for purge in _directory_state(run).purges.values()}
-            else ["no record"]
-        ),
-    )
+    _insist(run, commands.Purge(UNUSED_TENANT))  # must not wait for the node
 
 
 def _advance_until(run: Run, goal: str, find_blockers: Any, invariant: str = "LIVE-1") -> None:
@@ -113,6 +102,23 @@ def _advance_until(run: Run, goal: str, find_blockers: Any, invariant: str = "LI
                 invariant, f"not reached within {SETTLE_MS} ms: {goal}: {blockers[:6]}"
             )
         run.world.advance(run.world.shape.scale_duration_ms(250))
+
+
+def _submit(run: Run, op: Any, client: str = OPERATOR, then: Any = id) -> None:
+    run.submit_call(client, op, run.world.shape.scale_duration_ms(5_000), then)
+
+
+def _insist(run: Run, body: commands.Body, client: str = OPERATOR) -> None:
+    """Apply a command, and repeat it until it succeeds."""
+    outcomes: list[Any] = [None]
+
+    def retry(run: Run) -> list[str]:
+        if outcomes and not isinstance(outcomes[0], Done):
+            outcomes.clear()
+            _submit(run, Do(body), client, outcomes.append)
+        return [] if outcomes and isinstance(outcomes[0], Done) else [f"{outcomes}"]
+
+    _advance_until(run, f"{body} is applied", retry)
 
 
 def _directory_state(run: Run) -> DirectoryState:
@@ -158,7 +164,7 @@ def _list_unreleased_holds(run: Run) -> list[str]:
     directory = _directory_state(run)
     blockers = _list_unfinished_work(run)
     for process in run.world.clients():
-        remaining = directory.held.get(_get_holder_id(process), ())
+        remaining = directory.held.get(_get_holder_id(run, process), ())
         blockers += [
             f"{process.address} released everything but still has {hold}" for hold in remaining
         ]
@@ -211,15 +217,16 @@ def _compare_slot_usage(directory: DirectoryState, node: Any) -> list[str]:
     return []
 
 
-def _get_holder_id(process: Any) -> Owner:
-    return process.machine.config.session_name or SessionId(process.machine.state.session.id)
+def _get_holder_id(run: Run, process: Any) -> Owner:
+    name, tenant = process.machine.config.session_name, run.world.shape.tenant
+    return f"{tenant}/{name}".lstrip("/") if name else SessionId(process.machine.state.session.id)
 
 
 def check_clients_and_directory_agree_on_holds(run: Run) -> None:
     """Check that callers, clients and the directory agree on all holds (HOLD-1, HOLD-2)."""
     directory = _directory_state(run)
     for process in run.world.clients():
-        machine, client, owner = process.machine, process.address, _get_holder_id(process)
+        machine, client, owner = process.machine, process.address, _get_holder_id(run, process)
         recorded = {hold.id: hold for hold in iter_holds(directory, owner)}
         live = {hold for hold in recorded if not recorded[hold].lost}
         client_holds = set(machine.state.holds)
@@ -255,47 +262,39 @@ def check_pinned_copies_readable(run: Run) -> None:
     As for every read, the model compares the data with the sealed content.
     """
     directory = _directory_state(run)
-    reads: dict[int, tuple[str, GrantedHold]] = {}
+    reads: dict[HoldId, tuple[str, GrantedHold]] = {}
     outcomes: dict[Any, Any] = {}
-    original_on_reply = run.world.on_reply
-
-    def record_reply(client: str, number: Any, outcome: Any) -> None:
-        outcomes[number] = outcome
-        original_on_reply(client, number, outcome)
 
     def start_read(client: str, held: GrantedHold) -> None:
         assert held.route is not None
-        reads[
-            run.submit_call(client, ReadRoute(held.route), run.world.shape.scale_duration_ms(5_000))
-        ] = (
-            client,
-            held,
-        )
+        reads[held.hold] = client, held
+        _submit(run, ReadRoute(held.route), client, partial(outcomes.__setitem__, held.hold))
 
     def poll_reads(run: Run) -> list[str]:
-        for number in [number for number in reads if number in outcomes]:
-            client, held = reads.pop(number)
-            outcome = outcomes[number]
+        for hold in [hold for hold in reads if hold in outcomes]:
+            (client, held), outcome = reads.pop(hold), outcomes.pop(hold)
             if isinstance(outcome, Done) or not _should_be_readable(
                 _directory_state(run), run, held
             ):
                 continue
-            # `BreakerOpen` and `Unreachable` mean only that the client stopped trying the node, so
-            # the read is retried.
-            if outcome.refusal.reason not in ("BreakerOpen", "Unreachable"):
+            # These mean only that the client stopped trying the node, or did not start.
+            if outcome.refusal.reason not in (
+                "BreakerOpen",
+                "Unreachable",
+                "RateLimited",
+                "Degraded",
+            ):
                 raise make_violation(
                     "HOLD-1", f"{held.copy} is pinned by {held.hold}, and can't be read: {outcome}"
                 )
             start_read(client, held)
         return [f"{held.copy} is not read by {client}" for client, held in reads.values()]
 
-    run.world.on_reply = record_reply
     for client in CLIENTS:
         for held in list(run.held[client].values()):
             if _should_be_readable(directory, run, held):
                 start_read(client, held)
     _advance_until(run, "pinned copies are read", poll_reads)
-    run.world.on_reply = original_on_reply
 
 
 def _should_be_readable(directory: DirectoryState, run: Run, held: GrantedHold) -> bool:
@@ -320,13 +319,12 @@ def release_all_holds(run: Run) -> None:
         }
         for client in CLIENTS:
             for held in [held for held in run.held[client].values() if held.hold not in in_flight]:
-                held.releasing = True
                 body = (
                     commands.Unpin(held.hold)
                     if held.kind is HoldKind.PIN
                     else commands.Unref(held.hold)
                 )
-                run.submit_call(client, Do(body), run.world.shape.scale_duration_ms(5_000))
+                _submit(run, Do(body), client)
         return [f"{client} still has {hold}" for client in CLIENTS for hold in run.held[client]]
 
     _advance_until(run, "every hold is released", retry_releases)
@@ -334,7 +332,7 @@ def release_all_holds(run: Run) -> None:
 
 def close_sessions(run: Run) -> None:
     """Close one client's session cleanly, and crash the other client so that its lease expires."""
-    run.submit_call(CLIENTS[0], CloseSessionOp(), run.world.shape.scale_duration_ms(5_000))
+    _submit(run, CloseSessionOp())
     run.world.advance(run.world.shape.scale_duration_ms(500))
     for client in CLIENTS:
         run.world.crash_client(client)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from pinfold.core.directory import Directory
-from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import RECORD_TYPES, DirectoryState
 from pinfold.verify.simulator.checks import check_seen_revisions_are_durable, make_violation
 from pinfold.verify.simulator.config import CLUSTER, DIRECTORY
@@ -39,14 +38,13 @@ def restore_metadata(world: World, backup: SimStore | None) -> None:
     """
     if DIRECTORY in world.members:
         world.crash_directory()
-    world.restores += 1
     world.durable = None
     world.committed.clear()
     store = SimStore(RECORD_TYPES, store_id="anew", sync=False) if backup is None else backup.copy()
     store.reopen()
     store.counts, store.on_commit, store.block_caller = world.counts, int, lambda ms: None
     state = Directory.blank("anew") if backup is None else Directory.load(store.load())
-    beyond = restoration.revision_upper_bound_for_time(world.restores)
+    beyond = world.skip_revisions()
     ready = Directory(world.config, state).restore(
         0, beyond, cluster=CLUSTER if backup is None else ""
     )

@@ -15,6 +15,7 @@ from pinfold.verify.simulator import fault_actions
 from pinfold.verify.simulator.actions import (
     CLIENT_ACTIONS,
     Action,
+    advance_time_briefly,
     argument_ranges,
     create_hot_spot,
     drain_node,
@@ -32,6 +33,7 @@ from pinfold.verify.simulator.config import (
     Rng,
     choose_cluster_config_for_seed,
 )
+from pinfold.verify.simulator.drawing import CALLS, OPERATIONS, call
 from pinfold.verify.simulator.fault_actions import (
     ACTIONS,
     FAULT_COUNTERS,
@@ -42,6 +44,7 @@ from pinfold.verify.simulator.fault_actions import (
 )
 from pinfold.verify.simulator.model import GROUPS, Run
 from pinfold.verify.simulator.quiescence import quiesce_and_check
+from pinfold.verify.simulator.swarm import turn_on_random_features
 
 
 @define(frozen=True)
@@ -53,6 +56,7 @@ class Profile:
     - `by_seed`: whether the seed selects a multiplier for the fault weights from `FAULT_FACTORS`.
       For every fourth seed the multiplier is 0, which leaves only the transport's background
       faults.
+    - `is_swarm`: whether the seed selects subsets of the features, operations and faults.
     """
 
     name: str
@@ -60,6 +64,11 @@ class Profile:
     faults: Mapping[Action, int] = field(factory=dict)
     shape: Mapping[str, Any] = field(factory=dict)
     by_seed: bool = False
+    is_swarm: bool = False
+
+    def make_shape(self, seed: int) -> ClusterShape:
+        shape = evolve(choose_cluster_config_for_seed(seed), **self.shape)
+        return turn_on_random_features(shape) if self.is_swarm else shape
 
     @property
     def required_faults(self) -> tuple[str, ...]:
@@ -223,6 +232,13 @@ PROFILES: Final[dict[str, Profile]] = {
             fault_actions.FAULTS,
             by_seed=True,
         ),
+        Profile(
+            "swarm",
+            "a random subset of all features and faults, with random arguments",
+            dict.fromkeys(FAULT_COUNTERS, 1) | fault_actions.FAULTS,
+            by_seed=True,
+            is_swarm=True,
+        ),
     )
 }
 
@@ -253,9 +269,17 @@ def build_action_table(weights: Mapping[Action, int], **pools: range) -> ActionT
 def build_action_table_for_profile(seed: int, profile: Profile) -> ActionTable:
     """Build the action table of the client actions and the profile's faults."""
     factor = FAULT_FACTORS[seed % len(FAULT_FACTORS)] if profile.by_seed else 1
-    return build_action_table(
-        CLIENT_ACTIONS | {action: weight * factor for action, weight in profile.faults.items()}
-    )
+    faults = {action: weight * factor for action, weight in profile.faults.items()}
+    if not profile.is_swarm:
+        return build_action_table(CLIENT_ACTIONS | faults)
+    rng = Rng(seed * 7919 + 3)
+    weights = {action: weight * rng.pick((0, 1, 1)) for action, weight in CLIENT_ACTIONS.items()}
+    weights |= {action: weight * rng.pick((0, 0, 1)) for action, weight in faults.items()}
+    table = build_action_table(weights | {advance_time_briefly: 80})
+    for index, kind in enumerate(OPERATIONS):
+        weight = rng.pick((0, 1, 4)) * (1 + 3 * (kind in CALLS)) + 8 * (kind is CALLS[0])
+        table += build_action_table({call: weight}, operation=range(index, index + 1))
+    return table
 
 
 def build_action_table_favoring_faults(fault_counter_names: Sequence[str]) -> ActionTable:
@@ -445,7 +469,7 @@ class ScenarioRunner:
         if profile not in PROFILES:
             raise BadLine(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
         self.lines: list[str] = []
-        self.run = Run(evolve(choose_cluster_config_for_seed(seed), **PROFILES[profile].shape))
+        self.run = Run(PROFILES[profile].make_shape(seed))
         self.run.start()
 
     def execute_line(self, args: Sequence[str]) -> None:

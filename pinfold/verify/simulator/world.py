@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from pinfold.backends.base import StoreError, StoreFenced
@@ -23,6 +24,7 @@ from pinfold.core.client import Client
 from pinfold.core.client.calls import Done, Failed
 from pinfold.core.directory import Directory
 from pinfold.core.directory.invariants import check_all
+from pinfold.core.directory.recovery.restoration import revision_upper_bound_for_time
 from pinfold.core.directory.state import RECORD_TYPES, DirectoryState
 from pinfold.core.driver import Driver, TermEnded
 from pinfold.core.errors import InvariantViolation
@@ -33,6 +35,7 @@ from pinfold.loops.client import CallFailed, ClientLoop
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import Log
 from pinfold.loops.node import NodeLoop
+from pinfold.loops.roles import Roles
 from pinfold.transport.inproc import Faults, InprocWire
 from pinfold.transport.virtual_time import VirtualTime
 from pinfold.verify.history.record import Recorder
@@ -81,7 +84,11 @@ class World(VirtualTime):
         self.counts = FaultCounts()
         self.recorder = Recorder()
         self.rng = Rng(shape.seed)
-        self.config = make_directory_config(shape)
+        self.config = shape.apply_settings("directory", make_directory_config(shape))
+        allowlist: Any = SimpleNamespace(role_of=self._get_role, version="")
+        self.roles = Roles(allowlist) if shape.tenant else None
+        self.resized: dict[str, ClusterShape] = {}
+        """The capacities with which nodes restart, by name."""
         self.wire = InprocWire(
             seed=shape.seed, faults=shape.wire, through_codec=shape.through_codec
         )
@@ -125,6 +132,16 @@ class World(VirtualTime):
         self.backup: SimStore | None = None  # an operator's backup of the metadata
         self.restores = 0
         self._finished_calls: deque[tuple[str, int, Future[Done]]] = deque()
+
+    def _get_role(self, peer: str) -> str:
+        if peer.startswith("client/b"):
+            return f"client:{self.shape.tenant}"
+        return "node:*" if peer.startswith("node/") else "admin"
+
+    def skip_revisions(self) -> int:
+        """Return a revision above all earlier ones, as a server derives it from its clock."""
+        self.restores += 1
+        return revision_upper_bound_for_time(self.restores)
 
     def start(self) -> None:
         """Start the directory and all nodes."""
@@ -185,7 +202,10 @@ class World(VirtualTime):
             process,
             partial(self._reopen_store, process),
             SILENT,
-            identity=ShardIdentity(cluster=CLUSTER),
+            identity=ShardIdentity(
+                cluster=CLUSTER, floor=self.skip_revisions if self.shape.clock_floor else int
+            ),
+            roles=self.roles,
             limits=self.shape.directory_loop,
             make_driver=partial(self._make_driver, process),
         )
@@ -281,14 +301,16 @@ class World(VirtualTime):
             tier_set, rng, self.shape.work_ms, lambda: self.now, self.counts, process.queue_output
         )
         found: deque[Found] = deque()
+        config = make_node_config(self.resized.get(name, self.shape), name, address)
         process.loop = NodeLoop(
-            Node(make_node_config(self.shape, name, address), f"{name}-{boot}"),
+            Node(self.shape.apply_settings("node", config), f"{name}-{boot}"),
             process,
             process,
             process.executor,
             SILENT,
             folders={NodeName(name): disk, **stores},
             found=found,
+            roles=self.roles,
             make_driver=partial(self._make_driver, process),
             limits=evolve(self.shape.node_loop, ephemeral=address.endswith("x")),
             retry_unreadable=lambda unread: self.after(
@@ -325,9 +347,8 @@ class World(VirtualTime):
     def start_client(self, client: str) -> None:
         incarnation = self.boots[client] = self.boots.get(client, 0) + 1
         process = self._add_process(client)
-        process.loop = ClientLoop(
-            make_client_config(self.shape, client, incarnation), process.now_ms
-        )
+        config = make_client_config(self.shape, client, incarnation)
+        process.loop = ClientLoop(self.shape.apply_settings("client", config), process.now_ms)
         process.loop.attach_wire(process, partial(self._make_driver, process))
 
     def crash_client(self, client: str) -> None:

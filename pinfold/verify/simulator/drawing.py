@@ -1,0 +1,154 @@
+"""Client calls with random arguments.
+
+Each field of a command, query or call is drawn from the values listed under its name. A field
+without an entry raises `KeyError`, so that a new field cannot be overlooked.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, get_args
+
+from attrs import NOTHING, evolve, fields
+
+from pinfold.core import commands, requests
+from pinfold.core.client import calls
+from pinfold.core.directory.handlers.queries import AWAIT_CONDITIONS
+from pinfold.core.ids import NO_COPY, Cause, HoldId, MovePolicy, Tier
+from pinfold.core.limits import PRIORITIES
+from pinfold.verify.simulator.actions import POOLS, TIMEOUTS_MS
+from pinfold.verify.simulator.config import STORE, Rng
+from pinfold.verify.simulator.model import CLIENTS, GROUP_NUMBERS, SPECS, Run
+
+BODIES: Final = get_args(commands.Body)
+CALLS: Final = (calls.PutGroup, calls.BeginGroup, calls.GetGroup, calls.ReadRoute)
+QUERIES: Final = get_args(commands.Query)
+OPERATIONS: Final = (*CALLS, *BODIES, commands.Batch, *QUERIES, calls.AskNode, calls.CloseSessionOp)
+"""The choices of the argument `operation`. Saved scenarios contain their indexes."""
+POOLS["operation"] = range(len(OPERATIONS))
+
+VALUES: Final[dict[str, tuple[Any, ...]]] = {
+    name: values
+    for names, values in {
+        "client token": ("",),  # the client fills these in
+        "session": (0, 0, 1),
+        "tenant": ("t", "t", "u", "u", "*", ""),
+        "model": ("m", "m2"),
+        "revision": ("1", "2"),
+        "sequence promise host": ("h0", "h1", "h0", "h1", "x" * 300),
+        "block": ("g1.0", "g7.0"),
+        "tier": tuple(Tier),
+        "policy": tuple(MovePolicy),
+        "cause": tuple(Cause),
+        "want": (*AWAIT_CONDITIONS, "?"),
+        "write_ms deadline_ms timeout_ms ttl_ms": (1, 100, 900, 5_000),
+        "parts copies limit Spec.priority recompute_cost": (0, 2, 2, 3),
+        "read_bytes_per_s write_bytes_per_s": (0, 100, 1_000),
+        "requests_per_s records": (0, 5, 50, -1),
+        "quota_bytes": (0, 1, 16_384, 40_960),
+        "priority": ("", "?", *PRIORITIES),
+        "ReadRoute.blocks": ((0,),),
+        "buffers": ((bytearray(),),),
+    }.items()
+    for name in names.split()
+}
+INVALID_SPECS: Final[tuple[dict[str, Any], ...]] = (
+    *({"sizes": sizes} for sizes in ((), (0,), (1 << 30,))),
+    {"key": SPECS[0].key},
+    {"block_ids": ("a",) * 4},
+    {"checksum": "x" * 9_000},
+)
+
+
+class Draw:
+    """A source of random arguments for one client's call about group `number`."""
+
+    def __init__(self, run: Run, client: str, rng: Rng, number: int) -> None:
+        self.run, self.client, self.rng, self.number = run, client, rng, number
+        spec, world = SPECS[number], run.world
+        state = world.directory and world.directory.state
+        group = state.groups.get(spec.group) if state else None
+        copies = [copy.id for copy in state.copies[spec.group]] if state and group else []
+        nodes, held = world.shape.node_names, run.held[client].values()
+        chain = tuple(each.group for each in SPECS[number:][:6])
+        self.values = VALUES | {
+            name: values
+            for names, values in {
+                "group": [spec.group],
+                "groups": [chain, chain, chain[::-2], chain[:1] * 2, ()],
+                "parent beside after": [each.group for each in SPECS[number // 6 * 6 :][:7]],
+                "node near avoid target": [*nodes, *nodes, STORE, "", "n9"],
+                "Await.node": [*nodes, *run.purges],
+                "PutGroup.node BeginGroup.node GetGroup.near": nodes,
+                "AskNode.target": [f"node/{name}" for name in nodes],
+                "blocks": [(0,), range(spec.key.blocks)[::-1]],
+                "unreachable": [nodes[:1], nodes],
+                "copy move": [*copies, run.first_copies.get(spec.group, NO_COPY)],
+                "expected_epoch": [1, group.epoch if group else 0],
+                "hold": [each.hold for each in held] or [HoldId(1, 1, 0)],
+                "route": [each.route for each in held if each.route],
+                "request": [run.make_shared_request_id(), *(each.request for each in held)],
+            }.items()
+            for name in names.split()
+        }
+
+    def build(self, kind: Any, **given: Any) -> Any:
+        """Return an instance of `kind`. Half of its optional fields keep their defaults."""
+        for field in fields(kind):
+            if field.name not in given and (field.default is NOTHING or self.rng.random_below(2)):
+                given[field.name] = self._draw_field(kind, field)
+        return kind(**given)
+
+    def _draw_field(self, kind: type, field: Any) -> Any:
+        pick, name, spec = self.rng.pick, field.name, SPECS[self.number]
+        if field.type == "bool":
+            return not field.default
+        if name == "spec":
+            name = pick(("request", "sequence", "parent", "priority", "recompute_cost", "ttl_ms"))
+            if kind is commands.Create and not self.rng.random_below(3):
+                return evolve(spec, **pick(INVALID_SPECS))
+            return evolve(spec, **{name: self._pick_value(commands.Spec, name)})
+        if name == "body":
+            return self.build(pick(BODIES))
+        if name == "items":
+            return tuple(self.build(pick(BODIES)) for _ in range(pick((0, 2, 3, 4, 9))))
+        if (kind, name) == (calls.AskNode, "request"):
+            return self.build(pick((requests.NodeStat, requests.AbortWrite)))
+        return self._pick_value(kind, name)
+
+    def _pick_value(self, kind: type, name: str) -> Any:
+        value = self.rng.pick(self.values.get(f"{kind.__name__}.{name}") or self.values[name])
+        return tuple(value) if isinstance(value, list | range) else value
+
+    def submit(self, kind: Any, timeout_ms: int) -> None:
+        run, client = self.run, self.client
+        if kind in (calls.PutGroup, calls.BeginGroup):
+            op = self.build(calls.PutGroup, checksums=(), data=(), begun=None)
+            put = run.stream_put if kind is calls.BeginGroup else run.submit_call
+            put(client, run.add_new_content(op), timeout_ms)
+        elif kind is not calls.ReadRoute or self.values["route"]:
+            op = self.build(kind)
+            if kind in QUERIES:
+                op = calls.Ask(op)
+            elif kind in (*BODIES, commands.Batch):
+                op = calls.Do(op)
+            run.submit_call(client, op, timeout_ms)
+
+
+def call(run: Run, client: int, operation: int, timeout: int, dice: int) -> None:
+    """Make a call with arguments drawn from `dice`, or several at once along a chain."""
+    world, rng = run.world, Rng(dice)
+    process = world.members.get(CLIENTS[client])
+    if process is None:
+        return
+    kind = OPERATIONS[operation]
+    cached = (
+        [GROUP_NUMBERS[each] for each in world.directory.state.groups] if world.directory else []
+    )
+    is_any = not cached or rng.random_below(6) < (4 if kind is calls.PutGroup else 1)
+    first = rng.pick(range(world.shape.spread) if is_any else cached)
+    was_paused, process.paused = process.paused, True
+    for number in range(first, len(SPECS))[: rng.pick((1, 1, 2, 6 if kind in CALLS else 1))]:
+        timeout_ms = world.shape.scale_duration_ms(TIMEOUTS_MS[timeout])
+        Draw(run, process.address, rng, number).submit(kind, timeout_ms)
+    process.paused = was_paused
+    world.settle()
