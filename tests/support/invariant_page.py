@@ -33,7 +33,7 @@ CHECKER_FILES: Final[dict[str, tuple[str, ...]]] = {
         "pinfold/verify/checker/search.py",
         "pinfold/verify/checker/world.py",
     ),
-    "simulator": ("pinfold/verify/simulator/*.py", "core/audit.py"),
+    "simulator": ("pinfold/verify/simulator/*.py", "pinfold/verify/promises/*.py", "core/audit.py"),
     "histories": ("pinfold/verify/history/check.py",),
     "TLA+": ("specs/pinfold.tla", "specs/pinfold_live.tla"),
 }

@@ -14,6 +14,7 @@ from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Tick
 from pinfold.core.node.invariants import check_fencing_tokens_monotonic, check_node
+from pinfold.verify.promises import check_directory_step
 from pinfold.verify.simulator.checks import (
     check_all_cluster_invariants,
     check_losses_are_real_and_evictions_unheld,
@@ -52,6 +53,7 @@ class MonitoredMachine:
         world.trace.record_event(world.now, process.address, event, ready)
         if kind is Directory:
             _check_directory_step_invariants(world, process, event, before, after)
+            check_directory_step(process.machine.config, before, after, event, ready)
             if world.shape.memory:
                 check_sole_copies_kept(world, before, after, ready)
         elif kind is Client:
