@@ -45,6 +45,7 @@ from tests.mutation.trial import (
     SuiteProfile,
     parse_mutant_outcome,
 )
+from tests.mutation.typecheck import REJECTED, find_type_error
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS_FOLDER = ROOT / "build" / "mutation"
@@ -56,8 +57,8 @@ Swapping the function's code in a running process is not enough for these.
 """
 SAMPLE_SIZE = 300
 SELECTION = ("--slow", "-m", "not nightly and not processes")
-COUNTS = ("made", "killed", "timed_out", "survived", "accepted", "not_tried")
-OUTCOMES = (KILLED, TIMED_OUT, SURVIVED, NOT_REACHED, NOT_PYTHON)
+COUNTS = ("made", "killed", "timed_out", "rejected_by_mypy", "survived", "accepted", "not_tried")
+OUTCOMES = (KILLED, TIMED_OUT, REJECTED, SURVIVED, NOT_REACHED, NOT_PYTHON)
 
 
 @define
@@ -111,7 +112,7 @@ def load_module_results(module: str) -> ModuleResults:
     return results
 
 
-def load_sample(modules: Sequence[str], seed: int) -> list[ModuleResults]:
+def load_sample(modules: Sequence[str], seed: int, size: int) -> list[ModuleResults]:
     """Load the mutants whose keys have the lowest seeded hashes, so edits change few of them."""
 
     def rank(mutant: Mutant) -> bytes:
@@ -120,7 +121,7 @@ def load_sample(modules: Sequence[str], seed: int) -> list[ModuleResults]:
     sample, all_results = list[Mutant](), []
     for module in modules:
         all_results.append(results := load_module_results(module))
-        sample, results.mutants = sorted(sample + results.mutants, key=rank)[:SAMPLE_SIZE], []
+        sample, results.mutants = sorted(sample + results.mutants, key=rank)[:size], []
     for results in all_results:
         results.mutants = [mutant for mutant in sample if mutant.module == results.module]
     return all_results
@@ -273,6 +274,14 @@ def run_mutants_with_fresh_import(
         run_and_record_jobs(results, jobs, "by import", quiet, deadline)
 
 
+def type_check_survivors(worklist: Worklist) -> None:
+    for results, mutants in worklist:
+        for mutant in mutants:
+            if results.outcome_of_mutant(mutant) in (SURVIVED, NOT_REACHED):
+                if error := find_type_error(mutant, ROOT, RESULTS_FOLDER):
+                    results.record_outcome(mutant, REJECTED, "", 0, error)
+
+
 def select_pending_mutants(results: ModuleResults, again: bool, sample: int) -> list[Mutant]:
     surviving_outcomes = (SURVIVED, NOT_REACHED)
     return [
@@ -309,6 +318,7 @@ def summarize_results(all_results: Sequence[ModuleResults]) -> list[dict[str, An
                 "made": len(results.mutants) - counts[NOT_PYTHON],
                 "killed": counts[KILLED],
                 "timed_out": counts[TIMED_OUT],
+                "rejected_by_mypy": counts[REJECTED],
                 "survived": len(survivors),
                 "accepted": len(survivors) - len(unexplained),
                 "not_tried": counts[""],
@@ -337,6 +347,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         help="try all mutants of this module; repeatable",
     )
     parser.add_argument("--seed", type=int, default=2, help="selects the sample of core/")
+    parser.add_argument("--size", type=int, default=SAMPLE_SIZE, help="mutants in the sample")
     parser.add_argument("--again", action="store_true", help="try the survivors once more")
     parser.add_argument(
         "--sample",
@@ -362,7 +373,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     all_results = (
         [load_module_results(module) for module in options.module]
         if options.module
-        else load_sample([name for name in modules if name.startswith("core/")], options.seed)
+        else load_sample([m for m in modules if m.startswith("core/")], options.seed, options.size)
     )
     worklist = (
         []
@@ -389,6 +400,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 deadline,
                 options.json,
             )
+            type_check_survivors(selected)
     rows = summarize_results(all_results)
     if options.json:
         print(json.dumps({"modules": rows}, indent=1))
@@ -399,7 +411,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         total = {name: sum(row[name] for row in rows) for name in COUNTS}
         killed, counted = total["killed"] + total["timed_out"], total["made"] - total["accepted"]
         print(", ".join(f"{count} {name.replace('_', ' ')}" for name, count in total.items()))
-        print(f"{killed / max(1, counted):.1%} killed, not counting the accepted survivors")
+        print(
+            f"{(killed + total['rejected_by_mypy']) / max(1, counted):.1%} killed "
+            f"({killed / max(1, counted):.1%} by tests), not counting the accepted survivors"
+        )
     if any(row["not_tried"] for row in rows):
         return 3
     return 1 if any(row["open"] or row["stale"] for row in rows) else 0
