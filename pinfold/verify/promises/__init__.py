@@ -1,5 +1,6 @@
 """Stateless checks of the documented promises on one step (`specs/invariants.md`)."""
 
 from pinfold.verify.promises.directory import check_directory_step
+from pinfold.verify.promises.peers import check_client_step, check_node_step
 
-__all__ = ["check_directory_step"]
+__all__ = ["check_client_step", "check_directory_step", "check_node_step"]

@@ -7,7 +7,16 @@ from typing import Any
 from pinfold.core import commands
 from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, Group
 from pinfold.core.events import Tick
-from pinfold.core.ids import EVICTED, EVICTING, FREEING, INCOMING, REPLICA, RETIRING, WRITING
+from pinfold.core.ids import (
+    EVICTED,
+    EVICTING,
+    FREEING,
+    INCOMING,
+    REPLICA,
+    RETIRING,
+    WRITING,
+    Reason,
+)
 from pinfold.verify.promises.step import (
     Step,
     is_held,
@@ -95,16 +104,12 @@ def _check_removed_copy(step: Step, group: Group, copy: Copy) -> None:
         is_gone = reporter == copy.node or (is_tick and copy.node in before.comparing)
         is_gone |= (copy.absent and copy.due <= step.now) or bool(node and node.boot == "forgotten")
     later = after.groups.get(group.id)
-    is_unwanted = copy.role is RETIRING or not later or later.state in (EVICTING, EVICTED, WRITING)
+    is_unwanted = (
+        copy.role is RETIRING or not later or later.reason in (Reason.EVICTED, Reason.DRAINED)
+    )
     is_pinned = copy.id in before.pinned and after.lost != before.lost
     require(
-        is_gone
-        or copy.role in (INCOMING, FREEING)
-        or (
-            is_unwanted
-            and not is_pinned
-            and not (later and later.reason.name == "LOST" and copy.role is not RETIRING)
-        ),
+        is_gone or copy.role in (INCOMING, FREEING) or (is_unwanted and not is_pinned),
         "HOLD-4" if is_held(before, group.id) else "REPL-2",
         f"{copy.id} is dropped, although it can return",
     )

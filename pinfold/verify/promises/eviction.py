@@ -14,6 +14,8 @@ def check_victims(step: Step) -> None:
     """Check each group or copy that a step drops without a command that names it."""
     for old in step.before.groups.values():
         new = step.after.groups.get(old.id, old)
+        if new is not old and old.state not in (EVICTING, EVICTED):
+            _check_held_group(step, old, new)
         is_named = getattr(step.event, "group", None) == old.id
         if new is old or old.state in (EVICTING, EVICTED) or old.leaving or is_named:
             continue
@@ -27,6 +29,21 @@ def check_victims(step: Step) -> None:
             _check_evicted_group(step, old)
         elif new.reason is Reason.NONE and new.created == old.created:
             _check_dropped_copies(step, old)
+
+
+def _check_held_group(step: Step, old: Group, new: Group) -> None:
+    before, after = step.before, step.after
+    kept = [copy.id for copy in list_readable(before, old.id) if copy.id in after.group_of]
+    is_pinned = any(copy in after.pinned for copy in kept)
+    if new.reason is Reason.LOST:
+        require(not kept, "REPL-2", "a group with a readable copy is lost")
+    elif new.reason in (Reason.EVICTED, Reason.DRAINED):
+        # An earlier change in this step may have retired the pinned copy, or made it absent.
+        require(not is_pinned or new.version > old.version + 1, "USE-1", "evicted under a pin")
+        is_referred = any(ref in after.holds for ref in before.holders.get(old.id, ()))
+        require(not is_referred, "HOLD-1", "evicted under a ref")
+    elif type(step.event) is commands.Move:
+        require(step.event.allow_pinned or not is_pinned, "HOLD-1", "moved under a pin")
 
 
 def _list_puts(step: Step) -> list[commands.Spec]:

@@ -6,20 +6,19 @@ nodes and the clients at a single instant, which no real process can do.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from pinfold.core.audit import audit_recorded_copies
-from pinfold.core.commands import Batch, Command, KeepAlive, Move
+from pinfold.core.commands import KeepAlive
 from pinfold.core.directory import Directory
 from pinfold.core.directory.handlers.purging import is_copy_purged
 from pinfold.core.directory.invariants import check_all, check_state_never_regresses
 from pinfold.core.directory.records.table import READABLE
-from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DURABLE, Copy, DirectoryState, Group
 from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, HoldKind, Reason, Role, State
+from pinfold.core.ids import Role
 from pinfold.core.node.invariants import check_node
 from pinfold.core.node.state import Stage
 from pinfold.core.orders import Free, FreeObject, Order
@@ -31,37 +30,17 @@ if TYPE_CHECKING:
     from pinfold.verify.simulator.process import SimProcess
     from pinfold.verify.simulator.world import World
 
-EVICTION_STATES = (State.EVICTING, State.EVICTED)
-
 
 def make_violation(invariant: str, message: str) -> InvariantViolation:
     return InvariantViolation(invariant, message)
 
 
-def check_losses_are_real_and_evictions_unheld(
-    world: World, event: Any, before: DirectoryState, after: DirectoryState
-) -> None:
-    """Check that a directory step reports only real losses and evicts no held group.
-
-    A pin on the old copy of a moved group does not block eviction, even if the move and the
-    eviction are in the same batch.
-    """
-    batch = event.body.items if isinstance(event, Command) and isinstance(event.body, Batch) else ()
-    moved = {item.group for item in batch if isinstance(item, Move) and item.allow_pinned}
-    for group_id, previous in before.groups.items():
-        current = after.groups.get(group_id)
-        if current is previous:
-            continue
-        remaining = {copy.id: copy for copy in after.copies.get(group_id, ())}
-        for copy in before.copies[group_id]:
-            if copy.id not in remaining:
-                _check_copy_removed(world, after, previous, copy)
-        if (
-            current is not None
-            and current.state in EVICTION_STATES
-            and previous.state not in EVICTION_STATES
-        ):
-            _check_group_was_lost_or_unheld(before, after, current, remaining, group_id in moved)
+def check_losses_are_real(world: World, before: DirectoryState, after: DirectoryState) -> None:
+    for copy_id in sorted(before.group_of.keys() - after.group_of):
+        group = before.groups[before.group_of[copy_id]]
+        _check_copy_removed(
+            world, after, group, *[c for c in before.copies[group.id] if c.id == copy_id]
+        )
 
 
 def _check_copy_removed(world: World, after: DirectoryState, group: Group, copy: Copy) -> None:
@@ -89,41 +68,6 @@ def _check_copy_removed(world: World, after: DirectoryState, group: Group, copy:
                 raise make_violation(
                     "INV-1", f"{copy.id} is recorded as gone, but {node.boot} has it"
                 )
-
-
-def _check_group_was_lost_or_unheld(
-    before: DirectoryState,
-    after: DirectoryState,
-    group: Group,
-    remaining: dict[CopyId, Copy],
-    moved: bool,
-) -> None:
-    """Check that a lost group has no readable copy, and that an evicted group had no hold."""
-    readable = [copy.id for copy in before.copies[group.id] if is_readable(copy)]
-    if group.reason is Reason.LOST:
-        if surviving := [copy_id for copy_id in readable if copy_id in remaining]:
-            raise make_violation("MOVE-1", f"reported lost while {surviving[0]} was readable")
-    elif group.reason in (Reason.EVICTED, Reason.DRAINED):
-        # A pin on an absent copy does not block the group's eviction. It only keeps that copy in
-        # the record, as `RETIRING`.
-        pinned = [
-            copy_id
-            for copy_id in readable
-            if copy_id in after.pinned and not remaining[copy_id].absent
-        ]
-        # One step may first drop a pinned replica, as a drain does, and then evict the group.
-        was_dropped = len(readable) > 1 and group.version > before.groups[group.id].version + 1
-        if pinned and not moved and not was_dropped:
-            raise make_violation("USE-1", f"evicted while {pinned[0]} is pinned")
-        for hold_id in set(after.holds) & set(before.holds):
-            hold = after.holds[hold_id]
-            if (
-                hold.kind is HoldKind.REF
-                and hold.group == group.id
-                and hold.lost
-                and not before.holds[hold_id].lost
-            ):
-                raise make_violation("HOLD-1", f"evicted while {hold_id} refers to it")
 
 
 def check_recovered_state_was_committed(world: World, loaded: DirectoryState) -> None:

@@ -14,10 +14,10 @@ from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Tick
 from pinfold.core.node.invariants import check_fencing_tokens_monotonic, check_node
-from pinfold.verify.promises import check_directory_step
+from pinfold.verify.promises import check_client_step, check_directory_step, check_node_step
 from pinfold.verify.simulator.checks import (
     check_all_cluster_invariants,
-    check_losses_are_real_and_evictions_unheld,
+    check_losses_are_real,
     check_no_lease_expires_with_renewal_queued,
     check_nodes_hold_their_recorded_copies,
     check_responses_retained,
@@ -41,7 +41,7 @@ class MonitoredMachine:
         world, process = self._world, self._process
         world.count_step()
         kind = type(process.machine)
-        before: Any = None if kind is Client else process.machine.state.copy()
+        before = process.machine.state.copy()
         ready: Ready = self._machine.step(event, now)
         after = process.machine.state
         if process is world.deposed:
@@ -59,9 +59,11 @@ class MonitoredMachine:
         elif kind is Client:
             if problems := audit_client_state(after, process.machine.config):
                 raise InvariantViolation("ANSWER-1", f"{process.address}: {'; '.join(problems)}")
+            check_client_step(before, after, event, ready)
         else:
             check_node(after, process.machine.config)
             check_fencing_tokens_monotonic(before, after)
+            check_node_step(before, after, event, ready)
         check_nodes_hold_their_recorded_copies(world)
         check_responses_retained(world)
         for check in world.checks:
@@ -86,7 +88,7 @@ def _check_directory_step_invariants(
     if isinstance(event, Command) and isinstance(event.body, Drain) and event.body.on:
         if (node := after.nodes.get(event.body.node)) and not node.alive:
             world.abandoned.add(node.name)
-    check_losses_are_real_and_evictions_unheld(world, event, before, after)
+    check_losses_are_real(world, before, after)
     if type(event) is Tick:
         check_no_lease_expires_with_renewal_queued(process.loop, before, after)
     if after.halted:

@@ -1,0 +1,58 @@
+"""The promises about one step of a node or a client."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pinfold.core.client.calls import GetGroup, PutDone
+from pinfold.core.effects import Ready
+from pinfold.core.ids import Tier
+from pinfold.core.node.state import NodeState
+from pinfold.core.orders import Order
+from pinfold.core.reports import Condition
+from pinfold.verify.promises.step import require
+
+
+def check_node_step(before: NodeState, after: NodeState, event: Any, ready: Ready) -> None:
+    if type(event) is Order:
+        link = before.links[event.shard]
+        is_new = (event.term, event.number) > (link.term, link.number)
+        if before.fenced or event.incarnation != link.incarnation or not is_new:
+            is_ignored = after.copies == before.copies and not (ready.send or ready.transfer)
+            require(is_ignored, "FENCE-1", "a stale order took effect")
+    disk = after.slots.get(Tier.SSD)
+    for copy in after.copies.values():
+        old = before.copies.get(copy.id)
+        require(not old or old.condition <= copy.condition, "COPY-3", "a freed copy returns")
+        if not disk or after.flush_queue is None or copy.condition is not Condition.VERIFIED:
+            continue
+        is_due = before.flush_queue is None or copy.id in before.flush_queue or old is None
+        is_due |= old is not None and old.condition is not copy.condition
+        has_file = any(place.instance.tier >= Tier.SSD for place in copy.places)
+        if is_due and not has_file and copy.id not in after.flush_queue:
+            free = disk.free_slots - disk.spare - after.shortfall.get(Tier.SSD, 0)
+            require(free < copy.spec.slots, "FLUSH-1", f"{copy.id} fits, but is not flushed")
+
+
+def check_client_step(before: Any, after: Any, event: Any, ready: Ready) -> None:
+    """`before` and `after` are of type `ClientState`."""
+    command = before.numbers.get(getattr(event, "sequence", None))
+    if not command:
+        require(before.holds.keys() - after.holds <= set(after.lost_holds), "HOLD-4", "silent loss")
+    if before.session.id and not after.session.id:
+        require(not after.holds, "HOLD-4", "a hold outlives its session")
+    for reply in ready.reply:
+        call, done = before.calls.get(reply.target), getattr(reply.message, "value", None)
+        if type(done) is PutDone and call and call.op.copies > 1:
+            answers = getattr(event.answer, "items", [event.answer])
+            is_confirmed = command and any(
+                item.owner == call.call and item.body.copies == call.op.copies and answer.enough
+                for item, answer in zip(command.items, answers, strict=False)
+            )
+            require(is_confirmed, "REPL-3", "a put returns before its copies are confirmed")
+    request = before.exchanges.get(getattr(event, "token", None))
+    if request and getattr(getattr(event, "refusal", None), "reason", "") == "StaleCopy":
+        old, new = before.calls.get(request.owner), after.calls.get(request.owner)
+        if old and new and type(old.op) is GetGroup:
+            is_used = new.attempt > old.attempt or len(new.route.replicas) < len(old.route.replicas)
+            require(is_used, "ROUTE-1", "a stale route uses no attempt")
