@@ -413,7 +413,8 @@ def _evaluate_wait_for_copy(copy: Copy | None) -> str:
 
 
 def _respond_to_waiter(ctx: StepContext, waiter: Waiter, outcome: str) -> None:
-    group = ctx.state.groups.get(waiter.group)
+    # `handle_await` has checked the group's tenant only if the wait is for a group.
+    group = None if waiter.want in NODE_FIELD_CONDITIONS else ctx.state.groups.get(waiter.group)
     if group is None:
         blocker = (
             purging.describe_purge_blocker(ctx.state)

@@ -183,3 +183,9 @@ def test_write_rate_limit_refuses_creates_but_does_not_count_dry_runs() -> None:
         ).retry_after_ms
         == 1_900
     )
+
+
+def test_wait_for_drain_reveals_nothing_about_a_foreign_group(world: TwoTenants) -> None:
+    wait = commands.Await(TENANT_CLIENT, "q", "drained", group_id_of("A"), node=N2)
+    answer = world.send_as_tenant("x", wait)
+    assert (answer.outcome, answer.state, answer.epoch) == ("drained", -1, 0)
