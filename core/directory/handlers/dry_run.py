@@ -66,11 +66,11 @@ def handle_explain(ctx: StepContext, event: Explain, apply: ApplyCommand) -> Que
     state.paced, state.tickets, state.throttled = dict(state.paced), dict(state.tickets), {}
     dry_ctx = _DryRunContext(state, ctx.config, ctx.now, revision=ctx.revision, tenant=ctx.tenant)
     applied, _ = state.progress.get(event.session, (0, 1))
-    body = (
-        evolve(event.body, chain=False)
-        if isinstance(event.body, commands.PinPrefix)
-        else event.body
-    )
+    body = event.body
+    if isinstance(body, commands.PinPrefix):
+        body = evolve(body, chain=False)
+    elif isinstance(body, commands.Create):
+        body = evolve(body, promise="")  # joining a write would register a waiter
     refusal = None
     try:
         response = apply(dry_ctx, event.session, HoldId(event.session, applied + 1, 0), body)

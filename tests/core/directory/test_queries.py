@@ -16,6 +16,7 @@ from pinfold.core.ids import (
     Peer,
     Reason,
     Role,
+    SessionId,
     State,
     Tier,
 )
@@ -380,6 +381,17 @@ def test_explain_query_reports_unknown_group_or_illegal_command(world: Directory
         == "no row for EVICT in WRITING: refused as NotSealed"
     )
     assert query_explanation_of_command(world, commands.ReleaseRequest("r")) == Explained(None, ())
+
+
+@pytest.mark.parametrize("has_session", [True, False])
+def test_explain_of_joining_put_registers_no_waiter(
+    world: DirectoryHarness, has_session: bool
+) -> None:
+    world.create("A")
+    session = world.session if has_session else SessionId(0)
+    put = commands.Create(make_spec("A"), promise="p")
+    assert world.run_query(commands.Explain(CLIENT, "e", session, put)).refusal is None
+    assert world.state.waiters == {}
 
 
 def list_long_poll_responses(world: DirectoryHarness) -> list[Awaited]:
