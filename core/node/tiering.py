@@ -197,24 +197,30 @@ def _flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
     """Start writing spares for the queued memory-only copies that fit in free file space.
 
     Copies that do not fit stay queued while clones or releases are running, which may free space.
+    A copy that is moving between tiers, or whose old file is being released, waits for that.
     """
     state, skipped = ctx.state, list[CopyId]()
     while queue and len(state.moves) < ctx.config.jobs_max and len(skipped) < MOVE_CANDIDATES_MAX:
         copy = state.copies.get(queue.pop())
-        if copy is None or copy.condition is not Condition.VERIFIED or len(copy.places) != 1:
+        if copy is None or copy.condition is not Condition.VERIFIED:
             continue
-        place = copy.places[0]
-        if place.instance.tier in state.spares:
+        if any(
+            place.instance.tier in state.spares and place.stage < Stage.RETIRING
+            for place in copy.places
+        ):
             continue
-        for tier in state.spares:
+        for tier in state.spares if len(copy.places) == 1 else ():
             if _count_unoccupied_slots(ctx, tier) >= copy.spec.slots and _start_local_move(
-                ctx, copy, place, tier, exempt=True
+                ctx, copy, copy.places[0], tier, exempt=True
             ):
                 break
         else:
             skipped.append(copy.id)
     queue += reversed(skipped)
-    if not any(op.kind in (OpKind.CLONE, OpKind.RELEASE) for op in state.ops.values()):
+    if not any(
+        op.kind in (OpKind.CLONE, OpKind.RELEASE) or op.copy in state.moves
+        for op in state.ops.values()
+    ):
         queue.clear()
 
 

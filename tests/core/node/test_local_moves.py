@@ -391,6 +391,22 @@ def test_shutdown_flush_includes_newly_sealed_copies() -> None:
     assert list_memory_only_copies(world.node.state) == []
 
 
+def test_shutdown_flushes_copy_that_is_moving_between_memory_tiers() -> None:
+    tiers = (
+        TierRoom(Tier.HBM, 2, high_percent=50, low_percent=25),
+        TierRoom(Tier.DRAM, 8),
+        TierRoom(Tier.SSD, 8, slab=False),
+    )
+    world = NodeHarness(make_config(tiers=tiers))
+    world.register()
+    world.put(C1, "1", tier=Tier.HBM)
+    assert list_tiers_of_copy(world, C1) == [Tier.HBM, Tier.DRAM]
+    world.step(events.EndAsked())
+    world.complete_all_io()
+    assert is_flush_complete(world.node.state)
+    assert list_memory_only_copies(world.node.state) == []
+
+
 def test_copy_locked_in_dram_is_still_flushed_at_shutdown() -> None:
     world = make_node_with_dram_copies(ssd=8)
     world.step(requests.Acquire(READER, "g", "process:1/1", C1, stay=True))
