@@ -66,7 +66,8 @@ def format_signature(name: str, function: Any) -> str:
     (node,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body
     assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     node.args.args = [each for each in node.args.args if each.arg not in ("self", "cls")]
-    start = f"{'async ' * isinstance(node, ast.AsyncFunctionDef)}{name}("
+    is_async = isinstance(node, ast.AsyncFunctionDef) or inspect.iscoroutinefunction(function)
+    start = f"{'async ' * is_async}{name}("
     end = (
         f") -> {unparse_unqualified(node.returns)}"
         if node.returns and node.name != "__init__"

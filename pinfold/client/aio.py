@@ -11,13 +11,21 @@ and checksums in worker threads, so neither blocks the event loop.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Sequence,
+)
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
 
 from pinfold.client import calls, chains
 from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, collect_group_locations
@@ -25,12 +33,12 @@ from pinfold.client.calls import Group, Request
 from pinfold.client.connection import CLOSE_MS, Connection, ConnectionBase, start_client_loop
 from pinfold.client.streams import bind_caller_cuda_streams
 from pinfold.client.writer import WRITE_WINDOW, Writer
-from pinfold.core import answers, commands
+from pinfold.core import answers
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op, PutDone
-from pinfold.core.ids import NO_COPY, CopyId, HoldId, Key, MovePolicy, NodeName, Tier
-from pinfold.core.requests import NodeStatus
+from pinfold.core.ids import Key, Tier
 from pinfold.loops.client import CallFailed, CallFuture, LoopWire
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -94,6 +102,22 @@ async def _run_in_thread(function: Callable[[], T]) -> T:
     """
     function = partial(copy_context().run, function)
     return await _await_shielded(asyncio.get_running_loop().run_in_executor(None, function))
+
+
+def _make_async(
+    method: Callable[Concatenate[Connection, P], T],
+) -> Callable[Concatenate[AsyncConnection, P], Coroutine[Any, Any, T]]:
+    """Reuse a method of `Connection` whose only I/O is the call whose result it returns.
+
+    On an `AsyncConnection` that call, such as `self._run_request(...)`, returns a coroutine.
+    """
+
+    @wraps(method)
+    async def call(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
+        return await cast("Awaitable[T]", method(self, *args, **options))
+
+    call.__qualname__ = f"AsyncConnection.{method.__name__}"
+    return call
 
 
 class AsyncWriter:
@@ -270,69 +294,6 @@ class AsyncConnection(ConnectionBase):
         )
         return await self._run_request(request_, timeout_ms)
 
-    async def get_cache(
-        self,
-        group: Group,
-        *,
-        policy: MovePolicy = MovePolicy.SOURCE,
-        near: str = "",
-        blocks: Sequence[int] = (),
-        request: str = "",
-        keep_pin: bool = False,
-        timeout_ms: int = 0,
-        layout: object = None,
-        sizes: object = None,
-    ) -> GotGroup:
-        request_ = calls.make_get_request(
-            group, policy=policy, near=near, blocks=blocks, request=request, keep_pin=keep_pin
-        )
-        return await self._run_request(request_, timeout_ms)
-
-    async def move_cache(
-        self,
-        group: Group,
-        target: str,
-        *,
-        allow_pinned: bool = False,
-        expected_epoch: int = 0,
-        deadline_ms: int = 0,
-        timeout_ms: int = 0,
-    ) -> answers.MoveAccepted:
-        body = commands.Move(
-            calls.to_group_id(group), NodeName(target), allow_pinned, expected_epoch, deadline_ms
-        )
-        return await self._run_request(
-            calls.make_command_request(body, answers.MoveAccepted), timeout_ms
-        )
-
-    async def evict_cache(
-        self, group: Group, *, expected_epoch: int = 0, wait: bool = False, timeout_ms: int = 0
-    ) -> answers.EvictAccepted:
-        return await self._run_request(
-            calls.make_command_request(
-                commands.Evict(calls.to_group_id(group), expected_epoch, wait),
-                answers.EvictAccepted,
-            ),
-            timeout_ms,
-        )
-
-    async def pin_cache(
-        self,
-        group: Group,
-        *,
-        copy: CopyId = NO_COPY,
-        policy: MovePolicy = MovePolicy.SOURCE,
-        request: str = "",
-        near: str = "",
-        timeout_ms: int = 0,
-    ) -> answers.Pinned:
-        return await self._run_request(
-            calls.make_pin_request(group, copy, policy, request, near), timeout_ms
-        )
-
-    async def unpin_cache(self, hold: HoldId, *, timeout_ms: int = 0) -> answers.Released:
-        return await self._run_request(calls.make_release_request(hold, commands.Unpin), timeout_ms)
-
     @bind_caller_cuda_streams
     async def put_many(
         self,
@@ -403,41 +364,6 @@ class AsyncConnection(ConnectionBase):
         results = await self._run_requests(chains.make_load_requests(chain, buffers), timeout_ms)
         return chains.take_loaded_prefix(results)
 
-    @bind_caller_cuda_streams
-    async def store_chain(
-        self,
-        chain: Sequence[Key],
-        chunks: Sequence[Sequence[Any]],
-        *,
-        start: int = 0,
-        timeout_ms: int = 0,
-        **options: Any,
-    ) -> list[PutDone | CallFailed]:
-        groups, parents = chains.assign_keys_and_parents(chain, chunks, start)
-        return await self.put_many(groups, parents=parents, timeout_ms=timeout_ms, **options)
-
-    async def get_many(
-        self, groups: Iterable[Group], *, near: str = "", timeout_ms: int = 0
-    ) -> list[GotGroup | CallFailed]:
-        return await self._run_requests(
-            [calls.make_get_request(group, near=near) for group in groups], timeout_ms
-        )
-
-    @bind_caller_cuda_streams
-    async def get_into(
-        self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0
-    ) -> GotGroup:
-        return await self._run_request(calls.make_get_into_request(group, buffer, near), timeout_ms)
-
-    @bind_caller_cuda_streams
-    async def get_into_many(
-        self, groups: Iterable[tuple[Group, Any]], *, near: str = "", timeout_ms: int = 0
-    ) -> list[GotGroup | CallFailed]:
-        return await self._run_requests(
-            [calls.make_get_into_request(group, buffer, near) for group, buffer in groups],
-            timeout_ms,
-        )
-
     @asynccontextmanager
     async def view(
         self, group: Group, *, near: str = "", timeout_ms: int = 0
@@ -468,78 +394,6 @@ class AsyncConnection(ConnectionBase):
             self._make_writer(op, await self.run(op, timeout_ms=timeout_ms), timeout_ms), self
         )
 
-    async def pin_many(
-        self, groups: Iterable[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
-    ) -> list[answers.Pinned | CallFailed]:
-        return await self._run_requests(
-            [
-                calls.make_pin_request(group, NO_COPY, MovePolicy.SOURCE, request, near)
-                for group in groups
-            ],
-            timeout_ms,
-        )
-
-    async def locate_many(
-        self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0
-    ) -> list[answers.Route | answers.Missing]:
-        return await self._run_request(calls.make_locate_many_request(groups, near), timeout_ms)
-
-    async def pin_prefix(
-        self, groups: Sequence[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
-    ) -> answers.PrefixPinned:
-        return await self._run_request(
-            calls.make_pin_prefix_request(groups, request, near), timeout_ms
-        )
-
-    async def ref(
-        self, group: Group, *, request: str = "", timeout_ms: int = 0
-    ) -> answers.Referred:
-        return await self._run_request(
-            calls.make_command_request(
-                commands.Ref(calls.to_group_id(group), request), answers.Referred
-            ),
-            timeout_ms,
-        )
-
-    async def unref(self, hold: HoldId, *, timeout_ms: int = 0) -> answers.Released:
-        return await self._run_request(calls.make_release_request(hold, commands.Unref), timeout_ms)
-
-    async def release_request(
-        self, request: str, *, timeout_ms: int = 0
-    ) -> answers.RequestReleased:
-        return await self._run_request(
-            calls.make_command_request(commands.ReleaseRequest(request), answers.RequestReleased),
-            timeout_ms,
-        )
-
-    async def batch(
-        self, bodies: Sequence[commands.Body], *, timeout_ms: int = 0
-    ) -> tuple[answers.ItemAnswer, ...]:
-        return await self._run_request(calls.make_batch_request(bodies), timeout_ms)
-
-    async def read(
-        self,
-        route: answers.Route,
-        *,
-        blocks: Sequence[int] = (),
-        timeout_ms: int = 0,
-        layout: object = None,
-    ) -> GotGroup:
-        return await self._run_request(calls.make_read_request(route, blocks), timeout_ms)
-
-    async def locate(
-        self,
-        groups: Sequence[Group],
-        *,
-        prefix: bool = True,
-        touch: bool = True,
-        near: str = "",
-        timeout_ms: int = 0,
-    ) -> answers.Located:
-        return await self._run_request(
-            calls.make_locate_request(groups, prefix, touch, near), timeout_ms
-        )
-
     async def advise(
         self,
         groups: Sequence[Group],
@@ -567,146 +421,40 @@ class AsyncConnection(ConnectionBase):
             current=current,
         )
 
-    async def cancel_move(
-        self, group: Group, move: CopyId, *, timeout_ms: int = 0
-    ) -> answers.MoveCancelled:
-        return await self._run_request(
-            calls.make_command_request(
-                commands.CancelMove(calls.to_group_id(group), move), answers.MoveCancelled
-            ),
-            timeout_ms,
-        )
-
-    async def replicate(
-        self, group: Group, target: str = "", *, deadline_ms: int = 0, timeout_ms: int = 0
-    ) -> answers.ReplicaAccepted:
-        body = commands.Replicate(calls.to_group_id(group), NodeName(target), deadline_ms)
-        return await self._run_request(
-            calls.make_command_request(body, answers.ReplicaAccepted), timeout_ms
-        )
-
-    async def drop_replica(
-        self, group: Group, copy: CopyId, *, timeout_ms: int = 0
-    ) -> answers.ReplicaDropped:
-        return await self._run_request(
-            calls.make_command_request(
-                commands.DropReplica(calls.to_group_id(group), copy), answers.ReplicaDropped
-            ),
-            timeout_ms,
-        )
-
-    async def drain(
-        self, node: str, *, on: bool = True, forget: bool = False, timeout_ms: int = 0
-    ) -> answers.DrainAccepted:
-        return await self._run_request(
-            calls.make_command_request(
-                commands.Drain(NodeName(node), on, forget), answers.DrainAccepted
-            ),
-            timeout_ms,
-        )
-
-    async def await_readable(self, group: Group, *, timeout_ms: int = 0) -> answers.Awaited:
-        return await self._run_request(
-            calls.make_long_poll_request("readable", group=group), timeout_ms
-        )
-
-    async def await_settled(
-        self, group: Group, move: CopyId = NO_COPY, *, timeout_ms: int = 0
-    ) -> answers.Awaited:
-        return await self._run_request(
-            calls.make_long_poll_request("settled", group=group, copy=move), timeout_ms
-        )
-
-    async def await_gone(self, group: Group, *, timeout_ms: int = 0) -> answers.Awaited:
-        return await self._run_request(
-            calls.make_long_poll_request("gone", group=group), timeout_ms
-        )
-
-    async def await_drained(self, node: str, *, timeout_ms: int = 0) -> answers.Awaited:
-        return await self._run_request(
-            calls.make_long_poll_request("drained", node=node), timeout_ms
-        )
-
-    async def set_limits(
-        self,
-        tenant: str,
-        *,
-        read_bytes_per_s: float | str | None = None,
-        write_bytes_per_s: float | str | None = None,
-        requests_per_s: int | None = None,
-        priority: str | None = None,
-        quota_bytes: float | str | None = None,
-        records: int | None = None,
-        timeout_ms: int = 0,
-    ) -> answers.LimitsSet:
-        body = calls.make_limits_command(
-            tenant,
-            read_bytes_per_s,
-            write_bytes_per_s,
-            requests_per_s,
-            priority,
-            quota_bytes,
-            records,
-        )
-        return await self._run_request(
-            calls.make_command_request(body, answers.LimitsSet), timeout_ms
-        )
-
-    async def purge(
-        self, tenant: str, model: str = "", *, revision: str = "", timeout_ms: int = 0
-    ) -> answers.PurgeAccepted:
-        return await self._run_request(
-            calls.make_command_request(
-                commands.Purge(tenant, model, revision), answers.PurgeAccepted
-            ),
-            timeout_ms,
-        )
-
-    async def await_purged(self, purge: str, *, timeout_ms: int = 0) -> answers.Awaited:
-        return await self._run_request(
-            calls.make_long_poll_request("purged", node=purge), timeout_ms
-        )
-
-    async def describe(self, group: Group, *, timeout_ms: int = 0) -> answers.Described:
-        return await self._run_request(
-            calls.make_query_request(
-                commands.Describe(calls.CLIENT_PLACEHOLDER, "", calls.to_group_id(group)),
-                answers.Described,
-            ),
-            timeout_ms,
-        )
-
-    async def list_groups(
-        self,
-        *,
-        after: Group = b"",
-        limit: int = 100,
-        tenant: str = "",
-        model: str = "",
-        node: str = "",
-        request: str = "",
-        block: str = "",
-        revision: str = "",
-        timeout_ms: int = 0,
-    ) -> answers.Listed:
-        return await self._run_request(
-            calls.make_list_request(after, limit, tenant, model, node, request, block, revision),
-            timeout_ms,
-        )
-
-    async def status(self, *, timeout_ms: int = 0) -> answers.StatusReport:
-        return await self._run_request(
-            calls.make_query_request(
-                commands.Status(calls.CLIENT_PLACEHOLDER, ""), answers.StatusReport
-            ),
-            timeout_ms,
-        )
-
-    async def stat(self, address: str, *, timeout_ms: int = 0) -> NodeStatus:
-        return await self._run_request(calls.make_node_status_request(address), timeout_ms)
-
-    async def explain(self, body: commands.Body, *, timeout_ms: int = 0) -> answers.Explained:
-        return await self._run_request(calls.make_explain_request(body), timeout_ms)
+    get_cache = _make_async(Connection.get_cache)
+    move_cache = _make_async(Connection.move_cache)
+    evict_cache = _make_async(Connection.evict_cache)
+    pin_cache = _make_async(Connection.pin_cache)
+    unpin_cache = _make_async(Connection.unpin_cache)
+    store_chain = bind_caller_cuda_streams(_make_async(Connection.store_chain))  # type: ignore[arg-type]
+    get_many = _make_async(Connection.get_many)
+    get_into = bind_caller_cuda_streams(_make_async(Connection.get_into))
+    get_into_many = bind_caller_cuda_streams(_make_async(Connection.get_into_many))
+    pin_many = _make_async(Connection.pin_many)
+    locate_many = _make_async(Connection.locate_many)
+    pin_prefix = _make_async(Connection.pin_prefix)
+    ref = _make_async(Connection.ref)
+    unref = _make_async(Connection.unref)
+    release_request = _make_async(Connection.release_request)
+    batch = _make_async(Connection.batch)
+    read = _make_async(Connection.read)
+    locate = _make_async(Connection.locate)
+    cancel_move = _make_async(Connection.cancel_move)
+    replicate = _make_async(Connection.replicate)
+    drop_replica = _make_async(Connection.drop_replica)
+    drain = _make_async(Connection.drain)
+    await_readable = _make_async(Connection.await_readable)
+    await_settled = _make_async(Connection.await_settled)
+    await_gone = _make_async(Connection.await_gone)
+    await_drained = _make_async(Connection.await_drained)
+    set_limits = _make_async(Connection.set_limits)
+    purge = _make_async(Connection.purge)
+    await_purged = _make_async(Connection.await_purged)
+    describe = _make_async(Connection.describe)
+    list_groups = _make_async(Connection.list_groups)
+    status = _make_async(Connection.status)
+    stat = _make_async(Connection.stat)
+    explain = _make_async(Connection.explain)
 
 
 for _name, _call in vars(AsyncConnection).items():
