@@ -9,7 +9,7 @@ import signal
 import threading
 from collections import deque
 from collections.abc import Iterable, Iterator
-from types import FrameType, TracebackType
+from types import FrameType
 from typing import Any, Final, Self
 
 from pinfold.cli.common import CliContext
@@ -78,12 +78,7 @@ class CliConnection:
             self._previous_handler = signal.signal(signal.SIGTERM, _raise_interrupt)
         return self
 
-    def __exit__(
-        self,
-        error_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         """Close an unnamed session, or keep a named session open and send its pending releases.
 
         Any remaining holds are released when the session's lease expires.

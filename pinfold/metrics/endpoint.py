@@ -15,7 +15,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from socket import AF_INET, AF_INET6
 from socketserver import TCPServer
 from threading import BoundedSemaphore, Thread
-from types import TracebackType
 from typing import Any, Final, Self
 from urllib.parse import unquote
 
@@ -71,12 +70,7 @@ class MetricsEndpoint(Collector):
         Thread(target=self._server.serve_forever, name="pinfold-metrics", daemon=True).start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._server.shutdown()
         self._server.server_close()
 

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
-from types import FrameType, TracebackType
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from pinfold.core.errors import WorldError
@@ -78,12 +78,7 @@ class ProcessHost:
             self._wake_on_parent_exit()
         return self
 
-    def __exit__(
-        self,
-        error_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         signal.set_wakeup_fd(self._previous_wakeup_fd)
         for signal_number, handler in self._previous_handlers.items():
             signal.signal(signal_number, handler)
