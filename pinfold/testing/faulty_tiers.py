@@ -1,6 +1,6 @@
 """Deliberately faulty storage tiers, which validate the conformance suite.
 
-`BAD_TIERS` pairs each tier with the test that must detect its flaw.
+Each names the test that must detect its flaw in `seen_by`, and `BAD_TIERS` lists them.
 `tests/backends/test_tier_kit.py` checks that each fails that test and no other.
 """
 
@@ -40,6 +40,9 @@ from pinfold.testing.tiers import FileTierConformance, TierConformance
 
 LoadResult = tuple[tuple[int, ...], Payload]
 
+_POWER_LOSS_TEST: Final = "test_a_power_loss_at_any_point_leaves_whole_copies_or_none"
+_DAMAGE_TEST: Final = "test_scan_reports_damage_by_name_and_leaves_strangers_alone"
+
 
 class MemoryTierKit(TierConformance):
     """The tier conformance suite, run on a `MemoryTier` whose instances occupy slots."""
@@ -61,6 +64,8 @@ class MemoryTierKit(TierConformance):
 class TierPublishingIncompleteCopies(MemoryTier):
     """Makes an instance readable (seals it) before all its blocks have been written."""
 
+    seen_by = "test_a_copy_with_a_missing_block_is_not_sealed"
+
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
         stored = self._instances.get((instance.copy, instance.slots))
         if stored is not None and None in stored.checksums:
@@ -71,6 +76,8 @@ class TierPublishingIncompleteCopies(MemoryTier):
 
 class TierSkippingManifestCheck(MemoryTier):
     """Verifies the data against the writer's checksums, but not against the manifest."""
+
+    seen_by = "test_bytes_of_another_manifest_are_not_sealed"
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
         stored = self._instances.get((instance.copy, instance.slots))
@@ -84,6 +91,8 @@ class TierSkippingManifestCheck(MemoryTier):
 class TierTrustingWriterChecksums(MemoryTier):
     """Verifies the writer's checksums without reading the stored data."""
 
+    seen_by = "test_verification_reads_what_is_there"
+
     def _compute_checksums(self, stored: StoredInstance) -> tuple[int, ...]:
         return tuple([announced for announced in stored.checksums if announced is not None])
 
@@ -92,6 +101,8 @@ class TierServingUnverifiedCopies(MemoryTier):
     """Lets blocks be read before the instance is verified and published, which exposes partial
     writes.
     """
+
+    seen_by = "test_an_unsealed_copy_cannot_be_read"
 
     def _find_verified_instance(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
@@ -107,6 +118,8 @@ class TierServingUnverifiedCopies(MemoryTier):
 class TierOverwritingPublishedCopies(MemoryTier):
     """Accepts writes to an instance that is already verified and published."""
 
+    seen_by = "test_a_sealed_copy_is_never_written_again"
+
     def _get_or_create_instance(self, instance: Instance, spec: Spec) -> StoredInstance:
         stored = self._instances.get((instance.copy, instance.slots))
         return super()._get_or_create_instance(instance, spec) if stored is None else stored
@@ -117,6 +130,8 @@ class TierIgnoringChecksums(MemoryTier):
     checksums.
     """
 
+    seen_by = "test_a_turned_bit_is_never_returned"
+
     def _verify_blocks(
         self, stored: StoredInstance, blocks: Sequence[int], data: Payload
     ) -> tuple[int, ...]:
@@ -126,6 +141,8 @@ class TierIgnoringChecksums(MemoryTier):
 class TierIgnoringBlockRewrites(MemoryTier):
     """Keeps a block's first data when the block is rewritten."""
 
+    seen_by = "test_a_block_written_again_before_sealing_is_replaced"
+
     def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
         if (instance.copy, instance.slots, block) not in self._bytes:
             super()._write_block(instance, block, view)
@@ -133,6 +150,8 @@ class TierIgnoringBlockRewrites(MemoryTier):
 
 class TierAcceptingWrongBlockSizes(MemoryTier):
     """Truncates or pads a buffer of the wrong size instead of refusing it."""
+
+    seen_by = "test_a_malformed_request_is_refused_and_changes_nothing"
 
     def write(
         self,
@@ -153,12 +172,16 @@ class TierAcceptingWrongBlockSizes(MemoryTier):
 class TierIgnoringRequestedBlockOrder(MemoryTier):
     """Returns blocks in ascending order instead of the requested order."""
 
+    seen_by = "test_what_was_written_is_what_is_loaded"
+
     def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> LoadResult:
         return super().load(instance, spec, sorted(blocks))
 
 
 class TierUsableFromOneThreadOnly(MemoryTier):
     """Works only in the thread that created it."""
+
+    seen_by = "test_different_copies_may_be_used_from_different_threads"
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -175,6 +198,8 @@ class TierReturningWrongCopy(MemoryTier):
     data.
     """
 
+    seen_by = "test_copies_never_see_each_others_bytes"
+
     def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> LoadResult:
         same_size = [
             each
@@ -189,6 +214,8 @@ class TierReturningWrongCopy(MemoryTier):
 class TierRetainingCallerBuffers(MemoryTier):
     """Retains the caller's buffer instead of copying it."""
 
+    seen_by = "test_given_buffers_are_not_kept"
+
     def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
         self._bytes[(instance.copy, instance.slots, block)] = view  # type: ignore[assignment]
 
@@ -199,6 +226,8 @@ class TierRetainingCallerBuffers(MemoryTier):
 
 class TierExposingInternalBuffers(MemoryTier):
     """Returns views of its internal memory, which a later copy in the same slots overwrites."""
+
+    seen_by = "test_returned_buffers_belong_to_the_caller"
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -230,6 +259,8 @@ class TierExposingInternalBuffers(MemoryTier):
 class TierServingReleasedCopies(MemoryTier):
     """Keeps serving the data of a released instance."""
 
+    seen_by = "test_a_released_copy_is_gone"
+
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self._stale: dict[tuple[CopyId, Runs], LoadResult] = {}
@@ -255,6 +286,8 @@ class TierServingReleasedCopies(MemoryTier):
 class TierRejectingRepeatedRelease(MemoryTier):
     """Raises an error when an instance is released twice."""
 
+    seen_by = "test_release_of_what_is_not_there_succeeds"
+
     def release(self, instance: Instance) -> None:
         if not self._closed and instance.copy not in {copy for copy, _ in self._instances}:
             raise TierLost(f"{instance.copy} is not here")
@@ -265,6 +298,8 @@ class TierReleasingAllInstancesOfCopy(MemoryTier):
     """Releases by copy ID alone, so a delayed release of an old instance also frees the copy's new
     instance.
     """
+
+    seen_by = "test_a_late_release_leaves_a_newer_instance_alone"
 
     def release(self, instance: Instance) -> None:
         for held in [
@@ -279,6 +314,8 @@ class TierReleasingAllInstancesOfCopy(MemoryTier):
 class TierReleasingUnrelatedInstances(MemoryTier):
     """On every release, also releases all other instances that are still being written."""
 
+    seen_by = "test_release_leaves_other_copies_alone"
+
     def release(self, instance: Instance) -> None:
         super().release(instance)
         for held in [
@@ -289,6 +326,8 @@ class TierReleasingUnrelatedInstances(MemoryTier):
 
 class TierReportingUnverifiedCopies(MemoryTier):
     """Reports fully written but unsealed copies in a scan."""
+
+    seen_by = "test_scan_tells_every_sealed_copy_and_nothing_else"
 
     def scan(self) -> ScanReport:
         extra = [
@@ -307,6 +346,8 @@ class TierReportingUnverifiedCopies(MemoryTier):
 class TierListingOnlyPublishedCopies(MemoryTier):
     """Omits unsealed copies from `copies`, so that a crashed writer's data is never collected."""
 
+    seen_by = "test_copies_names_all_that_takes_room"
+
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
         sealed = {copy for (copy, _), stored in self._instances.items() if stored.sealed_manifest}
         return tuple(copy for copy in super().copies() if copy in sealed)
@@ -314,6 +355,8 @@ class TierListingOnlyPublishedCopies(MemoryTier):
 
 class TierLeakingCapacity(MemoryTier):
     """Counts a write that failed for lack of space toward its used capacity."""
+
+    seen_by = "test_a_full_tier_says_so_and_has_room_again_after_release"
 
     def _reserve_space(self, instance: Instance, spec: Spec) -> None:
         self.used_bytes += spec.size_bytes
@@ -323,6 +366,8 @@ class TierLeakingCapacity(MemoryTier):
 
 class TierServingAfterClose(MemoryTier):
     """Keeps serving calls after `close`."""
+
+    seen_by = "test_a_closed_tier_refuses_and_closes_twice"
 
     def close(self) -> None:
         super().close()
@@ -382,12 +427,14 @@ class TierWithCustomPublishSteps(SsdTier):
 class TierSkippingFileSync(TierWithCustomPublishSteps):
     """Renames a file without syncing its data."""
 
+    seen_by = _POWER_LOSS_TEST
     steps = ("write", "rename", "sync_directory")
 
 
 class TierSyncingBeforeHeaderWrite(TierWithCustomPublishSteps):
     """Writes the header after the file's last sync."""
 
+    seen_by = _POWER_LOSS_TEST
     steps = ("sync", "write", "rename", "sync_directory")
 
 
@@ -396,6 +443,7 @@ class TierSkippingFolderSync(TierWithCustomPublishSteps):
     file's rename.
     """
 
+    seen_by = _POWER_LOSS_TEST
     steps = ("write", "sync", "rename")
 
 
@@ -403,6 +451,8 @@ class TierWritingWithoutTemporaryFile(SsdTier):
     """Creates a copy's file under its final name before writing the data, so that a crash can leave
     a partial file.
     """
+
+    seen_by = _POWER_LOSS_TEST
 
     def _publish_file(self, copy: CopyId, pending: PendingFile, header: BlockFileHeader) -> None:
         part, final = partial_file_name(copy), published_file_name(copy)
@@ -421,6 +471,8 @@ class TierWritingWithoutTemporaryFile(SsdTier):
 class TierWithWorldReadableFiles(SsdTier):
     """Makes published files readable by all users of the host."""
 
+    seen_by = "test_no_other_user_may_read_the_bytes"
+
     def _on_published(self, header: BlockFileHeader) -> None:
         super()._on_published(header)
         (self._files.directory / published_file_name(header.copy)).chmod(0o644)
@@ -431,6 +483,8 @@ class TierTreatingUnmountedDiskAsEmpty(SsdTier):
     empty.
     """
 
+    seen_by = "test_a_folder_that_is_away_is_not_an_empty_one"
+
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         super().claim(mark, marked=marked, used=used)
         self._files.vouch = lambda: None  # type: ignore[method-assign]
@@ -438,6 +492,8 @@ class TierTreatingUnmountedDiskAsEmpty(SsdTier):
 
 class TierIgnoringFolderOwnership(SsdTier):
     """Overwrites a folder's mark even if it identifies another cluster or node."""
+
+    seen_by = "test_a_folder_of_somebody_else_is_refused_and_left_alone"
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         if self._files.marked():
@@ -450,12 +506,16 @@ class TierClaimingEmptyMountPoints(SsdTier):
     folder.
     """
 
+    seen_by = "test_only_a_folder_that_is_new_or_from_before_marks_is_marked"
+
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         super().claim(mark, marked=False, used=used)
 
 
 class TierRecoveringUnverifiedFiles(SsdTier):
     """Publishes every complete file when it is opened, even one that was never verified."""
+
+    seen_by = "test_unsealed_copies_are_not_readable_after_reopening"
 
     def write(
         self,
@@ -496,12 +556,16 @@ class TierRecoveringUnverifiedFiles(SsdTier):
 class TierScanningWithoutChecksums(SsdTier):
     """Scans without verifying the blocks."""
 
+    seen_by = _DAMAGE_TEST
+
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         return super().scan(verify_bytes=False)
 
 
 class TierTreatingReadErrorsAsCorruption(SsdTier):
     """Reports a copy as corrupt after a single read error."""
+
+    seen_by = "test_a_scan_does_not_take_what_cannot_be_read_for_damaged"
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         report = super().scan(verify_bytes=verify_bytes)
@@ -511,6 +575,8 @@ class TierTreatingReadErrorsAsCorruption(SsdTier):
 class TierDeletingFoldersAtStartup(SsdTier):
     """At startup, deletes anything that is named like a partially written file, even a folder."""
 
+    seen_by = "test_a_folder_in_the_place_of_a_copy_is_left_alone"
+
     def _recover_files(self) -> None:
         for path in self._files.directory.glob("*.part/"):
             path.rmdir()
@@ -519,6 +585,8 @@ class TierDeletingFoldersAtStartup(SsdTier):
 
 class TierSkippingFolderLock(SsdTier):
     """Opens a folder that another tier has open."""
+
+    seen_by = "test_a_directory_of_ones_own_is_not_shared"
 
     def __init__(
         self, directory: Path, *, capacity_bytes: int | None = None, files: Files | None = None
@@ -531,6 +599,8 @@ class TierSkippingFolderLock(SsdTier):
 class TierDeletingFilesOnClose(SsdTier):
     """Deletes its published files when it is closed."""
 
+    seen_by = "test_sealed_copies_survive_reopening"
+
     def close(self) -> None:
         for path in self._files.directory.glob("*.blocks"):
             if path.is_file():
@@ -541,6 +611,8 @@ class TierDeletingFilesOnClose(SsdTier):
 class TierDeletingForeignFiles(SsdTier):
     """During a scan, deletes files that pinfold did not create."""
 
+    seen_by = _DAMAGE_TEST
+
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         report = super().scan(verify_bytes=verify_bytes)
         for name in report.foreign:
@@ -548,108 +620,8 @@ class TierDeletingForeignFiles(SsdTier):
         return report
 
 
-_POWER_LOSS_TEST: Final = "test_a_power_loss_at_any_point_leaves_whole_copies_or_none"
-_DAMAGE_TEST: Final = "test_scan_reports_damage_by_name_and_leaves_strangers_alone"
-
-BAD_TIERS: Final = (
-    BadTier(
-        TierIgnoringRequestedBlockOrder, MemoryTierKit, "test_what_was_written_is_what_is_loaded"
-    ),
-    BadTier(
-        TierIgnoringBlockRewrites,
-        MemoryTierKit,
-        "test_a_block_written_again_before_sealing_is_replaced",
-    ),
-    BadTier(TierReturningWrongCopy, MemoryTierKit, "test_copies_never_see_each_others_bytes"),
-    BadTier(TierRetainingCallerBuffers, MemoryTierKit, "test_given_buffers_are_not_kept"),
-    BadTier(
-        TierExposingInternalBuffers, MemoryTierKit, "test_returned_buffers_belong_to_the_caller"
-    ),
-    BadTier(
-        TierUsableFromOneThreadOnly,
-        MemoryTierKit,
-        "test_different_copies_may_be_used_from_different_threads",
-    ),
-    BadTier(TierServingUnverifiedCopies, MemoryTierKit, "test_an_unsealed_copy_cannot_be_read"),
-    BadTier(
-        TierPublishingIncompleteCopies,
-        MemoryTierKit,
-        "test_a_copy_with_a_missing_block_is_not_sealed",
-    ),
-    BadTier(
-        TierSkippingManifestCheck, MemoryTierKit, "test_bytes_of_another_manifest_are_not_sealed"
-    ),
-    BadTier(TierTrustingWriterChecksums, MemoryTierKit, "test_verification_reads_what_is_there"),
-    BadTier(TierIgnoringChecksums, MemoryTierKit, "test_a_turned_bit_is_never_returned"),
-    BadTier(
-        TierOverwritingPublishedCopies, MemoryTierKit, "test_a_sealed_copy_is_never_written_again"
-    ),
-    BadTier(
-        TierAcceptingWrongBlockSizes,
-        MemoryTierKit,
-        "test_a_malformed_request_is_refused_and_changes_nothing",
-    ),
-    BadTier(TierServingReleasedCopies, MemoryTierKit, "test_a_released_copy_is_gone"),
-    BadTier(
-        TierRejectingRepeatedRelease, MemoryTierKit, "test_release_of_what_is_not_there_succeeds"
-    ),
-    BadTier(
-        TierReleasingUnrelatedInstances, MemoryTierKit, "test_release_leaves_other_copies_alone"
-    ),
-    BadTier(
-        TierReleasingAllInstancesOfCopy,
-        MemoryTierKit,
-        "test_a_late_release_leaves_a_newer_instance_alone",
-    ),
-    BadTier(
-        TierReportingUnverifiedCopies,
-        MemoryTierKit,
-        "test_scan_tells_every_sealed_copy_and_nothing_else",
-    ),
-    BadTier(TierListingOnlyPublishedCopies, MemoryTierKit, "test_copies_names_all_that_takes_room"),
-    BadTier(
-        TierLeakingCapacity,
-        MemoryTierKit,
-        "test_a_full_tier_says_so_and_has_room_again_after_release",
-    ),
-    BadTier(TierServingAfterClose, MemoryTierKit, "test_a_closed_tier_refuses_and_closes_twice"),
-    BadTier(TierDeletingFilesOnClose, SsdTierKit, "test_sealed_copies_survive_reopening"),
-    BadTier(TierWithWorldReadableFiles, SsdTierKit, "test_no_other_user_may_read_the_bytes"),
-    BadTier(
-        TierTreatingUnmountedDiskAsEmpty,
-        SsdTierKit,
-        "test_a_folder_that_is_away_is_not_an_empty_one",
-    ),
-    BadTier(
-        TierIgnoringFolderOwnership,
-        SsdTierKit,
-        "test_a_folder_of_somebody_else_is_refused_and_left_alone",
-    ),
-    BadTier(
-        TierClaimingEmptyMountPoints,
-        SsdTierKit,
-        "test_only_a_folder_that_is_new_or_from_before_marks_is_marked",
-    ),
-    BadTier(
-        TierRecoveringUnverifiedFiles,
-        SsdTierKit,
-        "test_unsealed_copies_are_not_readable_after_reopening",
-    ),
-    BadTier(TierSkippingFileSync, SsdTierKit, _POWER_LOSS_TEST),
-    BadTier(TierSyncingBeforeHeaderWrite, SsdTierKit, _POWER_LOSS_TEST),
-    BadTier(TierSkippingFolderSync, SsdTierKit, _POWER_LOSS_TEST),
-    BadTier(TierWritingWithoutTemporaryFile, SsdTierKit, _POWER_LOSS_TEST),
-    BadTier(TierScanningWithoutChecksums, SsdTierKit, _DAMAGE_TEST),
-    BadTier(TierDeletingForeignFiles, SsdTierKit, _DAMAGE_TEST),
-    BadTier(
-        TierTreatingReadErrorsAsCorruption,
-        SsdTierKit,
-        "test_a_scan_does_not_take_what_cannot_be_read_for_damaged",
-    ),
-    BadTier(
-        TierDeletingFoldersAtStartup,
-        SsdTierKit,
-        "test_a_folder_in_the_place_of_a_copy_is_left_alone",
-    ),
-    BadTier(TierSkippingFolderLock, SsdTierKit, "test_a_directory_of_ones_own_is_not_shared"),
+BAD_TIERS: Final = tuple(
+    BadTier(kind, SsdTierKit if issubclass(kind, SsdTier) else MemoryTierKit, vars(kind)["seen_by"])
+    for kind in list(vars().values())
+    if isinstance(kind, type) and "seen_by" in vars(kind)
 )
