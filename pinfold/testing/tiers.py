@@ -39,6 +39,7 @@ from pinfold.backends.tier import (
 )
 from pinfold.core.effects import Instance
 from pinfold.core.ids import Runs, Tier
+from pinfold.core.requests import Payload
 from pinfold.testing.disk import FailingFiles, RecordingFiles, crash_images
 from pinfold.testing.samples import Sample, make_sample
 
@@ -54,6 +55,20 @@ def expect_error(
     except Exception as raised:
         raise AssertionError(f"expected {error}, got {type(raised).__name__}: {raised}") from raised
     raise AssertionError(f"expected {error}, but the call returned {result!r}")
+
+
+def _seal(tier: ByteTier, sample: Sample) -> bytes:
+    return tier.verify(sample.instance, sample.spec, sample.manifest)
+
+
+def _load(tier: ByteTier, sample: Sample, *blocks: int) -> tuple[tuple[int, ...], Payload]:
+    return tier.load(sample.instance, sample.spec, blocks or sample.blocks)
+
+
+def _write_zeros(tier: ByteTier, sample: Sample) -> None:
+    zeros = tuple(bytes(len(block)) for block in sample.data)
+    sums = compute_checksums(sample.spec.checksum, zeros)
+    tier.write(sample.instance, sample.spec, sample.blocks, sums, zeros)
 
 
 class TierConformance:
@@ -135,18 +150,18 @@ class TierConformance:
     def put(cls, tier: ByteTier, sample: Sample) -> None:
         """Write all blocks of the sample and seal it."""
         cls.write(tier, sample)
-        assert tier.verify(sample.instance, sample.spec, sample.manifest) == sample.manifest
+        assert _seal(tier, sample) == sample.manifest
 
     @staticmethod
     def assert_readable(tier: ByteTier, sample: Sample) -> None:
-        sums, data = tier.load(sample.instance, sample.spec, sample.blocks)
+        sums, data = _load(tier, sample)
         assert [bytes(buffer) for buffer in data] == list(sample.data)
         assert tuple(sums) == sample.checksums
 
     @staticmethod
     def assert_gone(tier: ByteTier, sample: Sample) -> None:
-        expect_error(TierLost, tier.load, sample.instance, sample.spec, sample.blocks)
-        expect_error(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
+        expect_error(TierLost, _load, tier, sample)
+        expect_error(TierLost, _seal, tier, sample)
         assert sample.copy not in [found.copy for found in tier.scan().found]
         assert sample.copy not in tier.copies()
 
@@ -155,9 +170,9 @@ class TierConformance:
         tier, sample = self.fresh(), self.sample(1)
         self.write(tier, sample, (2,))
         self.write(tier, sample, (3, 0, 1))
-        tier.verify(sample.instance, sample.spec, sample.manifest)
+        _seal(tier, sample)
         self.assert_readable(tier, sample)
-        sums, data = tier.load(sample.instance, sample.spec, (3, 0, 3))
+        sums, data = _load(tier, sample, 3, 0, 3)
         assert [bytes(buffer) for buffer in data] == [
             sample.data[3],
             sample.data[0],
@@ -169,14 +184,7 @@ class TierConformance:
     def test_a_block_written_again_before_sealing_is_replaced(self) -> None:
         """Rewriting a block before `verify` replaces the block's earlier data."""
         tier, sample = self.fresh(), self.sample(1)
-        zeros = tuple(bytes(len(block)) for block in sample.data)
-        tier.write(
-            sample.instance,
-            sample.spec,
-            sample.blocks,
-            compute_checksums(self.checksum, zeros),
-            zeros,
-        )
+        _write_zeros(tier, sample)
         self.put(tier, sample)
         self.assert_readable(tier, sample)
 
@@ -189,7 +197,7 @@ class TierConformance:
         for sample in samples:
             self.write(tier, sample, (1,))
         for sample in samples:
-            tier.verify(sample.instance, sample.spec, sample.manifest)
+            _seal(tier, sample)
         for sample in samples:
             self.assert_readable(tier, sample)
 
@@ -200,14 +208,14 @@ class TierConformance:
         tier.write(sample.instance, sample.spec, sample.blocks, sample.checksums, buffers)
         for buffer in buffers:
             buffer[:] = bytes(len(buffer))
-        tier.verify(sample.instance, sample.spec, sample.manifest)
+        _seal(tier, sample)
         self.assert_readable(tier, sample)
 
     def test_returned_buffers_belong_to_the_caller(self) -> None:
         """Loaded buffers stay intact after the instance is released and its slots are reused."""
         tier, sample = self.fresh(), self.sample(1)
         self.put(tier, sample)
-        _, data = tier.load(sample.instance, sample.spec, sample.blocks)
+        _, data = _load(tier, sample)
         tier.release(sample.instance)
         self.put(tier, self.sample(8, slots=sample.instance.slots))
         assert [bytes(buffer) for buffer in data] == list(sample.data)
@@ -238,18 +246,18 @@ class TierConformance:
     def test_an_unsealed_copy_cannot_be_read(self) -> None:
         """`load` raises TierLost until `verify` has published the copy."""
         tier, sample = self.fresh(), self.sample(1)
-        expect_error(TierLost, tier.load, sample.instance, sample.spec, (0,))
+        expect_error(TierLost, _load, tier, sample, 0)
         self.write(tier, sample)
-        expect_error(TierLost, tier.load, sample.instance, sample.spec, (0,))
+        expect_error(TierLost, _load, tier, sample, 0)
 
     def test_a_copy_with_a_missing_block_is_not_sealed(self) -> None:
         """`verify` raises TierLost until every block of the copy has been written."""
         tier, sample = self.fresh(), self.sample(1)
-        expect_error(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
+        expect_error(TierLost, _seal, tier, sample)
         self.write(tier, sample, (0, 1, 2))
-        expect_error(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
+        expect_error(TierLost, _seal, tier, sample)
         self.write(tier, sample, (3,))
-        tier.verify(sample.instance, sample.spec, sample.manifest)
+        _seal(tier, sample)
 
     def test_bytes_of_another_manifest_are_not_sealed(self) -> None:
         """`verify` raises TierCorrupt for the wrong manifest, and does not seal the instance."""
@@ -263,33 +271,24 @@ class TierConformance:
         tier, first, second = self.fresh(), self.sample(1), self.sample(2)
         self.write(tier, first)
         self.turn_a_bit(tier, first, 2)
-        expect_error(TierCorrupt, tier.verify, first.instance, first.spec, first.manifest)
+        expect_error(TierCorrupt, _seal, tier, first)
         self.put(tier, second)
         self.turn_a_bit(tier, second, 3)
-        expect_error(TierCorrupt, tier.verify, second.instance, second.spec, second.manifest)
+        expect_error(TierCorrupt, _seal, tier, second)
 
     def test_a_turned_bit_is_never_returned(self) -> None:
         """`load` raises TierCorrupt instead of returning a block with a flipped bit."""
         tier, sample = self.fresh(), self.sample(1)
         self.put(tier, sample)
         self.turn_a_bit(tier, sample, 2)
-        expect_error(TierCorrupt, tier.load, sample.instance, sample.spec, (2,))
-        expect_error(TierCorrupt, tier.load, sample.instance, sample.spec, sample.blocks)
+        expect_error(TierCorrupt, _load, tier, sample, 2)
+        expect_error(TierCorrupt, _load, tier, sample)
 
     def test_a_sealed_copy_is_never_written_again(self) -> None:
         """After `verify` has published a copy, a write to it fails and leaves its data intact."""
         tier, sample = self.fresh(), self.sample(1)
         self.put(tier, sample)
-        zeros = tuple(bytes(len(block)) for block in sample.data)
-        expect_error(
-            TierError,
-            tier.write,
-            sample.instance,
-            sample.spec,
-            sample.blocks,
-            compute_checksums(self.checksum, zeros),
-            zeros,
-        )
+        expect_error(TierError, _write_zeros, tier, sample)
         self.assert_readable(tier, sample)
 
     def test_a_malformed_request_is_refused_and_changes_nothing(self) -> None:
@@ -298,13 +297,16 @@ class TierConformance:
         """
         tier, sample = self.fresh(), self.sample(1)
         instance, spec, sums, data = sample.instance, sample.spec, sample.checksums, sample.data
-        expect_error(TierRefused, tier.write, instance, spec, (0,), sums[:1], (data[0] + b"x",))
-        expect_error(TierRefused, tier.write, instance, spec, (0,), sums[:1], (data[0][:-1],))
-        expect_error(TierRefused, tier.write, instance, spec, (0,), sums[:1], ())
-        expect_error(TierRefused, tier.write, instance, spec, (0, 2), sums[:1], (data[0], data[2]))
-        expect_error(TierRefused, tier.write, instance, spec, (4,), sums[:1], data[:1])
-        expect_error(TierRefused, tier.write, instance, spec, (-1,), sums[:1], data[3:])
-        expect_error(TierRefused, tier.write, instance, spec, (0,), sums[:1], ("text",))
+        for blocks, buffers in (
+            ((0,), (data[0] + b"x",)),
+            ((0,), (data[0][:-1],)),
+            ((0,), ()),
+            ((0, 2), (data[0], data[2])),
+            ((4,), data[:1]),
+            ((-1,), data[3:]),
+            ((0,), ("text",)),
+        ):
+            expect_error(TierRefused, tier.write, instance, spec, blocks, sums[:1], buffers)
         unknown = evolve(spec, checksum="no-such-sum")
         expect_error(TierRefused, tier.write, instance, unknown, (0,), sums[:1], data[:1])
         assert tier.copies() == ()
@@ -345,7 +347,7 @@ class TierConformance:
         self.write(tier, third)
         tier.release(second.instance)
         self.assert_readable(tier, first)
-        tier.verify(third.instance, third.spec, third.manifest)
+        _seal(tier, third)
         self.assert_readable(tier, third)
 
     def test_a_late_release_leaves_a_newer_instance_alone(self) -> None:
@@ -397,7 +399,7 @@ class TierConformance:
         first, second, third = self.sample(1), self.sample(2), self.sample(3)
         self.put(tier, first)
         expect_error(TierFull, self.write, tier, second)
-        expect_error(TierLost, tier.verify, second.instance, second.spec, second.manifest)
+        expect_error(TierLost, _seal, tier, second)
         self.assert_readable(tier, first)
         tier.release(first.instance)
         self.put(tier, third)
@@ -410,8 +412,8 @@ class TierConformance:
         tier.close()
         tier.close()
         expect_error(TierRefused, self.write, tier, self.sample(2))
-        expect_error(TierRefused, tier.load, sample.instance, sample.spec, (0,))
-        expect_error(TierRefused, tier.verify, sample.instance, sample.spec, sample.manifest)
+        expect_error(TierRefused, _load, tier, sample, 0)
+        expect_error(TierRefused, _seal, tier, sample)
         expect_error(TierRefused, tier.release, sample.instance)
         expect_error(TierRefused, tier.scan)
         expect_error(TierRefused, tier.copies)
@@ -522,10 +524,8 @@ class FolderTierConformance(TierConformance):
         for _ in self.outages():
             expect_error((TierIo, TierRefused), tier.copies)
             expect_error((TierIo, TierRefused), tier.scan)
-            expect_error((TierIo, TierRefused), tier.load, first.instance, first.spec, first.blocks)
-            expect_error(
-                (TierIo, TierRefused), tier.verify, first.instance, first.spec, first.manifest
-            )
+            expect_error((TierIo, TierRefused), _load, tier, first)
+            expect_error((TierIo, TierRefused), _seal, tier, first)
             expect_error((TierIo, TierRefused), tier.release, first.instance)
             expect_error((TierIo, TierRefused), self.write, tier, second)
         assert tier.copies() == (first.copy,)
@@ -564,8 +564,8 @@ class FolderTierConformance(TierConformance):
         tier.close()
         tier = self.fresh()
         for sample in (first, second):
-            expect_error(TierLost, tier.load, sample.instance, sample.spec, (0,))
-            expect_error(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
+            expect_error(TierLost, _load, tier, sample, 0)
+            expect_error(TierLost, _seal, tier, sample)
         assert tier.scan().found == ()
         for sample in (first, second):
             tier.release(sample.instance)
