@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from pinfold.cli.common import ETCD_OPTION, CliContext, add_global_options, pass_cli, setting_option
+from pinfold.cli.common import ETCD_OPTION, CliContext, pass_cli, setting_option
 from pinfold.settings import Settings, etcd
 from pinfold.settings.files import copy_owner
 from pinfold.settings.sources import ConfigError
@@ -60,7 +60,6 @@ def open_lmdb_store(
 @click.argument("target", type=click.Path(path_type=Path))
 @setting_option("directory.data", "--data", metavar="FOLDER")
 @ETCD_OPTION
-@add_global_options
 @pass_cli
 def run_backup_command(cli: CliContext, target: Path) -> None:
     """Back up the directory's metadata.
@@ -109,7 +108,6 @@ def run_backup_command(cli: CliContext, target: Path) -> None:
 )
 @setting_option("directory.data", "--data", metavar="FOLDER")
 @ETCD_OPTION
-@add_global_options
 @pass_cli
 def run_restore_command(
     cli: CliContext, source: Path | None, from_nodes: bool, free_newer: bool, after: int
@@ -210,7 +208,6 @@ def run_restore_command(
 )
 @setting_option("directory.data", "--data", metavar="FOLDER")
 @ETCD_OPTION
-@add_global_options
 @pass_cli
 def run_move_metadata_command(cli: CliContext, to: str) -> None:
     """Move the metadata between LMDB and etcd.

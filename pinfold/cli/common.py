@@ -179,7 +179,9 @@ def get_cli_context(context: click.Context) -> CliContext:
     return cli
 
 
-pass_cli = click.make_pass_decorator(CliContext)
+def pass_cli(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the global options to a command, and pass it the `CliContext`."""
+    return add_global_options(click.make_pass_decorator(CliContext)(command))
 
 
 def setting_option(path: str, flag: str, **options: Any) -> Callable[[F], F]:

@@ -20,7 +20,6 @@ from pinfold.cli.common import (
     GROUP,
     SIZE,
     CliContext,
-    add_global_options,
     pass_cli,
     strip_byte_order_mark,
     to_json_value,
@@ -125,7 +124,6 @@ RANGE_OPTION_ARGS = {
     type=DURATION,
     help="Idle time after which it expires (policies `adaptive` and `ttl`).",
 )
-@add_global_options
 @pass_cli
 def run_put_command(cli: CliContext, /, source: BinaryIO, **options: Any) -> None:
     """Store a file or stdin as block groups.
@@ -255,7 +253,6 @@ def _read_full_block(source: BinaryIO, size: int) -> bytes:
     type=click.Choice([each.name.lower() for each in MovePolicy]),
 )
 @click.option("--near", default="", help="Preferred node to read from.")
-@add_global_options
 @pass_cli
 def run_get_command(
     cli: CliContext, groups: tuple[GroupId, ...], output: Path | None, policy: str, near: str
@@ -335,7 +332,6 @@ def describe_group(conn: CliConnection, group: GroupId) -> answers.Described:
 
 @click.command("stat")
 @click.argument("group", type=GROUP)
-@add_global_options
 @pass_cli
 def run_stat_command(cli: CliContext, group: GroupId) -> None:
     """Show a group's state, copies and holds."""
@@ -411,7 +407,6 @@ def iter_groups(conn: CliConnection, limit: int, **filters: Any) -> Iterator[ans
 @click.option(
     "--limit", default=0, type=click.IntRange(min=0), help="Maximum number of groups; 0 for all."
 )
-@add_global_options
 @pass_cli
 def run_ls_command(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List groups in ID order."""
@@ -437,7 +432,6 @@ def format_group_line(line: answers.GroupLine) -> str:
     "--each", is_flag=True, help="Locate every group, not just the longest readable prefix."
 )
 @click.option("--near", default="", help="Preferred node to read from.")
-@add_global_options
 @pass_cli
 def run_locate_command(cli: CliContext, groups: tuple[GroupId, ...], each: bool, near: str) -> None:
     """Show where groups can be read.

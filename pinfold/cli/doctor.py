@@ -25,7 +25,7 @@ from attrs import define, evolve
 from pinfold import __version__
 from pinfold.backends.base import StoreDenied, StoreError, StoreMissing
 from pinfold.backends.tiers.blockfile import VERSION as BLOCK_FILE_VERSION
-from pinfold.cli.common import CliContext, add_global_options, pass_cli
+from pinfold.cli.common import CliContext, pass_cli
 from pinfold.cli.entry import EXTRAS
 from pinfold.core.directory.state import FORMAT
 from pinfold.core.effects import META
@@ -547,7 +547,6 @@ def _diagnose_port(settings: Settings, running: set[str]) -> Finding:
     type=click.Path(path_type=Path),
     help="Folder of backups.  [default: next to directory.data]",
 )
-@add_global_options
 @pass_cli
 def run_doctor_command(cli: CliContext, backups: Path | None) -> int:
     """Diagnose the host, configuration and cluster.
@@ -576,7 +575,6 @@ def config_command_group() -> None:
 
 @config_command_group.command("show")
 @click.option("--origin", is_flag=True, help="Show where each value was set.")
-@add_global_options
 @pass_cli
 def run_config_show_command(cli: CliContext, origin: bool) -> None:
     """Print the effective settings as TOML.

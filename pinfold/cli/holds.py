@@ -20,7 +20,6 @@ from pinfold.cli.common import (
     HOLD,
     CliContext,
     F,
-    add_global_options,
     pass_cli,
 )
 from pinfold.core import answers, commands
@@ -66,7 +65,6 @@ def _add_hold_options(command: F) -> F:
 )
 @click.option("--near", default="", help="Preferred node to read from.")
 @_add_hold_options
-@add_global_options
 @pass_cli
 def run_pin_command(
     cli: CliContext,
@@ -91,7 +89,6 @@ def run_pin_command(
 @click.command("ref")
 @click.argument("group", type=GROUP)
 @_add_hold_options
-@add_global_options
 @pass_cli
 def run_ref_command(
     cli: CliContext, group: GroupId, session: str, lease: int, request: str
@@ -194,7 +191,6 @@ def _add_release_options(command: F) -> F:
 
 @click.command("unpin")
 @_add_release_options
-@add_global_options
 @pass_cli
 def run_unpin_command(cli: CliContext, hold: HoldId | None, session: str, everything: bool) -> None:
     """Release a pin of a named session."""
@@ -203,7 +199,6 @@ def run_unpin_command(cli: CliContext, hold: HoldId | None, session: str, everyt
 
 @click.command("unref")
 @_add_release_options
-@add_global_options
 @pass_cli
 def run_unref_command(cli: CliContext, hold: HoldId | None, session: str, everything: bool) -> None:
     """Release a ref of a named session."""

@@ -23,7 +23,6 @@ from pinfold.cli.common import (
     ETCD_OPTION,
     NODES_OPTION,
     CliContext,
-    add_global_options,
     pass_cli,
     setting_option,
 )
@@ -89,7 +88,6 @@ def keys_command_group() -> None:
 @click.argument("folder", type=click.Path(path_type=Path))
 @ROLE_OPTION
 @click.option("--name", default="", help="Key file name.  [default: derived from the role]")
-@add_global_options
 @pass_cli
 def run_keys_new_command(cli: CliContext, folder: Path, role: str, name: str) -> None:
     """Create an access key in FOLDER.
@@ -110,7 +108,6 @@ def run_keys_new_command(cli: CliContext, folder: Path, role: str, name: str) ->
 @click.argument("folder", type=click.Path(path_type=Path))
 @NODES_OPTION
 @ETCD_OPTION
-@add_global_options
 @pass_cli
 def run_keys_cluster_command(cli: CliContext, folder: Path, nodes: tuple[str, ...]) -> None:
     """Create all access keys for a cluster.
@@ -147,7 +144,6 @@ def run_keys_cluster_command(cli: CliContext, folder: Path, nodes: tuple[str, ..
 @ROLE_OPTION
 @LIST_OPTION
 @ETCD_OPTION
-@add_global_options
 @pass_cli
 def run_keys_add_command(cli: CliContext, public: str, role: str) -> None:
     """Add a public key to the allowlist."""
@@ -167,7 +163,6 @@ def run_keys_add_command(cli: CliContext, public: str, role: str) -> None:
 @click.argument("who", metavar="KEY|ROLE")
 @LIST_OPTION
 @ETCD_OPTION
-@add_global_options
 @pass_cli
 def run_keys_remove_command(cli: CliContext, who: str) -> None:
     """Revoke a key, or all keys of a role.
@@ -193,7 +188,6 @@ def run_keys_remove_command(cli: CliContext, who: str) -> None:
 @keys_command_group.command("list")
 @LIST_OPTION
 @ETCD_OPTION
-@add_global_options
 @pass_cli
 def run_keys_list_command(cli: CliContext) -> None:
     """Print the allowlist."""

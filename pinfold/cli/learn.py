@@ -9,14 +9,13 @@ from typing import Any
 import click
 from attrs import asdict
 
-from pinfold.cli.common import CliContext, add_global_options, pass_cli, split_lines
+from pinfold.cli.common import CliContext, pass_cli, split_lines
 from pinfold.verify.checker.search import CheckOutcome
 from pinfold.verify.course import lessons
 from pinfold.verify.course.lessons import LESSONS, SECONDS_MAX, STEPS_MAX, Lesson, LessonResult
 
 
 @click.command("learn")
-@add_global_options
 @click.argument(
     "number",
     required=False,

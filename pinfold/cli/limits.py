@@ -8,7 +8,7 @@ import click
 from attrs import asdict
 
 from pinfold.cli.calls import CliConnection
-from pinfold.cli.common import RATE, SIZE, CliContext, add_global_options, pass_cli
+from pinfold.cli.common import RATE, SIZE, CliContext, pass_cli
 from pinfold.core import answers, commands
 from pinfold.core.limits import PRIORITIES, TenantLimits
 from pinfold.settings.units import format_rounded_size
@@ -37,7 +37,6 @@ COUNT = click.IntRange(0, 2**60)
     help="Groups plus replicas.  [default: in proportion to the quota]",
 )
 @click.option("--clear", is_flag=True, help="Remove the limits that are not given.")
-@add_global_options
 @pass_cli
 def run_limits_command(cli: CliContext, /, tenant: str | None, clear: bool, **changes: Any) -> None:
     """Show or change tenant limits.

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from pinfold.cli.common import CliContext, add_global_options, pass_cli
+from pinfold.cli.common import CliContext, pass_cli
 
 
 @click.command("migrate")
@@ -16,7 +16,6 @@ from pinfold.cli.common import CliContext, add_global_options, pass_cli
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="The folder of `pinfold up`, a directory, a node or a shared store.",
 )
-@add_global_options
 @pass_cli
 def run_migrate_command(cli: CliContext, data: Path) -> None:
     """Convert data of the first release, offline.

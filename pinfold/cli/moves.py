@@ -17,7 +17,6 @@ from pinfold.cli.common import (
     DURATION,
     GROUP,
     CliContext,
-    add_global_options,
     pass_cli,
     strip_byte_order_mark,
 )
@@ -65,7 +64,6 @@ POLL_MS = 100
 )
 @EPOCH_OPTION
 @WAIT_OPTION
-@add_global_options
 @pass_cli
 def run_move_command(
     cli: CliContext,
@@ -139,7 +137,6 @@ def _wait_for_move(conn: CliConnection, accepted: answers.MoveAccepted) -> str:
 )
 @EPOCH_OPTION
 @WAIT_OPTION
-@add_global_options
 @pass_cli
 def run_evict_command(
     cli: CliContext,
@@ -260,7 +257,6 @@ def _purge_tenant(cli: CliContext, tenant: str, model: str, revision: str, wait:
     help="Abort after this long.  [default: directory.move]",
 )
 @WAIT_OPTION
-@add_global_options
 @pass_cli
 def run_replicate_command(
     cli: CliContext,
@@ -322,7 +318,6 @@ def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> s
     default=False,
     help="Wait until the node is empty (with --off: registered). Fails after --timeout.",
 )
-@add_global_options
 @pass_cli
 def run_drain_command(cli: CliContext, node: str, off: bool, forget: bool, wait: bool) -> None:
     """Move all groups off a node.

@@ -8,7 +8,7 @@ from typing import Final
 import click
 from attrs import asdict
 
-from pinfold.cli.common import SIZE, CliContext, add_global_options, pass_cli
+from pinfold.cli.common import SIZE, CliContext, pass_cli
 from pinfold.cli.workloads import MODELS, check_report_folder
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
 from pinfold.settings.units import format_rounded_size
@@ -62,7 +62,6 @@ POSITIVE: Final = click.IntRange(1, 2**40)
     metavar="FILE",
     help="Write an HTML page with a plot.",
 )
-@add_global_options
 @pass_cli
 def run_plan_command(
     cli: CliContext,

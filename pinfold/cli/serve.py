@@ -17,7 +17,6 @@ from pinfold.cli.common import (
     NODES_OPTION,
     CliContext,
     F,
-    add_global_options,
     pass_cli,
     setting_option,
 )
@@ -81,7 +80,6 @@ def _load_settings(
 @setting_option("directory.shard", "--shard", metavar="N")
 @setting_option("directory.shards", "--shards", metavar="N")
 @_add_process_options
-@add_global_options
 @pass_cli
 def run_directory_command(cli: CliContext, ready_file: str, parent_fd: int) -> int:
     """Run a directory (metadata server).
@@ -105,7 +103,6 @@ def run_directory_command(cli: CliContext, ready_file: str, parent_fd: int) -> i
 @setting_option("node.dram", "--dram", metavar="SIZE")
 @setting_option("node.ssd", "--ssd", metavar="SIZE")
 @_add_process_options
-@add_global_options
 @pass_cli
 def run_node_command(cli: CliContext, ready_file: str, parent_fd: int) -> int:
     """Run a storage node.
@@ -169,7 +166,6 @@ def run_node_command(cli: CliContext, ready_file: str, parent_fd: int) -> int:
     "--keys", is_flag=True, help="Enable authentication and create an access key for each process."
 )
 @click.option("--parent-fd", default=-1, hidden=True)
-@add_global_options
 @pass_cli
 def run_up_command(
     cli: CliContext,

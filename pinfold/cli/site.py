@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from pinfold.cli.allowlists import is_site_folder, publish_new_keys
-from pinfold.cli.common import ETCD_OPTION, CliContext, add_global_options, pass_cli, setting_option
+from pinfold.cli.common import ETCD_OPTION, CliContext, pass_cli, setting_option
 from pinfold.cli.serve import STORE_OPTION
 from pinfold.loops.roles import ADMIN, ANY_NODE, parse_role
 from pinfold.settings import etcd
@@ -46,7 +46,6 @@ from pinfold.transport.keys import DIRECTORY, strip_public_key
 @STORE_OPTION
 @setting_option("node.dram", "--dram", metavar="SIZE")
 @setting_option("node.ssd", "--ssd", metavar="SIZE")
-@add_global_options
 @pass_cli
 def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) -> None:
     """Configure a site of one or more cells.

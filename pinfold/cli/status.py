@@ -22,7 +22,6 @@ from pinfold.cli.common import (
     GROUP,
     HOLD,
     CliContext,
-    add_global_options,
     pass_cli,
     to_json_value,
 )
@@ -143,7 +142,6 @@ def collect_counters(
     help="Measure hit rate and latency over this interval, not since startup.",
 )
 @click.option("--counters", "raw", is_flag=True, help="Also print the directory's raw counters.")
-@add_global_options
 @pass_cli
 def run_status_command(cli: CliContext, node: str, during: int, raw: bool) -> None:
     """Show cluster health, usage, hit rate and latency."""
@@ -377,7 +375,6 @@ def _format_node_status(node_status: requests.NodeStatus) -> list[str]:
     type=click.IntRange(min=0),
     help="With --json: stop after this many samples.",
 )
-@add_global_options
 @pass_cli
 def run_top_command(cli: CliContext, interval: int, looks: int) -> None:
     """Show a live dashboard in the terminal.
@@ -425,7 +422,6 @@ def run_top_command(cli: CliContext, interval: int, looks: int) -> None:
 @click.option(
     "--changes", default=0, type=click.IntRange(min=0), help="Stop after this many changes."
 )
-@add_global_options
 @pass_cli
 def run_watch_command(
     cli: CliContext,
@@ -557,7 +553,6 @@ SESSION_OPTION = click.option(
 def _register_explain_subcommand(
     name: str, make_body: Callable[..., commands.Body], *arguments: Any
 ) -> None:
-    @add_global_options
     @pass_cli
     def run_explain(cli: CliContext, /, session: str, **values: Any) -> None:
         _print_command_explanation(cli, session, make_body(**values))

@@ -16,7 +16,7 @@ from typing import Any, Final
 import click
 from attrs import asdict
 
-from pinfold.cli.common import CliContext, add_global_options, pass_cli
+from pinfold.cli.common import CliContext, pass_cli
 from pinfold.verify import machines, simulator
 from pinfold.verify.checker import check as checker
 from pinfold.verify.checker import full_run
@@ -86,7 +86,6 @@ def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str |
 
 
 @click.command("check")
-@add_global_options
 @click.argument("target", required=False, metavar="[MODULE:NAME | WORLD.toml]")
 @click.option(
     "--world",
@@ -293,7 +292,6 @@ def _parse_seeds(text: str) -> range:
 
 
 @click.command("simulate")
-@add_global_options
 @click.option(
     "--seed",
     type=click.IntRange(min=0),
@@ -491,7 +489,6 @@ def history_command_group() -> None:
     type=click.IntRange(min=1),
     help="Search step limit, for responses that carry no revision.",
 )
-@add_global_options
 @pass_cli
 def run_history_check_command(cli: CliContext, files: tuple[Path, ...], budget: int | None) -> int:
     """Check history files for linearizability.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 import click
 
-from pinfold.cli.common import CliContext, F, add_global_options, pass_cli
+from pinfold.cli.common import CliContext, F, pass_cli
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.settings.units import format_rounded_size, parse_size_bytes
@@ -217,7 +217,6 @@ def _format_problems(report: Report) -> list[str]:
 )
 @click.option("--keep", is_flag=True, help="Keep the cluster's data folder.")
 @_add_workload_options
-@add_global_options
 @pass_cli
 def run_demo_command(
     cli: CliContext,
@@ -307,7 +306,6 @@ def _run_workload(
     help="Number of client processes.",
 )
 @_add_workload_options
-@add_global_options
 @pass_cli
 def run_replay_command(
     cli: CliContext,
@@ -445,7 +443,6 @@ def _replay_embedded(
     metavar="FILE",
     help="Write an HTML report with plots to this file.",
 )
-@add_global_options
 @pass_cli
 def run_soak_command(
     cli: CliContext,
