@@ -17,7 +17,20 @@ from typing import TYPE_CHECKING
 
 import click
 
+from pinfold.backends.base import (
+    StoreBusy,
+    StoreCopied,
+    StoreDamaged,
+    StoreError,
+    StoreForeign,
+    StoreMissing,
+    StoreVersion,
+)
 from pinfold.cli.common import ETCD_OPTION, CliContext, pass_cli, setting_option
+from pinfold.core.directory import Directory
+from pinfold.core.directory.recovery import restoration
+from pinfold.core.directory.state import FORMAT, RECORD_TYPES
+from pinfold.core.driver import Outcome
 from pinfold.settings import Settings, etcd
 from pinfold.settings.files import copy_owner
 from pinfold.settings.sources import ConfigError
@@ -39,7 +52,6 @@ def open_lmdb_store(
     for the nodes of that cluster.
     """
     from pinfold.backends.metadata.lmdb import LmdbStore
-    from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 
     directory_settings = settings.directory
     return LmdbStore(
@@ -120,11 +132,7 @@ def run_restore_command(
     are recovered, including those written after the backup. With --etcd, the store in etcd is
     restored, and every directory must be stopped.
     """
-    from pinfold.backends.base import StoreBusy, StoreError
     from pinfold.backends.metadata.lmdb_folder import is_locked
-    from pinfold.core.directory import Directory
-    from pinfold.core.directory.recovery import restoration
-    from pinfold.core.driver import Outcome
 
     settings = cli.cell_settings
     data = settings.directory.data
@@ -216,8 +224,6 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
     The source remains as a backup on which no directory starts. A destination that holds a usable
     store is refused.
     """
-    from pinfold.backends.base import StoreCopied, StoreDamaged, StoreForeign, StoreMissing
-
     settings = cli.cell_settings
     data, remote = settings.directory.data, _connect_etcd_unless_directory_runs(settings)
     occupied_message = (
@@ -262,7 +268,6 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
 
 def _connect_etcd_unless_directory_runs(settings: Settings) -> EtcdClient:
     """Connect to etcd. Raises StoreBusy if a leader or standby is using the store."""
-    from pinfold.backends.base import StoreBusy
     from pinfold.backends.metadata.election import is_store_in_use
 
     remote = etcd.connect_etcd(settings)
@@ -275,9 +280,6 @@ def _connect_etcd_unless_directory_runs(settings: Settings) -> EtcdClient:
 
 def _download_from_etcd(settings: Settings, remote: EtcdClient, target: Path) -> None:
     """Save a snapshot of the store in etcd as an LMDB backup."""
-    from pinfold.backends.base import StoreError
-    from pinfold.core.driver import Outcome
-
     with (
         etcd.open_etcd_store(settings, remote, create=False, copied=True) as source,
         tempfile.TemporaryDirectory() as folder,
@@ -296,7 +298,6 @@ def _download_from_etcd(settings: Settings, remote: EtcdClient, target: Path) ->
 def _upload_to_etcd(remote: EtcdClient, source: LmdbStore) -> None:
     from pinfold.backends.metadata.etcd import replace_store
     from pinfold.backends.metadata.records import RecordCodec
-    from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 
     replace_store(remote, source, RecordCodec(RECORD_TYPES, versions=FORMAT))
 
@@ -306,8 +307,6 @@ def _back_up_etcd(settings: Settings, remote: EtcdClient, *, required: bool = Fa
 
     Return None if etcd has no readable store, unless `required` is set.
     """
-    from pinfold.backends.base import StoreDamaged, StoreMissing, StoreVersion
-
     previous = next(
         path
         for number in count(1)
@@ -334,8 +333,6 @@ def _read_cluster_id_from_incompatible_store(settings: Settings) -> list[str]:
     Return an empty list if there is no such store. A store in another format cannot have been
     created just now for a new cluster, so its ID can be trusted.
     """
-    from pinfold.backends.base import StoreError, StoreVersion
-
     with suppress(StoreError), open_lmdb_store(settings, settings.directory.data) as store:
         try:
             store.load()

@@ -38,6 +38,7 @@ from pinfold.settings.sources import (
     make_unknown_name_error,
     normalize_name,
 )
+from pinfold.settings.units import parse_duration_ms, parse_rate, parse_size_bytes
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -363,32 +364,14 @@ HOLD = _ParsedParamType(
 )
 
 
-def _parse_duration(text: str) -> int:
-    from pinfold.settings.units import parse_duration_ms
-
-    return parse_duration_ms(text)
-
-
-def _parse_size(text: str) -> int:
-    from pinfold.settings.units import parse_size_bytes
-
-    return parse_size_bytes(text)
-
-
-def _parse_rate(text: str) -> int:
-    from pinfold.settings.units import parse_rate
-
-    return parse_rate(text)
-
-
 def strip_byte_order_mark(text: str) -> str:
     """Clean a revision, which a shell may have read from a file."""
     return text.removeprefix("\ufeff")
 
 
-DURATION = _ParsedParamType("duration", _parse_duration, "200ms, 1s or 5m")
-SIZE = _ParsedParamType("size", _parse_size, "4KiB or 64MiB")
-RATE = _ParsedParamType("rate", _parse_rate, "200MiB/s or 1GB/s (bytes, not bits)")
+DURATION = _ParsedParamType("duration", parse_duration_ms, "200ms, 1s or 5m")
+SIZE = _ParsedParamType("size", parse_size_bytes, "4KiB or 64MiB")
+RATE = _ParsedParamType("rate", parse_rate, "200MiB/s or 1GB/s (bytes, not bits)")
 
 
 def _parse_node_names(
