@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 MARGIN_S = 86_400
 """A safety margin: `restore --after` skips all revisions that could be issued in this time."""
 
+DATA_OPTION = setting_option("directory.data", "--data", metavar="FOLDER")
+
 
 def open_lmdb_store(
     settings: Settings, folder: Path, *, copied: bool = False, cluster: str = ""
@@ -70,7 +72,7 @@ def open_lmdb_store(
 
 @click.command("backup")
 @click.argument("target", type=click.Path(path_type=Path))
-@setting_option("directory.data", "--data", metavar="FOLDER")
+@DATA_OPTION
 @ETCD_OPTION
 @pass_cli
 def run_backup_command(cli: CliContext, target: Path) -> None:
@@ -118,7 +120,7 @@ def run_backup_command(cli: CliContext, target: Path) -> None:
     metavar="ID",
     help="With --from-nodes: the cluster ID, from the `mark` file on a node's disk.",
 )
-@setting_option("directory.data", "--data", metavar="FOLDER")
+@DATA_OPTION
 @ETCD_OPTION
 @pass_cli
 def run_restore_command(
@@ -214,7 +216,7 @@ def run_restore_command(
     type=click.Choice(["etcd", "lmdb"], case_sensitive=False),
     help="The destination.",
 )
-@setting_option("directory.data", "--data", metavar="FOLDER")
+@DATA_OPTION
 @ETCD_OPTION
 @pass_cli
 def run_move_metadata_command(cli: CliContext, to: str) -> None:

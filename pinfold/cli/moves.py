@@ -35,6 +35,13 @@ WAIT_OPTION = click.option(
 EPOCH_OPTION = click.option(
     "--expected-epoch", default=0, help="Refuse if the group has changed since this epoch."
 )
+DEADLINE_OPTION = click.option(
+    "--deadline",
+    default="0",
+    type=DURATION,
+    help="Abort after this long.  [default: directory.move]",
+)
+
 PROGRESS_MS = 10_000
 POLL_MS = 100
 """The polling interval, used because the directory sends no event when a replica is complete."""
@@ -56,12 +63,7 @@ POLL_MS = 100
     is_flag=True,
     help="Migrate even if pinned. The source is freed once unpinned.",
 )
-@click.option(
-    "--deadline",
-    default="0",
-    type=DURATION,
-    help="Abort after this long.  [default: directory.move]",
-)
+@DEADLINE_OPTION
 @EPOCH_OPTION
 @WAIT_OPTION
 @pass_cli
@@ -250,12 +252,7 @@ def _purge_tenant(cli: CliContext, tenant: str, model: str, revision: str, wait:
     metavar="COPY",
     help="Delete this replica instead.",
 )
-@click.option(
-    "--deadline",
-    default="0",
-    type=DURATION,
-    help="Abort after this long.  [default: directory.move]",
-)
+@DEADLINE_OPTION
 @WAIT_OPTION
 @pass_cli
 def run_replicate_command(

@@ -27,10 +27,11 @@ from pinfold.cli.common import (
 )
 from pinfold.cli.data import format_group_line, iter_groups
 from pinfold.cli.limits import format_limits, list_limits_by_cell
+from pinfold.cli.moves import EPOCH_OPTION
 from pinfold.client.cells.merging import FleetStatus
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import calls
-from pinfold.core.ids import NO_COPY, SLOT_BYTES, CopyId, GroupId, HoldId, NodeName, Peer
+from pinfold.core.ids import NO_COPY, SLOT_BYTES, GroupId, NodeName, Peer
 from pinfold.loops.client import CallFailed
 from pinfold.loops.stats import TENANT_PREFIX
 from pinfold.metrics import DIRECTORY, NODE, ProcessCounters
@@ -566,63 +567,31 @@ def _register_explain_subcommand(
 
 _GROUP_ARGUMENT = click.argument("group", type=GROUP)
 _TARGET_ARGUMENT = click.argument("target", metavar="NODE|STORE")
-_EPOCH_OPTION = click.option(
-    "--expected-epoch", default=0, help="Refuse if the group has changed since this epoch."
-)
-
-
-def _make_move_command(
-    group: GroupId, target: str, allow_pinned: bool, expected_epoch: int
-) -> commands.Body:
-    return commands.Move(group, NodeName(target), allow_pinned, expected_epoch)
-
-
-def _make_pin_command(group: GroupId, copy_id: CopyId | None) -> commands.Body:
-    return commands.Pin(group, copy_id or NO_COPY)
-
-
-def _make_replicate_command(group: GroupId, target: str) -> commands.Body:
-    return commands.Replicate(group, NodeName(target))
-
-
-def _make_evict_command(group: GroupId, expected_epoch: int, defer: bool) -> commands.Body:
-    return commands.Evict(group, expected_epoch, defer)
-
-
-def _make_unpin_command(hold: HoldId) -> commands.Body:
-    return commands.Unpin(hold)
-
-
-def _make_unref_command(hold: HoldId) -> commands.Body:
-    return commands.Unref(hold)
-
 
 _register_explain_subcommand(
     "move",
-    _make_move_command,
+    commands.Move,
     _GROUP_ARGUMENT,
     _TARGET_ARGUMENT,
     click.option("--allow-pinned", is_flag=True, help="As for `pinfold move`."),
-    _EPOCH_OPTION,
+    EPOCH_OPTION,
 )
-_register_explain_subcommand(
-    "replicate", _make_replicate_command, _GROUP_ARGUMENT, _TARGET_ARGUMENT
-)
+_register_explain_subcommand("replicate", commands.Replicate, _GROUP_ARGUMENT, _TARGET_ARGUMENT)
 _register_explain_subcommand(
     "evict",
-    _make_evict_command,
+    commands.Evict,
     _GROUP_ARGUMENT,
-    _EPOCH_OPTION,
-    click.option("--defer", is_flag=True, help="As for `pinfold evict`."),
+    EPOCH_OPTION,
+    click.option("--defer", "wait", is_flag=True, help="As for `pinfold evict`."),
 )
 _register_explain_subcommand(
     "pin",
-    _make_pin_command,
+    lambda group, copy: commands.Pin(group, copy or NO_COPY),
     _GROUP_ARGUMENT,
-    click.option("--copy", "copy_id", default=None, type=COPY, help="As for `pinfold pin`."),
+    click.option("--copy", type=COPY, help="As for `pinfold pin`."),
 )
 _register_explain_subcommand("ref", commands.Ref, _GROUP_ARGUMENT)
-_register_explain_subcommand("unpin", _make_unpin_command, click.argument("hold", type=HOLD))
-_register_explain_subcommand("unref", _make_unref_command, click.argument("hold", type=HOLD))
+_register_explain_subcommand("unpin", commands.Unpin, click.argument("hold", type=HOLD))
+_register_explain_subcommand("unref", commands.Unref, click.argument("hold", type=HOLD))
 
 COMMANDS = (run_status_command, run_top_command, run_watch_command, explain_command_group)

@@ -29,6 +29,21 @@ REQUESTS_MIN: Final = 20
 
 UNBOUNDED: Final = "unbounded"
 
+CLIENTS_OPTION = click.option(
+    "--clients",
+    type=click.IntRange(1, 16),
+    default=3,
+    show_default=True,
+    help="Number of client processes.",
+)
+KEEP_OPTION = click.option("--keep", is_flag=True, help="Keep the cluster's data folder.")
+REPORT_OPTION = click.option(
+    "--report",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Write an HTML report with plots to this file.",
+)
+
 
 class _ReproduceOnFailure:
     """A context manager that prints the command line that reproduces a failed workload.
@@ -94,9 +109,8 @@ def _on_model_option(context: click.Context, _: click.Parameter, model: str | No
 
 
 def _add_workload_options(command: F) -> F:
-    file = click.Path(dir_okay=False, path_type=Path)
+    command = REPORT_OPTION(command)
     for flag, kind, default, metavar, text in (
-        ("--report", file, None, "FILE", "Write an HTML report with plots to this file."),
         ("--block-bytes", click.IntRange(1, 1 << 26), 4_096, "N", "Block size."),
         ("--group-blocks", click.IntRange(1, 256), 4, "N", "Consecutive blocks in a group."),
         (
@@ -208,14 +222,8 @@ def _format_problems(report: Report) -> list[str]:
 
 
 @click.command("demo")
-@click.option(
-    "--clients",
-    type=click.IntRange(1, 16),
-    default=3,
-    show_default=True,
-    help="Number of client processes.",
-)
-@click.option("--keep", is_flag=True, help="Keep the cluster's data folder.")
+@CLIENTS_OPTION
+@KEEP_OPTION
 @_add_workload_options
 @pass_cli
 def run_demo_command(
@@ -298,13 +306,7 @@ def _run_workload(
     show_default=True,
     help="Eviction policy.",
 )
-@click.option(
-    "--clients",
-    type=click.IntRange(1, 16),
-    default=3,
-    show_default=True,
-    help="Number of client processes.",
-)
+@CLIENTS_OPTION
 @_add_workload_options
 @pass_cli
 def run_replay_command(
@@ -415,13 +417,7 @@ def _replay_embedded(
     show_default=True,
     help="Random seed for the faults and workload.",
 )
-@click.option(
-    "--clients",
-    type=click.IntRange(1, 16),
-    default=3,
-    show_default=True,
-    help="Number of client processes.",
-)
+@CLIENTS_OPTION
 @click.option(
     "--faults",
     metavar="KINDS",
@@ -436,13 +432,8 @@ def _replay_embedded(
     metavar="URL",
     help="With --faults, keep the shared store in a new prefix under s3://BUCKET/PREFIX.",
 )
-@click.option("--keep", is_flag=True, help="Keep the cluster's data folder.")
-@click.option(
-    "--report",
-    type=click.Path(dir_okay=False, path_type=Path),
-    metavar="FILE",
-    help="Write an HTML report with plots to this file.",
-)
+@KEEP_OPTION
+@REPORT_OPTION
 @pass_cli
 def run_soak_command(
     cli: CliContext,
