@@ -9,7 +9,6 @@ import signal
 import threading
 from collections import deque
 from collections.abc import Iterable, Iterator
-from types import FrameType
 from typing import Any, Final, Self
 
 from pinfold.cli.common import CliContext
@@ -75,7 +74,7 @@ class CliConnection:
 
     def __enter__(self) -> Self:
         if threading.current_thread() is threading.main_thread():
-            self._previous_handler = signal.signal(signal.SIGTERM, _raise_interrupt)
+            self._previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -145,10 +144,6 @@ class CliConnection:
 def wait_readable(fds: tuple[int, ...], wait_ms: int) -> tuple[int, ...]:
     """Wait up to `wait_ms`, and return the readable descriptors among `fds`."""
     return tuple(select.select(fds, (), (), wait_ms / 1_000)[0])
-
-
-def _raise_interrupt(_number: int, _frame: FrameType | None) -> None:
-    raise KeyboardInterrupt
 
 
 def make_refusal(reason: str, detail: str = "") -> CallFailed:

@@ -6,10 +6,8 @@ import re
 import shlex
 import signal
 from collections import Counter
-from collections.abc import Callable
 from pathlib import Path
-from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -43,36 +41,6 @@ REPORT_OPTION = click.option(
     metavar="FILE",
     help="Write an HTML report with plots to this file.",
 )
-
-
-class _ReproduceOnFailure:
-    """A context manager that prints the command line that reproduces a failed workload.
-
-    Set `passed` before the context exits to print nothing.
-    """
-
-    def __init__(self, command: list[str]) -> None:
-        self.command = command
-        self.passed = False
-
-    def __enter__(self) -> Self:
-        self._previous_handler = signal.signal(signal.SIGTERM, _raise_interrupt)
-        return self
-
-    def __exit__(
-        self,
-        error_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        signal.signal(signal.SIGTERM, self._previous_handler)
-        if not self.passed and not isinstance(error, KeyboardInterrupt):
-            click.echo(f"REPRODUCE: {shlex.join(self.command)}", err=True)
-
-
-def _raise_interrupt(_number: int, _frame: FrameType | None) -> None:
-    """Handle SIGTERM like Ctrl-C: the workload stops its processes and removes its folder."""
-    raise KeyboardInterrupt
 
 
 def _validate_capacity(
@@ -226,17 +194,7 @@ def _format_problems(report: Report) -> list[str]:
 @KEEP_OPTION
 @_add_workload_options
 @pass_cli
-def run_demo_command(
-    cli: CliContext,
-    seed: int,
-    trace: str,
-    requests: int | None,
-    group_blocks: int,
-    block_bytes: int,
-    report: Path | None,
-    clients: int,
-    keep: bool,
-) -> int:
+def run_demo_command(cli: CliContext, /, report: Path | None, **values: Any) -> int:
     """Run a demo cluster with injected faults.
 
     Clients verify every byte during migrations, three process kills and a pause. Memory holds a
@@ -246,13 +204,14 @@ def run_demo_command(
     from pinfold.workloads.demo import WorkloadOptions, WorkloadRun
 
     check_report_folder(report)
-    count = requests if requests is not None or trace else REQUESTS
-    options = WorkloadOptions(
-        "demo", seed, trace, count, clients, group_blocks, block_bytes, keep=keep
-    )
+    options = WorkloadOptions("demo", **_default_requests(values))
     return _run_workload(
-        cli, lambda: WorkloadRun(options, _print_stderr), _build_repro_command(options), report
+        cli, WorkloadRun(options, _print_stderr), _build_repro_command(options), report
     )
+
+
+def _default_requests(values: dict[str, Any]) -> dict[str, Any]:
+    return values if values["requests"] or values["trace"] else values | {"requests": REQUESTS}
 
 
 def _build_repro_command(options: WorkloadOptions, *extra_args: str) -> list[str]:
@@ -268,24 +227,29 @@ def _build_repro_command(options: WorkloadOptions, *extra_args: str) -> list[str
 
 
 def _run_workload(
-    cli: CliContext,
-    make_workload: Callable[[], WorkloadRun],
-    command: list[str],
-    html_file: Path | None,
+    cli: CliContext, workload: WorkloadRun, command: list[str], html_file: Path | None
 ) -> int:
-    """Create and run a workload, and return the exit code.
+    """Run a workload, and return the exit code. If it fails, print the `command` that repeats it.
 
-    `make_workload` raises an error if the request trace is invalid.
+    SIGTERM acts like Ctrl-C: the workload stops its processes and removes its folder.
     """
-    workload = make_workload()
     if workload.options.faults and len(workload.requests) < REQUESTS_MIN:
         raise click.UsageError(
             f"a demo needs at least {REQUESTS_MIN} requests to space out its faults"
         )
-    with _ReproduceOnFailure(command) as run_guard:
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    has_failed = True
+    try:
         report = workload.run()
-        run_guard.passed = report.ok
+        has_failed = not report.ok
         return _print_report(cli, report, html_file)
+    except KeyboardInterrupt:
+        has_failed = False
+        raise
+    finally:
+        signal.signal(signal.SIGTERM, previous_handler)
+        if has_failed:
+            _print_stderr(f"REPRODUCE: {shlex.join(command)}")
 
 
 @click.command("replay")
@@ -311,17 +275,12 @@ def _run_workload(
 @pass_cli
 def run_replay_command(
     cli: CliContext,
-    seed: int,
-    trace: str,
-    requests: int | None,
-    group_blocks: int,
-    block_bytes: int,
+    /,
     report: Path | None,
-    clients: int,
-    policy: str,
     capacity: str | None,
     no_bytes: bool,
     embedded: bool,
+    **values: Any,
 ) -> int:
     """Replay a request trace without faults.
 
@@ -331,51 +290,28 @@ def run_replay_command(
     check_report_folder(report)
     if no_bytes and not embedded:
         raise click.UsageError("--no-bytes requires --embedded")
-    count = requests if requests is not None or trace else REQUESTS
+    values = _default_requests(values)
     if embedded:
-        return _replay_embedded(
-            cli,
-            (seed, trace, count),
-            (group_blocks, block_bytes, policy, capacity, not no_bytes),
-            report,
-        )
+        return _print_report(cli, _replay_embedded(capacity, not no_bytes, values), report)
     from pinfold.workloads.demo import WorkloadOptions, WorkloadRun
 
-    options = WorkloadOptions(
-        "replay",
-        seed,
-        trace,
-        count,
-        clients,
-        group_blocks,
-        block_bytes,
-        parse_capacity_blocks(capacity, block_bytes, 0),
-        policy,
-        faults=False,
-    )
-    extra_args = ("--policy", policy, *(("--capacity", capacity) if capacity else ()))
+    blocks = parse_capacity_blocks(capacity, values["block_bytes"], 0)
+    options = WorkloadOptions("replay", capacity=blocks, faults=False, **values)
+    extra_args = ("--policy", options.policy, *(("--capacity", capacity) if capacity else ()))
     return _run_workload(
         cli,
-        lambda: WorkloadRun(options, _print_stderr),
+        WorkloadRun(options, _print_stderr),
         _build_repro_command(options, *extra_args),
         report,
     )
 
 
-def _replay_embedded(
-    cli: CliContext,
-    source: tuple[int, str, int | None],
-    parameters: tuple[int, int, str, str | None, bool],
-    html_file: Path | None,
-) -> int:
+def _replay_embedded(capacity: str | None, with_bytes: bool, values: dict[str, Any]) -> Report:
     from pinfold.workloads.embedded import EmbeddedOptions, EmbeddedRun
     from pinfold.workloads.workers import count_distinct_blocks, load_requests
 
-    (seed, trace, count), (group_blocks, block_bytes, policy, capacity, with_bytes) = (
-        source,
-        parameters,
-    )
-    requests = load_requests(trace, seed, count)
+    group_blocks, block_bytes = values["group_blocks"], values["block_bytes"]
+    requests = load_requests(values["trace"], values["seed"], values["requests"])
     slots = parse_capacity_blocks(
         capacity, block_bytes, max(group_blocks, count_distinct_blocks(requests) // 3)
     )
@@ -383,7 +319,7 @@ def _replay_embedded(
     workload = EmbeddedOptions(
         group_blocks,
         slots,
-        policy,
+        values["policy"],
         defaults.high,
         defaults.low,
         with_bytes=with_bytes,
@@ -398,8 +334,8 @@ def _replay_embedded(
             _print_stderr(f"{done} of {len(requests)} requests")
 
     report = EmbeddedRun(workload, requests, print_progress).run()
-    report.seed = seed
-    return _print_report(cli, report, html_file)
+    report.seed = values["seed"]
+    return report
 
 
 @click.command("soak")
@@ -466,7 +402,7 @@ def run_soak_command(
     if faults is None:
         return _run_workload(
             cli,
-            lambda: SoakRun(options, _print_stderr),
+            SoakRun(options, _print_stderr),
             [*command, "--clients", str(clients)],
             report,
         )
@@ -485,7 +421,7 @@ def run_soak_command(
         raise click.BadParameter(str(error), param_hint="--faults") from None
     return _run_workload(
         cli,
-        lambda: FaultSoak(options, _print_stderr, kinds, bucket or ""),
+        FaultSoak(options, _print_stderr, kinds, bucket or ""),
         [*command, "--faults", ",".join(kinds)],
         report,
     )
