@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import select
 import signal
 import threading
 from collections import deque
@@ -16,7 +15,9 @@ from pinfold.client import make_zmq_wire, open_loop
 from pinfold.client.cells.loop import CellLoop
 from pinfold.client.cells.routing import LOG
 from pinfold.client.loop import CallFailed
+from pinfold.core.answers import StatusReport
 from pinfold.core.client import Client, calls
+from pinfold.core.commands import Status
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Peer
@@ -136,14 +137,13 @@ class CliConnection:
         """Send one exactly-once command, and return the directory's response."""
         return self.call(calls.Do(body), timeout_ms)
 
+    def fetch_status(self, timeout_ms: int = 0) -> StatusReport:
+        report: StatusReport = self.send_query(Status(self.config.client, ""), timeout_ms)
+        return report
+
     def send_query(self, query: Any, timeout_ms: int = 0) -> Any:
         """Send one query, and return the response. The client and token are filled in."""
         return self.call(calls.Ask(query), timeout_ms)
-
-
-def wait_readable(fds: tuple[int, ...], wait_ms: int) -> tuple[int, ...]:
-    """Wait up to `wait_ms`, and return the readable descriptors among `fds`."""
-    return tuple(select.select(fds, (), (), wait_ms / 1_000)[0])
 
 
 def make_refusal(reason: str, detail: str = "") -> CallFailed:

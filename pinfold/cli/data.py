@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -161,11 +161,14 @@ def run_put_command(cli: CliContext, /, source: BinaryIO, **options: Any) -> Non
                 click.echo(stored.group.hex())
     if not results:
         raise click.UsageError("there is nothing to put: the input is empty")
-    cli.print_progress(
-        f"{len(results)} groups, {format_rounded_size(sum(entry['bytes'] for entry in results))}"
-    )
+    _print_totals(cli, results)
+
+
+def _print_totals(cli: CliContext, results: list[dict[str, Any]]) -> None:
+    total = sum(entry["bytes"] for entry in results)
+    cli.print_progress(f"{len(results)} groups, {format_rounded_size(total)}")
     if cli.as_json:
-        cli.print_result({"groups": results, "bytes": sum(entry["bytes"] for entry in results)})
+        cli.print_result({"groups": results, "bytes": total})
 
 
 def _split_into_groups(
@@ -266,7 +269,7 @@ def run_get_command(
     partial = output.with_name(f".{output.name}.part") if output is not None else None
     results: list[dict[str, Any]] = []
     try:
-        with CliConnection(cli) as conn, OutputStream(partial) as target:
+        with CliConnection(cli) as conn, _open_output(partial) as target:
             ops = [
                 calls.GetGroup(group, MovePolicy[policy.upper()], NodeName(near))
                 for group in groups
@@ -293,35 +296,21 @@ def run_get_command(
             with suppress(OSError):
                 partial.unlink()
         raise
-    total = sum(entry["bytes"] for entry in results)
-    cli.print_progress(f"{len(results)} groups, {format_rounded_size(total)}")
-    if cli.as_json:
-        cli.print_result({"groups": results, "bytes": total})
+    _print_totals(cli, results)
 
 
-class OutputStream:
-    """A context manager for the output file, or for stdout, which is left open.
-
-    A file that cannot be opened is a usage error.
-    """
-
-    def __init__(self, path: Path | None) -> None:
-        self._path = path
-
-    def __enter__(self) -> Any:
-        if self._path is None:
-            self._file: Any = sys.stdout.buffer
-            return self._file
+@contextmanager
+def _open_output(path: Path | None) -> Iterator[BinaryIO]:
+    """Open the output file, or yield stdout and leave it open. A bad path is a usage error."""
+    try:
+        output = nullcontext(sys.stdout.buffer) if path is None else path.open("wb")
+    except OSError as error:
+        raise click.UsageError(f"cannot write {path}: {error.strerror}") from None
+    with output as file:
         try:
-            self._file = self._path.open("wb")
-        except OSError as error:
-            raise click.UsageError(f"cannot write {self._path}: {error.strerror}") from None
-        return self._file
-
-    def __exit__(self, *_exception: object) -> None:
-        self._file.flush()
-        if self._path is not None:
-            self._file.close()
+            yield file
+        finally:
+            file.flush()
 
 
 def describe_group(conn: CliConnection, group: GroupId) -> answers.Described:

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from pinfold.cli.calls import CliConnection, wait_readable
+from pinfold.cli.calls import CliConnection
 from pinfold.cli.common import (
     COPY,
     DURATION,
@@ -114,7 +114,7 @@ def _take_pin_or_ref(
         _print_hold(cli, conn, granted, "")
         cli.print_progress("held until Ctrl-C")
         while not host.stop_reason:
-            host.on_readable(wait_readable(host.fds, POLL_MS))
+            host.wait(POLL_MS)
             if granted.hold not in conn.collect(lambda state: tuple(state.holds)):
                 # The hold has been lost. Try to release it anyway, because the directory's refusal
                 # explains to the user why the hold ended.

@@ -54,7 +54,7 @@ def run_limits_command(cli: CliContext, /, tenant: str | None, clear: bool, **ch
     with CliConnection(cli) as conn:
         if is_change:
             conn.send_command(commands.SetLimits(tenant or "", **changes))
-        report = conn.send_query(commands.Status(conn.config.client, ""))
+        report = conn.fetch_status()
     matching = [
         (cell, tenant_limits)
         for cell, tenant_limits in list_limits_by_cell(report)

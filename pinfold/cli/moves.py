@@ -336,8 +336,7 @@ def run_drain_command(cli: CliContext, node: str, off: bool, forget: bool, wait:
         )
 
         def fetch_node_lines() -> list[answers.NodeLine]:
-            report: answers.StatusReport = conn.send_query(commands.Status(conn.config.client, ""))
-            return [line for line in report.nodes if line.node == name]
+            return [line for line in conn.fetch_status().nodes if line.node == name]
 
         def format_progress(_last: answers.Awaited) -> str:
             lines = fetch_node_lines()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -341,8 +340,7 @@ class Supervisor:
 def _supervise_processes(supervisors: list[Supervisor], host: ProcessHost) -> int:
     """Supervise the processes until asked to stop (return 0) or one keeps exiting (return 1)."""
     while not host.stop_reason:
-        readable, _, _ = select.select(host.fds, (), (), 0.5)
-        host.on_readable(tuple(readable))
+        host.wait(500)
         if not all(
             supervisor.restart_exited_processes(time.monotonic()) for supervisor in supervisors
         ):

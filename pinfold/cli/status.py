@@ -10,12 +10,13 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import islice
 from typing import Any
 
 import click
 
-from pinfold.cli.calls import CliConnection, make_refusal, wait_readable
+from pinfold.cli.calls import CliConnection, make_refusal
 from pinfold.cli.common import (
     COPY,
     DURATION,
@@ -62,17 +63,10 @@ WATCHED_MAX = 10_000
 """The maximum number of groups that one sample of `watch` compares."""
 
 
-def _fetch_status(conn: CliConnection, timeout_ms: int = 0) -> answers.StatusReport:
-    report: answers.StatusReport = conn.send_query(
-        commands.Status(conn.config.client, ""), timeout_ms
-    )
-    return report
-
-
 def _fetch_status_or_explain(cli: CliContext, conn: CliConnection) -> answers.StatusReport:
     """Return the status, with the cause for each cell that gives none. Raises CallFailed."""
     try:
-        report = _fetch_status(conn)
+        report = conn.fetch_status()
     except CallFailed as error:
         if error.refusal.reason in ("DeadlineReached", "BreakerOpen"):
             for name, cause in _find_causes_of_silence(cli, ()).items():
@@ -389,7 +383,7 @@ def run_top_command(cli: CliContext, interval: int, looks: int) -> None:
     with CliConnection(cli) as conn:
 
         def take_sample() -> ClusterSummary:
-            report = _fetch_status(conn, SAMPLE_TIMEOUT_MS)
+            report = conn.fetch_status(SAMPLE_TIMEOUT_MS)
             return sampler.summarize(report, collect_counters(conn, report), time.monotonic())
 
         if cli.as_json:
@@ -398,9 +392,7 @@ def run_top_command(cli: CliContext, interval: int, looks: int) -> None:
                 while not host.is_stopping() and (not looks or printed < looks):
                     cli.print_result(take_sample())
                     printed += 1
-                    host.on_readable(
-                        wait_readable(host.fds, max(interval, 100) if printed != looks else 0)
-                    )
+                    host.wait(max(interval, 100) if printed != looks else 0)
             return
         from pinfold.cli.top import Top
 
@@ -446,9 +438,10 @@ def run_watch_command(
             for key in [*current, *(key for key in previous if key not in current)]:
                 if previous.get(key) == current.get(key):
                     continue
+                value, kind = current.get(key), "group" if isinstance(key, bytes) else "node"
                 cli.print_result(
-                    _describe_change(key, current.get(key)),
-                    _make_change_formatter(key, current.get(key)),
+                    {kind: key, "is": "gone" if value is None else value},
+                    partial(_format_change, key, value),
                 )
                 printed += 1
                 if changes and printed >= changes:
@@ -458,9 +451,7 @@ def run_watch_command(
             while not host.is_stopping() and clock_ms() < next_sample_ms:
                 if clock_ms() >= deadline_ms:
                     return
-                host.on_readable(
-                    wait_readable(host.fds, max(0, min(next_sample_ms, deadline_ms) - clock_ms()))
-                )
+                host.wait(max(0, min(next_sample_ms, deadline_ms) - clock_ms()))
 
 
 def _sample_cluster(
@@ -468,52 +459,23 @@ def _sample_cluster(
 ) -> dict[Any, Any]:
     sample: dict[Any, Any] = {}
     if not group_ids:
-        for line in _fetch_status(conn).nodes:
+        for line in conn.fetch_status().nodes:
             if not line.store:
-                sample[line.node] = (
-                    line.alive,
-                    line.ready,
-                    line.draining,
-                    line.incarnation,
-                    line.address,
-                )
+                names = ("alive", "ready", "draining", "incarnation", "address")
+                sample[line.node] = {name: getattr(line, name) for name in names}
     for group in islice(iter_groups(conn, 0, node=NodeName(node)), WATCHED_MAX):
         if not group_ids or group.group in group_ids:
             sample[group.group] = group
     return sample
 
 
-def _describe_change(key: Any, value: Any) -> dict[str, Any]:
+def _format_change(key: Any, value: Any) -> list[str]:
     if isinstance(key, bytes):
-        return {
-            "group": to_json_value(key),
-            "is": to_json_value(value) if value is not None else "gone",
-        }
+        return [format_group_line(value) if value is not None else f"{key.hex()}  gone"]
     if value is None:
-        return {"node": key, "is": "gone"}
-    return {
-        "node": key,
-        "is": dict(
-            zip(
-                ("alive", "ready", "draining", "incarnation", "address"),
-                to_json_value(value),
-                strict=True,
-            )
-        ),
-    }
-
-
-def _make_change_formatter(key: Any, value: Any) -> Callable[[], list[str]]:
-    def format_lines() -> list[str]:
-        if isinstance(key, bytes):
-            return [format_group_line(value) if value is not None else f"{key.hex()}  gone"]
-        if value is None:
-            return [f"node {key}  gone"]
-        alive, ready, draining, incarnation, address = value
-        node_state = format_node_status(alive, ready, draining)
-        return [f"node {key}  {node_state}  incarnation {incarnation}  {address}"]
-
-    return format_lines
+        return [f"node {key}  gone"]
+    state = format_node_status(value["alive"], value["ready"], value["draining"])
+    return [f"node {key}  {state}  incarnation {value['incarnation']}  {value['address']}"]
 
 
 @click.group("explain")
@@ -530,8 +492,9 @@ def _print_command_explanation(cli: CliContext, session: str, body: commands.Bod
             # A hold can be released only in the session that owns it. Join that session first, by
             # sending a command that has no effect.
             conn.send_command(commands.ReleaseRequest(""))
+        session_id = conn.machine.state.session.id  # 0 if no session is open yet
         explanation: answers.Explained = conn.send_query(
-            commands.Explain(conn.config.client, "", current_session_id(conn), body)
+            commands.Explain(conn.config.client, "", session_id, body)
         )
     verdict = (
         f"refused: {explanation.refusal}"
@@ -539,11 +502,6 @@ def _print_command_explanation(cli: CliContext, session: str, body: commands.Bod
         else "it would be accepted now"
     )
     cli.print_result(explanation, lambda: [verdict, *explanation.steps])
-
-
-def current_session_id(conn: CliConnection) -> Any:
-    """Return the ID of the session that a command would run in, or 0 if none is open yet."""
-    return conn.machine.state.session.id
 
 
 SESSION_OPTION = click.option(

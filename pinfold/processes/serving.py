@@ -15,6 +15,7 @@ import gc
 import json
 import os
 import resource
+import select
 import signal
 import socket
 import time
@@ -123,6 +124,10 @@ class ProcessHost:
                     future.set_exception(error)
         if self._parent_fd in ready and not self.stop_reason:
             self.stop_reason = "the parent process exited"
+
+    def wait(self, ms: float) -> None:
+        """Wait up to `ms` for one of `fds`, and handle those that are readable."""
+        self.on_readable(tuple(select.select(self.fds, (), (), ms / 1_000)[0]))
 
     def call_in_loop(self, function: Callable[[], T], timeout_s: float) -> T | None:
         """Run `function` in the loop's thread, and return its result to the calling thread.

@@ -8,7 +8,6 @@ It exits only on request, or on an error that waiting cannot fix.
 from __future__ import annotations
 
 import gc
-import select
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -183,7 +182,7 @@ class ElectedDirectory:
                         self._open_server_transport("", self._make_allowlist())
                     )
                 if wire is None:
-                    host.on_readable(tuple(select.select(host.fds, (), (), POLL_S / 4)[0]))
+                    host.wait(250 * POLL_S)
                 else:
                     self._refer_peers(wire, store)
             return None
