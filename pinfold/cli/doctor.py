@@ -18,20 +18,20 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import attrs
 import click
 from attrs import define, evolve
 
 from pinfold import __version__
 from pinfold.backends.base import StoreDenied, StoreError, StoreMissing
 from pinfold.backends.tiers.blockfile import VERSION as BLOCK_FILE_VERSION
+from pinfold.cli.backups import open_lmdb_store
 from pinfold.cli.common import CliContext, pass_cli
 from pinfold.cli.entry import EXTRAS
 from pinfold.core.directory.state import FORMAT
 from pinfold.core.effects import META
 from pinfold.core.errors import WorldError
 from pinfold.processes.site import is_on_this_host
-from pinfold.settings import Settings
+from pinfold.settings import Settings, StoreSettings
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
 from pinfold.settings.etcd import ETCD_DENIALS, connect_etcd, open_etcd_store
 from pinfold.settings.keys import load_client_key
@@ -111,7 +111,7 @@ def run_diagnostics(
                 else [_diagnose_metadata_store(cell)]
             ),
             _diagnose_backups(cell, backups or cell.directory.data.absolute().parent),
-            *_diagnose_shared_stores(cell),
+            *(_diagnose_shared_store(f"stores.{name}", each) for name, each in cell.stores.items()),
         ]
         findings += [evolve(each, sentence=label + each.sentence) for each in stores]
     findings += [_diagnose_memory(settings), _diagnose_disk(settings)]
@@ -207,20 +207,10 @@ def _diagnose_shared_memory() -> Finding:
 
 def _diagnose_metadata_store(settings: Settings) -> Finding:
     from pinfold.backends.metadata.ceiling import CeilingStore
-    from pinfold.backends.metadata.lmdb import LmdbStore
-    from pinfold.core.directory.state import RECORD_TYPES
 
     directory_settings = settings.directory
-    owner = f"directory/{directory_settings.shard}"
     try:
-        with LmdbStore(
-            directory_settings.data,
-            RECORD_TYPES,
-            owner=owner,
-            shard=directory_settings.shard,
-            readonly=True,
-            versions=FORMAT,
-        ) as store:
+        with open_lmdb_store(settings, directory_settings.data) as store:
             tables = (
                 store if directory_settings.store == "lmdb" else CeilingStore(store, on_error=str)
             ).load()
@@ -319,7 +309,6 @@ def _diagnose_backups(settings: Settings, folder: Path) -> Finding:
             "backup", OK, "none is needed: each start rebuilds the metadata from nodes and stores"
         )
     from pinfold.backends.metadata.lmdb_folder import DATA_NAME
-    from pinfold.cli.backups import open_lmdb_store
 
     copies = (
         [folder, *folder.iterdir(), *settings.directory.data.glob("before-*")]
@@ -350,43 +339,27 @@ def _diagnose_backups(settings: Settings, folder: Path) -> Finding:
     return Finding("backup", OK, f"{len(files)} in {folder}; the newest is {details}")
 
 
-def _diagnose_shared_stores(settings: Settings) -> list[Finding]:
-    findings = []
-    for name, store in settings.stores.items():
-        subject = f"stores.{name}"
-        if store.compression != "none" and not find_spec("zstandard"):
-            findings.append(
-                Finding(
-                    subject, FAIL, "compressed stores need zstandard: pip install 'pinfold[zstd]'"
-                )
-            )
-        elif isinstance(store.path, str):
-            findings.append(_diagnose_bucket(subject, store.path))
-        elif not store.path.is_dir():
-            findings.append(
-                Finding(
-                    subject,
-                    FAIL,
-                    f"{store.path} is not a folder; create it on storage that all nodes share",
-                )
-            )
-        elif not os.access(store.path, os.R_OK | os.W_OK | os.X_OK):
-            findings.append(
-                Finding(subject, FAIL, f"{store.path} can't be read and written by this user")
-            )
-        else:
-            free = free_disk_bytes(store.path)
-            verdict = OK if free >= store.capacity_bytes else WARN
-            capacity = format_size(store.capacity_bytes)
-            findings.append(
-                Finding(
-                    subject,
-                    verdict,
-                    f"{store.path} has {format_rounded_size(free)} free; up to {capacity} may be "
-                    "stored there",
-                )
-            )
-    return findings
+def _diagnose_shared_store(subject: str, store: StoreSettings) -> Finding:
+    if store.compression != "none" and not find_spec("zstandard"):
+        return Finding(
+            subject, FAIL, "compressed stores need zstandard: pip install 'pinfold[zstd]'"
+        )
+    if isinstance(store.path, str):
+        return _diagnose_bucket(subject, store.path)
+    if not store.path.is_dir():
+        return Finding(
+            subject,
+            FAIL,
+            f"{store.path} is not a folder; create it on storage that all nodes share",
+        )
+    if not os.access(store.path, os.R_OK | os.W_OK | os.X_OK):
+        return Finding(subject, FAIL, f"{store.path} can't be read and written by this user")
+    free, capacity = free_disk_bytes(store.path), format_size(store.capacity_bytes)
+    return Finding(
+        subject,
+        OK if free >= store.capacity_bytes else WARN,
+        f"{store.path} has {format_rounded_size(free)} free; up to {capacity} may be stored there",
+    )
 
 
 def _diagnose_bucket(subject: str, url: str) -> Finding:
@@ -560,7 +533,7 @@ def run_doctor_command(cli: CliContext, backups: Path | None) -> int:
     findings = run_diagnostics(lambda: cli.config, timeout_ms, backups, cli.load_config)
     failed = sum(1 for finding in findings if finding.verdict == FAIL)
     cli.print_result(
-        {"failed": failed, "findings": [attrs.asdict(finding) for finding in findings]},
+        {"failed": failed, "findings": findings},
         lambda: [
             f"{finding.verdict:4}  {finding.what:14}  {finding.sentence}" for finding in findings
         ],
