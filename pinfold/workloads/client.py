@@ -111,6 +111,7 @@ class ReplayingClient:
         self.requests = requests
         self.caller = caller
         self.template = generator.GroupTemplate(block_bytes=options.block_bytes)
+        self.expected = options.expected_refusals
         self.tally = Tally()
         self.problems: list[str] = []
         self._last_counters = {"retries": 0, "stale_routes": 0}
@@ -148,11 +149,7 @@ class ReplayingClient:
             chain, request_id, lambda op: self._call_and_record("pin", op, CALL_MS).value
         )
         for route in prefix:
-            self.tally.hit_blocks += route.blocks
-            tier = route.tier.name.lower()
-            self.tally.hit_blocks_by_tier[tier] = (
-                self.tally.hit_blocks_by_tier.get(tier, 0) + route.blocks
-            )
+            self.tally.record_hit(route)
         return prefix
 
     def _read_prefix(self, prefix: Sequence[Route]) -> None:
@@ -231,7 +228,7 @@ class ReplayingClient:
             if outcome.refusal is not None:
                 self.tally.record_refusal(outcome.reason)
                 self._degraded = True
-                if outcome.reason not in self.options.expected_refusals:
+                if outcome.reason not in self.expected:
                     self.problems.append(f"{operation} was unexpectedly refused: {outcome.refusal}")
         return outcomes
 

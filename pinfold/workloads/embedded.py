@@ -125,9 +125,7 @@ class EmbeddedRun:
             chain, name, lambda op: self._call_and_record_latency("pin", op)
         )
         for route in prefix:
-            tally.hit_blocks += route.blocks
-            tier = route.tier.name.lower()
-            tally.hit_blocks_by_tier[tier] = tally.hit_blocks_by_tier.get(tier, 0) + route.blocks
+            tally.record_hit(route)
             self._read_group(route)
         for offset, group in enumerate(chain[len(prefix) :]):
             if not self._put_group(group, name):

@@ -19,9 +19,8 @@ from pinfold.core.client.calls import Ask, Do
 from pinfold.core.commands import CancelMove, ListGroups, Move, Replicate
 from pinfold.core.ids import Cause, GroupId, NodeName, Peer, State
 from pinfold.workloads.calls import Caller, CallResult
-from pinfold.workloads.client import WorkerOptions
+from pinfold.workloads.client import ReplayingClient, WorkerOptions
 from pinfold.workloads.generator import RandomStream
-from pinfold.workloads.report import Tally
 from pinfold.workloads.workers import read_parent_messages, send_to_parent
 
 CALL_MS: Final = 3_000
@@ -42,19 +41,17 @@ EXPECTED_MOVE_REFUSALS: Final = frozenset(
 """Additional refusals that a move may get from concurrent reads, moves and evictions."""
 
 
-class Mover:
+class Mover(ReplayingClient):
     """A client that moves or replicates random groups."""
 
     def __init__(
         self, options: WorkerOptions, nodes: Sequence[str], stores: Sequence[str], caller: Caller
     ) -> None:
+        super().__init__(options, (), caller)
         self.nodes = [NodeName(node) for node in nodes]
         self.locations = [*self.nodes, *(NodeName(store) for store in stores)]
-        self.caller = caller
         self.rng = RandomStream(options.seed)
-        self.expected = EXPECTED_MOVE_REFUSALS | options.expected_refusals
-        self.tally = Tally()
-        self.problems: list[str] = []
+        self.expected |= EXPECTED_MOVE_REFUSALS
 
     def move_random_group(self) -> None:
         """Move or replicate one random group, if a movable group is found."""
@@ -65,23 +62,19 @@ class Mover:
         target = targets[self.rng.random_below(len(targets))]
         kind = self.rng.random_below(10)
         if kind == 0 and target in self.nodes:
-            self._call_and_record_latency("replicate", Do(Replicate(line.group, target)))
+            self._call("replicate", Do(Replicate(line.group, target)))
             return
         deadline_ms = self.rng.random_between(1, 20) if kind in (1, 2) else 0
-        outcome = self._call_and_record_latency(
+        outcome = self._call(
             "move", Do(Move(line.group, target, deadline_ms=deadline_ms, cause=Cause.BALANCE))
         )
         if kind in (3, 4) and isinstance(outcome.value, MoveAccepted) and not outcome.value.done:
-            self._call_and_record_latency(
-                "cancel_move", Do(CancelMove(line.group, outcome.value.move))
-            )
+            self._call("cancel_move", Do(CancelMove(line.group, outcome.value.move)))
 
     def _find_movable_group(self) -> GroupLine | None:
         """Return a random unpinned group that is not in transition, or None if none is found."""
         after = GroupId(self.rng.random_below(1 << 62).to_bytes(8, "big") + bytes(8))
-        outcome = self._call_and_record_latency(
-            "list", Ask(ListGroups(Peer(""), "", after, CANDIDATES_PER_MOVE))
-        )
+        outcome = self._call("list", Ask(ListGroups(Peer(""), "", after, CANDIDATES_PER_MOVE)))
         if not isinstance(outcome.value, Listed):
             return None
         movable = [
@@ -91,14 +84,8 @@ class Mover:
         ]
         return movable[self.rng.random_below(len(movable))] if movable else None
 
-    def _call_and_record_latency(self, operation: str, op: Ask | Do) -> CallResult:
-        outcome = self.caller.call(op, CALL_MS)
-        self.tally.record(operation, outcome.ns)
-        if outcome.refusal is not None:
-            self.tally.record_refusal(outcome.reason)
-            if outcome.reason not in self.expected:
-                self.problems.append(f"{operation} was unexpectedly refused: {outcome.refusal}")
-        return outcome
+    def _call(self, operation: str, op: Ask | Do) -> CallResult:
+        return self._call_and_record(operation, op, CALL_MS)
 
 
 def main() -> int:
@@ -112,15 +99,7 @@ def main() -> int:
         for message in messages:
             for _ in range(message["moves"]):
                 mover.move_random_group()
-            caller.flush_history()
-            send_to_parent(
-                {
-                    "moved": message["moves"],
-                    "tally": mover.tally.to_json_value(),
-                    "problems": mover.problems,
-                }
-            )
-            mover.tally, mover.problems = Tally(), []
+            send_to_parent({"moved": message["moves"]} | mover.take_statistics())
     return 0
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from attrs import asdict, define, field
 
+from pinfold.core.answers import Route
 from pinfold.workloads import plot
 from pinfold.workloads.resource_usage import (
     ResourceUsageGrowth,
@@ -23,7 +24,6 @@ from pinfold.workloads.resource_usage import (
 )
 
 _SUB_BITS: Final = 7
-_SUB: Final = 1 << _SUB_BITS
 NS_MAX: Final = (1 << 62) - 1
 
 
@@ -104,19 +104,6 @@ def add_counts(into: dict[str, int], other: Mapping[str, int]) -> None:
         into[name] = into.get(name, 0) + count
 
 
-_COUNTS: Final = (
-    "requests",
-    "blocks",
-    "hit_blocks",
-    "operations",
-    "bytes_verified",
-    "wrong_bytes",
-    "retries",
-    "stale_routes",
-    "degraded",
-)
-
-
 @define
 class Tally:
     """One client's statistics.
@@ -155,6 +142,10 @@ class Tally:
         if histogram is None:
             histogram = self.latency[operation] = LatencyHistogram()
         histogram.record(ns)
+
+    def record_hit(self, route: Route) -> None:
+        self.hit_blocks += route.blocks
+        add_counts(self.hit_blocks_by_tier, {route.tier.name.lower(): route.blocks})
 
     def record_refusal(self, reason: str) -> None:
         self.refusals[reason] = self.refusals.get(reason, 0) + 1
@@ -200,6 +191,9 @@ class Tally:
             refusals=dict(json_value["refusals"]),
             latency=latency,
         )
+
+
+_COUNTS: Final = [name for name, value in asdict(Tally()).items() if value == 0]
 
 
 @define
@@ -415,14 +409,7 @@ class Report:
                 plot.Series("cumulative", cumulative),
                 plot.Series("recent", self._recent_hit_rates()),
             ]
-        return plot.render_line_chart(
-            "Hit rate over progress",
-            lines,
-            "requests done",
-            1.0,
-            percent=True,
-            marks=self._make_fault_chart_markers(),
-        )
+        return self._render_progress_chart("Hit rate", lines)
 
     def _recent_hit_rates(self) -> list[plot.Point]:
         """Return the hit rate in a sliding window of 5% of the run, which shows the effect of each
@@ -450,13 +437,12 @@ class Report:
             )
             for tier in tiers
         ]
+        return self._render_progress_chart("Tier usage", lines)
+
+    def _render_progress_chart(self, subject: str, lines: list[plot.Series]) -> str:
+        marks = self._make_fault_chart_markers()
         return plot.render_line_chart(
-            "Tier usage over progress",
-            lines,
-            "requests done",
-            1.0,
-            percent=True,
-            marks=self._make_fault_chart_markers(),
+            f"{subject} over progress", lines, "requests done", 1.0, percent=True, marks=marks
         )
 
     def _render_resource_usage_charts(self) -> list[str]:
