@@ -276,12 +276,15 @@ class WorkloadRun:
     def _start_client(self, pool: WorkerPool, cluster: LocalCluster, index: int) -> None:
         self._clients_started += 1
         name = f"c{index}.{self._clients_started}"
-        worker_options = asdict(self._make_worker_options(cluster, name, index))
-        pool.add(
-            Worker.start(
-                name, "pinfold.workloads.client", worker_options, self.data / "logs" / f"{name}.log"
-            )
+        self._start_worker(
+            pool, name, "client", asdict(self._make_worker_options(cluster, name, index))
         )
+
+    def _start_worker(
+        self, pool: WorkerPool, name: str, module: str, options: dict[str, Any], task: str = ""
+    ) -> None:
+        log = self.data / "logs" / f"{name}.log"
+        pool.add(Worker.start(name, f"pinfold.workloads.{module}", options, log, task))
 
     def _start_helper_processes(self, pool: WorkerPool, cluster: LocalCluster) -> None:
         worker_options = {
@@ -289,15 +292,7 @@ class WorkloadRun:
             "nodes": NODES,
             "stores": (STORE,),
         }
-        pool.add(
-            Worker.start(
-                "mover",
-                "pinfold.workloads.mover",
-                worker_options,
-                self.data / "logs" / "mover.log",
-                "moves",
-            )
-        )
+        self._start_worker(pool, "mover", "mover", worker_options, "moves")
 
     def _await_workers_ready(self, pool: WorkerPool) -> None:
         deadline = time.monotonic() + QUIESCE_TIMEOUT_S
@@ -435,11 +430,8 @@ class WorkloadRun:
         self._start_client(pool, cluster, index)
 
     def _collect_counters(self, poller: StatusPoller, injector: FaultInjector) -> None:
-        report, counters = self.report, poller.total_counters()
-        report.evictions = counters.get("evictions", 0)
-        report.demotions = counters.get("demotions", 0)
-        report.moves_committed = counters.get("moves_committed", 0)
-        report.moves_aborted = counters.get("moves_aborted", 0)
+        report = self.report
+        report.copy_counters(poller.total_counters())
         report.faults = list(injector.injected)
         report.kills, report.pauses = injector.kills, injector.pauses
 

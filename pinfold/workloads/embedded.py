@@ -182,10 +182,7 @@ class EmbeddedRun:
         )
         report.violations = sum(finding.kind in ("violation", "unsettled") for finding in findings)
         report.problems += [finding.what for finding in findings]
-        counters = cluster.state.counters
-        report.evictions = counters.get("evictions", 0)
-        report.moves_committed = counters.get("moves_committed", 0)
-        report.moves_aborted = counters.get("moves_aborted", 0)
+        report.copy_counters(cluster.state.counters)
         options = self.options
         report.settings = {
             "group_blocks": options.group_blocks,

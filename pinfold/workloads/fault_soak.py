@@ -216,8 +216,7 @@ class FaultSoak(SoakRun):
                     load.held_ever,
                 )
         poller.poll_status()
-        for name in ("evictions", "demotions", "moves_committed", "moves_aborted"):
-            setattr(report, name, poller.total_counters().get(name, 0))
+        report.copy_counters(poller.total_counters())
         for problem in score_availability(
             self._baseline, self._baseline, ()
         ).list_missed_service_targets():

@@ -266,9 +266,7 @@ class FaultInjector:
 
     def _last_incarnation(self, name: str) -> int:
         """Return the node's incarnation from the latest status, or 0 if it is unknown."""
-        line = (
-            find_node_status(self.poller.latest, name) if self.poller.latest is not None else None
-        )
+        line = find_node_status(self.poller.latest, name)
         return 0 if line is None else line.incarnation
 
     def _await_lease_expiry(self, name: str) -> None:

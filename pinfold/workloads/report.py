@@ -273,6 +273,11 @@ class Report:
         """Each process's resource usage in the second and the last quarter of the run."""
         return compute_usage_growth([sample.usage for sample in self.samples])
 
+    def copy_counters(self, counters: Mapping[str, int]) -> None:
+        """Take the directory's counts of evictions, demotions and moves."""
+        for name in ("evictions", "demotions", "moves_committed", "moves_aborted"):
+            setattr(self, name, counters.get(name, 0))
+
     def to_json(self) -> dict[str, Any]:
         """Return the report as JSON-compatible data.
 

@@ -32,7 +32,7 @@ from pinfold.core.directory.state import Copy, DirectoryState, Group
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, Peer, Role, Tier
 from pinfold.metrics import DIRECTORY
-from pinfold.processes.cluster import ClusterOptions, ClusterProcess, LocalCluster
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.verify.history import History
 from pinfold.workloads.audit import load_stored_state
 from pinfold.workloads.calls import HISTORY_FILE_MINUTES, MINUTE_NS, history_file
@@ -227,9 +227,7 @@ class SoakFaultInjector(FaultInjector):
         self._log(f"stopping {name} after {self.progress.done} requests")
         self.poller.poll_status()
         before, started = self._last_incarnation(name), time.monotonic()
-        line = (
-            find_node_status(self.poller.latest, name) if self.poller.latest is not None else None
-        )
+        line = find_node_status(self.poller.latest, name)
         disk_slots = (
             sum(fill.capacity for fill in line.tiers if fill.tier is Tier.SSD)
             if line is not None
@@ -241,7 +239,7 @@ class SoakFaultInjector(FaultInjector):
         if code != 0:
             raise WorldError(
                 f"{name} exited with code {code} on shutdown: "
-                f"{self._server_process(name).read_log_tail()}"
+                f"{self.cluster.member(name).read_log_tail()}"
             )
         in_time = time.monotonic() - started < node_stop_s
         self._loss_cause, self._disk_slots = LOSS_NODE_STOPPED, disk_slots if in_time else 0
@@ -301,11 +299,8 @@ class SoakFaultInjector(FaultInjector):
 
     def _limit_file_size(self, name: str, limit: int) -> None:
         resource.prlimit(
-            self._server_process(name).pid, resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY)
+            self.cluster.member(name).pid, resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY)
         )
-
-    def _server_process(self, name: str) -> ClusterProcess:
-        return self.cluster.directory if name == DIRECTORY else self.cluster.nodes[name]
 
     def _sleep_random_duration(self, seconds: tuple[int, int]) -> None:
         time.sleep(self._rng.random_between(*(1_000 * bound for bound in seconds)) / 1_000)
@@ -373,15 +368,7 @@ class SoakRun(WorkloadRun):
     def _start_helper_processes(self, pool: WorkerPool, cluster: LocalCluster) -> None:
         super()._start_helper_processes(pool, cluster)
         worker_options = asdict(self._make_worker_options(cluster, "keeper", 0))
-        pool.add(
-            Worker.start(
-                "keeper",
-                "pinfold.workloads.hold_checker",
-                worker_options,
-                self.data / "logs" / "keeper.log",
-                "keep",
-            )
-        )
+        self._start_worker(pool, "keeper", "hold_checker", worker_options, "keep")
 
     def _on_worker_message(self, worker: Worker, message: dict[str, Any] | None) -> None:
         super()._on_worker_message(worker, message)

@@ -97,5 +97,5 @@ class StatusPoller:
             self.poll_status()
 
 
-def find_node_status(status: StatusReport, node: str) -> NodeLine | None:
-    return next((line for line in status.nodes if line.node == node), None)
+def find_node_status(status: StatusReport | None, node: str) -> NodeLine | None:
+    return next((line for line in (status.nodes if status else ()) if line.node == node), None)
