@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from hashlib import shake_128
+from itertools import count
 from typing import Any
 
-from attrs import define, evolve, field
+from attrs import asdict, define, evolve
 
 from pinfold.client import chains
 from pinfold.core.answers import PrefixPinned, Route
@@ -44,13 +45,6 @@ class RandomStream:
         return min(self.random_between(low, high), self.random_between(low, high))
 
 
-def _check_at_least_one(instance: object, attribute: object, value: int) -> None:
-    if value < 1:
-        raise ValueError(
-            f"{getattr(attribute, 'name', 'a number')} must be at least 1, got {value}"
-        )
-
-
 @define(frozen=True)
 class WorkloadShape:
     """The parameters of the built-in workload: growing conversations with shared system prompts.
@@ -60,14 +54,19 @@ class WorkloadShape:
     small values. `gap_ms_max` is the longest time between two requests.
     """
 
-    sessions: int = field(default=24, validator=_check_at_least_one)
-    system_prompts: int = field(default=6, validator=_check_at_least_one)
-    system_tokens_max: int = field(default=8 * BLOCK_TOKENS, validator=_check_at_least_one)
-    user_tokens_max: int = field(default=16 * BLOCK_TOKENS, validator=_check_at_least_one)
-    output_tokens_max: int = field(default=2 * BLOCK_TOKENS, validator=_check_at_least_one)
-    turns_max: int = field(default=8, validator=_check_at_least_one)
-    context_max: int = field(default=64 * BLOCK_TOKENS, validator=_check_at_least_one)
-    gap_ms_max: int = field(default=400, validator=_check_at_least_one)
+    sessions: int = 24
+    system_prompts: int = 6
+    system_tokens_max: int = 8 * BLOCK_TOKENS
+    user_tokens_max: int = 16 * BLOCK_TOKENS
+    output_tokens_max: int = 2 * BLOCK_TOKENS
+    turns_max: int = 8
+    context_max: int = 64 * BLOCK_TOKENS
+    gap_ms_max: int = 400
+
+    def __attrs_post_init__(self) -> None:
+        for name, value in asdict(self).items():
+            if value < 1:
+                raise ValueError(f"{name} must be at least 1, got {value}")
 
 
 @define
@@ -91,7 +90,7 @@ def generate_requests(
     """
     shape = shape or WorkloadShape()
     rng = RandomStream(seed)
-    ids = _IdAllocator()
+    ids = count()
     # System prompts get their block IDs on first use, so that IDs increase through the trace.
     prompts: list[tuple[int, list[int]]] = [
         (rng.random_between(1, shape.system_tokens_max), []) for _ in range(shape.system_prompts)
@@ -105,15 +104,15 @@ def generate_requests(
             tokens, prompt_ids = prompts[
                 rng.random_between_favoring_low(0, shape.system_prompts - 1)
             ]
-            ids.assign_ids_to_full_blocks(prompt_ids, tokens)
+            _assign_ids_to_full_blocks(prompt_ids, tokens, ids)
             session = _Conversation(
                 list(prompt_ids), tokens, rng.random_between(1, shape.turns_max)
             )
         user = rng.random_between_favoring_low(1, shape.user_tokens_max)
         output = rng.random_between_favoring_low(1, shape.output_tokens_max)
         session.tokens += user
-        ids.assign_ids_to_full_blocks(session.ids, session.tokens)
-        tail = [ids.next_id()] if session.tokens % BLOCK_TOKENS else []
+        _assign_ids_to_full_blocks(session.ids, session.tokens, ids)
+        tail = [next(ids)] if session.tokens % BLOCK_TOKENS else []
         yield TraceRequest(now_ms, session.tokens, output, (*session.ids, *tail))
         session.tokens += output
         session.turns_left -= 1
@@ -122,19 +121,9 @@ def generate_requests(
         now_ms += rng.random_below(shape.gap_ms_max + 1)
 
 
-class _IdAllocator:
-    """An allocator of increasing block IDs."""
-
-    def __init__(self) -> None:
-        self._next = 0
-
-    def next_id(self) -> int:
-        self._next += 1
-        return self._next - 1
-
-    def assign_ids_to_full_blocks(self, ids: list[int], tokens: int) -> None:
-        """Extend `ids` with a new ID for each full block of `tokens` that has none yet."""
-        ids.extend(self.next_id() for _ in range(tokens // BLOCK_TOKENS - len(ids)))
+def _assign_ids_to_full_blocks(ids: list[int], tokens: int, unused: Iterator[int]) -> None:
+    """Extend `ids` with a new ID for each full block of `tokens` that has none yet."""
+    ids.extend(next(unused) for _ in range(tokens // BLOCK_TOKENS - len(ids)))
 
 
 @define(frozen=True)
