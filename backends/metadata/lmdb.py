@@ -17,7 +17,6 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
@@ -75,8 +74,6 @@ FILE_KEY: Final = b"\0file"
 
 A copied file has a different inode, and a backup records none.
 """
-
-_handles: weakref.WeakSet[LmdbStore] = weakref.WeakSet()
 
 
 class LmdbStore(MetadataStore):

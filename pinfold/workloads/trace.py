@@ -328,18 +328,3 @@ def _is_nonnegative_int64(value: object) -> bool:
 def _format_value(value: object) -> str:
     text = json.dumps(value, default=str) if not isinstance(value, int) else str(value)
     return text if len(text) <= 40 else text[:37] + "..."
-
-
-def format_trace_line(request: TraceRequest) -> str:
-    """Format a request as a newline-terminated trace line that `read_trace` parses back."""
-    return (
-        json.dumps(
-            {
-                "timestamp": None if request.timestamp_ms == NO_TIME else request.timestamp_ms,
-                "input_length": request.input_length,
-                "output_length": request.output_length,
-                "hash_ids": list(request.hash_ids),
-            }
-        )
-        + "\n"
-    )

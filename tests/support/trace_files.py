@@ -1,6 +1,8 @@
 """Write request traces for tests."""
 
-from pinfold.workloads.trace import format_trace_line
+import json
+
+from pinfold.workloads.trace import NO_TIME, TraceRequest
 
 
 def write_trace(path, requests):
@@ -8,3 +10,18 @@ def write_trace(path, requests):
     lines = [format_trace_line(request) for request in requests]
     path.write_text("".join(lines), encoding="utf-8")
     return len(lines)
+
+
+def format_trace_line(request: TraceRequest) -> str:
+    """Format a request as a newline-terminated trace line that `read_trace` parses back."""
+    return (
+        json.dumps(
+            {
+                "timestamp": None if request.timestamp_ms == NO_TIME else request.timestamp_ms,
+                "input_length": request.input_length,
+                "output_length": request.output_length,
+                "hash_ids": list(request.hash_ids),
+            }
+        )
+        + "\n"
+    )

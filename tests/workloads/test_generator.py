@@ -21,7 +21,8 @@ from pinfold.workloads.generator import (
     make_payload,
     split_chunks,
 )
-from pinfold.workloads.trace import BLOCK_TOKENS, format_trace_line, parse_request
+from pinfold.workloads.trace import BLOCK_TOKENS, parse_request
+from tests.support.trace_files import format_trace_line
 
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = WorkloadShape(
@@ -89,7 +90,7 @@ def test_generated_requests_vary_by_seed_and_share_system_prompts() -> None:
 
 def test_generated_workload_is_independent_of_hash_seed() -> None:
     code = (
-        "from hashlib import sha256; from pinfold.workloads.trace import format_trace_line;"
+        "from hashlib import sha256; from tests.support.trace_files import format_trace_line;"
         "from pinfold.workloads.generator import *;"
         "d = sha256(''.join(format_trace_line(r) for r in generate_requests(7, 300)).encode());"
         "d.update(make_payload(b'g' * 16, 3, 5000)); print(d.hexdigest())"

@@ -18,11 +18,10 @@ from pinfold.workloads import trace
 from pinfold.workloads.trace import (
     TraceError,
     TraceRequest,
-    format_trace_line,
     parse_request,
     read_trace,
 )
-from tests.support.trace_files import write_trace
+from tests.support.trace_files import format_trace_line, write_trace
 
 GOOD = {"timestamp": 5, "input_length": 1025, "output_length": 7, "hash_ids": [3, 1, 4]}
 
