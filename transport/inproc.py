@@ -2,7 +2,6 @@
 
     wire = InprocWire(seed=7, faults=Faults(loss=0.1, delay_ms=(1, 20)))
     port = wire.port("node/n1")        # a driver's Wire port: port.send(target, message)
-    wire.port("directory/0", handler)  # with a handler, for `dispatch_until`
     for delivery in wire.deliver_until(now): ...  # in order of arrival
 
 Time is virtual, in milliseconds, and advances only on request. All randomness comes from the seed.
@@ -24,9 +23,6 @@ from attrs import define
 from pinfold.core.events import PeerUnreachable
 from pinfold.core.ids import Peer
 from pinfold.transport.base import LIMITS, Limits, MisuseError
-
-Handler = Callable[[Peer, Any], None]
-"""A callback that `dispatch_until` invokes as `handler(source, message)`."""
 
 
 @define(frozen=True)
@@ -105,9 +101,8 @@ class _Link:
 class Port:
     """One peer's attachment to an `InprocWire`, used as its driver's `Wire` port."""
 
-    def __init__(self, wire: InprocWire, name: Peer, handler: Handler | None) -> None:
+    def __init__(self, wire: InprocWire, name: Peer) -> None:
         self.name = name
-        self.handler = handler
         self._wire = wire
         self._unreachable: dict[Peer, None] = {}
 
@@ -161,14 +156,14 @@ class InprocWire:
             _make_codec_round_trip(limits) if through_codec else _return_message_unchanged
         )
 
-    def port(self, name: str, handler: Handler | None = None) -> Port:
+    def port(self, name: str) -> Port:
         """Register a peer and return its port.
 
         Raise `MisuseError` if the name is taken, since two such peers would split the messages.
         """
         if name in self._ports:
             raise MisuseError(f"{name} already has a port")
-        port = self._ports[name] = Port(self, Peer(name), handler)
+        port = self._ports[name] = Port(self, Peer(name))
         return port
 
     def remove(self, name: str) -> None:
@@ -321,26 +316,6 @@ class InprocWire:
         arrived = list(iter(lambda: self.deliver_next(now_ms), None))
         self.now_ms = max(self.now_ms, now_ms)
         return arrived
-
-    def dispatch_until(self, now_ms: int, deliveries_max: int = 1_000_000) -> int:
-        """Pass each message that arrives by `now_ms` to its handler, and return their number.
-
-        This includes messages that the handlers send. Raise `MisuseError` after `deliveries_max`
-        deliveries, which indicates a livelock.
-        """
-        count = 0
-        while (delivery := self.deliver_next(now_ms)) is not None:
-            if count >= deliveries_max:
-                raise MisuseError(f"no quiescence after {count} deliveries at {now_ms} ms")
-            count += 1
-            handler = self._ports[delivery.target].handler
-            if handler is None:
-                raise MisuseError(
-                    f"{delivery.target} has no handler: use deliver_until() or deliver_next()"
-                )
-            handler(delivery.source, delivery.message)
-        self.now_ms = max(self.now_ms, now_ms)
-        return count
 
 
 def _return_message_unchanged(source: str, message: Any) -> Any:

@@ -187,36 +187,6 @@ def test_full_transport_refuses_sends_and_reports_peer_unreachable() -> None:
     assert do_counters_cover_all_sent_messages(wire)
 
 
-def test_dispatch_runs_handlers_and_stops_livelock() -> None:
-    wire = InprocWire(faults=Faults(delay_ms=(2, 2)))
-    ports: dict[str, Port] = {}
-    received: list[tuple[str, int, int]] = []
-
-    def make_handler(name: str, other: str, until: int) -> Any:
-        def handle_message(source: str, message: Any) -> None:
-            number = int(message.token)
-            received.append((source, number, wire.now_ms))
-            if number < until:
-                ports[name].send(other, make_node_stat_request(number + 1))
-
-        return handle_message
-
-    ports["a"] = wire.port("a", make_handler("a", "b", 4))
-    ports["b"] = wire.port("b", make_handler("b", "a", 4))
-    ports["a"].send("b", make_node_stat_request(1))
-    assert wire.dispatch_until(5) == 2
-    assert wire.dispatch_until(100) == 2
-    assert received == [("a", 1, 2), ("b", 2, 4), ("a", 3, 6), ("b", 4, 8)]
-    wire.set_all_faults(NO_FAULTS)
-    wire.remove("b")
-    ports["b"] = wire.port("b", make_handler("b", "a", 10**9))
-    wire.remove("a")
-    ports["a"] = wire.port("a", make_handler("a", "b", 10**9))
-    ports["a"].send("b", make_node_stat_request(1))
-    with pytest.raises(MisuseError, match="no quiescence"):
-        wire.dispatch_until(100, deliveries_max=50)
-
-
 def test_codec_mode_serializes_and_validates_messages() -> None:
     wire, a = make_transport_and_peer_endpoint(through_codec=True)
     write = requests.Write(
