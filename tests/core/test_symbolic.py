@@ -37,6 +37,7 @@ from pinfold.core.node import allocator
 from pinfold.core.plain import PlainError, pack, unpack
 from pinfold.core.reports import Condition, InventoryEntry
 from tests.support.node_harness import make_spec, slot_numbers
+from tests.support.placement import place_copy
 
 PATHS = 60
 """The number of symbolic examples per property."""
@@ -175,7 +176,7 @@ def check_placement_finds_a_node_with_space(
     views = [policies.CandidateNode(NodeName(f"n{i}"), capacity[i], used[i]) for i in range(3)]
     with_space = {f"n{i}" for i in range(3) if used[i] + need <= capacity[i]}
     for policy in policies.PLACEMENTS.values():
-        chosen = policies.place_copy(views, need, policy, NodeName("n1"), number)
+        chosen = place_copy(views, need, policy, NodeName("n1"), number)
         assert (chosen in with_space) if with_space else chosen is None
         assert chosen == "n1" or "n1" not in with_space
 

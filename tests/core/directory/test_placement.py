@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.core.directory.policy.policies import PLACEMENTS, CandidateNode, place_copy, splitmix64
+from pinfold.core.directory.policy.policies import PLACEMENTS, CandidateNode, splitmix64
 from pinfold.core.ids import NodeName
+from tests.support.placement import place_copy
 
 
 def make_node_view(node: str, used: int = 0, capacity: int = 100, **fields: Any) -> CandidateNode:
