@@ -152,7 +152,6 @@ def render_line_chart(
     percent: bool = False,
     marks: Sequence[EventLine] = (),
     log_x: bool = False,
-    caption: str = "",
 ) -> str:
     """Render series as lines over a common x axis.
 
@@ -209,7 +208,7 @@ def render_line_chart(
     for index, each in enumerate(series):
         parts.append(_render_series(each, x_axis, y_axis, index, percent))
     return render_figure(
-        title, _render_svg(height, title, parts), caption, [each.name for each in series]
+        title, _render_svg(height, title, parts), legend=[each.name for each in series]
     )
 
 
@@ -232,9 +231,7 @@ def _render_series(series: Series, x_axis: Axis, y_axis: Axis, index: int, perce
     return "".join(parts)
 
 
-def render_bar_chart(
-    title: str, bars: Sequence[tuple[str, float]], unit: str = "", caption: str = ""
-) -> str:
+def render_bar_chart(title: str, bars: Sequence[tuple[str, float]], unit: str = "") -> str:
     """Render horizontal bars in the given order, each labeled with its value."""
     if not bars:
         return render_placeholder(title)
@@ -257,12 +254,10 @@ def render_bar_chart(
                 kind="value",
             )
         )
-    return render_figure(title, _render_svg(TOP + 24 * len(bars) + 4, title, parts), caption)
+    return render_figure(title, _render_svg(TOP + 24 * len(bars) + 4, title, parts))
 
 
-def render_percentile_chart(
-    title: str, rows: Sequence[tuple[str, float, float, float]], caption: str = ""
-) -> str:
+def render_percentile_chart(title: str, rows: Sequence[tuple[str, float, float, float]]) -> str:
     """Render each operation's p50, p99 and p999 (in microseconds) on a common log axis."""
     if not rows:
         return render_placeholder(title)
@@ -292,7 +287,7 @@ def render_percentile_chart(
             f'y="{y - 4}" width="8" height="8" class="dot s1"/><path d="M{x999:.1f} {y - 6} l6 11 '
             'h-12 z" class="dot s2"/></g>'
         )
-    note = caption or "circle p50, square p99, triangle p999"
+    note = "circle p50, square p99, triangle p999"
     return render_figure(title, _render_svg(bottom + 24, title, parts), note)
 
 
