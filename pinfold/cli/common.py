@@ -29,6 +29,7 @@ from pinfold.settings.cells import (
     find_cell,
     parse_cell_endpoints,
 )
+from pinfold.settings.schema import SPECS_BY_PATH
 from pinfold.settings.site import SITE_ORIGIN, depends_on_cell
 from pinfold.settings.sources import (
     NAME_PATTERN,
@@ -187,7 +188,7 @@ def pass_cli(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def setting_option(path: str, flag: str, **options: Any) -> Callable[[F], F]:
     """Return a click option that sets the setting `path`."""
-    spec = SCHEMA[path.partition(".")[0]].get(path.partition(".")[2]) if path != "stores" else None
+    spec = SPECS_BY_PATH.get(path)
 
     def on_option(context: click.Context, _parameter: click.Parameter, value: Any) -> None:
         if isinstance(value, tuple):

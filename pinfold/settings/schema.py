@@ -650,6 +650,7 @@ def build_section_schema(section: str) -> dict[str, SettingSpec]:
 SCHEMA: Final[dict[str, dict[str, SettingSpec]]] = {
     section: build_section_schema(section) for section in SECTIONS
 }
+SPECS_BY_PATH: Final = {spec.path: spec for specs in SCHEMA.values() for spec in specs.values()}
 STORE_SCHEMA: Final[dict[str, SettingSpec]] = {
     strip_unit_suffix(attribute.name): _make_setting_spec_from_attribute("stores", attribute)
     for attribute in attrs.fields(StoreSettings)
@@ -664,7 +665,7 @@ def adjust_dependent_setting_defaults(values: dict[str, Any], explicit: Collecti
         values["directory.spill"] = any(
             value for path, value in values.items() if path.endswith(".overflow")
         )
-    defaults = {spec.path: spec.default for specs in SCHEMA.values() for spec in specs.values()}
     for low, high in WATERMARKS:
         if low not in explicit and values[low] >= values[high]:
-            values[low] = max(0, values[high] - (defaults[high] - defaults[low]))
+            gap = SPECS_BY_PATH[high].default - SPECS_BY_PATH[low].default
+            values[low] = max(0, values[high] - gap)

@@ -30,7 +30,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from attrs import define
+from attrs import define, fields_dict
 
 from pinfold.core.client.state import Degradation
 from pinfold.core.errors import PinfoldError
@@ -42,6 +42,7 @@ from pinfold.settings.schema import (
     CORE_CONFIGS,
     SCHEMA,
     SECTIONS,
+    SPECS_BY_PATH,
     STORE_SCHEMA,
     WATERMARKS,
     SettingKind,
@@ -120,14 +121,10 @@ class Config:
 
     def list_settings(self) -> list[SettingEntry]:
         """Return every setting in schema order, with the shared stores last."""
-        entries = []
-        for path, value in self.values.items():
-            entries.append(
-                SettingEntry(
-                    path, format_setting(get_setting_spec(path), value), self.origins[path]
-                )
-            )
-        return entries
+        return [
+            SettingEntry(path, format_setting(get_setting_spec(path), value), self.origins[path])
+            for path, value in self.values.items()
+        ]
 
     def to_toml(self, *, only_set: bool = True) -> str:
         """Return TOML from which `load` reads the same values.
@@ -168,13 +165,8 @@ def _describe_expected_value(spec: SettingSpec) -> str:
         return describe_address_format(spec.path)
     if spec.kind is SettingKind.CHOICE:
         return "one of " + ", ".join(spec.choices)
-    return (
-        DURATION_HINT
-        if spec.kind is SettingKind.DURATION
-        else SIZE_HINT
-        if spec.kind is SettingKind.SIZE
-        else str(spec.kind.value)
-    )
+    hints = {SettingKind.DURATION: DURATION_HINT, SettingKind.SIZE: SIZE_HINT}
+    return hints.get(spec.kind, str(spec.kind.value))
 
 
 def _parse_text_as_toml_value(spec: SettingSpec, text: str) -> Any:
@@ -340,26 +332,23 @@ def _parse_command_line_settings(
             store, _, name = path.removeprefix("stores.").rpartition(".")
             collected.add_store(store, {name: text}, origin, is_text=True)
             continue
-        section, _, name = normalize_name(path).partition(".")
-        spec = SCHEMA.get(section, {}).get(name)
+        spec = SPECS_BY_PATH.get(normalize_name(path))
         if spec is None:
             raise make_unknown_name_error(
                 origin,
                 "key",
                 path,
-                [candidate.path for specs in SCHEMA.values() for candidate in specs.values()],
+                SPECS_BY_PATH,
             )
-        collected.set_value(spec.path, parse_setting(spec, text, origin, is_text=True), origin)
+        collected.set_value(spec.path, parse_setting(spec, text, origin), origin)
 
 
 def _collect_environment(collected: _CollectedSettings, environment: Mapping[str, str]) -> None:
-    by_variable = {spec.env_variable: spec for specs in SCHEMA.values() for spec in specs.values()}
+    by_variable = {spec.env_variable: spec for spec in SPECS_BY_PATH.values()}
     for variable, text in sorted(environment.items()):
         spec = by_variable.get(variable.upper())
         if spec is not None:
-            collected.set_value(
-                spec.path, parse_setting(spec, text, variable, is_text=True), variable
-            )
+            collected.set_value(spec.path, parse_setting(spec, text, variable), variable)
         elif variable == STORES_VARIABLE:
             collected.parse_stores(text, variable)
         elif (
@@ -426,7 +415,7 @@ def load(
     if file:
         _collect_file(collected, file)
     values, origins = {}, {}
-    for spec in (spec for specs in SCHEMA.values() for spec in specs.values()):
+    for spec in SPECS_BY_PATH.values():
         values[spec.path] = collected.values.get(spec.path, spec.default)
         origins[spec.path] = collected.origins.get(spec.path, "default")
     for name in collected.stores:
@@ -487,18 +476,9 @@ def _check_consistency(values: Mapping[str, Any], origins: Mapping[str, str]) ->
 def _build_settings(values: Mapping[str, Any], stores: list[str]) -> Settings:
     parts: dict[str, Any] = {}
     for section, cls in SECTIONS.items():
-        process_fields = {spec.field for spec in SCHEMA[section].values()} & {
-            attribute.name
-            for attribute in cls.__attrs_attrs__  # type: ignore[attr-defined]
-        }
-        section_values = {spec.field: values[spec.path] for spec in SCHEMA[section].values()}
-        parts[section] = cls(
-            **{name: value for name, value in section_values.items() if name in process_fields}
-        )
-        if section in CORE_CONFIGS:
-            limits = {
-                name: value for name, value in section_values.items() if name not in process_fields
-            }
+        limits = {spec.field: values[spec.path] for spec in SCHEMA[section].values()}
+        parts[section] = cls(**{name: limits.pop(name) for name in fields_dict(cls)})
+        if section in CORE_CONFIGS:  # the remaining values belong to the state machine
             if "degradation" in limits:
                 limits["degradation"] = Degradation[limits["degradation"].upper()]
             parts[f"{section}_limits"] = limits
