@@ -447,7 +447,3 @@ def format_error(cli: CliContext, error: PinfoldError) -> str:
             f"{effect}{key_hint}{DOCTOR_HINT}"
         )
     return f"{error}{DOCTOR_HINT}" if error_reason_of(error) == "BreakerOpen" else str(error)
-
-
-def exit_code_for(error: PinfoldError) -> int:
-    return int(getattr(error, "exit_code", 2 if isinstance(error, ConfigError) else 1))

@@ -17,7 +17,6 @@ from pinfold.cli.common import (
     CliContext,
     add_global_options,
     error_reason_of,
-    exit_code_for,
     format_error,
     print_error,
 )
@@ -176,9 +175,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except (InvariantViolation, MisuseError):
         raise  # These errors are bugs in pinfold, so show the traceback.
     except PinfoldError as error:
-        return print_error(
-            cli, format_error(cli, error), exit_code_for(error), error_reason_of(error)
-        )
+        return print_error(cli, format_error(cli, error), error.exit_code, error_reason_of(error))
     except BrokenPipeError:
         discard_stdout()
         return 0

@@ -34,7 +34,6 @@ from pinfold.processes.serving import (
     NO_AUTH_WARNING,
     ProcessHost,
     announce_ready,
-    exit_code_of,
     is_reachable_from_other_hosts,
     open_metrics_endpoint,
 )
@@ -80,7 +79,7 @@ class DirectoryProcess:
             return self._serve()
         except (StoreError, TermEnded) as error:
             self.log.error("cannot serve", reason=str(error))
-            return exit_code_of(error)
+            return error.exit_code
 
     def _serve(self) -> int:
         directory_settings = self.settings.directory

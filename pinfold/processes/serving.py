@@ -246,14 +246,10 @@ def run_server(log: Log, serve: Callable[[], int]) -> int:
         return serve()
     except WorldError as error:
         log.error("fatal error", reason=str(error))
-        return int(getattr(error, "exit_code", 1))
+        return error.exit_code
     except KeyboardInterrupt:
         return 0
     finally:
         # Exclude all objects from garbage collection, or the interpreter would scan them all at
         # exit.
         gc.freeze()
-
-
-def exit_code_of(error: BaseException) -> int:
-    return int(getattr(error, "exit_code", 1))
