@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from threading import get_ident
+from threading import current_thread, get_ident, main_thread
 from typing import Any, Final
 
 from attrs import define, evolve
@@ -318,6 +318,8 @@ class TierReleasingUnrelatedInstances(MemoryTier):
 
     def release(self, instance: Instance) -> None:
         super().release(instance)
+        if current_thread() is not main_thread():
+            return  # or the test of concurrent use would fail too, depending on timing
         for held in [
             each.instance for each in self._instances.values() if not each.sealed_manifest
         ]:
