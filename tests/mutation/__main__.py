@@ -210,7 +210,7 @@ def run_mutants_by_swapping_code(
         def defer_mutant_to_fresh_import(mutant: Mutant, outcome: str, killer: str) -> bool:
             if killer:
                 profile.record_kill(mutant.module, mutant.function, killer)
-            runs_at_import = outcome in (SURVIVED, NOT_REACHED) and mutant.key in profile.at_import
+            runs_at_import = outcome in (SURVIVED, NOT_REACHED) and mutant.site in profile.at_import
             if outcome != ONLY_BY_IMPORT and not runs_at_import:
                 return False
             with DEFERRED_FILE.open("a") as file:

@@ -33,6 +33,10 @@ class Mutant:
     """An ID of the mutation. It stays the same if the enclosing function moves within the file."""
 
     @property
+    def site(self) -> str:
+        return f"{self.module}:{self.line}"
+
+    @property
     def name(self) -> str:
         return f"{self.module}:{self.line} {self.function or 'module'}: {self.change}"
 

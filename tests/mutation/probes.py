@@ -27,7 +27,7 @@ class ReachProbes(MetaPathFinder):
         vars(builtins)["_record_reach"] = self._reached.add
         sys.meta_path.insert(0, self)
 
-    def take_reached_keys(self) -> set[str]:
+    def take_reached_sites(self) -> set[str]:
         reached = set(self._reached)
         self._reached.clear()
         return reached
@@ -57,12 +57,12 @@ def insert_probes(tree: ast.Module, mutants: Iterable[Mutant]) -> ast.Module:
         if isinstance(block := getattr(node, name, None), list)
     ]
     statements = [(block, statement) for block in blocks for statement in block]
-    for mutant in mutants:
+    for mutant in {mutant.site: mutant for mutant in mutants}.values():
         # `ast.walk` is breadth-first, so the last statement around the line is the innermost.
         block, statement = [
             pair for pair in statements if pair[1].lineno <= mutant.line <= pair[1].end_lineno
         ][-1]
-        probe = ast.parse(f"_record_reach({mutant.key!r})").body[0]
+        probe = ast.parse(f"_record_reach({mutant.site!r})").body[0]
         for node in ast.walk(probe):
             ast.copy_location(node, statement)
         block.insert(block.index(statement), probe)

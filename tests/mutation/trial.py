@@ -42,9 +42,9 @@ WALL_FACTOR = 12
 
 @define
 class SuiteProfile:
-    """The collected tests, each with the mutants that it reaches, its CPU time and its kills.
+    """The collected tests, each with the mutated lines that it reaches, its CPU time and its kills.
 
-    `at_import` has the keys of the mutants that were reached while modules were imported.
+    `at_import` has the lines that were reached while modules were imported.
     """
 
     items: list[pytest.Item]
@@ -72,7 +72,7 @@ class SuiteProfile:
             )
 
         reaching = sorted(
-            (item for item in self.items if mutant.key in self.reached.get(item.nodeid, ())),
+            (item for item in self.items if mutant.site in self.reached.get(item.nodeid, ())),
             key=rank_test,
         )
         used = accumulate(self.seconds[item.nodeid] for item in reaching)
@@ -136,7 +136,7 @@ class Session:
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         if self.collection_error:
             raise pytest.UsageError(self.collection_error)
-        tests = SuiteProfile(list(session.items), at_import=self.probes.take_reached_keys())
+        tests = SuiteProfile(list(session.items), at_import=self.probes.take_reached_sites())
         # Find the function objects before forking. `gc.freeze` runs at the fork, and hides them
         # from `gc.get_objects`.
         self.functions = find_function_objects(self.probes.by_path)
@@ -158,7 +158,7 @@ class Session:
             started = time.process_time()
             for item, failed in self.run_tests(tests.items):
                 now = time.process_time()
-                send((item.nodeid, failed, now - started, sorted(self.probes.take_reached_keys())))
+                send((item.nodeid, failed, now - started, sorted(self.probes.take_reached_sites())))
                 started = now
 
         if self.cache_file.exists():
