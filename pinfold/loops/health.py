@@ -112,7 +112,7 @@ class FailureDetector:
         for operation in ready.transfer:
             if isinstance(operation, ListStore):
                 self._listings[operation.job] = operation.store
-            elif (medium := _storage_medium_of(operation)) is not None:
+            elif (medium := find_storage_medium(operation)) is not None:
                 self._operations[operation.job] = medium, now
         if type(event) in COMPLETION_TYPES:
             medium, _ = self._operations.pop(event.job, (self._listings.pop(event.job, None), 0))
@@ -267,7 +267,7 @@ class FailureDetector:
                 yield Symptom(Part.PEER, peer, "")
 
 
-def _storage_medium_of(operation: Transfer) -> NodeName | None:
+def find_storage_medium(operation: Transfer) -> NodeName | None:
     """Return the name of the shared store that an operation uses, `DISK`, or None for memory."""
     assert not isinstance(operation, ListStore)
     source, target = (

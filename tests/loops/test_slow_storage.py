@@ -18,7 +18,7 @@ from pinfold.core.effects import CloneInstance, ListStore
 from pinfold.core.events import WorkFailed
 from pinfold.core.ids import Reason, Tier, group_id
 from pinfold.core.node.state import NodeConfig, TierRoom
-from pinfold.loops.health import DISK, _storage_medium_of
+from pinfold.loops.health import DISK, find_storage_medium
 from pinfold.transport.inproc import Faults
 from pinfold.verify.simulator import world as simulator
 from pinfold.verify.simulator.config import DIRECTORY, STORE, ClusterShape
@@ -39,7 +39,7 @@ class SlowExecutor(InlineExecutor):
 
     def submit(self, work):
         cluster = self.cluster
-        medium = work.store if isinstance(work, ListStore) else _storage_medium_of(work)
+        medium = work.store if isinstance(work, ListStore) else find_storage_medium(work)
         due = cluster.now + (cluster.latency_ms if medium else 0)
         if isinstance(work, CloneInstance) and work.target.place:
             due = cluster.busy_until = max(cluster.now, cluster.busy_until) + cluster.spill_ms

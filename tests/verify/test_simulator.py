@@ -38,7 +38,14 @@ from pinfold.verify.simulator import (
 )
 from pinfold.verify.simulator import api as simulator
 from pinfold.verify.simulator.config import ClusterShape
-from pinfold.verify.simulator.fault_actions import FAULT_COUNTERS, FAULTS
+from pinfold.verify.simulator.fault_actions import (
+    FAULT_COUNTERS,
+    FAULTS,
+    redeploy,
+    resize_node,
+    roll_back,
+    slow_store,
+)
 from pinfold.verify.simulator.faulty_io import Clock
 from pinfold.verify.simulator.run import (
     PROFILES,
@@ -79,7 +86,8 @@ def test_profile_injects_all_its_faults_and_quiesces(profile: str) -> None:
 def test_storm_fault_profile_includes_every_counted_fault() -> None:
     assert set(PROFILES["storm"].faults) == set(FAULTS)
     assert set(FAULT_COUNTERS) == set(FAULTS).union(
-        *(PROFILES[name].faults for name in ("devices", "purges", "hot", "copies"))
+        *(PROFILES[name].faults for name in ("devices", "purges", "hot", "copies")),
+        (roll_back, redeploy, resize_node, slow_store),
     )
     assert all(FAULT_COUNTERS.values())
     assert len(set(PROFILES["storm"].required_faults)) >= 25

@@ -133,7 +133,7 @@ def check_sole_copies_kept(
             if (
                 copy is None
                 or copy.condition is not Condition.VERIFIED
-                or (restored and restored.revision == world.blank_start_revision)
+                or (restored and restored.revision >= world.blank_start_revision)
             ):
                 continue
             if copy.spec.group not in after.groups and not is_copy_purged(

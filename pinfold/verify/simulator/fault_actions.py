@@ -16,7 +16,9 @@ from pinfold.core.client.calls import CloseSessionOp, Do
 from pinfold.core.commands import OpenSession, Pin
 from pinfold.core.effects import Instance
 from pinfold.core.events import QuarantineLifted, WriterUncertain
+from pinfold.core.evolve import evolve
 from pinfold.core.ids import Role, Tier
+from pinfold.core.reports import Condition
 from pinfold.verify.simulator import recovery
 from pinfold.verify.simulator.actions import (
     CLIENT_ACTIONS,
@@ -245,6 +247,10 @@ def crash_directory(run: Run, length: int, which: int) -> None:
     _schedule_recovery(run, length, restart_directory)
 
 
+def _is_directory_healthy(run: Run) -> bool:
+    return DIRECTORY in run.world.members and not (run.world.deposed or run.world.store.is_faulty)
+
+
 @set_action_name("depose")
 def start_second_directory(run: Run, length: int) -> None:
     """Start a second directory on the same metadata store.
@@ -252,7 +258,7 @@ def start_second_directory(run: Run, length: int) -> None:
     The superseded directory is unaware of this, and keeps exchanging messages for a while.
     """
     world = run.world
-    if DIRECTORY not in world.members or world.deposed is not None or world.store.is_faulty:
+    if not _is_directory_healthy(run):
         return
     world.counts.increment("directories deposed")
     world.start_superseding_directory()
@@ -266,12 +272,7 @@ def back_up_or_restore_metadata(run: Run, kind: int, length: int) -> None:
     A restore uses either the backup or the contents of the nodes and shared stores.
     """
     world = run.world
-    if (
-        world.shape.memory
-        or DIRECTORY not in world.members
-        or world.deposed is not None
-        or world.store.is_faulty
-    ):
+    if world.shape.memory or not _is_directory_healthy(run):
         return
     if kind == 0 or world.backup is None:
         world.backup = world.store.copy()
@@ -282,6 +283,49 @@ def back_up_or_restore_metadata(run: Run, kind: int, length: int) -> None:
     recovery.restore_metadata(world, None if kind == 1 else world.backup)
     run.on_metadata_restored()
     _schedule_recovery(run, length, world.revive_directory)
+
+
+def roll_back(run: Run, length: int) -> None:
+    """Take a snapshot of the metadata, or restart the directory on it without a restore."""
+    world = run.world
+    if world.backup is None:
+        back_up_or_restore_metadata(run, 0, length)
+    elif _is_directory_healthy(run):
+        recovery.roll_back_metadata(world, world.backup, FAULT_DURATIONS_MS[length])
+        run.on_metadata_restored()
+        world.backup = None
+        world.revive_directory()
+
+
+def redeploy(run: Run, kind: int) -> None:
+    """Sometimes replace the cluster with an empty one, which issues the same IDs again."""
+    if kind == 0:
+        run.replace_cluster()
+        run.world.counts.increment("redeployments")
+
+
+def resize_node(run: Run, node: int, which: int) -> None:
+    """Restart a node with other capacities. It must keep its files for the directory to evict."""
+    world, process = run.world, select_node_process(run, node)
+    if process is None or process.address == DUPLICATE_NODE or not world.shape.ssd:
+        return
+    world.counts.increment("nodes resized")
+    name, sizes = process.machine.config.name, (3, 4, 8, 16)
+    world.resized[name] = evolve(world.shape, dram=sizes[which // 4], ssd=sizes[which % 4])
+    world.crash_node(process.address)
+    world.start_node(name)
+    copies = world.members[process.address].machine.state.copies
+    for found in world.disks[process.address].scan().found:
+        if found.copy not in copies or copies[found.copy].condition is not Condition.VERIFIED:
+            raise make_violation("COPY-2", f"{name} dropped {found.copy} when it was resized")
+
+
+def slow_store(run: Run, flag: int, length: int) -> None:
+    """Slow down the shared store temporarily, or with `flag`, make it hang."""
+    world = run.world
+    world.counts.increment("stores slow or hung")
+    world.store_ms, world.store_hung_until = SLOW_MS, world.now + flag * FAULT_DURATIONS_MS[length]
+    _schedule_recovery(run, length, lambda: setattr(world, "store_ms", 0))
 
 
 @set_action_name("client_dies")
@@ -622,6 +666,10 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
     create_hot_spot: ("hot spots replicated",),
     put_copies: ("puts with copies",),
     retire_node: ("dead nodes drained",),
+    roll_back: ("rollbacks detected",),
+    redeploy: ("redeployments",),
+    resize_node: ("nodes resized",),
+    slow_store: ("stores slow or hung",),
 }
 """For each fault, the names of the `faulty_io.FaultCounts` counters that prove it took effect."""
 

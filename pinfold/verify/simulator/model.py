@@ -18,6 +18,7 @@ from pinfold.core import answers, commands, requests
 from pinfold.core.client.calls import (
     Ask,
     BeginGroup,
+    ClusterReplaced,
     Do,
     Done,
     Failed,
@@ -30,6 +31,7 @@ from pinfold.core.client.calls import (
 )
 from pinfold.core.client.get import needs_pin
 from pinfold.core.client.routes import is_copy_current
+from pinfold.core.directory.state import DirectoryState
 from pinfold.core.events import ProcessExited
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import (
@@ -51,6 +53,7 @@ from pinfold.core.ids import (
 )
 from pinfold.core.reports import Condition
 from pinfold.verify.history import HistoryVerdict
+from pinfold.verify.history.check import check_history
 from pinfold.verify.simulator.checks import make_violation
 from pinfold.verify.simulator.config import SIBLING_CLIENTS, STORE, ClusterShape
 from pinfold.verify.simulator.process import BorrowedBuffer, mark_buffers_reusable_by_caller
@@ -238,12 +241,44 @@ class Run:
         """
         self.world.checks += [self.track_group_changes, self.check_data_in_use_is_unchanged]
 
+    @property
+    def directory_state(self) -> DirectoryState:
+        assert self.world.directory is not None
+        return self.world.directory.state
+
     def start(self) -> None:
         """Start all processes. Most nodes have registered by the time the clients start."""
         self.world.start()
         self.world.advance(50)
         for client in CLIENTS:
             self.world.start_client(client)
+
+    def replace_cluster(self) -> None:
+        """Start an empty cluster and a new model. Only the running clients keep their state."""
+        old, versions = self.world, self.versions
+        self.check_history()
+        clients = [process for process in old.clients() if process.address in CLIENTS]
+        for process in clients:
+            process.loop.driver.handle(ClusterReplaced(), process.now_ms())
+        held, answers = self.held, self.answers
+        Run.__init__(self, old.shape)
+        self.versions, self.answers, world = versions, answers, self.world
+        world.now, world.steps, world.trace, world.boots = old.now, old.steps, old.trace, old.boots
+        world.counts.by_name = old.counts.by_name
+        world.settle()
+        self.start()
+        for process in clients:
+            successor = world.members[process.address]
+            successor.clock, successor.machine.state = process.clock, process.machine.state
+            for hold, each in held[process.address].items():
+                if hold in process.machine.state.lost_holds:
+                    self.held[process.address][hold] = evolve(each, route=None, releasing=True)
+
+    def check_history(self) -> None:
+        """Check the clients' history against the rules of `pinfold.verify.history`."""
+        verdict = self.verdict = check_history(self.world.recorder.history(complete=True))
+        if verdict.status == "violated":
+            raise make_violation(verdict.violations[0].rule, "\n".join(verdict.format_lines()))
 
     def submit_call(
         self, client: str, op: Any, timeout_ms: int, then: Callable[[Any], object] = id

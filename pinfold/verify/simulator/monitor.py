@@ -14,6 +14,7 @@ from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Tick
 from pinfold.core.node.invariants import check_fencing_tokens_monotonic, check_node
+from pinfold.core.reports import Inventory
 from pinfold.verify.promises import check_client_step, check_directory_step, check_node_step
 from pinfold.verify.simulator.checks import (
     check_all_cluster_invariants,
@@ -64,6 +65,8 @@ class MonitoredMachine:
             check_node(after, process.machine.config)
             check_fencing_tokens_monotonic(before, after)
             check_node_step(before, after, event, ready)
+            if sum(type(send.message) is Inventory for send in ready.send) > 2:
+                raise InvariantViolation("LIVE-1", "a node stalls reads to send its inventory")
         check_nodes_hold_their_recorded_copies(world)
         check_responses_retained(world)
         for check in world.checks:

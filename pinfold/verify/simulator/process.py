@@ -12,10 +12,11 @@ from functools import partial
 from typing import Any
 
 from pinfold.backends.tiers.executor import TierSet, copies_used_by
-from pinfold.core.effects import Transfer
+from pinfold.core.effects import ListStore, Transfer
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Completion, PeerUnreachable
 from pinfold.core.ids import Peer, Tier
+from pinfold.loops.health import find_storage_medium
 from pinfold.transport.base import Counters, Problem
 from pinfold.transport.inproc import Port
 from pinfold.verify.simulator.config import Rng
@@ -187,7 +188,9 @@ class SimExecutor:
         now: Callable[[], int],
         counts: FaultCounts,
         queue_output: Callable[..., None],
+        store_delay_ms: Callable[[], int] = int,
     ) -> None:
+        self._store_delay_ms = store_delay_ms
         self._tiers = tiers
         self._counts = counts
         self._rng = rng
@@ -206,6 +209,8 @@ class SimExecutor:
     def _schedule_operation(self, operation: Transfer) -> None:
         copies = copies_used_by(operation)
         done_ms = self._now() + self._rng.random_below(self.max_delay_ms + 1)
+        if isinstance(operation, ListStore) or find_storage_medium(operation):
+            done_ms += self._store_delay_ms()
         if done_ms - self._now() >= SLOW_MS:
             self._counts.increment("byte work slow")
         done_ms = max([done_ms, *(self._last_done_ms.get(copy, 0) for copy in copies)])

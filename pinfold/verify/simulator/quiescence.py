@@ -16,18 +16,12 @@ from pinfold.core.client.calls import CloseSessionOp, Do, Done, ReadRoute
 from pinfold.core.client.state import SessionPhase
 from pinfold.core.directory import Directory
 from pinfold.core.directory.records.holds import iter_holds
-from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DirectoryState, Owner
-from pinfold.core.ids import HoldId, HoldKind, NodeName, Role, SessionId, State
-from pinfold.verify.history import check as history_check
+from pinfold.core.ids import HoldId, HoldKind, NodeName, Role, SessionId
 from pinfold.verify.simulator.checks import check_loaded_records_match_committed, make_violation
 from pinfold.verify.simulator.config import SIBLING_CLIENTS, STORE
-from pinfold.verify.simulator.model import CLIENTS, UNUSED_TENANT, GrantedHold, Run
-
-SETTLE_MS = 15_000
-"""The time limit for quiescence, long enough for all leases, deadlines and backoff to expire."""
-
-OPERATOR = "client/a"
+from pinfold.verify.simulator.model import CLIENTS, GrantedHold, Run
+from pinfold.verify.simulator.service import advance_until, check_service, submit
 
 
 def quiesce_and_check(run: Run) -> None:
@@ -43,87 +37,24 @@ def quiesce_and_check(run: Run) -> None:
         if client not in run.world.members:
             run.world.start_client(client)
         # This command makes a restarted client resume its named session and learn its holds.
-        _submit(run, Do(commands.ReleaseRequest("")), client)
+        submit(run, Do(commands.ReleaseRequest("")), client)
     for name in run.world.shape.node_names:
-        _submit(run, Do(commands.Drain(NodeName(name), False)))
-    _advance_until(run, "every call is answered, every job has ended", _list_unfinished_work)
+        submit(run, Do(commands.Drain(NodeName(name), False)))
+    advance_until(run, "every call is answered, every job has ended", _list_unfinished_work)
     check_clients_and_directory_agree_on_holds(run)
     check_pinned_copies_readable(run)
     release_all_holds(run)
-    _advance_until(run, "all holds are released", _list_unreleased_holds)
-    _check_repairs_and_drain(run)
+    advance_until(run, "all holds are released", _list_unreleased_holds)
+    check_service(run)
     close_sessions(run)
-    _advance_until(run, "nothing is left over", _list_cleanup_blockers)
-    _advance_until(
-        run, "purges end", lambda run: list(_directory_state(run).purge_passes), "PURGE-1"
-    )
+    advance_until(run, "nothing is left over", _list_cleanup_blockers)
+    advance_until(run, "purges end", lambda run: list(run.directory_state.purge_passes), "PURGE-1")
     run.world.abandoned.clear()
-    for purge in _directory_state(run).purges.values():
+    for purge in run.directory_state.purges.values():
         run.check_no_copy_survives_purge(purge, purge.last, "PURGE-1")
     _check_metadata_store_matches_directory(run)
     _check_tiers_match_node_records(run)
-    _check_client_history(run)
-
-
-def _check_repairs_and_drain(run: Run) -> None:
-    """Check that promised copies return, and that a drain ends and preserves them (REPL-1)."""
-
-    def list_short_groups(run: Run) -> list[str]:
-        state = _directory_state(run)
-        nodes = sum(not node.draining for node in state.nodes.values())
-        return [
-            f"group {group.id.hex()[:6]} lacks a copy"
-            for group in state.groups.values()
-            if group.state is State.LOCAL
-            and sum(map(is_readable, state.copies[group.id])) < min(group.wanted_copies, nodes)
-        ]
-
-    if all(group.wanted_copies == 1 for group in _directory_state(run).groups.values()):
-        return
-    _advance_until(run, "promised copies return", list_short_groups, "REPL-1")
-    name = NodeName(run.world.shape.node_names[0])
-    _insist(run, commands.Drain(name))
-    _advance_until(
-        run, "a drain ends", lambda run: list(_directory_state(run).copies_at.get(name, ()))
-    )
-    _advance_until(run, "a drain preserves copies", list_short_groups, "REPL-1")
-    _insist(run, commands.Purge(UNUSED_TENANT))  # must not wait for the node
-
-
-def _advance_until(run: Run, goal: str, find_blockers: Any, invariant: str = "LIVE-1") -> None:
-    """Advance time until `find_blockers` returns an empty list.
-
-    Raises a violation with the remaining blockers after `SETTLE_MS`.
-    """
-    deadline = run.world.now + run.world.shape.scale_duration_ms(SETTLE_MS)
-    while blockers := find_blockers(run):
-        if run.world.now >= deadline:
-            raise make_violation(
-                invariant, f"not reached within {SETTLE_MS} ms: {goal}: {blockers[:6]}"
-            )
-        run.world.advance(run.world.shape.scale_duration_ms(250))
-
-
-def _submit(run: Run, op: Any, client: str = OPERATOR, then: Any = id) -> None:
-    run.submit_call(client, op, run.world.shape.scale_duration_ms(5_000), then)
-
-
-def _insist(run: Run, body: commands.Body, client: str = OPERATOR) -> None:
-    """Apply a command, and repeat it until it succeeds."""
-    outcomes: list[Any] = [None]
-
-    def retry(run: Run) -> list[str]:
-        if outcomes and not isinstance(outcomes[0], Done):
-            outcomes.clear()
-            _submit(run, Do(body), client, outcomes.append)
-        return [] if outcomes and isinstance(outcomes[0], Done) else [f"{outcomes}"]
-
-    _advance_until(run, f"{body} is applied", retry)
-
-
-def _directory_state(run: Run) -> DirectoryState:
-    assert run.world.directory is not None
-    return run.world.directory.state
+    run.check_history()
 
 
 def _list_unfinished_work(run: Run) -> list[str]:
@@ -141,7 +72,7 @@ def _list_unfinished_work(run: Run) -> list[str]:
             )
         if state.holds and state.session.phase is not SessionPhase.OPEN:
             blockers.append(f"{process.address} has holds and no session")
-    directory = _directory_state(run)
+    directory = run.directory_state
     for process in run.world.nodes():
         node = process.machine
         if node.state.fenced:
@@ -161,7 +92,7 @@ def _list_unfinished_work(run: Run) -> list[str]:
 
 
 def _list_unreleased_holds(run: Run) -> list[str]:
-    directory = _directory_state(run)
+    directory = run.directory_state
     blockers = _list_unfinished_work(run)
     for process in run.world.clients():
         remaining = directory.held.get(_get_holder_id(run, process), ())
@@ -172,7 +103,7 @@ def _list_unreleased_holds(run: Run) -> list[str]:
 
 
 def _list_cleanup_blockers(run: Run) -> list[str]:
-    directory = _directory_state(run)
+    directory = run.directory_state
     nodes = {
         process.machine.config.name: process.machine.inventory() for process in run.world.nodes()
     }
@@ -224,7 +155,7 @@ def _get_holder_id(run: Run, process: Any) -> Owner:
 
 def check_clients_and_directory_agree_on_holds(run: Run) -> None:
     """Check that callers, clients and the directory agree on all holds (HOLD-1, HOLD-2)."""
-    directory = _directory_state(run)
+    directory = run.directory_state
     for process in run.world.clients():
         machine, client, owner = process.machine, process.address, _get_holder_id(run, process)
         recorded = {hold.id: hold for hold in iter_holds(directory, owner)}
@@ -261,21 +192,19 @@ def check_pinned_copies_readable(run: Run) -> None:
 
     As for every read, the model compares the data with the sealed content.
     """
-    directory = _directory_state(run)
+    directory = run.directory_state
     reads: dict[HoldId, tuple[str, GrantedHold]] = {}
     outcomes: dict[Any, Any] = {}
 
     def start_read(client: str, held: GrantedHold) -> None:
         assert held.route is not None
         reads[held.hold] = client, held
-        _submit(run, ReadRoute(held.route), client, partial(outcomes.__setitem__, held.hold))
+        submit(run, ReadRoute(held.route), client, partial(outcomes.__setitem__, held.hold))
 
     def poll_reads(run: Run) -> list[str]:
         for hold in [hold for hold in reads if hold in outcomes]:
             (client, held), outcome = reads.pop(hold), outcomes.pop(hold)
-            if isinstance(outcome, Done) or not _should_be_readable(
-                _directory_state(run), run, held
-            ):
+            if isinstance(outcome, Done) or not _should_be_readable(run.directory_state, run, held):
                 continue
             # These mean only that the client stopped trying the node, or did not start.
             if outcome.refusal.reason not in (
@@ -294,7 +223,7 @@ def check_pinned_copies_readable(run: Run) -> None:
         for held in list(run.held[client].values()):
             if _should_be_readable(directory, run, held):
                 start_read(client, held)
-    _advance_until(run, "pinned copies are read", poll_reads)
+    advance_until(run, "pinned copies are read", poll_reads)
 
 
 def _should_be_readable(directory: DirectoryState, run: Run, held: GrantedHold) -> bool:
@@ -324,15 +253,15 @@ def release_all_holds(run: Run) -> None:
                     if held.kind is HoldKind.PIN
                     else commands.Unref(held.hold)
                 )
-                _submit(run, Do(body), client)
+                submit(run, Do(body), client)
         return [f"{client} still has {hold}" for client in CLIENTS for hold in run.held[client]]
 
-    _advance_until(run, "every hold is released", retry_releases)
+    advance_until(run, "every hold is released", retry_releases)
 
 
 def close_sessions(run: Run) -> None:
     """Close one client's session cleanly, and crash the other client so that its lease expires."""
-    _submit(run, CloseSessionOp())
+    submit(run, CloseSessionOp())
     run.world.advance(run.world.shape.scale_duration_ms(500))
     for client in CLIENTS:
         run.world.crash_client(client)
@@ -344,15 +273,8 @@ def _check_metadata_store_matches_directory(run: Run) -> None:
     """Check that the metadata store matches the directory's state (DUR-1)."""
     if not run.world.shape.memory:
         check_loaded_records_match_committed(
-            Directory.load(run.world.store.load()), _directory_state(run)
+            Directory.load(run.world.store.load()), run.directory_state
         )
-
-
-def _check_client_history(run: Run) -> None:
-    """Check the client history against LIN-1 and the other rules of `pinfold.verify.history`."""
-    run.verdict = history_check.check_history(run.world.recorder.history(complete=True))
-    if run.verdict.status == "violated":
-        raise make_violation(run.verdict.violations[0].rule, "\n".join(run.verdict.format_lines()))
 
 
 def _check_tiers_match_node_records(run: Run) -> None:

@@ -41,8 +41,7 @@ def restore_metadata(world: World, backup: SimStore | None) -> None:
     world.durable = None
     world.committed.clear()
     store = SimStore(RECORD_TYPES, store_id="anew", sync=False) if backup is None else backup.copy()
-    store.reopen()
-    store.counts, store.on_commit, store.block_caller = world.counts, int, lambda ms: None
+    _reopen_without_latency(world, store)
     state = Directory.blank("anew") if backup is None else Directory.load(store.load())
     beyond = world.skip_revisions()
     ready = Directory(world.config, state).restore(
@@ -53,6 +52,40 @@ def restore_metadata(world: World, backup: SimStore | None) -> None:
     store.sync()
     store.on_commit = world.on_commit
     world.store = store
+
+
+def _reopen_without_latency(world: World, store: SimStore) -> None:
+    store.reopen()
+    store.counts, store.on_commit, store.block_caller = world.counts, int, lambda ms: None
+
+
+def roll_back_metadata(world: World, backup: SimStore, duration_ms: int) -> None:
+    """Run a directory on an old snapshot of its store, and then restore that store.
+
+    The directory must halt before it accepts a node with a newer copy (DUR-1). Only nodes reach
+    it, because it promises clients nothing until then.
+    """
+    world.crash_directory()
+    world.store, world.is_rolled_back = backup.copy(), True
+    _reopen_without_latency(world, world.store)
+    old = Directory.load(world.store.load())
+    world.start_directory()
+    stale = world.deposed
+    assert stale is not None
+    state = stale.machine.state
+    newer = range(old.meta.revision + 1, state.meta.revision)
+    for _ in range(duration_ms // 20):
+        world.advance(20)
+        for node in [process.machine for process in world.nodes()]:
+            link = state.links.get(name := node.config.name)
+            if link and link.ready and state.nodes[name].boot == node.boot and not state.halted:
+                if any(copy.revision in newer for copy in node.state.copies):
+                    raise make_violation("DUR-1", f"a rolled-back directory has accepted {name}")
+    world.counts.increment("rollbacks detected", bool(state.halted))
+    world.deposed, world.is_rolled_back = None, False
+    world.wire.remove(DIRECTORY)
+    world.store.sync()
+    restore_metadata(world, world.store)
 
 
 def make_simulated_metadata_store(

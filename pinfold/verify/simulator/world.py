@@ -109,11 +109,15 @@ class World(VirtualTime):
         self.members: dict[str, SimProcess] = {}
         self.deposed: SimProcess | None = None
         """A superseded directory that is unaware of its successor and still gets messages."""
+        self.is_rolled_back = False
+        """Whether the only directory is `deposed`, on a metadata store that was rolled back."""
         self.boots: dict[str, int] = {}
         self.disks: dict[str, SimTier] = {}
         # Copies whose data an injected fault corrupted, deleted or made unreadable.
         self.damaged: dict[CopyId, None] = {}
         self.remote = SimTier(self.counts, self.damaged, durable=True)
+        self.store_ms = self.store_hung_until = 0
+        """The shared store's latency, and the time until which it completes nothing."""
         self.abandoned: set[str] = set()
         """The nodes that were drained while dead. Purges reach them only when they return."""
         self.checks: list[Callable[[], None]] = []
@@ -196,6 +200,9 @@ class World(VirtualTime):
         Its first commit may fail like any other, which stops the directory again.
         """
         process = self._add_process(DIRECTORY)
+        if self.is_rolled_back:
+            self.deposed = self.members.pop(DIRECTORY)
+        has_floor = self.shape.clock_floor or self.is_rolled_back
         process.loop = DirectoryLoop(
             self.config,
             process,
@@ -203,7 +210,7 @@ class World(VirtualTime):
             partial(self._reopen_store, process),
             SILENT,
             identity=ShardIdentity(
-                cluster=CLUSTER, floor=self.skip_revisions if self.shape.clock_floor else int
+                cluster=CLUSTER, floor=self.skip_revisions if has_floor else int
             ),
             roles=self.roles,
             limits=self.shape.directory_loop,
@@ -258,7 +265,7 @@ class World(VirtualTime):
 
     def revive_directory(self) -> None:
         """Start a directory if none is running. A failed start schedules another attempt."""
-        if DIRECTORY not in self.members:
+        if DIRECTORY not in self.members and not self.is_rolled_back:
             self.start_directory()
 
     def crash_directory(self) -> None:
@@ -298,7 +305,13 @@ class World(VirtualTime):
         rng = Rng(self.rng.random_below(1 << 30))
         tier_set = TierSet(process.tiers, stores)
         process.executor = SimExecutor(
-            tier_set, rng, self.shape.work_ms, lambda: self.now, self.counts, process.queue_output
+            tier_set,
+            rng,
+            self.shape.work_ms,
+            lambda: self.now,
+            self.counts,
+            process.queue_output,
+            lambda: max(self.store_ms, self.store_hung_until - self.now),
         )
         found: deque[Found] = deque()
         config = make_node_config(self.resized.get(name, self.shape), name, address)
@@ -417,7 +430,11 @@ class World(VirtualTime):
             if (
                 delivery.target == DIRECTORY
                 and self.deposed is not None
-                and self.rng.random_below(DEPOSED_SHARE) == 0
+                and (
+                    delivery.source.startswith("node/")
+                    if self.is_rolled_back
+                    else self.rng.random_below(DEPOSED_SHARE) == 0
+                )
             ):
                 target = self.deposed
             if target is not None:
@@ -498,6 +515,7 @@ class World(VirtualTime):
         self.commit_ms = self.shape.commit_ms
         self.store.clear_faults()
         self.remote.clear_faults()
+        self.store_ms = self.store_hung_until = 0
         for disk in self.disks.values():  # also those of dead nodes
             disk.is_unmounted = False
         for process in list(self.members.values()):

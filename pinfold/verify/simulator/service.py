@@ -1,0 +1,140 @@
+"""Checks of service, on a cluster whose faults have stopped and whose holds are released.
+
+Each check starts from the state that the run has left, and gives the cluster one task.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pinfold.core import commands
+from pinfold.core.client.calls import Do, Done, GetGroup, PutGroup
+from pinfold.core.directory.records.transitions import is_readable
+from pinfold.core.ids import NodeName, State
+from pinfold.verify.simulator.checks import make_violation
+from pinfold.verify.simulator.config import STORE
+from pinfold.verify.simulator.model import GROUPS, SPECS, UNUSED_TENANT, Run
+
+SETTLE_MS = 15_000
+"""The time limit for quiescence, long enough for all leases, deadlines and backoff to expire."""
+
+OPERATOR = "client/a"
+
+
+def check_service(run: Run) -> None:
+    shape = run.world.shape
+    if shape.settings and shape.with_store and shape.spill:
+        _check_slow_and_hung_store(run)
+    if any(group.wanted_copies > 1 for group in run.directory_state.groups.values()):
+        _check_repairs_and_drain(run)
+    elif shape.settings:
+        _check_dead_node(run)
+
+
+def _check_slow_and_hung_store(run: Run) -> None:
+    """Check that a slow store gets only reachable chunks, and that they load or miss in time."""
+    world, state = run.world, run.directory_state
+    world.store_ms, chained = 200, []
+    for spec in SPECS[GROUPS:]:
+        had_parent = spec.parent in state.routes and spec.group not in state.groups
+        submit(run, run.add_new_content(PutGroup(spec, ())))
+        world.advance(40)
+        chained += [spec] * had_parent
+    advance_until(
+        run,
+        "no unreachable chunk is in the store",
+        lambda _: [
+            spec.key.prefix
+            for spec in chained
+            if spec.parent not in state.groups
+            and spec.group in state.copies_at.get(STORE, {}).values()
+        ],
+        "CHAIN-1",
+    )
+    world.advance(1_000)
+    _check_gets(run, STORE, 5_000, "AttemptsUsed")
+    world.store_hung_until = world.now + 6_000
+    _check_gets(run, STORE, 4_000)  # the nodes notice the hang
+    _check_gets(run, STORE, 1_000, "DeadlineReached")
+    world.advance(world.store_hung_until - world.now)
+    world.store_ms = 0
+
+
+def _check_gets(run: Run, location: str, timeout_ms: int, forbidden: str = "") -> None:
+    """Read the groups that only `location` has, all at once. None may fail with `forbidden`."""
+
+    def check(outcome: Any) -> None:
+        if not isinstance(outcome, Done) and outcome.refusal.reason == forbidden:
+            raise make_violation("LIVE-1", f"a read from {location} failed: {outcome}")
+
+    for group, (copy, *others) in [each for each in run.directory_state.copies.items() if each[1]]:
+        if copy.node == location and not others and copy.id not in run.world.damaged:
+            run.submit_call(OPERATOR, GetGroup(group), timeout_ms, check)
+    run.world.advance(timeout_ms)
+
+
+def _check_dead_node(run: Run) -> None:
+    """Check that reads do not wait for a dead node, and purges not for a drained one (PURGE-1)."""
+    name = NodeName(run.world.shape.node_names[-1])
+    run.world.crash_node(f"node/{name}")
+    run.world.advance(1_500)
+    _check_gets(run, name, 1_000, "DeadlineReached")
+    if name in run.directory_state.nodes:
+        _insist(run, commands.Drain(name))
+    _insist(run, commands.Purge("t"))
+    advance_until(run, "purges end", lambda _: list(run.directory_state.purge_passes), "PURGE-1")
+    run.world.revive_node(name)
+
+
+def _check_repairs_and_drain(run: Run) -> None:
+    """Check that promised copies return, and that a drain ends and preserves them (REPL-1)."""
+
+    def list_short_groups(run: Run) -> list[str]:
+        state = run.directory_state
+        nodes = sum(not node.draining for node in state.nodes.values())
+        return [
+            f"group {group.id.hex()[:6]} lacks a copy"
+            for group in state.groups.values()
+            if group.state is State.LOCAL
+            and sum(map(is_readable, state.copies[group.id])) < min(group.wanted_copies, nodes)
+        ]
+
+    advance_until(run, "promised copies return", list_short_groups, "REPL-1")
+    name = NodeName(run.world.shape.node_names[0])
+    _insist(run, commands.Drain(name))
+    advance_until(
+        run, "a drain ends", lambda run: list(run.directory_state.copies_at.get(name, ()))
+    )
+    advance_until(run, "a drain preserves copies", list_short_groups, "REPL-1")
+    _insist(run, commands.Purge(UNUSED_TENANT))  # must not wait for the node
+
+
+def advance_until(run: Run, goal: str, find_blockers: Any, invariant: str = "LIVE-1") -> None:
+    """Advance time until `find_blockers` returns an empty list.
+
+    Raises a violation with the remaining blockers after `SETTLE_MS`.
+    """
+    deadline = run.world.now + run.world.shape.scale_duration_ms(SETTLE_MS)
+    while blockers := find_blockers(run):
+        if run.world.now >= deadline:
+            raise make_violation(
+                invariant, f"not reached within {SETTLE_MS} ms: {goal}: {blockers[:6]}"
+            )
+        run.world.advance(run.world.shape.scale_duration_ms(250))
+
+
+def submit(run: Run, op: Any, client: str = OPERATOR, then: Any = id) -> None:
+    run.submit_call(client, op, run.world.shape.scale_duration_ms(5_000), then)
+
+
+def _insist(run: Run, body: commands.Body, client: str = OPERATOR) -> None:
+    """Apply a command, and repeat it until it succeeds."""
+    outcomes: list[Any] = [None]
+
+    def retry(run: Run) -> list[str]:
+        if outcomes and not isinstance(outcomes[0], Done):
+            outcomes.clear()
+            submit(run, Do(body), client, outcomes.append)
+        return [] if outcomes and isinstance(outcomes[0], Done) else [f"{outcomes}"]
+
+    advance_until(run, f"{body} is applied", retry)
