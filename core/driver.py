@@ -1,14 +1,10 @@
 """The driver, which executes a state machine's effects in order on injected ports.
 
-It has no clock, thread or socket.
+It has no clock, thread or socket. `handle` steps the state machine and buffers its outputs. `flush`
+makes one commit for all buffered steps (group commit), and then emits their outputs.
 
-    driver = Driver(machine, store=store, wire=wire, bytework=tiers)
-    driver.handle(event, now)      # step; outputs are buffered
-    driver.flush()                 # one commit for all buffered steps, then their outputs in order
-
-Calling `handle` several times before `flush` gives group commit. If a commit's outcome is unknown,
-or it fails `COMMIT_TRIES` times, `TermEnded` is raised and no output is sent. Start a new state
-machine from the metadata store.
+If a commit's outcome is unknown, or it fails `COMMIT_TRIES` times, `TermEnded` is raised and no
+output is sent. After that, or after a commit that raised, `handle` and `flush` raise `TermEnded`.
 """
 
 from __future__ import annotations
@@ -104,12 +100,15 @@ class Driver:
         self._storage_io = bytework
         self._replies = replies
         self._buffered: list[Ready] = []
+        self._failure = ""
 
     def handle(self, event: Any, now: int) -> Ready:
         """Step the state machine and buffer its outputs until `flush`.
 
         Returns the `Ready` for inspection.
         """
+        if self._failure:
+            raise TermEnded(self._failure)
         ready = self.machine.step(event, now)
         self.hold(ready)
         return ready
@@ -129,11 +128,26 @@ class Driver:
         return len(self._buffered)
 
     def flush(self) -> None:
-        """Commit all buffered writes, then emit the outputs in step order. Raises `TermEnded`."""
+        """Commit all buffered writes, then emit the outputs in step order.
+
+        Raises `TermEnded`, or `WorldError` once a halted directory has nothing left to commit.
+        """
+        if self._failure:
+            raise TermEnded(self._failure)
         buffered, self._buffered = self._buffered, []
         if not buffered:
+            if self._store is not None:
+                if halted := getattr(getattr(self.machine, "state", None), "halted", ""):
+                    raise WorldError(halted)
             return
-        self._commit_writes([write for ready in buffered for write in ready.persist])
+        try:
+            self._commit_writes([write for ready in buffered for write in ready.persist])
+        except BaseException as error:
+            self._failure = (
+                f"the state machine is ahead of its store after {error!r}: load a new one from "
+                "the store, with a new Driver"
+            )
+            raise
         for ready in buffered:
             self._emit_outputs(ready.send, ready.transfer, ready.reply)
 

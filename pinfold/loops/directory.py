@@ -337,6 +337,8 @@ class DirectoryLoop:
         except (TermEnded, StoreError) as error:
             if isinstance(error, StoreFenced) or not error.definite:
                 raise
+            # A driver refuses even queries after a failed commit.
+            self.driver = Driver(self.driver.machine, wire=SafeSender(self._wire, self.log))
             self.log.warn_rate_limited(
                 "store",
                 "serving only queries until the metadata store is writable",

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from pinfold.backends.base import StoreClosed
 from pinfold.backends.metadata.memory import Fault, MemoryStore
 from pinfold.core.driver import Driver, TermEnded
 from pinfold.core.effects import Instance, Ready, ReleaseInstance, Reply, Send
@@ -82,3 +83,23 @@ def test_commit_with_unknown_outcome_ends_term_and_emits_nothing() -> None:
     assert outputs == []
     store.reopen()
     assert list(store.load()["small"]) == [1]
+
+
+@pytest.mark.parametrize("fault", ["refused", "unknown", "raised"])
+def test_driver_refuses_use_after_a_failed_commit(fault: str) -> None:
+    """The state machine is ahead of the store, so it would acknowledge a retry from memory."""
+    driver, store, outputs = make_driver()
+    if fault == "raised":
+        store.close()
+    else:
+        store.inject(*{"refused": [Fault.REFUSED] * 3, "unknown": [Fault.UNKNOWN_LOST]}[fault])
+    driver.handle(1, 0)
+    with pytest.raises((TermEnded, StoreClosed)):
+        driver.flush()
+    store.reopen()
+    with pytest.raises(TermEnded, match="load a new one from the store"):
+        driver.handle(2, 0)
+    driver.hold(AllOutputsMachine().step(3, 0))
+    with pytest.raises(TermEnded, match="load a new one from the store"):
+        driver.flush()
+    assert outputs == []
