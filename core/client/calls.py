@@ -4,9 +4,7 @@ A call is one operation with a deadline, and each `Call` gets exactly one `Reply
 sends one command and `Ask` one query. `GetGroup` and `PutGroup` combine several of them with node
 requests, and release their holds if they fail.
 
-    Call(7, GetGroup(group), timeout_ms=1000)
-        ->  Reply(7, Done(GotGroup(...)))
-        or  Reply(7, Failed(Refusal("Unreadable"), definite=True))
+For example, `Call(7, GetGroup(group))` ends with `Reply(7, Done(...))` or `Reply(7, Failed(...))`.
 """
 
 from __future__ import annotations
@@ -111,6 +109,7 @@ class GetGroup:
 
     Empty `blocks` means all. A pin is taken only with `keep_pin` or a `policy` other than SOURCE.
     If all blocks are read, the node's checksums are verified against the group's manifest hash.
+    `Client` verifies the data against those checksums.
     """
 
     group: GroupId

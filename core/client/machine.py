@@ -11,7 +11,9 @@ attempts (ROUTE-1).
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from typing import Any
+from zlib import crc32
 
 from pinfold.core import answers, requests
 from pinfold.core.client import (
@@ -66,15 +68,24 @@ from pinfold.core.events import PeerReturned, PeerUnreachable, Tick
 
 
 class Client:
-    """The client state machine, with its state and configuration."""
+    """The client state machine, with its state and configuration.
 
-    def __init__(self, config: ClientConfig, state: ClientState | None = None) -> None:
-        self.config = config
+    `checksums` has the functions with which it verifies the data that it reads, by algorithm. The
+    caller must verify data with any other algorithm (`GotGroup.checksum`).
+    """
+
+    def __init__(
+        self,
+        config: ClientConfig,
+        state: ClientState | None = None,
+        checksums: Mapping[str, Callable[[Any], int]] = {"crc32": crc32},
+    ) -> None:
+        self.config, self._checksums = config, checksums
         self.state = make_initial_state(config) if state is None else state
 
     def copy(self) -> Client:
         """Return an independent state machine in the same state."""
-        return Client(self.config, self.state.copy())
+        return Client(self.config, self.state.copy(), self._checksums)
 
     def step(self, event: ClientEvent, now: int) -> Ready:
         """Apply one event and return its effects. `now` is the caller's monotonic clock, in ms."""
@@ -99,6 +110,9 @@ class Client:
             rpc.on_peer_returned(ctx, event.peer)
         elif isinstance(event, ClusterReplaced):
             cluster_change.on_cluster_replaced(ctx)
+        elif isinstance(event, requests.Blocks) and self._is_damaged(event):
+            refusal = Refusal("Corrupt", f"the data of {event.copy} changed in transit")
+            on_node_answer(ctx, requests.NodeRefused(event.node, event.token, event.copy, refusal))
         elif not isinstance(event, Tick):
             on_node_answer(ctx, event)
         deliver_completions(ctx)
@@ -127,6 +141,12 @@ class Client:
         ):
             self.state.alarm = None
         return Ready((), tuple(ctx.sends), (), tuple(ctx.replies), self.state.alarm)
+
+    def _is_damaged(self, answer: requests.Blocks) -> bool:
+        compute = self._checksums.get(answer.checksum)
+        return bool(
+            compute and answer.data and tuple(map(compute, answer.data)) != answer.checksums
+        )
 
 
 def on_call(ctx: StepContext, event: Call) -> None:

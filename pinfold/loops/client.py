@@ -114,7 +114,7 @@ class ClientLoop:
 
     def __init__(self, config: ClientConfig, clock_ms: Callable[[], int]) -> None:
         self.config = config
-        self.machine = Client(config)
+        self.machine = Client(config, checksums={})  # reads are verified outside the state machine
         self.problems: deque[Problem] = deque(maxlen=PROBLEMS_MAX)
         self._clock_ms = clock_ms
         self._lock = threading.Lock()  # guards the inbox, futures, flags and read counts below

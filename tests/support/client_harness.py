@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from typing import Any
 
 from pinfold.core import answers as answers
@@ -41,9 +42,8 @@ def make_spec(name: str, blocks: int = 2) -> commands.Spec:
 
 
 def make_put_op(name: str, blocks: int = 2, **changes: Any) -> PutGroup:
-    checksums = tuple(range(1, blocks + 1))
     data = tuple(f"{name[:3]:3}{index}".encode() for index in range(blocks))
-    return PutGroup(make_spec(name, blocks), checksums, data, **changes)
+    return PutGroup(make_spec(name, blocks), tuple(map(zlib.crc32, data)), data, **changes)
 
 
 def manifest_of(put: PutGroup) -> bytes:

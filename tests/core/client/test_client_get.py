@@ -1,5 +1,6 @@
 """Test `GetGroup` and `ReadRoute` with stale routes, lost nodes and moves. No hold may leak."""
 
+import zlib
 from typing import Any
 
 import pytest
@@ -276,7 +277,8 @@ def test_get_verifies_blocks_against_manifest() -> None:
     """A caller that knows only the group ID relies on the record's manifest for verification."""
     harness = start_get_and_answer_lookup(route_attempts=1)
     answer = make_blocks(harness.take_message(requests.Read), PUT)
-    answer.checksums = (1, 2, 4)
+    answer.data = (*answer.data[:2], b"evil")
+    answer.checksums = tuple(map(zlib.crc32, answer.data))
     harness.step(answer)
     assert "ManifestMismatch" in harness.replies["x"].refusal.detail
     harness.call("y", GetGroup(GROUP))
@@ -286,7 +288,7 @@ def test_get_verifies_blocks_against_manifest() -> None:
     harness.call("z", ReadRoute(make_route(PUT)))
     answer = make_blocks(harness.take_message(requests.Read), PUT)
     short = (*PUT.data[:2], PUT.data[2][:3])
-    harness.step(evolve(answer, data=short))
+    harness.step(evolve(answer, data=short, checksums=tuple(map(zlib.crc32, short))))
     assert harness.failure_reason("z") == "ManifestMismatch"
 
 
