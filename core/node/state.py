@@ -22,6 +22,7 @@ from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import (
     NO_COPY,
+    SLOT_BYTES,
     CopyId,
     GroupId,
     Key,
@@ -62,6 +63,17 @@ class TierRoom:
     """The number of header slots that each copy occupies in addition to its blocks."""
 
 
+def choose_group_slots(tiers: tuple[TierRoom, ...]) -> int:
+    """Return a maximum group size for these tiers, in slots, of at most 512 MiB.
+
+    A node with several tiers keeps space for one group of this size in reserve, and the result
+    makes this reserve a sixteenth of its capacity. A node with a single tier needs no reserve.
+    """
+    slots = [tier.slots for tier in tiers]
+    share = max(8, sum(slots) // 16) if len(slots) > 1 else slots[0]
+    return min(512 * 2**20 // SLOT_BYTES, max(slots), share)
+
+
 @define(frozen=True)
 class NodeConfig:
     """Node configuration, in ms and slots (`ids.SLOT_BYTES`).
@@ -77,7 +89,7 @@ class NodeConfig:
     """Local tiers, fastest first."""
     stores: tuple[NodeName, ...] = ()
     group_slots: int = 8
-    """Maximum size of a group, in slots."""
+    """Maximum size of a group, in slots. The default is only 32 KiB. 0 fits it to the tiers."""
     tenant: str = ""
     """The only tenant whose groups enter DRAM, so that its clients may read shared memory. Empty:
     all tenants.
@@ -170,6 +182,10 @@ class NodeConfig:
     """No further move between local tiers starts while this many bytes are moving."""
     block_bytes: int = 0
     """Deprecated and ignored: a node accepts blocks of any size."""
+
+    def __attrs_post_init__(self) -> None:
+        if not self.group_slots and self.tiers:
+            object.__setattr__(self, "group_slots", choose_group_slots(self.tiers))
 
     @property
     def capacity(self) -> int:

@@ -450,7 +450,7 @@ class Settings:
         stores = tuple(NodeName(name) for name in self.stores)
         group_bytes = node.group_bytes or node.group_slots * self.blocks.bytes
         limits = {
-            "group_slots": max_group_slots(group_bytes, tiers),
+            "group_slots": group_bytes and max(1, group_bytes // SLOT_BYTES),
             "owners": (),
             "tenant": node.tenant,
             **self.node_limits,
@@ -507,24 +507,6 @@ def parse_quotas(texts: tuple[str, ...], shards: int = 1) -> tuple[tuple[str, in
             raise ValueError(f"invalid quota {text!r}: expected TENANT=SIZE, such as chat=200GiB")
         quotas[tenant] = slots
     return tuple(quotas.items())
-
-
-GROUP_BYTES: Final = 512 * 2**20
-"""Upper bound on the default maximum group size: 256 blocks of 2 MiB."""
-
-
-def max_group_slots(configured_bytes: int, tiers: tuple[TierRoom, ...]) -> int:
-    """Return the maximum group size in slots.
-
-    A node with several tiers keeps space for one group of this size in reserve. If
-    `configured_bytes` is 0, choose the size that makes this reserve a sixteenth of the node's
-    capacity. A node with a single tier needs no reserve.
-    """
-    slots = [tier.slots for tier in tiers]
-    if configured_bytes:
-        return max(1, configured_bytes // SLOT_BYTES)
-    share = max(8, sum(slots) // 16) if len(slots) > 1 else slots[0]
-    return min(GROUP_BYTES // SLOT_BYTES, max(slots), share)
 
 
 SECTIONS: Final[dict[str, type]] = {
