@@ -1,13 +1,20 @@
 """A deterministic in-process cluster on virtual time, running the production state machines.
 
-    cluster = EmbeddedCluster(EmbeddedConfig(nodes=("n1", "n2")))
-    cluster.settle()
-    cluster.call("client/a", Call(1, PutGroup(...)))         # returns the client's reply
-    cluster.crash_node("n1"); cluster.restart_node("n1")
-    cluster.check()                                           # checks every invariant
+```python
+from pinfold import ClientConfig
+from pinfold.core.client.calls import Ask
+from pinfold.core.commands import Status
+from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
 
-Used for embedding, tests, lessons and `pinfold replay --embedded`. The same seed and calls give
-identical results.
+cluster = EmbeddedCluster(EmbeddedConfig(nodes=("n1", "n2")))
+cluster.add_client(ClientConfig("client/a", (DIRECTORY,), boot="a"))
+cluster.restart_node("n1")
+cluster.advance(5_000)
+assert len(cluster.call("client/a", Ask(Status("", ""))).value.nodes) == 2
+cluster.check()  # every invariant
+```
+
+The same seed and calls give identical results.
 """
 
 from __future__ import annotations
@@ -19,6 +26,7 @@ from attrs import define, field
 
 from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.backends.tiers.executor import InlineExecutor
+from pinfold.backends.tiers.memory_tier import MemoryTier, PhantomTier
 from pinfold.core.audit import Finding, audit_cluster
 from pinfold.core.client import Client, calls
 from pinfold.core.client.state import ClientConfig
@@ -40,7 +48,10 @@ DIRECTORY = Peer("directory/0")
 
 @define(frozen=True)
 class EmbeddedConfig:
-    """Cluster configuration. `tiers` lists every node's `(tier, slots)`, fastest first."""
+    """Cluster configuration. `tiers` lists every node's `(tier, slots)`, fastest first.
+
+    `group_slots` is that of `NodeConfig`: pass 0 for groups above 32 KiB.
+    """
 
     nodes: tuple[str, ...] = ("n1",)
     tiers: tuple[tuple[Tier, int], ...] = ((Tier.DRAM, 1_024),)
@@ -66,14 +77,11 @@ class Member:
     replies: list[tuple[Any, Any]] = field(factory=list)
 
 
-class _ReplyCollector:
-    """Collects a client state machine's replies to its caller."""
-
-    def __init__(self, sink: list[tuple[Any, Any]]) -> None:
-        self._sink = sink
+class _Replies(list[tuple[Any, Any]]):
+    """A client state machine's replies to its caller."""
 
     def reply(self, target: str, message: Any) -> None:
-        self._sink.append((target, message))
+        self.append((target, message))
 
 
 class EmbeddedCluster(VirtualTime):
@@ -128,7 +136,8 @@ class EmbeddedCluster(VirtualTime):
         """Discard the directory's memory. The metadata store keeps what was committed."""
         self.wire.remove(DIRECTORY)
         del self.members[DIRECTORY]
-        self.store.reopen()
+        if hasattr(self.store, "reopen"):  # any other store keeps its handle
+            self.store.reopen()
 
     def start_node(self, name: str) -> None:
         """Start a node with empty volatile tiers."""
@@ -160,22 +169,13 @@ class EmbeddedCluster(VirtualTime):
 
     def _make_storage_executor(self, name: str) -> InlineExecutor:
         """Build a node's storage I/O executor, and the shared stores on first use."""
+        make_tier = MemoryTier if self.config.with_bytes else PhantomTier
         if self._shared_stores is None:
-            from pinfold.backends.tiers.memory_tier import MemoryTier, PhantomTier
-
-            tier = MemoryTier if self.config.with_bytes else PhantomTier
-            self._shared_stores = {spec.name: tier() for spec in self.config.directory.stores}
+            self._shared_stores = {spec.name: make_tier() for spec in self.config.directory.stores}
         if self._tiers_of is not None:
             return InlineExecutor(self._tiers_of(name), self._shared_stores)
-        if not self.config.with_bytes:
-            return InlineExecutor.without_payloads(
-                (tier for tier, _ in self.config.tiers), self._shared_stores
-            )
-        from pinfold.backends.tiers.memory_tier import MemoryTier
-
-        return InlineExecutor(
-            {tier: MemoryTier() for tier, _ in self.config.tiers}, self._shared_stores
-        )
+        tiers = {tier: make_tier() for tier, _ in self.config.tiers}
+        return InlineExecutor(tiers, self._shared_stores)
 
     def crash_node(self, name: str) -> None:
         self.wire.remove(f"node/{name}")
@@ -187,11 +187,9 @@ class EmbeddedCluster(VirtualTime):
         self.start_node(name)
 
     def add_client(self, config: ClientConfig) -> None:
-        client = Client(config)
-        port = self.wire.port(config.client)
-        member = Member(Driver(client, wire=port), port, client)
-        member.driver = Driver(client, wire=port, replies=_ReplyCollector(member.replies))
-        self.members[config.client] = member
+        client, port, replies = Client(config), self.wire.port(config.client), _Replies()
+        driver = Driver(client, wire=port, replies=replies)
+        self.members[config.client] = Member(driver, port, client, replies=replies)
 
     def remove_client(self, client: str) -> None:
         """Crash a client. Its holds are released when its lease expires."""
@@ -233,11 +231,10 @@ class EmbeddedCluster(VirtualTime):
 
     def _step_state_machine(self, member: Member, event: Any) -> None:
         self.count_step()
-        ready = member.driver.handle(event, self.now)
+        member.driver.handle(event, self.now)
         member.driver.flush()
         if self.config.checks and isinstance(member.machine, Node):
             check_node(member.machine.state, member.machine.config)
-        del ready
 
     def _iter_scheduled_times(self) -> Iterator[int]:
         if self.wire.next_arrival_ms is not None:

@@ -31,13 +31,8 @@ class MemoryTier(VolatileTier):
     """A dictionary-backed tier with fault injection.
 
     Shared by several nodes in one process, it can act as a shared store. If `durable`, sealed data
-    survives `crash`. A `capacity_bytes` of None means no limit.
-
-        tier.fail("load", TierIo("no"), times=2)  # the next two loads raise
-        tier.corrupt(copy, block)                 # flip one stored bit
-        tier.lose(copy)                           # lose the copy
-        tier.delay() ... tier.resume()            # withhold completions (`InlineExecutor.poll`)
-        tier.crash()                              # crash and restart
+    survives `crash`. A `capacity_bytes` of None means no limit. The faults are `fail`, `corrupt`,
+    `lose`, `delay` and `crash`.
     """
 
     def __init__(self, *, capacity_bytes: int | None = None, durable: bool = False) -> None:

@@ -27,10 +27,14 @@ class Writer:
 
     Leaving the `with` block without `seal` aborts the write.
 
-        with cache.begin(key, sizes) as writer:
-            for index, block in enumerate(blocks):
-                writer.write(index, block)
-            done = writer.seal()
+    ```python
+    from pinfold import Key, Layout, LocalCache
+
+    with LocalCache() as cache, cache.begin(Key("t", "m", "1", Layout(), "p", 2), 3) as writer:
+        writer.write(0, b"one")
+        writer.write(1, b"two")
+        assert writer.seal().created
+    ```
 
     If another client has written or is writing the group, the blocks are compared with its data
     instead of being sent.
