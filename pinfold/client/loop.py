@@ -229,4 +229,5 @@ def _drop_shared_memory_after_fork() -> None:
         wire.device = None
 
 
-os.register_at_fork(after_in_child=_drop_shared_memory_after_fork)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_drop_shared_memory_after_fork)

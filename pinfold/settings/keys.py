@@ -11,7 +11,6 @@ the file whenever it changes.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
@@ -202,6 +201,8 @@ def edit_allowlist(file: Path) -> Iterator[dict[str, str]]:
 
     A lock serializes concurrent commands, so that none undoes another's revocation.
     """
+    import fcntl  # absent on Windows
+
     folder = os.open(file.resolve().parent, os.O_RDONLY)
     try:
         fcntl.flock(folder, fcntl.LOCK_EX)

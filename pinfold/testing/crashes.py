@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import fcntl
 import os
 import platform
 import signal
@@ -55,6 +54,8 @@ def list_writable_files() -> dict[tuple[int, int], bool]:
 
     The keys are `(descriptor, inode)`.
     """
+    import fcntl  # absent on Windows
+
     files = {}
     for descriptor in [int(path.name) for path in Path("/proc/self/fd").glob("*")]:
         with suppress(OSError):
