@@ -231,11 +231,15 @@ def format_api_directives(*names: str) -> Blocks:
 def generate_testing_page() -> Blocks:
     """Yield testing.md, the reference of the backend interfaces and conformance suites."""
     yield "# Backend and testing API"
-    yield "The interfaces and conformance test suites for [custom backends](../backends.md)."
+    yield (
+        "The interfaces and conformance test suites for [custom backends](../backends.md) "
+        "and [embeddings](../embedding.md#testing-your-host)."
+    )
     yield from format_api_directives(
         "backends.base.MetadataStore", "backends.tier.ByteTier", "backends.tier.FolderTier"
     )
     yield from ("::: pinfold.testing.stores.StoreKit", "::: pinfold.testing")
+    yield "::: pinfold.verify.history.record.Recorder"
     yield from (
         f"::: pinfold.testing.chaos.cluster.{name}" for name in ("ChaosCluster", "InjectedFault")
     )
@@ -244,9 +248,19 @@ def generate_testing_page() -> Blocks:
 def generate_core_page() -> Blocks:
     """Yield core.md, the reference of the state machines and their messages."""
     yield "# Core API"
-    yield "The state machines and their messages, for [embedding](../embedding.md)."
+    yield "The endpoints, the state machines and their messages, for [embedding](../embedding.md)."
     yield "Cited sections are in the [protocol specification](../../specs/protocol.md)."
-    machines = ("driver", "directory.Directory", "node.Node", "client.Client", "client.calls")
+    machines = (
+        "driver",
+        "directory.Directory",
+        "directory.state.DirectoryConfig",
+        "node.Node",
+        "node.state.NodeConfig",
+        "node.state.TierRoom",
+        "client.Client",
+        "client.calls",
+        "audit",
+    )
     vocabulary = (
         "ids",
         "commands",
@@ -259,7 +273,7 @@ def generate_core_page() -> Blocks:
         "errors",
     )
     yield from format_api_directives(
-        "embedded", *(f"core.{name}" for name in machines + vocabulary)
+        "embed", "embedded", *(f"core.{name}" for name in machines + vocabulary)
     )
 
 

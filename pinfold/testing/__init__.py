@@ -13,12 +13,13 @@ import sys
 from typing import TYPE_CHECKING
 
 # Without assertion rewriting, a failed assertion in the tier suite does not show its values.
-if "pytest" in sys.modules:
+if sys.modules.get("pytest"):
     sys.modules["pytest"].register_assert_rewrite(f"{__name__}.tiers")
 
 from pinfold.backends.metadata.memory import Fault, MemoryStore
 from pinfold.backends.tiers.memory_tier import MemoryTier, PhantomTier
 from pinfold.testing.disk import CrashImage, RecordingFiles, crash_images
+from pinfold.testing.embedding import CommitFault, EmbeddingSuite
 from pinfold.testing.faulty_stores import BAD_STORES, BadStore, MemoryStoreKit
 from pinfold.testing.faulty_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
 from pinfold.testing.records import KIT_SCHEMA
@@ -52,7 +53,9 @@ __all__ = [
     "KIT_SCHEMA",
     "BadStore",
     "BadTier",
+    "CommitFault",
     "CrashImage",
+    "EmbeddingSuite",
     "Fault",
     "FileTierConformance",
     "FolderTierConformance",

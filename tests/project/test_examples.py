@@ -13,25 +13,9 @@ import pytest
 from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.backends.tiers.ssd import open_node_disk
 from pinfold.core.directory.policy.policies import POLICIES, score_by_recency
-from pinfold.core.directory.state import RECORD_TYPES
-from pinfold.core.events import Tick
 from pinfold.core.ids import Key, Layout
 
 ROOT = Path(__file__).resolve().parents[2]
-
-
-def test_embedding_example_keeps_every_invariant() -> None:
-    result = subprocess.run(
-        [sys.executable, "examples/embed.py"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert result.returncode == 0, result.stderr
-    assert result.stdout.splitlines()[-1] == "1 group in the store, 0 holds: every invariant holds"
-    assert "evict: Pinned" in result.stdout
 
 
 def test_first_client_example_runs() -> None:
@@ -65,40 +49,6 @@ def test_client_example_gets_cache_hit_on_its_second_run(tmp_path: Path) -> None
         for _ in range(2)
     ]
     assert outputs == ["computes\n", ""]
-
-
-class OneTickWire:
-    """A fake transport that delivers one `Tick`.
-
-    The example also uses this object as its loop condition, which is true only once.
-    """
-
-    def __init__(self) -> None:
-        self.left = 1
-
-    def __bool__(self) -> bool:
-        self.left -= 1
-        return self.left >= 0
-
-    def receive(self) -> list[Tick]:
-        return [Tick()]
-
-
-def test_embedding_example_starts_from_empty_or_used_store() -> None:
-    text = (ROOT / "docs" / "embedding.md").read_text(encoding="utf-8")
-    program = text.partition("```python\n")[2].partition("```")[0]
-    store = MemoryStore(RECORD_TYPES)
-    for term in (1, 2):
-        store.reopen()
-        wire = OneTickWire()
-        names: dict[str, Any] = {
-            "my_store": store,
-            "my_wire": wire,
-            "serving": wire,
-            "now": lambda: 1_000,
-        }
-        exec(program, names)  # noqa: S102  # trusted code from the docs
-        assert store.term == store.load()["meta"]["meta"].term == term
 
 
 def test_backends_page_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,14 +1,19 @@
-"""The sdist and the wheel match the source tree, and a bare installation needs only attrs."""
+"""The sdist and the wheel match the source tree, and work without any extra."""
 
+import inspect
 import os
+import pkgutil
 import re
 import shutil
 import subprocess
 import sys
 import tarfile
 import tomllib
+import venv
 import zipfile
+from importlib import metadata
 from pathlib import Path
+from typing import NewType
 
 import attr
 import attrs
@@ -16,9 +21,11 @@ import pytest
 
 import pinfold
 from pinfold.cli import EXTRAS
+from tests.support.embed_hosts import read_guide_programs
 
 ROOT = Path(__file__).resolve().parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+BARE_ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
 LINKS = {path.name: os.readlink(path) for path in (ROOT / "pinfold").iterdir() if path.is_symlink()}
 
 
@@ -174,6 +181,118 @@ def test_wheel_core_imports_with_only_attrs(wheel: Path, tmp_path: Path) -> None
         check=False,
     )
     assert run.returncode == 0, run.stderr
+
+
+@pytest.fixture(name="bare_python", scope="module")
+def bare_python_fixture(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The Python of a new environment with the wheel and only its required dependencies."""
+    folder = tmp_path_factory.mktemp("bare")
+    venv.create(folder, symlinks=True)
+    python = folder / "bin" / "python"
+    install = ["--python", str(python), "install", "--no-index", "--no-deps", "--no-compile"]
+    subprocess.run([sys.executable, "-m", "pip", *install, wheel], check=True, env=BARE_ENVIRONMENT)
+    required = [re.split("[<>=]", line)[0] for line in PYPROJECT["project"]["dependencies"]]
+    link_distributions(next(folder.glob("lib/*/site-packages")), *required)
+    return python
+
+
+def link_distributions(folder: Path, *names: str) -> None:
+    """Make installed distributions importable from `folder`, without a download."""
+    for distribution in map(metadata.distribution, names):
+        for top in {file.parts[0] for file in distribution.files or ()} - {"..", "__pycache__"}:
+            (folder / top).symlink_to(str(distribution.locate_file(top)))
+        for line in distribution.requires or ():
+            if ";" not in line:
+                link_distributions(folder, re.split("[ <>=]", line)[0])
+
+
+def run_program(python: Path, file: Path) -> str:
+    run = subprocess.run(
+        [python, file],
+        cwd=file.parent,
+        env=BARE_ENVIRONMENT,
+        capture_output=True,
+        text=True,
+        timeout=250,
+        check=False,
+    )
+    assert run.returncode == 0, run.stderr
+    return run.stdout
+
+
+def test_guides_block_manager_has_60_formatted_lines_and_six_names(tmp_path: Path) -> None:
+    programs = read_guide_programs()
+    ruff = [sys.executable, "-m", "ruff", "format", "--config", ROOT / "pyproject.toml", "-"]
+    formatted = subprocess.check_output(ruff, input=programs["manager.py"], text=True, cwd=tmp_path)
+    assert formatted == programs["manager.py"]
+    assert len(formatted.splitlines()) <= 60
+    (names,) = re.findall(r"^(?:from|import) pinfold(.*)", formatted, re.MULTILINE)
+    assert re.fullmatch(r"\.embed import \w+(, \w+){5}", names)
+    assert "pinfold" not in programs["plumbing.py"]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("name", read_guide_programs())
+def test_embedding_guide_runs_from_the_wheel(name: str, bare_python: Path, tmp_path: Path) -> None:
+    """`manager.py` is the block manager, and `check_manager.py` runs the suite on it."""
+    for file, program in read_guide_programs().items():
+        (tmp_path / file).write_text(program)
+    run_program(bare_python, tmp_path / name)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_embedding_example_runs_from_the_wheel(bare_python: Path, tmp_path: Path) -> None:
+    link_distributions(tmp_path, "numpy")
+    assert run_program(bare_python, Path(shutil.copy(ROOT / "examples/embed.py", tmp_path))) == (
+        "stored 4 chunks of 2 MiB on w1\n"
+        "moved 3 chunks to w2, and pinned the first\n"
+        "killed and restarted w1\n"
+        "killed and restarted directory\n"
+        "loaded 3 chunks; the last one was lost with w1\n"
+        "the pin survived: evict was refused with Pinned\n"
+        "unpinned and evicted\n"
+    )
+
+
+def list_reference_examples() -> set[str]:
+    """Return the programs in the docstrings that the reference shows."""
+    shown = [getattr(pinfold, name) for name in pinfold.__all__]
+    for page in (ROOT / "docs" / "reference").glob("*.md"):
+        for name in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE):
+            shown.append(entry := pkgutil.resolve_name(name))
+            shown += [
+                value
+                for member, value in vars(entry).items()
+                if member in getattr(entry, "__all__", ())
+                or (inspect.isclass(value) and value.__module__ == name)
+            ]
+    shown += [
+        value
+        for entry in shown
+        if inspect.isclass(entry)
+        for value in vars(entry).values()
+        if inspect.isroutine(value)
+    ]
+    own = [each for each in shown if "pinfold" in getattr(inspect.getmodule(each), "__name__", "")]
+    text = "\n\n".join(
+        inspect.cleandoc(each.__doc__ or "") for each in own if not isinstance(each, NewType)
+    )
+    examples = set(re.findall(r"```python\n(.*?)```", text, re.DOTALL))
+    prose = re.sub(r"```.*?```", "", text, flags=re.DOTALL)
+    assert re.findall(r"\n\n {4}.*[(=].*", prose) == [], "make it a program in a `python` block"
+    return examples
+
+
+@pytest.mark.slow
+def test_reference_examples_run_from_the_wheel(bare_python: Path, tmp_path: Path) -> None:
+    link_distributions(tmp_path, "numpy", "lmdb", "xxhash", "pyzmq")  # for `LocalCache`
+    examples = list_reference_examples()
+    assert any("EmbeddedCluster" in example for example in examples)
+    for example in examples:
+        (tmp_path / "example.py").write_text(example)
+        run_program(bare_python, tmp_path / "example.py")
 
 
 def run_python(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:

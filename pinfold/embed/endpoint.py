@@ -1,0 +1,167 @@
+"""The base of the endpoints, their message encoding and their asyncio driver."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from inspect import isawaitable
+from typing import Any, Final
+
+from pinfold.backends.metadata.records import add_checksum, verify_checksum
+from pinfold.client.aio import _await_shielded
+from pinfold.core.driver import Driver
+from pinfold.core.errors import PeerError, WorldError
+from pinfold.loops import POLL_MS_MAX
+from pinfold.loops.logs import LEVELS, Log
+from pinfold.transport.base import MIB, BadBytes, Counters, Limits, Oversize, RequestTooLarge
+from pinfold.transport.codec import decode_message, encode_message
+
+DIRECTORY: Final = "directory"
+INBOX_MAX: Final = 65_536
+LIMITS: Final = Limits(head_bytes_max=256 * MIB, frame_bytes_max=256 * MIB, parcel_bytes=128 * MIB)
+"""With these limits, a payload of up to 128 MiB travels inside its envelope."""
+
+
+class EndpointStopped(WorldError):
+    """The endpoint has stopped for good. Replace it with a new one."""
+
+
+def encode(message: Any, source: str, target: str) -> bytes:
+    """Encode a message with its payload, and a checksum that also covers `target`."""
+    with suppress(Oversize):
+        frame, *payload = encode_message(message, source, limits=LIMITS)
+        if not payload:
+            return add_checksum(target.encode(), bytes(frame))
+    raise RequestTooLarge("a message exceeds 128 MiB: use smaller blocks")
+
+
+def decode(data: bytes, target: str) -> tuple[str, Any]:
+    """Return the source and the message. Raises `PeerError` for damaged or misdirected bytes."""
+    frame = verify_checksum(target.encode(), data)
+    if frame is None:
+        raise BadBytes(f"the message is damaged, or not for {target}")
+    return decode_message([frame], limits=LIMITS)
+
+
+class _Mailbox:
+    """The transport, host and log stream of an event loop. It never waits."""
+
+    stop_reason = ""
+    fds = ready_fds = ()
+
+    def __init__(self, address: str, clock_ms: Callable[[], int]) -> None:
+        self.address, self.counters = address, Counters()
+        self.clock_us = lambda: clock_ms() * 1_000
+        self.inbox: deque[tuple[str, Any]] = deque(maxlen=INBOX_MAX)
+        self.outbox: list[tuple[str, bytes]] = []
+
+    def send(self, target: str, message: Any) -> None:
+        self.outbox.append((target, encode(message, self.address, target)))
+
+    def poll(self, *_: object) -> list[tuple[str, Any]]:
+        return [self.inbox.popleft() for _ in range(len(self.inbox))]
+
+    def write(self, line: str) -> None:
+        logging.getLogger("pinfold.embed").warning(line.rstrip())
+
+    def _do_nothing(self, *_: object) -> tuple[()]:
+        return ()
+
+    unreachable = take_problems = on_readable = wake = flush = close = _do_nothing
+
+
+class Endpoint:
+    """A state machine that takes bytes and returns bytes. `address` is its name in messages."""
+
+    stopped = ""
+    """Why the endpoint has stopped, or "" while it runs."""
+    _has_failed = _may_block = False
+    _loop: Any = None
+    _mailbox: Any
+
+    def __init__(self, address: str, clock_ms: Callable[[], int]) -> None:
+        self.address, self._clock_ms = address, clock_ms
+        self._mailbox = _Mailbox(address, clock_ms)
+        self._log = Log(address, LEVELS["warning"], stream=self._mailbox)
+
+    @property
+    def driver(self) -> Driver:
+        """The driver of the state machine, for recording and audits."""
+        driver: Driver = self._loop.driver
+        return driver
+
+    @property
+    def wait_ms(self) -> int:
+        """The time until `step` is due, unless input arrives first."""
+        is_busy = self._mailbox.inbox or self._mailbox.outbox or self._loop is None
+        due = 0 if is_busy else self._loop.next_wakeup_ms
+        return POLL_MS_MAX if due is None else max(0, due - self._clock_ms())
+
+    def receive(self, data: bytes) -> None:
+        """Queue one message, from any thread. Invalid bytes are logged and dropped."""
+        if self._has_failed:
+            raise EndpointStopped(self.stopped)
+        try:
+            self._mailbox.inbox.append(decode(data, self.address))
+        except PeerError as error:
+            self._log.warn_rate_limited(type(error).__name__, "dropped a message", why=error)
+        self._mailbox.wake()
+
+    def step(self) -> list[tuple[str, bytes]]:
+        """Process the input and timers, commit, and return the `(address, data)` pairs to send."""
+        if self.stopped:
+            raise EndpointStopped(self.stopped)
+        try:
+            self._run_once()
+        except BaseException as error:
+            self._has_failed = True
+            self._stop(
+                f"{self.address} stopped after {error!r}: fix that and create a new endpoint"
+            )
+            if isinstance(error, Exception):
+                raise EndpointStopped(self.stopped, definite=False) from error
+            raise
+        messages: list[tuple[str, bytes]] = self._mailbox.outbox
+        self._mailbox.outbox = []
+        return messages
+
+    def _run_once(self) -> None:
+        if self._loop.run_once() is not None:
+            self._stop()
+
+    def _stop(self, reason: str = "") -> None:
+        self.stopped = self.stopped or reason or f"{self.address} is closed: create a new endpoint"
+        self._mailbox.wake = self._mailbox.close
+
+
+async def serve(endpoint: Endpoint, send: Callable[[str, bytes], object]) -> None:
+    """Run `endpoint` until it is closed or this task is cancelled. Raises `EndpointStopped`.
+
+    `send(address, data)` may be asynchronous. An `OSError` from it counts as a lost message. A
+    directory runs in a thread, and cancellation waits for its commit.
+    """
+    loop, woken, thread = asyncio.get_running_loop(), asyncio.Event(), ThreadPoolExecutor(1)
+    endpoint._mailbox.wake = lambda: loop.call_soon_threadsafe(woken.set)
+    try:
+        while True:
+            woken.clear()
+            if endpoint._may_block:
+                messages = await _await_shielded(loop.run_in_executor(thread, endpoint.step))
+            else:
+                messages = endpoint.step()
+            for address, data in messages:
+                with suppress(OSError):
+                    if isawaitable(sent := send(address, data)):
+                        await sent
+            if endpoint.stopped:
+                return
+            timer = loop.call_later(endpoint.wait_ms / 1_000, woken.set)
+            await woken.wait()
+            timer.cancel()
+    finally:
+        endpoint._stop()
+        thread.shutdown(wait=False)

@@ -1,0 +1,175 @@
+"""The directory and node endpoints, with adapters for the host's store and memory."""
+
+from __future__ import annotations
+
+import time
+import uuid
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from pinfold.backends.base import StoreIdentity
+from pinfold.backends.metadata.records import RecordCodec
+from pinfold.backends.tier import as_byte_view
+from pinfold.backends.tiers.executor import InlineExecutor
+from pinfold.backends.tiers.slab import Pieces, locate_blocks
+from pinfold.backends.tiers.volatile import VolatileTier
+from pinfold.client.loop import clock_ms
+from pinfold.core.commands import Spec
+from pinfold.core.directory import Directory
+from pinfold.core.directory.recovery.restoration import starting_revision_for_time
+from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryConfig
+from pinfold.core.driver import Outcome
+from pinfold.core.effects import Instance, Write
+from pinfold.core.errors import WorldError
+from pinfold.core.ids import SLOT_BYTES, NodeName, Peer, Tier
+from pinfold.core.node import Node
+from pinfold.core.node.state import NodeConfig, TierRoom
+from pinfold.embed.endpoint import DIRECTORY, Endpoint
+from pinfold.loops.directory import DirectoryLoop, Limits, ShardIdentity
+from pinfold.loops.node import NodeLoop
+
+
+class DictStore(dict[bytes, bytes]):
+    """A key-value store in memory."""
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Set each key, or delete it if its value is None."""
+        for key, value in rows.items():
+            if value is None:
+                self.pop(key, None)
+            else:
+                self[key] = value
+
+
+class _RecordStore:
+    """The host's key-value store as a metadata store. The host ensures that it has one writer."""
+
+    identity = StoreIdentity("embedded", medium="embedded")
+    term = 0
+
+    def __init__(self, store: Any) -> None:
+        self._store, self._codec = store, RecordCodec(RECORD_TYPES, versions=FORMAT)
+
+    def fence(self, term: int) -> None:
+        self.term = term
+
+    def load(self) -> dict[str, dict[Any, Any]]:
+        tables: dict[str, dict[Any, Any]] = {}
+        for table, key, record in self._codec.decode(sorted(self._store.items())):
+            tables.setdefault(table, {})[key] = record
+        return tables
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        rows = {}
+        for table, name, record in writes:
+            key = self._codec.encode_key(table, name)
+            rows[key] = None if record is None else self._codec.encode_value(key, table, record)
+        self._store.write(rows)
+        return Outcome.DONE
+
+
+class DirectoryEndpoint(Endpoint):
+    """The directory, at the address "directory".
+
+    `store` has `items()`, and a `write` like `DictStore`'s that is atomic and durable or raises.
+    Without a store, or with an empty one, the metadata is rebuilt from the nodes.
+    """
+
+    _may_block = True
+
+    def __init__(
+        self,
+        store: Any = None,
+        config: DirectoryConfig | None = None,
+        *,
+        clock_ms: Callable[[], int] = clock_ms,
+    ) -> None:
+        super().__init__(DIRECTORY, clock_ms)
+        self._config = config or DirectoryConfig()
+        self._store = DictStore() if store is None else store
+
+    def _start(self) -> None:
+        records: Any = _RecordStore(self._store)
+        floor, config, mailbox = (
+            starting_revision_for_time(time.time_ns()),
+            self._config,
+            self._mailbox,
+        )
+        if not any(self._store.items()):
+            records.commit(Directory(config, Directory.blank("embedded")).restore(0, floor).persist)
+        shard, limits = ShardIdentity(floor=lambda: floor), Limits(restarts_max=0)
+        self._loop = DirectoryLoop(
+            config, mailbox, mailbox, lambda: records, self._log, identity=shard, limits=limits
+        )
+        self._loop.start(records)
+
+    def _run_once(self) -> None:
+        if self._loop is None:  # not in the constructor, which must not wait for the store
+            self._start()
+        if self._loop.run_once() is not None:
+            is_stale = self._loop.machine.state.halted
+            raise WorldError("the store lost writes: empty it" if is_stale else "a commit failed")
+
+
+class _PoolTier(VolatileTier):
+    """A memory tier in the host's buffer."""
+
+    def __init__(self, pool: memoryview) -> None:
+        super().__init__()
+        self._pool = pool
+        self._pieces: dict[Any, tuple[Pieces, ...]] = {}
+
+    def _reserve_space(self, instance: Instance, spec: Spec) -> None:
+        self._pieces[instance.slots, instance.copy] = locate_blocks(instance, spec)
+
+    def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
+        for start, end in self._pieces[instance.slots, instance.copy][block]:
+            self._pool[start:end], view = view[: end - start], view[end - start :]
+
+    def _view_block(self, instance: Instance, block: int, size: int) -> bytes:
+        pieces = self._pieces[instance.slots, instance.copy][block]
+        return b"".join([self._pool[start:end] for start, end in pieces])
+
+    def _free_blocks(self, instance: Instance, spec: Spec) -> None:
+        del self._pieces[instance.slots, instance.copy]
+
+
+class NodeEndpoint(Endpoint):
+    """A node, at the address `name`. It starts empty and keeps its blocks in `pool`.
+
+    `pool` is a contiguous writable buffer, such as a NumPy array, a `bytearray` or an `mmap`.
+    """
+
+    _storage_io: Any
+
+    def __init__(self, name: str, pool: Any, *, clock_ms: Callable[[], int] = clock_ms) -> None:
+        super().__init__(name, clock_ms)
+        view = as_byte_view(pool)
+        if view.readonly or len(view) < SLOT_BYTES:
+            raise ValueError(f"the pool must be writable and have at least {SLOT_BYTES} bytes")
+        if name == DIRECTORY or not 0 < len(name.encode()) < 256:
+            raise ValueError(f"a node's name has 1 to 255 bytes and is not {DIRECTORY!r}: {name!r}")
+        tiers = (TierRoom(Tier.DRAM, len(view) // SLOT_BYTES),)
+        config = NodeConfig(NodeName(name), Peer(name), (Peer(DIRECTORY),), tiers, group_slots=0)
+        self._storage_io = InlineExecutor({Tier.DRAM: _PoolTier(view)})
+        self._storage_io.fileno = int  # the mailbox ignores descriptors
+        self._loop = NodeLoop(
+            Node(config, uuid.uuid4().hex),
+            self._mailbox,
+            self._mailbox,
+            self._storage_io,
+            self._log,
+            folders={},
+            found=deque(),
+            retry_unreadable=list.clear,
+        )
+        self._loop.start()
+
+    @property
+    def wait_ms(self) -> int:
+        return 0 if self._storage_io.pending else super().wait_ms
+
+    def _run_once(self) -> None:
+        if self._loop.run_once() is not None:
+            raise WorldError("another node has this name")

@@ -1,0 +1,213 @@
+"""`EmbeddingSuite` passes correct hosts, and fails each kind of wrong one."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import subprocess
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pinfold.core.driver import Driver
+from pinfold.embed import DictStore, DirectoryEndpoint
+from pinfold.testing import CommitFault, EmbeddingSuite
+from tests.support.embed_hosts import ROOT, AsyncHost, HookedStore
+
+
+def run_suite(host: Any, **options: Any) -> None:
+    asyncio.run(EmbeddingSuite(host.start, host.kill, host.connect, **options).run())
+
+
+class WriteBehindHost(AsyncHost):
+    """Its store returns at once, and the host crashes if the real write fails later."""
+
+    def make_directory(self) -> Any:
+        loop, queue, host = asyncio.get_running_loop(), asyncio.Queue(), self
+
+        class Store(DictStore):
+            def write(self, rows: Any) -> None:
+                loop.call_soon_threadsafe(queue.put_nowait, rows)
+
+        async def write_later(directory: Any) -> None:
+            with suppress(OSError):
+                while not directory.stopped:
+                    await asyncio.to_thread(host.store.write, await queue.get())
+            directory._stop()
+
+        directory = DirectoryEndpoint(Store(self.store))
+        self.tasks["writer"] = asyncio.create_task(write_later(directory))
+        return directory
+
+
+class EarlySendHost(AsyncHost):
+    """Its driver sends a step's messages, and then commits."""
+
+    def make_directory(self) -> Any:
+        loop, directory = asyncio.get_running_loop(), super().make_directory()
+
+        def deliver(address: str, data: bytes) -> None:
+            with suppress(OSError):
+                self.send(address, data)
+
+        def commit(writes: Any) -> None:
+            while directory._mailbox.outbox:
+                loop.call_soon_threadsafe(deliver, *directory._mailbox.outbox.pop(0))
+            Driver._commit_writes(directory.driver, writes)
+
+        def flush() -> None:
+            steps, directory.driver._buffered = directory.driver._buffered, []
+            for ready in steps:
+                directory.driver._emit_outputs(ready.send, ready.transfer, ready.reply)
+            commit([write for ready in steps for write in ready.persist])
+
+        directory._start()
+        directory.driver.flush = flush
+        return directory
+
+
+class SwallowingHost(AsyncHost):
+    """Its store ignores a failed write."""
+
+    class Store(HookedStore):
+        def write(self, rows: Any) -> None:
+            with suppress(OSError):
+                super().write(rows)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.store = self.Store()
+
+
+class CarryOnHost(AsyncHost):
+    """It drops the outputs of a failed commit, but keeps the state machine."""
+
+    def make_directory(self) -> Any:
+        directory = super().make_directory()
+
+        def flush() -> None:
+            with suppress(OSError):
+                Driver.flush(directory.driver)
+            directory.driver._failure = ""
+
+        directory._start()
+        directory.driver.flush = flush
+        return directory
+
+
+@pytest.mark.parametrize("host", [WriteBehindHost, EarlySendHost, SwallowingHost, CarryOnHost])
+def test_suite_fails_host_that_acknowledges_an_unstored_pin(host: Any) -> None:
+    with pytest.raises(AssertionError, match="DUR-1: a pin was acknowledged"):
+        run_suite(host())
+
+
+def test_suite_fails_host_that_returns_a_flipped_bit() -> None:
+    async def get(client: Any, key: Any) -> list[bytes]:
+        *blocks, last = (await client.get_cache(key)).data
+        return [*blocks, last[:-1] + bytes([last[-1] ^ 1])]
+
+    with pytest.raises(AssertionError, match="BYTES-1"):
+        run_suite(AsyncHost(), get=get)
+
+
+@pytest.mark.slow
+def test_suite_fails_host_whose_reads_share_a_buffer() -> None:
+    buffer = bytearray(1 << 20)
+
+    async def get(client: Any, key: Any) -> Any:
+        return (await client.get_into(key, buffer)).data
+
+    with pytest.raises(AssertionError, match="BYTES-1"):
+        run_suite(AsyncHost(), get=get, durable=False)
+
+
+def test_suite_fails_host_that_does_not_restart() -> None:
+    async def restart(name: str, fault: CommitFault) -> None:
+        return None
+
+    host = AsyncHost()
+    connect = partial(host.connect, timeout_ms=500)
+    suite = EmbeddingSuite(host.start, host.kill, connect, restart, durable=False, timeout_ms=1_000)
+    with pytest.raises(AssertionError, match="LIVE-1"):
+        asyncio.run(suite.run())
+
+
+@pytest.mark.slow
+def test_final_audit_finds_a_leaked_hold() -> None:
+    async def get(client: Any, key: Any) -> Any:
+        await client.ref(key)
+        return (await client.get_cache(key)).data
+
+    with pytest.raises(AssertionError, match="leaked holds"):
+        run_suite(AsyncHost(), get=get, durable=False, timeout_ms=15_000)
+
+
+@pytest.mark.slow
+def test_suite_passes_host_without_a_store() -> None:
+    host = AsyncHost()
+    host.store = None
+    run_suite(host, durable=False)
+
+
+@pytest.mark.slow
+def test_suite_passes_host_that_restarts_its_directory_by_itself() -> None:
+    class SupervisingHost(AsyncHost):
+        def launch(self, endpoint: Any) -> Any:
+            def restart_if_failed(task: asyncio.Task[None]) -> None:
+                if not task.cancelled() and task.exception() and self.tasks["directory"] is task:
+                    self.launch(self.make_directory())
+
+            super().launch(endpoint)
+            self.tasks[endpoint.address].add_done_callback(restart_if_failed)
+            return endpoint
+
+    run_suite(SupervisingHost())
+
+
+DIRECTORY_PROCESS = """
+import asyncio, sys, tempfile
+from embed import DirectoryEndpoint, Host, SqliteStore, run_endpoint
+from pinfold.testing import CommitFault, EmbeddingSuite
+
+class ProcessHost(Host):
+    async def start(self, name, fault):
+        if name != "directory":
+            return await super().start(name)
+        self.directory = await asyncio.create_subprocess_exec(
+            sys.executable, __file__, self.folder, fault.folder
+        )
+
+    async def kill(self, name):
+        if name != "directory":
+            return await super().kill(name)
+        if self.directory.returncode is None:
+            self.directory.kill()
+        await self.directory.wait()
+
+if __name__ == "__main__" and sys.argv[1:]:
+    store = SqliteStore(f"{sys.argv[1]}/meta.db", CommitFault(sys.argv[2]))
+    asyncio.run(run_endpoint(DirectoryEndpoint(store), sys.argv[1]))
+elif __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder:
+        host = ProcessHost(folder)
+        asyncio.run(EmbeddingSuite(host.start, host.kill, host.connect).run())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_suite_passes_host_with_a_process_for_each_server(tmp_path: Path) -> None:
+    (tmp_path / "embed.py").write_text((ROOT / "examples" / "embed.py").read_text())
+    (tmp_path / "host.py").write_text(DIRECTORY_PROCESS)
+    command = [sys.executable, tmp_path / "host.py"]
+    run = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
+    assert run.returncode == 0, run.stderr
+    assert "injected commit failure" in run.stderr
+
+
+def test_commit_fault_can_be_pickled() -> None:
+    assert pickle.loads(pickle.dumps(CommitFault("a"))) == CommitFault("a")  # noqa: S301
