@@ -12,10 +12,24 @@ import attrs
 from pinfold.core.errors import REFUSALS
 
 RECORDED = Path(__file__).with_name("public_defaults.txt")
-MODULES = (
-    "answers client.calls client.pacing client.state commands directory.policy.policies "
-    "directory.state effects errors events ids limits node.state orders reports requests"
-).split()
+MODULES = [
+    "answers",
+    "client.calls",
+    "client.pacing",
+    "client.state",
+    "commands",
+    "directory.policy.policies",
+    "directory.state",
+    "effects",
+    "errors",
+    "events",
+    "ids",
+    "limits",
+    "node.state",
+    "orders",
+    "reports",
+    "requests",
+]
 STATE_MODULES = {"client.state", "client.pacing", "directory.state", "node.state"}
 """Of these, only the configurations and stored records are public."""
 
