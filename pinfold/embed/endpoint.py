@@ -122,6 +122,7 @@ class Endpoint:
             self._stop(
                 f"{self.address} stopped after {error!r}: fix that and create a new endpoint"
             )
+            self._log.error("stopped", reason=repr(error))
             if isinstance(error, Exception):
                 raise EndpointStopped(self.stopped, definite=False) from error
             raise

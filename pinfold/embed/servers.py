@@ -6,6 +6,7 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from inspect import iscoroutinefunction
 from typing import Any
 
 from pinfold.backends.base import StoreIdentity
@@ -88,14 +89,13 @@ class DirectoryEndpoint(Endpoint):
         super().__init__(DIRECTORY, clock_ms)
         self._config = config or DirectoryConfig()
         self._store = DictStore() if store is None else store
+        if iscoroutinefunction(self._store.write):
+            raise TypeError("`store.write` must block until the rows are durable, not be async")
 
     def _start(self) -> None:
         records: Any = _RecordStore(self._store)
-        floor, config, mailbox = (
-            starting_revision_for_time(time.time_ns()),
-            self._config,
-            self._mailbox,
-        )
+        config, mailbox = self._config, self._mailbox
+        floor = starting_revision_for_time(time.time_ns())
         if not any(self._store.items()):
             records.commit(Directory(config, Directory.blank("embedded")).restore(0, floor).persist)
         shard, limits = ShardIdentity(floor=lambda: floor), Limits(restarts_max=0)

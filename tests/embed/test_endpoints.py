@@ -17,6 +17,7 @@ from pinfold.embed import (
     CallFailed,
     ClientEndpoint,
     DictStore,
+    DirectoryEndpoint,
     EndpointStopped,
     NodeEndpoint,
     decode,
@@ -198,6 +199,15 @@ def test_directory_drops_a_message_sent_for_another_peer() -> None:
 def test_node_rejects_an_unusable_name_or_pool(name: str, pool: Any, error: str) -> None:
     with pytest.raises(Exception, match=error):
         NodeEndpoint(name, pool)
+
+
+def test_directory_rejects_a_store_whose_writes_it_cannot_wait_for() -> None:
+    class AsyncStore(DictStore):
+        async def write(self, rows: Any) -> None:
+            super().write(rows)
+
+    with pytest.raises(TypeError, match="must block"):
+        DirectoryEndpoint(AsyncStore())
 
 
 def test_client_rejects_an_unknown_setting() -> None:

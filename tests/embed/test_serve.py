@@ -86,13 +86,14 @@ def test_first_commit_runs_outside_the_event_loops_thread() -> None:
     asyncio.run(run())
 
 
-def test_serve_raises_after_a_failed_commit() -> None:
+def test_serve_raises_after_a_failed_commit(caplog: pytest.LogCaptureFixture) -> None:
     async def run() -> None:
         host = AsyncHost()
         host.store.before_write = lambda: 1 / 0
         await host.start("directory")
         with pytest.raises(EndpointStopped, match="ZeroDivisionError"):
             await host.tasks["directory"]
+        assert "directory: stopped" in caplog.text  # even a host that never awaits the task
 
     asyncio.run(run())
 
