@@ -79,10 +79,7 @@ class SqliteStore(MetadataStore):
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
         self._check_usable()
-        rows = {}
-        for table, name, record in writes:
-            key = self._codec.encode_key(table, name)
-            rows[key] = None if record is None else self._codec.encode_value(key, table, record)
+        rows = self._codec.encode_writes(writes)
         outcome = Outcome.NOT_DONE
         try:
             with self.transaction():

@@ -168,12 +168,7 @@ class EtcdStore(MetadataStore):
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
         self._check_usable()
-        codec, etcd = self._codec, self.etcd
-        last = {codec.encode_key(table, key): (table, record) for table, key, record in writes}
-        changes = [
-            (key, None if each is None else codec.encode_value(key, table, each))
-            for key, (table, each) in last.items()
-        ]
+        changes, etcd = list(self._codec.encode_writes(writes).items()), self.etcd
         if not changes:
             return Outcome.DONE
         parts = journal.encode_commit(self._head + 1, changes)

@@ -36,7 +36,6 @@ from pinfold.backends.base import (
 )
 from pinfold.backends.locks import WriterLock
 from pinfold.backends.metadata.lmdb_database import (
-    Batch,
     Database,
     Overtaken,
     check_data_file,
@@ -236,7 +235,7 @@ class LmdbStore(MetadataStore):
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
         self._database.check(writing=True)
-        batch = self._encode_writes(writes)
+        batch = self._codec.encode_writes(writes)
         if not batch:
             return Outcome.DONE
         outcome = Outcome.NOT_DONE
@@ -342,17 +341,6 @@ class LmdbStore(MetadataStore):
 
     def _scan_entries(self) -> Iterator[tuple[bytes, bytes]]:
         return iter_entries_with_journal_applied(chain.from_iterable(self._database.batches()))
-
-    def _encode_writes(self, writes: Sequence[Write]) -> Batch:
-        """Encode the last write to each key as a batch."""
-        codec = self._codec
-        last: dict[bytes, tuple[str, Any]] = {
-            codec.encode_key(table, key): (table, record) for table, key, record in writes
-        }
-        return {
-            key: None if record is None else codec.encode_value(key, table, record)
-            for key, (table, record) in last.items()
-        }
 
 
 def _encode_term(term: int) -> bytes:

@@ -22,6 +22,7 @@ from pinfold.backends.metadata.validation import (
 )
 from pinfold.core import plain
 from pinfold.core.directory.state import RECORD_TYPES
+from pinfold.core.effects import Write
 from pinfold.core.plain import Plain, PlainError
 
 try:
@@ -123,6 +124,14 @@ class RecordCodec:
                 f"a record of {table} takes {len(body)} bytes; the limit is {RECORD_BYTES_MAX}"
             )
         return add_checksum(key, body)
+
+    def encode_writes(self, writes: Iterable[Write]) -> dict[bytes, bytes | None]:
+        """Encode the last write to each key. A deletion has the value None. Raises StoreUnfit."""
+        last = {self.encode_key(table, key): (table, record) for table, key, record in writes}
+        return {
+            key: None if record is None else self.encode_value(key, table, record)
+            for key, (table, record) in last.items()
+        }
 
     def decode(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[str, Key, Any]]:
         """Yield `(table, key, record)` for each encoded key and value.

@@ -62,11 +62,7 @@ class _RecordStore:
         return tables
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
-        rows = {}
-        for table, name, record in writes:
-            key = self._codec.encode_key(table, name)
-            rows[key] = None if record is None else self._codec.encode_value(key, table, record)
-        self._store.write(rows)
+        self._store.write(self._codec.encode_writes(writes))
         return Outcome.DONE
 
 
