@@ -59,7 +59,7 @@ class EmbeddingSuite:
     connect: Callable[[], Awaitable[ClientEndpoint]]
     """Return a new client that is being served."""
     restart: Callable[[str, CommitFault], Awaitable[object]] | None = None
-    """Start a killed endpoint again, on the same store. The default is `start`."""
+    """Start a killed endpoint on the same store. The default is `start`."""
     get: Callable[[ClientEndpoint, Key], Awaitable[Sequence[Any]]] = _get_blocks
     """Return a group's blocks as the host's callers get them."""
     durable: bool = True
