@@ -124,3 +124,4 @@ def test_cluster_audit_collects_the_findings_of_all_nodes() -> None:
     assert summarize(findings) == [*stored, ("leaked_hold", "HOLD-2"), ("unsettled", "LIVE-1")]
     findings = audit_cluster(world.state, inventories, world.config, holds_expected=True)
     assert summarize(findings) == [*stored, ("unsettled", "LIVE-1")]
+    assert findings[1].what == f"{sealed} has 2 slots at n1, 1 in the record"

@@ -118,8 +118,10 @@ def test_violation_shows_the_record_and_its_pins() -> None:
     with pytest.raises(InvariantViolation) as caught:
         invariants.check_group(state, A)
     assert caught.value.story == (
-        f"group {A.hex()[:8]} LOCAL epoch 5 version 2 target {NO_COPY} source {NO_COPY} "
-        "reason NONE",
+        (
+            f"group {A.hex()[:8]} LOCAL epoch 5 version 2 target {NO_COPY} source {NO_COPY} "
+            "reason NONE"
+        ),
         "copy c0.5.0 AUTHORITATIVE absent at n1, pins 0",
         "copy c0.6.0 FREEING at n2, pins 3",
     )
@@ -305,11 +307,31 @@ def test_stored_responses_are_exactly_the_window(
     assert find_violation(check, state, CONFIG) == expected
 
 
-INDEXES = (
-    "group_of copies_at children first_child loading offloaded freeing claimed sorted_groups "
-    "sorted_copies unsettled routes timed writes moves unfreed ending coming leaving tenant_slots "
-    "tenant_records by_request by_block"
-).split()
+INDEXES = [
+    "group_of",
+    "copies_at",
+    "children",
+    "first_child",
+    "loading",
+    "offloaded",
+    "freeing",
+    "claimed",
+    "sorted_groups",
+    "sorted_copies",
+    "unsettled",
+    "routes",
+    "timed",
+    "writes",
+    "moves",
+    "unfreed",
+    "ending",
+    "coming",
+    "leaving",
+    "tenant_slots",
+    "tenant_records",
+    "by_request",
+    "by_block",
+]
 
 
 @pytest.mark.parametrize("name", INDEXES)
@@ -329,6 +351,14 @@ def test_soft_state_without_a_record_is_named(world: DirectoryHarness, name: str
     getattr(state, name)["stray"] = 1
     with pytest.raises(InvariantViolation, match=f"^DUR-1: {name} has an entry"):
         invariants.check_indexes(state, world.config)
+
+
+def test_route_to_an_absent_copy_is_a_violation() -> None:
+    world = DirectoryHarness(N1)
+    world.put("A")
+    world.state.copies[A] = (evolve(world.state.copies[A][0], absent=True),)
+    with pytest.raises(InvariantViolation, match="index routes differs"):
+        invariants.check_indexes(world.state, world.config)
 
 
 UNCHARGED = {"charged": {}, "tenant_slots": {}, "tenant_records": {}}

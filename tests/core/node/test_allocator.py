@@ -83,7 +83,7 @@ def test_bitmap_page_count_is_bounded() -> None:
 )
 def test_releasing_unallocated_slots_raises(back: Runs) -> None:
     slots, _ = allocate_or_fail(make_slot_pool(4), 2)
-    with pytest.raises(InvariantViolation, match="USE-1"):
+    with pytest.raises(InvariantViolation, match=r"^USE-1"):
         release_slots(slots, back)
 
 
@@ -93,7 +93,7 @@ def test_releasing_unallocated_slots_raises(back: Runs) -> None:
 def test_quarantining_unallocated_slots_raises(bad: Runs) -> None:
     """Otherwise a slot could be both free and quarantined, and later be released twice."""
     slots, _ = allocate_or_fail(make_slot_pool(4), 3)
-    with pytest.raises(InvariantViolation, match="USE-1"):
+    with pytest.raises(InvariantViolation, match=r"^USE-1"):
         quarantine_slots(slots, bad)
 
 
@@ -124,3 +124,41 @@ def test_allocated_slots_never_overlap(counts: list[int]) -> None:
         assert len(numbers) == len(set(numbers)) == slots.used
         free = make_bitmap([run for runs in owned for run in runs], slots.capacity)
         assert all(page & other == 0 for page, other in zip(slots.free_bitmap, free, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("capacity", "size"), [(0, 4_096), (2**24 - 1, 4_096), (2**24, 8_192), (2**25, 16_384)]
+)
+def test_page_size_doubles_to_keep_4096_pages(capacity: int, size: int) -> None:
+    assert slots_per_page(capacity) == size
+
+
+def test_new_pool_has_one_free_bit_per_slot() -> None:
+    page = 2**4_096 - 1
+    assert make_slot_pool(4_096) == SlotPool(4_096, (page,), 0, 0, 0)
+    assert make_slot_pool(8_195) == SlotPool(8_195, (page, page, 0b111), 0, 0, 0)
+
+
+def test_each_operation_changes_only_its_own_counters() -> None:
+    pool, runs = SlotPool(8, (0b11011010,), 3, 1, 2), ((1, 1), (3, 2), (6, 1))
+    allocated = SlotPool(8, (0b10000000,), 7, 1, 2)
+    quarantined = SlotPool(8, (0b10000000,), 7, 5, 2)
+    assert allocate_slots(pool, 0) == (pool, ())
+    assert allocate_slots(pool, 4) == (allocated, runs)
+    assert quarantine_slots(allocated, runs) == quarantined
+    assert release_slots(allocated, runs[::-1]) == lift_quarantine(quarantined, runs) == pool
+
+
+def test_range_across_pages_is_merged_only_with_the_last_range() -> None:
+    pool = SlotPool(4_099, (1 << 4_095 | 0b101, 0b111), 4_093)
+    assert allocate_slots(pool, 5) == (
+        SlotPool(4_099, (0, 0b100), 4_098),
+        ((0, 1), (2, 1), (4_095, 3)),
+    )
+    assert list(split_into_pages([(3, 6), (1, 1)], 4)) == [(0, 8), (1, 15), (2, 1), (0, 2)]
+
+
+@pytest.mark.parametrize("runs", [((-1, 1),), ((0, 0),), ((3, 2),), ((0, 2), (1, 1))])
+def test_invalid_range_is_rejected_even_in_a_full_pool(runs: Runs) -> None:
+    with pytest.raises(InvariantViolation, match=r"^USE-1: freed slots"):
+        release_slots(SlotPool(4, (0,), 4), runs)

@@ -221,6 +221,12 @@ def test_corrupted_node_state_violates_its_invariant(check: invariants.NodeCheck
             invariants.check_node(state, CONFIG)
 
 
+def test_empty_node_is_valid() -> None:
+    state = make_node_state(CONFIG)
+    invariants.check_node(state, CONFIG)
+    assert state == make_node_state(CONFIG)
+
+
 def test_every_node_check_has_a_corruption() -> None:
     checks = {check for checks in invariants.NODE_INVARIANTS.values() for check in checks}
     assert checks == set(CORRUPTIONS)
