@@ -232,14 +232,16 @@ def evict_to_fit(ctx: StepContext, node: NodeName, slots: int) -> None:
     )
     if excess <= 0:
         return
-    ctx.state.evicting_to_low[node] = True
-    ctx.request_tick(ctx.now)
     for count, rank in enumerate(ranking.iter_victims(ctx, node)):
         if missing <= 0 and (rank[0] != TAIL or count >= ctx.config.housekeeping_items):
             break
-        freed = _drop_victim(ctx, rank, node)
+        if not (freed := _drop_victim(ctx, rank, node)):
+            break
+        # Only after progress, because background work that waits for space calls this every tick.
+        ctx.state.evicting_to_low[node] = True
+        ctx.request_tick(ctx.now)
         excess, missing = excess - freed, missing - freed
-        if not freed or excess <= 0:
+        if excess <= 0:
             break
 
 

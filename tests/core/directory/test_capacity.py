@@ -7,6 +7,8 @@ import pytest
 from pinfold.core import commands as commands
 from pinfold.core import orders
 from pinfold.core.answers import Refused
+from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.policy import eviction
 from pinfold.core.directory.policy.policies import BUSY_INCOMING_COPIES
 from pinfold.core.ids import NodeName, Reason, Role, State
 from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, group_id_of, make_spec
@@ -451,3 +453,15 @@ def test_record_limit_eviction_skips_unreachable_node() -> None:
     world.expect_refusal(commands.Create(make_spec("I"), N2), "TooManyRecords")
     world.tick()
     assert list_evicted_group_names(world, "ABCDEFGH") == "F"
+
+
+def test_futile_eviction_requests_no_tick() -> None:
+    """Otherwise background work that waits for space would make the directory spin."""
+    world = DirectoryHarness(N1, capacity=2, high=1000, low=1000)
+    world.put("B")
+    world.pin("B")
+    world.tick()
+    ctx = StepContext(world.state, world.config, world.state.meta.clock_ms, revision=0)
+    eviction.evict_to_fit(ctx, N1, 2)
+    assert not any(world.state.evicting_to_low.values())
+    assert world.state.alarm_at > ctx.now
