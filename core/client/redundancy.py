@@ -78,7 +78,7 @@ def on_completion(
         cause = FAILURE_DETAILS.get(refusal.reason, refusal.detail)
         reported = evolve(refusal, detail=f"the group was stored, but not all its copies: {cause}")
         if refusal.reason in TEMPORARY_REASONS or (
-            can_restart_call(refusal) and record.hold is None
+            can_restart_call(refusal) and stored.value.hold is None
         ):
             pause_call(ctx, record, refusal.retry_after_ms, reported)
         else:

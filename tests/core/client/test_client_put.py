@@ -543,3 +543,14 @@ def test_begun_write_is_aborted_if_put_has_invalid_arguments() -> None:
     harness.call("x", evolve(PUT, begun=harness.replies["begin"].value), timeout_ms=-1)
     assert harness.failure_reason("x") == "BadRequest"
     expect_write_aborted(harness, pins=1)
+
+
+def test_put_with_copies_fails_if_its_pin_ends_with_the_session() -> None:
+    """The put used to pause and send a second `Replicate` while its first was still pending."""
+    harness, create = start_put(evolve(PUT, keep_pin=True, copies=2))
+    accept_create(harness, create)
+    acknowledge_write(harness)
+    notify_write_outcome(harness, create)
+    harness.refuse_command(harness.take_command(commands.Replicate), "SessionEnded")
+    assert harness.failure_reason("x") == "SessionEnded"
+    assert not harness.client.state.calls
