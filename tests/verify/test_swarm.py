@@ -79,13 +79,14 @@ def test_seeds_turn_every_action_and_feature_on_and_off() -> None:
     tables = [build_action_table_for_profile(seed, SWARM) for seed in seeds]
     used = [{name for name, _ in table} for table in tables]
     assert set.union(*used) == set(ACTIONS)
-    assert set.intersection(*used) == {"advance", "call"}
+    assert set.intersection(*used) == {"advance", "call", "signal"}
     operations = [{pools["operation"][0] for name, pools in t if name == "call"} for t in tables]
     assert set.union(*operations) == set(range(len(OPERATIONS)))
     assert set.intersection(*operations) == {OPERATIONS.index(calls.PutGroup)}
     shapes = [SWARM.make_shape(seed) for seed in seeds]
     for name, choices in swarm.FEATURES.items():
-        assert {getattr(shape, name) for shape in shapes} > set(choices), name
+        assert {getattr(shape, name) for shape in shapes} >= set(choices), name
+        assert len({getattr(shape, name) for shape in shapes}) > 1, name
     for machine, settings in swarm.SETTINGS.items():
         for name in settings:
             assert {name in shape.settings[machine] for shape in shapes} == {True, False}, name

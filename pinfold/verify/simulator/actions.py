@@ -88,28 +88,24 @@ def _select_hold(run: Run, client: int, hold_index: int) -> GrantedHold | None:
     return holds[hold_index % len(holds)] if holds else None
 
 
-def _submit_command(run: Run, client: int, body: Any, timeout: int = 2) -> None:
-    _submit_call(run, client, Do(body), timeout)
+def _submit_command(run: Run, client: int, body: Any) -> None:
+    _submit_call(run, client, Do(body))
 
 
 def _submit_call(run: Run, client: int, op: Any, timeout: int = 2) -> None:
-    if CLIENTS[client] in run.world.members:
-        run.submit_call(
-            CLIENTS[client], op, run.world.shape.scale_duration_ms(TIMEOUTS_MS[timeout])
-        )
+    run.submit_call(CLIENTS[client], op, run.scale_ms(TIMEOUTS_MS[timeout]))
 
 
 @set_action_name("put")
 def put_group(run: Run, client: int, group: int, place: int, flag: int, timeout: int) -> None:
-    if CLIENTS[client] in run.world.members:
-        place = place if _select_location(run, place) != STORE else 0
-        run.submit_put(
-            CLIENTS[client],
-            group,
-            _select_location(run, place),
-            bool(flag),
-            run.world.shape.scale_duration_ms(TIMEOUTS_MS[timeout]),
-        )
+    place = place if _select_location(run, place) != STORE else 0
+    run.submit_put(
+        CLIENTS[client],
+        group,
+        _select_location(run, place),
+        bool(flag),
+        run.scale_ms(TIMEOUTS_MS[timeout]),
+    )
 
 
 @set_action_name("get")
@@ -132,8 +128,7 @@ def create_hot_spot(run: Run, client: int, group: int, flag: int) -> None:
 
     If `flag` is set, the put requests two copies.
     """
-    if CLIENTS[client] in run.world.members:
-        run.submit_put(CLIENTS[client], group, NodeName(""), False, TIMEOUTS_MS[2], 1 + flag)
+    run.submit_put(CLIENTS[client], group, NodeName(""), False, TIMEOUTS_MS[2], 1 + flag)
     for _ in range(20):
         _submit_call(run, client, GetGroup(SPECS[group].group))
         run.world.advance(30)
@@ -154,7 +149,7 @@ def retire_node(run: Run, client: int, node: int, flag: int) -> None:
     victim = names[node % len(names)]
     if f"node/{victim}" in world.members:
         world.crash_node(f"node/{victim}")
-        world.after(world.shape.scale_duration_ms(3_000), lambda: world.revive_node(victim))
+        world.after(run.scale_ms(3_000), lambda: world.revive_node(victim))
     advance_time_by_long_pause(run, 1_400)
     nodes = {} if run.world.directory is None else run.world.directory.state.nodes
     for name in [name for name, node in nodes.items() if not node.alive]:
@@ -223,13 +218,9 @@ def release_request(run: Run, client: int, which: int) -> None:
 @set_action_name("create")
 def create_group_without_writing(run: Run, client: int, group: int, place: int) -> None:
     """Create a group and never write its data."""
+    node = _select_location(run, place)
     _submit_command(
-        run,
-        client,
-        commands.Create(
-            SPECS[group],
-            NodeName("") if _select_location(run, place) == STORE else _select_location(run, place),
-        ),
+        run, client, commands.Create(SPECS[group], NodeName("") if node == STORE else node)
     )
 
 
@@ -372,13 +363,13 @@ def release_access_guard_of_engine(run: Run, which: int) -> None:
 @set_action_name("advance")
 def advance_time_briefly(run: Run, ms: int) -> None:
     """Advance virtual time by a short interval."""
-    run.world.advance(run.world.shape.scale_duration_ms(ms))
+    run.world.advance(run.scale_ms(ms))
 
 
 @set_action_name("wait")
 def advance_time_by_long_pause(run: Run, pause: int) -> None:
     """Advance virtual time by a long interval, which may exceed a lease."""
-    run.world.advance(run.world.shape.scale_duration_ms(pause))
+    run.world.advance(run.scale_ms(pause))
 
 
 CLIENT_ACTIONS: dict[Action, int] = {

@@ -97,8 +97,10 @@ class ClusterShape:
     """The only tenant that the access key of `client/b` allows; "": no access keys."""
     clock_floor: bool = False
     """Whether each term skips ahead to a revision that is derived from the clock."""
+    batch_sent_max: int = 1_000
+    """The most calls whose commands the transport can send in one message."""
     settings: dict[str, dict[str, Any]] = field(factory=dict)
-    """Changes to the configuration of the "directory", each "node" and each "client"."""
+    """Changes to the configuration of the "directory", "node" and "client", and to "constants"."""
     directory_loop: directory.Limits = directory.Limits(batch_max=16)
     node_loop: node.Limits = node.Limits(stop_ms=2_000)
 

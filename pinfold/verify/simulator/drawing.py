@@ -13,11 +13,12 @@ from attrs import NOTHING, evolve, fields
 from pinfold.core import commands, requests
 from pinfold.core.client import calls
 from pinfold.core.directory.handlers.queries import AWAIT_CONDITIONS
+from pinfold.core.events import PeerReturned
 from pinfold.core.ids import NO_COPY, Cause, HoldId, MovePolicy, Tier
 from pinfold.core.limits import PRIORITIES
-from pinfold.verify.simulator.actions import POOLS, TIMEOUTS_MS
-from pinfold.verify.simulator.config import STORE, Rng
-from pinfold.verify.simulator.model import CLIENTS, GROUP_NUMBERS, SPECS, Run
+from pinfold.verify.simulator.actions import POOLS, TIMEOUTS_MS, select_node_process
+from pinfold.verify.simulator.config import DIRECTORY, STORE, Rng
+from pinfold.verify.simulator.model import CLIENTS, ENGINE, GROUP_NUMBERS, SPECS, Run
 
 BODIES: Final = get_args(commands.Body)
 CALLS: Final = (calls.PutGroup, calls.BeginGroup, calls.GetGroup, calls.ReadRoute)
@@ -44,10 +45,14 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
         "parts copies limit Spec.priority recompute_cost": (0, 2, 2, 3),
         "read_bytes_per_s write_bytes_per_s": (0, 100, 1_000),
         "requests_per_s records": (0, 5, 50, -1),
-        "quota_bytes": (0, 1, 16_384, 40_960),
+        "quota_bytes": (0, 1, 4_096, 16_384, 40_960),
         "priority": ("", "?", *PRIORITIES),
         "ReadRoute.blocks": ((0,),),
-        "buffers": ((bytearray(),),),
+        "buffers data": ((bytearray(),),),
+        "checksums": ((0,),),
+        "manifest": (b"?",),
+        "owner": ("process:engine", "?"),
+        "guard": (0,),
     }.items()
     for name in names.split()
 }
@@ -56,6 +61,7 @@ INVALID_SPECS: Final[tuple[dict[str, Any], ...]] = (
     {"key": SPECS[0].key},
     {"block_ids": ("a",) * 4},
     {"checksum": "x" * 9_000},
+    {"request": "x" * 8_190},
 )
 
 
@@ -134,6 +140,43 @@ class Draw:
             run.submit_call(client, op, timeout_ms)
 
 
+def prompt(run: Run, client: int, kind: int, which: int) -> None:
+    """Look up a chain as an engine does, then read its cached chunks and put the others."""
+    name, chain = CLIENTS[client], SPECS[6 + 6 * kind :][: 1 + which % 6]
+
+    def load_and_store(outcome: Any) -> None:
+        hits = len(outcome.value.routes) if isinstance(outcome, calls.Done) else 0
+        for spec in chain[:hits] * (1 + which // 6):
+            run.submit_call(name, calls.GetGroup(spec.group), 1_000)
+        for spec in chain[hits:]:
+            run.submit_call(name, run.add_new_content(calls.PutGroup(spec, ())), 1_000)
+
+    lookup = commands.Locate(ENGINE, "", tuple(spec.group for spec in chain), chain=True)
+    run.submit_call(name, calls.Ask(lookup), 1_000, load_and_store)
+
+
+def signal(run: Run, client: int, node: int, dice: int) -> None:
+    """Send a node a random request from the engine, or give a client a hint from its transport."""
+    rng, process = Rng(dice), select_node_process(run, node)
+    copies = list(process.machine.state.copies.values()) if process else []
+    if process and copies:
+        copy, kind = rng.pick(copies), rng.pick(get_args(requests.NodeRequest | requests.HaveRead))
+        draw = Draw(run, CLIENTS[client], rng, GROUP_NUMBERS.get(copy.spec.group, 0))
+        draw.values |= {
+            "client": [ENGINE],
+            "token": [run.next_token()],
+            "copy": [copy.id],
+            "after": [NO_COPY],
+            "reads": [((copy.id, 2),)],
+            "blocks": [(0,), (0, 0)],
+        }
+        run.engine.send(process.address, draw.build(kind))
+    if hinted := run.world.members.get(CLIENTS[client]):
+        hinted.loop.driver.handle(
+            PeerReturned(process.address if process else DIRECTORY), hinted.now_ms()
+        )
+
+
 def call(run: Run, client: int, operation: int, timeout: int, dice: int) -> None:
     """Make a call with arguments drawn from `dice`, or several at once along a chain."""
     world, rng = run.world, Rng(dice)
@@ -148,7 +191,7 @@ def call(run: Run, client: int, operation: int, timeout: int, dice: int) -> None
     first = rng.pick(range(world.shape.spread) if is_any else cached)
     was_paused, process.paused = process.paused, True
     for number in range(first, len(SPECS))[: rng.pick((1, 1, 2, 6 if kind in CALLS else 1))]:
-        timeout_ms = world.shape.scale_duration_ms(TIMEOUTS_MS[timeout])
+        timeout_ms = run.scale_ms(TIMEOUTS_MS[timeout])
         Draw(run, process.address, rng, number).submit(kind, timeout_ms)
     process.paused = was_paused
     world.settle()

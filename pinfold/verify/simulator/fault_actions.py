@@ -15,7 +15,7 @@ from pinfold.backends.tier import TierFull, TierIo
 from pinfold.core.client.calls import CloseSessionOp, Do
 from pinfold.core.commands import OpenSession, Pin
 from pinfold.core.effects import Instance
-from pinfold.core.events import QuarantineLifted, WriterUncertain
+from pinfold.core.events import QuarantineLifted, TierWithdrawn, WriterUncertain
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Role, Tier
 from pinfold.core.reports import Condition
@@ -39,7 +39,7 @@ from pinfold.verify.simulator.config import (
     NETWORK_FAULT_LEVELS,
     SIBLING_CLIENTS,
 )
-from pinfold.verify.simulator.drawing import call
+from pinfold.verify.simulator.drawing import call, prompt, signal
 from pinfold.verify.simulator.faulty_io import SimTier
 from pinfold.verify.simulator.model import (
     BURST_CLIENT,
@@ -77,7 +77,7 @@ SLOW_MS: Final = 600
 
 def _schedule_recovery(run: Run, duration_index: int, callback: Callable[[], object]) -> None:
     """Schedule `callback` after the fault duration that `length` selects."""
-    run.world.after(run.world.shape.scale_duration_ms(FAULT_DURATIONS_MS[duration_index]), callback)
+    run.world.after(run.scale_ms(FAULT_DURATIONS_MS[duration_index]), callback)
 
 
 @set_action_name("storm")
@@ -127,7 +127,7 @@ def delay_link_messages(run: Run, node: int, kind: int, peer: int, length: int) 
     first, second = _select_link(run, node, kind, peer)
     run.world.counts.increment("links that kept everything for a while")
     run.world.wire.delay_messages(
-        first, second, run.world.now + run.world.shape.scale_duration_ms(FAULT_DURATIONS_MS[length])
+        first, second, run.world.now + run.scale_ms(FAULT_DURATIONS_MS[length])
     )
 
 
@@ -207,9 +207,7 @@ def restart_node_with_foreign_disk(run: Run, node: int, length: int) -> None:
             )
         world.disks[process.address] = own_disk
 
-    run.world.after(
-        run.world.shape.scale_duration_ms(FAULT_DURATIONS_MS[length]), restore_own_disk, surely=True
-    )
+    run.world.after(run.scale_ms(FAULT_DURATIONS_MS[length]), restore_own_disk, surely=True)
 
 
 @set_action_name("twin")
@@ -217,6 +215,7 @@ def start_duplicate_node(run: Run, kind: int, length: int) -> None:
     """Start a duplicate node: a second process with the name n1."""
     if kind == 0 and DUPLICATE_NODE not in run.world.members:
         run.world.counts.increment("second processes of one name")
+        run.world.abandoned.add("n1")  # a purge cannot reach a node whose name is taken
         run.world.start_node("n1", DUPLICATE_NODE)
         _schedule_recovery(
             run,
@@ -291,7 +290,7 @@ def roll_back(run: Run, length: int) -> None:
     if world.backup is None:
         back_up_or_restore_metadata(run, 0, length)
     elif _is_directory_healthy(run):
-        recovery.roll_back_metadata(world, world.backup, FAULT_DURATIONS_MS[length])
+        recovery.roll_back_metadata(world, world.backup, 300 + FAULT_DURATIONS_MS[length] // 4)
         run.on_metadata_restored()
         world.backup = None
         world.revive_directory()
@@ -313,9 +312,11 @@ def resize_node(run: Run, node: int, which: int) -> None:
     name, sizes = process.machine.config.name, (3, 4, 8, 16)
     world.resized[name] = evolve(world.shape, dram=sizes[which // 4], ssd=sizes[which % 4])
     world.crash_node(process.address)
+    disk = world.disks[process.address]
+    disk.unread_at_scan = which % 3
     world.start_node(name)
     copies = world.members[process.address].machine.state.copies
-    for found in world.disks[process.address].scan().found:
+    for found in disk.scan().found[which % 3 :]:
         if found.copy not in copies or copies[found.copy].condition is not Condition.VERIFIED:
             raise make_violation("COPY-2", f"{name} dropped {found.copy} when it was resized")
 
@@ -366,15 +367,7 @@ def start_client_with_same_session_name(
     run.world.start_client(name)
     run.submit_call(name, Do(Pin(SPECS[group].group, request=run.make_shared_request_id())), 2_000)
     if kind:
-        _schedule_recovery(
-            run,
-            length,
-            lambda: (
-                run.submit_call(name, CloseSessionOp(), 1_000)
-                if name in run.world.members
-                else None
-            ),
-        )
+        _schedule_recovery(run, length, lambda: run.submit_call(name, CloseSessionOp(), 1_000))
     _schedule_recovery(run, min(length + 1, 7), lambda: run.kill_client_that_shares_session(name))
 
 
@@ -440,7 +433,7 @@ def shift_process_clock(run: Run, node: int, which: int) -> None:
     )
     members[(3 * which + node) % len(members)].clock.adjust(
         run.world.now,
-        jump=run.world.shape.scale_duration_ms(CLOCK_JUMPS_MS[which % len(CLOCK_JUMPS_MS)]),
+        jump=run.scale_ms(CLOCK_JUMPS_MS[which % len(CLOCK_JUMPS_MS)]),
     )
 
 
@@ -463,7 +456,7 @@ def fill_metadata_store(run: Run, length: int) -> None:
 
 @set_action_name("slow_commits")
 def slow_down_commits(run: Run, length: int) -> None:
-    run.world.commit_ms = run.world.shape.scale_duration_ms(SLOW_MS)
+    run.world.commit_ms = run.scale_ms(SLOW_MS)
     _schedule_recovery(
         run, length, lambda: setattr(run.world, "commit_ms", run.world.shape.commit_ms)
     )
@@ -498,6 +491,8 @@ def exhaust_or_lose_hbm_device(run: Run, node: int, which: int) -> None:
     run.world.counts.increment("devices lost")
     run.world.damaged.update(dict.fromkeys(device.copies()))
     device.on_device_lost = process.request_stop
+    if which and run.world.shape.settings:
+        process.loop.step(TierWithdrawn(Tier.HBM))
 
 
 @set_action_name("damage")
@@ -550,7 +545,7 @@ def slow_down_storage_io(run: Run, node: int, length: int) -> None:
     process = select_node_process(run, node)
     if process is not None and process.executor is not None:
         executor = process.executor
-        executor.max_delay_ms = run.world.shape.scale_duration_ms(SLOW_MS)
+        executor.max_delay_ms = run.scale_ms(SLOW_MS)
         _schedule_recovery(
             run, length, lambda: setattr(executor, "max_delay_ms", run.world.shape.work_ms)
         )
@@ -674,5 +669,5 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
 """For each fault, the names of the `faulty_io.FaultCounts` counters that prove it took effect."""
 
 ACTIONS: Final[dict[str, Action]] = {
-    action.__name__: action for action in (*CLIENT_ACTIONS, call, *FAULT_COUNTERS)
+    action.__name__: action for action in (*CLIENT_ACTIONS, call, prompt, signal, *FAULT_COUNTERS)
 }

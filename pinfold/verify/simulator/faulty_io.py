@@ -11,12 +11,13 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Self
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from pinfold.backends.base import StoreError
 from pinfold.backends.metadata.ceiling import CeilingStore
 from pinfold.backends.metadata.memory import Fault, MemoryMedium, MemoryStore
 from pinfold.backends.tier import (
+    Damage,
     Found,
     ScanReport,
     TierCorrupt,
@@ -226,6 +227,7 @@ class SimTier(MemoryTier):
         self._had_read_error = False
         self.mark = ""
         self.is_unmounted = False
+        self.unread_at_scan = 0
         self.on_device_lost: Callable[[], object] | None = None
         """If set, the device is lost, and any use calls this function to stop the process."""
         self._opened = True
@@ -290,7 +292,10 @@ class SimTier(MemoryTier):
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         """List the tier's copies. An unmounted folder appears empty."""
-        return ScanReport() if self.is_unmounted else super().scan()
+        report = ScanReport() if self.is_unmounted else super().scan()
+        count, self.unread_at_scan = self.unread_at_scan, 0
+        unread = tuple(Damage(each.copy, "unreadable") for each in report.found[:count])
+        return evolve(report, found=report.found[count:], unread=unread)
 
     def find(self, copy: CopyId, *, verify_bytes: bool = True) -> Found:
         for found in super().scan().found:

@@ -12,12 +12,13 @@ from functools import partial
 from typing import Any
 
 from pinfold.backends.tiers.executor import TierSet, copies_used_by
+from pinfold.core.commands import Command
 from pinfold.core.effects import ListStore, Transfer
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Completion, PeerUnreachable
 from pinfold.core.ids import Peer, Tier
 from pinfold.loops.health import find_storage_medium
-from pinfold.transport.base import Counters, Problem
+from pinfold.transport.base import Counters, Problem, RequestTooLarge
 from pinfold.transport.inproc import Port
 from pinfold.verify.simulator.config import Rng
 from pinfold.verify.simulator.faulty_io import SLOW_MS, Clock, FaultCounts, SimTier
@@ -31,6 +32,7 @@ class SimProcess:
     """
 
     loop: Any
+    batch_sent_max = 1_000
 
     def __init__(self, address: str, port: Port, clock: Clock, now: Callable[[], int]) -> None:
         self.address = Peer(address)
@@ -138,6 +140,9 @@ class SimProcess:
                 raise InvariantViolation(
                     "LENT-1", f"{type(message).__name__} reads a buffer after its call returned"
                 )
+        pending = type(message) is Command and self.machine.state.numbers.get(message.sequence)
+        if pending and not pending.cancelled and len(pending.items) > self.batch_sent_max:
+            raise RequestTooLarge("the batch is too large")
         self.queue_output(self.port.send, target, message)
 
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:

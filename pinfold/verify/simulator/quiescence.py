@@ -26,7 +26,7 @@ from pinfold.verify.simulator.service import advance_until, check_service, submi
 
 def quiesce_and_check(run: Run) -> None:
     """Stop all faults, release all holds and close all sessions, with checks after each stage."""
-    ms = run.world.shape.scale_duration_ms
+    ms = run.scale_ms
     run.world.heal()
     for sibling in SIBLING_CLIENTS:
         run.kill_client_that_shares_session(sibling)
@@ -262,7 +262,7 @@ def release_all_holds(run: Run) -> None:
 def close_sessions(run: Run) -> None:
     """Close one client's session cleanly, and crash the other client so that its lease expires."""
     submit(run, CloseSessionOp())
-    run.world.advance(run.world.shape.scale_duration_ms(500))
+    run.world.advance(run.scale_ms(500))
     for client in CLIENTS:
         run.world.crash_client(client)
         run.held[client].clear()

@@ -11,21 +11,10 @@ from attrs import define, evolve, field
 
 from pinfold.core.errors import PinfoldError
 from pinfold.transport.inproc import Faults
-from pinfold.verify.simulator import fault_actions
 from pinfold.verify.simulator.actions import (
     CLIENT_ACTIONS,
     Action,
-    advance_time_briefly,
     argument_ranges,
-    create_hot_spot,
-    drain_node,
-    evict_group,
-    get_group,
-    purge_groups,
-    put_copies,
-    put_group,
-    release_hold,
-    retire_node,
 )
 from pinfold.verify.simulator.config import (
     NETWORK_FAULT_LEVELS,
@@ -33,10 +22,11 @@ from pinfold.verify.simulator.config import (
     Rng,
     choose_cluster_config_for_seed,
 )
-from pinfold.verify.simulator.drawing import CALLS, OPERATIONS, call
+from pinfold.verify.simulator.drawing import CALLS, OPERATIONS
 from pinfold.verify.simulator.fault_actions import (
     ACTIONS,
     FAULT_COUNTERS,
+    FAULTS,
     MESSAGES_CUT_OFF,
     MESSAGES_LOST,
     MESSAGES_OVERTAKEN,
@@ -44,7 +34,7 @@ from pinfold.verify.simulator.fault_actions import (
 )
 from pinfold.verify.simulator.model import GROUPS, Run
 from pinfold.verify.simulator.quiescence import quiesce_and_check
-from pinfold.verify.simulator.swarm import turn_on_random_features
+from pinfold.verify.simulator.swarm import replace_constants, turn_on_random_features
 
 
 @define(frozen=True)
@@ -72,96 +62,54 @@ class Profile:
 
     @property
     def required_faults(self) -> tuple[str, ...]:
-        """The fault counters that must be nonzero after a run. Empty if `by_seed` is set."""
+        """The fault counters that must be nonzero after a run. Empty if the seed selects them."""
         counters = (
             ()
-            if self.by_seed
-            else (name for action in self.faults for name in fault_actions.FAULT_COUNTERS[action])
+            if self.by_seed or self.is_swarm
+            else (name for action in self.faults for name in FAULT_COUNTERS[action])
         )
         return tuple(dict.fromkeys(counters))
 
 
+def _weigh(**weights: int) -> dict[Action, int]:
+    """Return the weights of actions, given by their names in scenario files."""
+    return {ACTIONS[name]: weight for name, weight in weights.items()}
+
+
 _QUIET: Final = Faults(delay_ms=(0, 2))
-_NETWORK: Final[dict[Action, int]] = {
-    fault_actions.degrade_network: 3,
-    fault_actions.partition_node: 6,
-    fault_actions.partition_node_one_way: 6,
-    fault_actions.partition_client: 3,
-    fault_actions.delay_link_messages: 4,
-}
-_CRASHES: Final[dict[Action, int]] = {
-    fault_actions.crash_node: 5,
-    fault_actions.crash_directory: 3,
-    fault_actions.start_second_directory: 4,
-    fault_actions.crash_client: 3,
-    fault_actions.crash_process_between_outputs: 10,
-    fault_actions.start_duplicate_node: 8,
-    fault_actions.stop_node: 4,
-    fault_actions.crash_all_processes: 1,
-    fault_actions.start_client_with_same_session_name: 6,
-}
-_PAUSES: Final[dict[Action, int]] = {
-    fault_actions.pause_node: 6,
-    fault_actions.pause_directory_or_client: 4,
-    fault_actions.shift_process_clock: 4,
-}
-_STORE: Final[dict[Action, int]] = {
-    fault_actions.inject_commit_fault: 12,
-    fault_actions.fill_metadata_store: 2,
-    fault_actions.slow_down_commits: 3,
-    fault_actions.crash_directory: 2,
-    fault_actions.flood_directory_with_sessions: 4,
-    fault_actions.back_up_or_restore_metadata: 4,
-}
-_MEMORY: Final[dict[Action, int]] = {
-    fault_actions.crash_directory: 8,
-    fault_actions.crash_process_between_outputs: 4,
-    fault_actions.start_second_directory: 2,
-    fault_actions.fill_metadata_store: 4,
-    fault_actions.slow_down_commits: 3,
-    fault_actions.crash_node: 2,
-}
-_TIERS: Final[dict[Action, int]] = {
-    fault_actions.fail_tier_operations: 16,
-    fault_actions.corrupt_or_delete_copy: 8,
-    fault_actions.slow_down_storage_io: 3,
-    fault_actions.start_or_lift_copy_quarantine: 2,
-    fault_actions.crash_node: 2,
-    fault_actions.unmount_disk_or_shared_store: 6,
-    fault_actions.restart_node_with_foreign_disk: 3,
-}
+_NETWORK: Final = _weigh(storm=3, cut=6, cut_one_way=6, cut_client=3, hold=4)
+_CRASHES: Final = _weigh(
+    crash_node=5,
+    crash_directory=3,
+    depose=4,
+    client_dies=3,
+    dies_speaking=10,
+    twin=8,
+    stop_node=4,
+    power_cut=1,
+    shell=6,
+)
+_PAUSES: Final = _weigh(pause_node=6, pause_other=4, clock_jumps=4)
+_STORE: Final = _weigh(
+    commit_fault=12, store_is_full=2, slow_commits=3, crash_directory=2, burst=4, metadata_lost=4
+)
+_MEMORY: Final = _weigh(
+    crash_directory=8, dies_speaking=4, depose=2, store_is_full=4, slow_commits=3, crash_node=2
+)
+_TIERS: Final = _weigh(
+    tier_fails=16, damage=8, slow_work=3, uncertain=2, crash_node=2, unmounted=6, other_disk=3
+)
 
-_PURGES: Final[dict[Action, int]] = {
-    purge_groups: 1,
-    fault_actions.crash_directory: 1,
-    fault_actions.pause_node: 3,
-    fault_actions.partition_node: 1,
-    fault_actions.crash_node: 1,
-}
+_PURGES: Final = _weigh(purge=1, crash_directory=1, pause_node=3, cut=1, crash_node=1)
 
-_DEVICES: Final[dict[Action, int]] = {
-    fault_actions.exhaust_or_lose_hbm_device: 8,
-    fault_actions.slow_down_storage_io: 3,
-    fault_actions.fail_tier_operations: 4,
-    fault_actions.crash_node: 2,
-}
+_DEVICES: Final = _weigh(device_fails=8, slow_work=3, tier_fails=4, crash_node=2)
 
-_HOT: Final[dict[Action, int]] = {
-    create_hot_spot: 6,
-    fault_actions.crash_directory: 1,
-    fault_actions.crash_node: 2,
-    fault_actions.partition_node: 2,
-}
+_HOT: Final = _weigh(hot_spot=6, crash_directory=1, crash_node=2, cut=2)
 _HOT_SHAPE: Final = {"nodes": 3, "dram": 16, "quota": 60, "balance_mib_per_s": 1}
 
-_COPIES: Final[dict[Action, int]] = {
-    put_copies: 30,
-    retire_node: 3,
-    purge_groups: 1,
-    fault_actions.crash_directory: 1,
-    fault_actions.crash_node: 5,
-    fault_actions.partition_node: 4,
-}
+_COPIES: Final = _weigh(
+    put_copies=30, retire_node=3, purge=1, crash_directory=1, crash_node=5, cut=4
+)
 
 PROFILES: Final[dict[str, Profile]] = {
     each.name: each
@@ -217,26 +165,25 @@ PROFILES: Final[dict[str, Profile]] = {
         Profile(
             "storm",
             "all faults except device faults",
-            fault_actions.FAULTS,
+            FAULTS,
             {"wire": NETWORK_FAULT_LEVELS[1], "drift": True},
         ),
         Profile(
             "shipped",
             "all faults, with default settings",
-            fault_actions.FAULTS,
+            FAULTS,
             {"wire": NETWORK_FAULT_LEVELS[1], "shipped": True},
         ),
         Profile(
             "mixed",
             "chosen by the seed: network faults only, a few of every kind, or many",
-            fault_actions.FAULTS,
+            FAULTS,
             by_seed=True,
         ),
         Profile(
             "swarm",
             "a random subset of all features and faults, with random arguments",
-            dict.fromkeys(FAULT_COUNTERS, 1) | fault_actions.FAULTS,
-            by_seed=True,
+            dict.fromkeys(FAULT_COUNTERS, 4) | _DEVICES | _STORE | _TIERS | _weigh(purge=1),
             is_swarm=True,
         ),
     )
@@ -275,10 +222,10 @@ def build_action_table_for_profile(seed: int, profile: Profile) -> ActionTable:
     rng = Rng(seed * 7919 + 3)
     weights = {action: weight * rng.pick((0, 1, 1)) for action, weight in CLIENT_ACTIONS.items()}
     weights |= {action: weight * rng.pick((0, 0, 1)) for action, weight in faults.items()}
-    table = build_action_table(weights | {advance_time_briefly: 80})
+    table = build_action_table(weights | _weigh(advance=80, prompt=rng.pick((0, 4, 12)), signal=8))
     for index, kind in enumerate(OPERATIONS):
         weight = rng.pick((0, 1, 4)) * (1 + 3 * (kind in CALLS)) + 8 * (kind is CALLS[0])
-        table += build_action_table({call: weight}, operation=range(index, index + 1))
+        table += build_action_table(_weigh(call=weight), operation=range(index, index + 1))
     return table
 
 
@@ -289,19 +236,13 @@ def build_action_table_favoring_faults(fault_counter_names: Sequence[str]) -> Ac
     Puts and gets are frequent, so that faults take effect and are detected. No drain is started,
     and existing drains are canceled.
     """
-    calls: dict[Action, int] = CLIENT_ACTIONS | {
-        put_group: 30,
-        get_group: 30,
-        evict_group: 15,
-        release_hold: 25,
-        drain_node: 0,
-    }
+    calls = CLIENT_ACTIONS | _weigh(put=30, get=30, evict=15, release=25, drain=0)
     faults = {
         action: 20
         for action, counters in FAULT_COUNTERS.items()
         if not set(counters).isdisjoint(fault_counter_names)
     }
-    return build_action_table(calls | faults) + build_action_table({drain_node: 4}, flag=range(1))
+    return build_action_table(calls | faults) + build_action_table(_weigh(drain=4), flag=range(1))
 
 
 @define
@@ -362,12 +303,15 @@ def run_simulation(
     done: list[Step] = []
     try:
         run.start()
-        for name, args in actions(run):
-            done.append((name, args))
-            run.world.trace.record_event(run.world.now, "*", f"{name} {' '.join(map(str, args))}")
-            ACTIONS[name](run, *args)
-        run.faults = count_faults(run)
-        quiesce_and_check(run)
+        with replace_constants(shape):
+            for name, args in actions(run):
+                done.append((name, args))
+                run.world.trace.record_event(
+                    run.world.now, "*", f"{name} {' '.join(map(str, args))}"
+                )
+                ACTIONS[name](run, *args)
+            run.faults = count_faults(run)
+            quiesce_and_check(run)
     # Any exception becomes a `Failure`, so that the run can be reproduced.
     except Exception as error:  # noqa: BLE001
         run.faults = run.faults or count_faults(run)
@@ -474,12 +418,13 @@ class ScenarioRunner:
 
     def execute_line(self, args: Sequence[str]) -> None:
         """Execute one line: an action, or `rest` to quiesce the cluster."""
-        if list(args) == ["rest"]:
-            quiesce_and_check(self.run)
-            self.lines.append("at rest")
-            return
-        name, numbers = parse_step(args)
-        ACTIONS[name](self.run, *numbers)
+        with replace_constants(self.run.world.shape):
+            if list(args) == ["rest"]:
+                quiesce_and_check(self.run)
+                self.lines.append("at rest")
+            else:
+                name, numbers = parse_step(args)
+                ACTIONS[name](self.run, *numbers)
 
 
 def format_scenario(seed: int, profile: str, steps: Iterable[Step], notes: Sequence[str]) -> str:

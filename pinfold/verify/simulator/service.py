@@ -79,10 +79,13 @@ def _check_dead_node(run: Run) -> None:
     run.world.crash_node(f"node/{name}")
     run.world.advance(1_500)
     _check_gets(run, name, 1_000, "DeadlineReached")
-    if name in run.directory_state.nodes:
-        _insist(run, commands.Drain(name))
     _insist(run, commands.Purge("t"))
-    advance_until(run, "purges end", lambda _: list(run.directory_state.purge_passes), "PURGE-1")
+
+    def drain_and_list_purges(run: Run) -> list[str]:
+        submit(run, Do(commands.Drain(name)))  # in-memory metadata may forget a drain
+        return list(run.directory_state.purge_passes)
+
+    advance_until(run, "purges end", drain_and_list_purges, "PURGE-1")
     run.world.revive_node(name)
 
 
@@ -114,17 +117,17 @@ def advance_until(run: Run, goal: str, find_blockers: Any, invariant: str = "LIV
 
     Raises a violation with the remaining blockers after `SETTLE_MS`.
     """
-    deadline = run.world.now + run.world.shape.scale_duration_ms(SETTLE_MS)
+    deadline = run.world.now + run.scale_ms(SETTLE_MS)
     while blockers := find_blockers(run):
         if run.world.now >= deadline:
             raise make_violation(
                 invariant, f"not reached within {SETTLE_MS} ms: {goal}: {blockers[:6]}"
             )
-        run.world.advance(run.world.shape.scale_duration_ms(250))
+        run.world.advance(run.scale_ms(250))
 
 
 def submit(run: Run, op: Any, client: str = OPERATOR, then: Any = id) -> None:
-    run.submit_call(client, op, run.world.shape.scale_duration_ms(5_000), then)
+    run.submit_call(client, op, run.scale_ms(5_000), then)
 
 
 def _insist(run: Run, body: commands.Body, client: str = OPERATOR) -> None:

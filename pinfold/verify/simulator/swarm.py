@@ -5,25 +5,33 @@ A run without some features takes the others to extremes that a run with all of 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any, Final
+from unittest.mock import patch
 
 from attrs import evolve
 
 from pinfold.core.client.state import Degradation
+from pinfold.core.directory.policy.policies import score_by_learned_reuse
 from pinfold.verify.simulator.config import ClusterShape, Rng
 
 FEATURES: Final[dict[str, tuple[Any, ...]]] = {
+    "nodes": (3,),
+    "with_store": (True,),
     "hbm": (6,),
-    "dram": (16, 32),
-    "ssd": (0, 24),
+    "dram": (16, 32, 32),
+    "ssd": (0, 4, 24),
     "bite": (1, 2),
-    "quota": (6, 30),
-    "balance_mib_per_s": (0, 1, 1),
-    "memory": (True,),
+    "quota": (0, 6, 30),
+    "balance_mib_per_s": (0, 1, 1, 1),
+    "memory": (False, True),
     "drift": (True,),
-    "tenant": ("t", "u"),
+    "tenant": ("", "t", "u"),
     "clock_floor": (True,),
     "eviction": ("adaptive",),
+    "placement": ("affinity",),
+    "batch_sent_max": (3,),
 }
 """Fields of `ClusterShape`, with the values that turn a feature on."""
 
@@ -38,6 +46,7 @@ SETTINGS: Final[dict[str, dict[str, tuple[Any, ...]]]] = {
         "waiters_max": (4,),
         "purges_max": (4,),
         "spill_moves_max": (1,),
+        "client_sessions_max": (4,),
     },
     "node": {
         "promote": (False,),
@@ -51,9 +60,11 @@ SETTINGS: Final[dict[str, dict[str, tuple[Any, ...]]]] = {
         "guards_max": (4,),
         "copies_max": (6,),
         "fetches_bytes_max": (16,),
+        "unheard_max": (1,),
+        "reads_told_max": (1,),
     },
     "client": {
-        "degradation": tuple(Degradation),
+        "degradation": tuple(Degradation)[1:],
         "near": ("n1",),
         "host": ("h0",),
         "keep_session": (True,),
@@ -62,9 +73,32 @@ SETTINGS: Final[dict[str, dict[str, tuple[Any, ...]]]] = {
         "routes_max": (2,),
         "peers_max": (2,),
         "retries_burst": (1,),
+        "queue_max": (6,),
+        "background_ms": (700,),
+    },
+    "constants": {
+        "client.call_lifecycle.REPLICATING_MAX": (1,),
+        "client.slow_nodes.SAMPLE_BYTES_MIN": (1,),
+        "directory.policy.placement.SAMPLE_SIZE": (2,),
+        "directory.policy.placement.SHARED_PREFIX_CHILDREN": (1,),
+        "directory.policy.ranking.INDEXED_POLICIES": ((score_by_learned_reuse,),),
+        "directory.policy.read_rates.READ_COST_MIN": (4_096,),
+        "directory.policy.reuse_model.PERIOD_MIN": (1,),
+        "directory.policy.reuse_model.PRIOR_REQUESTS": (1,),
+        "directory.recovery.adoption.IDENTIFY_PAGE_MAX": (1,),
+        "node.freeing.SCAN_REPORT_OBJECTS_MAX": (2,),
+        "node.io.SCRUB_BATCH": (1,),
     },
 }
-"""Settings of the state machines, mostly limits that are low enough to be reached."""
+"""Settings and constants of the core, mostly limits that are low enough to be reached."""
+
+
+@contextmanager
+def replace_constants(shape: ClusterShape) -> Iterator[None]:
+    with ExitStack() as stack:
+        for name, value in shape.settings.get("constants", {}).items():
+            stack.enter_context(patch(f"pinfold.core.{name}", value))
+        yield
 
 
 def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
@@ -79,6 +113,8 @@ def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
         shape,
         groups=rng.pick((6, 16, 99, 99)),
         spread=rng.pick((12, 18, 30)),
-        settings={machine: choose(options, 5) for machine, options in SETTINGS.items()},
-        **choose(FEATURES, 3),
+        settings={
+            part: choose(each, 2 if part == "constants" else 4) for part, each in SETTINGS.items()
+        },
+        **choose(FEATURES, 2),
     )

@@ -327,7 +327,7 @@ class World(VirtualTime):
             make_driver=partial(self._make_driver, process),
             limits=evolve(self.shape.node_loop, ephemeral=address.endswith("x")),
             retry_unreadable=lambda unread: self.after(
-                RESCAN_DELAY_MS, partial(self._rescan_copies, disk, unread, found)
+                RESCAN_DELAY_MS, partial(self._rescan_copies, disk, unread, found), surely=True
             ),
         )
         process.run_iteration(process.loop.start)
@@ -360,6 +360,7 @@ class World(VirtualTime):
     def start_client(self, client: str) -> None:
         incarnation = self.boots[client] = self.boots.get(client, 0) + 1
         process = self._add_process(client)
+        process.batch_sent_max = self.shape.batch_sent_max
         config = make_client_config(self.shape, client, incarnation)
         process.loop = ClientLoop(self.shape.apply_settings("client", config), process.now_ms)
         process.loop.attach_wire(process, partial(self._make_driver, process))
