@@ -97,8 +97,9 @@ class Endpoint:
     @property
     def wait_ms(self) -> int:
         """The time until `step` is due, unless input arrives first."""
-        is_busy = self._mailbox.inbox or self._mailbox.outbox or self._loop is None
-        due = 0 if is_busy else self._loop.next_wakeup_ms
+        if self._mailbox.inbox or self._mailbox.outbox or self._loop is None:
+            return 0
+        due = self._loop.next_wakeup_ms
         return POLL_MS_MAX if due is None else max(0, due - self._clock_ms())
 
     def receive(self, data: bytes) -> None:

@@ -88,23 +88,23 @@ class DirectoryEndpoint(Endpoint):
         if iscoroutinefunction(self._store.write):
             raise TypeError("`store.write` must block until the rows are durable, not be async")
 
-    def _start(self) -> None:
+    def _start(self) -> DirectoryLoop:
         records: Any = _RecordStore(self._store)
         config, mailbox = self._config, self._mailbox
         floor = starting_revision_for_time(time.time_ns())
         if not any(self._store.items()):
             records.commit(Directory(config, Directory.blank("embedded")).restore(0, floor).persist)
         shard, limits = ShardIdentity(floor=lambda: floor), Limits(restarts_max=0)
-        self._loop = DirectoryLoop(
+        self._loop = loop = DirectoryLoop(
             config, mailbox, mailbox, lambda: records, self._log, identity=shard, limits=limits
         )
-        self._loop.start(records)
+        loop.start(records)
+        return loop
 
     def _run_once(self) -> None:
-        if self._loop is None:  # not in the constructor, which must not wait for the store
-            self._start()
-        if self._loop.run_once() is not None:
-            is_stale = self._loop.machine.state.halted
+        loop = self._loop or self._start()  # the constructor must not wait for the store
+        if loop.run_once() is not None:
+            is_stale = loop.machine.state.halted
             raise WorldError("the store lost writes: empty it" if is_stale else "a commit failed")
 
 
