@@ -45,9 +45,12 @@ def start_simple_call(ctx: StepContext, record: CallRecord) -> None:
 def _is_release_of_lost_hold(ctx: StepContext, body: commands.Body | commands.Batch) -> bool:
     """Whether `body` releases a hold of this session that was reported lost.
 
-    The client releases such holds itself, so a second release must not be sent.
+    The client releases such holds itself, so a second release must not be sent. A range of pins is
+    always sent, because its other pins may be live.
     """
     if not isinstance(body, commands.Unpin | commands.Unref) or body.hold in ctx.state.holds:
+        return False
+    if isinstance(body, commands.Unpin) and body.parts > 1:
         return False
     return body.hold.session == ctx.state.session.id and body.hold in ctx.state.lost_holds
 

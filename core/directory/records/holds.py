@@ -313,10 +313,12 @@ def release_hold(
     state = ctx.state
     hold = state.holds.get(hold_id) if hold_id.ordinal >= 0 else None
     record = find_prefix_pin_record(ctx, hold_id) if hold is None or parts > 1 else None
-    found = record or hold
+    owner = session_name_or_id(state, session)
+    # If no pin of a range is live and its first has ended, only lost pins can be left.
+    lost = _list_lost_pins(state, owner, hold_id, parts) if parts > 1 else []
+    found = record or hold or (state.holds[lost[0]] if lost else None)
     if found is None:
         return _refuse_missing_hold(ctx, session, hold_id)
-    owner = session_name_or_id(state, session)
     if found.owner != owner:
         return Refusal(
             "UnknownHold",
@@ -340,6 +342,14 @@ def release_hold(
         return Refusal("HoldLost", "", check="hold_live", holder=str(hold_id))
     delete_hold(ctx, found)
     return Released(found.group, hold_id, ctx.revision)
+
+
+def _list_lost_pins(state: DirectoryState, owner: Owner, first: HoldId, parts: int) -> list[HoldId]:
+    return [
+        hold
+        for hold in state.lost.get(owner, ())
+        if hold[:2] == first[:2] and 0 <= hold.ordinal - first.ordinal < parts
+    ]
 
 
 def _release_prefix_pins(
@@ -366,11 +376,7 @@ def _release_prefix_pins(
         group = state.group_of[list_ids_protected_by_hold(record)[0]]  # type: ignore[index]
         delete_hold(ctx, record)
         return Released(group, first, ctx.revision)
-    lost = [
-        hold
-        for hold in state.lost.get(owner, ())
-        if hold[:2] == first[:2] and 0 <= hold.ordinal - first.ordinal < parts
-    ]
+    lost = _list_lost_pins(state, owner, first, parts)
     start = 0 if record is None else first.ordinal - ~record.id.ordinal
     live = (
         ()

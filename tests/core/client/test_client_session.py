@@ -89,6 +89,24 @@ def test_session_renewal_reports_lost_holds() -> None:
     assert not harness.client.state.holds
 
 
+def test_range_is_released_after_its_first_pin_was_lost() -> None:
+    """The other pins of the range are live, and nothing else would release them."""
+    harness = ClientHarness()
+    harness.call("x", Do(commands.PinPrefix((PUT_GROUP, PUT_GROUP))))
+    harness.open_session()
+    command = harness.take_command(commands.PinPrefix)
+    first, route = make_hold_id(command), make_pinned_response(command, PUT).route
+    harness.answer_command(command, answers.PrefixPinned((route, route), first, 5))
+    harness.advance(3_000)
+    harness.answer_query(
+        harness.take_message(commands.KeepAlive).token,
+        answers.KeptAlive(SessionId(7), 9_000, (first,)),
+    )
+    assert harness.take_command(commands.Unpin).body == commands.Unpin(first)
+    harness.call("y", Do(commands.Unpin(first, 2)))
+    assert harness.take_command(commands.Unpin).body == commands.Unpin(first, 2)
+
+
 def test_ended_session_fails_only_commands_already_sent() -> None:
     """Commands that were already sent fail, and queued commands continue in the next session."""
     harness = ClientHarness(window=1)

@@ -109,6 +109,15 @@ def test_pinned_prefix_with_lost_groups_can_be_released(world: DirectoryHarness)
             world.put(name)
 
 
+def test_range_acknowledges_losses_after_its_first_pin_ended(world: DirectoryHarness) -> None:
+    run = pin_prefix(world)
+    for name in NAMES:
+        world.report_copy_lost(world.state.copies[group_id_of(name)][0].id)
+    world.expect_refusal(commands.Unpin(run.hold), "HoldLost")
+    assert isinstance(world.execute(commands.Unpin(run.hold, 5)), Released)
+    assert world.state.holds == world.state.lost == world.state.holding == {}
+
+
 def test_prefix_pin_stays_on_source_copy_after_move(world: DirectoryHarness) -> None:
     run = pin_prefix(world)
     source = world.state.copies[group_id_of("B")][0].id
