@@ -130,6 +130,8 @@ def _check_dropped_copies(step: Step, group: Group) -> None:
     before, after = step.before, step.after
     retired = {copy.id for copy in after.copies[group.id] if copy.role > REPLICA}
     known = {c.id: c for state in (before, after) for c in list_readable(state, group.id)}
+    # A node's last heartbeat can commit a move, whose target is then absent at once.
+    known |= {c.id: c for c in after.copies[group.id] if c.id == group.target and c.absent}
     kept = [copy for copy in known.values() if copy.id not in retired]
     for copy in [copy for copy in known.values() if copy.id in retired]:
         is_enough = len(kept) >= group.wanted_copies or any(each.store for each in kept)
