@@ -19,12 +19,16 @@ CORE: Final = Path(pinfold.core.__file__).resolve().parent
 MACHINES: Final = ("client", "directory", "node")
 SCORING_MODULES: Final = ("policies", "ranking", "read_rates", "reuse_model", "usage")
 """Pure functions that rank groups. They decide nothing that an invariant depends on."""
+TRACED_STATES_MAX: Final = 15_000
+"""Tracing is slow, and a search runs new statements early. So only its start is traced."""
 
 
 def run_and_save_lines(folder: Path, run: Callable[..., T], *args: Any, **options: Any) -> T:
     """Call `run`, in any process, and save the lines that it executes in a new file in `folder`."""
     include = [f"{CORE}/{machine}/*" for machine in MACHINES]
     tracer = coverage.Coverage(data_file=None, config_file=False, include=include)
+    if "states_max" in options:
+        options["progress"] = lambda states, *_: states > TRACED_STATES_MAX and tracer.stop()
     with tracer.collect():
         result = run(*args, **options)
     data = tracer.get_data()

@@ -32,6 +32,8 @@ CHECKER_FILES: Final[dict[str, tuple[str, ...]]] = {
         "pinfold/verify/checker/quiescence.py",
         "pinfold/verify/checker/search.py",
         "pinfold/verify/checker/world.py",
+        "pinfold/verify/checker/real_client.py",
+        "pinfold/verify/promises/*.py",
     ),
     "simulator": ("pinfold/verify/simulator/*.py", "pinfold/verify/promises/*.py", "core/audit.py"),
     "histories": ("pinfold/verify/history/check.py",),

@@ -405,7 +405,7 @@ def count_symmetries(file: WorldFile) -> int:
 
     def apply_renaming_to_world(names: dict[str, str]) -> object:
         def apply_renaming_to_line(text: str) -> str:
-            return " ".join(names.get(word, word) for word in text.split())
+            return re.sub(r"\w+", lambda word: names.get(word[0], word[0]), text)
 
         scripts = [
             tuple(apply_renaming_to_line(step) for step in script) for _, script in file.clients

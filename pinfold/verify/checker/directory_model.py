@@ -8,17 +8,19 @@ from typing import Any
 
 from attrs import define
 
+from pinfold.core.commands import Command
 from pinfold.core.directory import Directory
 from pinfold.core.directory.records.indexes import refresh_group_background_work
 from pinfold.core.directory.records.ledger import find_copy
-from pinfold.core.directory.recovery import restoration
+from pinfold.core.directory.recovery import adoption, restoration
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.effects import Ready, Write
-from pinfold.core.events import Tick
+from pinfold.core.events import ForTenant, Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, NodeName, Role, SessionId
 from pinfold.core.reports import Heartbeat
 from pinfold.verify.checker import properties
+from pinfold.verify.checker.expressions import Restart
 from pinfold.verify.checker.keys import (
     Key,
     make_directory_key,
@@ -31,6 +33,7 @@ from pinfold.verify.checker.participants import NOW, Participants, outgoing_mess
 Tables = dict[str, dict[Any, Any]]
 
 DEPOSED_MESSAGES_MAX = 1
+LONG_AGO = -(10**9)
 
 
 @define
@@ -142,12 +145,30 @@ def step_directory(
     """
     machine = model.machine
     assert machine is not None
+    if type(event) is Restart:
+        return restart_directory(participants, model, event)
     before = prepared or machine
     if type(event) is Heartbeat:
         before = _backdate_last_heartbeat(before, event)
     after = before.copy()
-    ready = after.step(event, NOW)
-    properties.check_directory_step_invariants(before, after, event, ready)
+    # With one copy per page, a small world reaches the adoption of several pages.
+    page_max, adoption.IDENTIFY_PAGE_MAX = adoption.IDENTIFY_PAGE_MAX, 1  # type: ignore[misc]
+    try:
+        ready = after.step(event, NOW)
+        properties.check_directory_step_invariants(before, after, event, ready)
+    finally:
+        adoption.IDENTIFY_PAGE_MAX = page_max  # type: ignore[misc]
+    after.config = machine.config
+    inner = event.event if type(event) is ForTenant else event
+    participants.expressions.check(
+        "directory",
+        before=before.state,
+        state=after.state,
+        event=inner.body if type(inner) is Command else inner,
+        tenant=getattr(event, "tenant", ""),
+        answers=properties.list_new_answers(before.state, ready),
+        ready=ready,
+    )
     if model.deposed:
         if ready.persist:
             # The commit is refused because the term has ended, so no output is sent.
@@ -195,24 +216,6 @@ def commit_pending_steps(participants: Participants, model: DirectoryModel) -> D
     return DirectoryResult(DirectoryModel(model.machine, tables), model.uncommitted, False)
 
 
-def make_directory(participants: Participants) -> DirectoryModel:
-    """Return a directory in its first term, with an empty metadata store."""
-    machine = Directory(participants.directory_config, Directory.blank("world"))
-    tables = apply_writes({}, machine.start(NOW).persist)
-    return DirectoryModel(machine, tables)
-
-
-def make_restored_directory(participants: Participants) -> DirectoryModel:
-    """Return a directory that replaces one whose metadata was lost. Nodes and stores survive."""
-    machine = Directory(participants.directory_config, Directory.blank("world"))
-    return DirectoryModel(
-        machine,
-        apply_writes(
-            {}, machine.restore(NOW, restoration.revision_upper_bound_for_time(1)).persist
-        ),
-    )
-
-
 def crash_directory(model: DirectoryModel, *, committed: bool) -> DirectoryModel:
     """Return the directory after its process has crashed.
 
@@ -231,16 +234,28 @@ def crash_directory(model: DirectoryModel, *, committed: bool) -> DirectoryModel
     return DirectoryModel(None, ordered, durable_state=Directory.load(ordered))
 
 
-def restart_directory(participants: Participants, model: DirectoryModel) -> DirectoryResult:
-    """Start a new term from the durable tables."""
-    state = Directory.load(model.tables)
+def restart_directory(
+    participants: Participants, model: DirectoryModel, restart: Restart | None = None
+) -> DirectoryResult:
+    """Start a new term from the durable tables, or from those that `restart` selects."""
+    restart = restart or Restart()
+    tables = {"current": model.tables, "backup": participants.backup, "blank": {}}[restart.source]
+    state = Directory.load(tables) if tables else Directory.blank("world")
     before = state.copy()
     machine = Directory(participants.directory_config, state)
-    ready = machine.start(NOW)
-    properties.check_restart_keeps_state_in_new_term(before, machine)
-    return DirectoryResult(
-        DirectoryModel(machine, apply_writes(model.tables, ready.persist)), (ready,), True
-    )
+    cluster = restart.cluster or participants.file.cluster
+    if restart.restore:
+        beyond = restoration.revision_upper_bound_for_time(1)
+        ready = machine.restore(NOW, beyond, cluster=cluster, adopt=restart.adopt)
+    else:
+        # The wall clock advances by 10 ms per term, and is not rolled back with the tables.
+        term = (model.machine.state if model.machine else state).meta.term
+        floor = restoration.starting_revision_for_time(term * 10**7) if state.cluster else 0
+        ready = machine.start(NOW, cluster=cluster, floor=floor)
+        properties.check_restart_keeps_state_in_new_term(before, machine)
+    tables = apply_writes(tables, ready.persist)
+    properties.check_durable_before_send(machine, tables, (ready,))
+    return DirectoryResult(DirectoryModel(machine, tables), (ready,), True)
 
 
 def make_superseded_directory(model: DirectoryModel) -> DirectoryModel:
@@ -306,6 +321,11 @@ def iter_directory_actions(
             ANY_TIME,
             partial(_expire_deferred_command, session),
         )
+    # While deletions are pending, only the timer "repair" resends them, which bounds their numbers.
+    if participants.file.background and not state.unfreed:
+        yield DirectoryAction(
+            ("due", "background"), WHEN_IDLE, partial(_run_background_work, participants, model)
+        )
     if participants.stores:
         yield _make_timer_action(
             participants, model, ("repair",), FOR_REPAIR, _expire_repair_timer, "repair"
@@ -331,6 +351,23 @@ def _make_timer_action(
         return step_directory(participants, model, Tick(), advanced)
 
     return DirectoryAction(("due", *label), trigger, fire_timer, subject, subject_id)
+
+
+def _run_background_work(participants: Participants, model: DirectoryModel) -> DirectoryResult:
+    """Tick as if a long time had passed without reads, while all leases were renewed."""
+    assert model.machine is not None
+    state = model.machine.state.copy()
+    state.repair_at = state.balance_at = LONG_AGO
+    if state.under_replicated:
+        state.started_at = LONG_AGO
+    state.read_rates.clear()
+    state.fresh = dict.fromkeys(state.fresh, LONG_AGO)
+    state.hot = {group: evolve(hot, warm_at=LONG_AGO) for group, hot in state.hot.items()}
+    state.waiters = {key: evolve(waiter, due=NOW) for key, waiter in state.waiters.items()}
+    state.scans |= {name: evolve(scan, due=NOW) for name, scan in state.scans.items() if scan.node}
+    # A repair waits for an absent copy for a multiple of the lease.
+    config = evolve(model.machine.config, node_lease_ms=0)
+    return step_directory(participants, model, Tick(), Directory(config, state))
 
 
 def _expire_session(session: SessionId, state: DirectoryState) -> None:

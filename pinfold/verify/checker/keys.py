@@ -8,8 +8,8 @@ from the omitted values.
   early. So a key records only whether each deadline has passed. A deadline that a step sets to "now
   + a duration" has not.
 - **Statistics.** Counters, access times, the alarm, versions (`check_state_never_regresses`
-  compares them on whole states), an inventory's snapshot number (it separates the parts of
-  different snapshots, and snapshots in a world have one part), and the count of registration
+  compares them on whole states), an inventory's snapshot number (unless inventories
+  are split), and the count of registration
   attempts (it only spaces the retries). The *order* of last use is kept, because eviction depends
   on it.
 - **Indexes.** An invariant already requires them to match the records. The order in which they list
@@ -21,6 +21,7 @@ because scripts and fault budgets bound them.
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Any
 
 from pinfold.core import plain, reports
@@ -30,6 +31,28 @@ from pinfold.core.node.state import NodeState, Place
 from pinfold.core.reports import Inventory
 
 Key = tuple[Any, ...]
+
+_get_background_work = attrgetter(
+    "purge_passes",
+    "erasures",
+    "repairing",
+    "repair_after",
+    "started_at",
+    "read_rates",
+    "hot",
+    "balancing",
+    "expiring_nodes",
+    "orphaned_owners",
+    "partial_inventories",
+    "comparing",
+    "freed_during_inventory",
+    "recounting",
+    "over_quota",
+    "paced",
+    "tickets",
+    "unreachable",
+    "announced",
+)
 
 
 def _make_deadline_key(due: int, clock: int) -> int:
@@ -106,6 +129,7 @@ def make_durable_state_key(state: DirectoryState) -> Key:
         tuple(sorted(state.session_leases)),
         tuple(sorted(state.node_leases)),
         tuple(sorted([(name, restored.revision) for name, restored in state.restored.items()])),
+        repr([sorted(table.items()) for table in (state.marks, state.purges, state.tenants)]),
     )
 
 
@@ -132,6 +156,8 @@ def make_directory_key(state: DirectoryState) -> Key:
                     tuple(map(plain.pack, link.tiers)),
                     link.stuck,
                     link.identify_numbers,
+                    repr((link.symptoms, link.pages, link.demands, link.erased)),
+                    link.has_unknown_copies and bool(state.purges),
                 )
                 for name, link in state.links.items()
             ]
@@ -141,7 +167,15 @@ def make_directory_key(state: DirectoryState) -> Key:
         tuple(sorted([(*copy_id, int(tier)) for copy_id, tier in state.hints.items()])),
         tuple(
             [
-                (name, scan.node, scan.number, scan.revision, scan.due > clock, scan.sought)
+                (
+                    name,
+                    scan.node,
+                    scan.number,
+                    scan.revision,
+                    scan.due > clock,
+                    scan.sought,
+                    repr(scan.listing),
+                )
                 for name, scan in state.scans.items()
             ]
         ),
@@ -162,10 +196,11 @@ def make_directory_key(state: DirectoryState) -> Key:
         tuple(sorted(state.quota_pressure.items())),
         (tuple(sorted(state.futile_visits.items())), tuple(sorted(state.drain_after.items()))),
         state.eviction_blocked,
-        state.repair_at > clock,
+        (state.repair_at > clock, state.balance_at > clock),
         tuple(access_order),
         tuple(state.session_due),
         tuple(state.node_due),
+        repr(_get_background_work(state)),
     )
 
 
@@ -198,7 +233,7 @@ def make_node_key(state: NodeState) -> Key:
     return (
         tuple(
             [
-                (link.term, link.incarnation, link.number, link.registered, link.over)
+                (link.term, link.incarnation, link.number, link.registered, link.over, link.cluster)
                 for link in state.links.values()
             ]
         ),
@@ -297,6 +332,7 @@ def make_node_key(state: NodeState) -> Key:
         state.move_retry_at > 0,
         tuple(map(int, state.lost_tiers)),
         None if state.flush_queue is None else tuple([tuple(copy) for copy in state.flush_queue]),
+        tuple([tuple(copy) for copy in (*state.surplus, *state.shared_reads)]),
         state.started,
         state.fenced,
     )
@@ -304,7 +340,7 @@ def make_node_key(state: NodeState) -> Key:
 
 def make_message_key(target: str, message: Any) -> Key:
     """Return the canonical key of a message in flight to `target`."""
-    if type(message) is Inventory:
+    if type(message) is Inventory and message.parts == 1:
         message = reports.Inventory(
             message.node,
             message.incarnation,

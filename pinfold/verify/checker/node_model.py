@@ -87,6 +87,10 @@ class NodeModel:
                 )
             ),
             self.had_io_fault,
+            # Snapshot numbers separate the parts of split inventories.
+            self.machine
+            and self.machine.config.inventory_part == 1
+            and self.machine.state.links[0].snapshot,
         )
 
 
@@ -137,7 +141,10 @@ def step_node(
         (*model.operations, *ready.transfer),
         tier_data,
         model.files,
-        model.had_io_fault,
+        model.had_io_fault or type(event) is events.TierWithdrawn,
+    )
+    participants.expressions.check(
+        "node", before=machine.state, state=after.state, model=next_model, event=event, ready=ready
     )
     properties.check_stored_data_matches_manifests(
         next_model.machine, next_model.tier_data, next_model.had_io_fault
@@ -152,11 +159,12 @@ def iter_node_actions(
 
     Each action's label is available without executing the action.
     """
+    name = participants.nodes[model.index]
     if model.machine is None:
         if participants.file.restarts:
-            yield from _iter_restart_actions(participants, model, store)
+            restart = partial(start_node, participants, model, store)
+            yield NodeAction(("restart", name), ANY_TIME, restart)
         return
-    name = participants.nodes[model.index]
     for index, operation in enumerate(model.operations):
         yield from _iter_completion_actions(participants, model, store, index, operation)
     yield from _iter_timer_actions(participants, model, store)
@@ -196,30 +204,14 @@ def make_unstarted_node(participants: Participants, index: int) -> NodeModel:
 def start_node(participants: Participants, model: NodeModel, store: StoredBlocks) -> NodeResult:
     """Boot a node: deliver the files found on its disk, then a Tick that registers it."""
     boot = model.boot + 1
-    config = participants.node_configs[model.index]
-    booted = NodeModel(
-        model.index,
-        boot,
-        Node(config, f"{config.name}-{boot}"),
-        (),
-        model.tier_data,
-        model.files,
-        model.had_io_fault,
-    )
+    config, override = participants.node_configs[model.index], participants.expressions.override
+    config = override(config.name, config, boot=boot)
+    booted = evolve(model, boot=boot, machine=Node(config, f"{config.name}-{boot}"))
     for (place, copy), (group, manifest) in sorted(model.files.items()):
         event = events.InstanceFound(copy, participants.specs[group], manifest, Tier[place])
-        booted = step_node(participants, booted, store, event).model
+        for found in override("found", (event,)):
+            booted = step_node(participants, booted, store, found).model
     return step_node(participants, booted, store, events.Tick())
-
-
-def _iter_restart_actions(
-    participants: Participants, model: NodeModel, store: StoredBlocks
-) -> Iterator[NodeAction]:
-    yield NodeAction(
-        ("restart", participants.nodes[model.index]),
-        ANY_TIME,
-        lambda: start_node(participants, model, store),
-    )
 
 
 def crash_node(model: NodeModel, store: StoredBlocks, *, io_completes: bool) -> NodeResult:
@@ -321,7 +313,8 @@ def _deliver_completion(
     before = NodeModel(
         model.index, model.boot, model.machine, operations, done.tier_data, done.files, had_io_fault
     )
-    return step_node(participants, before, done.store, done.event)
+    event = participants.expressions.override("io", done.event, operation=operation)
+    return step_node(participants, before, done.store, event)
 
 
 def _iter_timer_actions(
@@ -339,16 +332,7 @@ def _iter_timer_actions(
         def fire_timer() -> NodeResult:
             advanced = machine.copy()
             expire_timer(advanced.state)
-            woken = NodeModel(
-                model.index,
-                model.boot,
-                advanced,
-                model.operations,
-                model.tier_data,
-                model.files,
-                model.had_io_fault,
-            )
-            return step_node(participants, woken, store, events.Tick())
+            return step_node(participants, evolve(model, machine=advanced), store, events.Tick())
 
         return NodeAction(("due", name, *label), trigger, fire_timer)
 
@@ -370,6 +354,7 @@ def _iter_timer_actions(
             FOR_REPAIR,
             lambda node_state: node_state.links.update({0: evolve(link, inventory_at=NOW)}),
         )
+    yield make_timer_action(("scrub",), "scrub", _expire_scrub_timers)
     for copy, job in state.jobs.items():
         yield make_timer_action(
             ("deadline", str(copy)),
@@ -392,6 +377,10 @@ def _iter_timer_actions(
                 WHEN_IDLE,
                 partial(_set_release_retry_in_state, key, evolve(unreleased, at=NOW)),
             )
+
+
+def _expire_scrub_timers(state: NodeState) -> None:
+    state.scrub_at = state.scrub_read_at = NOW
 
 
 def _set_transfer_job_in_state(job: CopyJob, state: NodeState) -> None:

@@ -13,6 +13,7 @@ from pinfold.core.effects import Ready, Reply, Send
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Key, Layout, NodeName, Peer, group_id
 from pinfold.core.node.state import NodeConfig, TierRoom
+from pinfold.verify.checker.expressions import Expressions
 from pinfold.verify.checker.keys import make_message_key
 from pinfold.verify.checker.pool import Pool, compute_key_digest
 from pinfold.verify.checker.storage_model import compute_manifest
@@ -58,23 +59,30 @@ class Participants:
         self.clients = [name for name, _ in file.clients]
         self.stores = [name for name, _ in file.stores]
         self.groups = [declared.name for declared in file.groups]
+        self.expressions = expressions = Expressions(file)
+        self.backup: dict[str, dict[Any, Any]] = {}
+        """The directory's durable tables in the initial state."""
         self.specs: list[Spec] = []
         for declared in file.groups:
             key = Key("t", "m", "1", Layout(), declared.name, declared.blocks)
+            key = expressions.override("key", key)
             parent = (
                 self.specs[self.groups.index(declared.parent)].group if declared.parent else None
             )
-            self.specs.append(
-                Spec(group_id(key), key, (BLOCK_BYTES,) * declared.blocks, parent=parent)
-            )
+            spec = Spec(group_id(key), key, (BLOCK_BYTES,) * declared.blocks, parent=parent)
+            self.specs.append(expressions.override(declared.name, spec))
+            expressions.names[declared.name] = spec.group
+        expressions.names |= {name: name for name in (*self.nodes, *self.stores)}
+        expressions.names |= {"specs": {spec.group: spec for spec in self.specs}}
         self.group_index = {spec.group: index for index, spec in enumerate(self.specs)}
         self.node_index = {NodeName(name): index for index, name in enumerate(self.nodes)}
         self.messages: Pool[AddressedMessage] = Pool()
         stores = tuple(StoreSpec(NodeName(name), slots) for name, slots in file.stores)
         quotas = (("t", file.quota),) if file.quota else ()
         shipped = DirectoryConfig(stores=stores, spill=file.spill, quotas=quotas)
-        self.directory_config = (
-            shipped if file.shipped else evolve(shipped, backoff_ms=0, high=1000, low=1000)
+        self.directory_config: DirectoryConfig = expressions.override(
+            "directory",
+            shipped if file.shipped else evolve(shipped, backoff_ms=0, high=1000, low=1000),
         )
         self.node_configs = [self._make_node_config(index) for index in range(len(self.nodes))]
 
@@ -113,6 +121,7 @@ class Participants:
 
     def intern_message(self, target: str, body: Any) -> int:
         """Return the ID of a message to `target`, adding the message to the pool if it is new."""
+        body = self.expressions.override("message", body, target=target)
         digest = compute_key_digest(make_message_key(target, body))
         existing = self.messages.find(digest)
         if existing is not None:

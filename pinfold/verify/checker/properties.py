@@ -9,17 +9,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from pinfold.core.answers import Answered, BatchAnswer, EvictAccepted, MoveAccepted, Refused
+from pinfold.core.answers import Answered, BatchAnswer, Refused
 from pinfold.core.audit import audit_recorded_copies
-from pinfold.core.commands import Batch, Command, Move, OpenSession
+from pinfold.core.commands import Command, OpenSession
 from pinfold.core.directory import Directory, invariants
 from pinfold.core.directory.records.table import MOVING
-from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DURABLE, Copy, DirectoryState
 from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
-from pinfold.core.events import InstanceCloned, InstanceFound, InstanceVerified, Tick
-from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName, Reason, Role, State
+from pinfold.core.events import ForTenant, InstanceCloned, InstanceFound, InstanceVerified, Tick
+from pinfold.core.ids import CopyId, GroupId, NodeName, Reason, Role, State
 from pinfold.core.node import Node
 from pinfold.core.node import invariants as node_invariants
 from pinfold.core.node.state import Stage
@@ -34,6 +33,7 @@ from pinfold.verify.checker.storage_model import (
     read_block_checksums,
 )
 from pinfold.verify.checker.world_file import WorldFile
+from pinfold.verify.promises import check_directory_step, check_node_step
 
 UNCHANGED_BY_REFUSAL = ("groups", "copies", "holds", "sessions", "nodes")
 """The tables that a refused command must not change.
@@ -86,28 +86,34 @@ def check_directory_step_invariants(
     invariants.check_all(after.state, after.config)
     invariants.check_state_never_regresses(before.state, after.state)
     check_pending_copies_have_live_owner(after.state)
-    if type(event) is not Tick:
-        _check_idempotent(after, event, ready)
-    else:
+    _check_idempotent(after, event, ready)
+    check_directory_step(after.config, before.state, after.state, event, ready)
+    event = event.event if type(event) is ForTenant else event
+    if type(event) is Tick:
         _check_move_survives_timeout(before.state, after.state)
-        _check_pinned_not_evicted(before.state, after.state)
     if type(event) is Command:
         _check_refusal_is_noop(before, after, ready)
-        _check_accepted_command_respects_holds(before, event, ready)
-    check_holds_preserved(before.state, after.state)
     if type(event) is Report or type(event) is Inventory:
         _check_stale_report_is_ignored(before, after, event)
 
 
+def list_new_answers(before: DirectoryState, ready: Ready) -> list[Any]:
+    """Return a step's responses, with each item of a batch, except those that it only repeats."""
+    messages = [reply.message for reply in ready.reply]
+    answers = [message.answer for message in messages if message not in before.answers.values()]
+    return [item for answer in answers for item in getattr(answer, "items", (answer,))]
+
+
 def _check_idempotent(after: Directory, event: Any, ready: Ready) -> None:
     """ONCE-1: a duplicate changes no durable state, and a command gets the same response."""
-    if type(event) not in IDEMPOTENT_EVENTS or after.state.halted:
+    inner = event.event if type(event) is ForTenant else event
+    if type(inner) not in IDEMPOTENT_EVENTS or after.state.halted or after.state.comparing:
         return
     twice = after.copy()
     second_ready = twice.step(event, NOW)
     table = first_differing_table(after.state, twice.state, DURABLE)
     _require(not table, "ONCE-1", f"a second {type(event).__name__} changed {table}")
-    if type(event) is Command:
+    if type(inner) is Command:
         _require(
             second_ready.reply == ready.reply or not second_ready.reply,
             "ONCE-1",
@@ -150,35 +156,6 @@ def _check_refusal_is_noop(before: Directory, after: Directory, ready: Ready) ->
         _require(renewed, "REFUSE-1", "a refused command changed another session's lease")
 
 
-def _check_accepted_command_respects_holds(before: Directory, event: Command, ready: Ready) -> None:
-    """HOLD-1: an immediate eviction is accepted only for a group without holds.
-
-    A move is accepted only for a group without pins, or with `allow_pinned`.
-    """
-    state = before.state
-    answer = (
-        ready.reply[0].message.answer
-        if ready.reply and isinstance(ready.reply[0].message, Answered)
-        else None
-    )
-    body = event.body
-    replayed = (
-        event.session in state.progress and event.sequence <= state.progress[event.session][0]
-    )
-    if replayed or not isinstance(answer, EvictAccepted | MoveAccepted) or isinstance(body, Batch):
-        return
-    copies = state.copies.get(answer.group, ())
-    pinned = any(copy.id in state.pinned for copy in copies if is_readable(copy))
-    if isinstance(answer, EvictAccepted) and not answer.waiting:
-        _require(
-            not pinned and answer.group not in state.referred,
-            "HOLD-1",
-            "a held group was evicted immediately",
-        )
-    elif isinstance(body, Move) and not body.allow_pinned:
-        _require(not pinned, "HOLD-1", "a pinned group was moved without allow_pinned")
-
-
 def _check_move_survives_timeout(before: DirectoryState, after: DirectoryState) -> None:
     """MOVE-1: a timeout of a move's source does not lose the group while the target can finish."""
     for group_id, group in before.groups.items():
@@ -196,55 +173,6 @@ def _check_move_survives_timeout(before: DirectoryState, after: DirectoryState) 
             _require(
                 not lost, "MOVE-1", f"a group was declared lost while {target.id} is being copied"
             )
-
-
-def _check_pinned_not_evicted(before: DirectoryState, after: DirectoryState) -> None:
-    """HOLD-1: eviction for capacity never selects a pinned group."""
-    for group_id, group in after.groups.items():
-        previous = before.groups[group_id]
-        if previous.state is State.WRITING or group.reason is Reason.LOST:
-            # A failed write or a lost owner is not an eviction, so skip the group.
-            # `check_holds_preserved` still checks that its pinned copies are kept.
-            continue
-        if (
-            group.state is State.EVICTING
-            and previous.state is not State.EVICTING
-            and not previous.leaving
-        ):
-            pinned = any(copy.id in after.pinned for copy in after.copies[group_id])
-            _require(not pinned, "HOLD-1", "a pinned group was evicted without a request")
-
-
-def check_holds_preserved(before: DirectoryState, after: DirectoryState) -> None:
-    """USE-1, HOLD-1: the directory never breaks a hold by its own decision.
-
-    COPY-2: it grants no hold on a copy whose node is unreachable.
-    """
-    for hold_id, hold in after.holds.items():
-        previous = before.holds.get(hold_id)
-        if previous is None and hold.copy != NO_COPY and not hold.lost:
-            copy = _find_copy(after, hold.group, hold.copy)
-            _require(
-                copy is not None and not copy.absent,
-                "COPY-2",
-                f"{hold_id} was granted on a copy whose node is unreachable",
-            )
-        if previous is None or previous.lost or not hold.lost:
-            continue
-        kept = _find_copy(after, hold.group, hold.copy)
-        _require(
-            kept is None or kept.role not in ROLES_WITH_DATA,
-            "HOLD-1",
-            f"{hold_id} was lost although its copy is kept",
-        )
-        held = _find_copy(before, hold.group, hold.copy)
-        freed = (
-            held is not None
-            and held.role in ROLES_WITH_DATA
-            and kept is not None
-            and kept.role is Role.FREEING
-        )
-        _require(not freed, "USE-1", f"{hold_id} was lost because its copy was freed")
 
 
 def _find_copy(state: DirectoryState, group: GroupId, copy_id: CopyId) -> Copy | None:
@@ -327,6 +255,7 @@ def check_node_step_invariants(before: Node, after: Node, event: Any, ready: Rea
         _check_stale_orders_are_not_executed(before, after, event, ready)
         _check_node_has_space_for_reservations(before, event, ready)
     _check_verified_before_readable(before, after, event)
+    check_node_step(before.state, after.state, event, ready)
 
 
 def _check_stale_orders_are_not_executed(
@@ -461,7 +390,7 @@ def check_no_spurious_loss(
     state: DirectoryState, file: WorldFile, budgets_left: tuple[int, ...]
 ) -> None:
     """INV-1, MOVE-1: no group is declared lost unless a fault that can lose data has occurred."""
-    if any(
+    if file.lossy or any(
         initial != remaining
         for (fault, initial), remaining in zip(file.faults, budgets_left, strict=True)
         if fault in LOSSY_FAULTS

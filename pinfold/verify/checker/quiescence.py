@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pinfold.core.audit import find_unfinished_work
 from pinfold.core.directory.records.ledger import choose_node_to_maintain_store
 from pinfold.core.directory.state import DirectoryState
+from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import NodeName, Role
 from pinfold.core.reports import Condition
 from pinfold.verify.checker.directory_model import DirectoryModel
@@ -41,6 +42,10 @@ def find_pending_work(
     reason = _find_pending_in_directory(state)
     for model in nodes:
         reason = reason or _find_pending_at_node(participants, state, model)
+    try:
+        participants.expressions.check("quiescent", state=state, nodes=nodes, store=store)
+    except InvariantViolation as unmet:
+        reason = reason or str(unmet)
     return reason or _find_pending_in_stores(participants, state, store)
 
 
@@ -116,6 +121,8 @@ def node_needs_repair(state: DirectoryState, model: NodeModel) -> bool:
     ):
         return True
     if not link.registered or not state.links[name].ready:
+        return True
+    if state.purge_passes and state.links[name].has_unknown_copies:
         return True
     listed = state.copies_at.get(name, {})
     if {copy_id for copy_id, copy in node.copies.items() if not copy.store} != set(listed):

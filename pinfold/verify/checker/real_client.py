@@ -10,13 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from attrs import define
+from attrs import Factory, define
 
-from pinfold.core import commands
+from pinfold.core import answers, commands
 from pinfold.core.client import Client
 from pinfold.core.client.calls import (
     Call,
+    Calls,
     CancelCall,
+    ClientEvent,
+    CloseSessionOp,
     Do,
     Done,
     Failed,
@@ -27,11 +30,13 @@ from pinfold.core.client.calls import (
     PutGroup,
 )
 from pinfold.core.client.state import ClientConfig, Session, SessionPhase, audit_client_state
+from pinfold.core.directory.records.holds import iter_holds
 from pinfold.core.directory.state import DirectoryState
+from pinfold.core.effects import Send
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, HoldId, NodeName, Peer
+from pinfold.core.ids import CopyId, GroupId, HoldId, NodeName, Peer
 from pinfold.verify.checker import formatting
 from pinfold.verify.checker.node_model import ANY_TIME, WHEN_IDLE
 from pinfold.verify.checker.participants import DIRECTORY, Participants
@@ -42,10 +47,11 @@ from pinfold.verify.checker.scripted_client import (
     Script,
     make_dead_client,
 )
+from pinfold.verify.checker.world_file import WorldFileError
+from pinfold.verify.promises import check_client_step
 
 RETRY_MS: Final = 100
 RETRIES: Final = 2
-LEASE_MS: Final = 10_000
 
 
 @define
@@ -55,9 +61,12 @@ class Application:
     machine: Client
     now: int = 0
     inbox: tuple[int, ...] = ()
-    running: Instruction | None = None
+    running: dict[str, tuple[Instruction, Op]] = Factory(dict[str, tuple[Instruction, Op]])
+    """The calls in flight, by ID."""
+    variables: dict[str, Any] = Factory(dict[str, Any])
+    """The results that the script has named. That of a failed call is None."""
     pins: tuple[HoldId, ...] = ()
-    """Pins that the application has received and has not released."""
+    """Holds that the application has received and has not released."""
     stored: tuple[CopyId, ...] = ()
     failed_manifests: tuple[bytes, ...] = ()
     """The manifests of puts that failed with the guarantee that nothing was stored."""
@@ -71,6 +80,7 @@ class Application:
             self.now,
             self.inbox,
             repr((self.running, self.pins, self.stored, self.failed_manifests, self.violation)),
+            repr(self.variables),
         )
 
     @property
@@ -81,15 +91,12 @@ class Application:
         )
 
 
-def make_caller_with_open_session(participants: Participants, model: ClientModel) -> Application:
-    """Return an application whose client already has an open session."""
-    name, limit_ms = participants.clients[model.index], RETRIES * RETRY_MS
+def make_client_config(participants: Participants, name: str) -> ClientConfig:
     config = ClientConfig(
         Peer(f"client/{name}"),
         (DIRECTORY,),
         name,
-        lease_ms=LEASE_MS,
-        timeout_ms=limit_ms,
+        timeout_ms=RETRIES * RETRY_MS,
         background_ms=RETRY_MS,
         attempt_ms=RETRY_MS,
         node_attempt_ms=RETRY_MS,
@@ -97,8 +104,14 @@ def make_caller_with_open_session(participants: Participants, model: ClientModel
         backoff_ms=1,
         backoff_max_ms=1,
     )
-    machine = Client(config)
-    machine.state.session = Session(SessionPhase.OPEN, 1, model.session, LEASE_MS, 0, LEASE_MS // 3)
+    return participants.expressions.override(name, config)
+
+
+def make_caller_with_open_session(participants: Participants, model: ClientModel) -> Application:
+    """Return an application whose client already has an open session."""
+    machine = Client(make_client_config(participants, participants.clients[model.index]))
+    lease_ms = machine.config.lease_ms
+    machine.state.session = Session(SessionPhase.OPEN, 1, model.session, lease_ms, 0, lease_ms // 3)
     return Application(machine)
 
 
@@ -120,7 +133,9 @@ def iter_application_actions(
     for index, message_id in enumerate(application.inbox):
         body = participants.messages.items[message_id].body
         dequeued = evolve(
-            application, inbox=application.inbox[:index] + application.inbox[index + 1 :]
+            application,
+            inbox=application.inbox[:index] + application.inbox[index + 1 :],
+            now=application.now + RETRY_MS * isinstance(body, Tick),
         )
         yield _step_client(
             participants,
@@ -134,65 +149,86 @@ def iter_application_actions(
     if alarm is not None and not application.is_idle:
         later = evolve(application, now=max(alarm, application.now + RETRY_MS))
         yield _step_client(participants, model, later, Tick(), (name, "times out"), WHEN_IDLE)
-    if application.running is not None:
-        if application.running.is_async:
-            yield _step_client(
-                participants,
-                model,
-                application,
-                CancelCall(str(model.line)),
-                (name, "cancels"),
-                ANY_TIME,
+    for call, (instruction, _) in application.running.items():
+        if instruction.is_async:
+            label = (name, "cancels", *call.split(".")[1:])
+            yield _step_client(participants, model, application, CancelCall(call), label, ANY_TIME)
+    for instruction in () if application.running else script[model.line]:
+        if instruction.is_call:
+            yield _start_instruction(participants, model, instruction)
+        elif application.is_idle:
+            yield ClientAction((name, instruction.verb), ANY_TIME, make_dead_client(model))
+
+
+def _start_instruction(
+    participants: Participants, model: ClientModel, instruction: Instruction
+) -> ClientAction:
+    """Start a line's calls together, send its messages, and put its client events in the inbox."""
+    name = participants.clients[model.index]
+    application: Application = evolve(model.application, running={})
+    arguments = (instruction.group, instruction.place, instruction.flag, instruction.expression)
+    label = (name, instruction.verb, *filter(None, arguments))
+    value = _build_operation(participants, model, instruction)
+    if instruction.variable:
+        application.variables = application.variables | {instruction.variable: None}
+    model, sends = evolve(model, line=model.line + 1), []
+    for index, item in enumerate(value if isinstance(value, list) else [value] if value else []):
+        op = Do(item) if isinstance(item, commands.Body | commands.Batch) else item
+        if isinstance(op, Op):
+            call = f"{model.line}.{index}" if index else str(model.line)
+            application.running[call] = instruction, op
+            application.pins = tuple(
+                [hold for hold in application.pins if not _releases(application, op, hold)]
             )
-        return
-    for instruction in script[model.line]:
-        label = (
-            name,
-            instruction.verb,
-            *filter(None, (instruction.group, instruction.place, instruction.flag)),
-        )
-        advanced = evolve(model, line=model.line + 1)
-        if not instruction.is_call:
-            if application.is_idle:
-                yield ClientAction(label, ANY_TIME, make_dead_client(model))
-        elif instruction.verb == "unpin" and not application.pins:
-            yield ClientAction(label, ANY_TIME, advanced)
+        elif isinstance(op, Send):
+            sends.append((op.target, op.message))
+        elif not isinstance(op, ClientEvent):
+            raise WorldFileError(f"{instruction.expression!r} is no call, message or client event")
         else:
-            calling = evolve(
-                application,
-                running=instruction,
-                pins=application.pins[instruction.verb == "unpin" :],
-            )
-            yield _step_client(
-                participants,
-                advanced,
-                calling,
-                Call(str(advanced.line), _build_operation(participants, model, instruction)),
-                label,
-                ANY_TIME,
-            )
+            application.inbox += (participants.intern_message(f"client/{name}", op),)
+    calls = [Call(call, op) for call, (_, op) in application.running.items()]
+    event = calls[0] if len(calls) == 1 else Calls(tuple(calls))
+    trigger = WHEN_IDLE if instruction.waits_for_idle else ANY_TIME
+    action = _step_client(participants, model, application, event, label, trigger)
+    return evolve(action, send=(*action.send, *sends))
+
+
+def _releases(application: Application, op: Op, hold: HoldId) -> bool:
+    """Return whether the application gives up a hold by calling `op`."""
+    body, info = getattr(op, "body", op), application.machine.state.holds.get(hold)
+    return any(
+        isinstance(item, CloseSessionOp)
+        or (isinstance(item, commands.ReleaseRequest) and info and info.request == item.request)
+        or (
+            isinstance(item, commands.Unpin | commands.Unref)
+            and hold[:2] == item.hold[:2]
+            and 0 <= hold.ordinal - item.hold.ordinal < getattr(item, "parts", 1)
+        )
+        for item in getattr(body, "items", (body,))
+    )
 
 
 def _build_operation(
     participants: Participants, model: ClientModel, instruction: Instruction
-) -> Op:
-    group = participants.groups.index(instruction.group)
-    spec, node, pinned = (
-        participants.specs[group],
-        NodeName(instruction.place),
-        instruction.flag == "pinned",
-    )
-    if instruction.verb == "put":
-        return PutGroup(
-            spec, participants.block_checksums(group, model.index), node=node, keep_pin=pinned
+) -> Any:
+    def put(group: GroupId, **options: Any) -> PutGroup:
+        index = participants.group_index[group]
+        checksums = participants.block_checksums(index, model.index)
+        return PutGroup(participants.specs[index], checksums, **options)
+
+    application = model.application
+    if instruction.expression:
+        return participants.expressions.evaluate(
+            instruction.expression, put=put, **application.variables
         )
-    if instruction.verb == "get":
-        return GetGroup(spec.group, near=node, keep_pin=pinned)
-    return Do(
-        commands.Pin(spec.group, near=node)
-        if instruction.verb == "pin"
-        else commands.Unpin(model.application.pins[0])
-    )
+    group = participants.specs[participants.groups.index(instruction.group)].group
+    node, pinned = NodeName(instruction.place), instruction.flag == "pinned"
+    return {
+        "put": put(group, node=node, keep_pin=pinned),
+        "get": GetGroup(group, near=node, keep_pin=pinned),
+        "pin": commands.Pin(group, near=node),
+        "unpin": application.pins and commands.Unpin(application.pins[0]),
+    }[instruction.verb]
 
 
 def _step_client(
@@ -207,15 +243,19 @@ def _step_client(
 
     A violation is stored in the resulting state, so it is reported only if the action is taken.
     """
-    after = evolve(application, machine=application.machine.copy())
+    after = evolve(application, machine=application.machine.copy(), running={**application.running})
     ready = after.machine.step(event, after.now)
+    try:
+        check_client_step(application.machine.state, after.machine.state, event, ready)
+    except InvariantViolation as error:
+        after.violation = (error.invariant, str(error))
     for finding in audit_client_state(after.machine.state, after.machine.config):
         after.violation = ("ANSWER-1", finding)
     for reply in ready.reply:
-        if after.running is None or reply.target != str(model.line):
-            after.violation = ("ANSWER-1", f"call {reply.target} completed twice")
+        if running := after.running.pop(reply.target, None):
+            _record_call_result(participants, model, after, *running, reply.message)
         else:
-            _record_call_result(participants, model, after, after.running, reply.message)
+            after.violation = ("ANSWER-1", f"call {reply.target} completed twice")
     return ClientAction(
         label,
         trigger,
@@ -228,30 +268,44 @@ def _record_call_result(
     participants: Participants,
     model: ClientModel,
     application: Application,
-    call: Instruction,
+    instruction: Instruction,
+    op: Op,
     outcome: Done | Failed,
 ) -> None:
-    application.running, group = None, participants.groups.index(call.group)
+    value: Any = getattr(outcome, "value", None)
+    reason = outcome.refusal.reason if isinstance(outcome, Failed) else ""
+    if instruction.variable:
+        application.variables = application.variables | {instruction.variable: value}
+    variables = {"it": value, "reason": reason, "outcome": outcome, **application.variables}
+    if instruction.expected and not participants.expressions.evaluate(
+        instruction.expected, client=application.machine.state, **variables
+    ):
+        application.violation = ("ANSWER-1", f"expected {instruction.expected}, got {outcome}")
     if isinstance(outcome, Failed):
-        if call.verb == "put" and outcome.definite:
+        if isinstance(op, PutGroup) and outcome.definite:
+            group = participants.group_index[op.spec.group]
             application.failed_manifests += (participants.manifest_for(group, model.index),)
-        if (
-            call.verb == "get"
-            and outcome.refusal.reason in ("StaleCopy", "Freeing")
-            and not application.now
-        ):
+        if isinstance(op, GetGroup) and reason in ("StaleCopy", "Freeing") and not application.now:
             application.violation = (
                 "ROUTE-1",
                 "a read failed on a stale route without a new lookup",
             )
         return
-    value = outcome.value
-    if call.verb != "unpin" and value.hold is not None:
-        application.pins += (value.hold,)
+    for item in getattr(value, "items", (value,)):
+        if isinstance(item, answers.PrefixPinned):
+            application.pins += item.holds
+        elif getattr(item, "hold", None) and not isinstance(item, answers.Released):
+            application.pins += (item.hold,)
     if isinstance(value, PutDone):
         application.stored += (value.copy,)
     if isinstance(value, GotGroup) and value.checksums not in [
-        participants.block_checksums(group, index) for index in range(len(participants.clients) + 1)
+        tuple(
+            [
+                participants.block_checksums(participants.group_index[value.group], writer)[block]
+                for block in value.blocks
+            ]
+        )
+        for writer in range(len(participants.clients) + 1)
     ]:
         application.violation = (
             "BYTES-1",
@@ -271,13 +325,16 @@ def check_call_results_match_directory(application: Application, state: Director
         if group.manifest in application.failed_manifests:
             raise InvariantViolation("ANSWER-1", "a put failed definitely, but its data is stored")
     client = application.machine.state
+    recorded = [hold.id for hold in iter_holds(state)]
     for hold in [hold for hold in application.pins if hold not in client.lost_holds]:
-        if hold.session != client.session.id or (
-            hold.session in state.sessions and hold not in state.holds
+        if (
+            (hold.session != client.session.id and not application.machine.config.session_name)
+            or hold not in client.holds
+            or (hold.session in state.sessions and hold not in recorded)
         ):
             raise InvariantViolation("HOLD-1", f"{hold} has ended and is not reported as lost")
-    for hold in state.held.get(client.session.id, ()) if application.is_idle else ():
-        if hold not in application.pins:
+    for held in iter_holds(state, client.session.id) if application.is_idle else ():
+        if held.id not in application.pins:
             raise InvariantViolation(
-                "HOLD-1", f"{hold} leaked: no call or application will release it"
+                "HOLD-1", f"{held.id} leaked: no call or application will release it"
             )

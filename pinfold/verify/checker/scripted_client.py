@@ -6,6 +6,7 @@ responses, and `real_client.py` runs the real client state machine instead.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -401,6 +402,7 @@ COMMANDS: Final = (
 )
 REQUESTS: Final = ("write", "guard", "let", "read")
 CALLS: Final = ("put", "get", "pin", "unpin")
+EXPRESSION_LINE: Final = re.compile(r"(then )?(async )?call (?:(\w+) = )?(.*?\(.*?)(?: => (.*))?")
 FINAL_VERBS: Final = ("close", "die")
 VERBS_WITHOUT_GROUP: Final = ("release", *FINAL_VERBS)
 
@@ -418,6 +420,11 @@ class Instruction:
     flag: str = ""
     is_async: bool = False
     is_call: bool = False
+    waits_for_idle: bool = False
+    expression: str = ""
+    """The operations of a line `call [VARIABLE =] EXPRESSION [=> EXPECTED]`."""
+    variable: str = ""
+    expected: str = ""
 
 
 Script = tuple[tuple[Instruction, ...], ...]
@@ -448,6 +455,11 @@ def _parse_instruction(
     world: str, text: str, groups: Sequence[str], places: Sequence[str]
 ) -> Instruction:
     tokens = text.split()
+    if match := EXPRESSION_LINE.fullmatch(" ".join(tokens)):
+        then, cancellable, variable, expression, expected = match.groups("")
+        return Instruction(
+            "call", "", "", "", bool(cancellable), True, bool(then), expression, variable, expected
+        )
     is_async = bool(tokens) and tokens[0] == "async"
     is_call = tokens[is_async : is_async + 1] == ["call"]
     tokens = tokens[is_async + is_call :]

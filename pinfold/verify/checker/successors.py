@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from pinfold.core.ids import SessionId
 from pinfold.verify.checker import directory_model, quiescence
 from pinfold.verify.checker.node_model import ANY_TIME, FOR_REPAIR, WHEN_IDLE
 from pinfold.verify.checker.participants import NO_OUTPUTS, TO_DIRECTORY
@@ -507,12 +508,12 @@ class SuccessorGenerator:
         if action.subject == "node" and self._has_node_exited(parts, action.subject_id):
             return WHEN_IDLE
         if action.subject == "session":
-            gone = [
-                index
-                for index, session in enumerate(self.step_cache.sessions)
-                if session == action.subject_id
-            ]
-            if not gone or not self.step_cache.clients.items[parts[self.clients + gone[0]]].alive:
+            step_cache = self.step_cache
+            directory = step_cache.directories.items[parts[DIR]].machine
+            assert directory is not None
+            name = directory.state.sessions[SessionId(action.subject_id)].client.partition("/")[2]
+            position = self.clients + self.participants.clients.index(name)
+            if not step_cache.clients.items[parts[position]].alive:
                 return WHEN_IDLE
         return action.trigger
 

@@ -22,19 +22,22 @@ from pinfold.core.answers import SessionOpened, Told
 from pinfold.core.commands import OpenSession
 from pinfold.core.effects import Ready
 from pinfold.core.events import Tick
-from pinfold.core.ids import Peer, SessionId
+from pinfold.core.ids import SessionId
 from pinfold.verify.checker import (
     directory_model,
     node_model,
     properties,
     quiescence,
+    real_client,
     responses,
     scripted_client,
 )
 from pinfold.verify.checker.directory_model import DirectoryModel
+from pinfold.verify.checker.expressions import Restart
 from pinfold.verify.checker.formatting import format_step
 from pinfold.verify.checker.node_model import NodeModel
 from pinfold.verify.checker.participants import (
+    DIRECTORY,
     TO_CLIENT,
     TO_DIRECTORY,
     Participants,
@@ -298,7 +301,9 @@ class _SetupRun:
 
     def __init__(self, participants: Participants) -> None:
         self.participants = participants
-        self.directory = directory_model.make_directory(participants)
+        self.directory = directory_model.restart_directory(
+            participants, directory_model.NO_DIRECTORY
+        ).model
         self.nodes = [
             node_model.make_unstarted_node(participants, index)
             for index in range(len(participants.nodes))
@@ -379,16 +384,21 @@ def build_initial_cluster(participants: Participants) -> InitialCluster:
     if participants.file.setup:
         _run_setup_script(participants, setup)
     if participants.file.restored:
-        setup.directory = directory_model.make_restored_directory(participants)
+        setup.directory = directory_model.restart_directory(
+            participants, setup.directory, Restart("blank", restore=True)
+        ).model
     sessions = [_open_session(participants, setup, name) for name in participants.clients]
     setup.step_directory(Tick())
     setup.run()
     setup.step_directory(Tick())
+    participants.backup = setup.directory.tables
     return InitialCluster(setup.directory, setup.nodes, setup.store, sessions)
 
 
 def _open_session(participants: Participants, setup: _SetupRun, name: str) -> SessionId:
-    event = OpenSession(Peer(f"client/{name}"), f"token-{name}", "", 10_000)
+    config = real_client.make_client_config(participants, name)
+    event = OpenSession(config.client, f"token-{name}", config.session_name, join=True)
+    event = participants.expressions.override("message", event, target=DIRECTORY)
     response = (
         setup.commit_directory_step(
             directory_model.step_directory(participants, setup.directory, event)

@@ -15,6 +15,9 @@
     [faults]                          # budgets; a fault that is not listed never occurs
     drop = 1
 
+`[overrides]`, `[properties]` and `call` lines contain Python expressions, so a world file is code.
+See specs/explorer.md.
+
 The search stops at `states_max` states, even if it is incomplete. A file sets this only if its
 world needs more than the default.
 
@@ -31,6 +34,7 @@ The faults are:
 - `fail`: storage I/O fails.
 - `rot`: storage I/O reads or writes corrupt data.
 - `depose`: a new directory takes over while the old one keeps sending.
+- `scrub`: a node starts to verify its files.
 """
 
 from __future__ import annotations
@@ -41,7 +45,7 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any, Final
 
-from attrs import define
+from attrs import Factory, define, fields_dict
 
 from pinfold.core.errors import WorldError
 from pinfold.core.evolve import evolve
@@ -60,6 +64,7 @@ FAULTS: Final = (
     "fail",
     "rot",
     "depose",
+    "scrub",
 )
 
 TIERS: Final = {"hbm": Tier.HBM, "dram": Tier.DRAM, "ssd": Tier.SSD}
@@ -129,30 +134,22 @@ class WorldFile:
     quota: int = 0
     """The quota, in slots, of the tenant that owns all groups. 0 means unlimited."""
     shipped: bool = False
+    cluster: str = ""
+    """The cluster ID. With one, each start of the directory also skips a range of revisions."""
+    background: bool = False
+    """Whether the directory's slow timers fire when idle: repairs, purges, balancing and waits."""
+    lossy: bool = False
+    """Whether a script can lose data without a fault."""
+    overrides: dict[str, Any] = Factory(dict[str, Any])
+    properties: dict[str, tuple[str, ...]] = Factory(dict[str, tuple[str, ...]])
 
     def get_fault_budget(self, fault: str) -> int:
         return dict(self.faults).get(fault, 0)
 
 
-_TOP_LEVEL_KEYS: Final = {
-    "about",
-    "kills",
-    "setup",
-    "nodes",
-    "stores",
-    "groups",
-    "clients",
-    "faults",
-    "pipelined",
-    "repair",
-    "spill",
-    "fetch_tries",
-    "tier",
-    "restored",
-    "restarts",
-    "states_max",
-    "quota",
-}
+_TOP_LEVEL_KEYS: Final = set(fields_dict(WorldFile)) - {"name", "shipped"}
+_SCOPES: Final = ("directory", "node", "quiescent")
+_OVERRIDABLE: Final = ("directory", "message", "io", "found", "key")
 
 
 def parse_world(name: str, text: str) -> WorldFile:
@@ -162,10 +159,18 @@ def parse_world(name: str, text: str) -> WorldFile:
     except tomllib.TOMLDecodeError as error:
         raise WorldFileError(f"world {name}: {error}") from None
     faults = _read_table(name, data, "faults")
-    unknown = sorted(set(data) - _TOP_LEVEL_KEYS)
-    unknown_faults = sorted(set(faults) - set(FAULTS))
-    if unknown or unknown_faults:
-        raise WorldFileError(f"world {name}: unknown keys: {', '.join(unknown + unknown_faults)}")
+    overrides, properties = (_read_table(name, data, key) for key in ("overrides", "properties"))
+    named = [
+        each for key in ("nodes", "groups", "clients") for each in _read_table(name, data, key)
+    ]
+    unknown = [
+        *sorted(set(data) - _TOP_LEVEL_KEYS),
+        *sorted(set(faults) - set(FAULTS)),
+        *sorted(set(overrides) - {*_OVERRIDABLE, *named}),
+        *sorted(set(properties) - set(_SCOPES)),
+    ]
+    if unknown:
+        raise WorldFileError(f"world {name}: unknown keys: {', '.join(unknown)}")
     if not data.get("about") or not data.get("nodes") or not data.get("groups"):
         raise WorldFileError(f"world {name}: it needs `about`, nodes and groups")
     tier = data.get("tier", "fast")
@@ -209,6 +214,11 @@ def parse_world(name: str, text: str) -> WorldFile:
         restarts=_read_bool(name, data, "restarts", True),
         states_max=_read_int(name, data, "states_max", 1, STATES_MAX),
         quota=_read_int(name, data, "quota", 0),
+        cluster=str(data.get("cluster", "")),
+        background=_read_bool(name, data, "background", False),
+        lossy=_read_bool(name, data, "lossy", False),
+        overrides=overrides,
+        properties={scope: _read_strings(name, properties, scope) for scope in properties},
     )
 
 

@@ -379,7 +379,7 @@ def inject_bug_holds_are_not_durable(patcher: Patcher) -> None:
 def inject_bug_restart_keeps_term(patcher: Patcher) -> None:
     start = Directory.start
 
-    def start_in_same_term(self: Directory, now: int, *_args: object) -> Ready:
+    def start_in_same_term(self: Directory, now: int, *_args: object, **_options: object) -> Ready:
         self.state.meta = evolve(self.state.meta, term=self.state.meta.term - 1)
         return start(self, now)
 
