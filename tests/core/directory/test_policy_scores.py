@@ -47,9 +47,26 @@ def test_freed_parent_competes_with_the_remaining_leaves(need, victims):
     assert b"".join(picked).decode() == victims
 
 
+def test_groups_with_children_go_by_score_once_no_leaf_is_left():
+    candidates = [
+        Candidate(b"d", 1, 4, children=1),
+        Candidate(b"c", 1, 3, children=1),
+        Candidate(b"b", 1, 2, children=1),
+        Candidate(b"a", 1, 1, children=1, parent=b"c"),
+    ]
+    assert b"".join(pick_victims(candidates, 9, POLICIES["cost"], Weights(), 0)) == b"acbd"
+
+
 @pytest.mark.parametrize(
     ("used", "needed", "expected"),
-    [(900, 1_100, 0), (901, 0, 101), (700, 1_301, 1), (700, 2_000, 700), (700, 2_001, 0)],
+    [
+        (900, 1_100, 0),
+        (901, 0, 101),
+        (901, 3_000, 101),
+        (700, 1_301, 1),
+        (700, 2_000, 700),
+        (700, 2_001, 0),
+    ],
 )
 def test_eviction_starts_above_the_high_watermark_or_when_a_request_needs_it(
     used, needed, expected

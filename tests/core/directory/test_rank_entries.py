@@ -196,8 +196,11 @@ def test_custom_policy_takes_a_sixteenth_of_the_256_coldest_leaves(monkeypatch, 
         ("lru", {}, {}, "AB"),
     ],
 )
-def test_lower_priority_leaf_of_the_same_tenant_is_evicted_first(policy, other, children, expected):
-    ctx = make_context_with_group(config={"eviction": policy}, priority=2)
+@pytest.mark.parametrize("nodes", [(N1,), (N2, N1)])
+def test_lower_priority_leaf_of_the_same_tenant_is_evicted_first(
+    nodes, policy, other, children, expected
+):
+    ctx = make_context_with_group(*nodes, config={"eviction": policy}, priority=2)
     state = ctx.state
     state.access[add_group(ctx, "B", **other)] = (17, 200, 13, 50, 14, 12)
     state.prioritized, state.children = {"t": 1}, children
@@ -208,7 +211,7 @@ def test_lower_priority_leaf_of_the_same_tenant_is_evicted_first(policy, other, 
 def test_spared_group_takes_the_position_of_its_substitute():
     ctx = make_context_with_group(priority=2)
     ctx.state.prioritized["t"] = 1
-    ctx.state.access[add_group(ctx, "B")] = (17, 0, 0, 50, 0, 0)
+    ctx.state.access[add_group(ctx, "B", priority=1)] = (17, 0, 0, 50, 0, 0)
     ctx.state.access[add_group(ctx, "C", tenant="u")] = (9, 0, 0, 45, 0, 0)
     ranking.rebuild_ranks(ctx.state, ctx.config)
     assert next(ranking.iter_victims(ctx, N1)) == (0, 50, 17, 1, B)

@@ -210,17 +210,17 @@ def test_retention_steps_are_merged_until_their_yield_falls(rates, steps):
     ],
 )
 def test_capacity_goes_to_the_steps_with_the_highest_yield(monkeypatch, budget, x, y):
-    """X has 2 arrivals and Y has 4, and their first half period costs 1 in total.
+    """X has 2 arrivals and Y has 8, and their first half period costs 1 in total.
 
     By falling yield, the steps then cost 3/4 (X), 13/16 (Y) and 7/16 (X).
     """
     model = ReuseModel(periods_weight=20, hits=15, squares=29)
-    model.classes[Y] = ClassObservations([], by_age(4), by_age(76))
+    model.classes[Y] = ClassObservations([], by_age(4), by_age(156))
     model.classes[X] = ClassObservations([], by_age(10), by_age(30))
 
     def estimate(observed, pooled, prior):
-        assert (pooled, prior) == (by_age(14 / (1 + 14 + 106)), 8 * 30 / 16)
-        return by_age(0.5, 0.5, 0.25) if observed is model.classes[X] else by_age(0.75, 0.375)
+        assert (pooled, prior) == (by_age(14 / (1 + 14 + 186)), 8 * 30 / 16)
+        return by_age(0.5, 0.5, 0.25) if observed is model.classes[X] else by_age(0.875, 0.375)
 
     monkeypatch.setattr(reuse_model, "_estimate_hit_rates", estimate)
     assert model._choose_retention_times(budget) == {X: x, Y: y}

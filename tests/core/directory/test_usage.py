@@ -36,7 +36,7 @@ def test_use_renews_recency_and_keeps_the_learned_bonus():
     [
         (1, 0, 31, {}, False),
         (1, 31, 32, {}, True),
-        (1, 32, 63, {}, False),
+        (1, 33, 63, {}, False),
         (1, 31, 32, {A: 1}, False),
         (255, 31, 32, {}, True),
         (256, 0, 63, {}, False),
@@ -80,6 +80,12 @@ def test_chain_lookup_ranks_earlier_chunks_as_more_recent():
     assert state.access == {A: (13, NOW, 4, 50, 30, 3)}
     assert state.announced == {B: (12, NOW, 1, 14, -6, 1), C: (11, NOW, 2, 14, -6, 1)}
     assert (state.touches, state.counters) == (13, {"prefix_chunks": 3, "prefix_hits": 1})
+
+
+def test_stored_chunk_ranks_by_its_position_in_the_chain():
+    ctx = make_used_context()
+    usage.record_chain_use(ctx, [B, A], 0)
+    assert (ctx.state.announced[B][0], ctx.state.access[A][0]) == (12, 11)
 
 
 @pytest.mark.parametrize(
