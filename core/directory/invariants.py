@@ -353,99 +353,58 @@ def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
             for group in with_quota
             if (count := count_charged_copies(state, group))
         }
-    pairs = {
-        "group_of": (group_of, state.group_of),
-        "copies_at": (copies_at, state.copies_at),
-        "children": (Counter([group.spec.parent for group in with_parent]), state.children),
+    work = unsettled.values()
+    tenants = {group: state.groups[group].spec.key.tenant for group in charged}
+    expected = {
+        "group_of": group_of,
+        "copies_at": copies_at,
+        "children": Counter([group.spec.parent for group in with_parent]),
+        "loading": _sum_by_key([entry for each in work for entry in each.loading]),
+        "offloaded": Counter(
+            [
+                group.spec.parent
+                for group in with_parent
+                if is_group_in_shared_store_or_unreachable(group, state.copies[group.id])
+            ]
+        ),
+        "freeing": _sum_by_key(freeing),
+        "claimed": _sum_by_key(
+            [claim for each in state.deferred.values() for claim in each.claims]
+        ),
+        "unsettled": unsettled,
+        "ending": {group: None for group, each in unsettled.items() if each.is_removable},
+        "coming": Counter([location for each in work for location in each.incoming]),
+        "leaving": _sum_by_key([entry for each in work for entry in each.leaving]),
+        "tenant_slots": _sum_by_key([(tenants[group], n) for group, (n, _) in charged.items()]),
+        "tenant_records": _sum_by_key([(tenants[group], n) for group, (_, n) in charged.items()]),
+    }
+    expected_items: dict[str, set[Any]] = {
+        "timed": {entry for each in work for entry in each.due},
+        "writes": {(each.writer, group) for group, each in unsettled.items() if each.writer},
+        "moves": {(each.source, group) for group, each in unsettled.items() if each.source},
+        "unfreed": {entry for each in work for entry in each.unfreed},
+        "by_request": requests,
+        "by_block": blocks,
+    }
+    pairs: dict[str, tuple[Any, Any]] = {
+        **{name: (table, getattr(state, name)) for name, table in expected.items()},
+        **{
+            name: (items, _flatten_to_pairs(getattr(state, name)))
+            for name, items in expected_items.items()
+        },
         "first_child": (
             {(group.spec.parent, group.id) for group in with_parent},
             state.first_child.items() | _flatten_to_pairs(state.other_children),
         ),
-        "loading": (
-            _sum_by_key([entry for pending in unsettled.values() for entry in pending.loading]),
-            state.loading,
-        ),
-        "offloaded": (
-            Counter(
-                [
-                    group.spec.parent
-                    for group in with_parent
-                    if is_group_in_shared_store_or_unreachable(group, state.copies[group.id])
-                ]
-            ),
-            state.offloaded,
-        ),
-        "freeing": (_sum_by_key(freeing), state.freeing),
-        "claimed": (
-            _sum_by_key(
-                [claim for deferral in state.deferred.values() for claim in deferral.claims]
-            ),
-            state.claimed,
-        ),
-        "sorted_groups": (
-            sorted(state.groups),
-            [sorted_id for sublist in state.sorted_groups for sorted_id in sublist],
-        ),
+        "sorted_groups": (sorted(state.groups), list(chain(*state.sorted_groups))),
         "sorted_copies": (
             {location: sorted(copy_ids) for location, copy_ids in copies_at.items()},
-            {
-                location: list(chain.from_iterable(sublists))
-                for location, sublists in state.sorted_copies.items()
-            },
+            {location: list(chain(*parts)) for location, parts in state.sorted_copies.items()},
         ),
-        "unsettled": (unsettled, state.unsettled),
         "routes": (routes, {**routes, **state.routes}),
-        "timed": (
-            {(due, copy) for pending in unsettled.values() for due, copy in pending.due},
-            _flatten_to_pairs(state.timed),
-        ),
-        "writes": (
-            {(pending.writer, group) for group, pending in unsettled.items() if pending.writer},
-            _flatten_to_pairs(state.writes),
-        ),
-        "moves": (
-            {(pending.source, group) for group, pending in unsettled.items() if pending.source},
-            _flatten_to_pairs(state.moves),
-        ),
-        "unfreed": (
-            {entry for pending in unsettled.values() for entry in pending.unfreed},
-            _flatten_to_pairs(state.unfreed),
-        ),
-        "ending": (
-            {group for group, pending in unsettled.items() if pending.is_removable},
-            set(state.ending),
-        ),
-        "coming": (
-            Counter([location for pending in unsettled.values() for location in pending.incoming]),
-            state.coming,
-        ),
-        "leaving": (
-            _sum_by_key([entry for pending in unsettled.values() for entry in pending.leaving]),
-            state.leaving,
-        ),
-        "tenant_slots": (
-            _sum_by_key(
-                [
-                    (state.groups[group].spec.key.tenant, slots)
-                    for group, (slots, _) in charged.items()
-                ]
-            ),
-            state.tenant_slots,
-        ),
-        "tenant_records": (
-            _sum_by_key(
-                [
-                    (state.groups[group].spec.key.tenant, count)
-                    for group, (_, count) in charged.items()
-                ]
-            ),
-            state.tenant_records,
-        ),
-        "by_request": (requests, _flatten_to_pairs(state.by_request)),
-        "by_block": (blocks, _flatten_to_pairs(state.by_block)),
     }
-    for name, (expected, actual) in pairs.items():
-        if expected != actual:
+    for name, (rebuilt, actual) in pairs.items():
+        if rebuilt != actual:
             _raise_violation("DUR-1", f"index {name} differs from the records", state)
     soft: tuple[tuple[str, Collection[Any], Collection[Any]], ...] = (
         ("ordered", state.ordered, group_of),

@@ -20,10 +20,9 @@ from pinfold.verify.mutants.patching import Patcher
     "loop",
     "Fencing; LEASE-1",
     "heartbeats and lease renewals queue behind all other messages",
-    name="renewals_wait_their_turn",
     tests=("test_queued_lease_renewal_is_applied_before_expiry",),
 )
-def inject_bug_lease_renewals_are_not_prioritized(patcher: Patcher) -> None:
+def inject_bug_renewals_wait_their_turn(patcher: Patcher) -> None:
     patcher.replace_attribute(directory, "RENEWALS", ())
 
 
@@ -31,10 +30,9 @@ def inject_bug_lease_renewals_are_not_prioritized(patcher: Patcher) -> None:
     "loop",
     "Holds; HOLD-1",
     "holds taken by a cancelled call are never released",
-    name="late_answers_keep_their_holds",
     tests=("test_hold_granted_during_cancellation_is_released",),
 )
-def inject_bug_cancelled_calls_leak_holds(patcher: Patcher) -> None:
+def inject_bug_late_answers_keep_their_holds(patcher: Patcher) -> None:
     patcher.replace_attribute(client.ClientLoop, "release_holds", lambda self, done: None)
 
 
@@ -42,10 +40,9 @@ def inject_bug_cancelled_calls_leak_holds(patcher: Patcher) -> None:
     "loop",
     "Guards; LENT-1",
     "a cancelled call returns while still using its buffer",
-    name="cancelled_calls_are_over_at_once",
     tests=("test_cancelled_future_is_done_only_after_the_next_loop_iteration",),
 )
-def inject_bug_cancelled_call_returns_while_using_buffer(patcher: Patcher) -> None:
+def inject_bug_cancelled_calls_are_over_at_once(patcher: Patcher) -> None:
     cancel, confirm_cancel = client.CallFuture.cancel, client.CallFuture.confirm_cancel
 
     def confirm_cancel_once(self: client.CallFuture) -> None:
@@ -66,10 +63,9 @@ def inject_bug_cancelled_call_returns_while_using_buffer(patcher: Patcher) -> No
     "loop",
     "Directory restart and restore; DUR-1",
     "a failed commit is treated as successful",
-    name="a_refused_commit_counts_as_done",
     tests=("test_driver_retries_commit_that_is_known_to_have_failed",),
 )
-def inject_bug_failed_commit_counts_as_success(patcher: Patcher) -> None:
+def inject_bug_a_refused_commit_counts_as_done(patcher: Patcher) -> None:
     original = Driver._commit_writes
 
     def commit_ignoring_failure(self: Driver, writes: Any) -> None:
@@ -84,10 +80,9 @@ def inject_bug_failed_commit_counts_as_success(patcher: Patcher) -> None:
     "loop",
     "Node leases and rejoining; LIVE-1",
     "a node registers although its disk is missing or belongs to another owner",
-    name="any_disk_will_do",
     tests=("test_node_refuses_a_missing_or_foreign_data_folder",),
 )
-def inject_bug_node_accepts_missing_or_foreign_disk(patcher: Patcher) -> None:
+def inject_bug_any_disk_will_do(patcher: Patcher) -> None:
     original = node.NodeLoop._verify_data_folder_ownership
 
     def claim_data_folder_ignoring_errors(self: node.NodeLoop, response: Any) -> None:
@@ -103,10 +98,9 @@ def inject_bug_node_accepts_missing_or_foreign_disk(patcher: Patcher) -> None:
     "loop",
     "Directory restart and restore; EPOCH-1",
     "revisions are issued before their range is durable",
-    name="ceilings_count_before_they_are_there",
     tests=("test_only_first_commit_waits_for_revision_ceiling_write",),
 )
-def inject_bug_revisions_are_issued_before_range_is_durable(patcher: Patcher) -> None:
+def inject_bug_ceilings_count_before_they_are_there(patcher: Patcher) -> None:
     def assume_ceiling_written(self: CeilingStore, pending_write: Any) -> Outcome:
         self._ceiling, self._in_flight = pending_write.ceiling, None
         self._renew_at_revision = (self._meta.revision + pending_write.ceiling) // 2
@@ -121,10 +115,9 @@ def inject_bug_revisions_are_issued_before_range_is_durable(patcher: Patcher) ->
     "loop",
     "Directory restart and restore; COPY-2",
     "an in-memory directory restarts without recovering its metadata",
-    name="nothing_is_taken_in",
     tests=("test_directory_can_start_from_revision_ceiling_alone",),
 )
-def inject_bug_restart_skips_metadata_recovery(patcher: Patcher) -> None:
+def inject_bug_nothing_is_taken_in(patcher: Patcher) -> None:
     original = CeilingStore.scan
     patcher.replace_attribute(
         CeilingStore,
@@ -137,21 +130,14 @@ def inject_bug_restart_skips_metadata_recovery(patcher: Patcher) -> None:
     "loop",
     "Directory restart and restore; HOLD-1",
     "unknown sessions are renewed",
-    name="sessions_outlive_their_records",
     tests=("test_idle_client_learns_of_lost_holds_at_renewal",),
 )
-def inject_bug_unknown_sessions_are_renewed(patcher: Patcher) -> None:
-    original = sessions.on_keep_alive
-
-    def renew_any_session(ctx: Any, event: Any) -> None:
+def inject_bug_sessions_outlive_their_records(patcher: Patcher) -> None:
+    def renew_any_session(renew: Any, ctx: Any, event: Any) -> None:
         if event.session in ctx.state.sessions:
-            original(ctx, event)
+            renew(ctx, event)
         else:
-            sessions.send_response(
-                ctx,
-                event.client,
-                event.token,
-                KeptAlive(event.session, ctx.config.session_lease_ms_min, ()),
-            )
+            answer = KeptAlive(event.session, ctx.config.session_lease_ms_min, ())
+            sessions.send_response(ctx, event.client, event.token, answer)
 
-    patcher.replace_function(sessions.on_keep_alive, renew_any_session)
+    patcher.wrap_function(sessions.on_keep_alive, renew_any_session)

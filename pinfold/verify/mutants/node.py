@@ -20,7 +20,9 @@ from pinfold.verify.mutants.declaration import declare_mutant
 from pinfold.verify.mutants.patching import Patcher
 
 
-def _accept_order_without_fencing(ctx: StepContext, order: Order) -> bool:
+def _accept_unless_fenced(ctx: StepContext, order: Order) -> bool:
+    if ctx.state.fenced:
+        return False
     link = ctx.state.links[order.shard]
     if (order.term, order.incarnation) > (link.term, link.incarnation):
         registration.switch_to_new_term_or_incarnation(ctx, link, order.term, order.incarnation)
@@ -29,50 +31,32 @@ def _accept_order_without_fencing(ctx: StepContext, order: Order) -> bool:
 
 
 @declare_mutant(
-    "fencing",
-    "Fencing; Delayed inventory; FENCE-1",
-    "a node accepts duplicate and delayed orders",
-    name="orders_under_any_number",
+    "fencing", "Fencing; Delayed inventory; FENCE-1", "a node accepts duplicate and delayed orders"
 )
-def inject_bug_node_accepts_duplicate_orders(patcher: Patcher) -> None:
-    def accept_any_order_number(ctx: StepContext, order: Order) -> bool:
-        link = ctx.state.links[order.shard]
-        return (
-            not ctx.state.fenced
-            and order.incarnation == link.incarnation
-            and _accept_order_without_fencing(ctx, order)
-        )
-
-    patcher.replace_function(registration.try_accept_order, accept_any_order_number)
+def inject_bug_orders_under_any_number(patcher: Patcher) -> None:
+    patcher.replace_function(
+        registration.try_accept_order,
+        lambda ctx, order: (
+            order.incarnation == ctx.state.links[order.shard].incarnation
+            and _accept_unless_fenced(ctx, order)
+        ),
+    )
 
 
-@declare_mutant(
-    "fencing",
-    "Fencing; FENCE-1",
-    "a node accepts orders for another incarnation",
-    name="orders_of_any_incarnation",
-)
-def inject_bug_node_accepts_orders_for_other_incarnation(patcher: Patcher) -> None:
+@declare_mutant("fencing", "Fencing; FENCE-1", "a node accepts orders for another incarnation")
+def inject_bug_orders_of_any_incarnation(patcher: Patcher) -> None:
     def accept_any_incarnation(ctx: StepContext, order: Order) -> bool:
         link = ctx.state.links[order.shard]
-        fresh = (order.term, order.number) > (link.term, link.number)
-        return (
-            not ctx.state.fenced
-            and fresh
-            and link.incarnation > 0
-            and _accept_order_without_fencing(ctx, order)
-        )
+        is_new = (order.term, order.number) > (link.term, link.number)
+        return is_new and link.incarnation > 0 and _accept_unless_fenced(ctx, order)
 
     patcher.replace_function(registration.try_accept_order, accept_any_incarnation)
 
 
 @declare_mutant(
-    "fencing",
-    "Fencing; LIVE-1",
-    "after a directory restart, a node drops the new term's orders",
-    name="orders_compared_without_term",
+    "fencing", "Fencing; LIVE-1", "after a directory restart, a node drops the new term's orders"
 )
-def inject_bug_order_numbers_are_compared_without_term(patcher: Patcher) -> None:
+def inject_bug_orders_compared_without_term(patcher: Patcher) -> None:
     def accept_order_ignoring_term(ctx: StepContext, order: Order) -> bool:
         link = ctx.state.links[order.shard]
         if ctx.state.fenced or order.incarnation != link.incarnation or order.number <= link.number:
@@ -116,12 +100,9 @@ def inject_bug_free_ignores_guards(patcher: Patcher) -> None:
 
 
 @declare_mutant(
-    "guards",
-    "Guards; Paused reader; USE-1",
-    "a node drops its guards when its lease expires",
-    name="guards_end_with_the_lease",
+    "guards", "Guards; Paused reader; USE-1", "a node drops its guards when its lease expires"
 )
-def inject_bug_lease_expiry_drops_guards(patcher: Patcher) -> None:
+def inject_bug_guards_end_with_the_lease(patcher: Patcher) -> None:
     register_again = registration.on_register_again
 
     def register_and_drop_guards(ctx: StepContext, event: Any) -> None:
@@ -132,23 +113,13 @@ def inject_bug_lease_expiry_drops_guards(patcher: Patcher) -> None:
     patcher.replace_function(register_again, register_and_drop_guards)
 
 
-@declare_mutant(
-    "guards",
-    "Guards; LIVE-1",
-    "a node keeps the guards of a process that has exited",
-    name="exits_are_not_noticed",
-)
-def inject_bug_exited_process_keeps_guards(patcher: Patcher) -> None:
+@declare_mutant("guards", "Guards; LIVE-1", "a node keeps the guards of a process that has exited")
+def inject_bug_exits_are_not_noticed(patcher: Patcher) -> None:
     patcher.replace_function(guards.on_guard_holder_gone, lambda ctx, event: ctx.ignore_event())
 
 
-@declare_mutant(
-    "guards",
-    "Guards; ANSWER-1",
-    "a repeated Acquire gets a second guard",
-    name="acquires_are_not_remembered",
-)
-def inject_bug_repeated_acquire_gets_second_guard(patcher: Patcher) -> None:
+@declare_mutant("guards", "Guards; ANSWER-1", "a repeated Acquire gets a second guard")
+def inject_bug_acquires_are_not_remembered(patcher: Patcher) -> None:
     def acquire_forgetting_token(ctx: StepContext, request: requests.Acquire) -> None:
         ctx.state.guard_by_token.pop((request.client, request.token), None)
         guards.on_acquire_guard(ctx, request)
@@ -160,9 +131,8 @@ def inject_bug_repeated_acquire_gets_second_guard(patcher: Patcher) -> None:
     "guards",
     "Guards; Freed source; USE-1",
     "a read in progress takes no guard, so its copy can be freed",
-    name="loads_are_no_guards",
 )
-def inject_bug_running_read_takes_no_guard(patcher: Patcher) -> None:
+def inject_bug_loads_are_no_guards(patcher: Patcher) -> None:
     begin = StepContext.begin_storage_op
 
     def begin_load_without_protecting_copy(
@@ -181,10 +151,9 @@ def inject_bug_running_read_takes_no_guard(patcher: Patcher) -> None:
     "writing",
     "Writes; Incomplete write; COPY-1",
     "a write is sealed without verification",
-    name="seals_without_looking",
     case="C29",
 )
-def inject_bug_write_is_sealed_unverified(patcher: Patcher) -> None:
+def inject_bug_seals_without_looking(patcher: Patcher) -> None:
     verify = node_io.start_verification
 
     def seal_without_verifying(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
@@ -204,12 +173,9 @@ def inject_bug_write_is_sealed_unverified(patcher: Patcher) -> None:
 
 
 @declare_mutant(
-    "move",
-    "Migration; COPY-1",
-    "a fetch completes without verifying the stored blocks",
-    name="done_without_looking",
+    "move", "Migration; COPY-1", "a fetch completes without verifying the stored blocks"
 )
-def inject_bug_fetch_completes_unverified(patcher: Patcher) -> None:
+def inject_bug_done_without_looking(patcher: Patcher) -> None:
     verify = node_io.start_verification
 
     def complete_fetch_without_verifying(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
@@ -227,9 +193,8 @@ def inject_bug_fetch_completes_unverified(patcher: Patcher) -> None:
     "store",
     "Migration; Leaked objects; COPY-2",
     "a spill is reported complete before its object is written",
-    name="spill_done_at_once",
 )
-def inject_bug_spill_is_reported_before_write(patcher: Patcher) -> None:
+def inject_bug_spill_done_at_once(patcher: Patcher) -> None:
     on_spill = copy_jobs.on_spill
 
     def spill_and_report_done(ctx: StepContext, order: Order, body: Any) -> None:
@@ -243,9 +208,8 @@ def inject_bug_spill_is_reported_before_write(patcher: Patcher) -> None:
     "capacity",
     "Guards; Paused reader; USE-1",
     "a node reuses slots before their release has completed",
-    name="slots_back_before_release",
 )
-def inject_bug_slots_are_reused_before_release(patcher: Patcher) -> None:
+def inject_bug_slots_back_before_release(patcher: Patcher) -> None:
     release = freeing.submit_release
 
     def release_without_waiting(ctx: StepContext, copy_id: CopyId, instance: Instance) -> None:

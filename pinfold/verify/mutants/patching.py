@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from pinfold.core.directory.records import table
@@ -43,6 +44,10 @@ class Patcher:
                     count += self._replace_function_in_handler_table(value, old, new)
         if not count:
             raise LookupError(f"cannot replace {old.__qualname__}: no reference found")
+
+    def wrap_function(self, old: Callable[..., Any], wrapper: Callable[..., Any]) -> None:
+        """Replace a function with `wrapper`, which receives it as an extra first argument."""
+        self.replace_function(old, partial(wrapper, old))
 
     def _replace_function_in_handler_table(
         self, handlers: dict[Any, Any], old: Callable[..., Any], new: Callable[..., Any]
@@ -110,6 +115,10 @@ class Patcher:
             return evolve(transition, others=new) if transition.others is old else transition
 
         self.replace_transitions(with_new_body)
+
+    def edit_transition_result(self, body: Callable[..., Any], edit: Callable[..., Any]) -> None:
+        """Make a transition body return `edit(old group, new group, new copy)`."""
+        self.replace_transition_body(body, lambda group, *args: edit(group, *body(group, *args)))
 
 
 def _always_true(*_arguments: object) -> bool:
