@@ -24,7 +24,7 @@ from pinfold.core.client.session import can_restart_call
 from pinfold.core.client.state import CallRecord
 from pinfold.core.commands import Replicate
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NodeName
+from pinfold.core.ids import COPIES_MAX, NodeName
 
 TEMPORARY_REASONS: Final = frozenset({"NoSpace", "MoveInProgress"})
 FAILURE_DETAILS: Final = {
@@ -45,6 +45,7 @@ def start_replication(ctx: StepContext, record: CallRecord, stored: Done) -> Non
         hold=stored.value.hold,
         unsure=True,
         waits=0,
+        attempt=0,
     )
     ctx.state.replicating[record.call] = None
     if len(ctx.state.replicating) <= REPLICATING_MAX:
@@ -72,7 +73,12 @@ def on_completion(
     elif isinstance(answer, answers.ReplicaAccepted):
         long_poll_for_copy_condition(ctx, record, "readable", answer.group, answer.copy)
     elif isinstance(answer, answers.Awaited):
-        (pause_call if answer.outcome == "gone" else request_replica)(ctx, record)
+        # A node above its high watermark may evict each new replica at once, so pace the surplus.
+        if answer.outcome == "gone" or record.attempt >= COPIES_MAX:
+            pause_call(ctx, record)
+        else:
+            attempt = record.attempt + (answer.outcome == "readable")
+            request_replica(ctx, ctx.update_call(record, attempt=attempt))
     else:
         refusal = extract_refusal(answer)
         cause = FAILURE_DETAILS.get(refusal.reason, refusal.detail)

@@ -13,7 +13,7 @@ from pinfold.core.client.put import find_write_request_end_index
 from pinfold.core.errors import Refusal
 from pinfold.core.events import PeerUnreachable
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, NodeName, Reason, State, Tier
+from pinfold.core.ids import COPIES_MAX, CopyId, NodeName, Reason, State, Tier
 from tests.support.client_harness import (
     COPY,
     NODE,
@@ -554,3 +554,20 @@ def test_put_with_copies_fails_if_its_pin_ends_with_the_session() -> None:
     harness.refuse_command(harness.take_command(commands.Replicate), "SessionEnded")
     assert harness.failure_reason("x") == "SessionEnded"
     assert not harness.client.state.calls
+
+
+def test_put_backs_off_if_its_replicas_keep_being_evicted() -> None:
+    harness, create = start_put(evolve(PUT, copies=2))
+    accept_create(harness, create)
+    acknowledge_write(harness)
+    notify_write_outcome(harness, create)
+    for number in range(COPIES_MAX + 1):
+        replicate = harness.take_command(commands.Replicate)
+        harness.answer_command(replicate, answers.ReplicaAccepted(GROUP, CopyId(0, number, 2), 9))
+        wait = harness.take_message(commands.Await)
+        harness.answer_query(
+            wait.token, answers.Awaited(GROUP, "readable", 1, 5, Reason.NONE), revision=9
+        )
+    assert harness.has_no_sent_message(commands.Command)
+    harness.advance(100)
+    harness.take_command(commands.Replicate)
