@@ -15,6 +15,7 @@ from typing import Final
 from pinfold.core import effects, orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import creation, purging
+from pinfold.core.directory.policy import usage
 from pinfold.core.directory.records import capacity, migration
 from pinfold.core.directory.records.ledger import NO_COPIES, gather_transition_inputs
 from pinfold.core.directory.records.table import MOVING, READABLE, On
@@ -219,6 +220,8 @@ def _adopt_copy(ctx: StepContext, location: NodeName, store: bool, entry: Invent
     ):
         return False
     migration.raise_wanted_copies(ctx, state.groups[group.id], entry.copy.purpose)
+    if spec.ttl_ms and group.id not in state.access:
+        usage.record_group_use(ctx, group.id, times=0)  # its TTL would otherwise count from time 0
     ctx.increment_counter("copies_adopted")
     if state.used[location] > capacity.capacity_of(ctx, location):
         state.shrunk[location] = None

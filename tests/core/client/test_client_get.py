@@ -13,7 +13,17 @@ from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.client.state import Degradation
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, GroupId, MovePolicy, NodeName, Peer, Reason, SessionId, State
+from pinfold.core.ids import (
+    CopyId,
+    GroupId,
+    MovePolicy,
+    NodeName,
+    Peer,
+    Reason,
+    SessionId,
+    State,
+    Tier,
+)
 from tests.support.client_harness import (
     ClientHarness,
     make_blocks,
@@ -538,3 +548,18 @@ def test_local_only_mode_skips_pin_if_directory_is_silent() -> None:
     # The directory grants the pin only after the get has completed.
     harness.answer_command(pin, make_pinned_response(pin, PUT))
     expect_unpin(harness)
+
+
+def test_read_that_keeps_its_pin_uses_the_pinned_copy() -> None:
+    put = make_put_op("p")
+    others = [
+        answers.Replica(CopyId(0, 20 + n, 0), NodeName(f"r{n}"), Peer(f"node/r{n}"), Tier.DRAM)
+        for n in range(7)
+    ]
+    harness = ClientHarness()
+    harness.call("x", GetGroup(put.spec.group, keep_pin=True))
+    harness.open_session()
+    pin = harness.take_command(commands.Pin)
+    pinned = make_pinned_response(pin, put)
+    harness.answer_command(pin, evolve(pinned, route=evolve(pinned.route, replicas=tuple(others))))
+    assert harness.take_message(requests.Read).copy == pinned.route.copy
