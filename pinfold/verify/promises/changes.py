@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from pinfold.core import commands
 from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, Group
 from pinfold.core.events import Tick
@@ -30,6 +28,9 @@ from pinfold.verify.promises.step import (
 def check_records(step: Step) -> None:
     before, after = step.before, step.after
     _check_leases(step)
+    if any(purge.gone and purge != before.purges[name] for name, purge in after.purges.items()):
+        is_reached = all(node.alive or node.retired for node in after.nodes.values())
+        require(is_reached, "PURGE-2", "a purge ends without a dead node")
     if before.holds != after.holds:
         _check_ended_holds(step)
     for group in after.groups.values():
@@ -37,9 +38,19 @@ def check_records(step: Step) -> None:
         if before.groups.get(group.id) is not group:
             nodes = [copy.node for copy in list_readable(after, group.id)]
             require(len(set(nodes)) == len(nodes), "REPL-3", "two copies share a node")
+            old = {copy.id: copy for copy in before.copies.get(group.id, ())}
             for copy in after.copies[group.id]:
-                if copy.role is INCOMING and copy.id not in before.group_of:
+                if copy.id in old:
+                    is_kept = copy.due == step.now + step.config.absent_limit_ms
+                    require(
+                        is_kept or copy.absent <= old[copy.id].absent, "REPL-2", "a short limit"
+                    )
+                elif copy.role is INCOMING:
                     _check_new_copy(step, group, copy)
+                elif copy.role <= REPLICA:
+                    require(
+                        group.wanted_copies >= copy.id.purpose, "REPL-1", "a promise is forgotten"
+                    )
     for copy_id in sorted(before.group_of.keys() - after.group_of):
         group = before.groups[before.group_of[copy_id]]
         _check_removed_copy(step, group, *[c for c in before.copies[group.id] if c.id == copy_id])
@@ -96,10 +107,11 @@ def _check_removed_copy(step: Step, group: Group, copy: Copy) -> None:
     before, after = step.before, step.after
     node, reporter = before.nodes.get(copy.node), getattr(step.event, "node", "")
     is_tick = type(step.event) is Tick
+    has_lost_holds = after.lost != before.lost
     if copy.store:
-        is_gone = not is_tick or (
-            copy.node in after.unreachable_stores and not is_held(after, group.id)
-        )
+        reasons = {getattr(fact, "reason", None) for fact in getattr(step.event, "facts", ())}
+        is_outage = is_tick or reasons == {Reason.FAILED}
+        is_gone = not (is_outage and has_lost_holds and is_held(before, group.id))
     else:
         is_gone = reporter == copy.node or (is_tick and copy.node in before.comparing)
         is_gone |= (copy.absent and copy.due <= step.now) or bool(node and node.boot == "forgotten")
@@ -107,7 +119,7 @@ def _check_removed_copy(step: Step, group: Group, copy: Copy) -> None:
     is_unwanted = (
         copy.role is RETIRING or not later or later.reason in (Reason.EVICTED, Reason.DRAINED)
     )
-    is_pinned = copy.id in before.pinned and after.lost != before.lost
+    is_pinned = copy.id in before.pinned and has_lost_holds
     require(
         is_gone or copy.role in (INCOMING, FREEING) or (is_unwanted and not is_pinned),
         "HOLD-4" if is_held(before, group.id) else "REPL-2",
@@ -157,6 +169,6 @@ def _check_purges(step: Step, group: Group) -> None:
 
 def check_id_was_issued(state: DirectoryState, revision: int) -> None:
     """ROLLBACK-1: an ID that this metadata never issued proves a rollback, not garbage."""
-    bounds: Any = getattr(state.marks.get(SELF_KEY), "skipped", ())
+    bounds = getattr(state.marks.get(SELF_KEY), "skipped", ())
     is_skipped = any(a < revision <= b for a, b in zip(bounds[::2], bounds[1::2], strict=True))
     require(revision <= state.meta.revision and not is_skipped, "ROLLBACK-1", "newer data is freed")

@@ -26,6 +26,8 @@ def check_directory_step(
     config: DirectoryConfig, before: DirectoryState, after: DirectoryState, event: Any, ready: Ready
 ) -> None:
     """Raise `InvariantViolation` if the step from `before` to `after` broke a promise."""
+    if before.halted:
+        return
     tenant, event = (event.tenant, event.event) if type(event) is ForTenant else ("", event)
     step = Step(config, before, after, event, tenant)
     answers = [reply.message for reply in ready.reply if type(reply.message) is Answered]
@@ -42,11 +44,10 @@ def check_directory_step(
                 responses.check_tenant(evolve(step, event=item, tenant=deferral.tenant), answer)
     else:
         _check_changes(step)
-        node = before.nodes.get(getattr(event, "node", ""))
-        if hasattr(event, "incarnation") and not (
-            node and node.alive and node.incarnation == event.incarnation
-        ):
-            require(_are_equal(before, after), "FENCE-1", "a stale report took effect")
+        if hasattr(event, "incarnation"):
+            node = before.nodes.get(event.node)
+            is_current = node and node.alive and node.incarnation == event.incarnation
+            require(is_current or _are_equal(before, after), "FENCE-1", "a stale report counts")
     if isinstance(event, commands.Query):
         require(not ready.persist and _are_equal(before, after), "QUERY-1", "a query wrote")
     for reply in ready.reply:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pinfold.core import commands
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records.capacity import effective_capacity
+from pinfold.core.directory.records.quotas import exceeds_quota
 from pinfold.core.directory.state import Copy, Group
 from pinfold.core.ids import EVICTED, EVICTING, LOCAL, REMOTE, REPLICA, NodeName, Reason
 from pinfold.verify.promises.step import Step, is_held, is_selected, list_readable, require
@@ -83,14 +84,18 @@ def _is_short_of_space(step: Step, group: Group, location: NodeName) -> bool:
     return (
         (used + demand) * 1000 > min(step.config.low, 850) * _find_capacity(step, location)
         or () in before.pressure
-        or step.find_quota(group.spec.key.tenant) > 0
+        or before.recounting is not None
+        or exceeds_quota(
+            before, step.config, group.spec.key.tenant, demand, demand, step.config.high
+        )
     )
 
 
 def _find_expiry(step: Step, group: Group) -> float:
     """Return the directory time at which a group's TTL ends, or infinity."""
     if group.spec.ttl_ms > 0 and step.config.eviction in ("adaptive", "ttl"):
-        return step.before.access.get(group.id, (0, 0))[1] + group.spec.ttl_ms
+        last_use = step.before.access.get(group.id, (0, 0))[1]
+        return max(last_use, step.before.started_at) + group.spec.ttl_ms
     return float("inf")
 
 

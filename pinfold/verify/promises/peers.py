@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from pinfold.core.answers import Pinned
 from pinfold.core.client.calls import GetGroup, PutDone
 from pinfold.core.effects import Ready
 from pinfold.core.ids import Tier
@@ -43,15 +44,20 @@ def check_client_step(before: Any, after: Any, event: Any, ready: Ready) -> None
         require(before.holds.keys() - after.holds <= set(after.lost_holds), "HOLD-4", "silent loss")
     if before.session.id and not after.session.id:
         require(not after.holds, "HOLD-4", "a hold outlives its session")
+    confirmed = []
+    answer: Any = getattr(event, "answer", None)
+    for item, each in zip(
+        command.items if command else (), getattr(answer, "items", [answer]), strict=False
+    ):
+        call = after.calls.get(item.owner)
+        if type(each) is Pinned and call and call.step == "read":
+            require(call.route.copy == each.route.copy, "ROUTE-2", "an unpinned copy is read")
+        if getattr(each, "enough", False):
+            confirmed.append((item.owner, item.body.copies))
     for reply in ready.reply:
-        call, done = before.calls.get(reply.target), getattr(reply.message, "value", None)
-        if type(done) is PutDone and call and call.op.copies > 1:
-            answers = getattr(event.answer, "items", [event.answer])
-            is_confirmed = command and any(
-                item.owner == call.call and item.body.copies == call.op.copies and answer.enough
-                for item, answer in zip(command.items, answers, strict=False)
-            )
-            require(is_confirmed, "REPL-3", "a put returns before its copies are confirmed")
+        call = before.calls.get(reply.target)
+        if type(getattr(reply.message, "value", None)) is PutDone and call and call.op.copies > 1:
+            require((call.call, call.op.copies) in confirmed, "REPL-3", "a put returns too early")
     request = before.exchanges.get(getattr(event, "token", None))
     if request and getattr(getattr(event, "refusal", None), "reason", "") == "StaleCopy":
         old, new = before.calls.get(request.owner), after.calls.get(request.owner)

@@ -8,7 +8,7 @@ from typing import Any
 from attrs import asdict
 
 from pinfold.core import answers, commands
-from pinfold.core.directory.state import Copy, DirectoryState, NodeLink
+from pinfold.core.directory.state import Copy, DirectoryState, NodeLink, Waiter
 from pinfold.core.ids import EVICTED, NO_COPY, REPLICA, GroupId, Tier
 from pinfold.verify.promises.step import Step, is_selected, list_live_holds, list_readable, require
 
@@ -17,6 +17,8 @@ def check_response(step: Step, answer: Any) -> None:
     check_tenant(step, answer)
     after, body = step.after, step.event
     routes = getattr(answer, "routes", [answer.route] if hasattr(answer, "route") else [])
+    if isinstance(answer, answers.Located | answers.PrefixPinned):
+        _check_prefix(step, [route.group for route in routes])
     for route in routes:
         group = after.groups[route.group]
         readable = {
@@ -32,8 +34,6 @@ def check_response(step: Step, answer: Any) -> None:
         if getattr(body, "touch", getattr(body, "pin", True)):
             require(after.access[group.id][1] == step.now, "TTL-1", "a use is not recorded")
     match answer:
-        case answers.Located() | answers.PrefixPinned():
-            _check_prefix(step, [route.group for route in routes])
         case answers.KeptAlive(session):
             owner = after.sessions[session].owner
             lost = {
@@ -75,8 +75,10 @@ def check_tenant(step: Step, answer: Any) -> None:
         case answers.Located(_, missing):
             is_scoped = all(each.state < 0 for each in missing if step.is_foreign(each.group))
         case answers.StatusReport():
-            lines = answer.limits + answer.purges + answer.hottest
-            is_scoped = all(each.tenant in (step.tenant, "*") for each in lines)
+            listed: list[Any] = [*answer.limits, *answer.purges, *answer.hottest]
+            is_scoped = all(each.tenant in (step.tenant, "*") for each in listed)
+        case answers.SessionOpened(session):
+            is_scoped = step.after.sessions[session].name in ("", f"{step.tenant}/{body.name}")
         case answers.Awaited():
             is_scoped = answer.state < 0 or not step.is_foreign(answer.group)
         case _:
@@ -167,7 +169,7 @@ def check_holds(step: Step, answer: Any) -> None:
     require(ended == named, "HOLD-3", f"{sorted(ended)} end instead of {sorted(named)}")
 
 
-def is_wait_over(state: DirectoryState, waiter: Any) -> bool:
+def is_wait_over(state: DirectoryState, waiter: Waiter | commands.Await) -> bool:
     group = state.groups.get(waiter.group)
     match waiter.want:
         case "readable":

@@ -48,6 +48,7 @@ class MonitoredMachine:
         if process is world.deposed:
             world.trace.record_event(world.now, f"{process.address} (deposed)", event, ready)
             check_state_never_regresses(before, after)
+            check_directory_step(process.machine.config, before, after, event, ready)
             if ready.send or ready.reply:
                 world.counts.increment("words of a deposed directory")
             return ready
