@@ -224,9 +224,13 @@ def install_mutant(functions: Sequence[FunctionType], mutant: Mutant) -> None:
     changed = next(
         code for code in walk_code_objects(module_code) if code.co_qualname == mutant.function
     )
+    # A decorator's inner function was created at import, so it needs its own replacement.
+    inner = {
+        code.co_qualname: code for code in walk_code_objects(changed) if code.co_name[0] != "<"
+    }
     for function in functions:
-        if function.__code__.co_qualname == mutant.function:
-            function.__code__ = changed
+        if code := inner.get(function.__code__.co_qualname):
+            function.__code__ = code
 
 
 def walk_code_objects(code: CodeType) -> Iterator[CodeType]:
