@@ -75,6 +75,9 @@ class TermEnded(PinfoldError):
         self.definite = definite
 
 
+_AHEAD = "the state machine is ahead of its store: load a new one from the store, with a new Driver"
+
+
 class Driver:
     """Runs one state machine.
 
@@ -100,15 +103,15 @@ class Driver:
         self._storage_io = bytework
         self._replies = replies
         self._buffered: list[Ready] = []
-        self._failure = ""
+        self._is_ahead = False
 
     def handle(self, event: Any, now: int) -> Ready:
         """Step the state machine and buffer its outputs until `flush`.
 
         Returns the `Ready` for inspection.
         """
-        if self._failure:
-            raise TermEnded(self._failure)
+        if self._is_ahead:
+            raise TermEnded(_AHEAD)
         ready = self.machine.step(event, now)
         self.hold(ready)
         return ready
@@ -132,28 +135,22 @@ class Driver:
 
         Raises `TermEnded`, or `WorldError` once a halted directory has nothing left to commit.
         """
-        if self._failure:
-            raise TermEnded(self._failure)
+        if self._is_ahead:
+            raise TermEnded(_AHEAD)
         buffered, self._buffered = self._buffered, []
         if not buffered:
             if self._store is not None:
                 if halted := getattr(getattr(self.machine, "state", None), "halted", ""):
                     raise WorldError(halted)
             return
-        try:
-            self._commit_writes([write for ready in buffered for write in ready.persist])
-        except BaseException as error:
-            self._failure = (
-                f"the state machine is ahead of its store after {error!r}: load a new one from "
-                "the store, with a new Driver"
-            )
-            raise
+        self._commit_writes([write for ready in buffered for write in ready.persist])
         for ready in buffered:
             self._emit_outputs(ready.send, ready.transfer, ready.reply)
 
     def _commit_writes(self, writes: list[Write]) -> None:
         if not writes:
             return
+        self._is_ahead = True  # until the commit succeeds, so also if it raises
         if self._store is None:
             raise WorldError("this state machine persists records but was given no store")
         outcome = Outcome.NOT_DONE
@@ -162,6 +159,7 @@ class Driver:
             outcome = self._store.commit(writes)
             tries += 1
         if outcome is Outcome.DONE:
+            self._is_ahead = False
             return
         definite = outcome is Outcome.NOT_DONE
         raise TermEnded(

@@ -92,7 +92,7 @@ class CarryOnHost(AsyncHost):
         def flush() -> None:
             with suppress(OSError):
                 Driver.flush(directory.driver)
-            directory.driver._failure = ""
+            directory.driver._is_ahead = False
 
         directory._start()
         directory.driver.flush = flush
