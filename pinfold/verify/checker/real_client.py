@@ -248,7 +248,7 @@ def _step_client(
     try:
         check_client_step(application.machine.state, after.machine.state, event, ready)
     except InvariantViolation as error:
-        after.violation = (error.invariant, str(error))
+        after.violation = (error.invariant, str(error).partition(": ")[2])
     for finding in audit_client_state(after.machine.state, after.machine.config):
         after.violation = ("ANSWER-1", finding)
     for reply in ready.reply:
@@ -278,7 +278,7 @@ def _record_call_result(
         application.variables = application.variables | {instruction.variable: value}
     variables = {"it": value, "reason": reason, "outcome": outcome, **application.variables}
     if instruction.expected and not participants.expressions.evaluate(
-        instruction.expected, client=application.machine.state, **variables
+        instruction.expected, client=application.machine.state, op=op, **variables
     ):
         application.violation = ("ANSWER-1", f"expected {instruction.expected}, got {outcome}")
     if isinstance(outcome, Failed):
