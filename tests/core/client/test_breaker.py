@@ -1,7 +1,10 @@
 """Test the state transitions of a peer's circuit breaker."""
 
+import pytest
+
 from pinfold.core.client.pacing import (
     CLOSED,
+    Breaker,
     BreakerLimits,
     breaker_blocked_until,
     get_breaker_phase,
@@ -62,3 +65,24 @@ def test_open_breaker_ignores_late_failure() -> None:
 
 def test_send_leaves_closed_breaker_unchanged() -> None:
     assert update_breaker_after_send(CLOSED, 5, LIMITS) == CLOSED
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "after"),
+    [
+        (CLOSED, 0, Breaker(1, 0, 0, 0, 0)),
+        (Breaker(1, 0), 9, Breaker(1, 0)),
+        (Breaker(1, 0), 10, Breaker(2, 10)),
+        (Breaker(2, 10), 20, Breaker(3, 20, 1, 120)),
+        (Breaker(3, 20, 1, 120), 119, Breaker(3, 20, 1, 120)),
+        (Breaker(3, 20, 1, 120, 170), 120, Breaker(4, 120, 2, 320)),
+        (Breaker(1, 20, 1, 120), 120, Breaker(2, 120, 2, 320)),
+    ],
+)
+def test_failure_moves_breaker_to_next_state(before, now, after) -> None:
+    assert update_breaker_after_failure(before, now, LIMITS) == after
+
+
+def test_probe_changes_only_probe_deadline() -> None:
+    probing = update_breaker_after_send(Breaker(3, 20, 1, 120), 130, LIMITS)
+    assert probing == Breaker(3, 20, 1, 120, 180)

@@ -1,5 +1,7 @@
 """Test the seeded random numbers, the backoff and the token bucket."""
 
+import pytest
+
 from pinfold.core.client import pacing
 from pinfold.core.prng import random_below
 
@@ -52,3 +54,35 @@ def test_zero_rate_token_bucket_waits_forever() -> None:
 def test_token_bucket_ignores_clock_going_backward() -> None:
     bucket = pacing.TokenBucket(500, 1_000)
     assert pacing.compute_bucket_level(bucket, 0, 10, 3) == 500
+
+
+@pytest.mark.parametrize(
+    ("level", "per_s", "expected"),
+    [
+        (1_000, 1, (pacing.TokenBucket(0, 50), 0)),
+        (999, 1, (pacing.TokenBucket(999, 50), 1)),
+        (0, 1, (pacing.TokenBucket(0, 50), 1_000)),
+        (0, 3, (pacing.TokenBucket(0, 50), 334)),
+        (0, 5_000, (pacing.TokenBucket(0, 50), 1)),
+        (0, 0, (pacing.TokenBucket(0, 50), 3_600_000)),
+    ],
+)
+@pytest.mark.parametrize("now", [40, 50])
+def test_token_wait_is_rounded_up(level, per_s, expected, now) -> None:
+    assert pacing.take_token(pacing.TokenBucket(level, 50), now, per_s, 3) == expected
+
+
+def test_token_bucket_refills_from_its_last_use() -> None:
+    assert pacing.make_full_token_bucket(3) == pacing.TokenBucket(3_000, 0)
+    bucket = pacing.TokenBucket(500, 50)
+    assert pacing.take_token(bucket, 150, 7, 3) == (pacing.TokenBucket(200, 150), 0)
+
+
+@pytest.mark.parametrize(
+    ("attempt", "base_ms", "max_ms", "bound"),
+    [(0, 20, 99, 20), (2, 20, 99, 80), (3, 20, 99, 99), (0, 0, 9, 1), (40, 1, 2**40, 2**32)],
+)
+def test_backoff_is_uniform_from_one_to_bound(attempt, base_ms, max_ms, bound) -> None:
+    for seed in range(8):
+        next_seed, drawn = random_below(seed, bound)
+        assert pacing.compute_backoff_ms(seed, attempt, base_ms, max_ms) == (next_seed, drawn + 1)
