@@ -28,7 +28,9 @@ def run_and_save_lines(folder: Path, run: Callable[..., T], *args: Any, **option
     include = [f"{CORE}/{machine}/*" for machine in MACHINES]
     tracer = coverage.Coverage(data_file=None, config_file=False, include=include)
     if "states_max" in options:
-        options["progress"] = lambda states, *_: states > TRACED_STATES_MAX and tracer.stop()
+        options["progress"] = lambda states, *_: (
+            tracer.stop() if states > TRACED_STATES_MAX else None
+        )
     with tracer.collect():
         result = run(*args, **options)
     data = tracer.get_data()

@@ -104,7 +104,8 @@ def make_client_config(participants: Participants, name: str) -> ClientConfig:
         backoff_ms=1,
         backoff_max_ms=1,
     )
-    return participants.expressions.override(name, config)
+    changed: ClientConfig = participants.expressions.override(name, config)
+    return changed
 
 
 def make_caller_with_open_session(participants: Participants, model: ClientModel) -> Application:
