@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import ANY
 
-from pinfold.core import commands
+from pinfold.core import answers, commands
 from pinfold.core.client import rpc
 from pinfold.core.client.calls import Failed
 from pinfold.core.client.pacing import Breaker
@@ -24,8 +24,8 @@ from pinfold.core.client.state import (
 )
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import HoldId, HoldKind, Peer, SessionId
-from tests.support.client_harness import make_config, make_put_op, make_route
+from pinfold.core.ids import NO_COPY, CopyId, HoldId, HoldKind, Peer, Reason, SessionId, State
+from tests.support.client_harness import CLIENT, make_config, make_put_op, make_route
 
 NOW = 1_000
 SESSION = SessionId(7)
@@ -117,3 +117,16 @@ def list_replies(ctx: StepContext) -> list[Any]:
 def failed(reason: str, definite: bool = True, **fields: Any) -> Failed:
     """Return a value that equals such a failure, whatever its human-readable detail."""
     return Failed(Refusal(reason, ANY, **fields), definite)
+
+
+def list_queued_commands(ctx: StepContext) -> list[Any]:
+    return [item.body for item in ctx.state.queue]
+
+
+def make_await(want: str, copy: CopyId = NO_COPY, token: str = "boot.1", **fields: Any) -> Any:
+    """Return a long poll for `GROUP`, by default of one full slice."""
+    return commands.Await(CLIENT, token, want, GROUP, copy, **{"timeout_ms": 1_000, **fields})
+
+
+def make_awaited(outcome: str) -> answers.Awaited:
+    return answers.Awaited(GROUP, outcome, State.LOCAL, 9, Reason.NONE)
