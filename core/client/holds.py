@@ -59,8 +59,7 @@ def _is_valid_item_response(body: commands.Body, answer: answers.ItemAnswer) -> 
         return False
     if isinstance(answer, answers.PrefixPinned):
         groups = tuple(route.group for route in answer.routes)
-        if not isinstance(body, commands.PinPrefix):
-            return False
+        assert isinstance(body, commands.PinPrefix)
         return (
             body.groups[: len(groups)] == groups if body.prefix else set(groups) <= set(body.groups)
         )
