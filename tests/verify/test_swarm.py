@@ -85,7 +85,9 @@ def test_seeds_turn_every_action_and_feature_on_and_off() -> None:
     assert set.intersection(*operations) == {OPERATIONS.index(calls.PutGroup)}
     shapes = [SWARM.make_shape(seed) for seed in seeds]
     for name, choices in swarm.FEATURES.items():
-        assert {getattr(shape, name) for shape in shapes} >= set(choices), name
+        assert {getattr(shape, name) for shape in shapes} >= set(
+            choices if type(choices) is list else [choices]
+        ), name
         assert len({getattr(shape, name) for shape in shapes}) > 1, name
     for machine, settings in swarm.SETTINGS.items():
         for name in settings:

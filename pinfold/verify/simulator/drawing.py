@@ -164,7 +164,7 @@ def signal(run: Run, client: int, node: int, dice: int) -> None:
         draw = Draw(run, CLIENTS[client], rng, GROUP_NUMBERS.get(copy.spec.group, 0))
         draw.values |= {
             "client": [ENGINE],
-            "token": [run.next_token()],
+            "token": ["e1", "e2", run.next_token()],
             "copy": [copy.id],
             "after": [NO_COPY],
             "reads": [((copy.id, 2),)],

@@ -212,6 +212,15 @@ class SimCeiling(CeilingStore):
         return outcome
 
 
+class SimEraser:
+    """A node's `Eraser` that is done at once, because a `SimTier` keeps no freed bytes."""
+
+    erased = 0
+
+    def request(self, revision: int) -> None:
+        self.erased = max(self.erased, revision)
+
+
 class SimTier(MemoryTier):
     """An in-memory tier that counts the faults it encounters and exposes its bytes to checks.
 

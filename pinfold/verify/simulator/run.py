@@ -183,7 +183,11 @@ PROFILES: Final[dict[str, Profile]] = {
         Profile(
             "swarm",
             "a random subset of all features and faults, with random arguments",
-            dict.fromkeys(FAULT_COUNTERS, 4) | _DEVICES | _STORE | _TIERS | _weigh(purge=1),
+            dict.fromkeys(FAULT_COUNTERS, 4)
+            | _DEVICES
+            | _STORE
+            | _TIERS
+            | _weigh(purge=1, uncertain=10),
             is_swarm=True,
         ),
     )
@@ -221,8 +225,8 @@ def build_action_table_for_profile(seed: int, profile: Profile) -> ActionTable:
         return build_action_table(CLIENT_ACTIONS | faults)
     rng = Rng(seed * 7919 + 3)
     weights = {action: weight * rng.pick((0, 1, 1)) for action, weight in CLIENT_ACTIONS.items()}
-    weights |= {action: weight * rng.pick((0, 0, 1)) for action, weight in faults.items()}
-    table = build_action_table(weights | _weigh(advance=80, prompt=rng.pick((0, 4, 12)), signal=8))
+    weights |= {action: weight * rng.pick((0, 0, seed % 3)) for action, weight in faults.items()}
+    table = build_action_table(weights | _weigh(advance=80, prompt=rng.pick((0, 8, 24)), signal=8))
     for index, kind in enumerate(OPERATIONS):
         weight = rng.pick((0, 1, 4)) * (1 + 3 * (kind in CALLS)) + 8 * (kind is CALLS[0])
         table += build_action_table(_weigh(call=weight), operation=range(index, index + 1))

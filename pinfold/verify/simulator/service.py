@@ -13,6 +13,7 @@ from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.ids import NodeName, State
 from pinfold.verify.simulator.checks import make_violation
 from pinfold.verify.simulator.config import STORE
+from pinfold.verify.simulator.fault_actions import resize_node
 from pinfold.verify.simulator.model import GROUPS, SPECS, UNUSED_TENANT, Run
 
 SETTLE_MS = 15_000
@@ -28,6 +29,7 @@ def check_service(run: Run) -> None:
     if any(group.wanted_copies > 1 for group in run.directory_state.groups.values()):
         _check_repairs_and_drain(run)
     elif shape.settings:
+        resize_node(run, 0, 0)
         _check_dead_node(run)
 
 
@@ -76,6 +78,7 @@ def _check_gets(run: Run, location: str, timeout_ms: int, forbidden: str = "") -
 def _check_dead_node(run: Run) -> None:
     """Check that reads do not wait for a dead node, and purges not for a drained one (PURGE-1)."""
     name = NodeName(run.world.shape.node_names[-1])
+    advance_until(run, "purges end", lambda _: list(run.directory_state.purge_passes), "PURGE-1")
     run.world.crash_node(f"node/{name}")
     run.world.advance(1_500)
     _check_gets(run, name, 1_000, "DeadlineReached")

@@ -16,78 +16,81 @@ from pinfold.core.client.state import Degradation
 from pinfold.core.directory.policy.policies import score_by_learned_reuse
 from pinfold.verify.simulator.config import ClusterShape, Rng
 
-FEATURES: Final[dict[str, tuple[Any, ...]]] = {
-    "nodes": (3,),
-    "with_store": (True,),
-    "hbm": (6,),
-    "dram": (16, 32, 32),
-    "ssd": (0, 4, 24),
-    "bite": (1, 2),
-    "quota": (0, 6, 30),
-    "balance_mib_per_s": (0, 1, 1, 1),
-    "memory": (False, True),
-    "drift": (True,),
-    "tenant": ("", "t", "u"),
-    "clock_floor": (True,),
-    "eviction": ("adaptive",),
-    "placement": ("affinity",),
-    "batch_sent_max": (3,),
+FEATURES: Final[dict[str, Any]] = {
+    "nodes": 3,
+    "with_store": True,
+    "hbm": 6,
+    "dram": [16, 32],
+    "ssd": [0, 4, 24],
+    "bite": [1, 2],
+    "quota": [0, 6, 30],
+    "balance_mib_per_s": [0, 1, 1, 1],
+    "memory": [False, True],
+    "drift": True,
+    "tenant": ["", "t", "u"],
+    "clock_floor": True,
+    "eviction": "adaptive",
+    "placement": "affinity",
+    "batch_sent_max": 3,
 }
-"""Fields of `ClusterShape`, with the values that turn a feature on."""
+"""Fields of `ClusterShape`, with the value that turns a feature on, or a list of choices."""
 
-SETTINGS: Final[dict[str, dict[str, tuple[Any, ...]]]] = {
+SETTINGS: Final[dict[str, dict[str, Any]]] = {
     "directory": {
-        "node_forget_ms": (500,),
-        "absent_limit_ms": (600,),
-        "unreadable_limit_ms": (500,),
-        "session_holds_max": (4,),
-        "locate_groups_max": (5,),
-        "list_look_max": (2,),
-        "waiters_max": (4,),
-        "purges_max": (4,),
-        "spill_moves_max": (1,),
-        "client_sessions_max": (4,),
+        "node_forget_ms": 500,
+        "absent_limit_ms": 600,
+        "unreadable_limit_ms": 500,
+        "session_holds_max": 4,
+        "locate_groups_max": 5,
+        "list_look_max": 2,
+        "waiters_max": 4,
+        "purges_max": 1,
+        "spill_moves_max": 1,
+        "client_sessions_max": 4,
     },
     "node": {
-        "promote": (False,),
-        "tenant": ("t",),
-        "host": ("h0",),
-        "scrub_ms": (1_000,),
-        "inventory_part": (1,),
-        "jobs_max": (1, 2),
-        "reads_max": (2,),
-        "writes_max": (2,),
-        "guards_max": (4,),
-        "copies_max": (6,),
-        "fetches_bytes_max": (16,),
-        "unheard_max": (1,),
-        "reads_told_max": (1,),
+        "promote": False,
+        "tenant": "t",
+        "host": "h0",
+        "group_slots": 0,
+        "scrub_ms": 1_000,
+        "inventory_part": 1,
+        "jobs_max": 1,
+        "reads_max": 2,
+        "writes_max": 2,
+        "guards_max": 2,
+        "copies_max": 6,
+        "fetches_bytes_max": 16,
+        "unheard_max": 1,
+        "reads_told_max": 1,
+        "failed_spills_max": 1,
     },
     "client": {
-        "degradation": tuple(Degradation)[1:],
-        "near": ("n1",),
-        "host": ("h0",),
-        "keep_session": (True,),
-        "wait_joined": (False,),
-        "calls_per_s": (5,),
-        "routes_max": (2,),
-        "peers_max": (2,),
-        "retries_burst": (1,),
-        "queue_max": (6,),
-        "background_ms": (700,),
+        "degradation": list(Degradation)[1:],
+        "near": "n1",
+        "host": "h0",
+        "keep_session": True,
+        "wait_joined": False,
+        "calls_per_s": 5,
+        "routes_max": 2,
+        "peers_max": 2,
+        "retries_burst": 1,
+        "queue_max": 6,
+        "background_ms": 700,
     },
     "constants": {
-        "client.call_lifecycle.REPLICATING_MAX": (1,),
-        "client.slow_nodes.SAMPLE_BYTES_MIN": (1,),
-        "directory.policy.placement.SAMPLE_SIZE": (2,),
-        "directory.policy.placement.SHARED_PREFIX_CHILDREN": (1,),
-        "directory.policy.ranking.INDEXED_POLICIES": ((score_by_learned_reuse,),),
-        "directory.policy.read_rates.READ_COST_MIN": (4_096,),
-        "directory.policy.reuse_model.PERIOD_MIN": (1,),
-        "directory.policy.reuse_model.PRIOR_REQUESTS": (1,),
-        "directory.recovery.adoption.IDENTIFY_PAGE_MAX": (1,),
-        "node.freeing.SCAN_REPORT_OBJECTS_MAX": (2,),
-        "node.io.SCRUB_BATCH": (1,),
+        "client.call_lifecycle.REPLICATING_MAX": 1,
+        "client.slow_nodes.SAMPLE_BYTES_MIN": 1,
+        "directory.policy.balancing.COOLING_INTERVALS": 0,
+        "directory.policy.placement.SAMPLE_SIZE": [2, 8],
+        "directory.policy.placement.SHARED_PREFIX_CHILDREN": [1, 2],
+        "directory.policy.ranking.INDEXED_POLICIES": (score_by_learned_reuse,),
+        "directory.policy.read_rates.READ_COST_MIN": [512, 4_096],
+        "directory.policy.reuse_model.PERIOD_MIN": 1,
+        "directory.policy.reuse_model.PRIOR_REQUESTS": 1,
+        "directory.recovery.adoption.IDENTIFY_PAGE_MAX": 1,
+        "node.freeing.SCAN_REPORT_OBJECTS_MAX": 2,
+        "node.io.SCRUB_BATCH": 1,
     },
 }
 """Settings and constants of the core, mostly limits that are low enough to be reached."""
@@ -104,17 +107,16 @@ def replace_constants(shape: ClusterShape) -> Iterator[None]:
 def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
     rng = Rng(shape.seed * 7919 + 2)
 
-    def choose(options: dict[str, tuple[Any, ...]], one_in: int) -> dict[str, Any]:
-        return {
-            name: rng.pick(each) for name, each in options.items() if not rng.random_below(one_in)
-        }
+    def choose(options: dict[str, Any], percent: int) -> dict[str, Any]:
+        on = [(name, each) for name, each in options.items() if rng.random_below(100) < percent]
+        return {name: rng.pick(each) if type(each) is list else each for name, each in on}
 
     return evolve(
         shape,
         groups=rng.pick((6, 16, 99, 99)),
         spread=rng.pick((12, 18, 30)),
         settings={
-            part: choose(each, 2 if part == "constants" else 4) for part, each in SETTINGS.items()
+            part: choose(each, 70 if part == "constants" else 25) for part, each in SETTINGS.items()
         },
-        **choose(FEATURES, 2),
+        **choose(FEATURES, 50),
     )

@@ -50,7 +50,14 @@ from pinfold.verify.simulator.config import (
     make_directory_config,
     make_node_config,
 )
-from pinfold.verify.simulator.faulty_io import Clock, FaultCounts, SimCeiling, SimStore, SimTier
+from pinfold.verify.simulator.faulty_io import (
+    Clock,
+    FaultCounts,
+    SimCeiling,
+    SimEraser,
+    SimStore,
+    SimTier,
+)
 from pinfold.verify.simulator.monitor import MonitoredMachine
 from pinfold.verify.simulator.process import SimExecutor, SimProcess
 from pinfold.verify.simulator.recovery import (
@@ -330,6 +337,8 @@ class World(VirtualTime):
                 RESCAN_DELAY_MS, partial(self._rescan_copies, disk, unread, found), surely=True
             ),
         )
+        if self.shape.settings:
+            process.loop._detector.eraser = SimEraser()
         process.run_iteration(process.loop.start)
 
     def _rescan_copies(self, disk: SimTier, unread: list[CopyId], found: deque[Found]) -> None:
