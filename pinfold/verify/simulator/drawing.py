@@ -11,6 +11,7 @@ from typing import Any, Final, get_args
 from attrs import NOTHING, evolve, fields
 
 from pinfold.core import commands, requests
+from pinfold.core.answers import MoveAccepted
 from pinfold.core.client import calls
 from pinfold.core.directory.handlers.queries import AWAIT_CONDITIONS
 from pinfold.core.events import PeerReturned
@@ -82,7 +83,7 @@ class Draw:
                 "group": [spec.group],
                 "groups": [chain, chain, chain[::-2], chain[:1] * 2, ()],
                 "parent beside after": [each.group for each in SPECS[number // 6 * 6 :][:7]],
-                "node near avoid target": [*nodes, *nodes, STORE, "", "n9"],
+                "node near avoid target": [*nodes, *nodes, STORE, STORE, "", "n9"],
                 "Await.node": [*nodes, *run.purges],
                 "PutGroup.node BeginGroup.node GetGroup.near": nodes,
                 "AskNode.target": [f"node/{name}" for name in nodes],
@@ -137,7 +138,13 @@ class Draw:
                 op = calls.Ask(op)
             elif kind in (*BODIES, commands.Batch):
                 op = calls.Do(op)
-            run.submit_call(client, op, timeout_ms)
+            run.submit_call(client, op, timeout_ms, self._sometimes_cancel_move)
+
+    def _sometimes_cancel_move(self, outcome: Any) -> None:
+        moved = getattr(outcome, "value", None)
+        if isinstance(moved, MoveAccepted) and self.rng.random_below(3) == 0:
+            cancel = commands.CancelMove(moved.group, moved.move)
+            self.run.submit_call(self.client, calls.Do(cancel), 1_000)
 
 
 def prompt(run: Run, client: int, kind: int, which: int) -> None:
@@ -184,9 +191,13 @@ def call(run: Run, client: int, operation: int, timeout: int, dice: int) -> None
     if process is None:
         return
     kind = OPERATIONS[operation]
-    cached = (
-        [GROUP_NUMBERS[each] for each in world.directory.state.groups] if world.directory else []
+    # Prefer the groups that are in transition, or damaged.
+    state = world.directory and world.directory.state
+    damaged = (
+        [state.group_of[each] for each in world.damaged if each in state.group_of] if state else []
     )
+    groups = [*state.groups, *[*state.unsettled, *damaged] * 4] if state else []
+    cached = [GROUP_NUMBERS[group] for group in groups]
     is_any = not cached or rng.random_below(6) < (4 if kind is calls.PutGroup else 1)
     first = rng.pick(range(world.shape.spread) if is_any else cached)
     was_paused, process.paused = process.paused, True

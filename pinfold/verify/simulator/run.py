@@ -187,7 +187,7 @@ PROFILES: Final[dict[str, Profile]] = {
             | _DEVICES
             | _STORE
             | _TIERS
-            | _weigh(purge=1, uncertain=10),
+            | _weigh(purge=1, uncertain=10, damage=16),
             is_swarm=True,
         ),
     )
