@@ -24,7 +24,7 @@ def on_reserve_or_fetch(ctx: StepContext, _order: Order, body: Reserve | Fetch) 
     state = ctx.state
     if copy_jobs.resend_result_if_order_is_duplicate(ctx, body.copy):
         return
-    if len(state.copies) >= ctx.config.copies_max or body.spec.slots > ctx.config.group_slots:
+    if copy_jobs.is_at_copy_limit(ctx) or body.spec.slots > ctx.config.group_slots:
         copy_jobs.start_copy(ctx, body, None)
     elif not state.admission_queue and ctx.can_allocate(body.spec, body.tier):
         copy_jobs.start_copy(ctx, body, body.tier)

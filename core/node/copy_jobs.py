@@ -179,6 +179,14 @@ def resend_write_or_transfer_result(ctx: StepContext, copy: Copy) -> None:
         ctx.queue_report_to_directory(done, copy.id.shard)
 
 
+def is_at_copy_limit(ctx: StepContext) -> bool:
+    """Compare `copies_max` with the local copies, as the directory does. Spills do not count."""
+    state, limit = ctx.state, ctx.config.copies_max
+    return len(state.copies) >= limit and limit <= sum(
+        len(ids) for sublists in state.sorted_ids.values() for ids in sublists
+    )
+
+
 def _reject_order(ctx: StepContext, body: Reserve | Fetch, reason: Reason) -> None:
     """Report an order as failed without starting it.
 
@@ -186,7 +194,7 @@ def _reject_order(ctx: StepContext, body: Reserve | Fetch, reason: Reason) -> No
     not succeed after the directory may have received the failure.
     """
     ctx.queue_report_to_directory(CopyFailed(body.copy, reason), body.copy.shard)
-    if body.copy in ctx.state.copies or len(ctx.state.copies) < ctx.config.copies_max:
+    if body.copy in ctx.state.copies or not is_at_copy_limit(ctx):
         ctx.set_copy_record(Copy(body.copy, body.spec, Condition.RESERVED, (), failed=reason))
 
 

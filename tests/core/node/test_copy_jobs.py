@@ -322,3 +322,14 @@ def test_hung_store_does_not_block_fetches_from_peers() -> None:
     for body in (make_store_fetch(C1), make_store_fetch(C2), make_fetch("a", C3)):
         world.send_order(body)
     assert len(world.sent_messages(requests.Read)) == 1
+
+
+def test_spill_does_not_count_toward_the_copy_limit() -> None:
+    """The directory counts only local copies, so it expects the node to accept another."""
+    world = NodeHarness(make_config(copies_max=2))
+    world.register()
+    world.put(C1, "a")
+    world.send_order(make_spill_to_shared_store_order())
+    world.put(C3, "c")
+    world.reserve(C9, "d")
+    assert world.items_reported_to_directory()[-1] == CopyFailed(C9, Reason.NO_SPACE)
