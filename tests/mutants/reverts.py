@@ -6,7 +6,7 @@ from typing import Any
 
 from pinfold.core.client import get
 from pinfold.core.directory.handlers import membership
-from pinfold.core.directory.policy import redundancy
+from pinfold.core.directory.policy import eviction, redundancy
 from pinfold.core.directory.records import chains, health
 from pinfold.core.evolve import evolve
 from pinfold.core.node import copy_jobs, freeing, machine, registration
@@ -36,6 +36,12 @@ def inject_bug_loads_beyond_the_limit_fail(patcher: Patcher) -> None:
 def inject_bug_slow_store_keeps_unusable_tails(patcher: Patcher) -> None:
     queue = chains.queue_children
     patcher.replace_function(queue, lambda state, parent, **_: queue(state, parent))
+    patcher.replace_function(
+        eviction._drop_victim,
+        lambda ctx, rank, location: (
+            rank[-2] * eviction._evict_victim(ctx, ctx.state.groups[rank[-1]], location)
+        ),
+    )
 
 
 @declare_mutant("move", "REPL-1", "a drain drops promised copies, and nothing replaces them")

@@ -77,7 +77,7 @@ class Draw:
         copies = [copy.id for copy in state.copies[spec.group]] if state and group else []
         nodes, held = world.shape.node_names, run.held[client].values()
         chain = tuple(each.group for each in SPECS[number:][:6])
-        self.values = VALUES | {
+        self.values: dict[str, Any] = VALUES | {
             name: values
             for names, values in {
                 "group": [spec.group],

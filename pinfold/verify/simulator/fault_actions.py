@@ -668,6 +668,7 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
 }
 """For each fault, the names of the `faulty_io.FaultCounts` counters that prove it took effect."""
 
+_DRAWN: Final[tuple[Action, ...]] = call, prompt, signal
 ACTIONS: Final[dict[str, Action]] = {
-    action.__name__: action for action in (*CLIENT_ACTIONS, call, prompt, signal, *FAULT_COUNTERS)
+    action.__name__: action for action in (*CLIENT_ACTIONS, *_DRAWN, *FAULT_COUNTERS)
 }

@@ -388,7 +388,7 @@ class Run:
         """Put a group in three calls: begin it, write its blocks, and publish it."""
 
         def publish(begun: Any) -> None:
-            held = self.held[client].get(getattr(begun, "hold", None))
+            held = self.held[client].get(begun.hold) if hasattr(begun, "hold") else None
             if held and not held.releasing:
                 del self.held[client][held.hold]  # the put takes the pin over
             elif hasattr(begun, "hold"):

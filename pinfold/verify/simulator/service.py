@@ -54,7 +54,10 @@ def _check_slow_and_hung_store(run: Run) -> None:
         "CHAIN-1",
     )
     world.advance(1_000)
-    _check_gets(run, STORE, 5_000, "AttemptsUsed")
+    # The directory does not know that `node.tenant` keeps other tenants out of DRAM.
+    _check_gets(
+        run, STORE, 5_000, "" if "tenant" in world.shape.settings["node"] else "AttemptsUsed"
+    )
     world.store_hung_until = world.now + 6_000
     _check_gets(run, STORE, 4_000)  # the nodes notice the hang
     _check_gets(run, STORE, 1_000, "DeadlineReached")
