@@ -12,9 +12,10 @@ from pinfold.core.directory.policy.balancing import DROP, MOVE, REPLICATE, RUNNI
 from pinfold.core.directory.records import migration
 from pinfold.core.directory.state import HotGroup
 from pinfold.core.ids import INCOMING, REPLICA, Cause, GroupId, NodeName, Tier
+from pinfold.core.limits import TenantLimits
 from pinfold.core.reports import Part
 from tests.support.bare_directory import NOW
-from tests.support.directory_harness import N1, N2, N3
+from tests.support.directory_harness import BLOCK, N1, N2, N3
 from tests.support.staged_directory import N4, N5, StagedDirectory
 
 R = 64_000
@@ -104,6 +105,8 @@ def test_least_recently_balanced_busy_node_is_chosen(
     for node, load in zip((N1, N2, N3), loads, strict=True):
         d.set_reads(node, load)
     d.state.balanced_at = dict(before)
+    assert (plan(d, balance_mib_per_s=0), d.state.balanced_at) == ([], before)
+    d.state.balance_at = 0
     plan(d)
     assert d.state.balanced_at == before | ({source: NOW} if source else {})
 
@@ -154,7 +157,7 @@ def test_chain_moves_to_the_least_loaded_usable_node() -> None:
 
 @pytest.mark.parametrize(
     ("quota", "tenant", "replicated"),
-    [(0, "u", "abc"), (39, "u", "abc"), (39, "t", "a"), (29, "u", "ab")],
+    [(0, "u", "abc"), (39, "u", "abc"), (39, "t", "a"), (20, "u", "ab")],
 )
 def test_replicas_share_a_tenth_of_capacity_and_quota(
     quota: int, tenant: str, replicated: str
@@ -186,11 +189,11 @@ def test_planned_replicas_update_expected_loads() -> None:
     d = StagedDirectory(N1, N2, N3, N4, N5)
     a, b, c = d.add("a", slots=2), d.add("b", N1, N2), d.add("c", N5)
     loads = {N1: 20 * R, N2: 10 * R, N3: 0, N4: 0}
-    chain = {a: 6_000, b: 12_000, c: 1_000}
+    chain = {a: 6_000, b: 12_001, c: 1_000}
     assert balancing._plan_replicas(d.context(), chain, 3, [N2, N3, N4], loads, 9) == 4
     assert d.state.balancing == dict.fromkeys([(a, N2), (a, N3), (b, N3)], REPLICATE)
-    # a: 3 R from n1 to n2, then 1 R from each to n3. b: 2 R from each to n3.
-    assert loads == {N1: 14 * R, N2: 10 * R, N3: 6 * R, N4: 0}
+    # a: 3 R from n1 to n2, then 1 R from each to n3. b: 4 R + 21, halved and rounded down.
+    assert loads == {N1: 14 * R - 10, N2: 10 * R - 10, N3: 6 * R + 21, N4: 0}
 
 
 def test_at_most_eight_transfers_run_at_once() -> None:
@@ -272,7 +275,8 @@ def test_transfer_evicts_at_a_full_target_and_waits() -> None:
 def test_only_replica_evicts_for_the_quota(task: int, quota: int, evicted: str) -> None:
     d = StagedDirectory()
     d.fill("xa")
-    assert balancing._start_transfer(d.context(quotas=(("t", quota),)), d.ids["a"], N2, task)
+    d.state.tenants["t"] = TenantLimits("t", quota_bytes=quota * BLOCK, records=3)
+    assert balancing._start_transfer(d.context(high=700), d.ids["a"], N2, task)
     assert (d.evicted(), d.incoming()) == (evicted, {"a": N2})
 
 
