@@ -13,14 +13,15 @@ from typing import Any
 
 from attrs import define, evolve, field
 
+from pinfold.core.invariants import INVARIANTS
 from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import report
 from tests.mutants.checks import Check
 from tests.mutants.forked import Job, SendMessage, run_jobs_in_forked_processes
-from tests.mutants.kills import ROOT, Kill, do_kills_differ_in_driver_and_oracle
+from tests.mutants.kills import PROMISES, ROOT, Kill, do_kills_differ_in_driver_and_oracle
 from tests.mutants.matrix import MatrixEntry, Verdict
 from tests.mutants.record import NULL_MUTANT
-from tests.mutants.without_invariants import disable_invariants
+from tests.mutants.without_invariants import disable_invariants, disable_promises
 
 KILLERS_FILE = ROOT / "tests" / "mutants" / "killers.json"
 CPU_S = 120.0
@@ -221,7 +222,12 @@ def _make_kill_replay_task(
     def run_with_mutant(send: SendMessage) -> None:
         started = time.process_time()
         with mutant.inject(), disable_invariants(recorded.blind):
-            kill = check.run(recorded.point, mutant)
+            kill = None
+            if recorded.oracle != PROMISES:
+                # The simulator and the model checker share the promises, which often fail first.
+                with disable_promises(INVARIANTS):
+                    kill = check.run(recorded.point, mutant)
+            kill = kill or check.run(recorded.point, mutant)
             if kill is not None:
                 send(evolve(kill, seconds=round(time.process_time() - started, 3)).as_dict())
 

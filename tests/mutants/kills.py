@@ -27,6 +27,8 @@ INVARIANTS = "invariants"
 
 It covers both `invariants.py` modules, and the violations that the core raises directly.
 """
+PROMISES = "pinfold/verify/promises/step.py"
+"""The oracle name for a broken promise, because all checks of promises raise there."""
 CRASH = "crash"
 """The oracle name for an unexpected exception, which any check can encounter."""
 SHARED_ORACLES = (INVARIANTS, CRASH)

@@ -14,6 +14,7 @@ from tests.model_based import test_mutants_die as model
 from tests.mutants import more
 from tests.mutants.from_kits import make_store_mutants, make_tier_mutants
 from tests.mutants.from_rows import make_faulty_transition_mutants
+from tests.mutants.promises import MUTANTS_BY_WORKLOAD
 
 # The bug "send before commit" needs two patches: one for the driver, and one for the model checker,
 # which steps the state machines without the driver.
@@ -43,6 +44,7 @@ def load_mutants() -> dict[str, Mutant]:
         *make_store_mutants(),
         *make_tier_mutants(),
         *find_mutants(vars(more)),
+        *(mutant for listed in MUTANTS_BY_WORKLOAD.values() for mutant in listed),
     ]
     by_name = {mutant.name: mutant for mutant in listed}
     if len(by_name) != len(listed):

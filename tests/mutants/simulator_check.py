@@ -11,7 +11,9 @@ from pinfold.verify.simulator import make_plan
 from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.run import PROFILES, Failure, generate_steps, run_steps
 from tests.model_based import test_mutants_die as model
+from tests.mutants import workloads
 from tests.mutants.kills import Kill, format_failure, identify_oracle_that_raised
+from tests.mutants.promises import MUTANTS_BY_WORKLOAD
 
 DRIVER = "seeds"
 SEEDS = {"mixed": 12, "diet": 24, "memory": 29, "copies": 25}
@@ -29,23 +31,23 @@ def list_profile_and_seed_pairs() -> list[str]:
         f"{profile} {seed}"
         for profile in [*PROFILES, "diet"]
         for seed in range(SEEDS.get(profile, 2))
-    ]
+    ] + list(workloads.WORKLOADS)
 
 
 def list_targeted_seeds(mutant: Mutant) -> list[str]:
-    """Return the seeds to try first for a mutant, or none if it is not in `TARGETED_RUNS`."""
-    return (
-        [f"diet {seed}" for seed in range(SEEDS["diet"])]
-        if mutant.name in model.TARGETED_RUNS
-        else []
-    )
+    """Return the seeds to try first for a mutant, or its workload."""
+    if mutant.name in model.TARGETED_RUNS:
+        return [f"diet {seed}" for seed in range(SEEDS["diet"])]
+    return [name for name, mutants in MUTANTS_BY_WORKLOAD.items() if mutant in mutants]
 
 
 def run_simulator(profile_and_seed: str, mutant: Mutant) -> Kill | None:
     profile, _, number = profile_and_seed.partition(" ")
-    seed = int(number)
+    seed = int(number or 0)
     outcome: Run | Failure
-    if profile != "diet":
+    if not number:
+        outcome = workloads.run_until_failure(profile)
+    elif profile != "diet":
         outcome = make_plan(seed, profile=profile, steps=STEPS).execute()
     elif mutant.name in model.TARGETED_RUNS:
         action_table, changes = model.TARGETED_RUNS[mutant.name]

@@ -32,6 +32,7 @@ CHECKER_FILES: Final[dict[str, tuple[str, ...]]] = {
         "pinfold/verify/checker/quiescence.py",
         "pinfold/verify/checker/search.py",
         "pinfold/verify/checker/world.py",
+        "pinfold/verify/promises/*.py",
         "pinfold/verify/checker/real_client.py",
         "pinfold/verify/promises/*.py",
     ),

@@ -67,7 +67,10 @@ def _are_equal(left: object, right: object, tables: tuple[str, ...] = RECORDS) -
 
 
 def _check_changes(step: Step) -> None:
-    if step.before.meta.revision != step.after.meta.revision:
+    if (
+        step.before.meta.revision != step.after.meta.revision
+        or step.before.purges != step.after.purges
+    ):
         changes.check_records(step)
         eviction.check_victims(step)
 

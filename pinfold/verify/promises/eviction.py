@@ -7,7 +7,7 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records.capacity import effective_capacity
 from pinfold.core.directory.records.quotas import exceeds_quota
 from pinfold.core.directory.state import Copy, Group
-from pinfold.core.ids import EVICTED, EVICTING, LOCAL, REMOTE, REPLICA, NodeName, Reason
+from pinfold.core.ids import EVICTED, EVICTING, INCOMING, LOCAL, REMOTE, REPLICA, NodeName, Reason
 from pinfold.verify.promises.step import Step, is_held, is_selected, list_readable, require
 
 
@@ -133,12 +133,13 @@ def _check_evicted_group(step: Step, victim: Group) -> None:
 def _check_dropped_copies(step: Step, group: Group) -> None:
     """REPL-3, HOT-1: a readable copy is dropped only for a reason, and never a promised one."""
     before, after = step.before, step.after
-    retired = {copy.id for copy in after.copies[group.id] if copy.role > REPLICA}
-    known = {c.id: c for state in (before, after) for c in list_readable(state, group.id)}
-    # A node's last heartbeat can commit a move, whose target is then absent at once.
-    known |= {c.id: c for c in after.copies[group.id] if c.id == group.target and c.absent}
-    kept = [copy for copy in known.values() if copy.id not in retired]
-    for copy in [copy for copy in known.values() if copy.id in retired]:
+    was_current = {copy.id: copy for copy in before.copies[group.id] if copy.role <= REPLICA}
+    kept = list_readable(before, group.id) + list_readable(after, group.id)
+    retired = [copy.id for copy in after.copies[group.id] if copy.role > REPLICA]
+    kept = list({copy.id: copy for copy in kept if copy.id not in retired}.values())
+    for copy in [was_current[each] for each in retired if each in was_current]:
+        if copy.role is INCOMING or copy.id == group.source:  # a move replaces its source
+            continue
         is_enough = len(kept) >= group.wanted_copies or any(each.store for each in kept)
         is_drained = _is_draining(step, copy)
         is_enough |= bool(kept) and is_drained and not _has_spare_node(step, group)

@@ -180,3 +180,13 @@ def test_ttl_of_an_adopted_group_starts_at_its_adoption(world):
     assert list_cached(world, "A") == ["A"]
     world.advance(1_000)
     assert list_cached(world, "A") == []
+
+
+def test_purge_of_a_held_group_continues_after_a_restart(world):
+    world.put("A")
+    world.pin("A")
+    purge = world.execute(commands.Purge("t")).purge
+    world.advance(1_500)
+    assert world.state.purges[purge].last
+    world.restart()
+    assert poll(world, "purged", node=purge) == "timeout"
