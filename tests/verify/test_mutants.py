@@ -175,7 +175,7 @@ def test_model_checker_kill_is_not_attributed_to_builtin_invariants() -> None:
             model_check.list_checker_configs_that_detect_mutant(mutant)[0], mutant
         )
     assert kill is not None
-    assert kill.oracle == "pinfold/verify/checker/properties.py"
+    assert kill.oracle == kills.PROMISES
 
 
 def test_source_paths_used_to_attribute_mutant_kills_exist() -> None:
