@@ -234,19 +234,18 @@ def test_started_replica_records_its_rate_and_size() -> None:
 @pytest.mark.parametrize(
     ("others", "is_hot", "task", "starts"),
     [
-        (1, False, REPLICATE, True),
-        (2, False, REPLICATE, False),
-        (2, True, REPLICATE, True),
-        (2, False, MOVE, True),
+        (4_095, False, REPLICATE, True),
+        (4_096, False, REPLICATE, False),
+        (4_096, True, REPLICATE, True),
+        (4_096, False, MOVE, True),
     ],
 )
 def test_number_of_hot_groups_is_limited(
-    monkeypatch: pytest.MonkeyPatch, others: int, is_hot: bool, task: int, starts: bool
+    others: int, is_hot: bool, task: int, starts: bool
 ) -> None:
-    monkeypatch.setattr(balancing, "GROUPS_MAX", 2)
     d = StagedDirectory()
     a = d.add("a")
-    d.state.hot = dict.fromkeys([GONE, GroupId(b"x")][:others] + [a] * is_hot, HotGroup(0, 0, 0))
+    d.state.hot = dict.fromkeys([*range(others)] + [a] * is_hot, HotGroup(0, 0, 0))
     assert balancing._start_transfer(d.context(), a, N2, task)
     assert d.incoming() == ({"a": N2} if starts else {})
 

@@ -8,7 +8,7 @@ import pytest
 
 from pinfold.core.directory.policy import eviction
 from pinfold.core.directory.state import InventoryComparison, StoreSpec
-from pinfold.core.ids import FREEING, REPLICA, Cause, NodeName
+from pinfold.core.ids import FREEING, REPLICA, Cause, NodeName, Reason
 from pinfold.core.reports import Part
 from tests.support.bare_directory import NO_ALARM, NOW
 from tests.support.directory_harness import N1, N2, N3, STORE
@@ -321,3 +321,32 @@ def test_chunk_is_refused_if_only_its_own_prompt_could_make_room(
     spec, oldest = sized_spec("new"), d.state.access[d.ids["a"]][0]
     d.state.announced[spec.group] = (oldest - 1 + touch, 0, position, 0, 0, 0)
     assert eviction.would_chunk_evict_its_prompt_prefix(d.context(**config), spec) is refused
+
+
+def test_quota_evicts_the_tenants_coldest_groups_on_any_node() -> None:
+    d = StagedDirectory(high=1_000)
+    d.add("x", tenant="u")
+    for name, node in zip("abc", (N2, N1, N2), strict=True):
+        d.add(name, node)
+    assert eviction.evict_for_quota(d.context(quotas=(("*", 3),)), "t", 2)
+    assert (d.evicted(), d.get_group("a").reason) == ("ab", Reason.EVICTED)
+
+
+def test_gap_spreads_down_a_chain_one_batch_per_tick() -> None:
+    d = make_full("abcde", chain=True, housekeeping_items=2)
+    ctx = d.context()
+    eviction._evict_whole_group(ctx, d.get_group("a"))
+    eviction.run_eviction(ctx)
+    assert list(d.state.unreachable) == [d.ids["b"], d.ids["c"]]
+    assert d.state.chain_checks == {d.ids["d"]: False}
+
+
+def test_refused_put_evicts_only_at_the_first_node_that_can_make_room() -> None:
+    d = StagedDirectory(N1, N2, N3, capacity=1, high=1_000)
+    for name, node in zip("abc", (N1, N2, N3), strict=True):
+        d.add(name, node)
+    d.pin("a")
+    ctx = d.context()
+    d.state.pressure[N1, N2, N3] = 1
+    eviction.run_eviction(ctx)
+    assert (d.evicted(), d.state.counters) == ("b", {"evictions": 1})

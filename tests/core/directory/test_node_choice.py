@@ -221,13 +221,8 @@ def test_node_with_a_copy_on_ssd_is_told_all_its_copies() -> None:
     assert (d.state.prefetches, d.state.alarm_at) == ({}, NO_ALARM)
 
 
-@pytest.mark.parametrize(
-    ("capacity", "queue_max", "queued"), [(8, 9, "ab"), (9, 9, "abc"), (99, 2, "ab")]
-)
-def test_prefetch_is_limited_to_half_the_largest_node(
-    monkeypatch: pytest.MonkeyPatch, capacity: int, queue_max: int, queued: str
-) -> None:
-    monkeypatch.setattr(prefetch, "QUEUE_MAX", queue_max)
+@pytest.mark.parametrize(("capacity", "queued"), [(8, "ab"), (9, "abc")])
+def test_prefetch_is_limited_to_half_the_largest_node(capacity: int, queued: str) -> None:
     d = make_spilled("abcd", slots=2, capacity=4)
     d.change_node(N2, capacity=capacity)
     ctx = look_up(d, "abcd", N3)
@@ -340,3 +335,17 @@ def test_load_evicts_for_the_quota(quota: int, held: str, evicted: str, loads: i
         d.pin(name)
     assert prefetch._start_load(d.context(quotas=(("t", quota),)), d.ids["a"], N2, 1)
     assert (d.evicted(), d.get_counter("prefetches")) == (evicted, loads)
+
+
+def test_prefetch_queue_holds_4096_groups() -> None:
+    d = make_spilled("ab")
+    queue = d.state.prefetches[True, N1] = dict.fromkeys(range(4_095))
+    look_up(d, "ab", N1)
+    assert list(queue)[4_095:] == [d.ids["a"]]
+
+
+def test_tick_examines_128_queued_loads() -> None:
+    ctx = StagedDirectory().context()
+    ctx.state.prefetches[True, N1] = dict.fromkeys(range(130))
+    prefetch.advance_prefetches(ctx)
+    assert list(ctx.state.prefetches[True, N1]) == [128, 129]

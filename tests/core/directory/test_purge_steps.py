@@ -22,7 +22,7 @@ from pinfold.core.directory.state import (
     Restored,
     StoreSpec,
 )
-from pinfold.core.ids import RETIRING, NodeName
+from pinfold.core.ids import RETIRING, NodeName, Reason
 from tests.support.bare_directory import NOW, add_node, make_context
 from tests.support.directory_harness import N1, N2, N3, STORE, make_spec
 from tests.support.staged_directory import StagedDirectory, summarize
@@ -225,3 +225,14 @@ def test_status_lists_a_hundred_visible_purges(caller: str, tenants: str) -> Non
         add_purge(ctx, str(index), tenant, revision="1")
     expected = [PendingPurge(tenant, "", "1", "an inventory from n1") for tenant in tenants]
     assert list(purging.list_pending_purges(ctx)) == expected
+
+
+def test_first_pass_evicts_idle_groups_and_defers_held_ones_once() -> None:
+    d = StagedDirectory()
+    d.fill("ab")
+    d.pin("b")
+    ctx = d.context()
+    for name in "abb":
+        assert purging._purge_group(ctx, d.get_group(name), Purged("t", "m", revision="1"))
+    assert (d.get_group("a").reason, d.get_group("b").leaving) == (Reason.EVICTED, True)
+    assert (len(ctx.persist), d.state.counters) == (2, {"evictions_asked": 1})

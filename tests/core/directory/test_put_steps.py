@@ -20,7 +20,6 @@ from pinfold.core.ids import (
     Peer,
     Reason,
     SessionId,
-    State,
     Tier,
     shard_of,
 )
@@ -292,10 +291,10 @@ def test_batch_books_its_tenants_quota(
 
 
 @pytest.mark.parametrize(
-    ("held", "node", "state"), [(False, N2, State.EVICTING), (True, ANY, State.LOCAL)]
+    ("held", "node", "reason"), [(False, N2, Reason.EVICTED), (True, ANY, Reason.NONE)]
 )
 def test_put_replaces_an_unheld_group_on_a_failing_disk(
-    held: bool, node: NodeName, state: State
+    held: bool, node: NodeName, reason: Reason
 ) -> None:
     d = StagedDirectory()
     d.add("a")
@@ -303,7 +302,7 @@ def test_put_replaces_an_unheld_group_on_a_failing_disk(
         d.pin("a")
     d.change_copy("a", 0, tier=Tier.SSD)
     d.fail(N1, Part.DISK, unreadable=True)
-    assert (admit(d, waiting("a")), d.get_group("a").state) == ([node], state)
+    assert (admit(d, waiting("a")), d.get_group("a").reason) == ([node], reason)
 
 
 def test_queue_is_ordered_drops_duplicates_and_takes_cancellations() -> None:

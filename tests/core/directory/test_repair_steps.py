@@ -426,3 +426,21 @@ def test_replica_on_a_draining_node_is_dropped_when_safe(
         [] if dropped else [N1],
         continues,
     )
+
+
+def test_finished_repair_starts_the_next_and_deleted_group_ends_its_repair() -> None:
+    d = StagedDirectory(N1, N2, N3)
+    a = d.add("a", copies=3)
+    redundancy.repair_group(d.context(), d.get_group("a"))
+    d.report_copy_done(d.state.repairing[a])
+    d.state.repairing[GroupId(b"deleted")] = NO_COPY
+    redundancy.advance_repairs(d.context(), is_repair_due=True)
+    assert d.state.repairing == {a: d.state.copies[a][2].id}
+
+
+def test_request_for_copies_of_an_unreadable_group_is_refused() -> None:
+    d = StagedDirectory()
+    d.ids["a"] = GroupId(b"unknown")
+    assert summarize(replicate(d, 2)) == ("UnknownGroup", "known", 0)
+    d.ids["a"] = d.create("a").group
+    assert summarize(replicate(d, 2, N2)) == ("NotSealed", "legal", 20)

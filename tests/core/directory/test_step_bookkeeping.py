@@ -402,3 +402,11 @@ def test_only_dead_nodes_without_copies_are_forgotten() -> None:
         timers._remove_idle_nodes(ctx)
         assert [*state.nodes, *state.marks] == names
     assert not {N1, N2} & set(state.idle)
+
+
+def test_group_is_lost_when_its_absent_owner_expires() -> None:
+    d = StagedDirectory()
+    d.add("a")
+    d.change_copy("a", 0, absent=True, due=NOW)
+    timers._expire_due_copies(d.context())
+    assert (d.evicted(), d.get_group("a").reason) == ("a", Reason.LOST)

@@ -138,14 +138,12 @@ def test_put_that_would_time_out_reserves_nothing(
     assert ctx.state.paced == {"t": (NOW + busy_ms + 100 * reserved) * MS}
 
 
-def test_full_reservation_table_admits_only_puts_that_are_due(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(tenants, "TICKETS_MAX", 2)
+def test_full_reservation_table_admits_only_puts_that_are_due() -> None:
     ctx = make_paced(0)
+    ctx.state.tickets = dict.fromkeys(range(65_534))
     assert [(put(ctx, name) or (0,))[-1] for name in "abcd"] == [0, 100, 200, 200]
     ctx.now += 200
-    assert (put(ctx, "e"), len(ctx.state.tickets)) == (None, 3)
+    assert (put(ctx, "e"), len(ctx.state.tickets)) == (None, 65_537)
 
 
 def test_reservations_expire() -> None:
