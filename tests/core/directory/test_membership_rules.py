@@ -75,7 +75,7 @@ def test_registration_is_validated_field_by_field(change, is_valid):
         (None, 0),
         ({"alive": False, "draining": True}, 3),
         ({"alive": False, "boot": "new"}, 0),
-        ({"alive": False, "boot": membership.NO_BOOT}, 0),
+        ({"alive": False, "boot": ""}, 0),
     ],
 )
 def test_new_incarnation_is_recorded_and_announced(n1, over):
@@ -100,7 +100,7 @@ def test_new_incarnation_is_recorded_and_announced(n1, over):
 
 @pytest.mark.parametrize("is_forgotten", [False, True])
 def test_registration_waits_while_old_copies_are_processed(is_forgotten):
-    ctx = make_directory({"alive": False, "boot": membership.FORGOTTEN if is_forgotten else "new"})
+    ctx = make_directory({"alive": False, "boot": "forgotten" if is_forgotten else "new"})
     if not is_forgotten:
         ctx.state.expiring_nodes[N1] = NO_COPY
     membership.on_register(ctx, REGISTER)
@@ -439,7 +439,7 @@ def test_forgotten_node_loses_its_copies_in_batches_and_then_its_record(restore)
         (None, "", Drain(N2, on=False), "UnknownNode", "known_node"),
         (None, "", Drain(STORE), "UnknownNode", "known_node"),
         (None, "", Drain(SELF_KEY), "UnknownNode", "known_node"),
-        ({"boot": membership.FORGOTTEN}, "", Drain(N1), "UnknownNode", "known_node"),
+        ({"boot": "forgotten"}, "", Drain(N1), "UnknownNode", "known_node"),
         ({}, "", Drain(N1, forget=True), "BadRequest", "node_stopped"),
         ({"alive": False}, "", Drain(N1, on=False, forget=True), "BadRequest", "node_stopped"),
     ],
@@ -460,7 +460,7 @@ def test_invalid_drain_names_the_failed_check(n1, tenant, body, reason, check):
         (
             {"alive": False},
             Drain(N1, forget=True),
-            {"draining": True, "retired": True, "boot": membership.FORGOTTEN},
+            {"draining": True, "retired": True, "boot": "forgotten"},
         ),
         (
             {"alive": False, "draining": True, "retired": True},

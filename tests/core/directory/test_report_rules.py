@@ -402,7 +402,7 @@ def test_step_compares_a_limited_number_of_batches(is_awaited, left):
     ctx, _ = make_scene()
     if is_awaited:
         ctx.state.restored[SELF_KEY] = RESTORE
-    ctx.state.comparing[N3] = evolve(COMPARISON, parts=((),) * (reconcile.BATCHES_PER_STEP + 2))
+    ctx.state.comparing[N3] = evolve(COMPARISON, parts=((),) * (8 + 2))
     reconcile.compare_inventory_batch(ctx, N3)
     assert [len(each.parts) for each in ctx.state.comparing.values()] == ([left] if left else [])
     assert ctx.state.alarm_at == (ctx.now if left else NO_ALARM)
@@ -432,7 +432,7 @@ def test_each_part_is_compared_only_with_its_own_id_range():
     first = (
         make_inventory_entry(owner),
         evolve(make_inventory_entry(source), tier=Tier.SSD),
-        make_inventory_entry(spill),
+        evolve(make_inventory_entry(spill), tier=Tier.SSD),
     )
     ctx.state.comparing[N1] = evolve(
         COMPARISON, parts=(first, (), (make_inventory_entry(writing, Condition.RESERVED),))
@@ -443,7 +443,7 @@ def test_each_part_is_compared_only_with_its_own_id_range():
         assert (ctx.state.comparing[N1].after, len(ctx.state.comparing[N1].parts)) == (after, parts)
     assert (list(ctx.state.copies_at[N1]), ctx.state.hints) == (
         [owner, source, spill, writing],
-        {source: Tier.SSD},
+        {source: Tier.SSD, spill: Tier.SSD},
     )
 
 
@@ -486,3 +486,11 @@ def test_only_the_latest_identify_page_is_adopted_and_continued(
         list_orders(ctx)
         == [(N3, orders.Free(U2))] * adopts + [(N3, orders.Identify((U3,)))] * continues
     )
+
+
+@pytest.mark.parametrize("has_route", [False, True])
+def test_repeated_seal_is_stale_whether_or_not_its_route_is_cached(has_route):
+    ctx, ids = make_scene()
+    ctx.state.routes = {group_id_of("owner"): None} if has_route else {}
+    assert apply_fact(ctx, N1, Sealed(ids["owner"], MANIFEST)) == ("StaleReport", "legal")
+    assert apply_fact(ctx, N1, TierChanged(ids["owner"], Tier.SSD)) is None

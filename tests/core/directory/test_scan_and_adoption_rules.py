@@ -294,3 +294,13 @@ def test_oldest_possible_copy_is_adopted_if_no_other_is_readable(name):
         ctx, N3, False, evolve(ENTRY, copy=CopyId(0, 1, 3), spec=make_spec(name))
     )
     assert ctx.state.groups[group_id_of(name)].wanted_copies == 3
+
+
+def test_one_order_identifies_1024_copies_or_looks_up_2048_objects():
+    ctx, ids = make_restored_scene()
+    unknown = [CopyId(0, 400, number) for number in range(2_049)]
+    adoption.request_inventory_of_copies(ctx, N3, unknown)
+    ctx.state.scans[STORE] = SCAN
+    report_listing(ctx, ids["stored"], ids["load_source"], *unknown)
+    (_, identify), (_, scan) = list_orders(ctx)
+    assert (identify.copies, scan.sought) == (tuple(unknown[:1_024]), tuple(unknown[:2_048]))

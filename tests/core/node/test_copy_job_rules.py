@@ -173,15 +173,16 @@ def test_fetch_starts_with_its_deadline_and_request_timeout(ordered_ms, allowed_
     assert (ctx.state.jobs, ctx.state.fetch_tokens) == ({C1: job}, {TOKEN: C1})
 
 
-def test_job_queues_share_one_limit(monkeypatch):
-    monkeypatch.setattr(copy_jobs, "QUEUED_PER_JOB", 1)
+def test_job_queues_share_one_limit():
     ctx = make_context(dram=32, jobs_max=2)
     for copy, source in [(C3, NODE2), (C4, NODE2), (C5, ""), (C9, "")]:
         add_job(ctx, copy, token=source)
     assert handle(ctx, FETCH) == handle(ctx, SPILL) == []
     assert ctx.state.queued_jobs == ({C2: (SPILL, NOW + 5_000)}, {C1: (FETCH, NOW + 5_000)})
-    third = evolve(SPILL, copy=C9._replace(revision=10))
-    assert handle(ctx, third) == [CopyFailed(third.copy, Reason.FAILED)]
+    ctx.state.queued_jobs[1].update(dict.fromkeys(range(2 * 1_024 - 3)))
+    last, excess = (evolve(SPILL, copy=C9._replace(revision=number)) for number in (10, 11))
+    assert handle(ctx, last) == []
+    assert handle(ctx, excess) == [CopyFailed(excess.copy, Reason.FAILED)]
 
 
 @pytest.mark.parametrize(
@@ -242,6 +243,7 @@ def test_fetch_from_a_store_ends_with_its_clone(event, fact):
     ctx, source = make_context(), Instance(C9, Tier.REMOTE_SSD, (), STORE)
     assert handle(ctx, RESTORE) == [CloneInstance(1, source, MEMORY, SPEC, MANIFEST)]
     assert ctx.state.ops == {1: StorageOp(1, OpKind.CLONE, C1, DRAM, NOW, ((C1, DRAM),))}
+    assert ctx.state.jobs == {C1: CopyJob(C1, MANIFEST, NOW + 5_000, C9, "", "", 0, 0, 0, 0, 0)}
     assert (handle(ctx, event), ctx.state.jobs) == ([fact], {})
     assert ctx.state.copies[C1].checksums == (SUMS if isinstance(fact, CopyDone) else ())
 

@@ -504,3 +504,21 @@ def test_scrub_reads_one_copy_that_still_needs_it(monkeypatch, batch, kind, clie
     io.scrub_next_copy(ctx)
     assert list(ctx.state.scrub_queue) == left
     assert take_outputs(ctx) == [LoadBlocks(2, Instance(C4, SSD), SPEC, (0, 1))] * (C4 not in left)
+
+
+def test_refusal_without_a_detail_or_check_leaves_them_empty():
+    assert handle(make_context(), READ) == [
+        make_refusal(READER, "r", C1, "StaleCopy", check="copy_known")
+    ]
+    ctx = make_context()
+    ctx.reject_request(READ, "Overloaded")
+    assert take_outputs(ctx) == [make_refusal(READER, "r", C1, "Overloaded")]
+
+
+@pytest.mark.parametrize("queued", [1_023, 1_024])
+def test_scrub_pass_waits_while_a_whole_batch_is_queued(queued):
+    ctx = make_readable(stages=SSD)
+    ctx.state.scrub_queue, ctx.state.scrub_read_at = dict.fromkeys(range(queued)), NOW + 1
+    ctx.state.scrub_passes[0] = (NO_COPY, C1)
+    io.scrub_next_copy(ctx)
+    assert len(ctx.state.scrub_queue) == 1_024

@@ -3,7 +3,7 @@
 import pytest
 from attrs import evolve
 
-from pinfold.core import orders
+from pinfold.core import events, orders
 from pinfold.core.effects import Reply, Send
 from pinfold.core.ids import NO_COPY, CopyId, Reason
 from pinfold.core.node import Node, registration
@@ -45,7 +45,7 @@ from tests.support.bare_node import (
     make_context,
     take_outputs,
 )
-from tests.support.node_harness import C9, DIRECTORY, READER, STORE
+from tests.support.node_harness import C9, DIRECTORY, READER, STORE, make_config
 
 EMPTY = (TierFill(DRAM, 8), TierFill(SSD, 8))
 REGISTER = Register("n1", "b1", "node/n1", 12, EMPTY, (STORE,), 4, copies_max=1_000_000)
@@ -318,7 +318,7 @@ def test_inventory_pauses_after_two_parts():
         evolve(first, part=1, entries=(make_entry(C3), make_entry(C4))),
     ]
     link = ctx.state.links[0]
-    assert link.inventory_at == NOW + registration.PARTS_PAUSE_MS
+    assert link.inventory_at == NOW + 8
     assert link.sending == PartialInventory(evolve(first, part=2), (C4, C5), frozenset({C2}))
 
 
@@ -404,3 +404,11 @@ def test_largest_tier_with_surplus_files_has_no_overhead(slots, overfull):
     assert [(fill.short, fill.overhead) for fill in ctx.get_advertised_tier_usage()] == [
         (int(tier is overfull), 0) for tier in (DRAM, SSD)
     ]
+
+
+def test_new_node_has_no_stamp_and_registers_on_its_first_tick():
+    node = Node(make_config(), "b1")
+    (reply,) = node.step(NodeStat(READER, "t"), 0).reply
+    assert reply.message == NodeStatus("n1", "t", "b1", 0, 0, 0, EMPTY, 0, (), ())
+    ready = node.step(events.Tick(), 0)
+    assert (ready.send, ready.alarm) == ((Send(DIRECTORY, REGISTER),), 200)

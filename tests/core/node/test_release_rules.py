@@ -328,3 +328,18 @@ def test_overdue_work_is_described_with_its_age(age_ms):
         *overdue * (age_ms == 10),
         "release of c0.3.0 in SSD failed 4 times",
     )
+
+
+@pytest.mark.parametrize(("extra", "parts"), [(0, 1), (1, 2)])
+def test_one_report_lists_at_most_65536_objects(extra, parts):
+    ctx = make_context()
+    handle(ctx, orders.Scan(STORE))
+    assert len(handle(ctx, events.StoreListed(1, STORE, (C1,) * (65_536 + extra)))) == parts
+
+
+@pytest.mark.parametrize(("chars", "parts"), [(2**20 - 1, 1), (2**20, 2)])
+def test_one_report_ends_after_a_mebibyte_of_specs(chars, parts):
+    ctx, spec = make_context(), evolve(SPEC, request="r" * (chars - len(repr(SPEC))))
+    handle(ctx, orders.Scan(STORE))
+    found = (InventoryEntry(C1, Condition.VERIFIED, MANIFEST, SSD, 2, spec),) * 2
+    assert len(handle(ctx, events.StoreListed(1, STORE, (), found))) == parts

@@ -264,12 +264,14 @@ def test_fenced_node_refuses_requests(request_):
     [
         (make_read(C2), events.BlocksLoaded(1, C2, SUMS)),
         (make_write(C1, "g"), events.BlocksStored(1, C1)),
+        (evolve(make_write(C3, "g", (0,)), manifest=MANIFEST), events.BlocksStored(1, C3)),
         (requests.EndWrite(WRITER, "end", C1, MANIFEST), events.InstanceVerified(1, C1, MANIFEST)),
     ],
 )
 def test_request_that_succeeds_after_fencing_is_refused(start, completion):
     ctx = make_context()
     add_reservation(ctx, C1, mapped=True)
+    add_reservation(ctx, C3)
     add_copy(ctx, C2)
     handle(ctx, start)
     ctx.state.fenced = True

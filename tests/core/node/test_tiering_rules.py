@@ -412,12 +412,12 @@ def test_promotion_targets_the_fastest_usable_tier(stages, lost, target):
     assert ctx.state.promotions == ({} if target is None else {C1: (target, 2)})
 
 
-def test_promotion_queue_is_bounded(monkeypatch):
-    monkeypatch.setattr(tiering, "PROMOTIONS_MAX", 2)
+def test_promotion_queue_is_bounded():
     ctx = make_context()
+    ctx.state.promotions = dict.fromkeys(range(4_094))
     for copy in (C1, C2, C3):
         tiering.queue_promotion(ctx, add_copy(ctx, copy, SSD))
-    assert list(ctx.state.promotions) == [C1, C2]
+    assert list(ctx.state.promotions)[4_094:] == [C1, C2]
 
 
 def test_outdated_promotions_are_dropped_and_one_without_space_waits():
@@ -667,3 +667,26 @@ def test_successful_write_limits_the_shortfall_to_the_unused_slots(before, after
     ctx.state.shortfall = dict(before)
     tiering.raise_capacity_after_write(ctx, StorageOp(1, OpKind.STORE, C1, SSD, NOW))
     assert ctx.state.shortfall == after
+
+
+@pytest.mark.parametrize("guarded", [63, 64])
+def test_demotion_gives_up_after_64_guarded_copies(guarded):
+    ctx = make_context(dram=99)
+    for copy in map(make_copy_id, range(10, 10 + guarded)):
+        ctx.adjust_access_guard_count(add_copy(ctx, copy, blocks=1).id, DRAM, 1)
+    add_copy(ctx, C1)
+    assert demote_one(ctx) is (guarded == 63)
+
+
+def test_device_that_fills_at_its_configured_size_lacks_nothing():
+    ctx = make_context()
+    add_copy(ctx, C1, SSD, 8)
+    tiering.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C2, SSD, NOW))
+    assert (ctx.state.shortfall, ctx.heartbeat_due) == ({}, False)
+
+
+@pytest.mark.parametrize(("source", "is_complete"), [(C1, False), (C2, True)])
+def test_flush_waits_for_local_moves_but_not_for_spills(source, is_complete):
+    state = make_context().state
+    state.ops[1] = StorageOp(1, OpKind.CLONE, C1, SSD, NOW, ((source, DRAM), (C1, SSD)))
+    assert tiering.is_flush_complete(state) is is_complete
