@@ -157,7 +157,7 @@ def test_chain_moves_to_the_least_loaded_usable_node() -> None:
 
 @pytest.mark.parametrize(
     ("quota", "tenant", "replicated"),
-    [(0, "u", "abc"), (39, "u", "abc"), (39, "t", "a"), (20, "u", "ab")],
+    [(0, "u", "abc"), (39, "u", "abc"), (39, "t", "a"), (20, "u", "ab"), (10, "u", "a")],
 )
 def test_replicas_share_a_tenth_of_capacity_and_quota(
     quota: int, tenant: str, replicated: str
@@ -275,7 +275,7 @@ def test_only_replica_evicts_for_the_quota(task: int, quota: int, evicted: str) 
     d = StagedDirectory()
     d.fill("xa")
     d.state.tenants["t"] = TenantLimits("t", quota_bytes=quota * BLOCK, records=3)
-    assert balancing._start_transfer(d.context(high=700), d.ids["a"], N2, task)
+    assert balancing._start_transfer(d.context(high=500), d.ids["a"], N2, task)
     assert (d.evicted(), d.incoming()) == (evicted, {"a": N2})
 
 
