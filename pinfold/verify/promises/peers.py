@@ -31,6 +31,8 @@ def check_node_step(before: NodeState, after: NodeState, event: Any, ready: Read
         is_due |= old is not None and old.condition is not copy.condition
         # A guard or a failed release can keep a copy in two tiers, and so from being flushed.
         is_due &= len(copy.places) == 1 or any(op.copy == copy.id for op in after.ops.values())
+        # The flush gives up if the only moves left have failed, and so have their releases.
+        is_due &= not after.moves or any(op.copy in after.moves for op in after.ops.values())
         has_file = any(place.instance.tier >= Tier.SSD for place in copy.places)
         if is_due and not has_file and copy.id not in after.flush_queue:
             free = disk.free_slots - disk.spare - after.shortfall.get(Tier.SSD, 0)

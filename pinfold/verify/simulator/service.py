@@ -50,6 +50,7 @@ def _check_slow_and_hung_store(run: Run) -> None:
             for spec in chained
             if spec.parent not in state.groups
             and spec.group in state.copies_at.get(STORE, {}).values()
+            and state.groups[spec.group].spec.parent  # the directory cuts a cycle of parents
         ],
         "CHAIN-1",
     )
