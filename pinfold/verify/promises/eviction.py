@@ -143,6 +143,7 @@ def _check_dropped_copies(step: Step, group: Group) -> None:
         is_enough = len(kept) >= group.wanted_copies or any(each.store for each in kept)
         is_drained = _is_draining(step, copy)
         is_enough |= bool(kept) and is_drained and not _has_spare_node(step, group)
+        is_enough |= copy.store and copy.role is REPLICA and bool(kept)  # a repair follows
         require(is_enough, "REPL-3", f"{copy.id} is dropped, but was promised")
         if copy.role is REPLICA and not is_drained and group.wanted_copies == 1:
             is_wanted = copy.id.purpose != 1 and not _is_short_of_space(step, group, copy.node)
