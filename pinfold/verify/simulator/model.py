@@ -729,6 +729,9 @@ class Run:
             self.uncommitted.clear()
         if directory is not None and directory.state.meta.revision != self.revision:
             self.revision = directory.state.meta.revision
+            if directory.state.purge_passes:  # a purge cannot wait for a forgotten node
+                known = {*directory.state.nodes, *directory.state.marks}
+                self.world.abandoned |= set(self.world.shape.node_names) - known
             # After a metadata restore, an evicted group may reappear from a node that had not yet
             # reported its whole inventory.
             if self.seals_before_restore:
