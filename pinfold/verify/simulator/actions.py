@@ -133,13 +133,13 @@ def create_hot_spot(run: Run, client: int, group: int, flag: int) -> None:
         _submit_call(run, client, GetGroup(SPECS[group].group))
         run.world.advance(30)
     if run.world.directory is not None and SPECS[group].group in run.world.directory.state.hot:
-        run.world.counts.increment("hot spots replicated")
+        run.count("hot spots replicated")
 
 
 def put_copies(run: Run, client: int, group: int, which: int) -> None:
     """Put a group with two copies, or sometimes three."""
     if CLIENTS[client] in run.world.members:
-        run.world.counts.increment("puts with copies")
+        run.count("puts with copies")
         run.submit_put(CLIENTS[client], group, NodeName(""), False, TIMEOUTS_MS[3], 2 + which // 13)
 
 
@@ -153,7 +153,7 @@ def retire_node(run: Run, client: int, node: int, flag: int) -> None:
     advance_time_by_long_pause(run, 1_400)
     nodes = {} if run.world.directory is None else run.world.directory.state.nodes
     for name in [name for name, node in nodes.items() if not node.alive]:
-        run.world.counts.increment("dead nodes drained")
+        run.count("dead nodes drained")
         _submit_command(run, client, commands.Drain(name, forget=bool(flag)))
 
 

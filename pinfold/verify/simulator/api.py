@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from itertools import islice
 from math import inf
+from operator import contains
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import monotonic
@@ -68,6 +69,9 @@ EXIT_CODES: Final = {"fine": 0, "hollow": 3, "unsure": 3, "broken": 1, "stuck": 
 """
 
 
+FAILED_VERDICTS: Final = "violated", "stuck", "broken"
+
+
 class BadRun(PinfoldError):
     """The simulation's arguments are invalid. Nothing was run."""
 
@@ -109,7 +113,7 @@ class SimulationResult:
     @property
     def has_failed(self) -> bool:
         """Whether the run failed, with the verdict `violated`, `stuck` or `broken`."""
-        return self.verdict in ("violated", "stuck", "broken")
+        return self.verdict in FAILED_VERDICTS
 
 
 @define
@@ -203,8 +207,8 @@ def _parse_action_json(action: Any) -> Step:
     match action:
         case [str(name), [*numbers]] if name in ACTIONS:
             pools = argument_ranges(ACTIONS[name])
-            if [type(each) for each in numbers] != [int] * len(pools) or any(
-                map(_is_out_of_range, numbers, pools.values())
+            if [type(each) for each in numbers] != [int] * len(pools) or not all(
+                map(contains, pools.values(), numbers)
             ):
                 ranges = ", ".join(
                     f"{each} {pool.start} to {pool.stop - 1}" for each, pool in pools.items()
@@ -217,10 +221,6 @@ def _parse_action_json(action: Any) -> Step:
         f"an action must be [name, [numbers]] with a name among {', '.join(ACTIONS)}; got "
         f"{json.dumps(action)}"
     )
-
-
-def _is_out_of_range(number: int, allowed_range: range) -> bool:
-    return number not in allowed_range
 
 
 def simulate(
@@ -330,12 +330,8 @@ def _classify_failure(error: Exception) -> tuple[str, str, str]:
 
 def _classify_completed_run(plan: RunPlan, run: Run) -> tuple[str, str, str]:
     """Return the verdict, the invariant (always "") and the description of a completed run."""
-    absent = (
-        [name for name in plan.profile.required_faults if name not in run.faults]
-        if plan.actions is None
-        else []
-    )
-    if absent:
+    absent = [name for name in plan.profile.required_faults if name not in run.faults]
+    if absent and plan.actions is None:
         return "hollow", "", f"never happened: {', '.join(absent)}"
     assert run.verdict is not None
     return (
@@ -352,7 +348,6 @@ def _build_result(
 ) -> SimulationResult:
     world = run.world
     verdict, invariant, description = classification
-    history_checked = run.verdict is not None
     return SimulationResult(
         seed=plan.seed,
         profile=plan.profile.name,
@@ -373,7 +368,7 @@ def _build_result(
         history=run.verdict.status if run.verdict is not None else "not judged",
         history_ops=len(world.recorder.history().ops),
         story=list(world.trace.notable_lines)[-plan.last :]
-        if verdict in ("violated", "stuck", "broken") and not history_checked
+        if verdict in FAILED_VERDICTS and run.verdict is None
         else [],
         reproduce=plan.shell_command(shrunk_steps),
         steps=[describe_step(step, world.shape) for step in shrunk_steps or ()],

@@ -116,7 +116,7 @@ def _select_link(run: Run, node: int, kind: int, peer: int) -> tuple[str, str]:
 def _partition_link(
     run: Run, first: str, second: str, duration_index: int, one_way: bool = False
 ) -> None:
-    run.world.counts.increment("partitions one way" if one_way else "partitions")
+    run.count("partitions one way" if one_way else "partitions")
     run.world.wire.partition_peers(first, second, one_way=one_way)
     _schedule_recovery(run, duration_index, lambda: run.world.wire.heal_partition(first, second))
 
@@ -125,7 +125,7 @@ def _partition_link(
 def delay_link_messages(run: Run, node: int, kind: int, peer: int, length: int) -> None:
     """Delay a link's messages in both directions for a while, then deliver them all at once."""
     first, second = _select_link(run, node, kind, peer)
-    run.world.counts.increment("links that kept everything for a while")
+    run.count("links that kept everything for a while")
     run.world.wire.delay_messages(
         first, second, run.world.now + run.scale_ms(FAULT_DURATIONS_MS[length])
     )
@@ -138,7 +138,7 @@ def flood_directory_with_sessions(run: Run, length: int) -> None:
     The sessions are never used or renewed.
     """
     slow_down_commits(run, length)
-    run.world.counts.increment("bursts")
+    run.count("bursts")
     for _ in range(BURST_MESSAGES):
         run.burst_port.send(DIRECTORY, OpenSession(BURST_CLIENT, run.next_token(), lease_ms=500))
 
@@ -150,7 +150,7 @@ def crash_node(run: Run, node: int, length: int) -> None:
 
 
 def _crash_and_restart_node(run: Run, process: SimProcess, duration_index: int) -> None:
-    run.world.counts.increment("node crashes")
+    run.count("node crashes")
     run.world.crash_node(process.address)
     if not process.address.endswith("x"):
         _schedule_recovery(
@@ -162,14 +162,14 @@ def stop_node(run: Run, node: int) -> None:
     """Stop a node gracefully: it flushes its memory-only copies to SSD, exits and is restarted."""
     process = select_node_process(run, node)
     if process is not None and not process.stop_reason:
-        run.world.counts.increment("nodes asked to end")
+        run.count("nodes asked to end")
         process.request_stop()
 
 
 @set_action_name("power_cut")
 def crash_all_processes(run: Run, length: int) -> None:
     """Crash every process at the same instant."""
-    run.world.counts.increment("power cuts")
+    run.count("power cuts")
     crash_directory(run, length, 2)
     for process in run.world.nodes():
         _crash_and_restart_node(run, process, length)
@@ -214,7 +214,7 @@ def restart_node_with_foreign_disk(run: Run, node: int, length: int) -> None:
 def start_duplicate_node(run: Run, kind: int, length: int) -> None:
     """Start a duplicate node: a second process with the name n1."""
     if kind == 0 and DUPLICATE_NODE not in run.world.members:
-        run.world.counts.increment("second processes of one name")
+        run.count("second processes of one name")
         run.world.abandoned.add("n1")  # a purge cannot reach a node whose name is taken
         run.world.start_node("n1", DUPLICATE_NODE)
         _schedule_recovery(
@@ -235,7 +235,7 @@ def crash_directory(run: Run, length: int, which: int) -> None:
     """
     if DIRECTORY not in run.world.members:
         return
-    run.world.counts.increment("directory crashes")
+    run.count("directory crashes")
     run.world.crash_directory()
 
     def restart_directory() -> None:
@@ -259,7 +259,7 @@ def start_second_directory(run: Run, length: int) -> None:
     world = run.world
     if not _is_directory_healthy(run):
         return
-    world.counts.increment("directories deposed")
+    run.count("directories deposed")
     world.start_superseding_directory()
     _schedule_recovery(run, length, lambda: setattr(world, "deposed", None))
 
@@ -276,9 +276,7 @@ def back_up_or_restore_metadata(run: Run, kind: int, length: int) -> None:
     if kind == 0 or world.backup is None:
         world.backup = world.store.copy()
         return
-    world.counts.increment(
-        "metadata begun anew" if kind == 1 else "metadata put back from a backup"
-    )
+    run.count("metadata begun anew" if kind == 1 else "metadata put back from a backup")
     recovery.restore_metadata(world, None if kind == 1 else world.backup)
     run.on_metadata_restored()
     _schedule_recovery(run, length, world.revive_directory)
@@ -300,7 +298,7 @@ def redeploy(run: Run, kind: int) -> None:
     """Sometimes replace the cluster with an empty one, which issues the same IDs again."""
     if kind == 0:
         run.replace_cluster()
-        run.world.counts.increment("redeployments")
+        run.count("redeployments")
 
 
 def resize_node(run: Run, node: int, which: int) -> None:
@@ -308,7 +306,7 @@ def resize_node(run: Run, node: int, which: int) -> None:
     world, process = run.world, select_node_process(run, node)
     if process is None or process.address == DUPLICATE_NODE or not world.shape.ssd:
         return
-    world.counts.increment("nodes resized")
+    run.count("nodes resized")
     name, sizes = process.machine.config.name, (3, 4, 8, 16)
     world.resized[name] = evolve(world.shape, dram=sizes[which // 4], ssd=sizes[which % 4])
     world.crash_node(process.address)
@@ -324,7 +322,7 @@ def resize_node(run: Run, node: int, which: int) -> None:
 def slow_store(run: Run, flag: int, length: int) -> None:
     """Slow down the shared store temporarily, or with `flag`, make it hang."""
     world = run.world
-    world.counts.increment("stores slow or hung")
+    run.count("stores slow or hung")
     world.store_ms, world.store_hung_until = SLOW_MS, world.now + flag * FAULT_DURATIONS_MS[length]
     _schedule_recovery(run, length, lambda: setattr(world, "store_ms", 0))
 
@@ -338,9 +336,8 @@ def crash_client(run: Run, client: int, length: int) -> None:
     name = CLIENTS[client]
     if name not in run.world.members:
         return
-    run.world.counts.increment("client crashes")
-    run.world.crash_client(name)
-    run.pending = {number: call for number, call in run.pending.items() if call.client != name}
+    run.count("client crashes")
+    run.crash_client(name)
     if client == 0:
         run.held[name].clear()
     run.moves[name].clear()
@@ -361,9 +358,7 @@ def start_client_with_same_session_name(
     name = SIBLING_CLIENTS[flag]
     if name in run.world.members:
         return
-    run.world.counts.increment(
-        "shells that join a session" if flag == 0 else "second lives of a session"
-    )
+    run.count("shells that join a session" if flag == 0 else "second lives of a session")
     run.world.start_client(name)
     run.submit_call(name, Do(Pin(SPECS[group].group, request=run.make_shared_request_id())), 2_000)
     if kind:
@@ -426,14 +421,11 @@ def shift_process_clock(run: Run, node: int, which: int) -> None:
     members = list(run.world.members.values())
     if not members:
         return
-    run.world.counts.increment(
-        "clocks put back"
-        if CLOCK_JUMPS_MS[which % len(CLOCK_JUMPS_MS)] < 0
-        else "clocks put forward"
-    )
+    jump = run.scale_ms(CLOCK_JUMPS_MS[which % len(CLOCK_JUMPS_MS)])
+    run.count("clocks put back" if jump < 0 else "clocks put forward")
     members[(3 * which + node) % len(members)].clock.adjust(
         run.world.now,
-        jump=run.scale_ms(CLOCK_JUMPS_MS[which % len(CLOCK_JUMPS_MS)]),
+        jump=jump,
     )
 
 
@@ -488,7 +480,7 @@ def exhaust_or_lose_hbm_device(run: Run, node: int, which: int) -> None:
     if which % 4:
         device.fail("write", TierFull("out of memory"), times=which)
         return
-    run.world.counts.increment("devices lost")
+    run.count("devices lost")
     run.world.damaged.update(dict.fromkeys(device.copies()))
     device.on_device_lost = process.request_stop
     if which and run.world.shape.settings:
@@ -516,7 +508,7 @@ def corrupt_or_delete_copy(run: Run, node: int, tier: int, which: int, flag: int
         copies = tuple(copy for copy in copies if copy in owned) or copies
     copy = copies[which % len(copies)]
     run.world.damaged[copy] = None
-    run.world.counts.increment("copies rotted" if flag else "copies lost by their medium")
+    run.count("copies rotted" if flag else "copies lost by their medium")
     if flag:
         target.corrupt(copy)
     else:
@@ -532,7 +524,7 @@ def unmount_disk_or_shared_store(run: Run, node: int, tier: int, length: int) ->
     folder = _select_tier(run, node, max(tier, 1))
     if folder is None or not folder.mark:
         return
-    run.world.counts.increment("folders unmounted")
+    run.count("folders unmounted")
     folder.is_unmounted = True
     _schedule_recovery(run, length, lambda: setattr(folder, "is_unmounted", False))
     if tier == 0:
@@ -562,7 +554,7 @@ def start_or_lift_copy_quarantine(run: Run, node: int, which: int) -> None:
     if quarantined and which % 2:
         process.loop.step(QuarantineLifted(quarantined[which % len(quarantined)]))
     elif copies:
-        run.world.counts.increment("writers uncertain")
+        run.count("writers uncertain")
         process.loop.step(WriterUncertain(copies[which % len(copies)]))
 
 

@@ -229,6 +229,7 @@ class Run:
         self.verdict: HistoryVerdict | None = None
         """The history checker's verdict, or None until the history is checked."""
         self.world = World(shape, self.on_reply, Trace((spec.group for spec in SPECS), trace_tail))
+        self.count = self.world.counts.increment
         self.world.on_blank_start = self.on_metadata_restored
         self.world.on_durable = self._record_durable_changes
         self.world.on_message[ENGINE] = self.snapshot_data_of_granted_guard
@@ -430,11 +431,12 @@ class Run:
         if name not in self.world.members:
             return
         self.sibling_sessions.append(SessionId(self.world.members[name].machine.state.session.id))
-        self.world.crash_client(name)
-        self.pending = {
-            number: call for number, call in self.pending.items() if call.client != name
-        }
+        self.crash_client(name)
         self.held[name].clear()
+
+    def crash_client(self, name: str) -> None:
+        self.world.crash_client(name)
+        self.pending = {key: call for key, call in self.pending.items() if call.client != name}
 
     def make_shared_request_id(self) -> str:
         """Return a request ID that a few consecutive calls share."""
@@ -474,7 +476,7 @@ class Run:
             self.seen[client] = max(self.seen[client], (outcome.term, outcome.revision))
         if isinstance(value, answers.Awaited) and value.outcome == "purged":
             awaited: Any = call.op
-            self.world.counts.increment("purges to the last byte")
+            self.count("purges to the last byte")
             if awaited.query.node in self.purges:
                 self.check_no_copy_survives_purge(*self.purges[awaited.query.node], "LIN-1")
         if isinstance(value, answers.BatchAnswer):
@@ -531,31 +533,13 @@ class Run:
                 "HOLD-1",
                 f"{client} asked for a pin on {body.copy}, and has one on {response.route.copy}",
             )
-        if isinstance(response, answers.Pinned | answers.Exists) and response.hold is not None:
-            self._record_hold(
-                client,
-                GrantedHold(
-                    response.hold,
-                    HoldKind.PIN,
-                    response.group,
-                    body.request,
-                    response.route.copy,
-                    response.route,
-                ),
-            )
+        if isinstance(response, answers.Pinned | answers.Exists):
+            self._record_pin(client, response.hold, body.request, response.route)
         elif isinstance(response, answers.PrefixPinned):
             for route, hold in zip(response.routes, response.holds, strict=True):
-                self._record_hold(
-                    client,
-                    GrantedHold(hold, HoldKind.PIN, route.group, body.request, route.copy, route),
-                )
-        elif isinstance(response, answers.Created) and response.hold is not None:
-            self._record_hold(
-                client,
-                GrantedHold(
-                    response.hold, HoldKind.PIN, response.group, body.request, response.copy
-                ),
-            )
+                self._record_pin(client, hold, body.request, route)
+        elif isinstance(response, answers.Created):
+            self._record_pin(client, response.hold, body.request, response)
         elif isinstance(response, answers.Referred):
             self._record_hold(
                 client, GrantedHold(response.hold, HoldKind.REF, response.group, body.request)
@@ -580,7 +564,7 @@ class Run:
             self._record_eviction(response)
         elif isinstance(response, answers.PurgeAccepted) and body.tenant != UNUSED_TENANT:
             self.purges[response.purge] = body, response.revision
-            self.world.counts.increment("purges")
+            self.count("purges")
             wait = commands.Await(Peer(""), "", "purged", node=NodeName(response.purge))
             self.submit_call(client, Ask(wait), self.scale_ms(10_000))
 
@@ -616,6 +600,14 @@ class Run:
         if group is None or group.created <= response.epoch:
             self.evicted_seals[response.group] = max(
                 self.evicted_seals[response.group], len(self.sealed[response.group])
+            )
+
+    def _record_pin(self, client: str, hold: HoldId | None, request: str, on: Any) -> None:
+        """Record a pin, if one was granted, on the copy of a route or of a write."""
+        if hold is not None:
+            route = on if isinstance(on, answers.Route) else None
+            self._record_hold(
+                client, GrantedHold(hold, HoldKind.PIN, on.group, request, on.copy, route)
             )
 
     def _record_hold(self, client: str, held: GrantedHold) -> None:
@@ -655,18 +647,7 @@ class Run:
                     f"g{number}: read version {version}, which was obsolete when the read began",
                 )
             self._record_seen_content(call, result.group, result.route.manifest)
-        if result.hold is not None:
-            self._record_hold(
-                call.client,
-                GrantedHold(
-                    result.hold,
-                    HoldKind.PIN,
-                    result.group,
-                    call.op.request,
-                    result.route.copy,
-                    result.route,
-                ),
-            )
+        self._record_pin(call.client, result.hold, getattr(call.op, "request", ""), result.route)
 
     def _on_put_done(self, call: PendingCall, done: PutDone) -> None:
         op: PutGroup = call.op
@@ -679,10 +660,7 @@ class Run:
             )
         self._record_seen_content(call, done.group, put_manifest)
         self.first_copies.setdefault(done.group, done.copy)
-        if done.hold is not None:
-            self._record_hold(
-                call.client, GrantedHold(done.hold, HoldKind.PIN, done.group, op.request, done.copy)
-            )
+        self._record_pin(call.client, done.hold, op.request, done)
 
     def snapshot_data_of_granted_guard(self, message: Any) -> None:
         """Snapshot the data under a newly granted guard, to check later that it is unchanged."""
