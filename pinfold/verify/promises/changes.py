@@ -43,7 +43,9 @@ def check_records(step: Step) -> None:
                 if copy.id in old:
                     is_kept = copy.due == step.now + step.config.absent_limit_ms
                     require(
-                        is_kept or copy.absent <= old[copy.id].absent, "REPL-2", "a short limit"
+                        is_kept or copy.absent <= old[copy.id].absent,
+                        "REPL-2",
+                        "a wrong absence limit",
                     )
                 elif copy.role is INCOMING:
                     _check_new_copy(step, group, copy)
@@ -77,7 +79,9 @@ def _check_leases(step: Step) -> None:
             may_end = before.node_due[name] <= step.now or (is_named and event.last)
             require(may_end, "LEASE-2", "a node fails within its lease")
         is_asked = is_named and type(event) is commands.Drain
-        require(new.draining == (event.on if is_asked else old.draining), "DRAIN-1", "drain lost")
+        require(
+            new.draining == (event.on if is_asked else old.draining), "DRAIN-1", "a drain changes"
+        )
 
 
 def _check_ended_holds(step: Step) -> None:

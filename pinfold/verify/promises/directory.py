@@ -36,6 +36,7 @@ def check_directory_step(
         _check_command(step, answers[0].answer)
     elif answers and not is_command:
         # Deferred commands resumed, so their changes cannot be told from those of the event.
+        eviction.check_held_groups(step)
         for each in answers:
             deferral = before.deferred[each.session]
             body = next(one.body for one in deferral.commands if one.sequence == each.sequence)
@@ -72,6 +73,7 @@ def _check_changes(step: Step) -> None:
         or step.before.purges != step.after.purges
     ):
         changes.check_records(step)
+        eviction.check_held_groups(step)
         eviction.check_victims(step)
 
 

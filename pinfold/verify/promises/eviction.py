@@ -15,8 +15,6 @@ def check_victims(step: Step) -> None:
     """Check each group or copy that a step drops without a command that names it."""
     for old in step.before.groups.values():
         new = step.after.groups.get(old.id, old)
-        if new is not old and old.state not in (EVICTING, EVICTED):
-            _check_held_group(step, old, new)
         is_named = getattr(step.event, "group", None) == old.id
         if new is old or old.state in (EVICTING, EVICTED) or old.leaving or is_named:
             continue
@@ -24,12 +22,19 @@ def check_victims(step: Step) -> None:
             continue
         copies = step.before.copies[old.id]
         if new.leaving or new.reason is Reason.DRAINED:
-            require(any(_is_draining(step, c) for c in copies), "EVICT-1", "an eviction is ordered")
+            require(any(_is_draining(step, c) for c in copies), "EVICT-1", "a group leaves unasked")
             require(not _has_spare_node(step, old), "DRAIN-1", "a drain evicts a group that fits")
         elif new.reason is Reason.EVICTED:
             _check_evicted_group(step, old)
         elif new.reason is Reason.NONE and new.created == old.created:
             _check_dropped_copies(step, old)
+
+
+def check_held_groups(step: Step) -> None:
+    for old in step.before.groups.values():
+        new = step.after.groups.get(old.id, old)
+        if new is not old and old.state not in (EVICTING, EVICTED):
+            _check_held_group(step, old, new)
 
 
 def _check_held_group(step: Step, old: Group, new: Group) -> None:

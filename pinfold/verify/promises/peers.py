@@ -43,7 +43,11 @@ def check_client_step(before: Any, after: Any, event: Any, ready: Ready) -> None
     """`before` and `after` are of type `ClientState`."""
     command = before.numbers.get(getattr(event, "sequence", None))
     if not command:
-        require(before.holds.keys() - after.holds <= set(after.lost_holds), "HOLD-4", "silent loss")
+        require(
+            before.holds.keys() - after.holds <= set(after.lost_holds),
+            "HOLD-4",
+            "a hold ends unreported",
+        )
     if before.session.id and not after.session.id:
         require(not after.holds, "HOLD-4", "a hold outlives its session")
     confirmed = []

@@ -130,7 +130,11 @@ def _check_write_rate(step: Step, spec: commands.Spec) -> None:
         if turn_ms is None:
             turn_ms = max(before.paced.get(tenant, 0) // 10**6, step.now - 100)
             next_ms = step.after.paced.get(tenant, 0) // 10**6
-            require(next_ms >= turn_ms + spec.size_bytes * 1000 // rate, "LIMIT-1", "a free put")
+            require(
+                next_ms >= turn_ms + spec.size_bytes * 1000 // rate,
+                "LIMIT-1",
+                "a put is not charged",
+            )
         require(turn_ms <= step.now, "LIMIT-1", "a put starts before its turn")
 
 
@@ -153,7 +157,11 @@ def check_holds(step: Step, answer: Any) -> None:
         if not step.after.groups[step.after.group_of.get(target, target)].leaving
     }
     granted.pop(None, None)
-    require(taken == granted and after.keys() - before == granted.keys(), "HOLD-3", "a bad grant")
+    require(
+        taken == granted and after.keys() - before == granted.keys(),
+        "HOLD-3",
+        "other holds are taken than granted",
+    )
 
     def is_named(key: Any, hold: Any) -> bool:
         if type(answer) is answers.Released:
