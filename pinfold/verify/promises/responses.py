@@ -163,7 +163,7 @@ def check_holds(step: Step, answer: Any) -> None:
         "other holds are taken than granted",
     )
 
-    def is_named(key: Any, hold: Any) -> bool:
+    def is_named(key: Any, hold: Any) -> Any:
         if type(answer) is answers.Released:
             first, start = body.hold.ordinal, max(hold.id.ordinal, ~hold.id.ordinal)
             last = first + max(1, getattr(body, "parts", 1))
