@@ -131,7 +131,10 @@ WORKLOADS: dict[str, tuple[dict[Any, int], dict[str, Any]]] = {
         {actions.move_group: 10, calls.GetGroup: 6, commands.Locate: 6, actions.take_ref: 8}
         | {actions.drop_replica: 12, calls.PutGroup: 1, actions.advance_time_by_long_pause: 3}
         | {fault_actions.unmount_disk_or_shared_store: 1},
-        {"spread": 6, "settings": {"directory": {"unreadable_limit_ms": 10}}},
+        {
+            "spread": 6,
+            "settings": {"directory": {"unreadable_limit_ms": 10}, "node": {}, "client": {}},
+        },
     ),
     "hot": (
         {

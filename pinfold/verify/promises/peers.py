@@ -59,7 +59,7 @@ def check_client_step(before: Any, after: Any, event: Any, ready: Ready) -> None
         if type(each) is Pinned and call and call.step == "read":
             require(call.route.copy == each.route.copy, "ROUTE-2", "an unpinned copy is read")
         if getattr(each, "enough", False):
-            confirmed.append((item.owner, item.body.copies))
+            confirmed.append((item.owner, getattr(item.body, "copies", 0)))
     for reply in ready.reply:
         call = before.calls.get(reply.target)
         if type(getattr(reply.message, "value", None)) is PutDone and call and call.op.copies > 1:
