@@ -71,15 +71,6 @@ MUTANTS_BY_WORKLOAD: dict[str, list[Mutant]] = {
             "group.state is State.MIGRATING_IN and",
         ),
         declare_edit(
-            "copies_count_unfinished_replicas",
-            "writing",
-            "REPL-3",
-            "unfinished and absent replicas count toward the copies of a put",
-            "directory.policy.redundancy.handle_replicate",
-            "len(lasting) >= body.copies:",
-            "len(copies) >= body.copies:",
-        ),
-        declare_edit(
             "release_of_request_skips_prefix_pins",
             "holds",
             "HOLD-3",
@@ -295,6 +286,15 @@ MUTANTS_BY_WORKLOAD: dict[str, list[Mutant]] = {
         ),
     ],
     "quotas": [
+        declare_edit(
+            "copies_count_unfinished_replicas",
+            "writing",
+            "REPL-3",
+            "unfinished and absent replicas count toward the copies of a put",
+            "directory.policy.redundancy.handle_replicate",
+            "len(lasting) >= body.copies:",
+            "len(copies) >= body.copies:",
+        ),
         declare_edit(
             "lowered_quota_evicts_nothing",
             "capacity",

@@ -44,7 +44,7 @@ OUTAGES: dict[Any, int] = {fault_actions.crash_node: 1, actions.advance_time_by_
 WORKLOADS: dict[str, tuple[dict[Any, int], dict[str, Any]]] = {
     "commands": (
         HOLDS
-        | {commands.Pin: 10, commands.Await: 8, commands.Batch: 3, commands.Locate: 3}
+        | {commands.Pin: 10, commands.Await: 8, actions.send_command_batch: 3, commands.Locate: 3}
         | {actions.move_group: 14, actions.replicate_group: 4, actions.evict_group: 3}
         | {actions.put_group: 6, actions.get_group: 8, calls.PutGroup: 2}
         | {actions.put_copies: 5},
