@@ -753,6 +753,10 @@ class Run:
             if owner and (sealed not in self.world.written_at or owner[2].revision == created):
                 self.world.written_at[sealed] = owner[2].revision
             self.sealed[group].append(sealed)
+            # Older content may be adopted once the newer is gone, and is then the current one.
+            for key, seen in self.newest_seen_seal.items():
+                if key[2] == group:
+                    self.newest_seen_seal[key] = min(seen, self.world.written_at.get(sealed, seen))
         recorded_owner = self.owners.setdefault((group, epoch), owner)
         if recorded_owner != owner:
             raise make_violation(
