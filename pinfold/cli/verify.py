@@ -167,6 +167,7 @@ def run_check_command(
 
     MODULE:NAME checks your own machine instead. MODULE is a module or a .py file that defines
     `invariants`. NAME is a `transitions.Machine`, or the initial state for its `successors`.
+    A WORLD.toml file is code too: its expressions are evaluated.
 
     Exit codes: 0 passed, 1 a mutant survived or coverage is too low, 3 incomplete (limit reached),
     11 deadlock, 12 invariant violated, 13 quiescence unreachable.

@@ -169,6 +169,10 @@ def test_c103_source_has_no_unsafe_deserializer() -> None:
             if any(substring in text for substring in SUSPICIOUS_SUBSTRINGS):
                 found = CODE_EXECUTING_NAMES & {*find_imports_and_calls(ast.parse(text))}
                 violations += [f"{path.relative_to(ROOT)}: {name}" for name in found]
-    assert violations == ["pinfold/packing/packer.py: exec"], (
-        "only the packer may call exec: it compiles pinfold's own field names, never input"
-    )
+    # The packer compiles pinfold's own field names, never input. A world file is a program that
+    # its author passes to `pinfold check`, and no server or client loads one.
+    assert set(violations) == {
+        "pinfold/packing/packer.py: exec",
+        "pinfold/verify/checker/expressions.py: eval",
+        "pinfold/verify/checker/expressions.py: compile",
+    }
