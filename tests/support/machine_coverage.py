@@ -74,7 +74,7 @@ MUTANT_TESTS: Final = (
 
 UNREACHABLE: Final[dict[str, str]] = {
     "*/RETURN/*: is_absent": "inventories apply RETURN only to absent copies",
-    "*/DUE/RETIRING: no_pins_on_it": "housekeeping skips a copy until its last pin ends",
+    "[!E]*/DUE/RETIRING: no_pins_on_it": "housekeeping skips a copy until its last pin ends",
     "*/DUE/RETIRING: grace_over": "housekeeping visits a copy only when it is due",
     "WRITING/*/INCOMING: is_target": (
         "in WRITING the only INCOMING copy is the writer's: `start_write` frees any other"

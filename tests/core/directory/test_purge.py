@@ -313,3 +313,14 @@ def test_purge_waits_for_stopped_node_unless_drained_empty(is_empty):
     assert (answer.outcome, answer.waiting_for) == (
         ("purged", "") if is_empty else ("timeout", "an inventory from n2")
     )
+
+
+def test_purge_keeps_pinned_copy_of_unreachable_node() -> None:
+    world = DirectoryHarness()
+    copy = world.put("A")
+    world.pin("A")
+    world.expire_node_lease(N1)
+    start_purge(world)
+    world.advance(3 * world.config.repair_ms)
+    assert world.is_in_state("A", State.EVICTING)
+    assert copy in world.state.pinned
