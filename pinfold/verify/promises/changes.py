@@ -123,7 +123,9 @@ def _check_removed_copy(step: Step, group: Group, copy: Copy) -> None:
     is_unwanted = (
         copy.role is RETIRING or not later or later.reason in (Reason.EVICTED, Reason.DRAINED)
     )
-    is_pinned = copy.id in before.pinned and has_lost_holds
+    is_pinned = copy.id in before.pinned and any(
+        hold.lost and hold.copy == copy.id for hold in after.holds.values()
+    )
     require(
         is_gone or copy.role in (INCOMING, FREEING) or (is_unwanted and not is_pinned),
         "HOLD-4" if is_held(before, group.id) else "REPL-2",
