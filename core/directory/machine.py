@@ -33,7 +33,15 @@ from pinfold.core.directory.handlers import (
     validation,
 )
 from pinfold.core.directory.policy import balancing, ranking, redundancy, tenants, usage
-from pinfold.core.directory.records import chains, holds, indexes, leases, migration, quotas
+from pinfold.core.directory.records import (
+    chains,
+    holds,
+    indexes,
+    leases,
+    migration,
+    quotas,
+    replicas,
+)
 from pinfold.core.directory.records.large_tables import split_large_tables
 from pinfold.core.directory.recovery import reconcile, restoration, rollback
 from pinfold.core.directory.state import (
@@ -360,7 +368,7 @@ _COMMAND_HANDLERS: Final[
     commands.Move: lambda ctx, session, hold, body: migration.handle_move(ctx, body),
     commands.CancelMove: lambda ctx, session, hold, body: migration.handle_cancel_move(ctx, body),
     commands.Replicate: lambda ctx, session, hold, body: redundancy.handle_replicate(ctx, body),
-    commands.DropReplica: lambda ctx, session, hold, body: migration.handle_drop_replica(ctx, body),
+    commands.DropReplica: lambda ctx, session, hold, body: replicas.handle_drop_replica(ctx, body),
     commands.Evict: lambda ctx, session, hold, body: migration.handle_evict(ctx, body),
     commands.ReleaseRequest: lambda ctx, session, hold, body: holds.release_holds_of_request(
         ctx, session, body.request

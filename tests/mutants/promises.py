@@ -309,7 +309,7 @@ MUTANTS_BY_WORKLOAD: dict[str, list[Mutant]] = {
             "capacity",
             "QUOTA-1",
             "a replica is created above its tenant's quota",
-            "directory.records.migration.begin_replication",
+            "directory.records.replicas.begin_replication",
             "if not at_target and (",
             "if at_target and (",
         ),

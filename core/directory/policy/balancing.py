@@ -13,7 +13,7 @@ from pinfold.core.commands import DropReplica, Replicate
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement, read_rates
 from pinfold.core.directory.policy.read_rates import SERVED
-from pinfold.core.directory.records import capacity, health, migration, quotas
+from pinfold.core.directory.records import capacity, health, migration, quotas, replicas
 from pinfold.core.directory.records.indexes import add_count, needs_all_replicas
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import Copy, DirectoryState, HotGroup
@@ -272,7 +272,7 @@ def _start_transfer(ctx: StepContext, group_id: GroupId, target: NodeName, task:
         ):
             ctx.increment_counter("balance_moves")
     elif not isinstance(
-        migration.begin_replication(ctx, Replicate(group_id, target), AUTOMATIC_ORDINAL), Refusal
+        replicas.begin_replication(ctx, Replicate(group_id, target), AUTOMATIC_ORDINAL), Refusal
     ):
         state.hot[group_id] = HotGroup(
             read_rates.read_rate_of(state, group_id),
@@ -298,6 +298,6 @@ def _drop_unneeded_replica(ctx: StepContext, group_id: GroupId, node: NodeName) 
         is_needed = needs_all_replicas(state.groups[group_id], state.copies[group_id])
         if copy.node == node and copy.id not in state.pinned and not is_needed:
             if not isinstance(
-                migration.handle_drop_replica(ctx, DropReplica(group_id, copy.id)), Refusal
+                replicas.handle_drop_replica(ctx, DropReplica(group_id, copy.id)), Refusal
             ):
                 ctx.increment_counter("hot_replicas_dropped")

@@ -13,7 +13,7 @@ from pinfold.core.answers import Route
 from pinfold.core.commands import Replicate
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement
-from pinfold.core.directory.records import capacity, health, migration, quotas
+from pinfold.core.directory.records import capacity, health, quotas, replicas
 from pinfold.core.directory.records.indexes import remove_nested_item, set_nested_item
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.effects import Send
@@ -142,6 +142,6 @@ def _start_load(ctx: StepContext, group_id: GroupId, near: NodeName, queued: int
         return False
     if quotas.exceeds_quota(state, ctx.config, spec.key.tenant, slots, 1):
         eviction.evict_for_quota(ctx, spec.key.tenant, slots)
-    if not isinstance(migration.begin_replication(ctx, Replicate(group_id, target)), Refusal):
+    if not isinstance(replicas.begin_replication(ctx, Replicate(group_id, target)), Refusal):
         ctx.increment_counter("prefetches")
     return True

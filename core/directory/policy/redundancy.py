@@ -13,7 +13,7 @@ from pinfold.core.answers import ItemAnswer, ReplicaAccepted
 from pinfold.core.commands import DropReplica, Replicate
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import balancing, eviction, placement, ranking
-from pinfold.core.directory.records import capacity, health, migration, quotas
+from pinfold.core.directory.records import capacity, health, quotas, replicas
 from pinfold.core.directory.records.indexes import iter_ids_greater_than
 from pinfold.core.directory.records.ledger import (
     find_copy,
@@ -48,13 +48,13 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
     copies = () if group is None else state.copies[group.id]
     readable = [copy for copy in copies if is_readable(copy)]
     if group is None or not readable:
-        return migration.begin_replication(ctx, body)
+        return replicas.begin_replication(ctx, body)
     # Replicas created by load balancing do not count, because they are dropped when the read rate
     # falls.
     automatic = balancing.automatic_replicas_of(state, group.id)
     lasting = [copy for copy in readable if copy not in automatic]
     if len(lasting) >= body.copies:
-        migration.raise_wanted_copies(ctx, group, body.copies)
+        replicas.raise_wanted_copies(ctx, group, body.copies)
         return ReplicaAccepted(group.id, lasting[-1].id, ctx.next_revision(), enough=True)
     for copy in copies:
         if copy.role is INCOMING:
@@ -91,7 +91,7 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
             for copy in sorted(automatic, key=lambda copy: copy.id in state.pinned)[
                 : body.copies - len(lasting)
             ]:
-                migration.handle_drop_replica(ctx, DropReplica(group.id, copy.id))
+                replicas.handle_drop_replica(ctx, DropReplica(group.id, copy.id))
         return Refusal(
             "NoSpace",
             "held groups fill the other nodes",
@@ -100,7 +100,7 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
         )
     pending_slots = state.pressure.get((target,), 0)
     ordinal = max(body.copies, group.wanted_copies) if body.copies > 1 else 0
-    response = migration.begin_replication(
+    response = replicas.begin_replication(
         ctx, Replicate(group.id, target, body.deadline_ms), ordinal
     )
     # Add these slots to those already requested at the target, so that the next tick evicts enough
@@ -199,7 +199,7 @@ def repair_group(ctx: StepContext, group: Group, *, may_copy: bool = True) -> Re
         and (tenant in state.quota_pressure or not eviction.evict_for_quota(ctx, tenant, slots))
     ):
         return Repair.PENDING if tenant in state.quota_pressure else Repair.IDLE
-    response = migration.begin_replication(ctx, Replicate(group.id, target))
+    response = replicas.begin_replication(ctx, Replicate(group.id, target))
     if not isinstance(response, ReplicaAccepted):
         return Repair.IDLE if capacity.has_capacity(ctx, target, slots) else Repair.BLOCKED
     state.repairing[group.id] = response.copy
@@ -233,4 +233,4 @@ def drop_surplus_replicas(ctx: StepContext, group_id: GroupId) -> None:
         _hand_over(ctx, group, kept)
         for copy in ctx.state.copies[group_id]:
             if is_readable(copy) and find_copy(tuple(kept), copy.id) is None:
-                migration.handle_drop_replica(ctx, DropReplica(group_id, copy.id))
+                replicas.handle_drop_replica(ctx, DropReplica(group_id, copy.id))

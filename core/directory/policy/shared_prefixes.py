@@ -10,7 +10,7 @@ from typing import Final
 from pinfold.core.commands import Replicate
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement, usage
-from pinfold.core.directory.records import capacity, health, migration
+from pinfold.core.directory.records import capacity, health, replicas
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import LOCAL, GroupId
 
@@ -53,7 +53,7 @@ def replicate_shared_prefix(ctx: StepContext) -> None:
         if not capacity.has_capacity(ctx, target, owner.slots):
             state.shared_prefixes[last] = None
             return
-        if isinstance(migration.begin_replication(ctx, Replicate(group_id, target)), Refusal):
+        if isinstance(replicas.begin_replication(ctx, Replicate(group_id, target)), Refusal):
             return
         usage.record_group_use(ctx, group_id, times=0)
         ctx.increment_counter("head_replicas")

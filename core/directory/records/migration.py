@@ -1,4 +1,4 @@
-"""Moves, replicas, evictions and lost copies (see Migration in protocol.md).
+"""Moves, evictions and lost copies (see Migration in protocol.md).
 
 A move's ID is its target's copy ID. The target's space counts from the commit that starts the move,
 and the order is sent after that commit.
@@ -11,10 +11,8 @@ from pinfold.core.answers import (
     ItemAnswer,
     MoveAccepted,
     MoveCancelled,
-    ReplicaAccepted,
-    ReplicaDropped,
 )
-from pinfold.core.commands import CancelMove, DropReplica, Evict, Move, Replicate
+from pinfold.core.commands import CancelMove, Evict, Move
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import capacity, health
 from pinfold.core.directory.records.ledger import (
@@ -89,7 +87,7 @@ def begin_move(
 
     If the target already has the data, the move commits immediately.
     """
-    is_store = _check_target(ctx, target, group.spec.slots)
+    is_store = check_target(ctx, target, group.spec.slots)
     if isinstance(is_store, Refusal):
         return is_store
     existing = list_current_copies_at_target(ctx, group, target)
@@ -105,10 +103,10 @@ def begin_move(
                 ctx.increment_counter("moves_committed")
                 ctx.increment_counter("moves_adopted")
             return refusal
-    refusal = _check_store_reachable(ctx, group, target)
+    refusal = check_store_reachable(ctx, group, target)
     if refusal is not None:
         return refusal
-    copy = _make_incoming_copy(ctx, group, target, is_store, deadline_ms)
+    copy = make_incoming_copy(ctx, group, target, is_store, deadline_ms)
     fits = capacity.has_capacity(ctx, target, copy.slots)
     refusal = try_transition(
         ctx,
@@ -124,7 +122,7 @@ def begin_move(
     return refusal
 
 
-def _check_target(ctx: StepContext, target: NodeName, slots: int) -> bool | Refusal:
+def check_target(ctx: StepContext, target: NodeName, slots: int) -> bool | Refusal:
     """Refuse a target that cannot receive the copy, or else return whether it is a shared store."""
     if capacity.is_shared_store(ctx, target):
         return True
@@ -174,7 +172,7 @@ def list_current_copies_at_target(ctx: StepContext, group: Group, target: NodeNa
     ]
 
 
-def _check_store_reachable(ctx: StepContext, group: Group, target: NodeName) -> Refusal | None:
+def check_store_reachable(ctx: StepContext, group: Group, target: NodeName) -> Refusal | None:
     """Refuse a move between a node and a shared store that the node cannot reach.
 
     The node could not copy, report or free objects in that store.
@@ -188,7 +186,7 @@ def _check_store_reachable(ctx: StepContext, group: Group, target: NodeName) -> 
     return Refusal("UnknownNode", f"{node} cannot reach {store}", check="reaches_store")
 
 
-def _make_incoming_copy(
+def make_incoming_copy(
     ctx: StepContext,
     group: Group,
     target: NodeName,
@@ -225,84 +223,6 @@ def handle_cancel_move(ctx: StepContext, body: CancelMove) -> ItemAnswer | Refus
     if refusal is not None:
         return refusal
     return MoveCancelled(group.id, body.move, ctx.state.groups[group.id].epoch, ctx.revision)
-
-
-def begin_replication(ctx: StepContext, body: Replicate, ordinal: int = 0) -> ItemAnswer | Refusal:
-    group = ctx.find_group_visible_to_tenant(body.group)
-    if group is None:
-        return Refusal("UnknownGroup", check="known")
-    owner = find_authoritative_copy(ctx.state.copies.get(group.id, NO_COPIES))
-    if owner is not None and owner.node in ctx.state.unreachable_stores:
-        ctx.state.sought[group.id] = None
-    target = body.target or choose_replica_node(ctx, group)
-    is_store = _check_target(ctx, target, group.spec.slots)
-    if isinstance(is_store, Refusal):
-        return is_store
-    refusal = _check_store_reachable(ctx, group, target)
-    if refusal is not None:
-        return refusal
-    at_target = bool(list_current_copies_at_target(ctx, group, target))
-    if not at_target and (quota_refusal := capacity.check_quota(ctx, group.spec)):
-        return quota_refusal
-    copy = _make_incoming_copy(ctx, group, target, is_store, body.deadline_ms, ordinal)
-    fits = capacity.has_capacity(ctx, target, copy.slots)
-    refusal = try_transition(
-        ctx,
-        group,
-        On.REPLICATE,
-        copy,
-        gather_transition_inputs(ctx, group, copy, room=fits, at_target=at_target),
-    )
-    if refusal is not None:
-        return capacity.request_eviction(ctx, refusal, group.spec.slots, (target,))
-    return ReplicaAccepted(group.id, copy.id, ctx.revision)
-
-
-def choose_replica_node(ctx: StepContext, group: Group) -> NodeName:
-    """Choose the node for a replica when the client gave no target, or return "" if none fits.
-
-    If a node already has a replica or an incoming copy of the group, return that node. Otherwise
-    return the least full node that can fetch the group.
-    """
-    owner = find_authoritative_copy(ctx.state.copies.get(group.id, NO_COPIES))
-    cut_off = (
-        () if owner is None else health.list_nodes_unable_to_reach_source(ctx.state, owner.node)
-    )
-    for copy in ctx.state.copies.get(group.id, NO_COPIES):
-        if health.can_load_copy(ctx.state, copy) and copy.role is Role.REPLICA:
-            return copy.node
-        if copy.role is Role.INCOMING and copy.node not in cut_off:
-            return copy.node
-    for name in sorted(
-        capacity.list_candidate_nodes(ctx, group.spec.slots, NodeName("")), key=cut_off.__contains__
-    ):
-        if (
-            not list_current_copies_at_target(ctx, group, name)
-            and _check_store_reachable(ctx, group, name) is None
-        ):
-            return name
-    return NodeName("")
-
-
-def raise_wanted_copies(ctx: StepContext, group: Group, copies: int) -> None:
-    if copies > group.wanted_copies:
-        facts = gather_transition_inputs(ctx, group, NULL_COPY, wanted_copies=copies)
-        try_transition(ctx, group, On.PROMISE, NULL_COPY, facts)
-
-
-def handle_drop_replica(ctx: StepContext, body: DropReplica) -> ItemAnswer | Refusal:
-    group = ctx.find_group_visible_to_tenant(body.group)
-    if group is None:
-        return Refusal("UnknownGroup", check="known")
-    copy = find_copy(ctx.state.copies.get(group.id, NO_COPIES), body.copy)
-    if copy is None:
-        return Refusal("StaleCopy", f"{body.copy}", f"{group.state.name}/DROP_REPLICA", "listed")
-    refusal = try_transition(
-        ctx, group, On.DROP_REPLICA, copy, gather_transition_inputs(ctx, group, copy)
-    )
-    if refusal is not None:
-        return refusal
-    return ReplicaDropped(group.id, copy.id, ctx.revision)
 
 
 def on_copy_transfer_completed(

@@ -16,7 +16,7 @@ from pinfold.core import effects, orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import creation, purging
 from pinfold.core.directory.policy import usage
-from pinfold.core.directory.records import capacity, migration
+from pinfold.core.directory.records import capacity, migration, replicas
 from pinfold.core.directory.records.ledger import NO_COPIES, gather_transition_inputs
 from pinfold.core.directory.records.table import MOVING, READABLE, On
 from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, Group, NodeLink
@@ -219,7 +219,7 @@ def _adopt_copy(ctx: StepContext, location: NodeName, store: bool, entry: Invent
         is not None
     ):
         return False
-    migration.raise_wanted_copies(ctx, state.groups[group.id], entry.copy.purpose)
+    replicas.raise_wanted_copies(ctx, state.groups[group.id], entry.copy.purpose)
     if spec.ttl_ms and group.id not in state.access:
         usage.record_group_use(ctx, group.id, times=0)  # its TTL would otherwise count from time 0
     ctx.increment_counter("copies_adopted")

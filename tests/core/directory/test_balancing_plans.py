@@ -9,7 +9,7 @@ import pytest
 from pinfold.core.commands import Replicate
 from pinfold.core.directory.policy import balancing
 from pinfold.core.directory.policy.balancing import DROP, MOVE, REPLICATE, RUNNING
-from pinfold.core.directory.records import migration
+from pinfold.core.directory.records import replicas
 from pinfold.core.directory.state import HotGroup
 from pinfold.core.ids import INCOMING, REPLICA, Cause, GroupId, NodeName, Tier
 from pinfold.core.limits import TenantLimits
@@ -31,7 +31,7 @@ def plan(d: StagedDirectory, **config: Any) -> list[tuple[str, NodeName, int]]:
 
 def add_automatic(d: StagedDirectory, name: str, *nodes: NodeName) -> None:
     for node in nodes:
-        accepted: Any = migration.begin_replication(d.context(), Replicate(d.ids[name], node), 1)
+        accepted: Any = replicas.begin_replication(d.context(), Replicate(d.ids[name], node), 1)
         d.report_copy_done(accepted.copy)
     d.state.hot[d.ids[name]] = HotGroup(8_000, NOW, 0)
 

@@ -16,7 +16,7 @@ from pinfold.core.answers import (
     ReplicaDropped,
 )
 from pinfold.core.commands import CancelMove, DropReplica, Evict, Move, Replicate
-from pinfold.core.directory.records import capacity, health, indexes, ledger, migration
+from pinfold.core.directory.records import capacity, health, indexes, ledger, migration, replicas
 from pinfold.core.directory.state import (
     SELF_KEY,
     NodeLink,
@@ -348,7 +348,7 @@ def test_replica_goes_to_a_node_that_has_or_can_fetch_it() -> None:
     d.fail(N2, Part.PEER, "node/n1")
 
     def choose() -> NodeName:
-        return migration.choose_replica_node(d.context(), d.get_group("a"))
+        return replicas.choose_replica_node(d.context(), d.get_group("a"))
 
     assert choose() == N3
     d.execute(Replicate(a, N2))

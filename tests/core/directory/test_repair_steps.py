@@ -10,7 +10,7 @@ from pinfold.core.answers import ReplicaAccepted
 from pinfold.core.commands import Evict, Replicate
 from pinfold.core.directory.policy import draining, redundancy
 from pinfold.core.directory.policy.redundancy import Repair
-from pinfold.core.directory.records import migration
+from pinfold.core.directory.records import replicas
 from pinfold.core.ids import (
     AUTHORITATIVE,
     NO_COPY,
@@ -93,7 +93,7 @@ def test_unpinned_automatic_replica_yields_its_node() -> None:
     d = StagedDirectory(N1, N2, N3, N4)
     a = d.add("a")
     for node in (N2, N3, N4):
-        accepted: Any = migration.begin_replication(d.context(), Replicate(a, node), 1)
+        accepted: Any = replicas.begin_replication(d.context(), Replicate(a, node), 1)
         d.report_copy_done(accepted.copy)
     d.pin("a", near=N2)
     for _ in range(2):
