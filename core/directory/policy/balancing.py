@@ -94,18 +94,18 @@ def _plan_replica_drops(ctx: StepContext) -> None:
     """
     state = ctx.state
     for group_id in list(islice(state.hot, read_rates.TRACKED_GROUPS_MAX)):
-        old, replicas = state.hot.pop(group_id), automatic_replicas_of(state, group_id)
+        old, automatic = state.hot.pop(group_id), automatic_replicas_of(state, group_id)
         is_warm = 8 * read_rates.read_rate_of(state, group_id) >= (
             old.rate or read_rates.ONCE_A_SECOND
         )
-        if replicas and not needs_all_replicas(state.groups[group_id], state.copies[group_id]):
+        if automatic and not needs_all_replicas(state.groups[group_id], state.copies[group_id]):
             state.hot[group_id] = HotGroup(
                 old.rate,
                 ctx.now if is_warm else old.warm_at,
-                sum([copy.slots for copy in replicas]),
+                sum([copy.slots for copy in automatic]),
             )
         if not is_warm and ctx.now - old.warm_at >= COOLING_INTERVALS * ctx.config.repair_ms:
-            state.balancing.update({(group_id, copy.node): DROP for copy in replicas})
+            state.balancing.update({(group_id, copy.node): DROP for copy in automatic})
 
 
 def _plan_rebalancing(ctx: StepContext) -> None:
