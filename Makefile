@@ -108,9 +108,9 @@ types: $(STAMP)
 	$(BIN)/mypy
 	$(BIN)/pyright --pythonpath $(BIN)/python
 
-# Model-check the fast configurations, then check that each detects the mutants that it lists.
+# Model-check the fast configurations with a floor on statement coverage, then check that each detects the mutants that it lists.
 explore: $(STAMP)
-	$(BIN)/pinfold check --all --jobs 2 $(CHECK_FLAGS)
+	$(BIN)/pinfold check --all --jobs 2 --coverage 92 $(CHECK_FLAGS)
 	$(BIN)/pinfold check --all --mutants --jobs 2 $(CHECK_FLAGS)
 
 # Everything that CI runs.
