@@ -83,9 +83,10 @@ def add_job(ctx, copy, source=NODE2, **fields):
 
 
 @pytest.mark.parametrize(
-    ("tiers", "facts"), [((DRAM, SSD), [TierChanged(C1, DRAM)]), ((DRAM,), [])]
+    ("tiers", "facts"),
+    [((DRAM, SSD), [TierChanged(C1, DRAM)]), ((SSD,), [TierChanged(C1, SSD)]), ((HBM,), [])],
 )
-def test_other_tier_than_ordered_is_reported_if_the_node_has_several(tiers, facts):
+def test_other_tier_than_ordered_is_reported(tiers, facts):
     ctx = make_context(tiers=tuple(TierRoom(tier, 8) for tier in tiers))
     handle(ctx, evolve(RESERVE, tier=HBM))
     admission.admit_queued_orders(ctx)
