@@ -53,7 +53,7 @@ def start_copy(ctx: StepContext, body: Reserve | Fetch, tier: Tier | None) -> No
         return
     place = None if tier is None else ctx.allocate_instance(body.copy, body.spec, tier)
     if tier is not None and tier is not body.tier:
-        # Report the actual tier, because prefetching and the handling of a failed disk depend on it.
+        # Report the actual tier: prefetching and the handling of a failed disk depend on it.
         ctx.queue_report_to_directory(TierChanged(body.copy, tier), body.copy.shard)
     if place is None:
         _reject_order(ctx, body, Reason.NO_SPACE)
