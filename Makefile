@@ -25,7 +25,7 @@ MUTANT_FLAGS ?=
 MUTATION_FLAGS ?=
 FIND_FLAGS ?=
 
-.PHONY: setup newest demo soak month test torch transformers demo-transformers gpu engines format lint types explore check check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
+.PHONY: setup newest demo soak month test torch transformers demo-transformers gpu engines format lint types explore swarm check check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
 
 setup: $(STAMP)
 
@@ -113,6 +113,10 @@ explore: $(STAMP)
 	$(BIN)/pinfold check --all --jobs 2 --coverage 92 $(CHECK_FLAGS)
 	$(BIN)/pinfold check --all --mutants --jobs 2 $(CHECK_FLAGS)
 
+# Simulate with random subsets of all features and faults, with a floor on statement coverage (specs/simulator.md).
+swarm: $(STAMP)
+	$(BIN)/pinfold simulate --profile swarm --seeds 60..129 --jobs 2 --coverage 95
+
 # Everything that CI runs.
 check:
 	bash .ci/run
@@ -129,10 +133,11 @@ prove: $(STAMP)
 spec: $(STAMP)
 	$(BIN)/python specs/bind $(SPEC_FLAGS)
 
-# Run each mutant against its two fastest known killers (mutants-full: against every check). Then remove each guard of the
-# I/O layer, and reintroduce each fixed bug, to confirm that its test fails (specs/mutants.md).
+# Run each mutant against its two fastest known killers (mutants-full: against every check), and show that each promise's check
+# is needed. Then remove each guard of the I/O layer, and reintroduce each fixed bug, to confirm that its test fails (specs/mutants.md).
 mutants: torch
 	$(BIN)/python -m tests.mutants $(MUTANT_FLAGS)
+	$(BIN)/python -m tests.mutants.sole_kills
 	$(BIN)/python -m tests.mutation.guards
 
 mutants-full: $(STAMP)
