@@ -135,7 +135,7 @@ def build_lifecycle_machine() -> Any:
 
     A trigger is an event in lower case, then the copy's role if the event has several, then
     `_to_STATE` if the table allows several next states. A precondition holds unless its name is in
-    the machine's set `failing`.
+    the machine's set `failing`. An unknown name there makes a trigger raise `ValueError`.
     """
     from transitions import Machine
 
@@ -143,6 +143,13 @@ def build_lifecycle_machine() -> Any:
         states=[state.name for state in State], initial="EVICTED", auto_transitions=False
     )
     machine.failing = set()
+    names = {check.name for check in list_preconditions()}
+
+    def hold(checks: set[str]) -> bool:
+        if unknown := set(machine.failing) - names:
+            raise ValueError(f"unknown preconditions {unknown} in `failing`; use {sorted(names)}")
+        return checks.isdisjoint(machine.failing)
+
     for row in TRANSITIONS:
         roles = {other.role for other in TRANSITIONS if other.event is row.event}
         role = f"_{row.role.name}" if row.role is not None and len(roles) > 1 else ""
@@ -153,7 +160,7 @@ def build_lifecycle_machine() -> Any:
                 f"{row.event.name}{role}{choice}".lower(),
                 row.state.name,
                 target.name,
-                conditions=lambda checks=checks: checks.isdisjoint(machine.failing),
+                conditions=lambda checks=checks: hold(checks),
             )
     return machine
 

@@ -72,6 +72,11 @@ class Models:
         base = next(c for c in type(machine).__mro__ if c.__module__.startswith("transitions."))
         if "Async" in base.__name__ or not machine.models:
             raise BadMachine("the machine must be synchronous and have a model")
+        for trigger, event in machine.events.items():
+            for source, edges in event.transitions.items():
+                for name in (source, *(edge.dest for edge in edges)):
+                    if edges and name is not None and not self._is_state(name):
+                        raise BadMachine(f"trigger {trigger!r} names the unknown state {name!r}")
         self._internals = set(vars(base(model=None)))
         """The library's own attributes, which a machine that is its own model has too."""
         self.shared = {id(each): each for each in (machine, *machine.models)}

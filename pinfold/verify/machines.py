@@ -89,6 +89,8 @@ def check_machine(
     `initial` is a `transitions.Machine`, and the invariants receive its model. An invariant fails
     by returning False or by raising. Raises `BadMachine` if the arguments cannot be checked.
     """
+    if is_machine(initial) and successors is not None and not invariants:
+        raise BadMachine("pass a transitions.Machine's invariants by keyword: `invariants=[...]`")
     if is_machine(initial) == callable(successors):
         raise BadMachine("pass an initial state and `successors`, or only a transitions.Machine")
     checks = list(invariants) if isinstance(invariants, list | tuple | Iterator) else []
@@ -123,6 +125,9 @@ def check_module(target: str, max_states: int = STATES_MAX) -> MachineResult:
         sys.path.insert(0, folder)
     try:
         names = runpy.run_path(module) if is_file else vars(import_module(module))
+        local = os.path.abspath(module)
+        if os.path.isfile(f"{local}.py") and not str(names.get("__file__")).startswith(local):
+            names = runpy.run_path(f"{local}.py")  # another module, such as `queue`, shadows it
     except (Exception, SystemExit) as error:
         raise BadMachine(f"cannot load {module}: {type(error).__name__}: {error}") from error
     needed = [name, "invariants", *([] if is_machine(names.get(name)) else ["successors"])]

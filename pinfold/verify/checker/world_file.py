@@ -299,7 +299,9 @@ def load_world(name: str, folder: Path | None = None) -> WorldFile:
             if suggestions
             else f"{source_folder} has {len(available)} others"
         )
-        raise WorldFileError(f"unknown world {name!r}; {hint}")
+        raise WorldFileError(
+            f"unknown world {name!r}; {hint} (for a module: pinfold check {name}:NAME)"
+        )
     try:
         text = path.read_text(encoding="utf-8-sig")
     except OSError as error:
