@@ -40,8 +40,8 @@ def _make_xxh3() -> Checksum:
         from xxhash import xxh3_64, xxh3_64_intdigest
     except ImportError:
         raise TierRefused(
-            "the checksum 'xxh3' needs the package xxhash: pip install 'pinfold[tiers]', or use "
-            "'crc32'"
+            "the checksum 'xxh3' needs the package xxhash: pip install '.[tiers]' in a clone, "
+            "or use 'crc32'"
         ) from None
 
     def compute_xxh3(buffer: Any) -> int:
@@ -84,7 +84,7 @@ def _make_gpu_checksum_function() -> Checksum:
     except ImportError:
         raise TierRefused(
             f"the checksum {DEVICE_CHECKSUM!r} needs the package numpy: pip install "
-            "'pinfold[tiers]'"
+            "'.[tiers]' in a clone"
         ) from None
     weights = numpy.frombuffer(make_gpu_checksum_weights(), "<i8")
 

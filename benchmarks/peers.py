@@ -67,7 +67,7 @@ def import_library(name: str) -> Any:
         return import_module(name)
     except ImportError:
         raise NotInstalledError(
-            f"the library {name} is missing: pip install 'pinfold[bench]', as `make bench` does"
+            f"the library {name} is missing: pip install '.[bench]', as `make bench` does"
         ) from None
 
 

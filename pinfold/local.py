@@ -67,7 +67,7 @@ class LocalCache(Connection):
     """An in-process cache with all the methods of `Connection`. It needs no server.
 
     - `dram`, `ssd`, `hbm`: tier capacities, as `"10GiB"` or a number of bytes.
-    - `path`: the folder of the SSD tier, which requires `pinfold[lmdb,tiers]`. Reopening it
+    - `path`: the folder of the SSD tier, which needs the extras `lmdb` and `tiers`. Reopening it
       restores the cache.
     - `device`: the torch device of the HBM tier. `"cuda"` is the calling thread's current device.
     - `settings`: any other settings, such as `{"directory.eviction": "lfu"}`.

@@ -274,7 +274,7 @@ def main(arguments: list[str] | None = None) -> int:
     try:
         import crosshair  # noqa: F401
     except ModuleNotFoundError:
-        print("CrossHair is not installed: pip install 'pinfold[prove]'", file=sys.stderr)
+        print("CrossHair is not installed: pip install '.[prove]' in a clone", file=sys.stderr)
         return 2
     chosen = [each for each in all_contracts() if re.search(options.only, each.function)]
     started = time.monotonic()

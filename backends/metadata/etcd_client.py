@@ -30,7 +30,7 @@ try:
     from google.protobuf import descriptor_pb2, message_factory
 except ImportError:
     raise StoreLibraryMissing(
-        "etcd support needs grpcio and protobuf: pip install 'pinfold[etcd]'"
+        "etcd support needs grpcio and protobuf: pip install '.[etcd]' in a clone"
     ) from None
 
 REQUEST_TIMEOUT_S: Final = 1.0

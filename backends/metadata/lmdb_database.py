@@ -50,7 +50,7 @@ try:
     import lmdb.verify
 except ImportError:
     raise StoreLibraryMissing(
-        "the LMDB store needs py-lmdb 3.0 or newer: pip install 'pinfold[server]'"
+        "the LMDB store needs py-lmdb 3.0 or newer: pip install '.[server]' in a clone"
     ) from None
 
 SCAN_ENTRIES: Final = 256

@@ -30,7 +30,7 @@ try:
     from pinfold.packing import decode_untyped
 except ImportError:
     raise StoreLibraryMissing(
-        "stored records need msgspec, which is not installed: pip install 'pinfold[server]'"
+        "stored records need msgspec, which is not installed: pip install '.[server]' in a clone"
     ) from None
 
 _PAIR_HEADER: Final = b"\x92"

@@ -10,7 +10,7 @@ from pinfold.backends.tier import TierCorrupt, TierIo
 try:
     import zstandard
 except ImportError:
-    raise TierIo("compressed stores need zstandard: pip install 'pinfold[zstd]'") from None
+    raise TierIo("compressed stores need zstandard: pip install '.[zstd]' in a clone") from None
 
 
 def compress_blocks(blocks: list[memoryview]) -> list[memoryview]:

@@ -52,7 +52,7 @@ try:
     )
 except ImportError:
     raise TierRefused(
-        "an HBM tier needs torch, which is not installed: pip install 'pinfold[torch]'"
+        "an HBM tier needs torch, which is not installed: pip install '.[torch]' in a clone"
     ) from None
 
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations

@@ -24,7 +24,7 @@ try:
     from obstore.exceptions import BaseError, InvalidPathError
     from obstore.store import S3Store
 except ImportError:
-    raise TierRefused("an s3:// store needs obstore: pip install 'pinfold[s3]'") from None
+    raise TierRefused("an s3:// store needs obstore: pip install '.[s3]' in a clone") from None
 
 A = TypeVar("A")
 R = TypeVar("R")

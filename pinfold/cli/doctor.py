@@ -157,7 +157,9 @@ def _diagnose_optional_dependencies() -> list[Finding]:
             findings.append(Finding(library, OK, "installed, version unknown"))
         except ImportError as error:
             findings.append(
-                Finding(library, FAIL, f"{error}: pip install 'pinfold[server]' (extra {extra})")
+                Finding(
+                    library, FAIL, f"{error}: pip install '.[server]' in a clone (extra {extra})"
+                )
             )
         else:
             findings.append(Finding(library, OK, f"version {installed_version}"))
@@ -342,7 +344,7 @@ def _diagnose_backups(settings: Settings, folder: Path) -> Finding:
 def _diagnose_shared_store(subject: str, store: StoreSettings) -> Finding:
     if store.compression != "none" and not find_spec("zstandard"):
         return Finding(
-            subject, FAIL, "compressed stores need zstandard: pip install 'pinfold[zstd]'"
+            subject, FAIL, "compressed stores need zstandard: pip install '.[zstd]' in a clone"
         )
     if isinstance(store.path, str):
         return _diagnose_bucket(subject, store.path)

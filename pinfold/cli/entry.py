@@ -37,13 +37,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ImportError as error:
         library = (error.name or "").partition(".")[0]
         extra = "server" if library in EXTRAS else NON_SERVER_EXTRAS.get(library)
+        if library == "click" and {"check", "learn"} & set(arguments or sys.argv[1:]):
+            extra = "cli"
         if extra is None and not hasattr(error, "exit_code"):
             raise
         message = str(error)
         if extra is not None:
             message = (
                 f"this command needs {library}, which is not installed: pip install "
-                f"'pinfold[{extra}]'"
+                f"'.[{extra}]' in a clone"
             )
         print(f"pinfold: {message}", file=sys.stderr)
         return 2

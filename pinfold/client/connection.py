@@ -170,7 +170,9 @@ def make_zmq_wire(
     try:
         from pinfold.transport.zmq import ClientWire
     except ImportError as error:
-        raise WorldError(f"connecting needs {error.name}: pip install 'pinfold[wire]'") from error
+        raise WorldError(
+            f"connecting needs {error.name}: pip install '.[wire]' in a clone"
+        ) from error
     try:
         return ClientWire(
             identity, key=key, limits=attrs.evolve(TRANSPORT_LIMITS, links_max=links_max)

@@ -24,7 +24,8 @@ try:
     import transformers
 except ImportError as error:
     raise ImportError(
-        f"this adapter needs {error.name}: install torch, then pip install 'pinfold[transformers]'"
+        f"this adapter needs {error.name}: install torch, then "
+        "pip install '.[transformers]' in a clone"
     ) from error
 
 from pinfold.client import Connection

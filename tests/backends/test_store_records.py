@@ -251,7 +251,7 @@ def test_missing_store_library_error_names_the_extra(missing: str, module: str) 
         assert result.returncode == 0, last
     else:
         assert "StoreLibraryMissing" in last
-        assert "pip install 'pinfold[server]'" in last
+        assert "pip install '.[server]' in a clone" in last
 
 
 def test_interleaved_tables_decode_correctly() -> None:

@@ -167,7 +167,7 @@ def test_unknown_checksum_error_names_it() -> None:
 def test_missing_checksum_library_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checksums, "_functions", {})
     monkeypatch.setitem(sys.modules, "xxhash", None)
-    assert "pip install 'pinfold[tiers]'" in str(
+    assert "pip install '.[tiers]' in a clone" in str(
         expect_error(TierRefused, checksums.get_checksum_function, "xxh3")
     )
     checksums.get_checksum_function("crc32")

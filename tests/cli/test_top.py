@@ -15,7 +15,7 @@ from pinfold.core.reports import TierFill
 from pinfold.loops.stats import Stats
 from pinfold.metrics.summary import WINDOW_S, ClusterSummary, SummaryWindow
 
-pytest.importorskip("textual", reason="textual is not installed: pip install 'pinfold[top]'")
+pytest.importorskip("textual", reason="textual is not installed: pip install '.[top]' in a clone")
 
 from textual.pilot import Pilot
 from textual.widgets import DataTable, Label

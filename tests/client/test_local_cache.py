@@ -265,5 +265,5 @@ def test_memory_only_local_cache_needs_only_attrs(tmp_path: Path) -> None:
     )
     assert (run.stderr, run.stdout) == (
         "",
-        "the LMDB store needs py-lmdb 3.0 or newer: pip install 'pinfold[server]'\n",
+        "the LMDB store needs py-lmdb 3.0 or newer: pip install '.[server]' in a clone\n",
     )

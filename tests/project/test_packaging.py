@@ -317,7 +317,7 @@ def test_missing_library_error_names_the_extra_to_install(library: str, tmp_path
     )
     result = run_python("-c", script)
     assert result.returncode == 2
-    assert "pip install 'pinfold[server]'" in result.stderr
+    assert "pip install '.[server]' in a clone" in result.stderr
     assert library in result.stderr
     assert result.stderr.count("\n") == 1
     assert result.stdout == ""

@@ -9,6 +9,7 @@ import threading
 from collections import deque
 from dataclasses import dataclass
 from enum import Enum
+from importlib import import_module
 from itertools import repeat
 from pathlib import Path
 from types import SimpleNamespace
@@ -184,6 +185,7 @@ def append_to_shallow_copy(state):
         (0, None, [holds], "pass an initial state"),
         (0, count_to_five, [], "one or more functions"),
         (0, count_to_five, holds, "one or more functions"),
+        (Machine(states=["a"], initial="a"), [holds], (), r"`invariants=\[...\]`"),
         (AsyncMachine(states=["a"], initial="a"), None, [holds], "synchronous"),
     ],
 )
@@ -253,6 +255,16 @@ def test_nested_states_inherit_triggers():
     assert result.steps == ["start", "up"]
 
 
+@pytest.mark.parametrize("kind", [Machine, HierarchicalMachine])
+@pytest.mark.parametrize("edge", [("a", "typo"), ("typo", "b"), ("a", "b_typo")])
+def test_mistyped_state_is_refused_by_name(kind, edge):
+    machine = kind(states=["a", "b"], initial="a", transitions=[["stay", "a", None]])
+    assert check_machine(machine, invariants=[holds]).passed
+    machine.add_transition("go", *edge)
+    with pytest.raises(BadMachine, match=r"trigger 'go' names the unknown state '(b_)?typo'"):
+        check_machine(machine, invariants=[holds])
+
+
 def test_failing_callback_is_the_last_step():
     machine = Machine(states=["a", "b"], initial="a")
     machine.add_transition("go", "a", "b")
@@ -269,6 +281,7 @@ def test_failing_callback_is_the_last_step():
         ("mine:absent", "does not define 'absent'"),
         ("mine:initial", "does not define 'invariants'"),
         ("mine.py", "mine.py:NAME"),
+        ("mine", "pinfold check mine:NAME"),
         ("mine:initial --all", "only be combined"),
         ("absent.toml", "can't be read"),
     ],
@@ -278,6 +291,27 @@ def test_bad_target_is_a_one_line_error(folder, capsys, arguments, message):
     assert main(["check", *arguments.split()]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line
+
+
+@pytest.mark.parametrize("module", ["queue", "time"])
+def test_local_file_is_checked_although_a_standard_module_has_its_name(folder, capsys, module):
+    standard = import_module(module)
+    file = folder / f"{module}.py"
+    file.write_text(read_blocks("own_machine.md", "python")[0])
+    try:
+        assert main(["check", f"{module}:initial"]) == 12
+    finally:
+        file.unlink()  # or the fixture would forget the standard module
+    assert "SAFETY: workers_agree" in capsys.readouterr().out
+    assert sys.modules[module] is standard
+
+
+@pytest.mark.parametrize(("command", "extra"), [("check", "cli"), ("up", "server")])
+def test_missing_click_names_the_extra_that_the_command_needs(monkeypatch, capsys, command, extra):
+    monkeypatch.setitem(sys.modules, "click", None)
+    monkeypatch.delitem(sys.modules, "pinfold.cli.root", raising=False)
+    assert main([command]) == 2
+    assert f"pip install '.[{extra}]' in a clone" in capsys.readouterr().err
 
 
 def test_world_file_is_checked_from_any_folder(folder, capsys):
@@ -300,6 +334,16 @@ def test_lifecycle_machine_has_each_transition_of_the_table_once():
     assert check_machine(machine, invariants=[holds]).states == len(State)
     with pytest.raises(MachineError):
         machine.pin()
+
+
+def test_mistyped_precondition_is_refused_with_the_valid_names():
+    group = build_lifecycle_machine()
+    group.create()
+    group.sealed()
+    group.failing.add("pinned")
+    with pytest.raises(ValueError, match=r"unknown preconditions {'pinned'}.*'unpinned'"):
+        group.evict_to_evicting()
+    assert group.state == "LOCAL"
 
 
 def test_documented_lifecycle_walk_prints_its_comments(capsys):
