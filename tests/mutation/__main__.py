@@ -263,9 +263,9 @@ def run_mutants_with_fresh_import(
         chosen = [
             mutant for mutant in mutants if mutant.function == IMPORT_TIME or mutant.key in deferred
         ]
-        # The tests in the module's own folder are the likeliest killers.
+        # After the first test, which is quick, those in the module's own folder kill most.
         own = "tests/" + "/".join(results.module.split("/")[:2])
-        arguments = [*SELECTION, *sorted(tests, key=own.__ne__)]
+        arguments = [*SELECTION, *sorted(tests, key=lambda test: test not in (tests[0], own))]
         name, path = import_name_of(results.module), ROOT / results.module
         jobs = (
             make_fresh_import_job(mutant, name, path, arguments, seconds=2 * seconds)
@@ -346,7 +346,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         metavar="FILE",
         help="try all mutants of this module; repeatable",
     )
-    parser.add_argument("--seed", type=int, default=2, help="selects the sample of core/")
+    parser.add_argument("--seed", type=int, default=3, help="selects the sample of core/")
     parser.add_argument("--size", type=int, default=SAMPLE_SIZE, help="mutants in the sample")
     parser.add_argument("--again", action="store_true", help="try the survivors once more")
     parser.add_argument(
