@@ -30,6 +30,7 @@ MODULES: Final = (
     "pinfold.backends.tier",
     "pinfold.transport.base",
     "pinfold.core.driver",
+    "pinfold.embed.endpoint",
     "pinfold.processes.probe",
     "pinfold.processes.cluster",
     "pinfold.metrics.endpoint",

@@ -49,6 +49,8 @@ def prepare_payload(
     Tensors are not copied to the host if they are on the HBM tier's GPU and that GPU can compute
     `checksum`.
     """
+    if type(blocks) in (bytes, bytearray, str):
+        raise TypeError("pass a list of blocks, such as `[data]`")
     if device is not None and checksum == DEVICE_CHECKSUM:
         blocks = list(blocks)
         source_blocks = make_source_blocks(blocks, layout)

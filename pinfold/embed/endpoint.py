@@ -120,10 +120,7 @@ class Endpoint:
             self._run_once()
         except BaseException as error:
             self._has_failed = True
-            self._stop(
-                f"{self.address} stopped after {error!r}: fix that and create a new endpoint"
-            )
-            self._log.error("stopped", reason=repr(error))
+            self._fail(error)
             if isinstance(error, Exception):
                 raise EndpointStopped(self.stopped, definite=False) from error
             raise
@@ -135,6 +132,13 @@ class Endpoint:
         if self._loop.run_once() is not None:
             self._stop()
 
+    def _fail(self, error: BaseException) -> None:
+        if not self.stopped:
+            self._stop(
+                f"{self.address} stopped after {error!r}: fix that and create a new endpoint"
+            )
+            self._log.error("stopped", reason=repr(error))
+
     def _stop(self, reason: str = "") -> None:
         self.stopped = self.stopped or reason or f"{self.address} is closed: create a new endpoint"
         self._mailbox.wake = self._mailbox.close
@@ -143,8 +147,8 @@ class Endpoint:
 async def serve(endpoint: Endpoint, send: Callable[[str, bytes], object]) -> None:
     """Run `endpoint` until it is closed or this task is cancelled. Raises `EndpointStopped`.
 
-    `send(address, data)` may be asynchronous. An `OSError` from it counts as a lost message. A
-    directory runs in a thread, and cancellation waits for its commit.
+    `send(address, data)` may be asynchronous. An `OSError` from it counts as a lost message, and
+    any other exception is fatal. A directory runs in a thread, and cancellation awaits its commit.
     """
     loop, woken, thread = asyncio.get_running_loop(), asyncio.Event(), ThreadPoolExecutor(1)
     endpoint._mailbox.wake = lambda: loop.call_soon_threadsafe(woken.set)
@@ -156,14 +160,20 @@ async def serve(endpoint: Endpoint, send: Callable[[str, bytes], object]) -> Non
             else:
                 messages = endpoint.step()
             for address, data in messages:
-                with suppress(OSError):
+                try:
                     if isawaitable(sent := send(address, data)):
                         await sent
+                except OSError as error:
+                    why = repr(error)
+                    endpoint._log.warn_rate_limited("send", "lost a message", to=address, why=why)
             if endpoint.stopped:
                 return
             timer = loop.call_later(endpoint.wait_ms / 1_000, woken.set)
             await woken.wait()
             timer.cancel()
+    except Exception as error:
+        endpoint._fail(error)
+        raise
     finally:
         endpoint._stop()
         thread.shutdown(wait=False)

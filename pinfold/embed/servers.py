@@ -85,6 +85,8 @@ class DirectoryEndpoint(Endpoint):
         super().__init__(DIRECTORY, clock_ms)
         self._config = config or DirectoryConfig()
         self._store = DictStore() if store is None else store
+        if not (hasattr(self._store, "write") and hasattr(self._store, "items")):
+            raise TypeError("the store needs `write(rows)` and `items()`")
         if iscoroutinefunction(self._store.write):
             raise TypeError("`store.write` must block until the rows are durable, not be async")
 
@@ -142,6 +144,8 @@ class NodeEndpoint(Endpoint):
     def __init__(self, name: str, pool: Any, *, clock_ms: Callable[[], int] = clock_ms) -> None:
         super().__init__(name, clock_ms)
         view = as_byte_view(pool)
+        if getattr(getattr(pool, "dtype", None), "hasobject", False):
+            raise TypeError("the pool must not hold Python objects")
         if view.readonly or len(view) < SLOT_BYTES:
             raise ValueError(f"the pool must be writable and have at least {SLOT_BYTES} bytes")
         if name == DIRECTORY or not 0 < len(name.encode()) < 256:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
 from hashlib import shake_128
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,6 +19,7 @@ from pinfold.verify.history.check import check_history
 from pinfold.verify.history.record import Recorder
 
 NODES: Final = ("w1", "w2")
+STORE_HINT: Final = "the store must commit each write, with its deletions, before it returns"
 
 
 @frozen
@@ -81,9 +82,11 @@ class EmbeddingSuite:
                 for victim in ("directory", *NODES):
                     key = await self._recover(clients[0])
                     if self.durable:
-                        await self._fail_commits(clients[0], key, fault)
-                        await self._recover(clients[0])
-                    await self._crash_under_load(victim, clients, fault)
+                        async with self._check_store(clients[0]):
+                            await self._fail_commits(clients[0], key, fault)
+                    is_stored = self.durable and victim == "directory"
+                    async with self._check_store(clients[0]) if is_stored else nullcontext():
+                        await self._crash_under_load(victim, clients, fault)
                 for client in clients:
                     await self._recover(client)
                 await self._retry(self._audit, clients[0])
@@ -94,7 +97,7 @@ class EmbeddingSuite:
                     await self.kill(name)
         verdict = check_history(recorder.history())
         if verdict.status != "ok":
-            raise AssertionError("\n".join(verdict.format_lines()))
+            raise AssertionError("\n".join([*verdict.format_lines(), f"hint: {STORE_HINT}"]))
 
     async def _retry(self, attempt: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
         deadline = time.monotonic() + self.timeout_ms / 1_000
@@ -110,6 +113,24 @@ class EmbeddingSuite:
         await self._retry(lambda: client.wait_for_nodes(*NODES, timeout_ms=self.timeout_ms))
         key: Key = await self._retry(self._use_new_group, client)
         return key
+
+    @asynccontextmanager
+    async def _check_store(self, client: ClientEndpoint) -> AsyncIterator[None]:
+        """Check that a pin, an unpin and an eviction survive the restart in the `with` block."""
+        kept, evicted = await self._recover(client), await self._recover(client)
+        await client.evict_cache(evicted)
+        await client.unpin_cache((await client.pin_cache(kept)).hold)
+        hold = (await client.pin_cache(kept)).hold
+        yield
+        await self._recover(client)
+        problem = "a pin was lost"
+        with suppress(CallFailed):
+            await client.unpin_cache(hold, timeout_ms=self.timeout_ms)
+            problem = "a released pin or an evicted group came back"
+            await client.evict_cache(kept, timeout_ms=self.timeout_ms)
+            if not await client.find_prefix([evicted]):
+                return
+        raise InvariantViolation("DUR-1", f"{problem} after a restart: {STORE_HINT}")
 
     async def _restart(self, name: str, fault: CommitFault) -> None:
         await self.kill(name)

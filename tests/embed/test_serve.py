@@ -3,13 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import threading
+from typing import Any
 
 import numpy
 import pytest
 
-from pinfold import ConnectionEnded
-from pinfold.embed import ClientEndpoint, EndpointStopped, Layout, chain_keys, serve
+from pinfold import CallFailed, ConnectionEnded
+from pinfold.embed import (
+    ClientEndpoint,
+    DirectoryEndpoint,
+    EndpointStopped,
+    Layout,
+    NodeEndpoint,
+    chain_keys,
+    serve,
+)
+from pinfold.loops.logs import RATE_LIMIT_COUNT
+from pinfold.transport.base import MisuseError
 from tests.support.embed_hosts import AsyncHost, make_key
 
 
@@ -140,3 +152,73 @@ def test_cancelling_serve_fails_the_waiting_calls() -> None:
             await call
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda client, **options: client.status(**options),
+        lambda client, **options: client.put_cache(make_key("a"), [b"a"], **options),
+        lambda client, **options: client.put_many([(make_key("a"), [b"a"])], **options),
+    ],
+)
+def test_call_without_serve_fails_and_can_be_cancelled(call: Any) -> None:
+    async def run() -> None:
+        async with ClientEndpoint() as client:
+            with pytest.raises(MisuseError, match="serve"):
+                await call(client, timeout_ms=30)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(call(client), 0.03)
+            assert client.wait_ms > 0  # no call was left in the queue
+
+    asyncio.run(run())
+
+
+def test_call_made_before_serve_starts_is_answered() -> None:
+    async def run() -> None:
+        host, client = AsyncHost(), ClientEndpoint()
+        async with host:
+            asyncio.get_running_loop().call_later(0.05, host.launch, client)
+            assert len((await client.status()).nodes) == 2
+
+    asyncio.run(run())
+
+
+def test_send_errors_are_logged_at_a_limited_rate(caplog: pytest.LogCaptureFixture) -> None:
+    async def run() -> None:
+        client = AsyncHost().launch(ClientEndpoint())
+        calls = [client.stat(f"w{number}", timeout_ms=200) for number in range(50)]
+        for error in await asyncio.gather(*calls, return_exceptions=True):
+            assert isinstance(error, CallFailed)
+
+    asyncio.run(run())
+    assert 0 < caplog.text.count("ConnectionRefusedError") <= RATE_LIMIT_COUNT
+
+
+def test_callers_see_the_exception_that_ended_serve() -> None:
+    async def run() -> None:
+        client = ClientEndpoint()
+        task = asyncio.create_task(serve(client, lambda address, _: {}[address]))
+        for _ in range(2):
+            with pytest.raises(ConnectionEnded, match="KeyError"):
+                await client.status()
+        with pytest.raises(KeyError):
+            await task
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("misuse", "message"),
+    [
+        (lambda: DirectoryEndpoint({}), "store needs"),
+        (lambda: DirectoryEndpoint(io.BytesIO()), "store needs"),
+        (lambda: ClientEndpoint("directory"), "cannot be named"),
+        (lambda: NodeEndpoint("w1", numpy.zeros(4_096, object)), "Python objects"),
+        (lambda: asyncio.run(ClientEndpoint().wait_for_nodes(["w1"])), "separate string"),
+        (lambda: asyncio.run(ClientEndpoint().put_cache(make_key("a"), b"x")), "list of blocks"),
+    ],
+)
+def test_bad_argument_gets_a_clear_error(misuse: Any, message: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=message):
+        misuse()

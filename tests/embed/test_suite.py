@@ -105,6 +105,55 @@ def test_suite_fails_host_that_acknowledges_an_unstored_pin(host: Any) -> None:
         run_suite(host())
 
 
+class ForgetfulHost(AsyncHost):
+    """Its store is empty after each restart."""
+
+    def make_directory(self) -> Any:
+        self.store.clear()
+        return super().make_directory()
+
+
+class NoDeleteHost(AsyncHost):
+    """Its store ignores deletions."""
+
+    class Store(HookedStore):
+        def write(self, rows: Any) -> None:
+            super().write({key: value for key, value in rows.items() if value is not None})
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.store = self.Store()
+
+
+class OneBehindHost(AsyncHost):
+    """Its store commits each write when the next one arrives."""
+
+    def make_directory(self) -> Any:
+        store, pending = self.store, [{}]
+
+        class Store(DictStore):
+            def write(self, rows: Any) -> None:
+                store.write(pending.pop())
+                pending.append(rows)
+                super().write(rows)
+
+        return DirectoryEndpoint(Store(store))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("host", "message"),
+    [
+        (ForgetfulHost, "a pin was lost"),
+        (NoDeleteHost, "came back"),
+        (OneBehindHost, "the store must commit each write"),
+    ],
+)
+def test_suite_fails_store_that_loses_writes(host: Any, message: str) -> None:
+    with pytest.raises(AssertionError, match=message):
+        run_suite(host())
+
+
 def test_suite_fails_host_that_returns_a_flipped_bit() -> None:
     async def get(client: Any, key: Any) -> list[bytes]:
         *blocks, last = (await client.get_cache(key)).data
