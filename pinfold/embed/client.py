@@ -70,7 +70,7 @@ class ClientEndpoint(Endpoint, AsyncConnection):
         return future
 
     async def _wait_for_host(self, timeout_ms: int) -> None:
-        """Wait for the first step. Without steps, a call can neither time out nor be cancelled."""
+        """Wait for the first step: only steps can end a call."""
         left_ms = min(timeout_ms or 2_000, 2_000)
         while not (self._loop.has_run or self.stopped):
             if left_ms <= 0:

@@ -19,7 +19,7 @@ from pinfold.verify.history.check import check_history
 from pinfold.verify.history.record import Recorder
 
 NODES: Final = ("w1", "w2")
-STORE_HINT: Final = "the store must commit each write, with its deletions, before it returns"
+STORE_HINT: Final = "does `store.write` commit all rows and deletions before it returns?"
 
 
 @frozen
@@ -97,7 +97,7 @@ class EmbeddingSuite:
                     await self.kill(name)
         verdict = check_history(recorder.history())
         if verdict.status != "ok":
-            raise AssertionError("\n".join([*verdict.format_lines(), f"hint: {STORE_HINT}"]))
+            raise AssertionError("\n".join([*verdict.format_lines(), STORE_HINT]))
 
     async def _retry(self, attempt: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
         deadline = time.monotonic() + self.timeout_ms / 1_000
@@ -106,7 +106,9 @@ class EmbeddingSuite:
                 return await attempt(*arguments)
             except (CallFailed, TimeoutError) as error:
                 if time.monotonic() > deadline:
-                    raise InvariantViolation("LIVE-1", f"no recovery: {error}") from error
+                    raise InvariantViolation(
+                        "LIVE-1", f"no recovery: {error}; {STORE_HINT}"
+                    ) from error
             await asyncio.sleep(0.1)
 
     async def _recover(self, client: ClientEndpoint) -> Key:
@@ -116,7 +118,7 @@ class EmbeddingSuite:
 
     @asynccontextmanager
     async def _check_store(self, client: ClientEndpoint) -> AsyncIterator[None]:
-        """Check that a pin, an unpin and an eviction survive the restart in the `with` block."""
+        """Check that a pin, an unpin and an eviction survive a restart."""
         kept, evicted = await self._recover(client), await self._recover(client)
         await client.evict_cache(evicted)
         await client.unpin_cache((await client.pin_cache(kept)).hold)
@@ -130,7 +132,7 @@ class EmbeddingSuite:
             await client.evict_cache(kept, timeout_ms=self.timeout_ms)
             if not await client.find_prefix([evicted]):
                 return
-        raise InvariantViolation("DUR-1", f"{problem} after a restart: {STORE_HINT}")
+        raise InvariantViolation("DUR-1", f"{problem}; {STORE_HINT}")
 
     async def _restart(self, name: str, fault: CommitFault) -> None:
         await self.kill(name)

@@ -146,12 +146,14 @@ class OneBehindHost(AsyncHost):
     [
         (ForgetfulHost, "a pin was lost"),
         (NoDeleteHost, "came back"),
-        (OneBehindHost, "the store must commit each write"),
+        (OneBehindHost, "does `store.write` commit"),
     ],
 )
 def test_suite_fails_store_that_loses_writes(host: Any, message: str) -> None:
+    host = host()
+    host.connect = partial(host.connect, timeout_ms=2_000)
     with pytest.raises(AssertionError, match=message):
-        run_suite(host())
+        run_suite(host, timeout_ms=5_000)
 
 
 def test_suite_fails_host_that_returns_a_flipped_bit() -> None:
