@@ -145,7 +145,7 @@ class OneBehindHost(AsyncHost):
     ("host", "message"),
     [
         (ForgetfulHost, "a pin was lost"),
-        (NoDeleteHost, "came back"),
+        (NoDeleteHost, "came back|no recovery.*deletions"),  # stale records may stop the directory
         (OneBehindHost, "does `store.write` commit"),
     ],
 )
