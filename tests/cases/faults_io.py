@@ -374,7 +374,7 @@ def inject_bug_database_handles_stay_usable_after_fork(patch: pytest.MonkeyPatch
     slow=True,
 )
 def inject_bug_database_can_be_opened_twice(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(locks, "_try_flock", lambda descriptor, kind: True)
+    patch.setattr(locks, "_try_flock", lambda descriptor, exclusive: True)
 
 
 @declare_mutant_for_known_bug(

@@ -43,7 +43,7 @@ def simulate_reads(**slow: Any) -> dict[str, ProcessCounters]:
     run = Run(ClusterShape(dram=16, ssd=16, **{"work_ms": 0} | slow))
     run.start()
     run.world.advance(2_000)
-    for number, spec in enumerate(SPECS):
+    for number, spec in enumerate(SPECS[:GROUPS]):
         run.submit_put(CLIENTS[0], number, NodeName("n1"), False, 20_000)
         run.world.advance(2_000)
         run.submit_call(CLIENTS[1], GetGroup(spec.group), 20_000)
