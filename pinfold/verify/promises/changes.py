@@ -76,11 +76,13 @@ def _check_leases(step: Step) -> None:
         new = after.nodes.get(name, old)
         is_named = getattr(event, "node", "") == name
         if old.alive and not new.alive:
-            may_end = before.node_due[name] <= step.now or (is_named and event.last)
+            may_end = before.node_due[name] <= step.now or (is_named and step.event.last)
             require(may_end, "LEASE-2", "a node fails within its lease")
         is_asked = is_named and type(event) is commands.Drain
         require(
-            new.draining == (event.on if is_asked else old.draining), "DRAIN-1", "a drain changes"
+            new.draining == (step.event.on if is_asked else old.draining),
+            "DRAIN-1",
+            "a drain changes",
         )
 
 
@@ -94,7 +96,7 @@ def _check_ended_holds(step: Step) -> None:
             continue
         if key in after.holds:
             group = after.groups.get(target)
-            copies = after.copies.get(before.group_of.get(target, target), ())
+            copies = after.copies.get(before.group_of.get(target) or target, ())
             is_there = any(copy.id == target and copy.role is not FREEING for copy in copies)
             is_there |= group is not None and group.state not in (EVICTING, EVICTED)
             require(not is_there, "HOLD-4", f"{key} is lost, but its data is not")

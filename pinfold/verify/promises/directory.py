@@ -46,8 +46,8 @@ def check_directory_step(
     else:
         _check_changes(step)
         if hasattr(event, "incarnation"):
-            node = before.nodes.get(event.node)
-            is_current = node and node.alive and node.incarnation == event.incarnation
+            node = before.nodes.get(step.event.node)
+            is_current = node and node.alive and node.incarnation == step.event.incarnation
             require(is_current or _are_equal(before, after), "FENCE-1", "a stale report counts")
     if isinstance(event, commands.Query):
         require(not ready.persist and _are_equal(before, after), "QUERY-1", "a query wrote")

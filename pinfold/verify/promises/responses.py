@@ -154,7 +154,7 @@ def check_holds(step: Step, answer: Any) -> None:
         key: target
         for key, (hold, target) in after.items()
         if key not in before and (hold.owner, hold.request) == (owner, body.request)
-        if not step.after.groups[step.after.group_of.get(target, target)].leaving
+        if not step.after.groups[step.after.group_of.get(target) or target].leaving
     }
     granted.pop(None, None)
     require(
