@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from importlib import import_module
 from typing import Any, Final
-from unittest.mock import patch
 
 from attrs import evolve
 
@@ -104,7 +104,10 @@ SETTINGS: Final[dict[str, dict[str, Any]]] = {
 def replace_constants(shape: ClusterShape) -> Iterator[None]:
     with ExitStack() as stack:
         for name, value in shape.settings.get("constants", {}).items():
-            stack.enter_context(patch(f"pinfold.core.{name}", value))
+            path, _, constant = name.rpartition(".")
+            module = import_module(f"pinfold.core.{path}")
+            stack.callback(setattr, module, constant, getattr(module, constant))
+            setattr(module, constant, value)
         yield
 
 
