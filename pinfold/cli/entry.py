@@ -37,7 +37,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ImportError as error:
         library = (error.name or "").partition(".")[0]
         extra = "server" if library in EXTRAS else NON_SERVER_EXTRAS.get(library)
-        if library == "click" and {"check", "learn"} & set(arguments or sys.argv[1:]):
+        if library == "click" and {"check", "learn", "simulate"} & set(arguments or sys.argv[1:]):
             extra = "cli"
         if extra is None and not hasattr(error, "exit_code"):
             raise

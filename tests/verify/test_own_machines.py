@@ -306,7 +306,10 @@ def test_local_file_is_checked_although_a_standard_module_has_its_name(folder, c
     assert sys.modules[module] is standard
 
 
-@pytest.mark.parametrize(("command", "extra"), [("check", "cli"), ("up", "server")])
+@pytest.mark.parametrize(
+    ("command", "extra"),
+    [("check", "cli"), ("learn", "cli"), ("simulate", "cli"), ("up", "server")],
+)
 def test_missing_click_names_the_extra_that_the_command_needs(monkeypatch, capsys, command, extra):
     monkeypatch.setitem(sys.modules, "click", None)
     monkeypatch.delitem(sys.modules, "pinfold.cli.root", raising=False)
