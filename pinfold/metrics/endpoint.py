@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
+from itertools import accumulate
 from socket import AF_INET, AF_INET6
-from socketserver import TCPServer
+from socketserver import ThreadingTCPServer
 from threading import BoundedSemaphore, Thread
 from typing import Any, Final, Self
 from urllib.parse import unquote
 
-from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import (
     CounterMetricFamily,
@@ -58,13 +58,11 @@ class MetricsEndpoint(Collector):
     ) -> None:
         host, _, port = address.rpartition(":")
         self._sample, self._cell_of = sample, cell_of
-        self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(self)
         try:
             self._server = _HttpServer((host.strip("[]"), int(port)), self._build_response)
         except OSError as error:
             raise CannotListen(f"cannot serve metrics at {address}: {error.strerror}") from None
-        self.url = f"http://{host}:{self._server.server_port}"
+        self.url = f"http://{host}:{self._server.server_address[1]}"
 
     def __enter__(self) -> Self:
         Thread(target=self._server.serve_forever, name="pinfold-metrics", daemon=True).start()
@@ -102,7 +100,7 @@ class MetricsEndpoint(Collector):
         """Return the HTTP status, content type and body for a request."""
         if path == "/metrics":
             encode, content_type = choose_encoder(accept)
-            return 200, content_type, encode(self._registry)
+            return 200, content_type, encode(self)
         if path not in ("/livez", "/readyz"):
             return 404, "text/plain", b"not found: use /metrics, /livez or /readyz\n"
         samples = self._sample()
@@ -129,10 +127,13 @@ class MetricsEndpoint(Collector):
         )
 
 
-class _HttpServer(ThreadingHTTPServer):
-    """An HTTP server that handles up to `CONNECTIONS_MAX` connections and closes further ones."""
+class _HttpServer(ThreadingTCPServer):
+    """An HTTP server that handles up to `CONNECTIONS_MAX` connections and closes further ones.
 
-    daemon_threads = True
+    `HTTPServer` would look up its own address in the DNS, which can be slow.
+    """
+
+    allow_reuse_address = daemon_threads = True
 
     def __init__(
         self, address: tuple[str, int], respond: Callable[[str, str], tuple[int, str, bytes]]
@@ -141,14 +142,6 @@ class _HttpServer(ThreadingHTTPServer):
         self._free_slots = BoundedSemaphore(CONNECTIONS_MAX)
         self.address_family = AF_INET6 if ":" in address[0] else AF_INET
         super().__init__(address, _RequestHandler)
-
-    def server_bind(self) -> None:
-        """Bind without the reverse DNS lookup of the server's own address, which can be slow."""
-        TCPServer.server_bind(self)
-        self.server_name, self.server_port = (
-            str(self.server_address[0]),
-            int(self.server_address[1]),
-        )
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
         return self._free_slots.acquire(blocking=False)
@@ -193,10 +186,8 @@ def _build_family(metric: Metric, samples: Mapping[str, ProcessCounters]) -> Fam
             histograms = extract_histograms(counters)
             for values, key in metric.list_series(histograms):
                 buckets = histograms.get(key, {})
-                counts, total = [], 0
-                for bucket, bound in enumerate(BUCKET_LABELS):
-                    total += buckets.get(str(bucket), 0)
-                    counts.append((bound, total))
+                totals = accumulate(buckets.get(str(n), 0) for n in range(len(BUCKET_LABELS)))
+                counts = list(zip(BUCKET_LABELS, totals, strict=True))
                 histogram.add_metric(
                     [process, *values], counts, buckets.get("us", 0) / metric.divisor
                 )

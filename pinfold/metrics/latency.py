@@ -89,9 +89,7 @@ def compute_prefix_hit_rate(samples: Mapping[str, ProcessCounters]) -> float | N
 def compute_stage_latencies(samples: Mapping[str, ProcessCounters]) -> list[StageLatency]:
     """Return the latency of each stage that has samples, for each process."""
     stages = []
-    directory_histograms = {
-        name: extract_histograms(counters) for name, counters in samples.items()
-    }.get(DIRECTORY, {})
+    directory_histograms = extract_histograms(samples.get(DIRECTORY, {}))
     for process, counters in samples.items():
         by_stage: dict[str, Counter[str]] = {}
         for name, histogram in extract_histograms(counters).items():
