@@ -185,7 +185,7 @@ class Chunks:
             )
             may_have_pins = any(route is not None for route in routes)
         except CallFailed as failed:
-            self.count_outcomes([refusal_reason_of(failed)])
+            self.count_outcomes([failed.refusal.reason])
             self._health.note([failed])
             self._known.on_lookup_failed(failed)
             return self._known.find_during_outage(ids) or [False] * len(groups)
@@ -268,7 +268,7 @@ class Chunks:
             try:
                 self._cache.release_request(finished)
             except CallFailed as failed:
-                self.count_outcomes([refusal_reason_of(failed)])
+                self.count_outcomes([failed.refusal.reason])
                 return
             with self._lock:
                 self._unreleased.discard(finished)
@@ -286,7 +286,7 @@ class Chunks:
             )
         self._health.note(results)
         outcomes = [
-            refusal_reason_of(each)
+            each.refusal.reason
             if isinstance(each, CallFailed)
             else "stored"
             if each.created
@@ -331,8 +331,7 @@ class Chunks:
                 timeout_ms=timeout_ms,
             )
         self.count_outcomes(
-            refusal_reason_of(each) if isinstance(each, CallFailed) else "loaded"
-            for each in results
+            each.refusal.reason if isinstance(each, CallFailed) else "loaded" for each in results
         )
         return [not isinstance(each, CallFailed) for each in results]
 
@@ -345,7 +344,7 @@ class Chunks:
             try:
                 responses = self._cache.batch(bodies)
             except CallFailed as failed:
-                self.count_outcomes([refusal_reason_of(failed)])
+                self.count_outcomes([failed.refusal.reason])
                 return gone + [False] * (len(groups) - first)
             gone += [
                 not isinstance(response, Refused) or response.refusal.reason in GONE
@@ -413,11 +412,9 @@ class Health:
 
     def note(self, results: Sequence[object]) -> None:
         """Record the results of one batch of calls, and log outages and misconfiguration."""
-        failures = {
-            refusal_reason_of(each): each for each in results if isinstance(each, CallFailed)
-        }
+        failures = {each.refusal.reason: each for each in results if isinstance(each, CallFailed)}
         responded = any(
-            not isinstance(each, CallFailed) or refusal_reason_of(each) not in NO_RESPONSE
+            not isinstance(each, CallFailed) or each.refusal.reason not in NO_RESPONSE
             for each in results
         )
         with self._lock:
@@ -479,8 +476,3 @@ _PyBUF_WRITE: Final = 0x200
 _view_from_memory = ctypes.pythonapi.PyMemoryView_FromMemory
 _view_from_memory.argtypes = (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)
 _view_from_memory.restype = ctypes.py_object
-
-
-def refusal_reason_of(failed: CallFailed) -> str:
-    """Return the refusal reason of a failed call."""
-    return failed.refusal.reason

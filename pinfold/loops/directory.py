@@ -39,11 +39,11 @@ from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer
 from pinfold.core.limits import limits_of
 from pinfold.loops.host import POLL_MS_MAX, Host
-from pinfold.loops.logs import Log, extract_log_fields
+from pinfold.loops.logs import Log
 from pinfold.loops.roles import FORBIDDEN, NODE_MESSAGES, Roles
 from pinfold.loops.sender import SafeSender
 from pinfold.loops.stats import DirectoryStats, can_see_counter, describe_readiness, merge_counters
-from pinfold.loops.throttle import Throttle, compute_request_cost, infer_tenant
+from pinfold.loops.throttle import Throttle, compute_request_cost, infer_tenant, list_request_items
 from pinfold.transport.base import PolledWire
 
 DIRECTORY_EVENT_TYPES: Final = frozenset(get_args(events.DirectoryEvent))
@@ -121,9 +121,7 @@ def is_exempt_from_shedding(message: Any) -> bool:
 
 def would_grow_metadata_store(message: Any) -> bool:
     """Return whether a message would permanently grow the metadata store."""
-    body = message.body if isinstance(message, commands.Command) else None
-    items = body.items if isinstance(body, commands.Batch) else (body,)
-    return any(isinstance(item, commands.Create) for item in items)
+    return any(isinstance(item, commands.Create) for item in list_request_items(message))
 
 
 class DirectoryLoop:
@@ -320,7 +318,7 @@ class DirectoryLoop:
             self.log.error(
                 "refusing new groups until the metadata store is writable", reason=reason
             )
-        self._count_event("commits_not_done")
+        self.stats.count_event("commits_not_done")
         self._store_failure, self._store_retry_ms = reason, 0
         self.has_term = self._is_probing_store = False
 
@@ -355,7 +353,7 @@ class DirectoryLoop:
         Queued requests are dropped, so callers will retry them.
         """
         self.log.warning("term ended", reason=str(error), restart=self._failed_terms)
-        self._count_event("terms_ended")
+        self.stats.count_event("terms_ended")
         self._inbox.clear()
         self.store.close()
         self._host.pause(RESTART_PAUSE_MS << self._failed_terms - 1)
@@ -401,7 +399,7 @@ class DirectoryLoop:
         for peer in wire.unreachable():
             self.log.debug("peer unreachable", peer=peer.peer)
         for problem in wire.take_problems():
-            self._count_event(f"problem_{problem.kind}")
+            self.stats.count_event(f"problem_{problem.kind}")
             self.log.warn_rate_limited(
                 problem.kind, "refused a message", peer=problem.peer, detail=problem.detail
             )
@@ -504,7 +502,7 @@ class DirectoryLoop:
                 kept.append((source, message, arrived_us))
             elif getattr(message, "client", source) == source:
                 self._wire.send(source, self._make_refusal_response(message, overloaded))
-                self._count_event("shed")
+                self.stats.count_event("shed")
         self._inbox = kept
 
     def _make_refusal_response(self, message: Any, refusal: Refusal) -> answers.DirectoryAnswer:
@@ -517,7 +515,7 @@ class DirectoryLoop:
         return answers.Told(meta.shard, meta.term, meta.revision, message.token, refused)
 
     def _on_message(self, source: Peer, message: Any, now: int) -> None:
-        self._count_event("inputs")
+        self.stats.count_event("inputs")
         if type(message) not in DIRECTORY_EVENT_TYPES:
             self._drop_message(source, message, "not a directory message")
         elif getattr(message, "client", source) != source:
@@ -563,7 +561,7 @@ class DirectoryLoop:
 
         Node messages and renewals get no response, because their senders repeat them.
         """
-        self._count_event("withheld")
+        self.stats.count_event("withheld")
         if isinstance(message, commands.Command | commands.OpenSession):
             refusal = Refusal(
                 "NotStored",
@@ -598,7 +596,7 @@ class DirectoryLoop:
         )
 
     def _drop_message(self, source: Peer, message: Any, reason: str) -> None:
-        self._count_event("dropped")
+        self.stats.count_event("dropped")
         self.log.warn_rate_limited(
             type(message).__name__, "dropped a message", why=reason, peer=source
         )
@@ -639,9 +637,6 @@ class DirectoryLoop:
             replies.append(Reply(reply.target, response))
         return evolve(ready, reply=tuple(replies))
 
-    def _count_event(self, name: str) -> None:
-        self.stats.count_event(name)
-
     def unready_reason(self) -> str:
         """Return why the directory cannot commit now, or "" if it can."""
         return self._store_failure or ("" if self.has_term else "no term has started")
@@ -674,8 +669,4 @@ class DirectoryLoop:
                     log_event, node=record.name, incarnation=record.incarnation, peer=record.address
                 )
         if self.log.is_enabled("debug") and not isinstance(event, events.Tick):
-            self.log.debug("received", **extract_log_fields(event))
-            for reply in ready.reply:
-                self.log.debug(
-                    "responded", **(extract_log_fields(reply.message) | {"peer": reply.target})
-                )
+            self.log.debug_step(event, ready)

@@ -21,8 +21,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final, TextIO
 
-from attrs import define, field
+from attrs import define, evolve, field
 
+from pinfold.core.effects import Ready
 from pinfold.core.ids import CopyId, HoldId, Tier
 from pinfold.loops.traces import extract_trace
 
@@ -102,14 +103,7 @@ class Log:
 
     def bind(self, **fields: Any) -> Log:
         """Return a logger that adds these fields to every line."""
-        return Log(
-            self.process,
-            self.threshold,
-            self.form,
-            self.stream,
-            self.bound | fields,
-            self._warning_counts,
-        )
+        return evolve(self, bound=self.bound | fields)
 
     def is_enabled(self, level: str) -> bool:
         """Return whether this level is logged, so that callers can skip computing costly fields."""
@@ -143,6 +137,11 @@ class Log:
         self._warning_counts[(event, kind)] = window_start, count + 1
         if count < RATE_LIMIT_COUNT:
             self.warning(event, kind=kind, **fields)
+
+    def debug_step(self, event: Any, ready: Ready) -> None:
+        self.debug("received", **extract_log_fields(event))
+        for reply in ready.reply:
+            self.debug("responded", **(extract_log_fields(reply.message) | {"peer": reply.target}))
 
     def write_line(self, level: str, event: str, fields: dict[str, Any]) -> None:
         if LEVELS[level] < self.threshold:

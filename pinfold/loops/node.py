@@ -33,7 +33,7 @@ from pinfold.core.node.tiering import is_flush_complete, list_memory_only_copies
 from pinfold.loops.health import FailureDetector
 from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.isolation import TenantIsolation
-from pinfold.loops.logs import Log, extract_log_fields
+from pinfold.loops.logs import Log
 from pinfold.loops.roles import Roles
 from pinfold.loops.sender import ReportBatcher
 from pinfold.loops.stats import NodeStats, describe_readiness, merge_counters
@@ -554,14 +554,7 @@ class NodeLoop:
             self.log = self.log.bind(incarnation=incarnation)
             self.log.info("registered", cluster=self.machine.state.links[0].cluster)
         if self.log.is_enabled("debug") and not isinstance(event, events.Tick):
-            self._log_debug_step(event, ready)
-
-    def _log_debug_step(self, event: Any, ready: Ready) -> None:
-        self.log.debug("received", **extract_log_fields(event))
-        for reply in ready.reply:
-            self.log.debug(
-                "responded", **(extract_log_fields(reply.message) | {"peer": reply.target})
-            )
+            self.log.debug_step(event, ready)
 
     def unready_reason(self) -> str:
         """Return why the node is not ready to serve, or "" if it is."""

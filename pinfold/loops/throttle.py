@@ -159,7 +159,7 @@ class Throttle:
         )
 
 
-def _list_request_items(message: Any) -> tuple[Any, ...]:
+def list_request_items(message: Any) -> tuple[Any, ...]:
     body = message.body if type(message) is commands.Command else message
     return body.items if type(body) is commands.Batch else (body,)
 
@@ -170,7 +170,7 @@ def infer_tenant(state: DirectoryState, message: Any) -> str:
     Return the first tenant with a request limit whose group the request stores, holds or looks up,
     or "" if there is none.
     """
-    for item in _list_request_items(message):
+    for item in list_request_items(message):
         ids = (
             item.groups[:1]
             if type(item) in (commands.Locate, commands.PinPrefix)
@@ -203,4 +203,4 @@ def compute_request_cost(state: DirectoryState, limits: TenantLimits, message: A
         )
         if message.sequence <= last or (message.sequence > last + 1 and not deferred):
             return 0
-    return len(_list_request_items(message)) * SECOND // limits.requests_per_s
+    return len(list_request_items(message)) * SECOND // limits.requests_per_s

@@ -96,12 +96,8 @@ class LocalCells:
 
         The value is None for a process that does not respond.
         """
-        by_process = {
-            (name, process): counters
-            for name, cell in list(self.cells.items())
-            for process, counters in cell.figures().items()
-        }
         return {
             f"{process}/".replace("/", f"/{name}/", 1)[:-1]: counters
-            for (name, process), counters in by_process.items()
+            for name, cell in list(self.cells.items())
+            for process, counters in cell.figures().items()
         }

@@ -357,7 +357,7 @@ class LocalCluster:
                 continue
             if not missing:
                 return
-            self._check_still_running(name for name in missing)
+            self._check_still_running(missing)
             time.sleep(POLL_S)
         raise ClusterError(f"these nodes are not ready: {', '.join(sorted(missing))}")
 

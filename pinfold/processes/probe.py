@@ -6,6 +6,7 @@ import os
 import random
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -109,13 +110,11 @@ def find_free_port() -> int:
     Another process may take the port before the caller binds it; the caller should then retry.
     """
     high, rng = PORT_HIGH, random.SystemRandom()
-    try:
+    with suppress(OSError, ValueError, IndexError):
         ephemeral_low = int(
             Path("/proc/sys/net/ipv4/ip_local_port_range").read_text(encoding="ascii").split()[0]
         )
         high = ephemeral_low - 1 if ephemeral_low > PORT_LOW + 1_000 else PORT_HIGH
-    except (OSError, ValueError, IndexError):
-        high = PORT_HIGH
     for _ in range(PORT_ATTEMPTS):
         port = rng.randint(PORT_LOW, high)
         if can_bind("127.0.0.1", port):
