@@ -65,9 +65,8 @@ class ClientWire(Dialer):
         if not self._has_fixed_store:
             self._borrowed_writes.clear()
             self._queued_reads.clear()
-            for link, _ in list(self._links.values()):
-                self.counters.abandoned += link.outbox.clear()
-                self._drop_link(link)
+            for endpoint in list(self._links):
+                self.disconnect(endpoint)
             self.store_id = ""
         return not self._has_fixed_store
 

@@ -111,7 +111,6 @@ def connect_unix(name: str, routing_id: bytes, frame_bytes_max: int) -> Pipe | N
         sock.close()
         return None
     pipe = Pipe(sock, frame_bytes_max)
-    pipe.awaits_first_bytes = True
     pipe.send_routing_id(routing_id)
     return pipe
 
@@ -128,7 +127,6 @@ def connect_tcp(host: str, port: str, routing_id: bytes, frame_bytes_max: int) -
     except (OSError, ValueError):
         return None
     pipe = Pipe(sock, frame_bytes_max)
-    pipe.awaits_first_bytes = True
     pipe.send_routing_id(routing_id)
     return pipe
 
@@ -221,7 +219,7 @@ class Pipe:
 
     def send_routing_id(self, routing_id: bytes) -> None:
         """Identify this peer by its routing ID as soon as the connection is established."""
-        self.is_connecting = True
+        self.is_connecting = self.awaits_first_bytes = True
         self.send_with_payload(routing_id, [], [])
 
     def send_with_payload(self, frame: bytes, raw: list[Block], descriptors: list[int]) -> None:

@@ -85,7 +85,7 @@ class InprocCounters:
     """Messages refused because `Limits.in_flight_max` was reached."""
 
     def as_dict(self) -> dict[str, int]:
-        return {a.name: getattr(self, a.name) for a in attrs.fields(InprocCounters)}
+        return attrs.asdict(self)
 
 
 @define(eq=False)
@@ -152,9 +152,7 @@ class InprocWire:
         self._partitions: dict[tuple[str, str], None] = {}
         self._heap: list[tuple[int, int, Delivery]] = []
         self._sequence = 0
-        self._transcode: Callable[[str, Any], Any] = (
-            _make_codec_round_trip(limits) if through_codec else _return_message_unchanged
-        )
+        self._transcode = _make_codec_round_trip(limits) if through_codec else None
 
     def port(self, name: str) -> Port:
         """Register a peer and return its port.
@@ -273,7 +271,8 @@ class InprocWire:
         else:
             self.reordered += 1
         self._sequence += 1
-        message = self._transcode(source, message)
+        if self._transcode is not None:
+            message = self._transcode(source, message)
         heappush(
             self._heap,
             (at_ms, self._sequence, Delivery(at_ms, Peer(source), Peer(target), message)),
@@ -316,10 +315,6 @@ class InprocWire:
         arrived = list(iter(lambda: self.deliver_next(now_ms), None))
         self.now_ms = max(self.now_ms, now_ms)
         return arrived
-
-
-def _return_message_unchanged(source: str, message: Any) -> Any:
-    return message
 
 
 def _make_codec_round_trip(limits: Limits) -> Callable[[str, Any], Any]:

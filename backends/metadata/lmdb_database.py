@@ -353,8 +353,6 @@ class Database:
         size = self.map_bytes
         if size >= self._map_bytes_max:
             return False
-        for reader in self._readers:
-            reader.interrupted = True
         self._abort_readers()
         try:
             self._env.reader_check()
@@ -407,8 +405,6 @@ class Database:
         try:
             return self._env.begin()
         except lmdb.MapResizedError:
-            for reader in self._readers:
-                reader.interrupted = True
             self._abort_readers()
             self._env.set_mapsize(0)
             return self._env.begin()
@@ -431,6 +427,7 @@ class Database:
 
     def _abort_readers(self) -> None:
         for reader in self._readers:
+            reader.interrupted = True
             reader.transaction.abort()
         self._readers.clear()
 

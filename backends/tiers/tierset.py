@@ -154,24 +154,14 @@ class TierSet:
             store.maintain_mark()
         if transfer.fence is not None and isinstance(store, FencedStore):
             store.fence(*transfer.fence)
-        if not (transfer.page and isinstance(store, SharedStore)):
-            return StoreListed(
-                transfer.job,
-                transfer.store,
-                store.copies(transfer.sought),
-                _read_inventory_entries(store, transfer.sought),
-            )
-        if transfer.fence is None:
-            store.scrub()
-        page, more, objects = store.page(transfer.page, transfer.sought)
-        return StoreListed(
-            transfer.job,
-            transfer.store,
-            objects,
-            _read_inventory_entries(store, transfer.sought),
-            page,
-            more,
-        )
+        if transfer.page and isinstance(store, SharedStore):
+            if transfer.fence is None:
+                store.scrub()
+            page, more, objects = store.page(transfer.page, transfer.sought)
+        else:
+            page, more, objects = 0, False, store.copies(transfer.sought)
+        found = _read_inventory_entries(store, transfer.sought)
+        return StoreListed(transfer.job, transfer.store, objects, found, page, more)
 
     def _load_blocks(self, transfer: LoadBlocks, instance: Instance) -> BlocksLoaded:
         tier = self.tier_of(instance)
