@@ -149,6 +149,5 @@ def fastest_checksum_name() -> str:
 
 
 def compute_checksums(name: str, buffers: Iterable[Any]) -> tuple[int, ...]:
-    """Return the checksum of each buffer, in order."""
     function = get_checksum_function(name)
     return tuple([function(buffer) for buffer in buffers])

@@ -32,7 +32,6 @@ class WriterLock:
         while not self.is_lock_file_still_in_place():
             self.release()
             self.created_file = not path.exists()
-            """Whether this lock created the lock file."""
             self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, mode)
             if not _try_flock(self._descriptor, exclusive=True):
                 holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()

@@ -42,7 +42,6 @@ class Streams:
 
     @contextmanager
     def make_current_and_sync_on_exit(self) -> Iterator[None]:
-        """Make the caller's streams current, and synchronize them on exit."""
         with torch.inference_mode(), ExitStack() as stack:
             for stream in self.by_device.values():
                 stack.enter_context(_cuda.stream(stream))
@@ -146,7 +145,6 @@ def download_blocks(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
 
 
 def _download_through_window(streams: Streams, pairs: Sequence[tuple[Any, Any]]) -> None:
-    """Copy the tensor of each `(region, tensor)` pair into its region."""
     sizes = [part.nbytes for _, part in pairs]
     window = regions = [region for region, _ in pairs]
     with streams.make_current_and_sync_on_exit():

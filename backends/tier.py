@@ -307,7 +307,6 @@ def as_byte_view(buffer: Any) -> memoryview:
 def find_mismatched_blocks(
     blocks: Sequence[int], expected: Sequence[int | None], actual: Sequence[int]
 ) -> list[int]:
-    """Return the blocks whose actual checksum differs from the expected one."""
     return [
         block
         for block, wanted_sum, actual_sum in zip(blocks, expected, actual, strict=True)

@@ -178,7 +178,6 @@ class ClientWire(Dialer):
         return False
 
     def _find_idle_unix_or_tcp_socket(self, link: Link) -> Pipe | None:
-        """Return the link's direct socket if it is free to send a batch of writes, else None."""
         pipe = link.direct
         return (
             pipe

@@ -132,7 +132,6 @@ def connect_tcp(host: str, port: str, routing_id: bytes, frame_bytes_max: int) -
 
 
 def _drop_leading_bytes(parts: list[Any], count: int) -> None:
-    """Remove the first `count` bytes from a list of flat buffers."""
     index = 0
     while index < len(parts) and count >= len(parts[index]):
         count -= len(parts[index])

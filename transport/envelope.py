@@ -173,7 +173,6 @@ that it cannot decode.
 
 
 def _find_payload_field(kind: type) -> str:
-    """Return the name of a message type's payload field, or "" if it has none."""
     names = payload_fields(kind)
     if len(names) > 1:
         raise TypeError(f"{kind.__name__} has {len(names)} payload fields; an envelope carries one")

@@ -117,7 +117,6 @@ class Port:
 
     @property
     def has_unreachable_peers(self) -> bool:
-        """Whether `unreachable` would return any peer."""
         return bool(self._unreachable)
 
     def mark_unreachable(self, peer: Peer) -> None:

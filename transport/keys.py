@@ -65,7 +65,6 @@ class KeyPair:
     secret: str = field(repr=False)
 
     def make_peer_name(self, peer: str) -> str:
-        """Return the peer name with this public key as its suffix."""
         return f"{strip_public_key(peer)}#{self.public}"
 
 
@@ -122,7 +121,6 @@ class Allowlist:
         return True
 
     def is_server(self, peer: str) -> bool:
-        """Return whether a peer's key has the role of a directory or node."""
         return self.role_of(peer).partition(":")[0] in (DIRECTORY, "node")
 
     def role_of(self, peer: str) -> str:

@@ -52,7 +52,6 @@ class Link:
         self.direct: Pipe | None = None
         """The direct socket, or None. While it exists, ZeroMQ carries only handshakes."""
         self.direct_since_ms = 0
-        """When the direct socket was opened."""
         self.is_tcp_blocked = False
         """Whether the server's direct TCP port has proved unreachable."""
         self.accepts_read_runs = False

@@ -45,7 +45,6 @@ OutgoingFrame = bytes | memoryview | BorrowedFrame
 
 
 def copy_if_in_caller_buffer(frame: OutgoingFrame) -> bytes | memoryview:
-    """Return a frame that does not borrow the caller's buffers, copying them if necessary."""
     if not isinstance(frame, BorrowedFrame):
         return frame
     with frame.loan or nullcontext(True) as is_valid:
@@ -85,7 +84,6 @@ def parse_payload_frame(frame: memoryview) -> tuple[int, int, memoryview] | None
 def build_payload_frames(
     payload: list[list[Block]], number: int, version: int = VERSION
 ) -> list[OutgoingFrame]:
-    """Return the frames of a large payload, each with its header."""
     return [
         _prepend_header(pack_payload_frame_header(index, number, version), frame)
         for index, frame in enumerate(payload, 1)
@@ -403,7 +401,6 @@ class Assembler:
             self._remove_partial_message(connection)
 
     def drop_expired_messages(self, now_ms: int) -> None:
-        """Drop the partial messages that have timed out."""
         for connection in [
             each for each, partial in self._partials.items() if partial.until_ms <= now_ms
         ]:

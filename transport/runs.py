@@ -99,7 +99,6 @@ class WriteBatchSender:
         return token in self._bytes_after and self.pipe.unsent > self._bytes_after[token]
 
     def stop_using_caller_buffers(self, token: str) -> None:
-        """Stop using the caller's buffers for the write with this token."""
         if self.is_sending_write(token):
             self.pipe.detach_from_caller_buffers()
             self._bytes_after = {}

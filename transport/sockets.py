@@ -455,7 +455,6 @@ class Router(_ZmqSocket):
             raise OSError(errno.EADDRINUSE, "the address is in use by another server") from error
 
     def track_connections(self, now_ms: int) -> None:
-        """Record the connections that were accepted or closed since the last call."""
         for event, fd in self.read_monitor_events():
             if event == zmq.EVENT_ACCEPTED:
                 self._unidentified[fd] = now_ms

@@ -182,7 +182,6 @@ class CeilingStore(MetadataStore):
         return self._in_flight
 
     def _poll_revision_ceiling_write(self) -> None:
-        """Process the result of the ceiling write if it has finished."""
         if self._in_flight is not None and self._in_flight.outcome.done():
             self._wait_for_revision_ceiling_write(self._in_flight)
 

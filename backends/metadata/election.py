@@ -18,7 +18,6 @@ from pinfold.backends.metadata.etcd_journal import CONTROL, TERM, check_not_roll
 LEADER: Final = b"c/leader"
 STANDBYS: Final = b"c/standby/"
 RENEWALS_PER_LEASE: Final = 6
-"""The number of times that the leader renews its lease per lease period."""
 
 
 def seconds_since_host_boot() -> float:

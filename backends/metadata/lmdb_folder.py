@@ -57,7 +57,6 @@ DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 
 
 def translate_os_error(error: OSError, path: Path, action: str) -> StoreError:
-    """Translate an OS error during `action` on `path` into a `StoreError`."""
     message = f"cannot {action} {path}: {error.strerror}"
     if error.errno in NO_SPACE_ERRNOS:
         return StoreFull(f"the disk is full: {message}")

@@ -76,13 +76,11 @@ class MemoryMedium:
                 self.tables[table][key] = frozen
 
     def mark_durable(self) -> None:
-        """Make the current state durable."""
         self.unsynced.clear()
         self.durable = dict(self.tables)
         self._owned.clear()
 
     def apply_unsynced(self, batch: Batch) -> None:
-        """Apply `batch` to the visible tables without making it durable."""
         if self.durable is self.tables:
             self.mark_durable()
         self.unsynced.append(batch)

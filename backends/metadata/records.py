@@ -37,7 +37,6 @@ _PAIR_HEADER: Final = b"\x92"
 """The MessagePack header of a two-element array."""
 
 RECORD_BYTES_MAX: Final = 16 * 1024 * 1024
-"""The maximum size of an encoded record."""
 _NO_PREFIX: Final = bytes(KEY_BYTES_MAX + 1)
 """A prefix that matches no key, because it is longer than any key."""
 

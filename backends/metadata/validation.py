@@ -120,7 +120,6 @@ class SchemaValidator:
         }
 
     def table_prefix(self, table: str) -> bytes:
-        """Return the prefix of all encoded keys of `table`."""
         return self._prefixes[table]
 
     def encode_full_key(self, table: str, key: Key) -> bytes:

@@ -43,7 +43,6 @@ def _load_libc() -> ctypes.CDLL:
 
 
 def to_tier_error(error: OSError, action: str, *, definite: bool = True) -> TierError:
-    """Translate an OS error during `action` into a `TierError`."""
     message = f"{action}: {error.strerror or error}"
     if error.errno in NO_SPACE_ERRNOS:
         return TierFull(message)
@@ -54,7 +53,6 @@ def to_tier_error(error: OSError, action: str, *, definite: bool = True) -> Tier
 
 @contextmanager
 def translate_os_errors(action: str, *, definite: bool = True) -> Iterator[None]:
-    """Translate any OS error in the `with` block into a `TierError`."""
     try:
         yield
     except OSError as error:

@@ -112,8 +112,6 @@ class CpuCopyEngine:
 
 
 class _Direction:
-    """The staging buffer and copy engine of one transfer direction."""
-
     def __init__(self, engine: CopyEngine, pinned: bool) -> None:
         self.engine = engine
         self.staging = torch.empty(
@@ -481,7 +479,6 @@ def _hash_block_sums(slot_sums: Any, sizes: Sequence[int]) -> tuple[int, ...]:
 
 
 def _split_to_fit_staging_buffer(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
-    """Split the byte ranges `pieces` into batches that fit in the staging buffer."""
     part: list[Piece] = []
     free_bytes = STAGING_BYTES
     for first, end in pieces:

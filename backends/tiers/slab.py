@@ -299,7 +299,6 @@ def locate_blocks(instance: Instance, spec: Spec) -> tuple[Pieces, ...]:
 
 
 def merge_adjacent_ranges(pieces: Iterable[Piece]) -> list[Piece]:
-    """Merge adjacent byte ranges."""
     merged: list[Piece] = []
     for start, end in pieces:
         if merged and merged[-1][1] == start:

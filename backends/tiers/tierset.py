@@ -66,7 +66,6 @@ class TierSet:
         return tier
 
     def tiers_used_by(self, transfer: Transfer) -> list[ByteTier]:
-        """Return the tiers and shared stores of this node that `transfer` uses."""
         if isinstance(transfer, ListStore):
             return [self.stores[transfer.store]] if transfer.store in self.stores else []
         instances = (

@@ -66,7 +66,6 @@ class Inventory:
         return sum(new.values())
 
     def get_tracked_entries(self, names: Iterable[Any]) -> dict[Any, Entry]:
-        """Return the entries of those named chunks that are tracked."""
         with self._lock:
             return {name: self._entries[name] for name in names if name in self._entries}
 
@@ -105,6 +104,5 @@ class Inventory:
             self.drop_missing_chunks()
 
     def close(self) -> None:
-        """Stop polling."""
         self._closed.set()
         self._thread.join()

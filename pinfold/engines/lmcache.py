@@ -147,7 +147,6 @@ class PinfoldL2Adapter(L2AdapterInterface):
     def _make_keys_and_buffers(
         self, chunks: list[Any], objects: list[Any]
     ) -> list[tuple[Key, list[memoryview]]]:
-        """Return each chunk's cache key, and a view of LMCache's memory for the chunk."""
         layouts = [
             ([], []) if self._layout else (each.get_shapes(), each.get_dtypes()) for each in objects
         ]
@@ -291,7 +290,6 @@ class PinfoldL2Adapter(L2AdapterInterface):
 
 
 def make_bitmap(flags: list[bool]) -> Bitmap:
-    """Convert a list of booleans to an LMCache bitmap."""
     bits = Bitmap(len(flags))
     for index, is_set in enumerate(flags):
         if is_set:

@@ -120,7 +120,6 @@ def is_exempt_from_shedding(message: Any) -> bool:
 
 
 def would_grow_metadata_store(message: Any) -> bool:
-    """Return whether a message would permanently grow the metadata store."""
     return any(isinstance(item, commands.Create) for item in list_request_items(message))
 
 
@@ -548,7 +547,6 @@ class DirectoryLoop:
                 )
 
     def _is_blocked_by_store_failure(self, message: Any, now: int) -> bool:
-        """Return whether a failing metadata store prevents stepping this message."""
         if not self.has_term:
             return not isinstance(message, commands.Query)
         if not would_grow_metadata_store(message):

@@ -578,7 +578,6 @@ class NodeLoop:
         return merge_counters(counters, self._wire.counters)
 
     def _add_process_counters_to_status(self, ready: Ready) -> Ready:
-        """Add the process's counters to a `NodeStatus` response."""
         counters = tuple(sorted(self.collect_counters().items()))
         replies = [
             Reply(reply.target, evolve(reply.message, counters=counters))

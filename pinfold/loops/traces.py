@@ -47,7 +47,6 @@ class Tracer(Protocol):
 
 
 def attach_trace(message: Any, trace: str) -> Any:
-    """Return a query or command with the trace attached."""
     if isinstance(message, commands.Command):
         return evolve(message, trace=trace)
     return (

@@ -18,7 +18,6 @@ from pinfold.metrics.definitions import METRICS_BY_SECTION, NODE, Metric
 WIDTH: Final = 24
 HEIGHT: Final = 7
 PANELS_ACROSS: Final = 3
-"""Number of panels side by side."""
 
 Targets = dict[str, str]
 """The PromQL expressions of a panel, by legend."""

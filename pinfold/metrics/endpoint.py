@@ -178,7 +178,6 @@ class _RequestHandler(BaseHTTPRequestHandler):
 
 
 def _build_family(metric: Metric, samples: Mapping[str, ProcessCounters]) -> Family:
-    """Build the Prometheus family of one metric, with the series of all processes."""
     labels = ["process", *metric.labels]
     if metric.kind == "histogram":
         histogram = HistogramMetricFamily(metric.name, metric.help, labels=labels)

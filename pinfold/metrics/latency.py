@@ -87,7 +87,6 @@ def compute_prefix_hit_rate(samples: Mapping[str, ProcessCounters]) -> float | N
 
 
 def compute_stage_latencies(samples: Mapping[str, ProcessCounters]) -> list[StageLatency]:
-    """Return the latency of each stage that has samples, for each process."""
     stages = []
     directory_histograms = extract_histograms(samples.get(DIRECTORY, {}))
     for process, counters in samples.items():

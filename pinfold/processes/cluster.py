@@ -463,7 +463,6 @@ class LocalCluster:
         partial.rename(self.config_file)
 
     def _start_with_port_retry(self, member: ClusterProcess) -> None:
-        """Start a process and wait until it is ready, retrying if its port was taken."""
         for attempt in range(1, START_ATTEMPTS + 1):
             try:
                 if member.process is None or attempt > 1:

@@ -98,7 +98,6 @@ class ProcessHost:
         time.sleep(ms / 1_000)
 
     def is_stopping(self) -> bool:
-        """Return whether the process has been asked to stop."""
         return bool(self.stop_reason)
 
     def on_readable(self, ready: tuple[int, ...]) -> None:
@@ -184,7 +183,6 @@ NO_AUTH_WARNING: Final = (
 
 
 def is_reachable_from_other_hosts(bind_address: str) -> bool:
-    """Return whether other hosts can reach a server that binds this address."""
     host = bind_address.removeprefix("tcp://").rpartition(":")[0]
     return bind_address.startswith("tcp://") and not (
         host.startswith("127.") or host in ("localhost", "[::1]")

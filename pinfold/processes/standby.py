@@ -365,7 +365,6 @@ class ElectedDirectory:
         self._etcd_failure = ""
 
     def _replicate_from_etcd(self) -> None:
-        """Bring the standby's copy of the records up to date with etcd."""
         started_s, data = seconds_since_host_boot(), self.settings.directory.data
         try:
             self._store = self._store or etcd.open_etcd_store(
@@ -403,7 +402,6 @@ class ElectedDirectory:
             self._unmerged_roles, self._has_keys = None, True
 
     def _measure_etcd_usage(self) -> None:
-        """Record etcd's database size and quota for the metrics."""
         try:
             status = self._etcd.call_with_retry("Status")
         except StoreDenied:

@@ -67,7 +67,6 @@ class Options:
     handoff_wait: str = "2s"
 
     def connect(self, path: str) -> Chunks:
-        """Connect to the cluster for the model at `path`."""
         return Chunks(
             self.endpoint,
             tier=self.tier,
@@ -229,7 +228,6 @@ class Catalog:
     def register_request_lora_adapter(
         self, request: str, fingerprint: Callable[[], str | None]
     ) -> None:
-        """Register a request's LoRA adapter."""
         self.get_request_lookup_record(request).fingerprint = fingerprint
 
     def mark_chain_used(self, request: str, keys: Sequence[Any]) -> None:
@@ -273,7 +271,6 @@ class Catalog:
         return self._combine_shard_results(found)
 
     def _publish_chunk_stored_events(self, template: KeyTemplate, chunks: Iterable[bytes]) -> None:
-        """Publish stored chunks in KV events, if those are on."""
         if self._announced is not None and template.identity == self.identity.name:
             entries = {}
             for chunk in chunks:
@@ -307,7 +304,6 @@ class Catalog:
 
 
 def take_transfer_stats_as_vllm_metrics(chunks: Chunks) -> OffloadingConnectorStats:
-    """Return and reset a connection's counts and times, as vLLM's metrics."""
     stats = OffloadingConnectorStats()
     for outcome, count in chunks.take_counts().items():
         stats.increase_counter(METRIC, count, (outcome,))
