@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from benchmarks import peers, workloads
+from benchmarks.engine_cluster import ENGINE, EngineCluster
 from benchmarks.measure import RunSize, SectionResult, Table, log_progress
 from pinfold.core.client.calls import Do
 from pinfold.core.commands import Drain
@@ -16,7 +17,6 @@ from pinfold.workloads.cache_model import (
     simulate_ideal_lru,
     simulate_prefix_hit_lengths,
 )
-from pinfold.workloads.hit_rate import ENGINE, EngineCluster
 
 CAPACITIES = (1_000, 2_000, 5_000, 10_000, 20_000, 50_000)
 FAULT_REQUESTS = 600

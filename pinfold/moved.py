@@ -165,10 +165,12 @@ MOVED: Final = {
     },
     "pinfold.workloads": {
         "gauge": "resource_usage",
+        # The internal names of `hit_rate` and `usefulness` are now in benchmarks/engine_cluster.py.
+        "hit_rate": "cache_model",
         "keeper": "hold_checker",
         "service": "availability",
         "team": "workers",
-        "usefulness": "hit_rate",
+        "usefulness": "cache_model",
         "watch": "status_poller",
         "workload": "generator",
     },

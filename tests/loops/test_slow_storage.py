@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from benchmarks.engine_cluster import make_cache_keys
 from pinfold.backends.tiers.executor import InlineExecutor
 from pinfold.backends.tiers.memory_tier import PhantomTier
 from pinfold.client import chains
@@ -22,7 +23,6 @@ from pinfold.loops.health import DISK, find_storage_medium
 from pinfold.transport.inproc import Faults
 from pinfold.verify.simulator import world as simulator
 from pinfold.verify.simulator.config import DIRECTORY, STORE, ClusterShape
-from pinfold.workloads.hit_rate import make_cache_keys
 
 TWO_LEASES_MS = 2 * DirectoryConfig().node_lease_ms
 

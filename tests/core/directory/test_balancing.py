@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 
+from benchmarks.engine_cluster import ENGINE, EngineCluster, make_cache_keys
 from pinfold.client import calls
 from pinfold.core import commands as commands
 from pinfold.core.client.calls import Ask, Do, Done, GetGroup
@@ -17,7 +18,6 @@ from pinfold.core.directory.policy import read_rates
 from pinfold.core.directory.policy.balancing import automatic_replicas_of
 from pinfold.core.ids import group_id
 from pinfold.core.requests import HaveRead
-from pinfold.workloads.hit_rate import ENGINE, EngineCluster, make_cache_keys
 
 NODES = ("n1", "n2", "n3", "n4")
 HOT = range(6)

@@ -1,12 +1,12 @@
 """Which lookups prefetch, and how many loads from a shared store run at once."""
 
+from benchmarks.engine_cluster import ENGINE, EngineCluster, make_cache_keys
 from pinfold.core import commands as commands
 from pinfold.core import orders, reports
 from pinfold.core.client.calls import Ask, Do
 from pinfold.core.directory.policy.prefetch import IN_FLIGHT_MAX
 from pinfold.core.directory.state import StoreSpec
 from pinfold.core.ids import Tier, group_id
-from pinfold.workloads.hit_rate import ENGINE, EngineCluster, make_cache_keys
 from tests.support.directory_harness import CLIENT, N1, DirectoryHarness, group_id_of
 
 

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from benchmarks.engine_cluster import EngineCluster
 from benchmarks.workloads import make_chains_with_changing_working_set, make_zipf_chains
 from pinfold.core import commands as commands
 from pinfold.core.directory.policy import reuse_model
@@ -14,7 +15,6 @@ from pinfold.workloads.cache_model import (
     simulate_ideal_lru,
     simulate_prefix_hit_lengths,
 )
-from pinfold.workloads.hit_rate import EngineCluster
 from tests.support.directory_harness import N1, DirectoryHarness, group_id_of, make_spec
 
 
