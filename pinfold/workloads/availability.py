@@ -10,24 +10,23 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import Future
-from itertools import count, cycle
+from itertools import cycle
 from statistics import median
 from typing import Any, Final, NamedTuple
 
 from attrs import define, evolve, field
 
 from pinfold.core.answers import Described
-from pinfold.core.client.calls import Ask, Do, GetGroup, Op, PutDone, PutGroup
-from pinfold.core.commands import Describe, Move, Unpin
+from pinfold.core.client.calls import Do, GetGroup, Op, PutDone, PutGroup
+from pinfold.core.commands import Move, Unpin
 from pinfold.core.errors import WorldError
-from pinfold.core.ids import GroupId, NodeName, Peer, Role
+from pinfold.core.ids import GroupId, NodeName, Role
 from pinfold.metrics import DIRECTORY
 from pinfold.workloads import generator
 from pinfold.workloads.calls import Caller, CallResult
-from pinfold.workloads.client import CALL_MS, ReplayingClient, WorkerOptions, split_batches
+from pinfold.workloads.client import ReplayingClient, WorkerOptions, split_batches
 from pinfold.workloads.demo import NODES, STORE
 from pinfold.workloads.faults import RECOVER_S
-from pinfold.workloads.trace import TraceRequest
 
 CALLS_PER_S: Final = 30
 TIMEOUT_MS: Final = 2_000
@@ -113,7 +112,6 @@ class OpenLoopLoad(ReplayingClient):
         super().__init__(options, (), caller)
         self.held: dict[str, list[PutDone]] = {node: [] for node in NODES}
         self.held_ever = 0
-        self._numbers = count(step=options.group_blocks)
         self._rng = generator.RandomStream(options.seed)
         self._recent: deque[GroupId] = deque(maxlen=1_000)
         self._steps = cycle(
@@ -129,7 +127,7 @@ class OpenLoopLoad(ReplayingClient):
 
     def fill_cache(self, groups: int) -> None:
         for batch in split_batches(range(groups)):
-            self._call_all_and_record("put", [self._make_put() for _ in batch], CALL_MS)
+            self._call_all_and_record("put", [self._make_put() for _ in batch])
 
     def run(self, seconds: float, *, unscored_s: float = 0) -> list[ScoredCall]:
         """Apply the load for a warm-up of `unscored_s`, then for `seconds`.
@@ -166,9 +164,9 @@ class OpenLoopLoad(ReplayingClient):
 
     def _make_op(self, step: str, node: str) -> Op:
         if step == "get":
-            return GetGroup(self.held[node][self._rng.random_below(len(self.held[node]))].group)
+            return GetGroup(self._rng.choose(self.held[node]).group)
         if step == "sample":  # a recent group, which may have been moved, spilled or evicted
-            return GetGroup(self._recent[self._rng.random_below(len(self._recent))])
+            return GetGroup(self._rng.choose(self._recent))
         return self._make_put(node if step == "move" else "")
 
     def _record_result(self, op: Op, outcome: CallResult) -> None:
@@ -183,11 +181,7 @@ class OpenLoopLoad(ReplayingClient):
             )
 
     def _make_put(self, node: str = "", *, pin: bool = False) -> PutGroup:
-        first, blocks = next(self._numbers), self.options.group_blocks
-        groups = generator.make_groups(
-            TraceRequest(0, 0, 0, tuple(range(first, first + blocks))), blocks, self.template
-        )
-        [put] = generator.make_puts(groups, request="", keep_pin=pin)
+        put = self._make_put_of_new_group("", keep_pin=pin)
         self._recent.append(put.spec.group)
         return evolve(put, node=NodeName(node))
 
@@ -201,12 +195,14 @@ class OpenLoopLoad(ReplayingClient):
                 if time.monotonic() > deadline:
                     raise WorldError(f"{node} accepts no groups although no fault is active")
                 outcomes = self._call_all_and_record(
-                    "put", [self._make_put(node, pin=True) for _ in range(RENEWED_GROUPS)], CALL_MS
+                    "put", [self._make_put(node, pin=True) for _ in range(RENEWED_GROUPS)]
                 )
                 done = [outcome.value for outcome in outcomes if isinstance(outcome.value, PutDone)]
                 placed = [
                     put
-                    for put, record in zip(done, self._describe_groups(done), strict=True)
+                    for put, record in zip(
+                        done, self._describe_groups(put.group for put in done), strict=True
+                    )
                     if _is_still_pinned_on_node(put, node, record)
                 ]
                 self._unpin_groups([put for put in done if put not in placed])
@@ -227,11 +223,10 @@ class OpenLoopLoad(ReplayingClient):
                     f"LIVE-1: {len(unverified)} pinned groups of {node} stay unreadable after the "
                     "fault"
                 )
-            reads = self._call_all_and_record(
-                "get", [GetGroup(put.group) for put in unverified], CALL_MS
-            )
+            reads = self._call_all_and_record("get", [GetGroup(put.group) for put in unverified])
+            records = self._describe_groups(put.group for put in unverified)
             batch, unverified = unverified, []
-            for put, read, record in zip(batch, reads, self._describe_groups(batch), strict=True):
+            for put, read, record in zip(batch, reads, records, strict=True):
                 if record.reason in ("", "UnknownGroup") and not _is_still_pinned_on_node(
                     put, node, record
                 ):
@@ -245,14 +240,9 @@ class OpenLoopLoad(ReplayingClient):
         self.held[node] = [put for put in self.held[node] if put not in lost]
         return lost
 
-    def _describe_groups(self, puts: Sequence[PutDone]) -> list[CallResult]:
-        return self._call_all_and_record(
-            "describe", [Ask(Describe(Peer(""), "", put.group)) for put in puts], CALL_MS
-        )
-
     def _unpin_groups(self, puts: Sequence[PutDone]) -> None:
         self._call_all_and_record(
-            "unpin", [Do(Unpin(put.hold)) for put in puts if put.hold is not None], CALL_MS
+            "unpin", [Do(Unpin(put.hold)) for put in puts if put.hold is not None]
         )
 
 

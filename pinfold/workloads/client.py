@@ -17,16 +17,16 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import count, islice
 from typing import Any, Final, TypeVar
 
 from attrs import define, evolve
 
 from pinfold.client import chains
 from pinfold.core.answers import Route
-from pinfold.core.client.calls import Do, GotGroup, PutDone
-from pinfold.core.commands import ReleaseRequest
-from pinfold.core.ids import GroupId
+from pinfold.core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup
+from pinfold.core.commands import Describe, ReleaseRequest
+from pinfold.core.ids import GroupId, Peer
 from pinfold.workloads import generator
 from pinfold.workloads.calls import Caller, CallResult
 from pinfold.workloads.report import Tally
@@ -116,6 +116,7 @@ class ReplayingClient:
         self.problems: list[str] = []
         self._last_counters = {"retries": 0, "stale_routes": 0}
         self._degraded = False
+        self._unused_hash_ids = count()
 
     def serve_request(self, index: int) -> Iterator[list[str]]:
         """Serve request `index`. Before releasing its pins, yield the pinned groups' IDs in hex.
@@ -137,7 +138,7 @@ class ReplayingClient:
         self._read_prefix(prefix)
         written = self._put_groups(chain[len(prefix) :], name)
         yield [group.hex() for group in (*(route.group for route in prefix), *written)]
-        self._call_and_record("unpin", Do(ReleaseRequest(name)), CALL_MS)
+        self._call_and_record("unpin", Do(ReleaseRequest(name)))
         tally.degraded += self._degraded
         for counter, before in self._last_counters.items():
             current = self.caller.read_counter(counter)
@@ -146,7 +147,7 @@ class ReplayingClient:
 
     def _pin_prefix(self, chain: Sequence[generator.PromptGroup], request_id: str) -> list[Route]:
         prefix = generator.find_prefix(
-            chain, request_id, lambda op: self._call_and_record("pin", op, CALL_MS).value
+            chain, request_id, lambda op: self._call_and_record("pin", op).value
         )
         for route in prefix:
             self.tally.record_hit(route)
@@ -161,7 +162,7 @@ class ReplayingClient:
             prefix, self._call_all_and_record("get", loads, READ_MS), strict=True
         ):
             if not route.address:  # a route without a node address refers to the shared store
-                self.tally.record_latency("bring", outcome.ns)
+                self.tally.latency["bring"].record(outcome.ns)
             self._degraded |= not self._verify_read(route.group, route.blocks, outcome)
 
     def _verify_read(self, group: GroupId, blocks: int, outcome: CallResult) -> bool:
@@ -198,7 +199,7 @@ class ReplayingClient:
         written: list[GroupId] = []
         for batch in split_batches(missing):
             outcomes = self._call_all_and_record(
-                "put", generator.make_puts(batch, request=request_id, keep_pin=True), CALL_MS
+                "put", generator.make_puts(batch, request=request_id, keep_pin=True)
             )
             written += [
                 outcome.value.group for outcome in outcomes if isinstance(outcome.value, PutDone)
@@ -206,6 +207,16 @@ class ReplayingClient:
             if any(outcome.refusal is not None for outcome in outcomes):
                 break
         return written
+
+    def _make_put_of_new_group(self, request_id: str, *, keep_pin: bool) -> PutGroup:
+        blocks = self.options.group_blocks
+        request = TraceRequest(0, 0, 0, tuple(islice(self._unused_hash_ids, blocks)))
+        groups = generator.make_groups(request, blocks, self.template)
+        return generator.make_puts(groups, request=request_id, keep_pin=keep_pin)[0]
+
+    def _describe_groups(self, groups: Iterable[GroupId]) -> list[CallResult]:
+        queries = [Ask(Describe(Peer(""), "", group)) for group in groups]
+        return self._call_all_and_record("describe", queries)
 
     def take_statistics(self) -> dict[str, Any]:
         """Flush the call history, then return the statistics and problems for the parent process
@@ -216,11 +227,11 @@ class ReplayingClient:
         self.tally, self.problems = Tally(), []
         return report
 
-    def _call_and_record(self, operation: str, op: Any, timeout_ms: int) -> CallResult:
+    def _call_and_record(self, operation: str, op: Any, timeout_ms: int = CALL_MS) -> CallResult:
         return self._call_all_and_record(operation, [op], timeout_ms)[0]
 
     def _call_all_and_record(
-        self, operation: str, ops: Sequence[Any], timeout_ms: int
+        self, operation: str, ops: Sequence[Any], timeout_ms: int = CALL_MS
     ) -> list[CallResult]:
         outcomes = self.caller.call_concurrently(ops, timeout_ms)
         for outcome in outcomes:

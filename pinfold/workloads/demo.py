@@ -17,8 +17,6 @@ from __future__ import annotations
 import json
 import queue
 import shutil
-import subprocess
-import sys
 import tempfile
 import time
 from collections import deque
@@ -41,7 +39,13 @@ from pinfold.workloads.faults import FaultInjector, FaultSchedule, PinHolder, Pr
 from pinfold.workloads.report import Report, Sample, Tally
 from pinfold.workloads.resource_usage import read_process_resource_usage
 from pinfold.workloads.status_poller import StatusPoller
-from pinfold.workloads.workers import Worker, WorkerPool, count_distinct_blocks, load_requests
+from pinfold.workloads.workers import (
+    Worker,
+    WorkerPool,
+    count_distinct_blocks,
+    load_requests,
+    run_module,
+)
 
 NODES: Final = ("n1", "n2", "n3")
 STORE: Final = "shared"
@@ -142,7 +146,6 @@ class WorkloadRun:
         self._log = log
         self._progress = Progress()
         self._todo: deque[int] = deque(range(len(self.requests)))
-        self._done = 0
         self._clients_started = 0
         self._kill_requests: queue.Queue[None] = queue.Queue()
         self._killed_holders: queue.Queue[PinHolder] = queue.Queue()
@@ -173,11 +176,8 @@ class WorkloadRun:
 
     def _prepare_cluster(self) -> ClusterOptions:
         """Return the options for the cluster, and record its settings in the report."""
-        options, blocks, capacity = (
-            self.options,
-            count_distinct_blocks(self.requests),
-            self.options.capacity,
-        )
+        options, capacity = self.options, self.options.capacity
+        blocks = count_distinct_blocks(self.requests)
         if capacity is None:
             capacity = 2 * sum(len(request.hash_ids) for request in self.requests)
         elif capacity == 0:
@@ -258,7 +258,7 @@ class WorkloadRun:
 
     def _fraction_done(self) -> float:
         """Return the completed fraction of the run, which reaches 1 at its end."""
-        return self._done / len(self.requests)
+        return self._progress.done / len(self.requests)
 
     def _make_worker_options(self, cluster: LocalCluster, name: str, index: int) -> WorkerOptions:
         options = self.options
@@ -339,9 +339,8 @@ class WorkloadRun:
             if "holding" in message:
                 self._on_client_paused_with_pins(pool, worker, message["groups"], cluster)
             elif "done" in message:
-                self._done += 1
                 self._last_progress_at = time.monotonic()
-                self._progress.set_completed_requests(self._done)
+                self._progress.set_completed_requests(self._progress.done + 1)
                 for helper in (each for each in pool.workers if each.task):
                     helper.queue_task_for_helper_process()
                 self._sample_progress(cluster, pool, poller)
@@ -359,7 +358,7 @@ class WorkloadRun:
         pids |= {worker.name.partition(".")[0]: worker.process.pid for worker in pool.workers}
         samples.append(
             Sample(
-                self._done,
+                self._progress.done,
                 tally.blocks,
                 tally.hit_blocks,
                 poller.tier_usage(),
@@ -367,7 +366,9 @@ class WorkloadRun:
             )
         )
         if len(samples) % (SAMPLES // 10) == 0:
-            self._log(f"{fraction:.0%}: {self._done} requests, hit rate {tally.hit_rate:.3f}")
+            self._log(
+                f"{fraction:.0%}: {self._progress.done} requests, hit rate {tally.hit_rate:.3f}"
+            )
 
     def _on_worker_message(self, worker: Worker, message: dict[str, Any] | None) -> None:
         """Merge a child process's statistics into the report. A `message` of None means that the
@@ -393,8 +394,8 @@ class WorkloadRun:
             )
         if time.monotonic() - self._last_progress_at > STALL_TIMEOUT_S:
             raise WorldError(
-                f"no progress for {STALL_TIMEOUT_S:.0f} s; {self._done} of {len(self.requests)} "
-                "requests completed"
+                f"no progress for {STALL_TIMEOUT_S:.0f} s; {self._progress.done} of "
+                f"{len(self.requests)} requests completed"
             )
 
     def _kill_client_with_pins(self) -> PinHolder | None:
@@ -463,15 +464,7 @@ class WorkloadRun:
             "data": str(cluster.store_folder),
             "nodes": {name: member.endpoint for name, member in cluster.nodes.items()},
         }
-        audit = subprocess.run(
-            [sys.executable, "-P", "-m", "pinfold.workloads.audit"],
-            input=json.dumps(request),
-            capture_output=True,
-            text=True,
-            timeout=120,
-            check=False,
-            env=Worker.environment(),
-        )
+        audit = run_module("pinfold.workloads.audit", input=json.dumps(request), timeout=120)
         report = self.report
         if audit.returncode != 0:
             self._record_violation(

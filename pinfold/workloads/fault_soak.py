@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import json
 import random
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
@@ -30,6 +28,7 @@ from pinfold.workloads.report import FaultRecord, Sample
 from pinfold.workloads.resource_usage import read_process_resource_usage
 from pinfold.workloads.soak import LOSS_NODE_KILLED, SoakRun, scan_disk_copies
 from pinfold.workloads.status_poller import StatusPoller
+from pinfold.workloads.workers import run_module
 
 SETTINGS: Final = {
     "node.dram": "4MiB",
@@ -270,21 +269,8 @@ class FaultSoak(SoakRun):
 
 def _list_unhealthy_components(cluster: ChaosCluster) -> list[str]:
     """Return the components that `pinfold status` reports as unhealthy from the client's side."""
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "pinfold",
-        "--config",
-        str(cluster.config_file),
-        "status",
-        "--json",
-        "--timeout",
-        "3s",
-    ]
-    process = subprocess.run(
-        command, capture_output=True, text=True, check=False, env=cluster.environment()
-    )
+    arguments = "--config", str(cluster.config_file), "status", "--json", "--timeout", "3s"
+    process = run_module("pinfold", *arguments, env=cluster.environment())
     if process.returncode == 0:
         return list(json.loads(process.stdout)["unhealthy"])
     return [DIRECTORY] if cluster.endpoint in process.stdout + process.stderr else []

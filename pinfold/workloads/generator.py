@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from hashlib import shake_128
 from itertools import count
-from typing import Any
+from typing import Any, TypeVar
 
 from attrs import asdict, define, evolve
 
@@ -20,6 +20,8 @@ from pinfold.core.client.calls import Op, PutGroup
 from pinfold.core.ids import GroupId, Key, Layout, group_id
 from pinfold.core.prng import GAMMA, splitmix64
 from pinfold.workloads.trace import BLOCK_TOKENS, TraceRequest
+
+T = TypeVar("T")
 
 
 class RandomStream:
@@ -35,6 +37,9 @@ class RandomStream:
         """
         self._state += GAMMA
         return splitmix64(self._state) * bound >> 64
+
+    def choose(self, items: Sequence[T]) -> T:
+        return items[self.random_below(len(items))]
 
     def random_between(self, low: int, high: int) -> int:
         """Return a random integer from `low` to `high`, inclusive."""

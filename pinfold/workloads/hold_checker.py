@@ -14,17 +14,16 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterable
-from itertools import islice
+from itertools import compress, islice
 from typing import Any, Final
 
 from pinfold.core.answers import Described, Referred
-from pinfold.core.client.calls import Ask, Do, GetGroup, PutDone
-from pinfold.core.commands import Describe, Ref, ReleaseRequest, Unref
-from pinfold.core.ids import GroupId, HoldId, NodeName, Peer, State
+from pinfold.core.client.calls import Do, GetGroup, PutDone
+from pinfold.core.commands import Ref, ReleaseRequest, Unref
+from pinfold.core.ids import GroupId, HoldId, NodeName, State
 from pinfold.workloads import generator
 from pinfold.workloads.calls import Caller, CallResult
-from pinfold.workloads.client import CALL_MS, READ_MS, ReplayingClient, WorkerOptions, split_batches
-from pinfold.workloads.trace import TraceRequest
+from pinfold.workloads.client import READ_MS, ReplayingClient, WorkerOptions, split_batches
 from pinfold.workloads.workers import read_parent_messages, send_to_parent
 
 PUTS_PER_REQUEST: Final = 16
@@ -64,17 +63,13 @@ class HoldChecker(ReplayingClient):
         self.read_order: dict[GroupId, None] = {}
         self.unreadable_since: dict[GroupId, float] = {}
         self.lost: list[str] = []
-        self._blocks = 0
 
     def put_and_hold_new_groups(self, count: int) -> int:
         """Put `count` new groups, reread some older ones, and return the acknowledged put count."""
         puts = [
-            generator.make_puts(
-                [self._make_new_group()], request=NEW_GROUPS_REQUEST, keep_pin=True
-            )[0]
-            for _ in range(count)
+            self._make_put_of_new_group(NEW_GROUPS_REQUEST, keep_pin=True) for _ in range(count)
         ]
-        outcomes = self._call_all_and_record("put", puts, CALL_MS)
+        outcomes = self._call_all_and_record("put", puts)
         acknowledged = [
             outcome.value.group for outcome in outcomes if isinstance(outcome.value, PutDone)
         ]
@@ -105,7 +100,7 @@ class HoldChecker(ReplayingClient):
             for batch in split_batches(requested, CALLS_IN_FLIGHT_MAX)
             for group in self._find_unreadable_groups(batch)
         ]
-        lost = self._find_lost_groups(unreadable)
+        lost = list(compress(unreadable, map(_is_group_gone, self._describe_groups(unreadable))))
         self.lost += [group.hex() for group in lost]
         self._release_groups(lost)
         for group in [group for group in requested if group in self.refs]:
@@ -125,25 +120,16 @@ class HoldChecker(ReplayingClient):
             if group in self.refs and group not in self.unreadable_since
         ]
 
-    def _make_new_group(self) -> generator.PromptGroup:
-        first, self._blocks = self._blocks, self._blocks + self.options.group_blocks
-        [group] = generator.make_groups(
-            TraceRequest(0, 0, 0, tuple(range(first, self._blocks))),
-            self.options.group_blocks,
-            self.template,
-        )
-        return group
-
     def _replace_pins_with_refs(self) -> None:
         """Take a ref on each new group, then release the pins from its put, so that the group can
         be moved.
         """
         new = [group for group, hold in self.refs.items() if hold is None]
-        for outcome in self._call_all_and_record("ref", [Do(Ref(group)) for group in new], CALL_MS):
+        for outcome in self._call_all_and_record("ref", [Do(Ref(group)) for group in new]):
             if isinstance(outcome.value, Referred):
                 self.refs[outcome.value.group] = outcome.value.hold
         if new and None not in self.refs.values():
-            self._call_and_record("unpin", Do(ReleaseRequest(NEW_GROUPS_REQUEST)), CALL_MS)
+            self._call_and_record("unpin", Do(ReleaseRequest(NEW_GROUPS_REQUEST)))
 
     def _find_unreadable_groups(self, groups: list[GroupId]) -> list[GroupId]:
         ops = [GetGroup(group, near=NodeName(self.options.near)) for group in groups]
@@ -155,24 +141,12 @@ class HoldChecker(ReplayingClient):
             if not self._verify_read(group, blocks, outcome)
         ]
 
-    def _find_lost_groups(self, groups: list[GroupId]) -> list[GroupId]:
-        outcomes = self._call_all_and_record(
-            "describe", [Ask(Describe(Peer(""), "", group)) for group in groups], CALL_MS
-        )
-        return [
-            group
-            for group, outcome in zip(groups, outcomes, strict=True)
-            if _is_group_gone(outcome)
-        ]
-
     def _release_groups(self, groups: list[GroupId]) -> None:
         holds = [self.refs.pop(group) for group in groups]
         for group in groups:
             del self.read_order[group]
             self.unreadable_since.pop(group, None)
-        self._call_all_and_record(
-            "unref", [Do(Unref(hold)) for hold in holds if hold is not None], CALL_MS
-        )
+        self._call_all_and_record("unref", [Do(Unref(hold)) for hold in holds if hold is not None])
 
     def take_statistics(self) -> dict[str, Any]:
         report = {"lost": self.lost} | super().take_statistics()

@@ -59,7 +59,7 @@ class Mover(ReplayingClient):
         if line is None:
             return
         targets = [location for location in self.locations if location != line.node]
-        target = targets[self.rng.random_below(len(targets))]
+        target = self.rng.choose(targets)
         kind = self.rng.random_below(10)
         if kind == 0 and target in self.nodes:
             self._call("replicate", Do(Replicate(line.group, target)))
@@ -82,7 +82,7 @@ class Mover(ReplayingClient):
             for line in outcome.value.groups
             if line.state in (State.LOCAL, State.REMOTE) and not line.pins
         ]
-        return movable[self.rng.random_below(len(movable))] if movable else None
+        return self.rng.choose(movable) if movable else None
 
     def _call(self, operation: str, op: Ask | Do) -> CallResult:
         return self._call_and_record(operation, op, CALL_MS)

@@ -119,12 +119,11 @@ def _render_svg(height: float, label: str, parts: Sequence[str]) -> str:
     body = "\n".join(parts)
     return (
         f'<svg viewBox="0 0 {WIDTH} {height:.0f}" role="img" '
-        f'aria-label="{escape(label, quote=True)}">\n{body}\n</svg>'
+        f'aria-label="{escape(label)}">\n{body}\n</svg>'
     )
 
 
 def render_figure(title: str, svg: str, caption: str = "", legend: Sequence[str] = ()) -> str:
-    """Render a chart with its title, legend and caption."""
     keys = "".join(
         f'<span class="key"><svg viewBox="0 0 30 10"><line x1="1" y1="5" x2="29" y2="5"'
         f' class="line s{index % SERIES_STYLES}"/></svg>{escape(name)}</span>'
@@ -175,36 +174,22 @@ def render_line_chart(
     y_axis = make_linear_axis(y_max, bottom, top)
     parts = []
     for tick in y_axis.ticks:
-        parts.append(
-            _render_line(LEFT, y_axis.position_of(tick), right, y_axis.position_of(tick), "grid")
-        )
+        y = y_axis.position_of(tick)
+        parts.append(_render_line(LEFT, y, right, y, "grid"))
         name = f"{tick * 100:.0f} %" if percent else format_number(tick)
-        parts.append(_render_text(LEFT - 8, y_axis.position_of(tick) + 4, name, "end"))
+        parts.append(_render_text(LEFT - 8, y + 4, name, "end"))
     for tick in x_axis.ticks:
-        if tick <= x_axis.high and x_axis.position_of(tick) <= right:
-            parts.append(
-                _render_line(
-                    x_axis.position_of(tick), bottom, x_axis.position_of(tick), bottom + 4, "axis"
-                )
-            )
-            parts.append(
-                _render_text(x_axis.position_of(tick), bottom + 18, format_number(tick), "middle")
-            )
+        x = x_axis.position_of(tick)
+        if tick <= x_axis.high and x <= right:
+            parts.append(_render_line(x, bottom, x, bottom + 4, "axis"))
+            parts.append(_render_text(x, bottom + 18, format_number(tick), "middle"))
     parts.append(_render_line(LEFT, bottom, right, bottom, "axis"))
     parts.append(_render_text((LEFT + right) / 2, height - 8, x_name, "middle", "name"))
     for index, mark in enumerate(sorted(marks, key=lambda mark: mark.x)):
         x, y = x_axis.position_of(mark.x), TOP - 4 + 14 * (index % 3)
         parts.append(_render_line(x, y + 3, x, bottom, "mark"))
-        near_right_edge = x > WIDTH * 0.75
-        parts.append(
-            _render_text(
-                x - 4 if near_right_edge else x + 4,
-                y + 4,
-                mark.label,
-                "end" if near_right_edge else "start",
-                "fault",
-            )
-        )
+        label_x, anchor = (x - 4, "end") if x > WIDTH * 0.75 else (x + 4, "start")
+        parts.append(_render_text(label_x, y + 4, mark.label, anchor, "fault"))
     for index, each in enumerate(series):
         parts.append(_render_series(each, x_axis, y_axis, index, percent))
     return render_figure(
@@ -266,15 +251,12 @@ def render_percentile_chart(title: str, rows: Sequence[tuple[str, float, float, 
     bottom = TOP + 26 * len(rows) + 4
     parts = []
     for tick in axis.ticks:
-        parts.append(
-            _render_line(axis.position_of(tick), TOP - 6, axis.position_of(tick), bottom, "grid")
-        )
-        parts.append(
-            _render_text(axis.position_of(tick), bottom + 16, format_micros(tick), "middle")
-        )
+        x = axis.position_of(tick)
+        parts.append(_render_line(x, TOP - 6, x, bottom, "grid"))
+        parts.append(_render_text(x, bottom + 16, format_micros(tick), "middle"))
     for row, (name, p50, p99, p999) in enumerate(rows):
         y = TOP + 26 * row + 11
-        x50, x99, x999 = axis.position_of(p50), axis.position_of(p99), axis.position_of(p999)
+        x50, x99, x999 = map(axis.position_of, (p50, p99, p999))
         tip = escape(
             f"{name}: p50 {format_micros(p50)}, p99 {format_micros(p99)}, p999 "
             f"{format_micros(p999)}"

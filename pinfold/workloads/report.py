@@ -8,7 +8,8 @@ order for every run, and `Report.to_html` returns one self-contained page.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,7 +21,6 @@ from pinfold.workloads.resource_usage import (
     ResourceUsageGrowth,
     Usage,
     compute_usage_growth,
-    render_usage_charts,
 )
 
 _SUB_BITS: Final = 7
@@ -36,7 +36,7 @@ class LatencyHistogram:
     __slots__ = ("_buckets", "count", "max_ns", "min_ns", "sum_ns")
 
     def __init__(self) -> None:
-        self._buckets: dict[int, int] = {}
+        self._buckets: Counter[int] = Counter()
         self.count = 0
         self.sum_ns = 0
         self.min_ns = NS_MAX
@@ -46,8 +46,7 @@ class LatencyHistogram:
         """Add one latency in ns. A negative value, caused by a clock adjustment, counts as 0."""
         ns = min(max(ns, 0), NS_MAX)
         shift = max(0, ns.bit_length() - _SUB_BITS - 1)
-        bucket = (shift << _SUB_BITS) + (ns >> shift)
-        self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
+        self._buckets[(shift << _SUB_BITS) + (ns >> shift)] += 1
         self.count += 1
         self.sum_ns += ns
         self.min_ns = min(self.min_ns, ns)
@@ -74,8 +73,7 @@ class LatencyHistogram:
         }
 
     def merge(self, other: LatencyHistogram) -> None:
-        for bucket, count in other._buckets.items():
-            self._buckets[bucket] = self._buckets.get(bucket, 0) + count
+        self._buckets.update(other._buckets)
         self.count += other.count
         self.sum_ns += other.sum_ns
         self.min_ns = min(self.min_ns, other.min_ns)
@@ -88,7 +86,7 @@ class LatencyHistogram:
     def from_json_value(cls, json_value: list[Any]) -> LatencyHistogram:
         histogram = cls()
         histogram.count, histogram.sum_ns, histogram.min_ns, histogram.max_ns, buckets = json_value
-        histogram._buckets = dict(map(tuple, buckets))
+        histogram._buckets = Counter(dict(buckets))
         return histogram
 
 
@@ -96,12 +94,6 @@ def _bucket_midpoint(bucket: int) -> int:
     """Return the midpoint of a histogram bucket, in ns."""
     shift = max(0, (bucket >> _SUB_BITS) - 1)
     return ((bucket - (shift << _SUB_BITS)) << shift) + ((1 << shift) >> 1)
-
-
-def add_counts(into: dict[str, int], other: Mapping[str, int]) -> None:
-    """Add each count in `other` to the count of the same name in `into`."""
-    for name, count in other.items():
-        into[name] = into.get(name, 0) + count
 
 
 @define
@@ -122,33 +114,23 @@ class Tally:
     retries: int = 0
     stale_routes: int = 0
     degraded: int = 0
-    hit_blocks_by_tier: dict[str, int] = field(factory=dict)
-    refusals: dict[str, int] = field(factory=dict)
-    latency: dict[str, LatencyHistogram] = field(factory=dict)
+    hit_blocks_by_tier: Counter[str] = field(factory=Counter)
+    refusals: Counter[str] = field(factory=Counter)
+    latency: dict[str, LatencyHistogram] = field(factory=lambda: defaultdict(LatencyHistogram))
 
     def record(self, operation: str, ns: int) -> None:
         """Count one call of `operation` that took `ns`."""
-        self.record_latency(operation, ns)
+        self.latency[operation].record(ns)
         if operation == "pin":  # a pin also locates the prefix, so report it under both names
-            self.record_latency("locate", ns)
+            self.latency["locate"].record(ns)
         self.operations += 1
-
-    def record_latency(self, operation: str, ns: int) -> None:
-        """Add a latency sample without incrementing `operations`.
-
-        Use it to list the latency of an already counted call under a second operation name.
-        """
-        histogram = self.latency.get(operation)
-        if histogram is None:
-            histogram = self.latency[operation] = LatencyHistogram()
-        histogram.record(ns)
 
     def record_hit(self, route: Route) -> None:
         self.hit_blocks += route.blocks
-        add_counts(self.hit_blocks_by_tier, {route.tier.name.lower(): route.blocks})
+        self.hit_blocks_by_tier[route.tier.name.lower()] += route.blocks
 
     def record_refusal(self, reason: str) -> None:
-        self.refusals[reason] = self.refusals.get(reason, 0) + 1
+        self.refusals[reason] += 1
 
     @property
     def hit_rate(self) -> float:
@@ -158,13 +140,12 @@ class Tally:
     def merge(self, other: Tally) -> None:
         for name in _COUNTS:
             setattr(self, name, getattr(self, name) + getattr(other, name))
-        add_counts(self.hit_blocks_by_tier, other.hit_blocks_by_tier)
-        add_counts(self.refusals, other.refusals)
+        self.hit_blocks_by_tier.update(other.hit_blocks_by_tier)
+        self.refusals.update(other.refusals)
         for operation, latency in other.latency.items():
-            self.latency.setdefault(operation, LatencyHistogram()).merge(latency)
+            self.latency[operation].merge(latency)
 
     def to_json_value(self) -> dict[str, Any]:
-        """Return the tally as JSON-compatible data."""
         return {
             **{name: getattr(self, name) for name in _COUNTS},
             "hit_blocks_by_tier": dict(self.hit_blocks_by_tier),
@@ -187,9 +168,9 @@ class Tally:
         counts = {name: int(json_value[name]) for name in _COUNTS}
         return cls(
             **counts,
-            hit_blocks_by_tier=dict(json_value["hit_blocks_by_tier"]),
-            refusals=dict(json_value["refusals"]),
-            latency=latency,
+            hit_blocks_by_tier=Counter(json_value["hit_blocks_by_tier"]),
+            refusals=Counter(json_value["refusals"]),
+            latency=defaultdict(LatencyHistogram, latency),
         )
 
 
@@ -333,13 +314,7 @@ class Report:
             plot.render_verdict(self.ok, self._format_summary(), self.problems),
             plot.render_headline_stats(self._headline_stats()),
             "<h2>Over the run</h2>",
-            plot.render_chart_grid(
-                [
-                    self._render_hit_rate_chart(),
-                    self._render_tier_usage_chart(),
-                    *self._render_resource_usage_charts(),
-                ]
-            ),
+            plot.render_chart_grid(self._render_progress_charts()),
             "<h2>By operation, refusal and fault</h2>",
             plot.render_chart_grid(
                 [
@@ -400,21 +375,50 @@ class Report:
             ("time", f"{self.seconds:.1f} s"),
         ]
 
-    def _make_fault_chart_markers(self) -> list[plot.EventLine]:
-        return [plot.EventLine(fault.requests, fault.name) for fault in self.faults]
-
-    def _render_hit_rate_chart(self) -> str:
-        lines = []
-        if self.samples:
-            cumulative = [
-                (sample.requests, _compute_hit_rate(sample.hit_blocks, sample.blocks))
-                for sample in self.samples
-            ]
-            lines = [
+    def _render_progress_charts(self) -> list[str]:
+        marks = [plot.EventLine(fault.requests, fault.name) for fault in self.faults]
+        cumulative = [
+            (sample.requests, _compute_hit_rate(sample.hit_blocks, sample.blocks))
+            for sample in self.samples
+        ]
+        fractions = {
+            "Hit rate over progress": [
                 plot.Series("cumulative", cumulative),
                 plot.Series("recent", self._recent_hit_rates()),
-            ]
-        return self._render_progress_chart("Hit rate", lines)
+            ],
+            "Tier usage over progress": self._collect_series(lambda sample: sample.fill),
+        }
+        amounts = {
+            "Memory by process, MB": self._collect_series(
+                lambda sample: {
+                    name: each.memory_bytes / 1e6 for name, each in sample.usage.items()
+                }
+            ),
+            "Open files by process": self._collect_series(
+                lambda sample: {name: each.files for name, each in sample.usage.items()}
+            ),
+        }
+        charts = [
+            plot.render_line_chart(title, lines, "requests done", 1.0, percent=True, marks=marks)
+            for title, lines in fractions.items()
+        ]
+        for title, lines in amounts.items():
+            if lines:
+                top = max(y for line in lines for _, y in line.points)
+                charts.append(
+                    plot.render_line_chart(title, lines, "requests done", top, marks=marks)
+                )
+        return charts
+
+    def _collect_series(
+        self, measure: Callable[[Sample], Mapping[str, float]]
+    ) -> list[plot.Series]:
+        """Return one series for each name that `measure` reports, sorted by name."""
+        points: dict[str, list[plot.Point]] = defaultdict(list)
+        for sample in self.samples:
+            for name, value in measure(sample).items():
+                points[name].append((sample.requests, value))
+        return [plot.Series(name, points[name]) for name in sorted(points)]
 
     def _recent_hit_rates(self) -> list[plot.Point]:
         """Return the hit rate in a sliding window of 5% of the run, which shows the effect of each
@@ -428,33 +432,6 @@ class Report:
             )
             for early, late in zip(self.samples, self.samples[span:], strict=False)
         ]
-
-    def _render_tier_usage_chart(self) -> str:
-        tiers = sorted({tier for sample in self.samples for tier in sample.fill})
-        lines = [
-            plot.Series(
-                tier,
-                [
-                    (sample.requests, sample.fill[tier])
-                    for sample in self.samples
-                    if tier in sample.fill
-                ],
-            )
-            for tier in tiers
-        ]
-        return self._render_progress_chart("Tier usage", lines)
-
-    def _render_progress_chart(self, subject: str, lines: list[plot.Series]) -> str:
-        marks = self._make_fault_chart_markers()
-        return plot.render_line_chart(
-            f"{subject} over progress", lines, "requests done", 1.0, percent=True, marks=marks
-        )
-
-    def _render_resource_usage_charts(self) -> list[str]:
-        return render_usage_charts(
-            [(sample.requests, sample.usage) for sample in self.samples if sample.usage],
-            self._make_fault_chart_markers(),
-        )
 
     def _render_fault_table(self) -> str:
         rows = [
@@ -483,8 +460,8 @@ def _render_latency_chart(latency_us: Mapping[str, Mapping[str, float]]) -> str:
 
 def _render_latency_table(latency_us: Mapping[str, Mapping[str, float]]) -> str:
     columns = ("p50", "p99", "p999", "mean", "max")
-    rows: Iterable[list[str]] = (
+    rows = [
         [name, f"{stats['count']:,.0f}", *(plot.format_micros(stats[column]) for column in columns)]
         for name, stats in latency_us.items()
-    )
-    return plot.render_table("Latency", ("operation", "calls", *columns), list(rows))
+    ]
+    return plot.render_table("Latency", ("operation", "calls", *columns), rows)

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from typing import Final
 
 from attrs import define
-
-from pinfold.workloads import plot
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 GROWTH_FACTOR_MAX: Final = 1.1
@@ -90,30 +88,3 @@ def _median_usage(name: str, samples: Sequence[Mapping[str, Usage]]) -> Usage:
         int(median(each.memory_bytes for each in usages)),
         int(median(each.files for each in usages)),
     )
-
-
-def render_usage_charts(
-    samples: Sequence[tuple[int, Mapping[str, Usage]]], marks: Sequence[plot.EventLine]
-) -> list[str]:
-    """Render charts of memory and open files by requests done, or none if there are no samples."""
-    names = sorted({name for _, by_name in samples for name in by_name})
-    metrics: dict[str, Callable[[Usage], float]] = {
-        "Memory by process, MB": lambda sample: sample.memory_bytes / 1e6,
-        "Open files by process": lambda sample: sample.files,
-    }
-    charts = []
-    for title, metric in metrics.items() if names else ():
-        lines = [
-            plot.Series(
-                name,
-                [
-                    (requests, metric(by_name[name]))
-                    for requests, by_name in samples
-                    if name in by_name
-                ],
-            )
-            for name in names
-        ]
-        top = max(y for line in lines for _, y in line.points)
-        charts.append(plot.render_line_chart(title, lines, "requests done", top, marks=marks))
-    return charts

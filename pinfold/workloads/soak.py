@@ -13,8 +13,6 @@ from __future__ import annotations
 
 import resource
 import signal
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -48,7 +46,7 @@ from pinfold.workloads.faults import (
 )
 from pinfold.workloads.generator import RandomStream
 from pinfold.workloads.status_poller import StatusPoller, find_node_status
-from pinfold.workloads.workers import Worker, WorkerPool
+from pinfold.workloads.workers import Worker, WorkerPool, run_module
 
 LOSS_NODE_KILLED: Final = "in the memory of a node that was killed"
 LOSS_NODE_STOPPED: Final = "in the memory of a node that had no room or time to write it down"
@@ -263,7 +261,7 @@ class SoakFaultInjector(FaultInjector):
     def _pause_client(self) -> float:
         """Pause a client past its lease, so that it must continue without its pins."""
         clients = self._clients()
-        client = clients[self._rng.random_below(len(clients))]
+        client = self._rng.choose(clients)
         self._log(f"pausing client {client.name} after {self.progress.done} requests")
         started = time.monotonic()
         self.pauses += 1
@@ -411,10 +409,7 @@ class SoakRun(WorkloadRun):
             for path in sorted(self.history_folder.iterdir())
             if path.stat().st_size > len(HISTORY_HEADER)
         ]
-        command = [sys.executable, "-P", "-m", "pinfold", "history", "check", *files]
-        checked = subprocess.run(
-            command, capture_output=True, text=True, check=False, env=Worker.environment()
-        )
+        checked = run_module("pinfold", "history", "check", *files)
         output = (checked.stdout or checked.stderr).strip()
         self._log(output)
         if checked.returncode != 0:

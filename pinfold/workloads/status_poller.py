@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -17,7 +18,6 @@ from pinfold.core.commands import Status
 from pinfold.core.errors import WorldError
 from pinfold.processes import probe
 from pinfold.settings.keys import load_client_key
-from pinfold.workloads.report import add_counts
 
 POLL_S: Final = 0.25
 TIMEOUT_MS: Final = 1_000
@@ -57,10 +57,10 @@ class StatusPoller:
 
     def total_counters(self) -> dict[str, int]:
         """Return the directory's counters, summed over all terms."""
-        total: dict[str, int] = {}
+        total: Counter[str] = Counter()
         with self._lock:
             for counters in self.terms.values():
-                add_counts(total, counters)
+                total.update(counters)
         return total
 
     def tier_usage(self) -> dict[str, float]:
@@ -68,16 +68,16 @@ class StatusPoller:
         latest = self.latest
         if latest is None:
             return {}
-        used: dict[str, int] = {}
-        capacity: dict[str, int] = {}
+        used: Counter[str] = Counter()
+        capacity: Counter[str] = Counter()
         for line in latest.nodes:
             if line.store:
-                add_counts(used, {"remote": line.used})
-                add_counts(capacity, {"remote": line.capacity})
+                used["remote"] += line.used
+                capacity["remote"] += line.capacity
             elif line.alive:
                 for tier in line.tiers:
-                    add_counts(used, {tier.tier.name.lower(): tier.used})
-                    add_counts(capacity, {tier.tier.name.lower(): tier.capacity})
+                    used[tier.tier.name.lower()] += tier.used
+                    capacity[tier.tier.name.lower()] += tier.capacity
         return {tier: round(used[tier] / slots, 4) for tier, slots in capacity.items() if slots}
 
     def wait_for(

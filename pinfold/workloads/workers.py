@@ -119,11 +119,10 @@ class WorkerPool:
         self.workers: list[Worker] = []
         self._selector = selectors.DefaultSelector()
 
-    def add(self, worker: Worker) -> Worker:
+    def add(self, worker: Worker) -> None:
         self.workers.append(worker)
         assert worker.process.stdout is not None
         self._selector.register(worker.process.stdout, selectors.EVENT_READ, worker)
-        return worker
 
     def poll(self, timeout_s: float) -> list[tuple[Worker, dict[str, Any] | None]]:
         """Return the new messages of all child processes.
@@ -178,17 +177,22 @@ class WorkerPool:
             worker.process.stdin.close()
 
 
+def run_module(*arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
+    """Run `python -m` to completion and capture its output. `options` go to `subprocess.run`."""
+    options.setdefault("env", Worker.environment())
+    command = [sys.executable, "-P", "-m", *arguments]
+    return subprocess.run(command, capture_output=True, text=True, check=False, **options)
+
+
 def read_parent_messages() -> Iterator[dict[str, Any]]:
     """Yield the parent's messages until it closes the pipe or exits."""
     for line in sys.stdin.buffer:
-        message: dict[str, Any] = json.loads(line)
-        yield message
+        yield json.loads(line)
 
 
 def send_to_parent(message: dict[str, Any]) -> None:
     """Send a message to the parent. If the parent has exited, the error ends this process."""
-    sys.stdout.write(json.dumps(message) + "\n")
-    sys.stdout.flush()
+    print(json.dumps(message), flush=True)
 
 
 def load_requests(trace: str, seed: int, requests: int | None) -> list[TraceRequest]:

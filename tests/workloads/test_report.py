@@ -3,6 +3,7 @@
 import json
 import re
 import xml.etree.ElementTree as ET
+from collections import Counter
 from html.parser import HTMLParser
 from pathlib import Path
 
@@ -67,8 +68,8 @@ def make_report() -> Report:
         bytes_verified=4096 * 640,
         retries=3,
         stale_routes=2,
-        hit_blocks_by_tier={"SSD": 140, "DRAM": 500},
-        refusals={"NoSpace": 7, "Early": 9},
+        hit_blocks_by_tier=Counter(SSD=140, DRAM=500),
+        refusals=Counter(NoSpace=7, Early=9),
     )
     for ns in range(1_000_000, 1_100_000, 1_000):
         tally.record("read", ns)
