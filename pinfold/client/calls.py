@@ -41,7 +41,6 @@ from pinfold.core.ids import (
     MovePolicy,
     NodeName,
     Peer,
-    SessionId,
     Tier,
     group_id,
 )
@@ -301,15 +300,6 @@ def make_pin_request(
     )
 
 
-def make_pin_prefix_request(
-    groups: Sequence[Group], request: str, near: str
-) -> Request[answers.PrefixPinned]:
-    return make_command_request(
-        commands.PinPrefix(tuple(map(to_group_id, groups)), request, NodeName(near)),
-        answers.PrefixPinned,
-    )
-
-
 def make_locate_many_request(
     groups: Sequence[Group], near: str
 ) -> Request[list[answers.Route | answers.Missing]]:
@@ -346,37 +336,6 @@ def make_long_poll_request(
     return make_query_request(
         commands.Await(CLIENT_PLACEHOLDER, "", want, to_group_id(group), copy, NodeName(node)),
         answers.Awaited,
-    )
-
-
-def make_list_request(
-    after: Group,
-    limit: int,
-    tenant: str,
-    model: str,
-    node: str,
-    request: str,
-    block: str,
-    revision: str = "",
-) -> Request[answers.Listed]:
-    query = commands.ListGroups(
-        CLIENT_PLACEHOLDER,
-        "",
-        to_group_id(after),
-        limit,
-        tenant,
-        model,
-        NodeName(node),
-        request,
-        block,
-        revision,
-    )
-    return make_query_request(query, answers.Listed)
-
-
-def make_explain_request(body: commands.Body) -> Request[answers.Explained]:
-    return make_query_request(
-        commands.Explain(CLIENT_PLACEHOLDER, "", SessionId(0), body), answers.Explained
     )
 
 

@@ -37,7 +37,17 @@ from pinfold.core import answers, commands
 from pinfold.core.client.calls import Ask, BeginGroup, Done, GetGroup, GotGroup, Op, PutDone
 from pinfold.core.client.state import ClientConfig, Degradation
 from pinfold.core.errors import WorldError
-from pinfold.core.ids import NO_COPY, CopyId, HoldId, Key, MovePolicy, NodeName, Peer, Tier
+from pinfold.core.ids import (
+    NO_COPY,
+    CopyId,
+    HoldId,
+    Key,
+    MovePolicy,
+    NodeName,
+    Peer,
+    SessionId,
+    Tier,
+)
 from pinfold.core.requests import NodeStatus
 from pinfold.loops.client import CallFailed, CallFuture, LoopWire
 from pinfold.settings import SCHEMA, ClientSettings
@@ -602,8 +612,7 @@ class Connection(ConnectionBase):
         Results are in input order. The batch is placed on one node if possible. `parents` gives
         each group's predecessor in its chain.
         """
-        prepare = partial(
-            chains.make_put_requests,
+        requests = chains.make_put_requests(
             groups,
             parents,
             node=node,
@@ -616,7 +625,7 @@ class Connection(ConnectionBase):
             copies=copies,
             device=self._loop.device,
         )
-        return self._run_requests(prepare(), timeout_ms)
+        return self._run_requests(requests, timeout_ms)
 
     def find_prefix(self, chain: Sequence[Group], *, request: str = "", timeout_ms: int = 0) -> int:
         """Return how many chunks from the start of a prompt's chain are cached.
@@ -845,7 +854,8 @@ class Connection(ConnectionBase):
         self, groups: Sequence[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
     ) -> answers.PrefixPinned:
         """Pin the longest readable prefix of `groups`, which may be empty."""
-        return self._run_request(calls.make_pin_prefix_request(groups, request, near), timeout_ms)
+        body = commands.PinPrefix(tuple(map(calls.to_group_id, groups)), request, NodeName(near))
+        return self._run_request(calls.make_command_request(body, answers.PrefixPinned), timeout_ms)
 
     def ref(self, group: Group, *, request: str = "", timeout_ms: int = 0) -> answers.Referred:
         """Take a ref, which prevents eviction but allows migration.
@@ -1093,10 +1103,11 @@ class Connection(ConnectionBase):
         While the result's `more` is true, pass its `last` as `after` for the next page. A filtered
         page may be empty even though more pages follow.
         """
-        return self._run_request(
-            calls.make_list_request(after, limit, tenant, model, node, request, block, revision),
-            timeout_ms,
+        filters = tenant, model, NodeName(node), request, block, revision
+        query = commands.ListGroups(
+            calls.CLIENT_PLACEHOLDER, "", calls.to_group_id(after), limit, *filters
         )
+        return self._run_request(calls.make_query_request(query, answers.Listed), timeout_ms)
 
     def status(self, *, timeout_ms: int = 0) -> answers.StatusReport:
         """Return the directory's view of nodes, sessions, capacity usage and counters."""
@@ -1120,4 +1131,5 @@ class Connection(ConnectionBase):
         A refusal names the state transition, its failed precondition, and any hold, guard or move
         that blocks it.
         """
-        return self._run_request(calls.make_explain_request(body), timeout_ms)
+        query = commands.Explain(calls.CLIENT_PLACEHOLDER, "", SessionId(0), body)
+        return self._run_request(calls.make_query_request(query, answers.Explained), timeout_ms)
