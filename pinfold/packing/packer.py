@@ -128,6 +128,9 @@ class _FunctionBuilder:
         self._globals[name] = constant
         return name
 
+    def format_call(self, function: Callable[..., Any], *arguments: str) -> str:
+        return f"{self.bind_global_constant(function)}({', '.join(arguments)})"
+
     def assign_local(self, value: str) -> str:
         """Assign an expression to a local so that it can be reused, and return the local's name."""
         if value.isidentifier():
@@ -139,10 +142,8 @@ class _FunctionBuilder:
         """Emit a check that an expression has the type `kind`, and return a name for its value."""
         value = self.assign_local(value)
         type_name = self.bind_global_constant(kind)
-        self.lines.append(
-            f"if type({value}) is not {type_name}: "
-            f"{self.bind_global_constant(_check_type)}({value}, {type_name})"
-        )
+        check = self.format_call(_check_type, value, type_name)
+        self.lines.append(f"if type({value}) is not {type_name}: {check}")
         return value
 
     def emit_unpacking(self, value: str, count: int) -> list[str]:
@@ -171,7 +172,7 @@ def _emit_value_unchanged(builder: _FunctionBuilder, value: str) -> str:
 
 
 def _make_call_emitter(convert: Convert) -> Emitter:
-    return lambda builder, value: f"{builder.bind_global_constant(convert)}({value})"
+    return lambda builder, value: builder.format_call(convert, value)
 
 
 def _compile_emitter(emit: Emitter) -> Convert:
@@ -227,7 +228,7 @@ def _get_schema(hint: Any, dialect: Dialect) -> _Schema:
         return _Schema(
             schema.raw_type,
             lambda builder, value: schema.pack(
-                builder, _make_call_emitter(_downgrade_to_protocol_8)(builder, value)
+                builder, builder.format_call(_downgrade_to_protocol_8, value)
             ),
             schema.build,
         )
@@ -252,9 +253,12 @@ def _build_schema(hint: Any, dialect: Dialect) -> _Schema:
         parts = _build_tuple_schema(
             [_get_schema(part, dialect) for part in get_type_hints(hint).values()], hint
         )
-        return _Schema(
-            parts.raw_type, parts.pack, _make_named_tuple_code_generator(hint, parts.build)
-        )
+
+        def emit_build(builder: _FunctionBuilder, value: str) -> str:
+            kind = builder.bind_global_constant(hint)
+            return builder.format_call(tuple.__new__, kind, parts.build(builder, value))
+
+        return _Schema(parts.raw_type, parts.pack, emit_build)
     if get_origin(hint) is tuple:
         schemas = [_get_schema(kind, dialect) for kind in get_args(hint) if kind is not ...]
         return (
@@ -265,13 +269,6 @@ def _build_schema(hint: Any, dialect: Dialect) -> _Schema:
     return _SCALAR_SCHEMAS.get(hint) or _Schema(hint)
 
 
-def _make_named_tuple_code_generator(kind: type, build: Emitter) -> Emitter:
-    return lambda builder, value: (
-        f"{builder.bind_global_constant(tuple.__new__)}({builder.bind_global_constant(kind)}, "
-        f"{build(builder, value)})"
-    )
-
-
 def _make_parameterized_tuple_type(*kinds: Any) -> Any:
     return tuple.__class_getitem__(kinds)
 
@@ -280,21 +277,14 @@ def _build_sequence_schema(item: _Schema) -> _Schema:
     """Return the schema of a variable-length tuple."""
 
     def make_loop_emitter(emit: Emitter) -> Emitter:
+        if emit is _emit_value_unchanged:
+            return emit
         convert = _compile_emitter(emit)
         return lambda builder, value: (
-            f"tuple([{builder.bind_global_constant(convert)}(item) for item in {value}])"
+            f"tuple([{builder.format_call(convert, 'item')} for item in {value}])"
         )
 
-    pack = (
-        _emit_value_unchanged
-        if item.pack is _emit_value_unchanged
-        else make_loop_emitter(item.pack)
-    )
-    build = (
-        _emit_value_unchanged
-        if item.build is _emit_value_unchanged
-        else make_loop_emitter(item.build)
-    )
+    pack, build = make_loop_emitter(item.pack), make_loop_emitter(item.build)
     return _Schema(
         _make_parameterized_tuple_type(item.raw_type, ...),
         lambda builder, value: pack(builder, builder.emit_type_check(value, tuple)),
@@ -352,13 +342,10 @@ def _build_class_schema(
         value = builder.emit_type_check(value, kind)
         items = [schema.pack(builder, f"{value}.{name}") for name, schema in encoded]
         packed = f"({_format_items(items)})"
-        return (
-            packed
-            if len(encoded) == len(required)
-            else (
-                f"{builder.bind_global_constant(plain.trim_defaults)}({packed}, "
-                f"{builder.bind_global_constant(defaults)})"
-            )
+        if len(encoded) == len(required):
+            return packed
+        return builder.format_call(
+            plain.trim_defaults, packed, builder.bind_global_constant(defaults)
         )
 
     def emit_build(builder: _FunctionBuilder, value: str) -> str:
@@ -369,7 +356,7 @@ def _build_class_schema(
         ]
         for index, (name, schema) in enumerate(fields):
             if name in _INTERNED_FIELDS and plain.unwrap_newtype(schema.raw_type) is str:
-                values[index] = f"{builder.bind_global_constant(intern)}({values[index]})"
+                values[index] = builder.format_call(intern, values[index])
             if name in tuple_defaults:
                 default_name = builder.bind_global_constant(tuple_defaults[name])
                 values[index] = (
@@ -377,12 +364,12 @@ def _build_class_schema(
                 )
         if plain.payload_fields(kind):  # the payload field may be at any position
             keywords = [f"{name}={value}" for value, (name, _) in zip(values, fields, strict=True)]
-            return f"{builder.bind_global_constant(kind)}({_format_items(keywords)})"
+            return builder.format_call(kind, *keywords)
         if kind in _CACHED_CLASSES or "__setattr__" in vars(kind):
             constructor = lru_cache(1_024)(kind) if kind in _CACHED_CLASSES else kind
-            return f"{builder.bind_global_constant(constructor)}({_format_items(values)})"
+            return builder.format_call(constructor, *values)
         instance = builder.assign_local(
-            f"{builder.bind_global_constant(object.__new__)}({builder.bind_global_constant(kind)})"
+            builder.format_call(object.__new__, builder.bind_global_constant(kind))
         )
         builder.lines += [
             f"{instance}.{name} = {value}" for value, (name, _) in zip(values, fields, strict=True)
@@ -411,12 +398,7 @@ def _build_union_schema(members: Sequence[Any], dialect: Dialect) -> _Schema:
     """Return the schema of an optional type, or of a union of classes tagged by class name."""
     kinds = [kind for kind in members if kind is not NoneType]
     if len(kinds) == 1:
-        inner = _get_schema(kinds[0], dialect)
-        return _Schema(
-            inner.raw_type | None,
-            _make_optional_emitter(inner.pack),
-            _make_optional_emitter(inner.build),
-        )
+        return _make_schema_optional(_get_schema(kinds[0], dialect))
     packs: dict[type, Emitter] = {}
     builders: dict[type, Emitter] = {}
     for kind in kinds:
@@ -431,13 +413,16 @@ def _build_union_schema(members: Sequence[Any], dialect: Dialect) -> _Schema:
         )
         packs[kind] = _make_union_tagging_code_generator(name, schema.pack)
         builders[tagged] = _make_union_untagging_code_generator(schema.build)
-    raw_type: Any = reduce(or_, builders)
-    if NoneType not in members:
-        return _Schema(raw_type, _make_dispatch_emitter(packs), _make_dispatch_emitter(builders))
+    pack, build = _make_dispatch_emitter(packs), _make_dispatch_emitter(builders)
+    schema = _Schema(reduce(or_, builders), pack, build)
+    return _make_schema_optional(schema) if NoneType in members else schema
+
+
+def _make_schema_optional(inner: _Schema) -> _Schema:
     return _Schema(
-        raw_type | None,
-        _make_optional_emitter(_make_dispatch_emitter(packs)),
-        _make_optional_emitter(_make_dispatch_emitter(builders)),
+        inner.raw_type | None,
+        _make_optional_emitter(inner.pack),
+        _make_optional_emitter(inner.build),
     )
 
 
@@ -481,6 +466,6 @@ def _make_optional_emitter(emit: Emitter) -> Emitter:
 
     def emit_optional(builder: _FunctionBuilder, value: str) -> str:
         value = builder.assign_local(value)
-        return f"None if {value} is None else {builder.bind_global_constant(convert)}({value})"
+        return f"None if {value} is None else {builder.format_call(convert, value)}"
 
     return emit_optional
