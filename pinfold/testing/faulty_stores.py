@@ -47,23 +47,21 @@ class MemoryStoreKit(StoreConformance):
     def make_store(self, schema: Mapping[str, Any]) -> MetadataStore:
         return self.kind(schema)
 
-    def reopen(self, store: Any) -> MetadataStore:
+    def reopen(self, store: MetadataStore) -> MetadataStore:
+        assert isinstance(store, self.kind)
         store.reopen()
-        return self._check_store_type(store)
+        return store
 
-    def crash(self, store: Any) -> MetadataStore:
+    def crash(self, store: MetadataStore) -> MetadataStore:
+        assert isinstance(store, self.kind)
         store.crash()
-        return self._check_store_type(store)
+        return store
 
     def usurp(self, store: Any, term: int) -> None:
         store.rival().fence(term)
 
     def inject(self, store: Any, fault: Fault) -> None:
         store.inject(fault)
-
-    def _check_store_type(self, store: Any) -> MetadataStore:
-        assert isinstance(store, self.kind)
-        return store
 
 
 class StoreReturningTuplesAsLists(BadStore):
