@@ -9,7 +9,7 @@ Workers that replay, move or inspect groups use it to issue operations directly 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
 from itertools import islice
 from pathlib import Path
@@ -18,7 +18,7 @@ from typing import Any, Final, Self
 from attrs import define
 
 from pinfold.client import start_client_loop
-from pinfold.core.client.calls import Done, Op
+from pinfold.core.client.calls import Op
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NodeName
 from pinfold.loops.client import CallFailed, CallFuture
@@ -114,14 +114,11 @@ class Caller:
         Raises WorldError if the client library fails to complete a call (ANSWER-1).
         """
         started_ns = time.perf_counter_ns()
-        ended_ns = [started_ns] * len(ops)
+        ended_ns: dict[object, int] = {}
         futures = self._loop.submit_all([(op, None) for op in ops], timeout_ms)
-        for index, future in enumerate(futures):
-            future.add_done_callback(_make_end_time_callback(ended_ns, index))
-        return [
-            self._await_result(future, timeout_ms, ended_ns, index, started_ns)
-            for index, future in enumerate(futures)
-        ]
+        for future in futures:
+            future.add_done_callback(lambda done: ended_ns.setdefault(done, time.perf_counter_ns()))
+        return [self._await_result(future, timeout_ms, started_ns, ended_ns) for future in futures]
 
     def call(self, op: Op, timeout_ms: int) -> CallResult:
         return self.call_concurrently([op], timeout_ms)[0]
@@ -132,29 +129,22 @@ class Caller:
         started_ns = time.perf_counter_ns()
         future = self._loop.submit(op, timeout_ms)
         future.add_done_callback(
-            lambda _: outcome.set_result(
-                self._await_result(future, 0, [time.perf_counter_ns()], 0, started_ns)
-            )
+            lambda _: outcome.set_result(self._await_result(future, 0, started_ns, {}))
         )
         return outcome
 
     def _await_result(
-        self, future: CallFuture, timeout_ms: int, ended_ns: list[int], index: int, started_ns: int
+        self, future: CallFuture, timeout_ms: int, started_ns: int, ended_ns: dict[object, int]
     ) -> CallResult:
         try:
-            value = self._loop.wait(future, timeout_ms).value
+            value, refusal, definite = self._loop.wait(future, timeout_ms).value, None, True
         except CallFailed as error:
-            return CallResult(None, error.refusal, error.definite, ended_ns[index] - started_ns)
-        return CallResult(value, None, True, ended_ns[index] - started_ns)
+            value, refusal, definite = None, error.refusal, error.definite
+        # A future wakes its waiters before it runs its callbacks.
+        latency_ns = ended_ns.get(future, time.perf_counter_ns()) - started_ns
+        return CallResult(value, refusal, definite, latency_ns)
 
 
 def history_file(folder: Path, at_ns: int) -> Path:
     """Return the history file for time `at_ns`. All clients share the host's monotonic clock."""
     return folder / f"{at_ns // (HISTORY_FILE_MINUTES * MINUTE_NS):08}.jsonl"
-
-
-def _make_end_time_callback(ended_ns: list[int], index: int) -> Callable[[Future[Done]], None]:
-    def record_end_time(_future: Future[Done]) -> None:
-        ended_ns[index] = time.perf_counter_ns()
-
-    return record_end_time
