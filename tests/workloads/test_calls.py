@@ -16,8 +16,10 @@ def test_latency_is_recorded_although_the_waiter_wakes_before_the_callbacks(monk
         add_callback(future, lambda done: (time.sleep(0.05), callback(done)))
 
     monkeypatch.setattr(CallFuture, "add_done_callback", add_late_callback)
-    with socket.create_server(("127.0.0.1", 0)) as silent_server:
-        with Caller(f"tcp://127.0.0.1:{silent_server.getsockname()[1]}", "c") as caller:
-            result = caller.call(GetGroup(GroupId(bytes(16))), 100)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent_server,
+        Caller(f"tcp://127.0.0.1:{silent_server.getsockname()[1]}", "c") as caller,
+    ):
+        result = caller.call(GetGroup(GroupId(bytes(16))), 100)
     assert result.refusal
     assert result.ns > 50_000_000
