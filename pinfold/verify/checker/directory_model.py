@@ -100,7 +100,7 @@ class DirectoryResult:
     persisted: bool
 
 
-@define
+@define(eq=False)
 class DirectoryAction:
     """A step that a directory can take without receiving a message.
 
@@ -113,8 +113,6 @@ class DirectoryAction:
     execute: Callable[[], DirectoryResult]
     subject: str = ""
     subject_id: int = -1
-    cached_step: Any = None
-    """The cached `step_cache.DirectoryStep`, or None until the action is first executed."""
 
 
 NO_DIRECTORY = DirectoryModel(None, {})

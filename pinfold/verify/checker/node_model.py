@@ -109,7 +109,7 @@ class NodeResult:
     ready: Ready
 
 
-@define
+@define(eq=False)
 class NodeAction:
     """A step that a node can take without receiving a message.
 
@@ -120,8 +120,6 @@ class NodeAction:
     trigger: str
     execute: Callable[[], NodeResult]
     dead_client: int = -1
-    cached_step: Any = None
-    """The cached `step_cache.NodeStep`, or None until the action is first executed."""
 
 
 def step_node(
@@ -194,11 +192,6 @@ def iter_node_actions(
             )
         if model.machine.state.links[0].registered:
             yield NodeAction(("ends", name), "crash_node", lambda: _stop_node(model, store))
-
-
-def make_unstarted_node(participants: Participants, index: int) -> NodeModel:
-    """Return a node that has never been started."""
-    return NodeModel(index, 0, None, (), {}, {})
 
 
 def start_node(participants: Participants, model: NodeModel, store: StoredBlocks) -> NodeResult:

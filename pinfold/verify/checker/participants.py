@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any, Final
 
 from attrs import define
@@ -35,7 +34,6 @@ NO_OUTPUTS: Final[Outputs] = ((), ())
 
 
 def outgoing_messages(ready: Ready) -> list[Send | Reply]:
-    """Return a step's outgoing messages, followed by its replies."""
     return [*ready.send, *ready.reply]
 
 
@@ -137,11 +135,7 @@ class Participants:
             )
         return self.messages.intern(digest, message)
 
-    def intern_messages_of_step(self, ready: Ready) -> Outputs:
-        """Intern the messages and replies of one `Ready`, and return their IDs."""
-        return self.intern_messages_of_steps((ready,))
-
-    def intern_messages_of_steps(self, readies: Iterable[Ready]) -> Outputs:
+    def intern_messages_of_steps(self, *readies: Ready) -> Outputs:
         in_flight: list[int] = []
         received: list[tuple[int, int]] = []
         for ready in readies:

@@ -12,12 +12,20 @@ each verdict. World states are not hashed: each is stored exactly, as the IDs of
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache, cached_property, partial
 from hashlib import blake2b
-from typing import Final, Generic, TypeVar
+from itertools import accumulate
+from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
 
 from pinfold.core.errors import WorldError
 
 T = TypeVar("T")
+P = ParamSpec("P")
+
+
+def cached_method(method: Callable[Concatenate[Any, P], T]) -> cached_property[Callable[P, T]]:
+    """Like `functools.cache`, but per instance, so that the results are freed with their world."""
+    return cached_property[Any](lambda self: cache(partial(method, self)))
 
 
 def compute_key_digest(key: object) -> bytes:
@@ -44,7 +52,6 @@ class Pool(Generic[T]):
         return len(self.items)
 
     def find(self, digest: bytes) -> int | None:
-        """Return the ID of the value with this digest, or None if there is none."""
         return self._ids.get(digest)
 
     def intern(self, digest: bytes, item: T) -> int:
@@ -79,17 +86,9 @@ class BitLayout:
     """
 
     def __init__(self, widths: Sequence[int]) -> None:
-        self.widths = tuple(widths)
-        shifts, shift = [], 0
-        for width in self.widths:
-            shifts.append(shift)
-            shift += width
-        self.shifts = tuple(shifts)
-        self.masks = tuple(
-            [(1 << width) - 1 << offset for width, offset in zip(self.widths, shifts, strict=True)]
-        )
-        self.top: Final = shift
-        self.low: Final = (1 << shift) - 1
+        *self.shifts, self.top = accumulate(widths, initial=0)
+        self.masks = [(1 << width) - 1 << at for width, at in zip(widths, self.shifts, strict=True)]
+        self.low: Final = (1 << self.top) - 1
 
     def pack(self, parts: Iterable[int]) -> int:
         """Pack a world state's component IDs into one integer, with no messages in flight."""
@@ -121,41 +120,32 @@ class MessageSets:
         self.mask_of = mask_of
         self.items: list[tuple[int, ...]] = [()]
         self._ids: dict[tuple[int, ...], int] = {(): 0}
-        self._choices: dict[int, list[tuple[int, int, int]]] = {}
-        self._send_deltas: dict[tuple[int, int], int] = {}
 
     def intern_set(self, messages: Iterable[int]) -> int:
-        """Return the ID of this multiset of messages."""
         key = tuple(sorted(messages))
         number = self._ids.setdefault(key, len(self.items))
         if number == len(self.items):
             self.items.append(key)
         return number
 
+    @cached_method
     def compute_state_delta_for_sent_messages(self, current: int, sent: int) -> int:
         """Return the amount to add to a packed state to put more messages in flight.
 
         `current` is the ID of the set of messages already in flight, and `sent` the ID of the set
         to add.
         """
-        key = (current, sent)
-        delta = self._send_deltas.get(key)
-        if delta is None:
-            set_id = self.intern_set((*self.items[current], *self.items[sent]))
-            delta = self._send_deltas[key] = set_id - current << self.top
-        return delta
+        return self.intern_set((*self.items[current], *self.items[sent])) - current << self.top
 
+    @cached_method
     def list_deliverable_messages(self, set_id: int) -> list[tuple[int, int, int]]:
         """Return one tuple for each distinct message of a set that could be delivered next.
 
         The tuple is `(message ID << top, mask_of(message ID), ID of the set without that message)`.
         """
-        choices = self._choices.get(set_id)
-        if choices is None:
-            choices = self._choices[set_id] = []
-            messages = self.items[set_id]
-            for index, message_id in enumerate(messages):
-                if not index or messages[index - 1] != message_id:
-                    remaining = self.intern_set((*messages[:index], *messages[index + 1 :]))
-                    choices.append((message_id << self.top, self.mask_of(message_id), remaining))
+        choices, messages = [], self.items[set_id]
+        for index, message_id in enumerate(messages):
+            if not index or messages[index - 1] != message_id:
+                remaining = self.intern_set((*messages[:index], *messages[index + 1 :]))
+                choices.append((message_id << self.top, self.mask_of(message_id), remaining))
         return choices

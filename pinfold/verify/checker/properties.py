@@ -351,16 +351,14 @@ def check_stored_data_matches_manifests(
 ROLES_WITH_DATA = (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING)
 
 
-def check_node_has_copies(
-    state: DirectoryState, machine: Node, boot: str, had_io_fault: bool
-) -> None:
+def check_node_has_copies(state: DirectoryState, machine: Node, had_io_fault: bool) -> None:
     """COPY-2, MOVE-2: check that a registered node has verified data for its recorded copies."""
     name = machine.config.name
     record = state.nodes.get(name)
     link = machine.state.links[0]
     if record is None or not record.alive or machine.state.fenced:
         return
-    if (record.boot, record.incarnation) != (boot, link.incarnation):
+    if (record.boot, record.incarnation) != (machine.boot, link.incarnation):
         return
     _require(link.term <= state.meta.term, "EPOCH-1", f"{name} knows a term that has not begun")
     if had_io_fault:

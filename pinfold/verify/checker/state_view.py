@@ -34,7 +34,8 @@ from pinfold.verify.checker.participants import NOW, Participants
 from pinfold.verify.checker.play import shorten_peer_name
 from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
 from pinfold.verify.checker.step_cache import Description, Label
-from pinfold.verify.checker.world import DEPOSED, DIR, NODES, STORE, PackedWorld, State, World
+from pinfold.verify.checker.successors import DEPOSED, DIR, NODES, STORE
+from pinfold.verify.checker.world import PackedWorld, State, World
 
 STATES_MAX: Final = 20_000
 """The default limit on the states that one search for a violation visits."""

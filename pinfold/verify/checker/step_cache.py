@@ -14,13 +14,14 @@ from pinfold.verify.checker import (
 )
 from pinfold.verify.checker.directory_model import NO_DIRECTORY, DirectoryModel
 from pinfold.verify.checker.node_model import NodeModel
-from pinfold.verify.checker.participants import Outputs, Participants
+from pinfold.verify.checker.participants import NO_OUTPUTS, Outputs, Participants
 from pinfold.verify.checker.pool import (
     CLIENT_BITS,
     DIRECTORY_BITS,
     NODE_BITS,
     STORE_BITS,
     Pool,
+    cached_method,
     compute_key_digest,
 )
 from pinfold.verify.checker.scripted_client import ClientModel, parse_script
@@ -60,18 +61,8 @@ class StepCache:
         self.nodes: Pool[NodeModel] = Pool(NODE_BITS)
         self.clients: Pool[ClientModel] = Pool(CLIENT_BITS)
         self.budgets: Pool[tuple[int, ...]] = Pool()
-        self.trying: Label = ((), ((), ()))
+        self.trying: Label = ((), NO_OUTPUTS)
         self.no_directory = self.intern_directory(NO_DIRECTORY)
-        self._directory_deliveries: dict[tuple[int, int], DirectoryStep] = {}
-        self._directory_actions: dict[int, list[directory_model.DirectoryAction]] = {}
-        self._restarts: dict[int, DirectoryStep] = {}
-        self._deposals: dict[int, tuple[int, int, Label]] = {}
-        self._crashes: dict[tuple[int, bool], int] = {}
-        self._node_deliveries: dict[tuple[int, int], tuple[int, Label]] = {}
-        self._node_actions: dict[tuple[int, int], list[node_model.NodeAction]] = {}
-        self._client_actions: dict[int, list[tuple[Label, str, int]]] = {}
-        self._client_deliveries: dict[tuple[int, int], tuple[int, tuple[int, ...]]] = {}
-        self._spent_budgets: dict[tuple[int, str], int] = {}
 
     def intern_directory(self, model: DirectoryModel) -> int:
         return self.directories.intern(compute_key_digest(model.key), model)
@@ -88,139 +79,88 @@ class StepCache:
     def intern_fault_budget(self, budget: tuple[int, ...]) -> int:
         return self.budgets.intern(compute_key_digest(budget), budget)
 
+    @cached_method
     def spend_fault_budget(self, budget: int, fault: str) -> int:
         """Return the ID of the budget after one use of `fault`, or -1 if none is left."""
-        key = (budget, fault)
-        cached = self._spent_budgets.get(key)
-        if cached is None:
-            left = self.budgets.items[budget]
-            index = FAULTS.index(fault)
-            cached = self._spent_budgets[key] = (
-                self.intern_fault_budget((*left[:index], left[index] - 1, *left[index + 1 :]))
-                if left[index]
-                else -1
-            )
-        return cached
+        left, index = self.budgets.items[budget], FAULTS.index(fault)
+        if not left[index]:
+            return -1
+        return self.intern_fault_budget((*left[:index], left[index] - 1, *left[index + 1 :]))
 
     def _run_directory_step(self, description: Description, execute: Any) -> DirectoryStep:
-        self.trying = (description, ((), ()))
+        self.trying = (description, NO_OUTPUTS)
         step: directory_model.DirectoryResult = execute()
         return (
             self.intern_directory(step.model),
-            (description, self.participants.intern_messages_of_steps(step.readies)),
+            (description, self.participants.intern_messages_of_steps(*step.readies)),
             step.persisted,
         )
 
+    @cached_method
     def deliver_to_directory(self, model_id: int, message_id: int) -> DirectoryStep:
-        key = (model_id, message_id)
-        cached = self._directory_deliveries.get(key)
-        if cached is None:
-            body = self.participants.messages.items[message_id].body
-            model = self.directories.items[model_id]
-            description = ("deliver to the deposed" if model.deposed else "deliver", message_id)
-            cached = self._directory_deliveries[key] = self._run_directory_step(
-                description, lambda: directory_model.step_directory(self.participants, model, body)
-            )
-        return cached
+        body = self.participants.messages.items[message_id].body
+        model = self.directories.items[model_id]
+        description = ("deliver to the deposed" if model.deposed else "deliver", message_id)
+        return self._run_directory_step(
+            description, lambda: directory_model.step_directory(self.participants, model, body)
+        )
 
+    @cached_method
     def list_directory_actions(self, model_id: int) -> list[directory_model.DirectoryAction]:
-        """Return a directory's internal actions. `run_directory_action` executes one."""
-        cached = self._directory_actions.get(model_id)
-        if cached is None:
-            cached = self._directory_actions[model_id] = list(
-                directory_model.iter_directory_actions(
-                    self.participants, self.directories.items[model_id]
-                )
-            )
-        return cached
+        model = self.directories.items[model_id]
+        return list(directory_model.iter_directory_actions(self.participants, model))
 
+    @cached_method
     def run_directory_action(self, action: directory_model.DirectoryAction) -> DirectoryStep:
-        if action.cached_step is None:
-            action.cached_step = self._run_directory_step(action.label, action.execute)
-        finished: DirectoryStep = action.cached_step
-        return finished
+        return self._run_directory_step(action.label, action.execute)
 
+    def _start_directory(self, verb: str, model: DirectoryModel) -> DirectoryStep:
+        return self._run_directory_step(
+            (verb, "directory"), lambda: directory_model.restart_directory(self.participants, model)
+        )
+
+    @cached_method
     def restart_directory(self, model_id: int) -> DirectoryStep:
-        cached = self._restarts.get(model_id)
-        if cached is None:
-            model = self.directories.items[model_id]
-            description = ("restart", "directory")
-            cached = self._restarts[model_id] = self._run_directory_step(
-                description, lambda: directory_model.restart_directory(self.participants, model)
-            )
-        return cached
+        return self._start_directory("restart", self.directories.items[model_id])
 
+    @cached_method
     def supersede_directory(self, model_id: int) -> tuple[int, int, Label]:
         """Start a new directory term while the old directory keeps running.
 
         Return `(ID of the old directory's state, ID of the new directory's state, label)`.
         """
-        cached = self._deposals.get(model_id)
-        if cached is None:
-            model = self.directories.items[model_id]
-            stopped = directory_model.crash_directory(model, committed=True)
-            new, label, _ = self._run_directory_step(
-                ("depose", "directory"),
-                lambda: directory_model.restart_directory(self.participants, stopped),
-            )
-            cached = self._deposals[model_id] = (
-                self.intern_directory(directory_model.make_superseded_directory(model)),
-                new,
-                label,
-            )
-        return cached
+        model = self.directories.items[model_id]
+        stopped = directory_model.crash_directory(model, committed=True)
+        new, label, _ = self._start_directory("depose", stopped)
+        return self.intern_directory(directory_model.make_superseded_directory(model)), new, label
 
+    @cached_method
     def crash_directory(self, model_id: int, committed: bool) -> int:
-        key = (model_id, committed)
-        cached = self._crashes.get(key)
-        if cached is None:
-            after = directory_model.crash_directory(
-                self.directories.items[model_id], committed=committed
-            )
-            cached = self._crashes[key] = self.intern_directory(after)
-        return cached
+        model = self.directories.items[model_id]
+        return self.intern_directory(directory_model.crash_directory(model, committed=committed))
 
+    @cached_method
     def deliver_to_node(self, model_id: int, message_id: int) -> tuple[int, Label]:
-        key = (model_id, message_id)
-        cached = self._node_deliveries.get(key)
-        if cached is None:
-            description = ("deliver", message_id)
-            self.trying = (description, ((), ()))
-            step = node_model.step_node(
-                self.participants,
-                self.nodes.items[model_id],
-                {},
-                self.participants.messages.items[message_id].body,
-            )
-            cached = self._node_deliveries[key] = (
-                self.intern_node(step.model),
-                (description, self.participants.intern_messages_of_step(step.ready)),
-            )
-        return cached
+        description = ("deliver", message_id)
+        self.trying = (description, NO_OUTPUTS)
+        body = self.participants.messages.items[message_id].body
+        step = node_model.step_node(self.participants, self.nodes.items[model_id], {}, body)
+        label = (description, self.participants.intern_messages_of_steps(step.ready))
+        return self.intern_node(step.model), label
 
+    @cached_method
     def list_node_actions(self, model_id: int, store: int) -> list[node_model.NodeAction]:
-        """Return a node's internal actions. `run_node_action` executes one."""
-        key = (model_id, store)
-        cached = self._node_actions.get(key)
-        if cached is None:
-            actions = node_model.iter_node_actions(
-                self.participants, self.nodes.items[model_id], self.stores.items[store]
-            )
-            cached = self._node_actions[key] = list(actions)
-        return cached
+        model = self.nodes.items[model_id]
+        return list(
+            node_model.iter_node_actions(self.participants, model, self.stores.items[store])
+        )
 
+    @cached_method
     def run_node_action(self, action: node_model.NodeAction) -> NodeStep:
-        if action.cached_step is None:
-            self.trying = (action.label, ((), ()))
-            step = action.execute()
-            label = (action.label, self.participants.intern_messages_of_step(step.ready))
-            action.cached_step = (
-                self.intern_node(step.model),
-                self.intern_store(step.store),
-                label,
-            )
-        finished: NodeStep = action.cached_step
-        return finished
+        self.trying = (action.label, NO_OUTPUTS)
+        step = action.execute()
+        label = (action.label, self.participants.intern_messages_of_steps(step.ready))
+        return self.intern_node(step.model), self.intern_store(step.store), label
 
     def make_initial_client(self, index: int, session: SessionId) -> int:
         model = ClientModel(index, session)
@@ -228,34 +168,32 @@ class StepCache:
             model.application = real_client.make_caller_with_open_session(self.participants, model)
         return self.intern_client(model)
 
+    def _intern_sends(self, sends: responses.Sends) -> tuple[int, ...]:
+        return tuple([self.participants.intern_message(*send) for send in sends])
+
+    @cached_method
     def list_client_actions(self, model_id: int) -> list[tuple[Label, str, int]]:
         """Return `(label, trigger, ID of the new client state)` for each action of a client."""
-        cached = self._client_actions.get(model_id)
-        if cached is None:
-            cached = self._client_actions[model_id] = []
-            model = self.clients.items[model_id]
-            for action in (
-                real_client.iter_application_actions
-                if model.application
-                else scripted_client.iter_client_actions
-            )(self.participants, self.scripts[model.index], model):
-                sent = tuple([self.participants.intern_message(*send) for send in action.send])
-                cached.append(
-                    ((action.label, (sent, ())), action.trigger, self.intern_client(action.model))
-                )
-        return cached
+        model = self.clients.items[model_id]
+        iter_actions = (
+            real_client.iter_application_actions
+            if model.application
+            else scripted_client.iter_client_actions
+        )
+        return [
+            (
+                (action.label, (self._intern_sends(action.send), ())),
+                action.trigger,
+                self.intern_client(action.model),
+            )
+            for action in iter_actions(self.participants, self.scripts[model.index], model)
+        ]
 
+    @cached_method
     def deliver_to_client(self, model_id: int, message_id: int) -> tuple[int, tuple[int, ...]]:
         """Deliver a response, and return the client's new ID and the messages that it sends."""
-        key = (model_id, message_id)
-        cached = self._client_deliveries.get(key)
-        if cached is None:
-            before = self.clients.items[model_id]
-            after, sends = responses.on_message(
-                self.participants, self.scripts[before.index], before, message_id
-            )
-            cached = self._client_deliveries[key] = (
-                self.intern_client(after),
-                tuple([self.participants.intern_message(*send) for send in sends]),
-            )
-        return cached
+        before = self.clients.items[model_id]
+        after, sends = responses.on_message(
+            self.participants, self.scripts[before.index], before, message_id
+        )
+        return self.intern_client(after), self._intern_sends(sends)

@@ -9,11 +9,13 @@ additions.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from math import prod
 from typing import Any
 
 from pinfold.core.ids import SessionId
 from pinfold.verify.checker import directory_model, quiescence
-from pinfold.verify.checker.node_model import ANY_TIME, FOR_REPAIR, WHEN_IDLE
+from pinfold.verify.checker.node_model import ANY_TIME, FOR_REPAIR, WHEN_IDLE, NodeModel
 from pinfold.verify.checker.participants import NO_OUTPUTS, TO_DIRECTORY
 from pinfold.verify.checker.pool import (
     CLIENT_BITS,
@@ -22,8 +24,11 @@ from pinfold.verify.checker.pool import (
     STORE_BITS,
     BitLayout,
     MessageSets,
+    cached_method,
 )
-from pinfold.verify.checker.step_cache import DirectoryStep, Label, StepCache
+from pinfold.verify.checker.scripted_client import ClientModel
+from pinfold.verify.checker.step_cache import Description, DirectoryStep, Label, StepCache
+from pinfold.verify.checker.storage_model import StoredBlocks
 from pinfold.verify.checker.world_file import WorldFile
 
 State = tuple[int, ...]
@@ -58,19 +63,15 @@ class SuccessorGenerator:
         self.clients = NODES + len(participants.nodes)
         self.budget = self.clients + len(participants.clients)
         self.fixed = self.budget + 1
-        budgets = 1
-        for _, limit in file.faults:
-            budgets *= limit + 1
-        deposed_bits, stores = (
-            DIRECTORY_BITS if file.get_fault_budget("depose") else 0,
-            STORE_BITS if participants.stores else 0,
-        )
-        nodes, clients = (
-            [NODE_BITS] * len(participants.nodes),
-            [CLIENT_BITS] * len(participants.clients),
-        )
         self.layout = layout = BitLayout(
-            [DIRECTORY_BITS, deposed_bits, stores, *nodes, *clients, budgets.bit_length()]
+            [
+                DIRECTORY_BITS,
+                DIRECTORY_BITS if file.get_fault_budget("depose") else 0,
+                STORE_BITS if participants.stores else 0,
+                *[NODE_BITS] * len(participants.nodes),
+                *[CLIENT_BITS] * len(participants.clients),
+                prod(limit + 1 for _, limit in file.faults).bit_length(),
+            ]
         )
         self.top, self.low = layout.top, layout.low
         all_nodes, all_clients = range(NODES, self.clients), range(self.clients, self.budget)
@@ -88,9 +89,7 @@ class SuccessorGenerator:
             ]
         )
         self._to_directory_mask = layout.mask_for_fields([DIR, DEPOSED, self.budget])
-        self._to_node_masks = [
-            layout.mask_for_fields([position, self.budget]) for position in all_nodes
-        ]
+
         self._changes_by_client: list[tuple[int, int, dict[int, list[Change]]]] = [
             (position, layout.mask_for_fields([position, self.budget]), {})
             for position in all_clients
@@ -104,20 +103,27 @@ class SuccessorGenerator:
         self.seen_kinds: set[tuple[str, bool]] = set()
         """The kinds of step seen in reachable states, as `(kind, whether it was a fault)`."""
         self.deposed_has_sent = False
-        self._alive: dict[int, int] = {}
-        self._down: dict[int, int] = {}
-        self._idle: dict[int, int] = {}
-        self._repairs: dict[int, bool] = {}
-        self._store_needs: dict[int, int] = {}
-        masks = [self._to_directory_mask, *self._to_node_masks]
-        self.message_sets = MessageSets(
-            self.top, lambda message_id: masks[self._recipient_index(message_id)]
-        )
+        self._delivery_masks = [layout.mask_for_fields([each, self.budget]) for each in all_nodes]
+        self.message_sets = MessageSets(self.top, self._get_delivery_mask)
 
-    def _recipient_index(self, message_id: int) -> int:
-        """Return 0 for a message to the directory, else 1 plus the receiving node's index."""
+    def _get_delivery_mask(self, message_id: int) -> int:
         message = self.participants.messages.items[message_id]
-        return 0 if message.kind == TO_DIRECTORY else 1 + message.index
+        is_for_directory = message.kind == TO_DIRECTORY
+        return self._to_directory_mask if is_for_directory else self._delivery_masks[message.index]
+
+    def list_nodes(self, packed_parts: int) -> list[NodeModel]:
+        parts = self.layout.unpack(packed_parts)
+        return [self.step_cache.nodes.items[each] for each in parts[NODES : self.clients]]
+
+    def list_clients(self, packed_parts: int) -> list[ClientModel]:
+        parts = self.layout.unpack(packed_parts)
+        return [self.step_cache.clients.items[each] for each in parts[self.clients : self.budget]]
+
+    def get_directory(self, packed_parts: int) -> directory_model.DirectoryModel:
+        return self.step_cache.directories.items[self.layout.unpack(packed_parts)[DIR]]
+
+    def get_store(self, packed_parts: int) -> StoredBlocks:
+        return self.step_cache.stores.items[self.layout.unpack(packed_parts)[STORE]]
 
     def successors(self, state: int) -> list[Successor]:
         """Return the enabled steps of a packed state, in a deterministic order.
@@ -149,22 +155,16 @@ class SuccessorGenerator:
         Each list is paired with the ID of the set of messages that stay in flight.
         """
         top = self.top
-        alive = self._alive.get(packed_parts & self.clients_mask, -1)
-        if alive < 0:
-            alive = self._compute_alive_clients(packed_parts)
-        idle = 0
-        if not in_flight and self.file.repair:
-            idle = self._idle.get(packed_parts & self._idle_mask, -1)
-            if idle < 0:
-                idle = self._compute_is_idle(packed_parts)
+        alive = self._find_alive_clients(packed_parts & self.clients_mask)
+        idle = not in_flight and self.file.repair and self._is_idle(packed_parts & self._idle_mask)
         all_changes = []
         idle_bit = idle << top
         for position, mask, cache in self._changes_by_client:
             key = packed_parts & mask | idle_bit
             changes = cache.get(key)
             if changes is None:
-                changes = cache[key] = self._compute_client_transitions(
-                    self.layout.unpack(packed_parts), position, bool(idle)
+                changes = cache[key] = list(
+                    self._iter_client_changes(self.layout.unpack(packed_parts), position, idle)
                 )
             if changes:
                 all_changes.append((changes, in_flight))
@@ -173,111 +173,87 @@ class SuccessorGenerator:
                 key = packed_parts & mask | shifted_id
                 changes = self._changes_by_message.get(key)
                 if changes is None:
-                    changes = self._changes_by_message[key] = (
-                        self._compute_message_delivery_transitions(
+                    changes = self._changes_by_message[key] = list(
+                        self._iter_message_changes(
                             self.layout.unpack(packed_parts), shifted_id >> top
                         )
                     )
                 all_changes.append((changes, others))
         for position, mask, cache in self._changes_by_node:
-            needs_repair = idle and self._needs_repair(packed_parts, position)
+            needs_repair = idle and self._needs_repair(
+                packed_parts & (self.layout.masks[DIR] | self.layout.masks[position]), position
+            )
             key = packed_parts & mask | (idle | needs_repair << 1 | alive << 2) << top
             changes = cache.get(key)
             if changes is None:
-                changes = cache[key] = self._compute_node_transitions(
-                    self.layout.unpack(packed_parts), position, bool(idle), bool(needs_repair)
+                changes = cache[key] = list(
+                    self._iter_node_changes(
+                        self.layout.unpack(packed_parts), position, idle, needs_repair
+                    )
                 )
             if changes:
                 all_changes.append((changes, in_flight))
         wanted = (
-            self._find_needed_store_repair(packed_parts) if idle and self.participants.stores else 0
+            self._find_needed_store_repair(packed_parts & self.cluster_mask)
+            if idle and self.participants.stores
+            else 0
         )
-        down = self._down.get(packed_parts & self.nodes_mask, -1)
-        if down < 0:
-            down = self._compute_down_nodes(packed_parts)
+        down = self._find_down_nodes(packed_parts & self.nodes_mask)
         key = (
             packed_parts & self._to_directory_mask
             | (idle | wanted << 1 | (alive | down << len(self._changes_by_client)) << 3) << top
         )
         changes = self._changes_by_directory.get(key)
         if changes is None:
-            computed = self._compute_directory_transitions(
-                self.layout.unpack(packed_parts), bool(idle), STORE_REPAIRS[wanted]
+            changes = self._changes_by_directory[key] = list(
+                self._iter_directory_changes(
+                    self.layout.unpack(packed_parts), idle, STORE_REPAIRS[wanted]
+                )
             )
-            changes = self._changes_by_directory[key] = computed
         if changes:
             all_changes.append((changes, in_flight))
         return all_changes
 
-    def _compute_alive_clients(self, packed_parts: int) -> int:
-        """Compute and cache the bit mask of the clients that are alive."""
-        clients = self.step_cache.clients.items
-        model_ids = self.layout.unpack(packed_parts)[self.clients : self.budget]
-        mask = sum([clients[model_id].alive << index for index, model_id in enumerate(model_ids)])
-        self._alive[packed_parts & self.clients_mask] = mask
-        return mask
+    @cached_method
+    def _find_alive_clients(self, key: int) -> int:
+        """Return the bit mask of the clients that are alive."""
+        return sum([model.alive << model.index for model in self.list_clients(key)])
 
-    def _compute_down_nodes(self, packed_parts: int) -> int:
-        """Compute and cache the bit mask of the nodes that are down."""
-        nodes = self.step_cache.nodes.items
-        model_ids = self.layout.unpack(packed_parts)[NODES : self.clients]
-        mask = sum(
-            [(nodes[model_id].machine is None) << index for index, model_id in enumerate(model_ids)]
-        )
-        self._down[packed_parts & self.nodes_mask] = mask
-        return mask
+    @cached_method
+    def _find_down_nodes(self, key: int) -> int:
+        """Return the bit mask of the nodes that are down."""
+        return sum([(model.machine is None) << model.index for model in self.list_nodes(key)])
 
-    def _compute_is_idle(self, packed_parts: int) -> int:
-        """Compute and cache whether all I/O, commits and real clients' inboxes are drained."""
-        parts = self.layout.unpack(packed_parts)
-        nodes = self.step_cache.nodes.items
-        held = self.step_cache.directories.items[parts[DIR]].uncommitted
-        is_idle = not held and not any(
-            nodes[model_id].operations for model_id in parts[NODES : self.clients]
+    @cached_method
+    def _is_idle(self, key: int) -> bool:
+        """Return whether all I/O, commits and real clients' inboxes are drained."""
+        clients = zip(self.step_cache.scripts, self.list_clients(key), strict=True)
+        return not (
+            self.get_directory(key).uncommitted
+            or any(model.operations for model in self.list_nodes(key))
+            or any(
+                script[0][0].is_call and model.application and model.application.inbox
+                for script, model in clients
+            )
         )
-        applications = [
-            self.step_cache.clients.items[model_id].application
-            for model_id in parts[self.clients : self.budget]
-        ]
-        is_idle = is_idle and not any(
-            application and application.inbox for application in applications
-        )
-        self._idle[packed_parts & self._idle_mask] = is_idle
-        return is_idle
 
-    def _needs_repair(self, packed_parts: int, position: int) -> bool:
+    @cached_method
+    def _needs_repair(self, key: int, position: int) -> bool:
         """Return whether this node's heartbeat or inventory could repair something."""
-        key = packed_parts & (self.layout.masks[DIR] | self.layout.masks[position])
-        cached = self._repairs.get(key)
-        if cached is None:
-            parts = self.layout.unpack(packed_parts)
-            machine = self.step_cache.directories.items[parts[DIR]].machine
-            model = self.step_cache.nodes.items[parts[position]]
-            cached = self._repairs[key] = machine is not None and quiescence.node_needs_repair(
-                machine.state, model
-            )
-        return cached
+        machine, model = self.get_directory(key).machine, self.list_nodes(key)[position - NODES]
+        return machine is not None and quiescence.node_needs_repair(machine.state, model)
 
-    def _find_needed_store_repair(self, packed_parts: int) -> int:
+    @cached_method
+    def _find_needed_store_repair(self, key: int) -> int:
         """Return the repair that the shared stores need, as an index into `STORE_REPAIRS`."""
-        key = packed_parts & self.cluster_mask
-        cached = self._store_needs.get(key)
-        if cached is None:
-            parts = self.layout.unpack(packed_parts)
-            machine = self.step_cache.directories.items[parts[DIR]].machine
-            models = [
-                self.step_cache.nodes.items[model_id] for model_id in parts[NODES : self.clients]
-            ]
-            store_data = self.step_cache.stores.items[parts[STORE]]
-            repair = (
-                ""
-                if machine is None
-                else quiescence.find_needed_store_repair(
-                    self.participants, machine.state, models, store_data
-                )
+        machine = self.get_directory(key).machine
+        if machine is None:
+            return 0
+        return STORE_REPAIRS.index(
+            quiescence.find_needed_store_repair(
+                self.participants, machine.state, self.list_nodes(key), self.get_store(key)
             )
-            cached = self._store_needs[key] = STORE_REPAIRS.index(repair)
-        return cached
+        )
 
     def _charge_fault_budget(
         self, budget: int, trigger: str, idle: bool, needs_repair: bool
@@ -298,30 +274,19 @@ class SuccessorGenerator:
             "early" if trigger == WHEN_IDLE else "beat" if trigger == FOR_REPAIR else trigger,
         ), True
 
-    def _append_state_transition(
-        self,
-        changes: list[Change],
-        parts: State,
-        after: list[int],
-        label: Label,
-        fault: bool,
-        duplicates: tuple[int, ...] = (),
-    ) -> None:
-        """Append the `Change` that turns the state `parts` into `after`, with the step's outputs.
+    def _make_change(
+        self, parts: State, new: dict[int, int], label: Label, fault: bool, *duplicates: int
+    ) -> Change:
+        """Return the `Change` that gives the parts at the positions in `new` their new IDs.
 
         `duplicates` are delivered messages that also stay in flight.
         """
-        sent, received = label[1]
+        sent, received = (*label[1][0], *duplicates), label[1][1]
         self.seen_kinds.add((self._classify_step(label[0]), fault))
-        delta = self.layout.pack(after) - self.layout.pack(parts)
-        delivery = (
-            ResponseDelivery(self, after[self.budget], delta, (*sent, *duplicates), fault, label)
-            if received
-            else None
-        )
-        changes.append(
-            (delta, self.message_sets.intern_set((*sent, *duplicates)), fault, label, delivery)
-        )
+        delta = sum([new[at] - parts[at] << self.layout.shifts[at] for at in new])
+        budget = new.get(self.budget, parts[self.budget])
+        delivery = ResponseDelivery(self, budget, delta, sent, fault, label) if received else None
+        return delta, self.message_sets.intern_set(sent), fault, label, delivery
 
     def _classify_step(self, description: tuple[Any, ...]) -> str:
         """Return a step's kind, such as "crash node", without participant names or IDs.
@@ -342,161 +307,105 @@ class SuccessorGenerator:
             return "crash node" if description[1] in self.participants.nodes else "crash directory"
         return verb
 
-    def _compute_client_transitions(self, parts: State, position: int, idle: bool) -> list[Change]:
-        changes: list[Change] = []
+    def _iter_client_changes(self, parts: State, position: int, idle: bool) -> Iterator[Change]:
         for label, trigger, model_id in self.step_cache.list_client_actions(parts[position]):
             budget, fault = self._charge_fault_budget(parts[self.budget], trigger, idle, False)
             if budget >= 0:
-                after = list(parts)
-                after[position], after[self.budget] = model_id, budget
-                self._append_state_transition(changes, parts, after, label, fault)
-        return changes
+                yield self._make_change(
+                    parts, {position: model_id, self.budget: budget}, label, fault
+                )
 
-    def _compute_message_delivery_transitions(self, parts: State, message_id: int) -> list[Change]:
-        """Return the possible effects of one message in flight: delivery, duplication or loss."""
-        changes: list[Change] = []
-        duplicate_budget = self.step_cache.spend_fault_budget(parts[self.budget], "duplicate")
-        if self.participants.messages.items[message_id].kind == TO_DIRECTORY:
-            self._add_directory_deliveries(changes, parts, message_id, duplicate_budget)
+    def _iter_message_changes(self, parts: State, message_id: int) -> Iterator[Change]:
+        """Yield the possible effects of one message in flight: delivery, duplication or loss."""
+        message = self.participants.messages.items[message_id]
+        position = NODES + message.index
+        if message.kind == TO_DIRECTORY:
+            yield from self._iter_directory_deliveries(parts, message_id)
+        elif self.step_cache.nodes.items[parts[position]].machine is None:
+            yield self._make_change(parts, {}, (("nobody is there", message_id), NO_OUTPUTS), False)
         else:
-            self._add_node_deliveries(changes, parts, message_id, duplicate_budget)
-        self._add_fault_that_only_spends_budget(changes, parts, "drop", ("drop", message_id))
-        return changes
+            model_id, label = self.step_cache.deliver_to_node(parts[position], message_id)
+            yield self._make_change(parts, {position: model_id}, label, False)
+            yield from self._iter_duplicate(parts, {position: model_id}, label, message_id)
+        drop = self.step_cache.spend_fault_budget(parts[self.budget], "drop")
+        if drop >= 0:
+            yield self._make_change(
+                parts, {self.budget: drop}, (("drop", message_id), NO_OUTPUTS), True
+            )
 
-    def _add_fault_that_only_spends_budget(
-        self, changes: list[Change], parts: State, fault: str, description: tuple[Any, ...]
-    ) -> None:
-        """Append a fault step that only uses up fault budget, such as a message drop.
-
-        Nothing is appended if the budget for that fault is exhausted.
-        """
-        budget = self.step_cache.spend_fault_budget(parts[self.budget], fault)
+    def _iter_duplicate(
+        self, parts: State, new: dict[int, int], label: Label, message_id: int
+    ) -> Iterator[Change]:
+        """Yield a delivery that leaves its message in flight, if the budget allows one."""
+        budget = self.step_cache.spend_fault_budget(parts[self.budget], "duplicate")
         if budget >= 0:
-            self._append_state_transition(
-                changes, parts, [*parts[: self.budget], budget], (description, NO_OUTPUTS), True
-            )
+            label = (("duplicate", message_id), label[1])
+            yield self._make_change(parts, new | {self.budget: budget}, label, True, message_id)
 
-    def _add_node_deliveries(
-        self, changes: list[Change], parts: State, message_id: int, duplicate_budget: int
-    ) -> None:
-        position = NODES + self.participants.messages.items[message_id].index
-        if self.step_cache.nodes.items[parts[position]].machine is None:
-            self._append_state_transition(
-                changes, parts, list(parts), (("nobody is there", message_id), NO_OUTPUTS), False
-            )
-            return
-        model_id, label = self.step_cache.deliver_to_node(parts[position], message_id)
-        after = list(parts)
-        after[position] = model_id
-        self._append_state_transition(changes, parts, after, label, False)
-        if duplicate_budget >= 0:
-            self._append_state_transition(
-                changes,
-                parts,
-                [*after[: self.budget], duplicate_budget],
-                (("duplicate", message_id), label[1]),
-                True,
-                (message_id,),
-            )
-
-    def _add_directory_deliveries(
-        self, changes: list[Change], parts: State, message_id: int, duplicate_budget: int
-    ) -> None:
-        step_cache = self.step_cache
+    def _iter_directory_deliveries(self, parts: State, message_id: int) -> Iterator[Change]:
+        step_cache, budget = self.step_cache, parts[self.budget]
         if step_cache.directories.items[parts[DIR]].machine is not None:
-            step = step_cache.deliver_to_directory(parts[DIR], message_id)
-            self._add_directory_step(changes, parts, step, parts[self.budget], False)
-            if duplicate_budget >= 0:
-                after = [step[0], *parts[DEPOSED : self.budget], duplicate_budget]
-                self._append_state_transition(
-                    changes,
-                    parts,
-                    after,
-                    (("duplicate", message_id), step[1][1]),
-                    True,
-                    (message_id,),
-                )
-            crash = step_cache.spend_fault_budget(parts[self.budget], "crash_directory")
-            if crash >= 0 and step[2]:
-                self._add_directory_crash(
-                    changes,
-                    parts,
-                    parts[DIR],
-                    False,
-                    crash,
-                    ("crash in a commit that did not happen", message_id),
-                )
+            step = model_id, label, persisted = step_cache.deliver_to_directory(
+                parts[DIR], message_id
+            )
+            yield from self._iter_directory_step(parts, step, budget, False)
+            yield from self._iter_duplicate(parts, {DIR: model_id}, label, message_id)
+            if persisted:
+                description = ("crash in a commit that did not happen", message_id)
+                yield from self._iter_directory_crash(parts, parts[DIR], budget, description)
         if step_cache.directories.items[parts[DEPOSED]].messages_left:
             model_id, label, _ = step_cache.deliver_to_directory(parts[DEPOSED], message_id)
             self.deposed_has_sent |= label[1] != NO_OUTPUTS
-            self._append_state_transition(
-                changes, parts, [parts[DIR], model_id, *parts[STORE:]], label, False
-            )
+            yield self._make_change(parts, {DEPOSED: model_id}, label, False)
 
-    def _add_directory_step(
-        self, changes: list[Change], parts: State, step: DirectoryStep, budget: int, fault: bool
-    ) -> None:
-        """Append a directory step, and a variant that crashes between commit and send."""
+    def _iter_directory_step(
+        self, parts: State, step: DirectoryStep, budget: int, fault: bool
+    ) -> Iterator[Change]:
+        """Yield a directory step, and a variant that crashes between commit and send."""
         model_id, label, persisted = step
-        self._append_state_transition(
-            changes, parts, [model_id, *parts[DEPOSED : self.budget], budget], label, fault
-        )
-        crash = (
-            self.step_cache.spend_fault_budget(budget, "crash_directory")
-            if persisted and not self.file.pipelined
-            else -1
-        )
-        if crash >= 0:
-            self._add_directory_crash(
-                changes, parts, model_id, False, crash, (*label[0], f"and {CRASH_BEFORE_SEND}")
-            )
+        yield self._make_change(parts, {DIR: model_id, self.budget: budget}, label, fault)
+        if persisted and not self.file.pipelined:
+            description = (*label[0], f"and {CRASH_BEFORE_SEND}")
+            yield from self._iter_directory_crash(parts, model_id, budget, description)
 
-    def _add_directory_crash(
+    def _iter_directory_crash(
         self,
-        changes: list[Change],
         parts: State,
         model_id: int,
-        committed: bool,
         budget: int,
-        description: tuple[Any, ...],
-    ) -> None:
-        crashed = self.step_cache.crash_directory(model_id, committed)
-        self._append_state_transition(
-            changes,
-            parts,
-            [crashed, *parts[DEPOSED : self.budget], budget],
-            (description, NO_OUTPUTS),
-            True,
-        )
+        description: Description,
+        committed: bool = False,
+    ) -> Iterator[Change]:
+        """Yield a crash of the directory in the state `model_id`, if `budget` allows one."""
+        budget = self.step_cache.spend_fault_budget(budget, "crash_directory")
+        if budget >= 0:
+            if committed:
+                self.seen_kinds.add((CRASH_DURING_COMMIT, True))
+            new = {DIR: self.step_cache.crash_directory(model_id, committed), self.budget: budget}
+            yield self._make_change(parts, new, (description, NO_OUTPUTS), True)
 
-    def _compute_directory_transitions(
+    def _iter_directory_changes(
         self, parts: State, idle: bool, needed_store_repair: str
-    ) -> list[Change]:
-        changes: list[Change] = []
+    ) -> Iterator[Change]:
         step_cache = self.step_cache
         if step_cache.directories.items[parts[DIR]].machine is None:
             model_id, label, _ = step_cache.restart_directory(parts[DIR])
-            self._append_state_transition(
-                changes, parts, [model_id, *parts[DEPOSED:]], label, False
-            )
-            return changes
+            yield self._make_change(parts, {DIR: model_id}, label, False)
+            return
         for action in step_cache.list_directory_actions(parts[DIR]):
             needs_repair = bool(needed_store_repair) and action.subject == needed_store_repair
+            trigger = self._choose_action_enabling_condition(parts, action)
             budget, fault = self._charge_fault_budget(
-                parts[self.budget],
-                self._choose_action_enabling_condition(parts, action),
-                idle,
-                needs_repair,
+                parts[self.budget], trigger, idle, needs_repair
             )
             if budget < 0:
                 continue
             step = step_cache.run_directory_action(action)
             if step[0] != parts[DIR] or step[1][1] != NO_OUTPUTS:
-                self._add_directory_step(changes, parts, step, budget, fault)
-        self._add_directory_faults(changes, parts)
+                yield from self._iter_directory_step(parts, step, budget, fault)
+        yield from self._iter_directory_faults(parts)
         if parts[DEPOSED] != step_cache.no_directory:
-            self._add_superseded_directory_steps(changes, parts)
-        return changes
+            yield from self._iter_superseded_directory_steps(parts)
 
     def _choose_action_enabling_condition(
         self, parts: State, action: directory_model.DirectoryAction
@@ -525,48 +434,34 @@ class SuccessorGenerator:
             directory is not None and directory.state.nodes[node.config.name].boot != node.boot
         )
 
-    def _add_directory_faults(self, changes: list[Change], parts: State) -> None:
-        step_cache = self.step_cache
-        crash = step_cache.spend_fault_budget(parts[self.budget], "crash_directory")
-        if crash >= 0:
-            self._add_directory_crash(
-                changes, parts, parts[DIR], False, crash, ("crash", "directory")
-            )
-            if step_cache.directories.items[parts[DIR]].uncommitted:
-                self.seen_kinds.add((CRASH_DURING_COMMIT, True))
-                self._add_directory_crash(
-                    changes, parts, parts[DIR], True, crash, ("crash after the commit", "directory")
-                )
-        depose = step_cache.spend_fault_budget(parts[self.budget], "depose")
+    def _iter_directory_faults(self, parts: State) -> Iterator[Change]:
+        step_cache, budget = self.step_cache, parts[self.budget]
+        yield from self._iter_directory_crash(parts, parts[DIR], budget, ("crash", "directory"))
+        if step_cache.directories.items[parts[DIR]].uncommitted:
+            description = ("crash after the commit", "directory")
+            yield from self._iter_directory_crash(parts, parts[DIR], budget, description, True)
+        depose = step_cache.spend_fault_budget(budget, "depose")
         if depose >= 0 and parts[DEPOSED] == step_cache.no_directory:
             old, new, label = step_cache.supersede_directory(parts[DIR])
-            self._append_state_transition(
-                changes, parts, [new, old, *parts[STORE : self.budget], depose], label, True
+            yield self._make_change(
+                parts, {DIR: new, DEPOSED: old, self.budget: depose}, label, True
             )
 
-    def _add_superseded_directory_steps(self, changes: list[Change], parts: State) -> None:
-        """Append the steps of a deposed directory: a tick, and its eventual exit."""
+    def _iter_superseded_directory_steps(self, parts: State) -> Iterator[Change]:
+        """Yield the steps of a deposed directory: a tick, and its eventual exit."""
         for action in self.step_cache.list_directory_actions(parts[DEPOSED]):
             if action.label[0] == "tick":
                 model_id, (_, outputs), _ = self.step_cache.run_directory_action(action)
                 if model_id != parts[DEPOSED] or outputs != NO_OUTPUTS:
                     self.deposed_has_sent |= outputs != NO_OUTPUTS
-                    self._append_state_transition(
-                        changes,
-                        parts,
-                        [parts[DIR], model_id, *parts[STORE:]],
-                        (("tick of the deposed",), outputs),
-                        False,
-                    )
-        ended = [parts[DIR], self.step_cache.no_directory, *parts[STORE:]]
-        self._append_state_transition(
-            changes, parts, ended, (("the deposed directory ends",), NO_OUTPUTS), False
-        )
+                    label = (("tick of the deposed",), outputs)
+                    yield self._make_change(parts, {DEPOSED: model_id}, label, False)
+        label = (("the deposed directory ends",), NO_OUTPUTS)
+        yield self._make_change(parts, {DEPOSED: self.step_cache.no_directory}, label, False)
 
-    def _compute_node_transitions(
+    def _iter_node_changes(
         self, parts: State, position: int, idle: bool, needs_repair: bool
-    ) -> list[Change]:
-        changes: list[Change] = []
+    ) -> Iterator[Change]:
         step_cache = self.step_cache
         for action in step_cache.list_node_actions(parts[position], parts[STORE]):
             if (
@@ -580,12 +475,9 @@ class SuccessorGenerator:
             if budget < 0:
                 continue
             model_id, store, label = step_cache.run_node_action(action)
-            if model_id == parts[position] and label[1] == NO_OUTPUTS:
-                continue
-            after = list(parts)
-            after[position], after[STORE], after[self.budget] = model_id, store, budget
-            self._append_state_transition(changes, parts, after, label, fault)
-        return changes
+            if model_id != parts[position] or label[1] != NO_OUTPUTS:
+                new = {position: model_id, STORE: store, self.budget: budget}
+                yield self._make_change(parts, new, label, fault)
 
 
 LOST_RESPONSE = "the answer is lost"
@@ -606,13 +498,8 @@ class ResponseDelivery:
         fault: bool,
         label: Label,
     ) -> None:
-        self.generator, self.delta, self.sent, self.fault, self.label = (
-            generator,
-            delta,
-            sent,
-            fault,
-            label,
-        )
+        self.generator, self.delta, self.sent = generator, delta, sent
+        self.fault, self.label = fault, label
         self.budget_after_drop = generator.step_cache.spend_fault_budget(budget, "drop")
         self.drop_delta = (
             self.budget_after_drop - budget << generator.layout.shifts[generator.budget]

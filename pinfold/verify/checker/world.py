@@ -14,9 +14,8 @@ the client's next send is a separate step.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
-
-from attrs import define
 
 from pinfold.core.answers import SessionOpened, Told
 from pinfold.core.commands import OpenSession
@@ -32,7 +31,6 @@ from pinfold.verify.checker import (
     responses,
     scripted_client,
 )
-from pinfold.verify.checker.directory_model import DirectoryModel
 from pinfold.verify.checker.expressions import Restart
 from pinfold.verify.checker.formatting import format_step
 from pinfold.verify.checker.node_model import NodeModel
@@ -43,16 +41,13 @@ from pinfold.verify.checker.participants import (
     Participants,
     outgoing_messages,
 )
+from pinfold.verify.checker.pool import cached_method
 from pinfold.verify.checker.scripted_client import ClientModel, parse_script
 from pinfold.verify.checker.step_cache import Label, StepCache
 from pinfold.verify.checker.storage_model import StoredBlocks
-from pinfold.verify.checker.successors import DEPOSED as DEPOSED
-from pinfold.verify.checker.successors import DIR as DIR
-from pinfold.verify.checker.successors import NODES as NODES
-from pinfold.verify.checker.successors import STORE as STORE
+from pinfold.verify.checker.successors import DEPOSED, DIR, NODES, STORE, SuccessorGenerator
 from pinfold.verify.checker.successors import State as State
 from pinfold.verify.checker.successors import Successor as PackedSuccessor
-from pinfold.verify.checker.successors import SuccessorGenerator
 from pinfold.verify.checker.world_file import WorldFile, WorldFileError
 
 Successor = tuple[State, bool, Label]
@@ -99,8 +94,8 @@ class World:
     def initial(self) -> State:
         """Return the state after the setup, with nodes registered and sessions open."""
         step_cache = self.step_cache
-        cluster = build_initial_cluster(self.participants)
-        step_cache.sessions = cluster.sessions
+        cluster = _SetupRun(self.participants)
+        step_cache.sessions = _set_up_cluster(self.participants, cluster)
         parts = [
             step_cache.intern_directory(cluster.directory),
             step_cache.no_directory,
@@ -109,7 +104,7 @@ class World:
         parts += [step_cache.intern_node(model) for model in cluster.nodes]
         parts += [
             step_cache.make_initial_client(index, session)
-            for index, session in enumerate(cluster.sessions)
+            for index, session in enumerate(step_cache.sessions)
         ]
         parts.append(step_cache.intern_fault_budget(tuple(limit for _, limit in self.file.faults)))
         state = tuple(parts)
@@ -152,28 +147,17 @@ class PackedWorld:
         self.generator = generator = world.generator
         self.successors: Callable[[int], list[PackedSuccessor]] = generator.successors
         mask = generator.layout.mask_for_fields
-        self._checks: list[tuple[int, set[int], Callable[[State], None]]] = [
-            (mask([DIR, STORE]), set(), self._check_stores_have_recorded_objects),
-            (mask([DIR, generator.budget]), set(), self._check_no_spurious_data_loss),
+        nodes, clients = range(NODES, generator.clients), range(generator.clients, generator.budget)
+        checks: list[tuple[list[int], Callable[[int], None]]] = [
+            ([DIR, STORE], self._check_stores),
+            ([DIR, generator.budget], self._check_losses),
+            *[([DIR, at], partial(self._check_node, index)) for index, at in enumerate(nodes)],
         ]
-        for position in range(NODES, generator.clients):
-            self._checks.append(
-                (mask([DIR, position]), set(), self._make_node_has_copies_check(position))
-            )
-        for position in range(generator.clients, generator.budget):
-            self._checks.append(
-                (mask([DIR, position]), set(), self._make_acknowledged_commands_check(position))
-            )
-            self._checks.append(
-                (
-                    mask([position, *range(NODES, generator.clients)]),
-                    set(),
-                    self._make_zero_copy_read_stability_check(position),
-                )
-            )
-        self._pending_work: dict[int, str] = {}
-        self._running_mask = mask([DEPOSED, *range(generator.clients, generator.budget)])
-        self._still_running: dict[int, str] = {}
+        for index, at in enumerate(clients):
+            checks.append(([DIR, at], partial(self._check_commands, index)))
+            checks.append(([at, *nodes], partial(self._check_zero_copy_reads, index)))
+        self._checks = [(mask(fields), set[int](), check) for fields, check in checks]
+        self._running_mask = mask([DEPOSED, *clients])
 
     @property
     def trying(self) -> Label:
@@ -187,98 +171,67 @@ class PackedWorld:
         return self.world.pack(self.world.initial())
 
     def shown(self, state: int) -> State:
-        """Unpack a state into the tuple of IDs that counterexamples show."""
         return self.world.unpack(state)
 
     def told(self, label: Label) -> str:
-        """Format a step's label as text."""
         return format_step(self.participants, label[0])
 
     def check(self, state: int) -> None:
         for mask, passed, run_check in self._checks:
             pair = state & mask
             if pair not in passed:
-                run_check(self.generator.layout.unpack(state))
+                run_check(state)
                 passed.add(pair)
 
-    def _check_stores_have_recorded_objects(self, parts: State) -> None:
-        directory = self.step_cache.directories.items[parts[DIR]].machine
-        if directory is not None:
-            properties.check_stores_have_objects(
-                directory.state,
-                self.step_cache.stores.items[parts[STORE]],
-                self.participants.stores,
-            )
+    def _check_stores(self, state: int) -> None:
+        if directory := self.generator.get_directory(state).machine:
+            store = self.generator.get_store(state)
+            properties.check_stores_have_objects(directory.state, store, self.participants.stores)
 
-    def _check_no_spurious_data_loss(self, parts: State) -> None:
-        directory = self.step_cache.directories.items[parts[DIR]].machine
-        if directory is not None:
-            budgets_left = self.step_cache.budgets.items[parts[self.generator.budget]]
+    def _check_losses(self, state: int) -> None:
+        if directory := self.generator.get_directory(state).machine:
+            budgets_left = self.step_cache.budgets.items[self.generator.layout.unpack(state)[-1]]
             properties.check_no_spurious_loss(directory.state, self.world.file, budgets_left)
 
-    def _make_node_has_copies_check(self, position: int) -> Callable[[State], None]:
-        def check_node(parts: State) -> None:
-            directory = self.step_cache.directories.items[parts[DIR]].machine
-            node = self.step_cache.nodes.items[parts[position]]
-            if directory is not None and node.machine is not None:
-                properties.check_node_has_copies(
-                    directory.state, node.machine, node.machine.boot, node.had_io_fault
-                )
+    def _check_node(self, index: int, state: int) -> None:
+        directory = self.generator.get_directory(state).machine
+        node = self.generator.list_nodes(state)[index]
+        if directory and node.machine:
+            properties.check_node_has_copies(directory.state, node.machine, node.had_io_fault)
 
-        return check_node
+    def _check_commands(self, index: int, state: int) -> None:
+        directory = self.generator.get_directory(state).machine
+        model = self.generator.list_clients(state)[index]
+        if directory and model.alive:
+            responses.check_acknowledged_commands_are_retained(model, directory.state)
 
-    def _make_acknowledged_commands_check(self, position: int) -> Callable[[State], None]:
-        def check_client_commands_are_retained(parts: State) -> None:
-            directory = self.step_cache.directories.items[parts[DIR]].machine
-            model = self.step_cache.clients.items[parts[position]]
-            if directory is not None and model.alive:
-                responses.check_acknowledged_commands_are_retained(model, directory.state)
-
-        return check_client_commands_are_retained
-
-    def _make_zero_copy_read_stability_check(self, position: int) -> Callable[[State], None]:
-        def check_zero_copy_reads_are_stable(parts: State) -> None:
-            model = self.step_cache.clients.items[parts[position]]
-            if model.alive and model.guarded_reads:
-                for model_id in parts[NODES : self.generator.clients]:
-                    responses.check_data_in_use_is_unchanged(
-                        self.participants, model, self.step_cache.nodes.items[model_id]
-                    )
-
-        return check_zero_copy_reads_are_stable
+    def _check_zero_copy_reads(self, index: int, state: int) -> None:
+        model = self.generator.list_clients(state)[index]
+        if model.alive and model.guarded_reads:
+            for node in self.generator.list_nodes(state):
+                responses.check_data_in_use_is_unchanged(self.participants, model, node)
 
     def why_not_quiescent(self, state: int) -> str:
         if state >> self.generator.top:
             return "messages are in flight"
-        key = state & self._running_mask
-        cached = self._still_running.get(key)
-        if cached is None:
-            cached = self._still_running[key] = self._find_unfinished_participant(state)
-        if cached:
-            return cached
-        key = state & self.generator.cluster_mask
-        cached = self._pending_work.get(key)
-        if cached is None:
-            step_cache, parts = self.step_cache, self.generator.layout.unpack(state)
-            models = [
-                step_cache.nodes.items[model_id]
-                for model_id in parts[NODES : self.generator.clients]
-            ]
-            cached = quiescence.find_pending_work(
-                self.participants,
-                step_cache.directories.items[parts[DIR]],
-                models,
-                step_cache.stores.items[parts[STORE]],
-            )
-            self._pending_work[key] = cached
-        return cached
+        reason = self._find_unfinished_participant(state & self._running_mask)
+        return reason or self._find_pending_work(state & self.generator.cluster_mask)
 
-    def _find_unfinished_participant(self, state: int) -> str:
-        parts = self.generator.layout.unpack(state)
-        if parts[DEPOSED] != self.step_cache.no_directory:
+    @cached_method
+    def _find_pending_work(self, key: int) -> str:
+        generator = self.generator
+        return quiescence.find_pending_work(
+            self.participants,
+            generator.get_directory(key),
+            generator.list_nodes(key),
+            generator.get_store(key),
+        )
+
+    @cached_method
+    def _find_unfinished_participant(self, key: int) -> str:
+        if self.generator.layout.unpack(key)[DEPOSED] != self.step_cache.no_directory:
             return "a deposed directory runs"
-        for model_id in parts[self.generator.clients : self.generator.budget]:
-            model = self.step_cache.clients.items[model_id]
+        for model in self.generator.list_clients(key):
             if model.alive:
                 return f"client {self.participants.clients[model.index]} has not finished"
         return ""
@@ -286,14 +239,6 @@ class PackedWorld:
 
 SETUP_STEPS_MAX = 10_000
 SETUP = "setup"
-
-
-@define
-class InitialCluster:
-    directory: DirectoryModel
-    nodes: list[NodeModel]
-    store: StoredBlocks
-    sessions: list[SessionId]
 
 
 class _SetupRun:
@@ -305,8 +250,7 @@ class _SetupRun:
             participants, directory_model.NO_DIRECTORY
         ).model
         self.nodes = [
-            node_model.make_unstarted_node(participants, index)
-            for index in range(len(participants.nodes))
+            NodeModel(index, 0, None, (), {}, {}) for index in range(len(participants.nodes))
         ]
         self.store: StoredBlocks = {}
         self.queue: list[int] = []
@@ -375,9 +319,8 @@ class _SetupRun:
             )
 
 
-def build_initial_cluster(participants: Participants) -> InitialCluster:
+def _set_up_cluster(participants: Participants, setup: _SetupRun) -> list[SessionId]:
     """Start the cluster, run the setup script and open each client's session."""
-    setup = _SetupRun(participants)
     for index in range(len(participants.nodes)):
         setup.apply_node_step(node_model.start_node(participants, setup.nodes[index], setup.store))
     setup.run()
@@ -392,7 +335,7 @@ def build_initial_cluster(participants: Participants) -> InitialCluster:
     setup.run()
     setup.step_directory(Tick())
     participants.backup = setup.directory.tables
-    return InitialCluster(setup.directory, setup.nodes, setup.store, sessions)
+    return sessions
 
 
 def _open_session(participants: Participants, setup: _SetupRun, name: str) -> SessionId:
@@ -435,24 +378,19 @@ def _run_setup_script(participants: Participants, setup: _SetupRun) -> None:
             model, sends = responses.on_message(participants, script, model, setup.received.pop(0))
             setup.queue += [participants.intern_message(*send) for send in sends]
             setup.run()
-        step = _expire_grace_period(participants, setup)
-        while step is not None:
+        while _expire_grace_period(participants, setup):
             setup.run()
-            step = _expire_grace_period(participants, setup)
     participants.clients = clients
 
 
-def _expire_grace_period(
-    participants: Participants, setup: _SetupRun
-) -> directory_model.DirectoryResult | None:
-    """End one retiring copy's grace period, and return the step, or None if there is no such copy.
+def _expire_grace_period(participants: Participants, setup: _SetupRun) -> bool:
+    """End one retiring copy's grace period, and return whether there was such a copy.
 
     This keeps retiring copies out of a world's initial state.
     """
     for action in directory_model.iter_directory_actions(participants, setup.directory):
         if action.label[:2] == ("due", "grace over"):
-            step = action.execute()
-            for ready in setup.commit_directory_step(step):
+            for ready in setup.commit_directory_step(action.execute()):
                 setup.enqueue_outputs(ready)
-            return step
-    return None
+            return True
+    return False
