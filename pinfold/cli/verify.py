@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable, Sequence
 from difflib import get_close_matches
 from functools import partial
@@ -20,9 +19,8 @@ from pinfold.cli.common import CliContext, pass_cli
 from pinfold.verify import machines, simulator
 from pinfold.verify.checker import check as checker
 from pinfold.verify.checker import full_run
-from pinfold.verify.checker.full_run import update_results_page as write_section
 from pinfold.verify.checker.search import CheckOutcome
-from pinfold.verify.checker.world_file import load_world
+from pinfold.verify.checker.world_file import load_world, world_names
 from pinfold.verify.mutants import MUTANTS
 from pinfold.verify.simulator import BadRun, SimulationResult
 from pinfold.verify.simulator.run import PROFILES
@@ -75,6 +73,11 @@ class _CoverageRun:
         return int(found.percent < self._minimum)
 
 
+def _print_progress(cli: CliContext, *lines: str) -> None:
+    for text in lines:
+        click.echo(text, err=cli.as_json)
+
+
 def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str | None) -> str:
     if name is None or name in MUTANTS:
         return name or ""
@@ -102,7 +105,6 @@ def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str |
 @click.option(
     "--max-states",
     type=click.IntRange(min=1),
-    default=None,
     help="State limit per configuration.  [default: from its file]",
 )
 @click.option(
@@ -196,23 +198,21 @@ def run_check_command(
     if coverage is not None and (deep or mutants):
         raise click.UsageError("--coverage cannot be combined with --deep or --mutants")
     measured = _CoverageRun(coverage)
-    names = checker.select_worlds(worlds, every, deep)
+    names = worlds or [
+        name for name in world_names() if every and (deep or load_world(name).tier == "fast")
+    ]
     if not names:
         raise click.UsageError("pass --world NAME or --all")
 
-    def print_lines(*lines: str) -> None:
-        for text in lines:
-            click.echo(text, err=cli.as_json)
-        (sys.stderr if cli.as_json else sys.stdout).flush()
-
     def print_model_check_result(checked: checker.WorldResult, is_saved: bool = False) -> None:
-        print_lines(
+        _print_progress(
+            cli,
             *checker.format_counterexample(checked),
             checker.format_result(checked) + (" (saved from an earlier run)" if is_saved else ""),
         )
 
     if mutants:
-        return _run_mutants(cli, names, jobs, print_lines)
+        return _run_mutants(cli, names, jobs)
     if deep and not mutant:
         files = [load_world(name) for name in names]
         results = full_run.check_worlds_reusing_saved_results(
@@ -224,7 +224,7 @@ def run_check_command(
             on_result=print_model_check_result,
         )
         if write_results is not None:
-            write_section(write_results, results, jobs)
+            full_run.update_results_page(write_results, results, jobs)
     else:
         results = checker.check_worlds(
             names,
@@ -240,13 +240,11 @@ def run_check_command(
     return checker.worst_exit_code(results) or code
 
 
-def _run_mutants(
-    cli: CliContext, names: Sequence[str], jobs: int, print_lines: Callable[..., None]
-) -> int:
+def _run_mutants(cli: CliContext, names: Sequence[str], jobs: int) -> int:
     results = checker.check_mutants(
         names,
         jobs=jobs,
-        on_result=lambda checked: print_lines(checker.format_mutant_result(checked)),
+        on_result=lambda checked: _print_progress(cli, checker.format_mutant_result(checked)),
     )
     survivors = [
         f"{checked.world} with {checked.mutant}"
@@ -306,7 +304,7 @@ def _parse_seeds(text: str) -> range:
 )
 @click.option(
     "--seconds",
-    type=click.FloatRange(min=0, min_open=True),
+    type=POSITIVE,
     help="Virtual time to simulate, instead of --steps.",
 )
 @click.option(
@@ -319,7 +317,6 @@ def _parse_seeds(text: str) -> range:
 @click.option(
     "--mutant",
     type=click.Choice(sorted(MUTANTS)),
-    default=None,
     metavar="NAME",
     help="Inject this known bug first.",
 )
@@ -366,12 +363,12 @@ def _parse_seeds(text: str) -> range:
 )
 @click.option(
     "--trace",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=NEW_FILE,
     help="Write the events of one --seed here.",
 )
 @click.option(
     "--history",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=NEW_FILE,
     help="Write the client history here.",
 )
 @COVERAGE_OPTION
@@ -425,9 +422,7 @@ def run_simulate_command(
     measured = _CoverageRun(coverage)
 
     def print_outcome(outcome: SimulationResult) -> None:
-        for text in [*simulator.format_failure(outcome), simulator.format_result(outcome)]:
-            click.echo(text, err=cli.as_json)
-        (sys.stderr if cli.as_json else sys.stdout).flush()
+        _print_progress(cli, *simulator.format_failure(outcome), simulator.format_result(outcome))
 
     def make_plan(run_seed: int) -> simulator.RunPlan:
         return simulator.make_plan(
@@ -510,8 +505,7 @@ def run_history_check_command(cli: CliContext, files: tuple[Path, ...], budget: 
             f"{file}: {line}" for file, verdict in verdicts for line in verdict.format_lines()
         ],
     )
-    worst = max(("ok", "unknown", "violated").index(verdict.status) for _, verdict in verdicts)
-    return EXIT_CODES[("ok", "unknown", "violated")[worst]]
+    return max(EXIT_CODES[verdict.status] for _, verdict in verdicts)
 
 
 COMMANDS = (run_check_command, run_simulate_command, history_command_group)

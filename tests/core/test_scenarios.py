@@ -13,7 +13,6 @@ import pytest
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.checker.check import check_world
 from pinfold.verify.checker.play import IMPOSSIBLE
-from pinfold.verify.checker.play import VERBS as CHECKER_VERBS
 from pinfold.verify.checker.world_file import load_world
 from pinfold.verify.mutants import MUTANTS, planted
 from tests.support.transcript import (
@@ -46,6 +45,26 @@ REQUIRED_TRANSCRIPTS = {
     "recreate_during_eviction",
 }
 """The transcripts that must exist."""
+
+CHECKER_VERBS = (
+    "deliver",
+    "deposed",
+    "drop",
+    "repeat",
+    "finish",
+    "fail",
+    "rot",
+    "due",
+    "tick",
+    "crash",
+    "start",
+    "end",
+    "depose",
+    "commit",
+    "exit",
+    "rest",
+)
+"""The keywords that can start a model checker's line."""
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)

@@ -15,11 +15,11 @@ from typing import Any, Final
 
 from attrs import asdict, define
 
+from pinfold.core.directory.state import DirectoryState
 from pinfold.core.ids import Role, State
+from pinfold.core.node.state import NodeState
 from pinfold.core.reports import Condition
 from pinfold.verify.checker import counterexample, play
-from pinfold.verify.checker.directory_model import DirectoryModel
-from pinfold.verify.checker.node_model import NodeModel
 from pinfold.verify.checker.pool import compute_collision_probability
 from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
 from pinfold.verify.checker.successors import CRASH_BEFORE_SEND, CRASH_DURING_COMMIT, LOST_RESPONSE
@@ -87,15 +87,12 @@ def check_world(
     *,
     mutant: str = "",
     states_max: int = STATES_MAX,
-    seconds_max: float = 0.0,
     progress: Callable[[int, int, int], None] | None = None,
 ) -> WorldResult:
     """Explore one world, with `mutant` injected unless it is ""."""
     with planted(mutant) if mutant else nullcontext(), record_coverage() as coverage:
         world = World(file)
-        search_result = explore(
-            world.packed, states_max=states_max, seconds_max=seconds_max, progress=progress
-        )
+        search_result = explore(world.packed, states_max=states_max, progress=progress)
         result = _build_result(world, search_result, mutant, coverage, states_max)
         script = (
             play.format_counterexample_script(world, search_result) if result.transcript else []
@@ -115,13 +112,8 @@ def _build_result(
         "clients": len(step_cache.clients),
         "messages": len(world.participants.messages),
     }
-    violated = search_result.outcome in (
-        CheckOutcome.DEADLOCK,
-        CheckOutcome.SAFETY,
-        CheckOutcome.LIVENESS,
-    )
     file = world.file
-    return WorldResult(
+    result = WorldResult(
         world=file.name,
         about=file.about,
         mutant=mutant,
@@ -142,18 +134,12 @@ def _build_result(
         else 0,
         machine_states=pools,
         collision_odds=compute_collision_probability(sum(pools.values())),
-        steps=len(search_result.path) if violated else 0,
-        transcript=counterexample.format_transcript(world.participants, search_result)
-        if violated
-        else [],
-        json_lines=counterexample.format_json_lines(world.participants, search_result)
-        if violated
-        else [],
-        mermaid=counterexample.format_mermaid(world.participants, search_result)
-        if violated
-        else [],
+        steps=0,
+        transcript=[],
+        json_lines=[],
+        mermaid=[],
         scenario="",
-        itf=counterexample.build_itf_trace(world, search_result) if violated else {},
+        itf={},
         reproduce=(
             f"pinfold check --world {file.name}{f' --mutant {mutant}' if mutant else ''} "
             f"--max-states {states_max}"
@@ -162,15 +148,24 @@ def _build_result(
         checks_refused=sorted(coverage.refused),
         reasons_given=sorted(coverage.given),
         events_taken=sorted(coverage.events),
-        topics=list_features_covered_by_search(world),
+        topics=[name for name, seen in TOPICS.items() if seen(world)],
     )
+    if search_result.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE):
+        result.steps = len(search_result.path)
+        result.transcript = counterexample.format_transcript(world.participants, search_result)
+        result.json_lines = counterexample.format_json_lines(world.participants, search_result)
+        result.mermaid = counterexample.format_mermaid(world.participants, search_result)
+        result.itf = counterexample.build_itf_trace(world, search_result)
+    return result
+
+
+def format_budgets(result: WorldResult) -> str:
+    return ", ".join(f"{limit} {fault}" for fault, limit in result.budgets.items()) or "no faults"
 
 
 def format_result(result: WorldResult) -> str:
     """Format a world's verdict and the bounds of its search as one line."""
-    budgets = (
-        ", ".join(f"{limit} {fault}" for fault, limit in result.budgets.items()) or "no faults"
-    )
+    budgets = format_budgets(result)
     reason = f"{result.limit}; {result.what}" if result.what else result.limit
     completeness = (
         "complete" if result.complete else f"NOT COMPLETE ({reason})" if result.limit else "stopped"
@@ -189,7 +184,6 @@ def check_worlds(
     mutant: str = "",
     states_max: int | None = None,
     jobs: int = 1,
-    folder: Path | None = None,
     on_result: Callable[[WorldResult], None] | None = None,
     run_one: Callable[..., WorldResult] = check_world,
 ) -> list[WorldResult]:
@@ -197,7 +191,7 @@ def check_worlds(
 
     Each world runs in a single process. If `states_max` is None, each world's own limit applies.
     """
-    files = [load_world(name, folder) for name in names]
+    files = [load_world(name) for name in names]
     limits = {file.name: file.states_max if states_max is None else states_max for file in files}
     done: dict[str, WorldResult] = {}
     if jobs > 1 and len(files) > 1:
@@ -222,7 +216,6 @@ def check_worlds(
 def check_mutants(
     names: Sequence[str],
     *,
-    states_max: int = MUTANT_STATES_MAX,
     jobs: int = 1,
     folder: Path | None = None,
     on_result: Callable[[WorldResult], None] | None = None,
@@ -238,7 +231,7 @@ def check_mutants(
     ]
     with make_worker_pool(jobs) as pool:
         futures = [
-            pool.submit(check_world, file, mutant=mutant, states_max=states_max)
+            pool.submit(check_world, file, mutant=mutant, states_max=MUTANT_STATES_MAX)
             for file, mutant in pairs
         ]
         results = []
@@ -267,7 +260,6 @@ def format_mutant_result(result: WorldResult) -> str:
 
 
 def worst_exit_code(results: Sequence[WorldResult]) -> int:
-    """Return the exit code of the most severe verdict."""
     return int(
         max(
             (CheckOutcome(result.code) for result in results),
@@ -325,80 +317,25 @@ def format_counterexample(result: WorldResult) -> list[str]:
     return [*result.transcript, f"REPRODUCE: {result.reproduce}"] if result.transcript else []
 
 
-def select_worlds(
-    worlds: Sequence[str],
-    all_fast_worlds: bool,
-    include_deep_worlds: bool,
-    folder: Path | None = None,
-) -> list[str]:
-    """Return the names of the worlds to check.
-
-    These are `worlds`, if any are given. Otherwise `all_fast_worlds` selects all fast worlds, and
-    `include_deep_worlds` adds the deep ones.
-    """
-    if worlds:
-        return list(worlds)
-    return [
-        name
-        for name in world_names(folder)
-        if all_fast_worlds and (include_deep_worlds or load_world(name, folder).tier == "fast")
-    ]
-
-
-StepKind = tuple[str, bool]
-"""`(kind of step, whether it was a fault)`."""
-
-
 def _has_fault_occurred(world: World, *kinds: str) -> bool:
     return any((kind, True) in world.generator.seen_kinds for kind in kinds)
 
 
-def _any_directory_matches(world: World, predicate: Callable[[DirectoryModel], bool]) -> bool:
-    return any(
-        model.machine is not None and predicate(model)
-        for model in world.step_cache.directories.items
-    )
+def _list_directory_states(world: World) -> list[DirectoryState]:
+    return [model.machine.state for model in world.step_cache.directories.items if model.machine]
 
 
-def _any_node_matches(world: World, predicate: Callable[[NodeModel], bool]) -> bool:
-    return any(
-        model.machine is not None and predicate(model) for model in world.step_cache.nodes.items
-    )
-
-
-def _get_machine_state(model: Any) -> Any:
-    return model.machine.state
+def _list_node_states(world: World) -> list[NodeState]:
+    return [model.machine.state for model in world.step_cache.nodes.items if model.machine]
 
 
 def _has_node_rejoined(world: World) -> bool:
     """Return whether a node process registered twice, under different incarnations."""
     incarnations: dict[str, set[int]] = {}
-    for model in world.step_cache.directories.items:
-        if model.machine is not None:
-            for node in model.machine.state.nodes.values():
-                incarnations.setdefault(node.boot, set()).add(node.incarnation)
+    for state in _list_directory_states(world):
+        for node in state.nodes.values():
+            incarnations.setdefault(node.boot, set()).add(node.incarnation)
     return any(len(seen) > 1 for seen in incarnations.values())
-
-
-def _has_deferred_free(model: NodeModel) -> bool:
-    state = _get_machine_state(model)
-    freeing = {
-        copy_id for copy_id, copy in state.copies.items() if copy.condition is Condition.FREEING
-    }
-    return any(guard.copy in freeing for guard in state.guards.values())
-
-
-def _make_role_predicate(role: Role) -> Callable[[DirectoryModel], bool]:
-    return lambda model: any(
-        copy.role is role for copies in _get_machine_state(model).copies.values() for copy in copies
-    )
-
-
-def _has_remote_group(model: DirectoryModel) -> bool:
-    return any(
-        group.state in (State.REMOTE, State.MIGRATING_IN)
-        for group in _get_machine_state(model).groups.values()
-    )
 
 
 _BUDGETED_TIMERS: Final = ("due lease over", "due session over")
@@ -423,38 +360,37 @@ TOPICS: Final[dict[str, Callable[[World], bool]]] = {
     "return in the same boot": lambda world: (
         _has_fault_occurred(world, "due lease over") and _has_node_rejoined(world)
     ),
-    "a deposed directory still sending": lambda world: (
-        _any_directory_matches(world, lambda model: model.deposed)
-        and world.generator.deposed_has_sent
-    ),
+    "a deposed directory still sending": lambda world: world.generator.deposed_has_sent,
     "session expiry": lambda world: _has_fault_occurred(world, "due session over"),
-    "readers inside": lambda world: _any_node_matches(
-        world, lambda model: bool(_get_machine_state(model).guards)
+    "readers inside": lambda world: any(state.guards for state in _list_node_states(world)),
+    "pipelined commits": lambda world: any(
+        len(model.uncommitted) > 1 for model in world.step_cache.directories.items
     ),
-    "pipelined commits": lambda world: _any_directory_matches(
-        world, lambda model: len(model.uncommitted) > 1
+    "deferred frees": lambda world: any(
+        guard.copy in state.copies and state.copies[guard.copy].condition is Condition.FREEING
+        for state in _list_node_states(world)
+        for guard in state.guards.values()
     ),
-    "deferred frees": lambda world: _any_node_matches(world, _has_deferred_free),
     "two groups sharing capacity": lambda world: (
         len(world.participants.groups) > 1
-        and _any_directory_matches(world, lambda model: bool(_get_machine_state(model).pressure))
+        and any(state.pressure for state in _list_directory_states(world))
     ),
-    "replicas": lambda world: _any_directory_matches(world, _make_role_predicate(Role.REPLICA)),
-    "REMOTE states": lambda world: _any_directory_matches(world, _has_remote_group),
-    "node-local instances": lambda world: _any_node_matches(
-        world, lambda model: bool(_get_machine_state(model).moves)
+    "replicas": lambda world: any(
+        copy.role is Role.REPLICA
+        for state in _list_directory_states(world)
+        for copies in state.copies.values()
+        for copy in copies
     ),
+    "REMOTE states": lambda world: any(
+        group.state in (State.REMOTE, State.MIGRATING_IN)
+        for state in _list_directory_states(world)
+        for group in state.groups.values()
+    ),
+    "node-local instances": lambda world: any(state.moves for state in _list_node_states(world)),
     "early timers": lambda world: any(
         fault and what.startswith("due ") and what not in _BUDGETED_TIMERS
         for what, fault in world.generator.seen_kinds
     ),
-    "byte work fails": lambda world: any(
-        fault and what == "work" for what, fault in world.generator.seen_kinds
-    ),
+    "byte work fails": lambda world: _has_fault_occurred(world, "work"),
 }
 """Behaviors that the worlds should cover, each with a predicate that detects it in a world."""
-
-
-def list_features_covered_by_search(world: World) -> list[str]:
-    """Return the names of the `TOPICS` that the search of this world has covered so far."""
-    return [name for name, seen in TOPICS.items() if seen(world)]

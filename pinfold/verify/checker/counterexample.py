@@ -16,13 +16,11 @@ from pinfold.verify.checker.formatting import (
     format_step,
     is_message_id,
 )
-from pinfold.verify.checker.participants import Participants
+from pinfold.verify.checker.participants import DIRECTORY, Participants
 from pinfold.verify.checker.play import format_scenario_line
 from pinfold.verify.checker.search import SearchResult
 from pinfold.verify.checker.state_view import describe_state
 from pinfold.verify.checker.world import State, World
-
-DIRECTORY = "directory/0"
 
 
 def format_transcript(participants: Participants, result: SearchResult) -> list[str]:
@@ -54,7 +52,7 @@ def format_json_lines(participants: Participants, result: SearchResult) -> list[
             step["message"] = _message_to_json(participants, message_ids[0])
         step["sent"] = [_message_to_json(participants, message_id) for message_id in sent]
         step["heard"] = [_message_to_json(participants, message_id) for _, message_id in received]
-        lines.append(json.dumps(step, separators=(",", ":")))
+        lines.append(json.dumps(step, separators=(",", ":"), default=bytes.hex))
     end = {"outcome": result.outcome.name, "invariant": result.invariant, "what": result.what}
     lines.append(json.dumps(end, separators=(",", ":")))
     return lines
@@ -65,16 +63,8 @@ def _message_to_json(participants: Participants, message_id: int) -> dict[str, A
     return {
         "to": envelope.target,
         "type": type(envelope.body).__name__,
-        "fields": _to_json_value(pack(envelope.body)),
+        "fields": pack(envelope.body),
     }
-
-
-def _to_json_value(plain: Any) -> Any:
-    if isinstance(plain, bytes):
-        return plain.hex()
-    if isinstance(plain, tuple):
-        return [_to_json_value(each) for each in plain]
-    return plain
 
 
 def format_mermaid(participants: Participants, result: SearchResult) -> list[str]:
@@ -88,34 +78,24 @@ def format_mermaid(participants: Participants, result: SearchResult) -> list[str
         "sequenceDiagram",
         *(f"    participant {_mermaid_id(name)} as {name}" for name in names),
     ]
-    for _, label in result.path:
-        description, (_, received) = label
-        message_ids = [
-            part for index, part in enumerate(description) if is_message_id(description, index)
-        ]
-        if message_ids and description[0] in ("deliver", "duplicate"):
-            envelope = participants.messages.items[message_ids[0]]
-            lines.append(
-                f"    {_mermaid_id(infer_message_sender(envelope.body))}"
-                f"->>{_mermaid_id(envelope.target)}: "
-                f"{_escape_mermaid(format_message(participants, envelope.body))}"
-            )
+
+    def add_arrow(arrow: str, message_id: int) -> None:
+        envelope = participants.messages.items[message_id]
+        lines.append(
+            f"    {_mermaid_id(infer_message_sender(envelope.body))}"
+            f"{arrow}{_mermaid_id(envelope.target)}: "
+            f"{_escape_mermaid(format_message(participants, envelope.body))}"
+        )
+
+    note = f"    Note over {_mermaid_id(DIRECTORY)}: "
+    for _, (description, (_, received)) in result.path:
+        if description and description[0] in ("deliver", "duplicate"):
+            add_arrow("->>", description[1])
         else:
-            lines.append(
-                f"    Note over {_mermaid_id(DIRECTORY)}: "
-                f"{_escape_mermaid(format_step(participants, description))}"
-            )
+            lines.append(note + _escape_mermaid(format_step(participants, description)))
         for _, message_id in received:
-            envelope = participants.messages.items[message_id]
-            lines.append(
-                f"    {_mermaid_id(infer_message_sender(envelope.body))}"
-                f"-->>{_mermaid_id(envelope.target)}: "
-                f"{_escape_mermaid(format_message(participants, envelope.body))}"
-            )
-    lines.append(
-        f"    Note over {_mermaid_id(DIRECTORY)}: {result.outcome.name} "
-        f"{_escape_mermaid(result.what.splitlines()[0])}"
-    )
+            add_arrow("-->>", message_id)
+    lines.append(f"{note}{result.outcome.name} {_escape_mermaid(result.what.splitlines()[0])}")
     return lines
 
 

@@ -14,7 +14,7 @@ from pinfold.core.directory.records.indexes import refresh_group_background_work
 from pinfold.core.directory.records.ledger import find_copy
 from pinfold.core.directory.recovery import adoption, restoration
 from pinfold.core.directory.state import DirectoryState
-from pinfold.core.effects import Ready, Write
+from pinfold.core.effects import Ready
 from pinfold.core.events import ForTenant, Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, NodeName, Role, SessionId
@@ -79,15 +79,8 @@ class DirectoryModel:
 
 def _fingerprint_messages_and_writes(ready: Ready) -> Key:
     return (
-        tuple(
-            [make_message_key(output.target, output.message) for output in outgoing_messages(ready)]
-        ),
-        tuple(
-            [
-                (table, key if not isinstance(key, tuple) else tuple(key))
-                for table, key, _ in ready.persist
-            ]
-        ),
+        [make_message_key(output.target, output.message) for output in outgoing_messages(ready)],
+        [(table, key) for table, key, _ in ready.persist],
     )
 
 
@@ -119,11 +112,11 @@ NO_DIRECTORY = DirectoryModel(None, {})
 """The placeholder in a world state that has no superseded (deposed) directory."""
 
 
-def apply_writes(tables: Tables, writes: tuple[Write, ...]) -> Tables:
+def apply_writes(tables: Tables, *readies: Ready) -> Tables:
     """Return the tables after one commit, without modifying `tables`."""
     after = dict(tables)
     copied: set[str] = set()
-    for table, key, record in writes:
+    for table, key, record in [write for ready in readies for write in ready.persist]:
         if table not in copied:
             copied.add(table)
             after[table] = dict(after.get(table, {}))
@@ -185,7 +178,7 @@ def step_directory(
             else model.uncommitted
         )
         return DirectoryResult(DirectoryModel(after, model.tables, held), (), bool(ready.persist))
-    tables = apply_writes(model.tables, ready.persist) if ready.persist else model.tables
+    tables = apply_writes(model.tables, ready) if ready.persist else model.tables
     properties.check_durable_before_send(after, tables, (ready,))
     return DirectoryResult(DirectoryModel(after, tables), (ready,), bool(ready.persist))
 
@@ -207,8 +200,7 @@ def _backdate_last_heartbeat(machine: Directory, event: Heartbeat) -> Directory:
 
 def commit_pending_steps(participants: Participants, model: DirectoryModel) -> DirectoryResult:
     """Commit the writes of all uncommitted steps, and release their outputs in order."""
-    writes = tuple([write for ready in model.uncommitted for write in ready.persist])
-    tables = apply_writes(model.tables, writes)
+    tables = apply_writes(model.tables, *model.uncommitted)
     assert model.machine is not None
     properties.check_durable_before_send(model.machine, tables, model.uncommitted)
     return DirectoryResult(DirectoryModel(model.machine, tables), model.uncommitted, False)
@@ -220,11 +212,7 @@ def crash_directory(model: DirectoryModel, *, committed: bool) -> DirectoryModel
     `committed` chooses whether a commit in flight reached the metadata store. The other
     participants cannot tell.
     """
-    tables = model.tables
-    if committed and model.uncommitted:
-        tables = apply_writes(
-            tables, tuple([write for ready in model.uncommitted for write in ready.persist])
-        )
+    tables = apply_writes(model.tables, *model.uncommitted) if committed else model.tables
     ordered = {
         table: {key: records[key] for key in sorted(records)}
         for table, records in sorted(tables.items())
@@ -251,7 +239,7 @@ def restart_directory(
         floor = restoration.starting_revision_for_time(term * 10**7) if state.cluster else 0
         ready = machine.start(NOW, cluster=cluster, floor=floor)
         properties.check_restart_keeps_state_in_new_term(before, machine)
-    tables = apply_writes(tables, ready.persist)
+    tables = apply_writes(tables, ready)
     properties.check_durable_before_send(machine, tables, (ready,))
     return DirectoryResult(DirectoryModel(machine, tables), (ready,), True)
 
@@ -275,27 +263,13 @@ def iter_directory_actions(
         return
     yield DirectoryAction(("tick",), ANY_TIME, lambda: step_directory(participants, model, Tick()))
     state = machine.state
+    timer = partial(_make_timer_action, participants, model)
     for session in state.session_due:
-        yield _make_timer_action(
-            participants,
-            model,
-            ("session over", session),
-            "expire",
-            partial(_expire_session, session),
-            "session",
-            session,
-        )
+        expire = partial(_expire_session, session)
+        yield timer(("session over", session), "expire", expire, "session", session)
     for name in state.node_due:
-        index = participants.node_index[name]
-        yield _make_timer_action(
-            participants,
-            model,
-            ("lease over", name),
-            "lapse",
-            partial(_expire_node_lease, name),
-            "node",
-            index,
-        )
+        expire = partial(_expire_node_lease, name)
+        yield timer(("lease over", name), "lapse", expire, "node", participants.node_index[name])
     for copy_id, group in sorted(
         [entry for copies in state.timed.values() for entry in copies.items()]
     ):
@@ -308,29 +282,17 @@ def iter_directory_actions(
             label, trigger = ("deadline", str(copy_id)), WHEN_IDLE
         else:
             label, trigger = ("grace over", str(copy_id)), ANY_TIME
-        yield _make_timer_action(
-            participants, model, label, trigger, partial(_expire_copy_deadline, group, copy_id)
-        )
+        yield timer(label, trigger, partial(_expire_copy_deadline, group, copy_id))
     for session in state.deferred:
-        yield _make_timer_action(
-            participants,
-            model,
-            ("wait over", session),
-            ANY_TIME,
-            partial(_expire_deferred_command, session),
-        )
+        yield timer(("wait over", session), ANY_TIME, partial(_expire_deferred_command, session))
     # While deletions are pending, only the timer "repair" resends them, which bounds their numbers.
     if participants.file.background and not state.unfreed:
         yield DirectoryAction(
             ("due", "background"), WHEN_IDLE, partial(_run_background_work, participants, model)
         )
     if participants.stores:
-        yield _make_timer_action(
-            participants, model, ("repair",), FOR_REPAIR, _expire_repair_timer, "repair"
-        )
-        yield _make_timer_action(
-            participants, model, ("scan",), FOR_REPAIR, _expire_scan_timers, "scan"
-        )
+        yield timer(("repair",), FOR_REPAIR, _expire_repair_timer, "repair")
+        yield timer(("scan",), FOR_REPAIR, _expire_scan_timers, "scan")
 
 
 def _make_timer_action(

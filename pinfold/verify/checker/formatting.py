@@ -99,7 +99,6 @@ def format_message(participants: Participants, body: Any) -> str:
 
 
 def format_step(participants: Participants, description: Sequence[Any]) -> str:
-    """Format a step's description as a line of text."""
     messages = participants.messages.items
     verb = description[0] if description else "begin"
     texts = [
@@ -143,14 +142,11 @@ def is_message_id(description: Sequence[Any], index: int) -> bool:
 def format_outputs(participants: Participants, label: tuple[Any, Outputs]) -> list[str]:
     """Format the messages and responses that a step sends, one per line."""
     sent, received = label[1]
-    outputs = [("->", message_id) for message_id in sent] + [
-        ("=>", message_id) for _, message_id in received
-    ]
     messages = participants.messages.items
+    outputs = [("->", messages[each]) for each in sent] + [
+        ("=>", messages[each]) for _, each in received
+    ]
     return [
-        (
-            f"{arrow} {messages[message_id].target}  "
-            f"{format_message(participants, messages[message_id].body)}"
-        )
-        for arrow, message_id in outputs
+        f"{arrow} {each.target}  {format_message(participants, each.body)}"
+        for arrow, each in outputs
     ]

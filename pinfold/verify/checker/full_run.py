@@ -19,12 +19,12 @@ from concurrent.futures import as_completed
 from datetime import UTC, datetime
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from attrs import asdict, define, fields
+from attrs import asdict, define, fields_dict
 
 from pinfold.core.errors import WorldError
-from pinfold.verify.checker.check import TOPICS, WorldResult, check_world
+from pinfold.verify.checker.check import TOPICS, WorldResult, check_world, format_budgets
 from pinfold.verify.checker.world_file import WorldFile
 from pinfold.verify.workers import make_worker_pool
 
@@ -90,26 +90,23 @@ class SavedResults:
     def get(self, world: str, key: str) -> WorldResult | None:
         """Return a world's result saved under `key`, or None. Raises `SavedResultError`."""
         path = self.folder / f"{world}.json"
+        damaged = SavedResultError(
+            f"the saved result {path} is damaged: delete it, or pass --fresh"
+        )
         try:
             data = json.loads(path.read_text(encoding="utf-8"))
         except FileNotFoundError:
             return None
         except (OSError, ValueError):
-            raise SavedResultError(
-                f"the saved result {path} is damaged: delete it, or pass --fresh"
-            ) from None
+            raise damaged from None
         if not isinstance(data, dict) or data.get("format") != FORMAT:
             raise SavedResultError(f"{path} is not a saved result: delete it, or pass --fresh")
         if data.get("key") != key:
             return None
-        return _parse_saved_result(path, data.get("checked"))
-
-
-def _parse_saved_result(path: Path, data: Any) -> WorldResult:
-    names = {field.name for field in fields(WorldResult)}
-    if not isinstance(data, dict) or set(data) != names or data["world"] != path.stem:
-        raise SavedResultError(f"the saved result {path} is damaged: delete it, or pass --fresh")
-    return WorldResult(**data)
+        saved, names = data.get("checked"), fields_dict(WorldResult).keys()
+        if not isinstance(saved, dict) or saved.keys() != names or saved["world"] != path.stem:
+            raise damaged
+        return WorldResult(**saved)
 
 
 def _check_world_with_progress(
@@ -257,14 +254,10 @@ def format_results_section(results: Sequence[WorldResult], jobs: int) -> list[st
 def _format_table_row(result: WorldResult) -> str:
     limit = "" if result.complete else f" (**stopped**: {result.limit or result.outcome})"
     return (
-        f"| {result.world} | {_format_budgets(result)}{limit} | {result.states:,} | "
+        f"| {result.world} | {format_budgets(result)}{limit} | {result.states:,} | "
         f"{result.transitions:,} | {result.depth} | {result.quiescent:,} | "
         f"{result.states_per_second:,} |"
     )
-
-
-def _format_budgets(result: WorldResult) -> str:
-    return ", ".join(f"{limit} {fault}" for fault, limit in result.budgets.items()) or "no faults"
 
 
 def _format_worlds_covering_topic(topic: str, results: Sequence[WorldResult]) -> str:

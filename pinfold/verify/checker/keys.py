@@ -24,10 +24,11 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Any
 
-from pinfold.core import plain, reports
+from pinfold.core import plain
 from pinfold.core.directory.state import Copy, DirectoryState, Group, Hold
+from pinfold.core.evolve import evolve
 from pinfold.core.node.state import Copy as NodeCopy
-from pinfold.core.node.state import NodeState, Place
+from pinfold.core.node.state import NodeState
 from pinfold.core.reports import Inventory
 
 Key = tuple[Any, ...]
@@ -107,28 +108,23 @@ def _make_hold_key(hold: Hold) -> Key:
 
 
 def make_durable_state_key(state: DirectoryState) -> Key:
-    """Return the canonical key of a directory's durable state."""
     meta = state.meta
     clock = meta.clock_ms
     return (
         meta.term,
         meta.revision,
-        tuple(
-            [_make_group_key(state.groups[group_id], clock) for group_id in sorted(state.groups)]
-        ),
-        tuple(
-            [
-                tuple([_make_copy_key(copy, clock) for copy in state.copies[group_id]])
-                for group_id in sorted(state.groups)
-            ]
-        ),
-        tuple([_make_hold_key(state.holds[hold_id]) for hold_id in sorted(state.holds)]),
-        tuple([plain.pack(state.sessions[session]) for session in sorted(state.sessions)]),
-        tuple([plain.pack(state.answers[answer_id]) for answer_id in sorted(state.answers)]),
-        tuple([plain.pack(node) for node in state.nodes.values()]),
-        tuple(sorted(state.session_leases)),
-        tuple(sorted(state.node_leases)),
-        tuple(sorted([(name, restored.revision) for name, restored in state.restored.items()])),
+        [_make_group_key(state.groups[group_id], clock) for group_id in sorted(state.groups)],
+        [
+            [_make_copy_key(copy, clock) for copy in state.copies[group_id]]
+            for group_id in sorted(state.groups)
+        ],
+        [_make_hold_key(state.holds[hold_id]) for hold_id in sorted(state.holds)],
+        [plain.pack(state.sessions[session]) for session in sorted(state.sessions)],
+        [plain.pack(state.answers[answer_id]) for answer_id in sorted(state.answers)],
+        [plain.pack(node) for node in state.nodes.values()],
+        sorted(state.session_leases),
+        sorted(state.node_leases),
+        sorted([(name, restored.revision) for name, restored in state.restored.items()]),
         repr([sorted(table.items()) for table in (state.marks, state.purges, state.tenants)]),
     )
 
@@ -139,62 +135,54 @@ def make_directory_key(state: DirectoryState) -> Key:
     access_order = sorted(state.access, key=state.access.__getitem__)
     return (
         make_durable_state_key(state),
-        tuple(
-            [
-                (place, tuple([tuple(copy_id) for copy_id in copies]))
-                for place, copies in state.copies_at.items()
-            ]
-        ),
+        [
+            (place, [tuple(copy_id) for copy_id in copies])
+            for place, copies in state.copies_at.items()
+        ],
         tuple(state.ending),
         state.halted,
-        tuple(
-            [
-                (
-                    name,
-                    link.seen,
-                    link.ready,
-                    tuple(map(plain.pack, link.tiers)),
-                    link.stuck,
-                    link.identify_numbers,
-                    repr((link.symptoms, link.pages, link.demands, link.erased)),
-                    link.has_unknown_copies and bool(state.purges),
-                )
-                for name, link in state.links.items()
-            ]
-        ),
-        tuple(sorted(state.numbers.items())),
-        tuple(sorted([(*copy_id, number) for copy_id, number in state.ordered.items()])),
-        tuple(sorted([(*copy_id, int(tier)) for copy_id, tier in state.hints.items()])),
-        tuple(
-            [
-                (
-                    name,
-                    scan.node,
-                    scan.number,
-                    scan.revision,
-                    scan.due > clock,
-                    scan.sought,
-                    repr(scan.listing),
-                )
-                for name, scan in state.scans.items()
-            ]
-        ),
-        tuple(sorted(state.clean_scans.items())) if state.purges else (),
+        [
+            (
+                name,
+                link.seen,
+                link.ready,
+                tuple(map(plain.pack, link.tiers)),
+                link.stuck,
+                link.identify_numbers,
+                repr((link.symptoms, link.pages, link.demands, link.erased)),
+                link.has_unknown_copies and bool(state.purges),
+            )
+            for name, link in state.links.items()
+        ],
+        sorted(state.numbers.items()),
+        sorted([(*copy_id, number) for copy_id, number in state.ordered.items()]),
+        sorted([(*copy_id, int(tier)) for copy_id, tier in state.hints.items()]),
+        [
+            (
+                name,
+                scan.node,
+                scan.number,
+                scan.revision,
+                scan.due > clock,
+                scan.sought,
+                repr(scan.listing),
+            )
+            for name, scan in state.scans.items()
+        ],
+        sorted(state.clean_scans.items()) if state.purges else (),
         tuple(state.waiters),
-        tuple(sorted(state.pressure.items())),
+        sorted(state.pressure.items()),
         tuple(state.shrunk),
         tuple(state.evicting_to_low.items()),
-        tuple(
-            [
-                (tuple(map(plain.pack, deferred.commands)), deferred.claims)
-                for deferred in state.deferred.values()
-            ]
-        ),
+        [
+            (tuple(map(plain.pack, deferred.commands)), deferred.claims)
+            for deferred in state.deferred.values()
+        ],
         (tuple(state.slow_to_free), tuple(state.shared_prefixes)),
-        tuple([(key, tuple(queue)) for key, queue in sorted(state.prefetches.items())]),
+        [(key, tuple(queue)) for key, queue in sorted(state.prefetches.items())],
         (tuple(state.fresh), tuple(state.chain_checks.items())),
-        tuple(sorted(state.quota_pressure.items())),
-        (tuple(sorted(state.futile_visits.items())), tuple(sorted(state.drain_after.items()))),
+        sorted(state.quota_pressure.items()),
+        (sorted(state.futile_visits.items()), sorted(state.drain_after.items())),
         state.eviction_blocked,
         (state.repair_at > clock, state.balance_at > clock),
         tuple(access_order),
@@ -204,17 +192,13 @@ def make_directory_key(state: DirectoryState) -> Key:
     )
 
 
-def _fingerprint_tier_instance(place: Place) -> Key:
-    return (int(place.instance.tier), place.slots, int(place.stage))
-
-
 def _make_node_copy_key(copy: NodeCopy) -> Key:
     ending = copy.pending_seal
     return (
         *copy.id,
         copy.spec.group,
         int(copy.condition),
-        tuple([_fingerprint_tier_instance(place) for place in copy.places]),
+        [(int(place.instance.tier), place.slots, int(place.stage)) for place in copy.places],
         copy.manifest,
         copy.writer,
         copy.store,
@@ -229,126 +213,95 @@ def _make_node_copy_key(copy: NodeCopy) -> Key:
 
 
 def make_node_key(state: NodeState) -> Key:
-    """Return the canonical key of a running node."""
     return (
-        tuple(
-            [
-                (link.term, link.incarnation, link.number, link.registered, link.over, link.cluster)
-                for link in state.links.values()
-            ]
-        ),
-        tuple([slots.free_bitmap for slots in state.slots.values()]),
-        tuple([tuple([tuple(copy) for copy in order]) for order in state.lru.values()]),
-        tuple([tuple([tuple(copy) for copy in order]) for order in state.spares.values()]),
-        tuple([_make_node_copy_key(copy) for copy in state.copies.values()]),
-        tuple(
-            [
-                (
-                    guard.guard,
-                    *guard.copy,
-                    int(guard.tier),
-                    guard.owner,
-                    guard.client,
-                    guard.token,
-                    guard.write,
-                    guard.stay,
-                )
-                for guard in state.guards.values()
-            ]
-        ),
-        tuple(
-            [
-                (
-                    pending.job,
-                    int(pending.kind),
-                    *pending.copy,
-                    int(pending.tier),
-                    pending.client,
-                    pending.token,
-                    pending.blocks,
-                    pending.order,
-                )
-                for pending in state.ops.values()
-            ]
-        ),
-        tuple(
-            [
-                (
-                    *job.copy,
-                    job.manifest,
-                    *job.source_copy,
-                    job.source_address,
-                    job.token,
-                    job.storing_mask,
-                    job.requested_mask,
-                    job.retry_at > 0,
-                    job.tries,
-                )
-                for job in state.jobs.values()
-            ]
-        ),
-        tuple(
-            [
-                (*move.copy, int(move.source), int(move.target), move.exempt)
-                for move in state.moves.values()
-            ]
-        ),
-        tuple(state.under_pressure.values()),
-        tuple(
-            [
-                (
-                    plain.pack(pending.order),
-                    tuple([(write.token, write.blocks) for write in pending.writes]),
-                )
-                for pending in state.admission_queue.values()
-            ]
-        ),
-        tuple([tuple(copy) for copy in state.promotions]),
-        tuple([(*copy, is_hot) for copy, is_hot in state.recent_reads.items()]),
-        tuple([tuple(copy) for copy in state.split_reads]),
-        tuple(
-            [
-                (*copy, int(tier), unreleased.tries)
-                for (copy, tier), unreleased in state.release_retries.items()
-            ]
-        ),
-        tuple(
-            [
-                (*copy, tuple([(int(part_tier), n) for part_tier, n in parts]))
-                for copy, parts in state.quarantine.items()
-            ]
-        ),
-        tuple([(*copy, int(reason)) for copy, reason in state.failed_spills.items()]),
-        tuple([(int(tier), slots) for tier, slots in state.shortfall.items()]),
-        tuple([tuple(copy) for copy in state.scrub_queue]),
-        tuple(
-            sorted(
-                [(type(fact).__name__, plain.pack(fact)) for fact in state.unacked_facts.values()]
+        [
+            (link.term, link.incarnation, link.number, link.registered, link.over, link.cluster)
+            for link in state.links.values()
+        ],
+        [slots.free_bitmap for slots in state.slots.values()],
+        [[tuple(copy) for copy in order] for order in state.lru.values()],
+        [[tuple(copy) for copy in order] for order in state.spares.values()],
+        [_make_node_copy_key(copy) for copy in state.copies.values()],
+        [
+            (
+                guard.guard,
+                *guard.copy,
+                int(guard.tier),
+                guard.owner,
+                guard.client,
+                guard.token,
+                guard.write,
+                guard.stay,
             )
-        ),
-        tuple([tuple(copy) for copy in state.reads]),
-        tuple([tuple(copy) for queue in state.queued_jobs for copy in queue]),
+            for guard in state.guards.values()
+        ],
+        [
+            (
+                pending.job,
+                int(pending.kind),
+                *pending.copy,
+                int(pending.tier),
+                pending.client,
+                pending.token,
+                pending.blocks,
+                pending.order,
+            )
+            for pending in state.ops.values()
+        ],
+        [
+            (
+                *job.copy,
+                job.manifest,
+                *job.source_copy,
+                job.source_address,
+                job.token,
+                job.storing_mask,
+                job.requested_mask,
+                job.retry_at > 0,
+                job.tries,
+            )
+            for job in state.jobs.values()
+        ],
+        [
+            (*move.copy, int(move.source), int(move.target), move.exempt)
+            for move in state.moves.values()
+        ],
+        tuple(state.under_pressure.values()),
+        [
+            (
+                plain.pack(pending.order),
+                [(write.token, write.blocks) for write in pending.writes],
+            )
+            for pending in state.admission_queue.values()
+        ],
+        [tuple(copy) for copy in state.promotions],
+        [(*copy, is_hot) for copy, is_hot in state.recent_reads.items()],
+        [tuple(copy) for copy in state.split_reads],
+        [
+            (*copy, int(tier), unreleased.tries)
+            for (copy, tier), unreleased in state.release_retries.items()
+        ],
+        [
+            (*copy, [(int(part_tier), n) for part_tier, n in parts])
+            for copy, parts in state.quarantine.items()
+        ],
+        [(*copy, int(reason)) for copy, reason in state.failed_spills.items()],
+        [(int(tier), slots) for tier, slots in state.shortfall.items()],
+        [tuple(copy) for copy in state.scrub_queue],
+        sorted([(type(fact).__name__, plain.pack(fact)) for fact in state.unacked_facts.values()]),
+        [tuple(copy) for copy in state.reads],
+        [tuple(copy) for queue in state.queued_jobs for copy in queue],
         state.next_id,
         state.move_retry_at > 0,
         tuple(map(int, state.lost_tiers)),
-        None if state.flush_queue is None else tuple([tuple(copy) for copy in state.flush_queue]),
-        tuple([tuple(copy) for copy in (*state.surplus, *state.shared_reads)]),
+        None if state.flush_queue is None else [tuple(copy) for copy in state.flush_queue],
+        [tuple(copy) for copy in (*state.surplus, *state.shared_reads)],
         state.started,
         state.fenced,
     )
 
 
 def make_message_key(target: str, message: Any) -> Key:
-    """Return the canonical key of a message in flight to `target`."""
     if type(message) is Inventory and message.parts == 1:
-        message = reports.Inventory(
-            message.node,
-            message.incarnation,
-            message.term,
-            message.number,
-            0,
-            message.part,
-            message.parts,
-            message.entries,
-        )
+        message = evolve(message, snapshot=0)
     return (target, type(message).__name__, plain.pack(message))

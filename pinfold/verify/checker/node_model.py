@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -22,12 +22,12 @@ from pinfold.core.effects import (
 )
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, CopyId, GroupId, Reason, Tier
+from pinfold.core.ids import NO_COPY, CopyId, Reason, Tier
 from pinfold.core.node import Node
-from pinfold.core.node.state import NO_SPEC, CopyJob, NodeState, ReleaseRetry
+from pinfold.core.node.state import NO_SPEC, NodeState
 from pinfold.core.plain import pack
 from pinfold.core.reports import Condition, InventoryEntry
-from pinfold.verify.checker import properties, storage_model
+from pinfold.verify.checker import properties
 from pinfold.verify.checker.keys import Key, make_node_key
 from pinfold.verify.checker.participants import NOW, Participants
 from pinfold.verify.checker.storage_model import (
@@ -79,13 +79,9 @@ class NodeModel:
             self.index,
             self.boot,
             None if self.machine is None else make_node_key(self.machine.state),
-            tuple([_make_operation_key(operation) for operation in self.operations]),
-            tuple(sorted(self.tier_data.items())),
-            tuple(
-                sorted(
-                    [(place, *copy, *contents) for (place, copy), contents in self.files.items()]
-                )
-            ),
+            [_make_operation_key(operation) for operation in self.operations],
+            sorted(self.tier_data.items()),
+            sorted(self.files.items()),
             self.had_io_fault,
             # Snapshot numbers separate the parts of split inventories.
             self.machine
@@ -95,9 +91,9 @@ class NodeModel:
 
 
 def _make_operation_key(operation: Transfer) -> Key:
-    if isinstance(operation, effects.ReleaseInstance | effects.ListStore):
-        return (type(operation).__name__, *pack(operation))
-    return (type(operation).__name__, *pack(evolve(operation, spec=NO_SPEC)))
+    if not isinstance(operation, ReleaseInstance | ListStore):
+        operation = evolve(operation, spec=NO_SPEC)
+    return (type(operation).__name__, *pack(operation))
 
 
 @define
@@ -132,14 +128,12 @@ def step_node(
     ready = after.step(event, NOW)
     properties.check_node_step_invariants(machine, after, event, ready)
     tier_data = apply_io_start(model.tier_data, ready.transfer)
-    next_model = NodeModel(
-        model.index,
-        model.boot,
-        after,
-        (*model.operations, *ready.transfer),
-        tier_data,
-        model.files,
-        model.had_io_fault or type(event) is events.TierWithdrawn,
+    next_model = evolve(
+        model,
+        machine=after,
+        operations=(*model.operations, *ready.transfer),
+        tier_data=tier_data,
+        had_io_fault=model.had_io_fault or type(event) is events.TierWithdrawn,
     )
     participants.expressions.check(
         "node", before=machine.state, state=after.state, model=next_model, event=event, ready=ready
@@ -212,17 +206,13 @@ def crash_node(model: NodeModel, store: StoredBlocks, *, io_completes: bool) -> 
 
     `io_completes` chooses whether I/O in flight on files and shared stores still takes effect.
     """
-    tier_data, files = model.tier_data, model.files
-    if io_completes:
-        for operation in model.operations:
-            tier_data, files, store = apply_orphaned_io(operation, tier_data, files, store)
-    kept = {(place, copy.revision, copy.ordinal) for place, copy in files}
-    tier_data = {address: value for address, value in tier_data.items() if address[:3] in kept}
-    return NodeResult(
-        NodeModel(model.index, model.boot, None, (), tier_data, files, model.had_io_fault),
-        store,
-        effects.NOTHING,
-    )
+    storage = Storage(model.tier_data, model.files, store, model.had_io_fault)
+    for operation in model.operations if io_completes else ():
+        storage.apply_orphaned_io(operation)
+    kept = {(place, copy.revision, copy.ordinal) for place, copy in storage.files}
+    data = {address: value for address, value in storage.tier_data.items() if address[:3] in kept}
+    crashed = evolve(model, machine=None, operations=(), tier_data=data, files=storage.files)
+    return NodeResult(crashed, storage.store, effects.NOTHING)
 
 
 def _stop_node(model: NodeModel, store: StoredBlocks) -> NodeResult:
@@ -288,26 +278,17 @@ def _deliver_completion(
     operation: Transfer,
     failure: str,
 ) -> NodeResult:
-    done = complete_io(
-        operation,
-        failure,
-        model.tier_data,
-        model.files,
-        store,
-        participants.group_index,
-        model.had_io_fault,
+    storage = Storage(model.tier_data, model.files, store, model.had_io_fault)
+    event = storage.complete_io(participants, operation, failure)
+    before = evolve(
+        model,
+        operations=(*model.operations[:index], *model.operations[index + 1 :]),
+        tier_data=storage.tier_data,
+        files=storage.files,
+        had_io_fault=model.had_io_fault or failure != "",
     )
-    if isinstance(operation, ListStore) and isinstance(done.event, events.StoreListed):
-        done.event = evolve(
-            done.event, found=_describe_requested_objects(participants, operation, store)
-        )
-    operations = (*model.operations[:index], *model.operations[index + 1 :])
-    had_io_fault = model.had_io_fault or failure != ""
-    before = NodeModel(
-        model.index, model.boot, model.machine, operations, done.tier_data, done.files, had_io_fault
-    )
-    event = participants.expressions.override("io", done.event, operation=operation)
-    return step_node(participants, before, done.store, event)
+    event = participants.expressions.override("io", event, operation=operation)
+    return step_node(participants, before, storage.store, event)
 
 
 def _iter_timer_actions(
@@ -330,35 +311,24 @@ def _iter_timer_actions(
         return NodeAction(("due", name, *label), trigger, fire_timer)
 
     link = state.links[0]
-    if not link.registered:
+    for timer in ("heartbeat", "inventory") if link.registered else ("register",):
+        due: dict[str, Any] = {f"{timer}_at": NOW}
+        trigger = FOR_REPAIR if link.registered else WHEN_IDLE
         yield make_timer_action(
-            ("register",),
-            WHEN_IDLE,
-            lambda node_state: node_state.links.update({0: evolve(link, register_at=NOW)}),
-        )
-    else:
-        yield make_timer_action(
-            ("heartbeat",),
-            FOR_REPAIR,
-            lambda node_state: node_state.links.update({0: evolve(link, heartbeat_at=NOW)}),
-        )
-        yield make_timer_action(
-            ("inventory",),
-            FOR_REPAIR,
-            lambda node_state: node_state.links.update({0: evolve(link, inventory_at=NOW)}),
+            (timer,), trigger, partial(_set_entry, "links", 0, evolve(link, **due))
         )
     yield make_timer_action(("scrub",), "scrub", _expire_scrub_timers)
     for copy, job in state.jobs.items():
         yield make_timer_action(
             ("deadline", str(copy)),
             WHEN_IDLE,
-            partial(_set_transfer_job_in_state, evolve(job, deadline=NOW)),
+            partial(_set_entry, "jobs", copy, evolve(job, deadline=NOW)),
         )
         if job.retry_at > NOW:
             yield make_timer_action(
                 ("ask again", str(copy)),
                 WHEN_IDLE,
-                partial(_set_transfer_job_in_state, evolve(job, retry_at=NOW)),
+                partial(_set_entry, "jobs", copy, evolve(job, retry_at=NOW)),
             )
     for key, unreleased in state.release_retries.items():
         if not any(
@@ -368,7 +338,7 @@ def _iter_timer_actions(
             yield make_timer_action(
                 ("release again", str(key[0])),
                 WHEN_IDLE,
-                partial(_set_release_retry_in_state, key, evolve(unreleased, at=NOW)),
+                partial(_set_entry, "release_retries", key, evolve(unreleased, at=NOW)),
             )
 
 
@@ -376,30 +346,14 @@ def _expire_scrub_timers(state: NodeState) -> None:
     state.scrub_at = state.scrub_read_at = NOW
 
 
-def _set_transfer_job_in_state(job: CopyJob, state: NodeState) -> None:
-    state.jobs[job.copy] = job
-
-
-def _set_release_retry_in_state(
-    key: tuple[CopyId, Tier], retry: ReleaseRetry, state: NodeState
-) -> None:
-    state.release_retries[key] = retry
+def _set_entry(table: str, key: Any, value: Any, state: NodeState) -> None:
+    getattr(state, table)[key] = value
 
 
 Files = dict[tuple[str, CopyId], tuple[int, bytes]]
 """Complete files in tiers that survive a restart: `(tier, copy)` -> `(group, manifest)`."""
 
 DURABLE_TIER = Tier.SSD
-
-
-@define
-class IoResult:
-    """The completion event of a storage operation, and the storage contents after it."""
-
-    event: events.Completion
-    tier_data: StoredBlocks
-    files: Files
-    store: StoredBlocks
 
 
 def apply_io_start(tier_data: StoredBlocks, operations: Iterable[Transfer]) -> StoredBlocks:
@@ -422,179 +376,93 @@ def apply_io_start(tier_data: StoredBlocks, operations: Iterable[Transfer]) -> S
     return tier_data
 
 
-def complete_io(
-    operation: Transfer,
-    failure: str,
-    tier_data: StoredBlocks,
-    files: Files,
-    store: StoredBlocks,
-    group_at: Mapping[GroupId, int],
-    had_io_fault: bool,
-) -> IoResult:
-    """Complete a storage operation. `failure` is "" (success), "fails" or "rots" (corruption)."""
-    copy = NO_COPY
-    if isinstance(operation, CloneInstance):
-        copy = operation.target.copy
-    elif not isinstance(operation, ListStore):
-        copy = operation.instance.copy
-    if failure == "fails":
-        return IoResult(
-            events.WorkFailed(operation.job, copy, Reason.FAILED), tier_data, files, store
-        )
-    if isinstance(operation, StoreBlocks):
-        target_addresses = list_block_addresses(operation.instance, len(operation.spec.sizes))
-        after = dict(tier_data)
-        for block, checksum in zip(operation.blocks, operation.checksums, strict=True):
-            after[target_addresses[block]] = CORRUPTED if failure else checksum
-        return IoResult(events.BlocksStored(operation.job, copy), after, files, store)
-    if isinstance(operation, VerifyInstance):
-        return _complete_verify(operation, tier_data, files, store, group_at)
-    if isinstance(operation, LoadBlocks):
-        return _complete_load(operation, failure, tier_data, files, store, had_io_fault)
-    if isinstance(operation, CloneInstance):
-        return _complete_copy_between_tiers(
-            operation, tier_data, files, store, group_at, had_io_fault
-        )
-    if isinstance(operation, ReleaseInstance):
-        return _complete_release(operation, tier_data, files, store)
-    assert isinstance(operation, ListStore)
-    objects = sorted(
-        {
-            CopyId(0, revision, ordinal)
-            for place, revision, ordinal, _ in store
-            if place == operation.store
-        }
-    )
-    return IoResult(
-        events.StoreListed(operation.job, operation.store, tuple(objects)), tier_data, files, store
-    )
+@define
+class Storage:
+    """The storage that a node sees. Completing I/O replaces its tables, and never modifies them."""
 
+    tier_data: StoredBlocks
+    files: Files
+    store: StoredBlocks
+    had_io_fault: bool
 
-def _publish_file(files: Files, instance: Instance, group: int, manifest: bytes) -> Files:
-    if instance.tier is not DURABLE_TIER:
-        return files
-    return {**files, (instance.tier.name, instance.copy): (group, manifest)}
+    def complete_io(
+        self, participants: Participants, operation: Transfer, failure: str
+    ) -> events.Completion:
+        """Complete an operation. `failure` is "" (success), "fails" or "rots" (corruption)."""
+        job = operation.job
+        if isinstance(operation, ListStore):
+            if failure:
+                return events.WorkFailed(job, NO_COPY, Reason.FAILED)
+            objects = {CopyId(0, *at[1:3]) for at in self.store if at[0] == operation.store}
+            found = _describe_requested_objects(participants, operation, self.store)
+            return events.StoreListed(job, operation.store, tuple(sorted(objects)), found=found)
+        instance = operation.target if isinstance(operation, CloneInstance) else operation.instance
+        copy = instance.copy
+        if failure == "fails":
+            return events.WorkFailed(job, copy, Reason.FAILED)
+        if isinstance(operation, ReleaseInstance):
+            self._release(instance)
+            return events.InstanceReleased(job, copy)
+        addresses = list_block_addresses(instance, len(operation.spec.sizes))
+        if isinstance(operation, StoreBlocks):
+            self.tier_data = self.tier_data | {
+                addresses[block]: CORRUPTED if failure else checksum
+                for block, checksum in zip(operation.blocks, operation.checksums, strict=True)
+            }
+            return events.BlocksStored(job, copy)
+        if isinstance(operation, LoadBlocks):
+            wanted = [addresses[block] for block in operation.blocks]
+            if failure:
+                self.tier_data = fill_blocks(self.tier_data, wanted, CORRUPTED)
+            values = read_block_checksums(self.tier_data, wanted)
+            if values is None or (DIRTY in values and not self.had_io_fault):
+                raise InvariantViolation("USE-1", f"{copy} was freed during a read")
+            return events.BlocksLoaded(job, copy, values)
+        if isinstance(operation, VerifyInstance):
+            values = read_block_checksums(self.tier_data, addresses)
+        elif (values := self._clone(operation)) is None:
+            source = operation.source
+            if not source.place and not self.had_io_fault:
+                raise InvariantViolation("USE-1", f"{source.copy} was freed during a clone")
+            return events.WorkFailed(job, copy, Reason.LOST)
+        if values is None or compute_manifest(operation.spec, values) != operation.manifest:
+            return events.WorkFailed(job, copy, Reason.CORRUPT)
+        if instance.tier is DURABLE_TIER and not instance.place:
+            contents = participants.group_index[operation.spec.group], operation.manifest
+            self.files = self.files | {(instance.tier.name, copy): contents}
+        is_clone = isinstance(operation, CloneInstance)
+        kind = events.InstanceCloned if is_clone else events.InstanceVerified
+        return kind(job, copy, operation.manifest)
 
-
-def _complete_verify(
-    operation: VerifyInstance,
-    tier_data: StoredBlocks,
-    files: Files,
-    store: StoredBlocks,
-    group_at: Mapping[GroupId, int],
-) -> IoResult:
-    values = read_block_checksums(
-        tier_data, list_block_addresses(operation.instance, len(operation.spec.sizes))
-    )
-    copy = operation.instance.copy
-    if (
-        values is None
-        or storage_model.compute_manifest(operation.spec, values) != operation.manifest
-    ):
-        return IoResult(
-            events.WorkFailed(operation.job, copy, Reason.CORRUPT), tier_data, files, store
-        )
-    files = _publish_file(
-        files, operation.instance, group_at[operation.spec.group], operation.manifest
-    )
-    return IoResult(
-        events.InstanceVerified(operation.job, copy, operation.manifest), tier_data, files, store
-    )
-
-
-def _complete_load(
-    operation: LoadBlocks,
-    failure: str,
-    tier_data: StoredBlocks,
-    files: Files,
-    store: StoredBlocks,
-    had_io_fault: bool,
-) -> IoResult:
-    source_addresses = list_block_addresses(operation.instance, len(operation.spec.sizes))
-    wanted = [source_addresses[block] for block in operation.blocks]
-    if failure:
-        tier_data = fill_blocks(tier_data, wanted, CORRUPTED)
-    values = read_block_checksums(tier_data, wanted)
-    if values is None or (DIRTY in values and not had_io_fault):
-        raise InvariantViolation("USE-1", f"{operation.instance.copy} was freed during a read")
-    return IoResult(
-        events.BlocksLoaded(operation.job, operation.instance.copy, values), tier_data, files, store
-    )
-
-
-def _complete_copy_between_tiers(
-    operation: CloneInstance,
-    tier_data: StoredBlocks,
-    files: Files,
-    store: StoredBlocks,
-    group_at: Mapping[GroupId, int],
-    had_io_fault: bool,
-) -> IoResult:
-    blocks = len(operation.spec.sizes)
-    copy = operation.target.copy
-    values = read_block_checksums(
-        store if operation.source.place else tier_data,
-        list_block_addresses(operation.source, blocks),
-    )
-    if values is None:
-        if not operation.source.place and not had_io_fault:
-            raise InvariantViolation("USE-1", f"{operation.source.copy} was freed during a clone")
-        return IoResult(
-            events.WorkFailed(operation.job, copy, Reason.LOST), tier_data, files, store
-        )
-    tier_data, store = _write_clone_target(operation, values, tier_data, store)
-    if storage_model.compute_manifest(operation.spec, values) != operation.manifest:
-        return IoResult(
-            events.WorkFailed(operation.job, copy, Reason.CORRUPT), tier_data, files, store
-        )
-    if not operation.target.place:
-        files = _publish_file(
-            files, operation.target, group_at[operation.spec.group], operation.manifest
-        )
-    return IoResult(
-        events.InstanceCloned(operation.job, copy, operation.manifest), tier_data, files, store
-    )
-
-
-def _write_clone_target(
-    operation: CloneInstance, values: tuple[int, ...], tier_data: StoredBlocks, store: StoredBlocks
-) -> tuple[StoredBlocks, StoredBlocks]:
-    target_addresses = list_block_addresses(operation.target, len(values))
-    after = dict(store if operation.target.place else tier_data)
-    after.update(zip(target_addresses, values, strict=True))
-    return (tier_data, after) if operation.target.place else (after, store)
-
-
-def _complete_release(
-    operation: ReleaseInstance, tier_data: StoredBlocks, files: Files, store: StoredBlocks
-) -> IoResult:
-    instance = operation.instance
-    copy = instance.copy
-    if instance.place:
-        store = remove_blocks(store, list_file_block_addresses(store, str(instance.place), copy))
-    elif instance.slots:
-        tier_data = remove_blocks(tier_data, list_block_addresses(instance, 0))
-    else:
-        tier_data = remove_blocks(
-            tier_data, list_file_block_addresses(tier_data, instance.tier.name, copy)
-        )
-        files = {
-            key: contents for key, contents in files.items() if key != (instance.tier.name, copy)
-        }
-    return IoResult(events.InstanceReleased(operation.job, copy), tier_data, files, store)
-
-
-def apply_orphaned_io(
-    operation: Transfer, tier_data: StoredBlocks, files: Files, store: StoredBlocks
-) -> tuple[StoredBlocks, Files, StoredBlocks]:
-    """Apply I/O that can take effect after its process died: an upload, or a file's deletion."""
-    if isinstance(operation, ReleaseInstance) and not operation.instance.slots:
-        done = _complete_release(operation, tier_data, files, store)
-        return done.tier_data, done.files, done.store
-    if isinstance(operation, CloneInstance) and operation.target.place:
-        values = read_block_checksums(
-            tier_data, list_block_addresses(operation.source, len(operation.spec.sizes))
-        )
+    def _clone(self, operation: CloneInstance) -> tuple[int, ...] | None:
+        """Copy an instance's blocks and return their checksums, or None if one is missing."""
+        source, target, blocks = operation.source, operation.target, len(operation.spec.sizes)
+        stored = self.store if source.place else self.tier_data
+        values = read_block_checksums(stored, list_block_addresses(source, blocks))
         if values is not None:
-            return tier_data, files, _write_clone_target(operation, values, tier_data, store)[1]
-    return tier_data, files, store
+            written = dict(zip(list_block_addresses(target, len(values)), values, strict=True))
+            if target.place:
+                self.store = self.store | written
+            else:
+                self.tier_data = self.tier_data | written
+        return values
+
+    def _release(self, instance: Instance) -> None:
+        if instance.place:
+            addresses = list_file_block_addresses(self.store, str(instance.place), instance.copy)
+            self.store = remove_blocks(self.store, addresses)
+        elif instance.slots:
+            self.tier_data = remove_blocks(self.tier_data, list_block_addresses(instance, 0))
+        else:
+            file = instance.tier.name, instance.copy
+            addresses = list_file_block_addresses(self.tier_data, *file)
+            self.tier_data = remove_blocks(self.tier_data, addresses)
+            self.files = {key: contents for key, contents in self.files.items() if key != file}
+
+    def apply_orphaned_io(self, operation: Transfer) -> None:
+        """Apply I/O that can take effect after its process died: an upload, or a deletion."""
+        if isinstance(operation, ReleaseInstance) and not operation.instance.slots:
+            self._release(operation.instance)
+        elif isinstance(operation, CloneInstance) and operation.target.place:
+            if not operation.source.place:
+                self._clone(operation)

@@ -27,31 +27,11 @@ from pinfold.verify.checker.formatting import format_message, is_message_id
 from pinfold.verify.checker.keys import make_message_key
 from pinfold.verify.checker.participants import Participants
 from pinfold.verify.checker.pool import compute_key_digest
-from pinfold.verify.checker.search import CheckOutcome, SearchResult
+from pinfold.verify.checker.search import NUMBER_PATTERN, CheckOutcome, SearchResult
 from pinfold.verify.checker.step_cache import Description
 from pinfold.verify.checker.successors import DIR, NODES
 from pinfold.verify.checker.world import State, World
 from pinfold.verify.checker.world_file import WorldFile
-
-VERBS: Final = (
-    "deliver",
-    "deposed",
-    "drop",
-    "repeat",
-    "finish",
-    "fail",
-    "rot",
-    "due",
-    "tick",
-    "crash",
-    "start",
-    "end",
-    "depose",
-    "commit",
-    "exit",
-    "rest",
-)
-"""The keywords that can start a line. Any other line starts with a client's name."""
 
 IMPOSSIBLE: Final = "(this can't happen here)"
 QUIESCENCE_STATES_MAX: Final = 200_000
@@ -148,22 +128,16 @@ def _format_message_ref(
         return compute_key_digest(make_message_key(envelope.target, envelope.body))
 
     own_text = format_message_text(message_id)
-    same_text = sorted(
-        {
-            candidate
-            for candidate in in_flight
-            if candidate != message_id and format_message_text(candidate) == own_text
-        }
-        | {message_id},
-        key=compute_message_digest,
-    )
+    candidates = {
+        each for each in (*in_flight, message_id) if format_message_text(each) == own_text
+    }
+    same_text = sorted(candidates, key=compute_message_digest)
     ordinal = same_text.index(message_id) + 1
     return own_text if ordinal == 1 else f"{own_text} ({ordinal})"
 
 
 def _mask_numbers(line: str) -> str:
-    """Replace each number in a line with `N`, except digits that are part of a name."""
-    return re.sub(r"(?<![a-zA-Z\d])\d+", "N", line)
+    return re.sub(NUMBER_PATTERN, "N", line)
 
 
 def shorten_peer_name(peer: str) -> str:
@@ -254,7 +228,6 @@ class Replay:
         self.lines += texts[: len(sent)] + self._format_started_io(after) + texts[len(sent) :]
 
     def _format_changed_records(self, after: State) -> list[str]:
-        """Format the group records that the step changed."""
         directories = self.world.step_cache.directories.items
         before, now = directories[self.state[DIR]].machine, directories[after[DIR]].machine
         if before is None or now is None:
@@ -280,7 +253,6 @@ class Replay:
         return lines
 
     def _format_started_io(self, after: State) -> list[str]:
-        """Format the storage operations that the step started."""
         nodes, lines = self.world.step_cache.nodes.items, []
         for position in range(NODES, self.world.clients):
             earlier_jobs = {operation.job for operation in nodes[self.state[position]].operations}
@@ -302,7 +274,6 @@ class Replay:
 
 
 def format_counterexample_script(world: World, result: SearchResult) -> list[str]:
-    """Return the steps of a counterexample as scenario lines."""
     return [
         format_scenario_line(world.participants, label[0], state[world.fixed :])
         for state, label in result.path

@@ -31,7 +31,7 @@ def cached_method(method: Callable[Concatenate[Any, P], T]) -> cached_property[C
 def compute_key_digest(key: object) -> bytes:
     """Return the 128-bit digest of a canonical key.
 
-    A key consists of nested tuples of int, str, bytes, bool and None, whose `repr` is unambiguous.
+    A key nests tuples and lists of int, str, bytes, bool and None, whose `repr` is unambiguous.
     """
     return blake2b(repr(key).encode(), digest_size=16).digest()
 

@@ -9,16 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from pinfold.core.answers import Answered, BatchAnswer, Refused
+from pinfold.core.answers import Answered, Refused
 from pinfold.core.audit import audit_recorded_copies
 from pinfold.core.commands import Command, OpenSession
 from pinfold.core.directory import Directory, invariants
+from pinfold.core.directory.records.ledger import find_copy
 from pinfold.core.directory.records.table import MOVING
-from pinfold.core.directory.state import DURABLE, Copy, DirectoryState
+from pinfold.core.directory.state import DURABLE, DirectoryState
 from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import ForTenant, InstanceCloned, InstanceFound, InstanceVerified, Tick
-from pinfold.core.ids import CopyId, GroupId, NodeName, Reason, Role, State
+from pinfold.core.ids import NodeName, Reason, Role, State
 from pinfold.core.node import Node
 from pinfold.core.node import invariants as node_invariants
 from pinfold.core.node.state import Stage
@@ -74,10 +75,7 @@ def first_differing_table(
     left: DirectoryState, right: DirectoryState, tables: Iterable[str]
 ) -> str:
     """Return the name of the first of `tables` in which two states differ, or "" if none does."""
-    for name in tables:
-        if getattr(left, name) != getattr(right, name):
-            return name
-    return ""
+    return next((name for name in tables if getattr(left, name) != getattr(right, name)), "")
 
 
 def check_directory_step_invariants(
@@ -125,11 +123,7 @@ def _check_refusal_is_noop(before: Directory, after: Directory, ready: Ready) ->
     """REFUSE-1: a refused command changes no record, reservation or other session's lease."""
     for reply in ready.reply:
         answer = reply.message.answer if isinstance(reply.message, Answered) else None
-        if (
-            isinstance(answer, BatchAnswer)
-            or not isinstance(answer, Refused)
-            or answer.refusal.reason == "HoldLost"
-        ):
+        if not isinstance(answer, Refused) or answer.refusal.reason == "HoldLost":
             continue
         table = first_differing_table(
             before.state,
@@ -159,7 +153,7 @@ def _check_refusal_is_noop(before: Directory, after: Directory, ready: Ready) ->
 def _check_move_survives_timeout(before: DirectoryState, after: DirectoryState) -> None:
     """MOVE-1: a timeout of a move's source does not lose the group while the target can finish."""
     for group_id, group in before.groups.items():
-        target = _find_copy(before, group_id, group.target)
+        target = find_copy(before.copies.get(group_id, ()), group.target)
         later = after.groups.get(group_id)
         if (
             group.state not in MOVING
@@ -173,10 +167,6 @@ def _check_move_survives_timeout(before: DirectoryState, after: DirectoryState) 
             _require(
                 not lost, "MOVE-1", f"a group was declared lost while {target.id} is being copied"
             )
-
-
-def _find_copy(state: DirectoryState, group: GroupId, copy_id: CopyId) -> Copy | None:
-    return next((copy for copy in state.copies.get(group, ()) if copy.id == copy_id), None)
 
 
 def check_pending_copies_have_live_owner(state: DirectoryState) -> None:

@@ -58,9 +58,8 @@ def _find_pending_in_directory(state: DirectoryState) -> str:
 def _find_pending_at_node(
     participants: Participants, state: DirectoryState, model: NodeModel
 ) -> str:
-    name = participants.nodes[model.index]
-    record = state.nodes.get(participants.node_configs[model.index].name)
-    listed = state.copies_at.get(participants.node_configs[model.index].name, {})
+    name = NodeName(participants.nodes[model.index])
+    record, listed = state.nodes.get(name), state.copies_at.get(name, {})
     if model.machine is None:
         if record is not None and record.alive:
             return f"the failure of {name} is undetected"
@@ -95,12 +94,7 @@ def _find_pending_in_stores(
 ) -> str:
     for name in participants.stores:
         objects = {(address[1], address[2]) for address in store if address[0] == name}
-        listed = {
-            (copy.revision, copy.ordinal)
-            for place, copies in state.copies_at.items()
-            if place == name
-            for copy in copies
-        }
+        listed = {(copy.revision, copy.ordinal) for copy in state.copies_at.get(NodeName(name), ())}
         if objects != listed:
             return f"{name} and its record differ"
     return ""
@@ -157,12 +151,14 @@ def find_needed_store_repair(
     needed = ""
     for name in participants.stores:
         steward = choose_node_to_maintain_store(state, NodeName(name))
-        if not steward or not _can_node_accept_orders(
-            state, nodes[participants.node_index[steward]]
+        machine = nodes[participants.node_index[steward]].machine if steward else None
+        # Only a node that runs in the recorded incarnation accepts orders.
+        if (
+            not machine
+            or machine.state.links[0].incarnation != state.nodes[machine.config.name].incarnation
         ):
             continue
-        machine = nodes[participants.node_index[steward]].machine
-        in_flight = machine.state.copies if machine is not None else {}
+        in_flight = machine.state.copies
         listed = state.copies_at.get(NodeName(name), {})
         for copy_id, group in listed.items():
             freeing = any(
@@ -174,11 +170,3 @@ def find_needed_store_repair(
         if any(address[0] == name and address[1:3] not in tracked for address in store):
             needed = "scan"
     return needed
-
-
-def _can_node_accept_orders(state: DirectoryState, model: NodeModel) -> bool:
-    """Return whether the node runs in the recorded incarnation, and so accepts orders."""
-    if model.machine is None:
-        return False
-    link = model.machine.state.links[0]
-    return link.incarnation == state.nodes[model.machine.config.name].incarnation

@@ -12,7 +12,7 @@ from pinfold.core.directory.state import DirectoryState
 from pinfold.core.effects import Instance
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, CopyId, HoldId, Peer
+from pinfold.core.ids import NO_COPY, Peer
 from pinfold.verify.checker import real_client
 from pinfold.verify.checker.node_model import NodeModel
 from pinfold.verify.checker.participants import Participants
@@ -98,54 +98,24 @@ def _apply_response(
         return evolve(model, holds=tuple([held for held in model.holds if held is not ended]))
     if isinstance(answer, answers.RequestReleased):
         return evolve(model, holds=())
-    if isinstance(answer, answers.Created):
+    if isinstance(answer, answers.Created | answers.Exists | answers.Pinned):
         group = participants.group_index[answer.group]
-        known_copy = KnownCopy(
-            group, answer.copy, answer.address, participants.manifest_for(group, model.index), True
-        )
-        return evolve(
-            model,
-            known_copies=_replace_known_copy(model.known_copies, known_copy),
-            holds=_add_hold(model, group, answer.hold, answer.copy),
-        )
-    if isinstance(answer, answers.Exists | answers.Pinned):
-        route = answer.route
-        group = participants.group_index[answer.group]
-        known_copy = KnownCopy(group, route.copy, route.address, route.manifest, False)
-        return evolve(
-            model,
-            known_copies=_replace_known_copy(model.known_copies, known_copy),
-            holds=_add_hold(model, group, answer.hold, route.copy),
-        )
+        if isinstance(answer, answers.Created):
+            manifest = participants.manifest_for(group, model.index)
+            known = KnownCopy(group, answer.copy, answer.address, manifest, True)
+        else:
+            route = answer.route
+            known = KnownCopy(group, route.copy, route.address, route.manifest, False)
+        others = [each for each in model.known_copies if each.group != group]
+        granted = [] if answer.hold is None else [ClientHold(group, answer.hold, known.copy)]
+        return evolve(model, known_copies=(*others, known), holds=(*model.holds, *granted))
     if isinstance(answer, answers.Referred):
-        return evolve(
-            model,
-            holds=(
-                *model.holds,
-                ClientHold(participants.group_index[answer.group], answer.hold, NO_COPY),
-            ),
-        )
-    if isinstance(answer, answers.MoveAccepted):
-        return evolve(
-            model, moves=(*model.moves, (participants.group_index[answer.group], answer.move))
-        )
-    if isinstance(answer, answers.ReplicaAccepted):
-        return evolve(
-            model, moves=(*model.moves, (participants.group_index[answer.group], answer.copy))
-        )
+        held = ClientHold(participants.group_index[answer.group], answer.hold, NO_COPY)
+        return evolve(model, holds=(*model.holds, held))
+    if isinstance(answer, answers.MoveAccepted | answers.ReplicaAccepted):
+        copy = answer.move if isinstance(answer, answers.MoveAccepted) else answer.copy
+        return evolve(model, moves=(*model.moves, (participants.group_index[answer.group], copy)))
     return model
-
-
-def _add_hold(
-    model: ClientModel, group: int, hold: HoldId | None, copy: CopyId
-) -> tuple[ClientHold, ...]:
-    return model.holds if hold is None else (*model.holds, ClientHold(group, hold, copy))
-
-
-def _replace_known_copy(
-    known_copies: tuple[KnownCopy, ...], new: KnownCopy
-) -> tuple[KnownCopy, ...]:
-    return (*[each for each in known_copies if each.group != new.group], new)
 
 
 def _on_node_response(

@@ -15,7 +15,6 @@ from attrs import define
 from pinfold.core import commands, requests
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, NodeName, Peer, Runs, SessionId, Tier
-from pinfold.core.plain import pack
 from pinfold.verify.checker.keys import Key
 from pinfold.verify.checker.node_model import ANY_TIME, WHEN_IDLE
 from pinfold.verify.checker.participants import DIRECTORY, Participants
@@ -101,57 +100,7 @@ class ClientModel:
             return (self.index, "dead")
         if self.application is not None:
             return (self.index, self.line, self.application.key)
-        request = self.request
-        return (
-            self.index,
-            self.ended,
-            self.line,
-            self.next_sequence,
-            tuple(
-                [
-                    (
-                        command.sequence,
-                        command.line,
-                        command.alternative,
-                        command.can_retry,
-                        pack(command.message),
-                    )
-                    for command in self.pending
-                ]
-            ),
-            None
-            if request is None
-            else (request[0], request[1], type(request[2]).__name__, pack(request[2])),
-            self.received,
-            tuple(
-                [
-                    (
-                        known_copy.group,
-                        *known_copy.copy,
-                        known_copy.node,
-                        known_copy.manifest,
-                        known_copy.writes,
-                    )
-                    for known_copy in self.known_copies
-                ]
-            ),
-            tuple([(group, *copy) for group, copy in self.moves]),
-            tuple([(hold.group, *hold.hold, *hold.copy) for hold in self.holds]),
-            tuple(
-                [
-                    (
-                        read.group,
-                        read.node,
-                        read.guard,
-                        *read.copy,
-                        int(read.tier),
-                        read.slots,
-                        read.checksums,
-                    )
-                    for read in self.guarded_reads
-                ]
-            ),
-        )
+        return (repr(self),)
 
 
 @define
@@ -201,7 +150,16 @@ def iter_client_actions(
         return
     if any(not script[pending.line][pending.alternative].is_async for pending in model.pending):
         return
-    yield from _iter_next_instruction_actions(participants, script, model, name)
+    # A line is skipped if none of its alternatives applies.
+    for line in range(model.line, len(script)):
+        model = evolve(model, line=line)
+        actions = [
+            _make_instruction_action(participants, model, instruction, alternative, name)
+            for alternative, instruction in enumerate(script[line])
+        ]
+        if any(actions):
+            yield from filter(None, actions)
+            return
 
 
 def make_dead_client(model: ClientModel) -> ClientModel:
@@ -214,27 +172,8 @@ def _find_request_target(model: ClientModel, message: Any) -> str:
     return str(next(each.node for each in model.known_copies if each.copy == message.copy))
 
 
-def _iter_next_instruction_actions(
-    participants: Participants, script: Script, model: ClientModel, name: str
-) -> Iterator[ClientAction]:
-    """Yield the enabled alternatives of the next script line, skipping lines that have none."""
-    while model.line < len(script):
-        has_action = False
-        for alternative, instruction in enumerate(script[model.line]):
-            action = _make_instruction_action(
-                participants, script, model, instruction, alternative, name
-            )
-            if action is not None:
-                has_action = True
-                yield action
-        if has_action:
-            return
-        model = evolve(model, line=model.line + 1)
-
-
 def _make_instruction_action(
     participants: Participants,
-    script: Script,
     model: ClientModel,
     instruction: Instruction,
     alternative: int,
@@ -264,18 +203,12 @@ def _make_instruction_action(
             label, ANY_TIME, evolve(model, line=model.line + 1), ((DIRECTORY, query),)
         )
     if instruction.verb in COMMANDS:
-        if model.ended or not _has_required_hold_or_move(participants, model, instruction):
+        body = _build_command_body(participants, model, instruction)
+        if model.ended or body is None:
             return None
         sequence = model.next_sequence
         low = min([pending.sequence for pending in model.pending], default=sequence)
-        group = participants.groups.index(instruction.group) if instruction.group else -1
-        message = commands.Command(
-            Peer(f"client/{name}"),
-            model.session,
-            sequence,
-            low,
-            _build_command_body(participants, model, instruction, group),
-        )
+        message = commands.Command(Peer(f"client/{name}"), model.session, sequence, low, body)
         sending = evolve(
             model,
             line=model.line + 1,
@@ -289,52 +222,34 @@ def _make_instruction_action(
     return _make_node_request_action(participants, model, instruction, label)
 
 
-def _has_required_hold_or_move(
-    participants: Participants, model: ClientModel, instruction: Instruction
-) -> bool:
-    group = participants.groups.index(instruction.group) if instruction.group else -1
-    if instruction.verb == "unpin":
-        return find_hold(model, group, pin=True) is not None
-    if instruction.verb == "unref":
-        return find_hold(model, group, pin=False) is not None
-    if instruction.verb in ("cancel", "drop"):
-        return any(moved_group == group for moved_group, _ in model.moves)
-    return True
-
-
 def _build_command_body(
-    participants: Participants, model: ClientModel, instruction: Instruction, group: int
-) -> commands.Body:
-    verb, place = instruction.verb, NodeName(instruction.place)
-    spec = participants.specs[group] if group >= 0 else None
-    if verb == "create":
-        assert spec is not None
-        return commands.Create(
-            spec, place, pin=instruction.flag != "unpinned", wait=instruction.flag == "wait"
-        )
-    if verb in ("unpin", "unref"):
-        held = find_hold(model, group, pin=verb == "unpin")
-        hold = held.hold if held is not None else HoldId(0, 0, 0)
-        return commands.Unpin(hold) if verb == "unpin" else commands.Unref(hold)
+    participants: Participants, model: ClientModel, instruction: Instruction
+) -> commands.Body | None:
+    """Return an instruction's command, or None if the hold or move that it needs is missing."""
+    verb, place, flag = instruction.verb, NodeName(instruction.place), instruction.flag
     if verb == "release":
         return commands.ReleaseRequest("")
     if verb == "drain":
-        return commands.Drain(place, instruction.flag != "off")
-    assert spec is not None
+        return commands.Drain(place, flag != "off")
+    group = participants.groups.index(instruction.group)
+    spec = participants.specs[group]
+    if verb in ("unpin", "unref"):
+        held = find_hold(model, group, pin=verb == "unpin")
+        release = commands.Unpin if verb == "unpin" else commands.Unref
+        return None if held is None else release(held.hold)
     if verb in ("cancel", "drop"):
-        copy = next(copy for moved_group, copy in reversed(model.moves) if moved_group == group)
-        return (
-            commands.CancelMove(spec.group, copy)
-            if verb == "cancel"
-            else commands.DropReplica(spec.group, copy)
-        )
-    if verb == "move":
-        return commands.Move(spec.group, place, instruction.flag == "pinned")
-    if verb == "replicate":
-        return commands.Replicate(spec.group, place)
-    if verb == "evict":
-        return commands.Evict(spec.group, 0, instruction.flag == "wait")
-    return commands.Pin(spec.group, near=place) if verb == "pin" else commands.Ref(spec.group)
+        copy = dict(model.moves).get(group)
+        kind = commands.CancelMove if verb == "cancel" else commands.DropReplica
+        return None if copy is None else kind(spec.group, copy)
+    bodies: dict[str, commands.Body] = {
+        "create": commands.Create(spec, place, pin=flag != "unpinned", wait=flag == "wait"),
+        "move": commands.Move(spec.group, place, flag == "pinned"),
+        "replicate": commands.Replicate(spec.group, place),
+        "evict": commands.Evict(spec.group, 0, flag == "wait"),
+        "pin": commands.Pin(spec.group, near=place),
+        "ref": commands.Ref(spec.group),
+    }
+    return bodies[verb]
 
 
 def _make_node_request_action(
@@ -476,8 +391,8 @@ def _parse_instruction(
             flag = token
         elif token not in ("at", "to"):
             raise WorldFileError(f"world {world}: unknown argument {token!r} in {text!r}")
-    if (verb not in (*VERBS_WITHOUT_GROUP, "drain")) != bool(group) or (verb == "drain") != (
-        verb == "drain" and bool(place)
+    if (verb not in (*VERBS_WITHOUT_GROUP, "drain")) != bool(group) or (
+        verb == "drain" and not place
     ):
         raise WorldFileError(f"world {world}: {text!r} is missing an argument")
     return Instruction(verb, group, place, flag, is_async, is_call)

@@ -151,68 +151,39 @@ def explore(
     `progress` is called periodically with the number of states found, the number not yet expanded,
     and the depth. If `seconds_max` or `depth_max` is 0, there is no such limit.
     """
+    result, graph, started = SearchResult(), _StateGraph(), time.perf_counter()
+    deadline = started + seconds_max if seconds_max else 0.0
     gc_was_enabled = gc.isenabled()
     gc.disable()
     try:
-        return _search_and_decide_verdict(world, states_max, seconds_max, depth_max, progress)
+        try:
+            _search_breadth_first(world, graph, result, states_max, deadline, depth_max, progress)
+        except InvariantViolation as error:
+            # This is the only place that turns a violation into the model checker's verdict.
+            _record_violation(world, graph, result, str(error), error.invariant)
+        except (
+            ArithmeticError,
+            AttributeError,
+            LookupError,
+            TypeError,
+            ValueError,
+            AssertionError,
+        ) as error:
+            if not world.trying[0]:
+                raise
+            message = f"a state machine raised {type(error).__name__}: {error}"
+            _record_violation(world, graph, result, message, "")
+        result.states = len(graph.numbers)
+        if result.outcome is CheckOutcome.FINE and result.complete:
+            _check_liveness(world, graph, result)
+        elif result.outcome is CheckOutcome.FINE:
+            result.outcome = CheckOutcome.INCOMPLETE
+            _detect_livelock(world, graph, result)
+        result.seconds = time.perf_counter() - started
+        return result
     finally:
         if gc_was_enabled:
             gc.enable()
-
-
-def _search_and_decide_verdict(
-    world: Explorable,
-    states_max: int,
-    seconds_max: float,
-    depth_max: int,
-    progress: Callable[[int, int, int], None] | None,
-) -> SearchResult:
-    result = SearchResult()
-    graph = _StateGraph()
-    started = time.perf_counter()
-    try:
-        first = world.initial()
-        _check_state(world, first)
-        graph.numbers[first] = 0
-        graph.parents.append(0)
-        _search_breadth_first(
-            world,
-            graph,
-            result,
-            states_max,
-            started + seconds_max if seconds_max else 0.0,
-            depth_max,
-            progress,
-        )
-    except InvariantViolation as error:
-        # This is the only place that turns a violation into the model checker's verdict.
-        _record_violation(world, graph, result, CheckOutcome.SAFETY, str(error), error.invariant)
-    except (
-        ArithmeticError,
-        AttributeError,
-        LookupError,
-        TypeError,
-        ValueError,
-        AssertionError,
-    ) as error:
-        if not world.trying[0]:
-            raise
-        _record_violation(
-            world,
-            graph,
-            result,
-            CheckOutcome.SAFETY,
-            f"a state machine raised {type(error).__name__}: {error}",
-            "",
-        )
-    result.states = len(graph.numbers)
-    if result.outcome is CheckOutcome.FINE and result.complete:
-        _check_liveness(world, graph, result)
-    elif result.outcome is CheckOutcome.FINE:
-        result.outcome = CheckOutcome.INCOMPLETE
-        _detect_livelock(world, graph, result)
-    result.seconds = time.perf_counter() - started
-    return result
 
 
 def _check_state(world: Explorable, state: Key) -> None:
@@ -236,7 +207,10 @@ def _search_breadth_first(
         graph.targets.append,
     )
     successors = world.successors
-    level: list[Key] = list(numbers)
+    level = [world.initial()]
+    _check_state(world, level[0])
+    numbers[level[0]] = 0
+    add_parent(0)
     index = 0
     while level:
         if 0 < depth_max <= result.depth:
@@ -287,14 +261,9 @@ def _search_breadth_first(
 
 
 def _record_violation(
-    world: Explorable,
-    graph: _StateGraph,
-    result: SearchResult,
-    outcome: CheckOutcome,
-    message: str,
-    invariant: str,
+    world: Explorable, graph: _StateGraph, result: SearchResult, message: str, invariant: str
 ) -> None:
-    result.outcome, result.what, result.invariant = outcome, message, invariant
+    result.outcome, result.what, result.invariant = CheckOutcome.SAFETY, message, invariant
     label = world.trying
     if graph.numbers:
         _record_path(world, graph, result, result.at)

@@ -30,7 +30,6 @@ CORRUPTED: Final = -2
 
 
 def list_block_addresses(instance: Instance, blocks: int) -> list[BlockAddress]:
-    """Return the address of each block of an instance."""
     if instance.slots:
         return [
             (instance.tier.name, first + i, -1, -1)
@@ -53,30 +52,19 @@ def list_file_block_addresses(stored: StoredBlocks, place: str, copy: CopyId) ->
 
 
 def fill_blocks(stored: StoredBlocks, locations: list[BlockAddress], value: int) -> StoredBlocks:
-    """Return a copy of the stored data in which the block at each of `locations` has `value`."""
-    after = dict(stored)
-    for address in locations:
-        after[address] = value
-    return after
+    return stored | dict.fromkeys(locations, value)
 
 
 def remove_blocks(stored: StoredBlocks, locations: list[BlockAddress]) -> StoredBlocks:
-    after = dict(stored)
-    for address in locations:
-        after.pop(address, None)
-    return after
+    return {address: value for address, value in stored.items() if address not in locations}
 
 
 def read_block_checksums(
     stored: StoredBlocks, locations: list[BlockAddress]
 ) -> tuple[int, ...] | None:
     """Return the checksums at `locations`, or None if one is missing or the list is empty."""
-    values = [stored.get(address) for address in locations]
-    return (
-        None
-        if None in values or not values
-        else tuple([value for value in values if value is not None])
-    )
+    values = tuple([stored[address] for address in locations if address in stored])
+    return values if values and len(values) == len(locations) else None
 
 
 def compute_manifest(spec: Spec, checksums: tuple[int, ...]) -> bytes:
