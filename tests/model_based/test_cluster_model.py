@@ -26,8 +26,9 @@ from pinfold.verify.simulator.config import choose_cluster_config_for_seed
 from pinfold.verify.simulator.fault_actions import ACTIONS
 from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.quiescence import quiesce_and_check
-from pinfold.verify.simulator.run import BadLine, Failure, Step, format_scenario, generate_steps
+from pinfold.verify.simulator.run import BadLine, Failure, Step, format_scenario
 from tests.model_based.failure_transcript import make_model_with_one_scripted_rule
+from tests.support.simulated_runs import generate_steps
 from tests.support.transcript import TranscriptRunner, format_transcript, replay_transcript
 
 

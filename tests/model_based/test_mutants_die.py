@@ -28,14 +28,9 @@ from pinfold.verify.simulator import actions as actions
 from pinfold.verify.simulator import fault_actions as fault_actions
 from pinfold.verify.simulator.actions import Action
 from pinfold.verify.simulator.config import NETWORK_FAULT_LEVELS
-from pinfold.verify.simulator.run import (
-    ActionTable,
-    Failure,
-    build_action_table,
-    generate_steps,
-    run_steps,
-)
+from pinfold.verify.simulator.run import ActionTable, Failure, build_action_table
 from tests.mutants.record import declare_test_mutant
+from tests.support.simulated_runs import generate_steps, run_steps
 
 SEEDS_MAX = 40
 STEPS = 150

@@ -9,11 +9,12 @@ from pinfold.verify.history import check as history_check
 from pinfold.verify.mutants.declaration import Mutant
 from pinfold.verify.simulator import make_plan
 from pinfold.verify.simulator.model import Run
-from pinfold.verify.simulator.run import PROFILES, Failure, generate_steps, run_steps
+from pinfold.verify.simulator.run import PROFILES, Failure
 from tests.model_based import test_mutants_die as model
 from tests.mutants import workloads
 from tests.mutants.kills import Kill, format_failure, identify_oracle_that_raised
 from tests.mutants.promises import MUTANTS_BY_WORKLOAD
+from tests.support.simulated_runs import generate_steps, run_steps
 
 DRIVER = "seeds"
 SEEDS = {"mixed": 12, "diet": 24, "memory": 29, "copies": 25}

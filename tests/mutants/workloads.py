@@ -14,7 +14,8 @@ from pinfold.transport.inproc import Faults
 from pinfold.verify.simulator import actions, fault_actions
 from pinfold.verify.simulator.drawing import OPERATIONS, call
 from pinfold.verify.simulator.model import Run
-from pinfold.verify.simulator.run import Failure, build_action_table, generate_steps, run_steps
+from pinfold.verify.simulator.run import Failure, build_action_table
+from tests.support.simulated_runs import generate_steps, run_steps
 
 SEEDS = 4
 STEPS = 300

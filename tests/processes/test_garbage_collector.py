@@ -17,13 +17,8 @@ from pinfold.loops.logs import make_log
 from pinfold.processes.serving import run_server
 from pinfold.transport.zmq import ClientWire, ServerWire
 from pinfold.verify.simulator.process import SimProcess
-from pinfold.verify.simulator.run import (
-    PROFILES,
-    Run,
-    build_action_table_for_profile,
-    generate_steps,
-    run_steps,
-)
+from pinfold.verify.simulator.run import PROFILES, Run, build_action_table_for_profile
+from tests.support.simulated_runs import generate_steps, run_steps
 from tests.support.zmq_harness import make_guard_released_response, make_node_stat_request
 
 

@@ -47,15 +47,10 @@ from pinfold.verify.simulator.fault_actions import (
     slow_store,
 )
 from pinfold.verify.simulator.faulty_io import Clock
-from pinfold.verify.simulator.run import (
-    PROFILES,
-    Failure,
-    count_faults,
-    generate_steps,
-    run_simulation,
-)
+from pinfold.verify.simulator.run import PROFILES, Failure, count_faults, run_simulation
 from pinfold.verify.simulator.trace import find_first_difference
 from pinfold.verify.simulator.world import World
+from tests.support.simulated_runs import generate_steps
 
 
 def assert_passed(outcome: SimulationResult) -> SimulationResult:

@@ -23,6 +23,7 @@ import time
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Final
 
 from attrs import define, field
@@ -46,7 +47,7 @@ def check_history(history: History, budget: int = SEARCH_STEPS_MAX) -> HistoryVe
     are searched, for up to `budget` steps per group.
     """
     started = time.perf_counter()
-    violations = tuple(violation for rule in RULES for violation in _first_violation(rule(history)))
+    violations = tuple(violation for rule in RULES for violation in islice(rule(history), 1))
     status = "violated" if violations else "ok"
     unordered = [op for op in history.ops if not is_checkable_by_revision_order(op)]
     bounds = "all answers ordered by revision, complete in O(n log n)"
@@ -105,12 +106,6 @@ def _search_orderings_per_group(
     if status == "violated" or violations:
         return "violated", bounds, tuple(violations)
     return ("unknown" if undecided else "ok"), bounds, ()
-
-
-def _first_violation(violations: Violations) -> Iterator[Violation]:
-    for violation in violations:
-        yield violation
-        return
 
 
 def has_revision(op: Op) -> bool:

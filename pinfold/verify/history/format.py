@@ -15,7 +15,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, get_origin, get_type_hints
 
 from attrs import asdict, define, field, fields
 
@@ -103,24 +103,9 @@ DEFAULTS: Final[dict[str, Any]] = {
 }
 _REQUIRED: Final = ("client", "op", "invoke")
 _TYPES: Final[dict[str, type]] = {
-    **dict.fromkeys(
-        (
-            "client",
-            "op",
-            "outcome",
-            "group",
-            "copy",
-            "manifest",
-            "hold",
-            "owner",
-            "reason",
-            "request",
-        ),
-        str,
-    ),
-    **dict.fromkeys(("invoke", "session", "number", "item", "term", "revision", "epoch"), int),
-    **dict.fromkeys(("effect", "waiting", "pinned_too"), bool),
-    "content": dict,
+    name: get_origin(hint) or hint
+    for name, hint in get_type_hints(Op).items()
+    if name not in ("returned", "line")
 }
 
 
@@ -262,7 +247,6 @@ class HistoryVerdict:
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Return the verdict as a JSON object."""
         violations = [
             {
                 "rule": each.rule,

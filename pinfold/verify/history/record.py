@@ -111,8 +111,7 @@ class Recorder:
 
     def on_request(self, key: tuple[Any, ...], ops: list[Op]) -> None:
         """Record a request's operations as open, unless the request is a retransmission."""
-        if key not in self._open:
-            self._open[key] = ops
+        self._open.setdefault(key, ops)
 
     def on_response(self, key: tuple[Any, ...], answer: Any, term: int, revision: int) -> None:
         """Complete a request's operations with the response that the client accepted."""

@@ -9,7 +9,7 @@ placed anywhere after its invocation, or omitted.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Final
 
 from attrs import define
@@ -72,7 +72,6 @@ def is_checkable_by_revision_order(op: Op) -> bool:
 
 
 def build_search_context(ops: Iterable[Op], history: History) -> SearchContext:
-    """Return the search context for the operations of one group."""
     group_ops = list(ops)
     kinds = ("ref", "pin") if do_pins_prevent_eviction(history) else ("ref",)
     acquired = {op.hold for op in group_ops if op.op in ACQUIRES and op.outcome == "ok"}
@@ -179,7 +178,9 @@ def _search_depth_first(ops: list[Op], context: SearchContext, budget: int) -> t
         placed, model = stack.pop()
         if placed & required == required:
             return "ok", steps
-        for index, op in _iter_ops_with_all_predecessors_placed(ops, predecessors, placed):
+        for index, op in enumerate(ops):
+            if placed >> index & 1 or predecessors[index] & ~placed:
+                continue
             steps += 1
             if steps > budget:
                 return "unknown", steps
@@ -201,11 +202,3 @@ def _predecessor_mask(op: Op, ops: list[Op], common_clock: bool) -> int:
         and other.returned < op.invoke
         and (common_clock or other.client == op.client)
     )
-
-
-def _iter_ops_with_all_predecessors_placed(
-    ops: list[Op], predecessors: list[int], placed: int
-) -> Iterator[tuple[int, Op]]:
-    for index, op in enumerate(ops):
-        if not placed >> index & 1 and predecessors[index] & ~placed == 0:
-            yield index, op

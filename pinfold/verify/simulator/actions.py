@@ -186,7 +186,6 @@ def pin_prefix(run: Run, client: int, group: int) -> None:
 
 @set_action_name("ref")
 def take_ref(run: Run, client: int, group: int) -> None:
-    """Take a ref on a group."""
     _submit_command(run, client, commands.Ref(SPECS[group].group, run.make_shared_request_id()))
 
 
@@ -197,13 +196,7 @@ def release_hold(run: Run, client: int, which: int) -> None:
     if held is not None and CLIENTS[client] in run.world.members:
         is_repeat, held.releasing = held.releasing, True
         if not is_repeat or which % 4 == 0:
-            _submit_command(
-                run,
-                client,
-                commands.Unpin(held.hold)
-                if held.kind is HoldKind.PIN
-                else commands.Unref(held.hold),
-            )
+            _submit_command(run, client, held.make_release())
 
 
 def release_request(run: Run, client: int, which: int) -> None:
@@ -354,7 +347,6 @@ def acquire_access_guard_for_engine(run: Run, node: int, which: int) -> None:
 
 @set_action_name("let")
 def release_access_guard_of_engine(run: Run, which: int) -> None:
-    """Release one of the engine's guards."""
     guards = list(run.guards.values())
     if guards:
         run.release_guard(guards[which % len(guards)])
@@ -362,7 +354,6 @@ def release_access_guard_of_engine(run: Run, which: int) -> None:
 
 @set_action_name("advance")
 def advance_time_briefly(run: Run, ms: int) -> None:
-    """Advance virtual time by a short interval."""
     run.world.advance(run.scale_ms(ms))
 
 

@@ -45,8 +45,8 @@ from pinfold.verify.simulator.run import (
     Step,
     build_action_table_favoring_faults,
     build_action_table_for_profile,
+    count_faults,
     format_scenario,
-    list_missing_faults,
     make_initial_steps,
     run_simulation,
     shrink_failure,
@@ -112,7 +112,6 @@ class SimulationResult:
 
     @property
     def has_failed(self) -> bool:
-        """Whether the run failed, with the verdict `violated`, `stuck` or `broken`."""
         return self.verdict in FAILED_VERDICTS
 
 
@@ -162,16 +161,15 @@ class RunPlan:
         generator = ActionGenerator(
             Rng(self.seed), build_action_table_for_profile(self.seed, self.profile)
         )
-        count = 0
-        for step in make_initial_steps():
-            count += 1
-            yield step
+        initial = make_initial_steps()
+        yield from initial
+        count = len(initial)
         while run.world.now < self.seconds * 1_000 if self.seconds else count < self.steps:
             count += 1
             yield generator.next_action()
         targeted: list[str] = []
         for _ in range(EXTRA_STEPS_MAX):
-            if not (missing_names := list_missing_faults(run, self.profile)):
+            if not (missing_names := self.profile.list_missing_faults(count_faults(run))):
                 return
             if missing_names != targeted:
                 targeted, generator.table = (
@@ -330,7 +328,7 @@ def _classify_failure(error: Exception) -> tuple[str, str, str]:
 
 def _classify_completed_run(plan: RunPlan, run: Run) -> tuple[str, str, str]:
     """Return the verdict, the invariant (always "") and the description of a completed run."""
-    absent = [name for name in plan.profile.required_faults if name not in run.faults]
+    absent = plan.profile.list_missing_faults(run.faults)
     if absent and plan.actions is None:
         return "hollow", "", f"never happened: {', '.join(absent)}"
     assert run.verdict is not None
@@ -361,7 +359,7 @@ def _build_result(
         events=world.steps,
         virtual_ms=world.now,
         faults=run.faults,
-        missing=[name for name in plan.profile.required_faults if name not in run.faults],
+        missing=plan.profile.list_missing_faults(run.faults),
         answers=dict(sorted(run.answers.items())),
         rows_taken=sorted(coverage.taken),
         checks_refused=sorted(coverage.refused),
@@ -377,14 +375,13 @@ def _build_result(
 
 def format_result(outcome: SimulationResult) -> str:
     """Format a run's verdict and size as one line."""
-    result = outcome
-    mutant = f" with {result.mutant}" if result.mutant else ""
+    mutant = f" with {outcome.mutant}" if outcome.mutant else ""
     return (
-        f"seed {result.seed} {result.profile}{mutant}: "
-        f"{result.verdict}{f' ({result.invariant})' if result.invariant else ''}, {result.actions} "
-        f"actions, {result.events:,} events in {result.virtual_ms / 1_000:.1f} s of virtual time, "
-        f"{sum(result.faults.values()):,} faults of {len(result.faults)} kinds, history "
-        f"{result.history} ({result.history_ops} operations), digest {result.digest}"
+        f"seed {outcome.seed} {outcome.profile}{mutant}: {outcome.verdict}"
+        f"{f' ({outcome.invariant})' if outcome.invariant else ''}, {outcome.actions} actions, "
+        f"{outcome.events:,} events in {outcome.virtual_ms / 1_000:.1f} s of virtual time, "
+        f"{sum(outcome.faults.values()):,} faults of {len(outcome.faults)} kinds, history "
+        f"{outcome.history} ({outcome.history_ops} operations), digest {outcome.digest}"
     )
 
 

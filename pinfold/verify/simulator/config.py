@@ -126,7 +126,6 @@ NETWORK_FAULT_LEVELS = (
 
 
 def choose_cluster_config_for_seed(seed: int) -> ClusterShape:
-    """Return the cluster configuration that a seed selects."""
     rng = Rng(seed * 7919 + 1)
     return ClusterShape(
         seed=seed,

@@ -104,7 +104,6 @@ def partition_node_one_way(
 
 @set_action_name("cut_client")
 def partition_client(run: Run, client: int, length: int) -> None:
-    """Partition a client from the directory."""
     _partition_link(run, CLIENTS[client], DIRECTORY, length)
 
 
@@ -252,10 +251,6 @@ def _is_directory_healthy(run: Run) -> bool:
 
 @set_action_name("depose")
 def start_second_directory(run: Run, length: int) -> None:
-    """Start a second directory on the same metadata store.
-
-    The superseded directory is unaware of this, and keeps exchanging messages for a while.
-    """
     world = run.world
     if not _is_directory_healthy(run):
         return
@@ -533,7 +528,6 @@ def unmount_disk_or_shared_store(run: Run, node: int, tier: int, length: int) ->
 
 @set_action_name("slow_work")
 def slow_down_storage_io(run: Run, node: int, length: int) -> None:
-    """Slow down a node's storage I/O temporarily."""
     process = select_node_process(run, node)
     if process is not None and process.executor is not None:
         executor = process.executor

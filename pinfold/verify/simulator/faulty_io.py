@@ -45,7 +45,6 @@ class FaultCounts:
     by_name: dict[str, int] = field(factory=dict)
 
     def increment(self, name: str, times: int = 1) -> None:
-        """Add `times` to the counter `name`."""
         if times:
             self.by_name[name] = self.by_name.get(name, 0) + times
 

@@ -162,6 +162,9 @@ class GrantedHold:
     route: answers.Route | None = None
     releasing: bool = False
 
+    def make_release(self) -> commands.Unpin | commands.Unref:
+        return (commands.Unpin if self.kind is HoldKind.PIN else commands.Unref)(self.hold)
+
 
 @frozen
 class EngineGuard:

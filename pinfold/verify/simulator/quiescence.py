@@ -17,7 +17,7 @@ from pinfold.core.client.state import SessionPhase
 from pinfold.core.directory import Directory
 from pinfold.core.directory.records.holds import iter_holds
 from pinfold.core.directory.state import DirectoryState, Owner
-from pinfold.core.ids import HoldId, HoldKind, NodeName, Role, SessionId
+from pinfold.core.ids import HoldId, NodeName, Role, SessionId
 from pinfold.verify.simulator.checks import check_loaded_records_match_committed, make_violation
 from pinfold.verify.simulator.config import SIBLING_CLIENTS, STORE
 from pinfold.verify.simulator.model import CLIENTS, GrantedHold, Run
@@ -248,12 +248,7 @@ def release_all_holds(run: Run) -> None:
         }
         for client in CLIENTS:
             for held in [held for held in run.held[client].values() if held.hold not in in_flight]:
-                body = (
-                    commands.Unpin(held.hold)
-                    if held.kind is HoldKind.PIN
-                    else commands.Unref(held.hold)
-                )
-                submit(run, Do(body), client)
+                submit(run, Do(held.make_release()), client)
         return [f"{client} still has {hold}" for client in CLIENTS for hold in run.held[client]]
 
     advance_until(run, "every hold is released", retry_releases)

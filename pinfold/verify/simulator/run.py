@@ -70,6 +70,9 @@ class Profile:
         )
         return tuple(dict.fromkeys(counters))
 
+    def list_missing_faults(self, counts: Mapping[str, int]) -> list[str]:
+        return [name for name in self.required_faults if name not in counts]
+
 
 def _weigh(**weights: int) -> dict[Action, int]:
     """Return the weights of actions, given by their names in scenario files."""
@@ -201,8 +204,6 @@ ActionTable = list[tuple[str, dict[str, range]]]
 FAULT_FACTORS: Final = (0, 1, 2, 6)
 """Multipliers of the fault weights. If a profile sets `by_seed`, the seed selects one."""
 
-INITIAL_STEPS: Final = 7
-"""The number of initial actions, which put the run's groups and then wait."""
 
 EXTRA_STEPS_MAX: Final = 3_000
 """The most extra actions that a run takes to trigger the faults that its profile requires."""
@@ -218,7 +219,6 @@ def build_action_table(weights: Mapping[Action, int], **pools: range) -> ActionT
 
 
 def build_action_table_for_profile(seed: int, profile: Profile) -> ActionTable:
-    """Build the action table of the client actions and the profile's faults."""
     factor = FAULT_FACTORS[seed % len(FAULT_FACTORS)] if profile.by_seed else 1
     faults = {action: weight * factor for action, weight in profile.faults.items()}
     if not profile.is_swarm:
@@ -234,8 +234,7 @@ def build_action_table_for_profile(seed: int, profile: Profile) -> ActionTable:
 
 
 def build_action_table_favoring_faults(fault_counter_names: Sequence[str]) -> ActionTable:
-    """Build an action table that favors the faults that increment the fault counters in
-    `fault_counter_names`.
+    """Build an action table that favors the faults with the given counters.
 
     Puts and gets are frequent, so that faults take effect and are detected. No drain is started,
     and existing drains are canceled.
@@ -251,8 +250,6 @@ def build_action_table_favoring_faults(fault_counter_names: Sequence[str]) -> Ac
 
 @define
 class ActionGenerator:
-    """A seeded generator of random actions."""
-
     rng: Rng
     table: ActionTable
 
@@ -267,14 +264,6 @@ def make_initial_steps() -> list[Step]:
     return [*steps, ("wait", (300,))]
 
 
-def generate_steps(seed: int, count: int, table: ActionTable | None = None) -> list[Step]:
-    """Return a seed's first `count` actions, drawn from `table` or else the profile `mixed`."""
-    generator = ActionGenerator(
-        Rng(seed), table or build_action_table_for_profile(seed, PROFILES["mixed"])
-    )
-    return [*make_initial_steps(), *(generator.next_action() for _ in range(count - INITIAL_STEPS))]
-
-
 @define
 class Failure:
     """A failed run. `steps` lists the actions up to the failure."""
@@ -287,13 +276,6 @@ class Failure:
     @property
     def kind(self) -> str:
         return f"{type(self.error).__name__} {getattr(self.error, 'invariant', '')}"
-
-
-def run_steps(seed: int, steps: Sequence[Step], **changes: Any) -> Run | Failure:
-    """Run `steps` and then quiesce. `changes` overrides fields of the seed's cluster shape."""
-    return run_simulation(
-        seed, evolve(choose_cluster_config_for_seed(seed), **changes), lambda run: iter(steps)
-    )
 
 
 def run_simulation(
@@ -324,7 +306,6 @@ def run_simulation(
 
 
 def count_faults(run: Run) -> dict[str, int]:
-    """Return how often each fault has occurred so far, by name."""
     wire = run.world.wire
     counts = {
         MESSAGES_LOST: wire.counters.lost,
@@ -336,12 +317,6 @@ def count_faults(run: Run) -> dict[str, int]:
         **{name: count for name, count in counts.items() if count},
         **dict(sorted(run.world.counts.by_name.items())),
     }
-
-
-def list_missing_faults(run: Run, profile: Profile) -> list[str]:
-    """Return the profile's required faults that have not occurred yet."""
-    counts = count_faults(run)
-    return [name for name in profile.required_faults if name not in counts]
 
 
 def shrink_failure(

@@ -19,6 +19,7 @@ import json
 from collections import deque
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
+from itertools import zip_longest
 from typing import Any, Final
 
 from attrs import define
@@ -76,7 +77,6 @@ class Trace:
             self.notable_lines.append(line)
 
     def digest(self) -> str:
-        """Return the digest of all lines so far."""
         return self._digest.hexdigest()
 
     def _format_outputs(self, ready: Ready) -> Iterable[str]:
@@ -98,9 +98,5 @@ def find_first_difference(
     The result is (line number from 1, first trace's line, second trace's line), with "" for a trace
     that has ended.
     """
-    first_lines, second_lines = list(first), list(second)
-    for index in range(max(len(first_lines), len(second_lines))):
-        pair = [lines[index] if index < len(lines) else "" for lines in (first_lines, second_lines)]
-        if pair[0] != pair[1]:
-            return index + 1, pair[0], pair[1]
-    return None
+    lines = enumerate(zip_longest(first, second, fillvalue=""), 1)
+    return next(((number, one, other) for number, (one, other) in lines if one != other), None)

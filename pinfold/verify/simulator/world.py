@@ -155,7 +155,7 @@ class World(VirtualTime):
         return revision_upper_bound_for_time(self.restores)
 
     def start(self) -> None:
-        """Start the directory and all nodes."""
+
         self.start_directory()
         for name in self.shape.node_names:
             self.start_node(name)
@@ -183,7 +183,6 @@ class World(VirtualTime):
         return self.members.get(process.address) is process or self.deposed is process
 
     def _make_driver(self, process: SimProcess, machine: Any, **ports: Any) -> Driver:
-        """Build a driver that monitors every step of `machine`."""
         driver = Driver(machine, **ports)
         if isinstance(machine, Client):
             self.recorder.start_recording_client(process.address, driver)
