@@ -99,6 +99,7 @@ class SuccessorGenerator:
             for position in all_nodes
         ]
         self._changes_by_directory: dict[int, list[Change]] = {}
+        self._boot_numbers: dict[tuple[object, ...], int] = {}
         self._changes_by_message: dict[int, list[Change]] = {}
         self.seen_kinds: set[tuple[str, bool]] = set()
         """The kinds of step seen in reachable states, as `(kind, whether it was a fault)`."""
@@ -198,10 +199,10 @@ class SuccessorGenerator:
             if idle and self.participants.stores
             else 0
         )
-        down = self._find_down_nodes(packed_parts & self.nodes_mask)
+        boots = self._number_node_boots(packed_parts & self.nodes_mask)
         key = (
             packed_parts & self._to_directory_mask
-            | (idle | wanted << 1 | (alive | down << len(self._changes_by_client)) << 3) << top
+            | (idle | wanted << 1 | (alive | boots << len(self._changes_by_client)) << 3) << top
         )
         changes = self._changes_by_directory.get(key)
         if changes is None:
@@ -220,9 +221,10 @@ class SuccessorGenerator:
         return sum([model.alive << model.index for model in self.list_clients(key)])
 
     @cached_method
-    def _find_down_nodes(self, key: int) -> int:
-        """Return the bit mask of the nodes that are down."""
-        return sum([(model.machine is None) << model.index for model in self.list_nodes(key)])
+    def _number_node_boots(self, key: int) -> int:
+        """Return a number for the nodes' running processes, on which lease expiry depends."""
+        boots = tuple([model.machine and model.machine.boot for model in self.list_nodes(key)])
+        return self._boot_numbers.setdefault(boots, len(self._boot_numbers))
 
     @cached_method
     def _is_idle(self, key: int) -> bool:
