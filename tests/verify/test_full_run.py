@@ -43,7 +43,7 @@ def small_checker_results() -> list[WorldResult]:
 
 def save_results(folder: Path, results: list[WorldResult]) -> SavedResults:
     saved = SavedResults(folder)
-    saved.prepare_folder(False)
+    saved.prepare_folder()
     for result in results:
         file = load_world(result.world)
         saved.put(compute_result_key(file, file.states_max, compute_code_digest()), result)
@@ -79,8 +79,12 @@ def test_resumed_check_explores_only_unsaved_worlds(
     ]
     assert run_check() == results
     assert [was_saved for _, was_saved in reported] == [True, True]
+    other_files = [saved.folder / "notes.txt", saved.folder / "package.json"]
+    for path in other_files:
+        path.write_text("{}")
     run_check(fresh=True)
     assert [was_saved for _, was_saved in reported] == [False, False]
+    assert [path.read_text() for path in other_files] == ["{}", "{}"]
 
 
 def test_saved_result_is_invalid_if_config_state_limit_or_code_changes(

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import multiprocessing
 import platform
-import shutil
 import subprocess
 import sys
 import time
@@ -63,12 +62,12 @@ class SavedResults:
 
     folder: Path
 
-    def prepare_folder(self, fresh: bool) -> None:
-        """Create the folder, and empty it first if `fresh`. Raises `SavedResultError`."""
+    def prepare_folder(self, discard: Sequence[WorldFile] = ()) -> None:
+        """Create the folder, and delete the results of `discard`. Raises `SavedResultError`."""
         try:
-            if fresh and self.folder.exists():
-                shutil.rmtree(self.folder)
             self.folder.mkdir(parents=True, exist_ok=True)
+            for file in discard:
+                (self.folder / f"{file.name}.json").unlink(missing_ok=True)
         except OSError as error:
             raise SavedResultError(
                 f"cannot use the results folder {self.folder}: {error.strerror}"
@@ -145,7 +144,7 @@ def check_worlds_reusing_saved_results(
 
     `on_result` is called with each result, and with whether it was loaded from `saved`.
     """
-    saved.prepare_folder(fresh)
+    saved.prepare_folder(files if fresh else ())
     code = compute_code_digest()
     limits = {file.name: file.states_max if states_max is None else states_max for file in files}
     keys = {file.name: compute_result_key(file, limits[file.name], code) for file in files}
