@@ -71,5 +71,5 @@ def run_simulator(profile_and_seed: str, mutant: Mutant) -> Kill | None:
         DRIVER,
         profile_and_seed,
         HISTORY_ORACLE,
-        " ".join(verdict.format_lines()[0].split())[:160],
+        " ".join(next(verdict.format_lines()).split())[:160],
     )
