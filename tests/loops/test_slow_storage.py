@@ -351,3 +351,15 @@ def test_puts_that_need_a_hung_disk_are_refused_at_once():
     cluster.hung.clear()
     cluster.advance(100)
     assert cluster.load(cluster.put([key])) == 1
+
+
+def test_puts_do_not_wait_for_space_while_spills_fall_behind():
+    cluster = Cluster(nodes=1, dram=300)
+    cluster.spill_ms = 1_000
+    for _ in range(400):
+        cluster.put(cluster.make_prompt(1))
+        cluster.advance(10)
+    counters = cluster.state.counters
+    assert counters["spills"] > 0
+    assert counters["evictions"] > 50
+    assert "puts_deferred" not in counters

@@ -29,6 +29,11 @@ from pinfold.core.directory.state import NEVER_USED, SELF_KEY, Copy, Group, Rank
 from pinfold.core.ids import LOCAL, REPLICA, Cause, NodeName, Reason
 
 TENANTS_PER_TICK: Final = 4
+SPILL_HEADROOM: Final = 10
+"""The thousandths of a node that puts keep free by evicting when its spills fall behind.
+
+On a completely full node, every put would wait for its victim to be freed.
+"""
 
 
 def list_live_locations(ctx: StepContext) -> list[NodeName]:
@@ -224,12 +229,13 @@ def evict_to_fit(ctx: StepContext, node: NodeName, slots: int) -> None:
     Later ticks continue to the low watermark. This does not wait for spills in flight.
     """
     missing = capacity.compute_slot_shortfall(ctx, node, slots)
-    excess = max(
-        missing,
-        0
+    headroom = min(1000 - ctx.config.high, SPILL_HEADROOM)
+    above_watermark = (
+        missing + headroom * capacity.effective_capacity(ctx, node, slots) // 1000
         if capacity.can_spill(ctx, node)
-        else min(slots, capacity.slots_above_watermark(ctx, node, slots)),
+        else capacity.slots_above_watermark(ctx, node, slots)
     )
+    excess = max(missing, min(slots, above_watermark))
     if excess <= 0:
         return
     for count, rank in enumerate(ranking.iter_victims(ctx, node)):
