@@ -107,13 +107,14 @@ class BackgroundLoad:
         """Check the recorded history and return the counts of violations, which must all be 0."""
         history, file = self.recorder.history(), self.cluster.data / "history.jsonl"
         history.save(file)
-        copies = [op.copy for op in history.ops if op.op == "create" and op.copy]
+        # A put that is retried after its write was stored gets the same copy again.
+        copies = {(op.copy, op.group) for op in history.ops if op.op == "create" and op.copy}
         assert len(copies) >= len(self.puts)
         checked = run_cli("history", "check", file)
         print(checked.stdout[-1500:], checked.stderr[-1500:], file=sys.stderr)
         return {
             "Holds lost": sum(not self.writer.describe(key).holds for key in self.pinned),
-            "Copy IDs issued twice": len(copies) - len(set(copies)),
+            "Copy IDs issued for two groups": len(copies) - len(dict(copies)),
             "Failed reads by known routes": self.failed_reads,
             "Histories rejected by the checker": int(checked.returncode != 0),
             "Processes that exited": len(self.cluster.ended()),
