@@ -3,6 +3,9 @@
 Current stream, current device and inference mode are per-thread state. `Streams` carries the
 streams to whichever thread copies. Copies always run in inference mode, which may write to both
 normal and inference tensors.
+
+A new thread's current device is GPU 0, and most CUDA calls open a context of several hundred MiB on
+the current device. Tensor operations select their own device; every other call must do so first.
 """
 
 from __future__ import annotations
@@ -22,6 +25,24 @@ WINDOW_BYTES: Final = 128 << 20
 """The most pinned memory that one download uses. torch keeps pinned memory after its use."""
 CALLER_STREAMS: Final[ContextVar[Streams | None]] = ContextVar("pinfold_streams", default=None)
 """The CUDA streams that were current when the application called an asyncio method."""
+
+
+@contextmanager
+def use_cuda_stream(stream: Any) -> Iterator[None]:
+    """Make `stream` and its device current, without opening a context on any other device.
+
+    On exit, `torch.cuda.stream` opens one on the previous device, but `torch.cuda.device` does not.
+    """
+    with _cuda.device(stream.device), _cuda.stream(stream):
+        yield
+
+
+def allocate_host_bytes(size: int, gpu: Any) -> Any:
+    """Allocate a byte tensor in host memory, pinned for copies with `gpu` unless that is None."""
+    if gpu is not None:
+        with _cuda.device(gpu):
+            return torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
+    return torch.empty(size, dtype=torch.uint8, device="cpu")
 
 
 class Streams:
@@ -44,7 +65,7 @@ class Streams:
     def make_current_and_sync_on_exit(self) -> Iterator[None]:
         with torch.inference_mode(), ExitStack() as stack:
             for stream in self.by_device.values():
-                stack.enter_context(_cuda.stream(stream))
+                stack.enter_context(use_cuda_stream(stream))
                 stack.callback(stream.synchronize)
             yield
 
@@ -53,12 +74,7 @@ class Streams:
 
         For CUDA tensors the memory is pinned, and torch's host allocator recycles it.
         """
-        return torch.empty(
-            size,
-            dtype=torch.uint8,
-            device="cpu",
-            pin_memory=bool(self.by_device) and _cuda.is_available(),
-        )
+        return allocate_host_bytes(size, next(iter(self.by_device), None))
 
 
 def is_dense(tensor: Any) -> bool:

@@ -46,9 +46,11 @@ try:
 
     from pinfold.backends.tensors import (
         Streams,
+        allocate_host_bytes,
         pack_tensor,
         scatter_blocks,
         split_bytes_by_tensor_sizes,
+        use_cuda_stream,
     )
 except ImportError:
     raise TierRefused(
@@ -85,7 +87,7 @@ class CudaCopyEngine:
         self._stream = _cuda.Stream(device)
 
     def make_stream_current(self) -> Any:
-        return _cuda.stream(self._stream)
+        return use_cuda_stream(self._stream)
 
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
         with self.make_stream_current():
@@ -112,11 +114,9 @@ class CpuCopyEngine:
 
 
 class _Direction:
-    def __init__(self, engine: CopyEngine, pinned: bool) -> None:
+    def __init__(self, engine: CopyEngine, gpu: torch.device | None) -> None:
         self.engine = engine
-        self.staging = torch.empty(
-            STAGING_BYTES, dtype=torch.uint8, device="cpu", pin_memory=pinned
-        )
+        self.staging = allocate_host_bytes(STAGING_BYTES, gpu)
         self.staging_array = self.staging.numpy()
         self.lock = Lock()
 
@@ -156,6 +156,7 @@ class HbmTier(VolatileTier):
             on_device = torch_device.type != "cpu"
             self._slab = torch.zeros(slots * SLOT_BYTES, dtype=torch.uint8, device=torch_device)
             self.device = self._slab.device
+            self._gpu = self.device if on_device else None
             self._weights = torch.empty(SLOT_BYTES // 4, dtype=torch.int64, device=self.device)
             self._weights.copy_(
                 torch.frombuffer(make_gpu_checksum_weights(), dtype=torch.int64),
@@ -169,8 +170,8 @@ class HbmTier(VolatileTier):
                 (lambda: CudaCopyEngine(self.device)) if on_device else CpuCopyEngine
             )
             self._upload, self._download = (
-                _Direction(make_engine(), on_device),
-                _Direction(make_engine(), on_device),
+                _Direction(make_engine(), self._gpu),
+                _Direction(make_engine(), self._gpu),
             )
         except torch.OutOfMemoryError as error:
             raise TierFull(
@@ -330,9 +331,7 @@ class HbmTier(VolatileTier):
             for pieces in filter(None, self._block_pieces[instance.copy, instance.slots]):
                 if (end := pieces[-1][1]) % SLOT_BYTES:
                     self._slab[end : _round_up_to_slot(end)].zero_()
-            sums = torch.empty(
-                spec.slots, dtype=torch.int64, device="cpu", pin_memory=self._slab.is_cuda
-            )
+            sums = allocate_host_bytes(8 * spec.slots, self._gpu).view(torch.int64)
             sums.copy_(torch.cat(list(map(self._checksum_slots, runs))), non_blocking=True)
         device_checksums = _hash_block_sums(sums, spec.sizes)
         if not stored.sealed_manifest:

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import torch
 
+from pinfold.backends.tensors import use_cuda_stream
 from pinfold.transport.regions import shared_buffer
 
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations
@@ -28,16 +29,21 @@ class Piece(NamedTuple):
 class TransferWindow:
     """Host memory for chunks in transit, in rows of one chunk.
 
-    A node on this host maps it, and stores from it with one copy.
+    A node on this host maps it, and stores from it with one copy. If `pinned`, the memory is
+    registered with `device`, by default the current CUDA device of the creating thread.
     """
 
-    def __init__(self, rows: int, row_bytes: int, *, pinned: bool) -> None:
+    def __init__(self, rows: int, row_bytes: int, *, pinned: bool, device: Any = None) -> None:
         self._memory = torch.frombuffer(shared_buffer(rows * row_bytes), dtype=torch.int8)
         self._free = list(self._memory.view(rows, row_bytes))
         self._changed = Condition()
         self._is_pinned = pinned
         if pinned:
-            error = _cuda.cudart().cudaHostRegister(self._memory.data_ptr(), rows * row_bytes, 0)
+            self._device = _cuda.current_device() if device is None else device
+            with _cuda.device(self._device):
+                error = _cuda.cudart().cudaHostRegister(
+                    self._memory.data_ptr(), rows * row_bytes, 0
+                )
             if int(error):
                 raise RuntimeError(
                     f"pinfold: cannot pin {rows * row_bytes} bytes of host memory (CUDA error "
@@ -62,7 +68,8 @@ class TransferWindow:
     def close(self) -> None:
         if self._is_pinned:
             self._is_pinned = False
-            _cuda.cudart().cudaHostUnregister(self._memory.data_ptr())
+            with _cuda.device(self._device):
+                _cuda.cudart().cudaHostUnregister(self._memory.data_ptr())
 
 
 def stack_evenly_spaced_layers(layers: Sequence[Any]) -> list[Any]:
@@ -100,7 +107,7 @@ class BlockCopier:
 
     def __init__(self, groups: Sequence[Sequence[Any]], blocks_per_chunk: int) -> None:
         tensors = [tensor for group in groups for tensor in group]
-        self._device, self.is_cuda = tensors[0].device, tensors[0].is_cuda
+        self.device, self.is_cuda = tensors[0].device, tensors[0].is_cuda
         self._blocks_per_chunk = blocks_per_chunk
         # Index kernels copy element by element, so wide elements are several times faster.
         is_aligned = not any(
@@ -118,17 +125,17 @@ class BlockCopier:
         """The size of each group's chunks. A pipeline stage without such layers stores zeros."""
         self.row_bytes = -(-max(self.chunk_bytes) // PAGE_BYTES) * PAGE_BYTES
         self._lock = Lock()  # guards the device buffers
-        self._stream = _cuda.Stream(self._device) if self.is_cuda else None
+        self._stream = _cuda.Stream(self.device) if self.is_cuda else None
         if self.is_cuda:
-            self._gathered = torch.empty(self.row_bytes, dtype=torch.int8, device=self._device)
-            self._index = torch.empty(blocks_per_chunk, dtype=torch.int64, device=self._device)
+            self._gathered = torch.empty(self.row_bytes, dtype=torch.int8, device=self.device)
+            self._index = torch.empty(blocks_per_chunk, dtype=torch.int64, device=self.device)
 
     def record_cuda_event(self) -> Any:
         """Mark the work that the calling thread has queued. Call it in the engine's thread."""
         if not self.is_cuda:
             return None
         event = _cuda.Event()
-        event.record(_cuda.current_stream(self._device))
+        event.record(_cuda.current_stream(self.device))
         return event
 
     def copy_blocks_to_host(self, chunk_blocks: Piece, host_row: Any, after_event: Any) -> None:
@@ -164,7 +171,7 @@ class BlockCopier:
             if self._stream is None:
                 yield index, host_row[:size]
                 return
-            with _cuda.stream(self._stream):
+            with use_cuda_stream(self._stream):
                 self._stream.wait_event(after_event)
                 yield self._index[: len(index)].copy_(index), self._gathered[:size]
                 self._stream.synchronize()

@@ -20,7 +20,7 @@ from pinfold.backends.tiers.hbm import HbmTier
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance
-from tests.support.cuda_double import IS_REAL, make_gpu
+from tests.support.cuda_double import IS_REAL, FakeGpu, make_gpu
 from tests.support.processes import wait_until
 
 KV = torch.randn((3, 2, 4, 61, 32), generator=torch.Generator().manual_seed(0))
@@ -179,6 +179,22 @@ def test_hbm_slab_is_on_the_callers_device(gpu):
             make_key(1), make_kv_tensor_with_pending_gpu_write(gpu), tier=Tier.HBM, timeout_ms=3_000
         )
         assert load_and_verify(cache, 1) is Tier.HBM
+
+
+@pytest.mark.skipif(IS_REAL, reason="other tests have opened contexts in this process")
+@pytest.mark.parametrize("tier", [Tier.HBM, Tier.DRAM])
+def test_cache_opens_a_context_only_on_its_device(monkeypatch, tier):
+    """No thread selects a device, neither the caller nor the cache's own."""
+    gpu = FakeGpu(monkeypatch)
+    kv, target = torch.zeros(KV.shape, device="cuda:1"), torch.zeros(KV.shape, device="cuda:1")
+    with LocalCache("8MiB", hbm="2MiB" if tier is Tier.HBM else 0, device="cuda:1") as cache:
+        cache.put_cache(make_key("device"), list(kv.copy_(KV)), tier=tier)
+        cache.put_cache(make_key("host"), list(KV), tier=tier)
+        assert b"".join(cache.get_cache(make_key("device")).data) == KV.numpy().tobytes()
+        assert cache.submit_get_into(make_key("host"), target).result().tier is tier
+        asyncio.run(pinfold.AsyncConnection(cache._loop).get_into(make_key("device"), target))
+    assert torch.equal(target.cpu(), KV)
+    assert gpu.contexts == {1}
 
 
 def test_hbm_slab_is_zeroed_before_the_first_copy(gpu):

@@ -15,7 +15,7 @@ from pinfold.engines.paged import (
     find_round_trip_copy_error,
     stack_evenly_spaced_layers,
 )
-from tests.support.cuda_double import make_gpu
+from tests.support.cuda_double import FakeGpu, make_gpu
 
 BLOCKS, PER_CHUNK = 12, 4
 
@@ -118,6 +118,22 @@ def test_chunk_crosses_the_bus_once_from_pinned_memory(gpu):
     )
     index_bytes = 8 * PER_CHUNK
     assert (gpu.bus_bytes, gpu.pageable_bytes) == (copier.chunk_bytes[0] + index_bytes, index_bytes)
+
+
+@pytest.mark.parametrize("is_device_current", [False, True])
+def test_copies_open_a_context_only_on_their_device(monkeypatch, is_device_current):
+    gpu = FakeGpu(monkeypatch)
+    copier = BlockCopier([make_layers("cuda:1")], PER_CHUNK)
+    if is_device_current:
+        with torch.cuda.device(1):
+            window = TransferWindow(1, copier.row_bytes, pinned=True)
+    else:
+        window = TransferWindow(1, copier.row_bytes, pinned=True, device=copier.device)
+    [row] = window.take(1, lambda: False)
+    for copy in (copier.copy_blocks_to_host, copier.copy_blocks_from_host):
+        call_in_other_thread(copy, Piece(0, 0, [1, 2, 3, 4]), row, copier.record_cuda_event())
+    call_in_other_thread(window.close)
+    assert gpu.contexts == {1}
 
 
 def test_staging_buffer_is_not_handed_out_again_until_released():

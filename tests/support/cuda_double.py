@@ -5,6 +5,9 @@
   not order each other.
 - New device memory holds garbage. A host copy is asynchronous only with `non_blocking` and pinned
   memory.
+- A device gets a context when it is selected, or when a thread whose current device it is pins
+  memory or queries an event. Leaving a stream selects the previous device; leaving a device does
+  not.
 - During a graph capture, querying an event fails.
 
 It does not model the caching allocator or timing. With PINFOLD_DEVICE=cuda, `make_gpu` returns the
@@ -134,6 +137,7 @@ class Event:
         self.stream, self.position = stream, stream.added
 
     def query(self):
+        self.gpu.open_context()
         if self.gpu.error:
             raise RuntimeError(self.gpu.error)
         if self.was_queried:
@@ -146,6 +150,7 @@ class FakeGpu:
     def __init__(self, monkeypatch):
         self.bus_bytes = self.pageable_bytes = 0
         self.error, self.is_full = "", False
+        self.contexts = set()
         self._thread, self._pinned = threading.local(), {}
         self._defaults = [Stream(self, index) for index in range(2)]
         monkeypatch.setattr(DeviceTensor, "gpu", self)
@@ -155,9 +160,13 @@ class FakeGpu:
             "stream": self.stream,
             "device": self.device,
             "current_stream": self.current_stream,
+            "current_device": lambda: self.resolve_device(None).index,
             "is_available": lambda: True,
             "device_count": lambda: 2,
-            "cudart": lambda: SimpleNamespace(cudaHostRegister=self._register_host_memory),
+            "cudart": lambda: SimpleNamespace(
+                cudaHostRegister=self._register_host_memory,
+                cudaHostUnregister=self._unregister_host_memory,
+            ),
         }.items():
             monkeypatch.setattr(torch.cuda, name, value)
         monkeypatch.setattr(torch, "empty", partial(self.allocate_empty_tensor, torch.empty))
@@ -166,8 +175,17 @@ class FakeGpu:
         )
 
     def _register_host_memory(self, address, size, flags):
+        self.open_context()
         self._pinned[address] = size
         return 0
+
+    def _unregister_host_memory(self, address):
+        self.open_context()
+        del self._pinned[address]
+        return 0
+
+    def open_context(self, device=None):
+        self.contexts.add(self.resolve_device(device).index)
 
     def resolve_device(self, device):
         index = device if device is None or isinstance(device, int) else torch.device(device).index
@@ -188,20 +206,28 @@ class FakeGpu:
             state.clear()
             state.update(before)
 
-    def device(self, index):
-        return self._override_thread_local_attributes(device=index)
+    def device(self, device):
+        self.open_context(device)
+        return self._override_thread_local_attributes(device=self.resolve_device(device).index)
 
+    @contextmanager
     def stream(self, stream):
-        return self._override_thread_local_attributes(
-            device=stream.device.index, **{f"stream{stream.device.index}": stream}
-        )
+        index = stream.device.index
+        with (
+            self.device(index),
+            self._override_thread_local_attributes(**{f"stream{index}": stream}),
+        ):
+            yield
+        self.open_context()
 
     def allocate_empty_tensor(self, real, *shape, device="cpu", pin_memory=False, **options):
         memory = fill_with_garbage(real(*shape, **options))
         if pin_memory:
+            self.open_context()
             self._pinned[memory.data_ptr()] = memory
         if torch.device(device).type == "cpu":
             return memory
+        self.open_context(device)
         if self.is_full:
             raise torch.OutOfMemoryError("CUDA out of memory")
         return make_device_tensor(memory, self.resolve_device(device))
