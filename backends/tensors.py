@@ -10,9 +10,11 @@ the current device. Tensor operations select their own device; every other call 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
+from threading import Lock
 from typing import Any, Final
 
 import torch
@@ -20,6 +22,9 @@ import torch
 from pinfold.backends.tier import split_into_adjacent_blocks
 
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations
+
+LOG: Final = logging.getLogger(__name__)
+_PINNING_WARNING: Final = Lock()  # acquired by the first warning, and never released
 
 WINDOW_BYTES: Final = 128 << 20
 """The most pinned memory that one download uses. torch keeps pinned memory after its use."""
@@ -38,11 +43,25 @@ def use_cuda_stream(stream: Any) -> Iterator[None]:
 
 
 def allocate_host_bytes(size: int, gpu: Any) -> Any:
-    """Allocate a byte tensor in host memory, pinned for copies with `gpu` unless that is None."""
+    """Allocate a byte tensor in host memory. Try to pin it for `gpu`, unless that is None."""
     if gpu is not None:
         with _cuda.device(gpu):
-            return torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
+            try:
+                return torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
+            except RuntimeError as error:  # torch has cleared CUDA's pending error
+                warn_once_of_failed_pinning(size, str(error).partition("\n")[0], "free host memory")
     return torch.empty(size, dtype=torch.uint8, device="cpu")
+
+
+def warn_once_of_failed_pinning(size: int, error: str, remedy: str) -> None:
+    if _PINNING_WARNING.acquire(blocking=False):
+        LOG.warning(
+            "pinfold: cannot pin %d bytes of host memory (%s), so GPU copies use pageable memory "
+            "and are slower; %s, or raise the limit on locked memory (ulimit -l)",
+            size,
+            error,
+            remedy,
+        )
 
 
 class Streams:
@@ -72,7 +91,7 @@ class Streams:
     def allocate_staging(self, size: int) -> Any:
         """Allocate `size` bytes of host memory to stage copies.
 
-        For CUDA tensors the memory is pinned, and torch's host allocator recycles it.
+        For CUDA tensors the memory is pinned if possible, and torch's host allocator recycles it.
         """
         return allocate_host_bytes(size, next(iter(self.by_device), None))
 

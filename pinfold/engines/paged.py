@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from threading import Condition, Lock
 from typing import Any, Final, NamedTuple
 
 import torch
 
-from pinfold.backends.tensors import use_cuda_stream
+from pinfold.backends.tensors import use_cuda_stream, warn_once_of_failed_pinning
 from pinfold.transport.regions import shared_buffer
 
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations
@@ -30,25 +31,28 @@ class TransferWindow:
     """Host memory for chunks in transit, in rows of one chunk.
 
     A node on this host maps it, and stores from it with one copy. If `pinned`, the memory is
-    registered with `device`, by default the current CUDA device of the creating thread.
+    registered with `device`, by default the current CUDA device of the creating thread. If that
+    fails, it stays pageable.
     """
 
     def __init__(self, rows: int, row_bytes: int, *, pinned: bool, device: Any = None) -> None:
         self._memory = torch.frombuffer(shared_buffer(rows * row_bytes), dtype=torch.int8)
         self._free = list(self._memory.view(rows, row_bytes))
         self._changed = Condition()
-        self._is_pinned = pinned
+        self._is_pinned = False
         if pinned:
             self._device = _cuda.current_device() if device is None else device
-            with _cuda.device(self._device):
-                error = _cuda.cudart().cudaHostRegister(
-                    self._memory.data_ptr(), rows * row_bytes, 0
-                )
-            if int(error):
-                raise RuntimeError(
-                    f"pinfold: cannot pin {rows * row_bytes} bytes of host memory (CUDA error "
-                    f"{int(error)}); lower cpu_bytes_to_use"
-                )
+            # A failure stays pending in its thread, where it would fail the next kernel launch.
+            with ThreadPoolExecutor(1, "pinfold-pin") as thread:
+                self._is_pinned = thread.submit(self._pin_memory).result()
+
+    def _pin_memory(self) -> bool:
+        size = self._memory.nbytes
+        with _cuda.device(self._device):
+            error = int(_cuda.cudart().cudaHostRegister(self._memory.data_ptr(), size, 0))
+        if error:
+            warn_once_of_failed_pinning(size, f"CUDA error {error}", "lower cpu_bytes_to_use")
+        return not error
 
     def take(self, max_rows: int, is_cancelled: Callable[[], bool]) -> list[Any]:
         """Wait for a free row, and return up to `max_rows` rows. Return none once cancelled."""

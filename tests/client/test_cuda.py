@@ -309,6 +309,18 @@ def test_put_goes_through_host_memory_if_gpu_memory_is_full(gpu, cache):
 
 
 @injects_faults
+def test_copies_use_pageable_memory_if_pinning_fails(gpu, caplog):
+    gpu.can_pin = False
+    with LocalCache("8MiB", hbm="2MiB") as cache:
+        for tier in (Tier.HBM, Tier.DRAM):
+            cache.put_cache(make_key(tier), make_kv_tensor_with_pending_gpu_write(gpu), tier=tier)
+            assert load_and_verify(cache, tier) is tier
+            assert b"".join(cache.get_cache(make_key(tier)).data) == KV.numpy().tobytes()
+    [warning] = caplog.messages
+    assert "ulimit -l" in warning
+
+
+@injects_faults
 def test_lost_hbm_tier_gets_no_promotions_or_puts(gpu, tmp_path, monkeypatch):
     with LocalCache("1MiB", "4MiB", tmp_path, hbm="8MiB") as cache:
         cache.put_cache(make_key("cold"), list(KV), tier=Tier.SSD)

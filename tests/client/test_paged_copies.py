@@ -136,6 +136,23 @@ def test_copies_open_a_context_only_on_their_device(monkeypatch, is_device_curre
     assert gpu.contexts == {1}
 
 
+def test_window_stays_pageable_if_pinning_fails(monkeypatch, caplog):
+    gpu = FakeGpu(monkeypatch)
+    gpu.can_pin = False
+    layers = make_layers("cuda:0")
+    copier = BlockCopier([layers], PER_CHUNK)
+    windows = [TransferWindow(1, copier.row_bytes, pinned=True) for _ in range(2)]
+    for layer in layers:
+        layer.fill_(3)  # a pending error would fail this kernel
+    for window in windows:
+        [row] = window.take(1, lambda: False)
+        copier.copy_blocks_to_host(Piece(0, 0, [1, 2, 3, 4]), row, copier.record_cuda_event())
+        assert (row[: copier.chunk_bytes[0]] == 3).all()
+        window.close()
+    [warning] = caplog.messages
+    assert "lower cpu_bytes_to_use" in warning
+
+
 def test_staging_buffer_is_not_handed_out_again_until_released():
     window = TransferWindow(3, 4_096, pinned=False)
     first, second = window.take(2, lambda: False), window.take(2, lambda: False)

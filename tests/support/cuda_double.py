@@ -8,6 +8,7 @@
 - A device gets a context when it is selected, or when a thread whose current device it is pins
   memory or queries an event. Leaving a stream selects the previous device; leaving a device does
   not.
+- A failed `cudaHostRegister` also fails the next kernel of its thread.
 - During a graph capture, querying an event fails.
 
 It does not model the caching allocator or timing. With PINFOLD_DEVICE=cuda, `make_gpu` returns the
@@ -98,6 +99,7 @@ class DeviceTensor(torch.Tensor):
             return args[0]
         if any(each.device != device for each in tensors):
             raise RuntimeError("Expected all tensors to be on the same device")
+        gpu.raise_pending_error()
         if name in IN_PLACE:
             stream.add(run)
             return args[0]
@@ -150,10 +152,11 @@ class FakeGpu:
     def __init__(self, monkeypatch):
         self.bus_bytes = self.pageable_bytes = 0
         self.error, self.is_full = "", False
-        self.contexts = set()
-        self._thread, self._pinned = threading.local(), {}
+        self.contexts, self.can_pin = set(), True
+        self._thread, self._last_error, self._pinned = threading.local(), threading.local(), {}
         self._defaults = [Stream(self, index) for index in range(2)]
         monkeypatch.setattr(DeviceTensor, "gpu", self)
+        monkeypatch.setattr("pinfold.backends.tensors._PINNING_WARNING", threading.Lock())
         for name, value in {
             "Stream": partial(Stream, self),
             "Event": partial(Event, self),
@@ -176,6 +179,9 @@ class FakeGpu:
 
     def _register_host_memory(self, address, size, flags):
         self.open_context()
+        if not self.can_pin:
+            self._last_error.message = "CUDA error: out of memory"
+            return 2
         self._pinned[address] = size
         return 0
 
@@ -183,6 +189,10 @@ class FakeGpu:
         self.open_context()
         del self._pinned[address]
         return 0
+
+    def raise_pending_error(self):
+        if message := vars(self._last_error).pop("message", ""):
+            raise RuntimeError(message)
 
     def open_context(self, device=None):
         self.contexts.add(self.resolve_device(device).index)
@@ -224,6 +234,8 @@ class FakeGpu:
         memory = fill_with_garbage(real(*shape, **options))
         if pin_memory:
             self.open_context()
+            if not self.can_pin:
+                raise RuntimeError("CUDA error: out of memory")
             self._pinned[memory.data_ptr()] = memory
         if torch.device(device).type == "cpu":
             return memory
