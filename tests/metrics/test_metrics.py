@@ -45,7 +45,8 @@ from tests.processes.test_node_senders import (
     loop_fixture,  # noqa: F401
     recording_transport_fixture,  # noqa: F401  # imported so that pytest finds the fixtures
 )
-from tests.support.processes import make_cli_runner, make_small_cluster, wait_until
+from tests.support.processes import SHORT_LEASE, make_cli_runner, make_small_cluster, wait_until
+from tests.support.zmq_harness import poll_until
 
 METRIC_NAMES = """
 pinfold_answer_seconds
@@ -123,6 +124,7 @@ def cluster_fixture() -> Iterator[LocalCluster]:
         "n2",
         node__share="false",
         node__promote="false",
+        directory__node_lease=SHORT_LEASE,
         directory__quotas="tests=1GiB,tight=12KiB",
     ) as running:
         yield running
@@ -143,18 +145,31 @@ def put_group(cache: Connection, name: str, **options: Any) -> Key:
     return make_key(name)
 
 
+def read_counters_of_running_processes(cluster: LocalCluster) -> dict[str, ProcessCounters]:
+    """Return each process's counters, which are empty only if the process has exited."""
+
+    def try_reading() -> dict[str, ProcessCounters] | None:
+        found = cluster.figures()
+        silent = [name.removeprefix("node/") for name, each in found.items() if each is None]
+        if any(cluster.member(name).alive for name in silent):
+            return None
+        return {name: each or {} for name, each in found.items()}
+
+    return wait_until(try_reading, "every running process responds")
+
+
 def read_metric_totals(cluster: LocalCluster) -> dict[str, float]:
     """Return each metric summed over its series. A histogram gives its sample count."""
     found = dict.fromkeys([metric.name for metric in METRICS], 0.0)
-    for process, counters in cluster.figures().items():
-        times = extract_histograms(counters or {})
+    for process, counters in read_counters_of_running_processes(cluster).items():
+        times = extract_histograms(counters)
         for metric in METRICS:
             if process.partition("/")[0] in metric.roles:
-                for _, name in metric.list_series([*(counters or {}), *times]):
+                for _, name in metric.list_series([*counters, *times]):
                     found[metric.name] += (
                         count_samples(times[name])
                         if name in times
-                        else (counters or {}).get(name, 0) / metric.divisor
+                        else counters.get(name, 0) / metric.divisor
                     )
     return found
 
@@ -257,7 +272,9 @@ def test_hot_chain_is_replicated_and_listed_by_top(capfd, tmp_path):
             lambda: wait_until(is_served_by_all_nodes, "all nodes serve the group"),
             "balancing_total",
         )
-        [chain] = cli("top", "--json", "--looks", "1").data["hottest"]
+        [chain] = wait_until(
+            lambda: cli("top", "--json", "--looks", "1").data["hottest"], "the reads are reported"
+        )
         assert (chain["head"], chain["nodes"]) == (group.hex(), ["n1", "n2", "n3"])
 
 
@@ -357,7 +374,7 @@ def test_bad_messages_and_corruption_increase_error_metrics(
 
         def send_and_poll(target: str, message: Any) -> None:
             wire.send(target, message)
-            wire.poll(100)
+            poll_until(wire, until=lambda _: not wire._has_unsent_messages())
 
         late = reports.Heartbeat(NodeName("n1"), 10**6, 0, 0)
         expect_metrics_to_increase(
@@ -481,13 +498,13 @@ def test_killed_node_shows_in_health_checks_and_metrics(
         expect_metrics_to_increase(cluster, lambda: None, "node_lapses_total")
         cluster.restart("n2")
         cluster.wait_ready()
-        assert http_get(f"{endpoint.url}/readyz") == (200, "ok\n")
+        wait_until(lambda: http_get(f"{endpoint.url}/readyz") == (200, "ok\n"), "n2 is ready")
 
 
 @pytest.mark.processes
 def test_hit_rate_survives_a_node_restart(cluster: LocalCluster, cache: Connection) -> None:
     def read_counters() -> dict[str, ProcessCounters]:
-        return {process: counters or {} for process, counters in cluster.figures().items()}
+        return read_counters_of_running_processes(cluster)
 
     before = read_counters()
     group = put_group(cache, "read by many", node="n2")

@@ -28,6 +28,7 @@ from pinfold.settings.sources import ConfigError
 from pinfold.transport.codec import encode_message
 from tests.support.processes import (
     FAST,
+    SHORT_LEASE,
     WAIT_S,
     Cli,
     make_cli_runner,
@@ -43,7 +44,7 @@ LAYOUT = Layout()
 
 @pytest.fixture(name="cluster", scope="module")
 def cluster_fixture() -> Iterator[LocalCluster]:
-    with make_small_cluster("n1", "n2") as running:
+    with make_small_cluster("n1", "n2", directory__node_lease=SHORT_LEASE) as running:
         yield running
 
 
@@ -138,7 +139,7 @@ def test_killed_node_recovers_its_ssd_copies(cluster: LocalCluster, cache: Conne
     assert member.ready_info["boot"] != boot
     assert read_and_verify(cache, "on disk") == (Tier.SSD, str(before.copy))
     with pytest.raises(CallFailed) as caught:
-        cache.get_cache(make_key("in memory"), timeout_ms=2_000)
+        cache.get_cache(make_key("in memory"))
     assert caught.value.definite
     put_group(cache, "in memory", node="n1")
     read_and_verify(cache, "in memory")
@@ -200,7 +201,7 @@ def test_node_paused_past_its_lease_rejoins_with_its_copies(
 
 
 def test_second_node_with_a_taken_name_exits(tmp_path: Path) -> None:
-    with LocalCluster(ClusterOptions(nodes=("n9",), values=FAST, start_ms=20_000)) as cluster:
+    with make_small_cluster("n9", directory__node_lease=SHORT_LEASE) as cluster:
         command = [sys.executable, "-m", "pinfold", "--config", str(cluster.config_file)]
         command += ["node", "--name", "n9", "--data", str(tmp_path), "--ssd", "0"]
         second = subprocess.run(
@@ -274,7 +275,7 @@ def test_first_sigterm_flushes_to_ssd_and_second_exits_now(
         )
         assert process.poll() is None
         process.send_signal(signal.SIGTERM)
-        assert process.wait(5) == -signal.SIGTERM
+        assert process.wait(WAIT_S) == -signal.SIGTERM
         cluster.nodes["n1"].process = None
 
 

@@ -29,7 +29,15 @@ from pinfold.loops.logs import make_log
 from pinfold.processes.cluster import LocalCluster
 from pinfold.settings.keys import make_key, read_allowlist
 from pinfold.testing import ChaosCluster, ClusterOptions
-from tests.support.processes import FAST, PINFOLD, make_cli_runner, make_small_cluster, wait_until
+from tests.support.processes import (
+    FAST,
+    LONG_LEASE,
+    PINFOLD,
+    SHORT_LEASE,
+    make_cli_runner,
+    make_small_cluster,
+    wait_until,
+)
 
 
 def make_cache_key(name):
@@ -100,7 +108,7 @@ def test_restore_starts_above_revision_given_by_after_option(data_dir, capfd):
 
 @pytest.mark.processes
 def test_late_node_keeps_its_groups_after_metadata_rollback(capfd):
-    with make_small_cluster() as cluster:
+    with make_small_cluster(directory__node_lease=SHORT_LEASE) as cluster:
         file = cluster.store_folder / "data.mdb"
         cluster.pause("directory")
         snapshot = file.read_bytes()
@@ -145,12 +153,15 @@ def test_copied_local_cache_opens_with_stale_metadata(tmp_path):
 
 @pytest.mark.processes
 def test_directory_on_a_full_disk_serves_reads_and_recovers():
+    def fail_put_and_read_trouble(cache):
+        with pytest.raises(pinfold.CallFailed):
+            cache.put_cache(make_cache_key(1), [b"kv"], timeout_ms=300)
+        return cache.status().trouble
+
     def assert_read_only():
         with pinfold.connect(cluster.endpoint) as cache:
-            with pytest.raises(pinfold.CallFailed):
-                cache.put_cache(make_cache_key(1), [b"kv"], timeout_ms=300)
             assert "cannot write" in wait_until(
-                lambda: cache.status().trouble, "status reports the disk"
+                lambda: fail_put_and_read_trouble(cache), "status reports the disk"
             )
             assert bytes(cache.get_cache(make_cache_key(0)).data[0]) == b"kv"
 
@@ -208,7 +219,16 @@ def test_delayed_deletion_spares_object_recovered_by_restore(capfd):
         "node.ssd": "0",
         "directory.store": "memory",
         "directory.grace": "0",
+        "directory.node_lease": LONG_LEASE,
     }
+
+    def is_purge_waiting_only_for_n1():
+        """The purge also waits for n2, until its inventory has arrived."""
+        purge = ("evict", "--tenant", "other", "--timeout", "1s")
+        result = make_cli_runner(capfd)("--endpoints", cluster.endpoint, *purge, code=None)
+        assert result.code != 0, "the purge must not complete while n1 is paused"
+        return result.code == 1 and "waits for an inventory from n1" in result.err
+
     with LocalCluster(ClusterOptions(nodes=("n1", "n2"), values=values)) as cluster:
         with pinfold.connect(cluster.endpoint) as cache:
             cache.put_cache(make_cache_key(0), [b"kv"], node="n2")
@@ -221,23 +241,20 @@ def test_delayed_deletion_spares_object_recovered_by_restore(capfd):
             )
             cluster.pause("n1")
             cache.evict_cache(make_cache_key(0))
-            time.sleep(0.2)  # lets the Free order reach n1's socket
+            cache.status()  # the directory sends the Free order before it reads this query
         cluster.kill("directory")
         cluster.restart("directory")
         with pinfold.connect(cluster.endpoint) as cache:
             wait_until(lambda: cache.status().groups, "the object is adopted")
-            purge = (
-                "--endpoints",
-                cluster.endpoint,
-                "evict",
-                "--tenant",
-                "other",
-                "--timeout",
-                "1s",
-            )
-            assert "waits for an inventory from n1" in make_cli_runner(capfd)(*purge, code=1).err
+            wait_until(is_purge_waiting_only_for_n1, "n2 has reported")
             cluster.resume("n1")
             cluster.wait_ready()
+            wait_until(
+                lambda: (
+                    "process.storage.release.REMOTE_SSD/us" in (cluster.figures()["node/n1"] or {})
+                ),
+                "n1 has run the delayed deletion",
+            )
             assert bytes(cache.get_cache(make_cache_key(0)).data[0]) == b"kv"
             cache.evict_cache(make_cache_key(0), wait=True)
             wait_until(

@@ -8,7 +8,7 @@ import pytest
 import pinfold
 from pinfold.loops.client import CallFailed
 from pinfold.processes.cluster import LocalCluster
-from tests.support.processes import make_cli_runner, make_small_cluster, wait_until
+from tests.support.processes import SHORT_LEASE, make_cli_runner, make_small_cluster, wait_until
 
 BLOCK = b"k" * 5_000
 
@@ -36,7 +36,9 @@ def test_purge_deletes_every_group_created_before_it(
     store: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with (
-        make_small_cluster("n1", "n2", directory__store=store, node__dram="0") as cluster,
+        make_small_cluster(
+            "n1", "n2", directory__store=store, directory__node_lease=SHORT_LEASE, node__dram="0"
+        ) as cluster,
         pinfold.connect(cluster.endpoint) as cache,
     ):
         for number in range(20):
@@ -83,7 +85,11 @@ def test_purge_deletes_every_group_created_before_it(
 
 def test_purge_of_one_model_revision_survives_a_restart(capfd):
     revisions = ["v1", "v1#tp1", "v1#tp2", "v10#tp1", "v2#v1"]
-    with make_small_cluster("n1") as cluster, pinfold.connect(cluster.endpoint) as cache:
+    # After a restart, a purge can wait for the next scan of the shared store.
+    with (
+        make_small_cluster("n1", directory__scan="1s") as cluster,
+        pinfold.connect(cluster.endpoint) as cache,
+    ):
         cli = make_cli_runner(capfd, ("--endpoints", cluster.endpoint, "--json"))
 
         def list_revisions(*filters):

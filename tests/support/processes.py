@@ -21,6 +21,12 @@ PINFOLD = Path(sys.executable).with_name("pinfold")
 WAIT_S = 20.0
 """The default timeout. Only a failing test waits this long."""
 
+LONG_LEASE = "60s"
+"""A node lease that does not expire during a test, even on a loaded host."""
+
+SHORT_LEASE = "2s"
+"""A node lease for tests that wait for its expiry, as does the restart of a killed node."""
+
 FAST = {
     "blocks.bytes": "4KiB",
     "node.dram": "256KiB",
@@ -28,7 +34,7 @@ FAST = {
     "node.heartbeat": "200ms",
     "node.inventory": "1s",
     "node.register": "100ms",
-    "directory.node_lease": "2s",
+    "directory.node_lease": LONG_LEASE,
     "directory.repair": "500ms",
     "directory.grace": "100ms",
     "client.timeout": "15s",
@@ -37,7 +43,7 @@ FAST = {
 
 
 def make_small_cluster(*nodes: str, **more: str) -> LocalCluster:
-    """Return a small cluster with short timeouts, not yet started."""
+    """Return a small cluster with short intervals, not yet started."""
     values = FAST | {name.replace("__", "."): value for name, value in more.items()}
     return LocalCluster(ClusterOptions(nodes=nodes or ("n1", "n2"), values=values))
 
