@@ -29,7 +29,7 @@ from pinfold.core.events import InstanceCloned, StoreListed, WorkFailed
 from pinfold.core.ids import Tier
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance as Suite
-from tests.support.processes import wait_until
+from tests.support.processes import WAIT_S, wait_until
 from tests.support.seaweed import local_aws_environment
 
 
@@ -42,7 +42,7 @@ def memory(monkeypatch):
 
 def test_small_objects_load_in_parallel_with_one_request_each(memory):
     store, local, requests, done = BucketStore("s3://bucket"), MemoryTier(), [], []
-    samples, barrier = [make_sample(n) for n in range(32)], threading.Barrier(32, timeout=5)
+    samples, barrier = [make_sample(n) for n in range(32)], threading.Barrier(32, timeout=WAIT_S)
     for sample in samples:
         Suite.put(store, sample)
 

@@ -52,6 +52,7 @@ from tests.support.executor_harness import (
     run_operation,
     wait_for_completions,
 )
+from tests.support.processes import WAIT_S
 
 put, assert_readable = TierConformance.put, TierConformance.assert_readable
 
@@ -555,7 +556,7 @@ def test_memory_transfers_in_threads_do_not_wait_for_a_hung_disk() -> None:
             )
         )
     done: list[Completion] = []
-    while len(done) < 20 and select.select([executor], [], [], 5)[0]:
+    while len(done) < 20 and select.select([executor], [], [], WAIT_S)[0]:
         done += executor.poll()
     is_disk_back.set()
     assert sorted(each.job for each in done) == list(range(1, 21))

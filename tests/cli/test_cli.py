@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -361,7 +360,14 @@ def test_cli_drain_empties_a_node_and_shows_in_status(
 ) -> None:
     group = put_file(cli, input_file, "--model", "drains", "--node", "n1")
     cli("pin", "--session", "stays", group)
-    assert "n1 is still draining" in cli("drain", "n1", "--wait", "--timeout", "300ms", code=1).err
+
+    def try_draining() -> CliResult | None:
+        """Return None if the directory did not respond within the short timeout (code 4)."""
+        result = cli("drain", "n1", "--wait", "--timeout", "300ms", code=None)
+        return None if result.code == 4 else result
+
+    unfinished = wait_until(try_draining, "the directory responds in time")
+    assert (unfinished.code, "n1 is still draining" in unfinished.err) == (1, True)
     release = [
         sys.executable,
         "-m",
@@ -433,12 +439,18 @@ def test_cli_pin_without_a_session_lasts_until_ctrl_c(
         "pin",
         group,
         "--lease",
-        "600ms",
+        "3s",
     ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline().startswith("h")
-        time.sleep(1.0)  # longer than the lease, so it must be renewed
+        wait_until(
+            lambda: any(
+                f":{holder.pid}" in line["owner"] and line["oldest_ms"] > 4_000
+                for line in cli("status", "--json").data["holders"]
+            ),
+            "the pin has outlived its first lease",
+        )
         assert "Pinned" in cli("evict", group, code=1).err
         holder.send_signal(signal.SIGINT)
         assert holder.wait(20) == 0

@@ -15,6 +15,7 @@ from pinfold.core.ids import Key, Layout, group_id
 from pinfold.engines.outage import KnownChunks
 from pinfold.settings import ClientSettings
 from pinfold.settings.cells import ROUTINGS
+from tests.support.processes import WAIT_S
 
 UNREACHABLE = make_failure("Unreachable", "")
 
@@ -38,7 +39,7 @@ def test_put_names_its_parent_only_in_the_same_cell(parent_cell):
 @pytest.mark.parametrize("down", "ab")
 def test_one_silent_cell_is_no_outage_for_an_engine(routing, down):
     """During an outage, an engine loads only by cached routes, also from the healthy cells."""
-    router, deadline = make_router(routing=routing), time.monotonic() + 1
+    router, deadline = make_router(routing=routing), time.monotonic() + WAIT_S
 
     def locate(groups, **_):
         plan = plan_op_across_cells(router, calls.make_locate_request(groups, False, False, "").op)

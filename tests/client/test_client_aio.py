@@ -19,6 +19,7 @@ from pinfold.transport.base import MisuseError
 from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness, wait_for_condition
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
+from tests.support.processes import WAIT_S
 
 
 class AsyncHarness(ConnectionHarness):
@@ -74,14 +75,14 @@ def test_cancelled_async_connect_closes_the_late_connection() -> None:
 
     def make_transport_slowly(_: str) -> QueueWire:
         connecting.set()
-        proceed.wait(5)
+        proceed.wait(WAIT_S)
         return harness.wire
 
     async def run_scenario() -> None:
         task = asyncio.ensure_future(
             connect_async("tcp://nowhere:1", make_wire=make_transport_slowly)
         )
-        assert await asyncio.to_thread(connecting.wait, 5)
+        assert await asyncio.to_thread(connecting.wait, WAIT_S)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
@@ -102,7 +103,7 @@ def test_cancelled_read_waits_for_writes_to_its_buffer(
 
     def block_during_copy(*_: Any) -> None:
         copying.set()
-        proceed.wait(5)
+        proceed.wait(WAIT_S)
 
     async def run_scenario() -> None:
         harness = AsyncHarness()
@@ -114,7 +115,7 @@ def test_cancelled_read_waits_for_writes_to_its_buffer(
             else:
                 monkeypatch.setattr(ReadTarget, "copy_blocks", block_during_copy)
             task = asyncio.create_task(cache.get_into(KEY, bytearray(11)))
-            assert await asyncio.to_thread(copying.wait, 5)
+            assert await asyncio.to_thread(copying.wait, WAIT_S)
             task.cancel()
             assert not (await asyncio.wait((task,), timeout=0.05))[0]
             proceed.set()
@@ -129,7 +130,7 @@ def test_error_of_a_cancelled_task_is_not_logged() -> None:
 
     def yield_blocks_slowly() -> Iterator[bytes]:
         reading.set()
-        proceed.wait(5)
+        proceed.wait(WAIT_S)
         yield b"too few"
 
     async def run_scenario() -> None:
@@ -138,7 +139,7 @@ def test_error_of_a_cancelled_task_is_not_logged() -> None:
         )
         async with AsyncHarness().connect() as cache:
             task = asyncio.create_task(cache.put_cache(KEY, yield_blocks_slowly()))  # type: ignore[arg-type]
-            assert await asyncio.to_thread(reading.wait, 5)
+            assert await asyncio.to_thread(reading.wait, WAIT_S)
             task.cancel()
             proceed.set()
             with pytest.raises(asyncio.CancelledError):
@@ -189,7 +190,7 @@ def test_async_batch_read_waits_for_writes_to_its_buffers(
 
     def block_during_copy(target: ReadTarget, blocks: Any) -> Any:
         copying.set()
-        proceed.wait(5)
+        proceed.wait(WAIT_S)
         return copy_blocks(target, blocks)
 
     async def run_scenario() -> None:
@@ -199,7 +200,7 @@ def test_async_batch_read_waits_for_writes_to_its_buffers(
             monkeypatch.setattr(ReadTarget, "copy_blocks", block_during_copy)
             into = [(KEY, bytearray(1 if too_small else 11)), (other, bytearray(11))]
             task = asyncio.create_task(cache.get_into_many(into))
-            assert await asyncio.to_thread(copying.wait, 5)
+            assert await asyncio.to_thread(copying.wait, WAIT_S)
             if not too_small:
                 task.cancel()
             assert not (await asyncio.wait((task,), timeout=0.05))[0]

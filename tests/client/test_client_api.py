@@ -28,6 +28,7 @@ from pinfold.loops import POLL_MS_MAX
 from pinfold.transport.base import IdentityTaken, MisuseError
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
+from tests.support.processes import WAIT_S
 
 KEY = Key("tenant", "model", "1", Layout(), "prefix", 2)
 BLOCKS = [b"12345678", bytearray(b"abc")]
@@ -54,7 +55,7 @@ def list_client_threads() -> list[str]:
     return [thread.name for thread in threading.enumerate() if thread.name == "pinfold-client"]
 
 
-def wait_for_condition(done: Any, seconds: float = 5) -> None:
+def wait_for_condition(done: Any, seconds: float = WAIT_S) -> None:
     """Wait until `done()` is true, or fail after `seconds`."""
     end = time.monotonic() + seconds
     while not done():
@@ -201,9 +202,12 @@ def test_stalled_client_thread_raises_in_the_caller(
     harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loop, "GRACE_MS", 50)
-    harness.wire.silent, stuck = True, threading.Event()
-    monkeypatch.setattr(harness.wire, "poll", lambda _: stuck.wait(20) and [])
+    harness.wire.silent, stalled, stuck = True, threading.Event(), threading.Event()
+    monkeypatch.setattr(
+        harness.wire, "poll", lambda _: stalled.set() or (stuck.wait(WAIT_S) and [])
+    )
     harness.wire.wake()
+    assert stalled.wait(WAIT_S)
     with pytest.raises(WorldError, match="is not responding") as caught:
         harness.cache.status(timeout_ms=50)
     assert not caught.value.definite
@@ -233,19 +237,19 @@ def test_threads_can_share_a_connection(harness: ConnectionHarness) -> None:
 def test_unencodable_message_fails_only_its_own_call(harness: ConnectionHarness) -> None:
     harness.wire.poison = commands.Evict
     with pytest.raises(MisuseError):
-        harness.cache.evict_cache(KEY, timeout_ms=300)
+        harness.cache.evict_cache(KEY)
     harness.wire.poison = commands.Locate
     with pytest.raises(MisuseError):
-        harness.cache.locate([KEY], timeout_ms=300)
+        harness.cache.locate([KEY])
     with pytest.raises(MisuseError):
-        harness.cache.get_cache(KEY, timeout_ms=300)
+        harness.cache.get_cache(KEY)
     harness.wire.poison = commands.ReleaseRequest
     with pytest.raises(MisuseError):
         harness.cache.release_request(
-            "a release is never cancelled, but this one cannot be encoded", timeout_ms=300
+            "a release is never cancelled, but this one cannot be encoded"
         )
     harness.wire.poison = None
-    assert harness.cache.put_cache(KEY, BLOCKS, timeout_ms=5_000).created
+    assert harness.cache.put_cache(KEY, BLOCKS).created
     assert "sessions_ended" not in harness.cache.counters
 
 
@@ -271,7 +275,7 @@ def test_client_thread_death_fails_all_calls_with_the_cause(harness: ConnectionH
     harness.wire.fatal = IdentityTaken("name in use")
     harness.wire.wake()
     with pytest.raises(ConnectionEnded, match="name in use"):
-        future.result(5)
+        future.result(WAIT_S)
     with pytest.raises(ConnectionEnded, match="name in use"):
         harness.cache.status()
     assert harness.wire.closed

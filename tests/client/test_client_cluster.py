@@ -5,7 +5,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,7 +20,7 @@ from pinfold.client.loop import CallFailed, ConnectionEnded
 from pinfold.core.client.calls import GotGroup
 from pinfold.core.ids import Key, Layout, group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.support.processes import wait_until
+from tests.support.processes import LONG_LEASE, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -39,9 +38,8 @@ def make_blocks(name: str, blocks: int = 3) -> list[bytes]:
 
 @pytest.fixture(name="cluster", scope="module")
 def cluster_fixture() -> Iterator[LocalCluster]:
-    with LocalCluster(
-        ClusterOptions(nodes=("n1", "n2"), values={"node.group": "128KiB"})
-    ) as started:
+    values = {"node.group": "128KiB", "directory.node_lease": LONG_LEASE}
+    with LocalCluster(ClusterOptions(nodes=("n1", "n2"), values=values)) as started:
         yield started
 
 
@@ -139,15 +137,16 @@ def test_shared_memory_reads_bypass_the_node(cluster: LocalCluster, cache: Conne
         )
         cluster.pause("n1")
         try:
-            assert [bytes(block) for block in other.get_cache(key, timeout_ms=200).data] == blocks
-            assert other.get_into(key, buffer, timeout_ms=200).data[2] == blocks[2]
+            assert [bytes(block) for block in other.get_cache(key).data] == blocks
+            assert other.get_into(key, buffer).data[2] == blocks[2]
             assert bytes(buffer) == b"".join(blocks)
-            got, missing = other.get_many([key, b"?" * 16], timeout_ms=500)
+            got, missing = other.get_many([key, b"?" * 16])
             assert isinstance(got, GotGroup)
             assert isinstance(missing, CallFailed)
-            assert [
-                bytes(block) for block in other.get_cache(key, blocks=[2, 0], timeout_ms=200).data
-            ] == [blocks[2], blocks[0]]
+            assert [bytes(block) for block in other.get_cache(key, blocks=[2, 0]).data] == [
+                blocks[2],
+                blocks[0],
+            ]
         finally:
             cluster.resume("n1")
 
@@ -224,6 +223,8 @@ READER_SCRIPT = """
 import sys, pinfold
 from tests.client.test_client_cluster import make_blocks, make_key
 with pinfold.connect(sys.argv[1]) as cache:
+    while not cache._loop.shared_memory:
+        cache.get_cache(make_key("shared"))
     print("reads", flush=True)
     while True:
         try:
@@ -257,7 +258,6 @@ def test_killing_a_reader_or_node_never_yields_wrong_bytes() -> None:
         cache.put_cache(key, blocks)
         (victim, read_victim_line), (survivor, read_survivor_line) = start_reader(), start_reader()
         assert (read_victim_line(), read_survivor_line()) == ("reads\n", "reads\n")
-        time.sleep(0.2)
         victim.kill()
         cache.evict_cache(key)
         assert cache.await_gone(key).outcome == "gone", "the group's space is freed"

@@ -14,6 +14,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import Key
 from pinfold.transport.base import MisuseError
 from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness, wait_for_condition
+from tests.support.processes import WAIT_S
 
 
 @pytest.fixture(name="harness")
@@ -66,7 +67,7 @@ def test_completed_future_makes_fileno_readable(harness: ConnectionHarness) -> N
     descriptor = harness.cache.fileno()
     assert not select.select([descriptor], [], [], 0)[0]
     future = harness.cache.submit_put(KEY, BLOCKS)
-    assert select.select([descriptor], [], [], 5)[0]
+    assert select.select([descriptor], [], [], WAIT_S)[0]
     assert harness.cache.ended() == [future]
     harness.cache.get_cache(KEY)
     assert harness.cache.ended() == [], "blocking calls are not reported"
@@ -86,10 +87,11 @@ def test_blocking_call_in_a_future_callback_is_rejected(harness: ConnectionHarne
             harness.cache.pin_cache(KEY, timeout_ms=100)
         errors.append(caught.value)
 
-    harness.cache.submit_put(KEY, BLOCKS).add_done_callback(call_from_callback)
+    with harness.wire.lock:  # a future that is already done would call back in this thread
+        harness.cache.submit_put(KEY, BLOCKS).add_done_callback(call_from_callback)
     wait_for_condition(lambda: errors)
-    assert len(harness.cache.get_cache(KEY, timeout_ms=1_000).data) == len(BLOCKS)
-    assert not harness.cluster.holds
+    assert len(harness.cache.get_cache(KEY).data) == len(BLOCKS)
+    wait_for_condition(lambda: not harness.cluster.holds)
 
 
 def test_cancelled_put_future_leaves_no_pending_call(harness: ConnectionHarness) -> None:
@@ -97,7 +99,7 @@ def test_cancelled_put_future_leaves_no_pending_call(harness: ConnectionHarness)
     future = harness.cache.submit_put(KEY, BLOCKS)
     assert future.cancel()
     with pytest.raises(CancelledError):
-        future.result(5)
+        future.result(WAIT_S)
     assert not harness.cache._loop.machine.state.calls
     assert not future.cancel()
 

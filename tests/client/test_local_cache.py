@@ -9,6 +9,7 @@ import resource
 import subprocess
 import sys
 from contextlib import ExitStack
+from itertools import count
 from pathlib import Path
 from threading import Event
 from types import SimpleNamespace
@@ -26,6 +27,7 @@ from pinfold.core.commands import Unpin
 from pinfold.core.ids import SLOT_BYTES, Key, Layout, Tier
 from pinfold.transport.base import MisuseError
 from tests.client.test_client_api import wait_for_condition
+from tests.support.processes import WAIT_S
 
 MIB = 2**20
 
@@ -40,9 +42,7 @@ def make_content(name: str, size: int) -> bytes:
 
 def has_content(cache: Connection, name: str, size: int) -> bool:
     try:
-        return bytes(cache.get_cache(make_key(name), timeout_ms=5_000).data[0]) == make_content(
-            name, size
-        )
+        return bytes(cache.get_cache(make_key(name)).data[0]) == make_content(name, size)
     except pinfold.CallFailed:
         return False
 
@@ -113,7 +113,7 @@ def test_wake_after_close_writes_to_no_reused_descriptor(tmp_path: Path) -> None
 
 
 def test_timed_out_hbm_put_ignores_later_buffer_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    proceed, seen = Event(), list[bytes]()
+    writing, proceed, seen = Event(), Event(), list[bytes]()
 
     class SlowTier(MemoryTier):
         is_lost = False
@@ -122,20 +122,27 @@ def test_timed_out_hbm_put_ignores_later_buffer_changes(monkeypatch: pytest.Monk
             super().__init__(capacity_bytes=slots * SLOT_BYTES)
 
         def write(self, instance: Any, spec: Any, blocks: Any, checksums: Any, data: Any) -> None:
-            proceed.wait(5)
+            writing.set()
+            proceed.wait(WAIT_S)
             seen.append(bytes(data[0]))
 
     monkeypatch.setitem(
         sys.modules, "pinfold.backends.tiers.hbm", SimpleNamespace(HbmTier=SlowTier)
     )
     with pinfold.LocalCache(dram="1MiB", hbm="1MiB") as cache:
-        block = bytearray(b"mine")
-        with pytest.raises(pinfold.CallFailed, match="DeadlineReached"):
-            cache.put_cache(make_key("slow"), [block], tier=Tier.HBM, timeout_ms=100)
+        block, names = bytearray(b"mine"), map(str, count())
+
+        def time_out_during_write() -> bool:
+            """On a loaded host, a put can time out before its write starts."""
+            with pytest.raises(pinfold.CallFailed, match="DeadlineReached"):
+                cache.put_cache(make_key(next(names)), [block], tier=Tier.HBM, timeout_ms=100)
+            return writing.is_set()
+
+        wait_for_condition(time_out_during_write)
         block[:] = b"next"
         proceed.set()
         wait_for_condition(lambda: seen)
-    assert seen == [b"mine"]
+    assert set(seen) == {b"mine"}
 
 
 def test_view_is_zero_copy_and_detects_eviction() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -223,7 +222,11 @@ def test_node_keeps_its_cache_when_another_restored_cluster_takes_a_standby_addr
         cache = stack.enter_context(pinfold.connect(own))
         cache.put_cache(key, [b"kv"], keep_pin=True)
         start(f"directory --bind {former} --data b")
-        wait_until(lambda: "WrongStore" in log.read_text(), "the other cluster rejects the node")
-        time.sleep(0.5)
+        node = cache.status().nodes[0].address
+        wait_until(
+            lambda: dict(cache.stat(node).counters).get("wire.problem_WrongStore"),
+            "the other cluster rejects the node",
+        )
+        cache.stat(node)  # the loop iteration that handled the rejection has ended
         assert "dropping the cache" not in log.read_text()
         assert bytes(cache.get_cache(key).data[0]) == b"kv"

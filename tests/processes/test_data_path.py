@@ -16,6 +16,7 @@ from pinfold.core.requests import NodeRefused, NodeStat, Read, Write
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire
+from tests.support.processes import LONG_LEASE
 from tests.support.zmq_harness import poll_until
 
 
@@ -25,6 +26,7 @@ def make_key(name):
 
 def make_cluster(dram, ssd):
     values = {"node.dram": dram, "node.ssd": ssd, "node.group": "32MiB"}
+    values["directory.node_lease"] = LONG_LEASE  # the tests pause the node
     return LocalCluster(ClusterOptions(("n1",), values=values, stores=()))
 
 

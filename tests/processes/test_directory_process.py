@@ -5,7 +5,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -211,7 +210,7 @@ def test_directory_answers_queued_commands_before_stopping() -> None:
     assert "stopping  " in log_text
 
 
-def test_queued_lease_renewal_is_applied_before_expiry() -> None:
+def test_queued_lease_renewal_is_applied_before_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
     """A heartbeat or keep-alive that has arrived counts, however many messages precede it."""
     node = Peer("tcp://127.0.0.1:9")
     register = reports.Register(NodeName("n"), "boot", node, 8, cluster="c1")
@@ -219,9 +218,13 @@ def test_queued_lease_renewal_is_applied_before_expiry() -> None:
     burst = [(CLIENT_A, commands.Locate(CLIENT_A, f"q{number}", (GROUP,))) for number in range(20)]
     renewals = [(node, heartbeat), (CLIENT_A, commands.KeepAlive(CLIENT_A, "k", SessionId(1)))]
 
+    now_us = 1_000_000
+    monkeypatch.setattr(ProcessHost, "clock_us", lambda _: now_us)
+
     def stall_third_iteration(iteration: int) -> None:
+        nonlocal now_us
         if iteration == 3:
-            time.sleep(0.3)  # longer than both leases
+            now_us += 300_000  # longer than both leases
 
     open_session = (CLIENT_A, commands.OpenSession(CLIENT_A, "t", lease_ms=200))
     wire = FakeWire(

@@ -199,7 +199,10 @@ def test_tenant_cannot_see_groups_of_other_tenants(secured_cluster: SecuredClust
             ),
             "Forbidden",
         )
-    assert "another tenant" in secured_cluster.read_member_log("directory")
+    wait_until(
+        lambda: "another tenant" in secured_cluster.read_member_log("directory"),
+        "the directory logs the attempt",
+    )
     with secured_cluster.connect("admin") as cache:
         assert dict(cache.status().counters)["groups_of_others"] >= 3
     assert secured_cluster.is_group_intact()

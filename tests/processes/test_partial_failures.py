@@ -55,7 +55,8 @@ def test_node_cut_off_from_directory_is_avoided_and_reported(cluster, capsys):
         )
         assert "n2" not in {node_of(cache, put_group(cache, node="n2")) for _ in range(5)}
         assert "puts_started_again" not in cache.counters
-        assert cluster.figures()["node/n2"]["process.ready"] == 0  # the counter behind /readyz
+        # The counter behind /readyz. The node detects the failure independently of the directory.
+        cluster.wait_until(lambda: (cluster.figures()["node/n2"] or {}).get("process.ready") == 0)
         main([*config, "status", "--json"])
         assert "n2" in json.loads(capsys.readouterr().out)["unhealthy"]
         assert main([*config, "doctor"]) == 1

@@ -3,7 +3,6 @@
 import asyncio
 import mmap
 import os
-import time
 import tracemalloc
 from concurrent.futures import wait
 from itertools import count
@@ -192,10 +191,16 @@ def test_slow_reader_of_an_evicted_group_gets_a_miss(small_cluster):
 def test_slow_writer_never_overwrites_the_next_group(small_cluster):
     key, after, size = make_key(), make_key(), 32 * MIB
     writer, cache = small_cluster.connect("writer"), small_cluster.connect(timeout_ms=60_000)
+
+    def count_received_bytes():
+        return dict(cache.stat(small_cluster.nodes["n1"].endpoint).counters)["wire.bytes_received"]
+
+    before = count_received_bytes()
     with small_cluster.limit_bandwidth("writer", "n1", bytes_per_s=MIB, one_way=True):
         writer.submit_put(key, [b"w" * size])
         small_cluster.wait_until(lambda: writer._loop._wire.counters.bytes_sent > size)
-        time.sleep(0.2)
+        # The node counts all bytes of a write when it starts to receive them.
+        small_cluster.wait_until(lambda: count_received_bytes() > before + size)
         writer.close(timeout_ms=100)
         cache.put_cache(after, [b"n" * size])
     # The relay still delivers what it has buffered, and then closes the connection.

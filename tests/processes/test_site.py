@@ -59,7 +59,6 @@ def test_key_commands_change_every_cell_in_etcd(etcd, tmp_path, capfd):
 
 
 def test_revocation_fails_while_a_cell_has_an_old_file(tmp_path, capfd, monkeypatch):
-    monkeypatch.setattr("pinfold.cli.allowlists.CONFIRM_MS", 1_000)
     cli, site, copy = make_cli_runner(capfd), tmp_path / "site", tmp_path / "other-host"
     endpoints = f"a=127.0.0.1:{find_free_port()},b=127.0.0.1:{find_free_port()}"
     cli("site", str(site), "--endpoints", endpoints, "--tenants", "x")
@@ -73,7 +72,9 @@ def test_revocation_fails_while_a_cell_has_an_old_file(tmp_path, capfd, monkeypa
             stack.callback(process.kill)
             assert b"ready" in process.stdout.readline()
         remove = ("--config", f"{site}/pinfold.toml", "keys", "remove")
-        error = cli(*remove, "client:x", code=1).err
+        with monkeypatch.context() as patch:
+            patch.setattr("pinfold.cli.allowlists.CONFIRM_MS", 4_000)  # cell b never confirms
+            error = cli(*remove, "client:x", code=1).err
         assert ("cell a" in error, "cell b: its directory has another" in error) == (False, True)
         (copy / "allowed").unlink()
         (copy / "allowed").symlink_to(site / "allowed")

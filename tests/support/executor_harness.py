@@ -28,9 +28,9 @@ def wait_for_completions(executor: AnyExecutor, count: int) -> list[Completion]:
     deadline = monotonic() + 20
     while len(done) < count:
         assert monotonic() < deadline, f"timed out with only these completions: {done}"
-        if isinstance(executor, ThreadedExecutor):
+        done += executor.poll()  # first, because an inline transfer signals no descriptor
+        if len(done) < count and isinstance(executor, ThreadedExecutor):
             select.select([executor], [], [], 1)
-        done += executor.poll()
     return done
 
 

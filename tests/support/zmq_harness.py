@@ -19,7 +19,8 @@ COPY = CopyId(0, 1, 0)
 LONG_TIMEOUTS = Limits(
     connect_ms=8_000,
     greet_again_ms=20,
-    clash_patience_ms=200,
+    plain_ms=2_000,
+    clash_patience_ms=8_000,
     heartbeat_ms=500,
     heartbeat_timeout_ms=8_000,
     linger_ms=200,
@@ -113,6 +114,6 @@ def connect_raw_dealer(stack: ExitStack, address: str) -> zmq.Socket[bytes]:
     context = stack.enter_context(zmq.Context())
     dealer = stack.enter_context(context.socket(zmq.DEALER))
     dealer.setsockopt(zmq.LINGER, 0)
-    dealer.setsockopt(zmq.RCVTIMEO, 2_000)
+    dealer.setsockopt(zmq.RCVTIMEO, int(WAIT_S * 1_000))
     dealer.connect(address)
     return dealer

@@ -401,10 +401,10 @@ def test_copy_blocks_releases_the_gil() -> None:
     interval = sys.getswitchinterval()
     thread = threading.Thread(target=count_ticks)
     thread.start()
-    sys.setswitchinterval(10)  # switch threads only where the GIL is released explicitly
+    sys.setswitchinterval(60)  # switch threads only where the GIL is released explicitly
     try:
-        before = ticks[0]
-        for _ in range(5):
+        before, deadline = ticks[0], time.monotonic() + 10
+        while ticks[0] == before and time.monotonic() < deadline:
             copy_blocks([block], target)
         ticked = ticks[0] - before
     finally:

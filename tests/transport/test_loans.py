@@ -1,5 +1,8 @@
 """Slots that are reused while a stalled peer is still reading or writing them (USE-1)."""
 
+import fcntl
+import sys
+import termios
 import threading
 from contextlib import closing
 
@@ -12,7 +15,7 @@ from pinfold.core.effects import Instance
 from pinfold.core.ids import Tier, manifest_hash
 from pinfold.core.requests import Write
 from pinfold.loans import Loan
-from pinfold.transport.base import MIB
+from pinfold.transport.base import KIB, MIB
 from pinfold.transport.runs import Destination
 from tests.support.zmq_harness import (
     COPY,
@@ -47,6 +50,10 @@ def store_group(dram, instance, spec, byte):
     dram.verify(instance, spec, manifest_hash(spec.checksum, spec.sizes, checksums))
 
 
+def count_unread_bytes(connection):
+    return int.from_bytes(fcntl.ioctl(connection, termios.FIONREAD, bytes(4)), sys.byteorder)
+
+
 @pytest.mark.parametrize("blocks", [1, 32], ids=["sent by a mover", "sent by the loop"])
 def test_stalled_reader_never_gets_the_next_owners_bytes(server, client, dram, blocks):
     instance, spec = describe_group(blocks)
@@ -55,7 +62,11 @@ def test_stalled_reader_never_gets_the_next_owners_bytes(server, client, dram, b
     poll_until(client, server, until=make_message_count_condition(1))
     response = make_blocks(1, *dram.lend_blocks(instance, spec, range(blocks))[1])
     server.send(client.name, response)
-    server.poll(30)
+    direct = client._links[server.address][0].direct
+    if direct is None:
+        server.poll(0)  # hands the first frames to ZeroMQ
+    else:
+        poll_until(server, until=lambda _: count_unread_bytes(direct.socket) > 16 * KIB)
     dram.release(instance)
     for view in dram.expose(instance, spec, range(blocks))[0]:
         view[:] = b"b" * len(view)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+import attrs
 import pytest
 import zmq
 
@@ -18,6 +19,7 @@ from pinfold.transport.envelope import Hello
 from pinfold.transport.links import LinkState
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (
+    LONG_TIMEOUTS,
     SHORT_TIMEOUTS,
     WAIT_S,
     client_fixture,  # noqa: F401
@@ -103,7 +105,7 @@ def test_blocked_direct_port_falls_back_without_loss(
     server = wires(ServerWire)
     assert server._tcp_listener is not None
     server._selector.unregister(server._tcp_listener.fileno())
-    client = wires(ClientWire, "client/a")
+    client = wires(ClientWire, "client/a", limits=attrs.evolve(LONG_TIMEOUTS, plain_ms=250))
     with ExitStack() as stack:
         if firewall == "refuses":
             server._tcp_listener.close()

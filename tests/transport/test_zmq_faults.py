@@ -48,7 +48,8 @@ ROOT = Path(__file__).resolve().parents[2]
 def test_duplicate_client_identity_is_refused(
     server: ServerWire, wires: Callable[..., Any]
 ) -> None:
-    first, second = wires(ClientWire, "client/a"), wires(ClientWire, "client/a")
+    impatient = attrs.evolve(LONG_TIMEOUTS, clash_patience_ms=200)
+    first, second = wires(ClientWire, "client/a"), wires(ClientWire, "client/a", limits=impatient)
     first.send(server.address, make_node_stat_request(1))
     poll_until(first, server, until=make_message_count_condition(1))
     second.send(server.address, make_node_stat_request(2))
@@ -152,7 +153,7 @@ def test_reconnecting_client_replaces_old_connection(server: ServerWire) -> None
         for number in range(2):
             dealer = stack.enter_context(context.socket(zmq.DEALER))
             dealer.setsockopt(zmq.LINGER, 0)
-            dealer.setsockopt(zmq.RCVTIMEO, 2_000)
+            dealer.setsockopt(zmq.RCVTIMEO, int(WAIT_S * 1_000))
             dealer.setsockopt(zmq.ROUTING_ID, b"same client process")
             dealer.connect(server.address)
             dealer.send(encode_message(make_node_stat_request(number), "client/a")[0])
@@ -419,9 +420,17 @@ def test_close_flushes_queued_messages(server: ServerWire) -> None:
     assert unsent == [0]
 
 
-def test_close_from_another_thread_interrupts_poll(server: ServerWire) -> None:
-    timer = threading.Timer(0.05, server.close)
-    timer.start()
+def test_close_from_another_thread_interrupts_poll(
+    server: ServerWire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timer, run_once = threading.Timer(0.05, server.close), server._run_once
+
+    def start_timer_and_run(until_ms: int) -> None:
+        if timer.ident is None:  # only now, so that the close cannot precede the poll
+            timer.start()
+        run_once(until_ms)
+
+    monkeypatch.setattr(server, "_run_once", start_timer_and_run)
     started = time.monotonic()
     with pytest.raises(WireClosed, match="by another thread"):
         server.poll(60_000)

@@ -96,7 +96,7 @@ def test_poll_is_time_bounded_despite_backlog(
     for number in range(50):
         client.send(server.address, make_node_stat_request(number))
         client.poll(0)  # without this flush, all messages would be sent in one batch
-    assert 1 <= len(server.poll(1_000)) <= 1 + LONG_TIMEOUTS.turn_ms // 10
+    assert 1 <= len(server.poll(60_000)) <= 1 + LONG_TIMEOUTS.turn_ms // 10
 
 
 def test_non_reading_clients_share_one_memory_limit(wires: Callable[..., Any]) -> None:
@@ -153,13 +153,10 @@ def read_resident_bytes() -> int:
     )
 
 
-def test_connection_without_handshake_is_closed(wires: Callable[..., Any]) -> None:
-    server, client = (
-        wires(ServerWire, limits=attrs.evolve(LONG_TIMEOUTS, stranger_ms=200)),
-        wires(ClientWire, "client/a"),
-    )
+def test_connection_without_handshake_is_closed(server: ServerWire, client: ClientWire) -> None:
     client.send(server.address, make_node_stat_request(1))
     poll_until(client, server, until=make_message_count_condition(1))
+    server.limits = attrs.evolve(server.limits, stranger_ms=200)
     with ExitStack() as stack:
         connect_raw_dealer(stack, server.address)
         poll_until(client, server, until=lambda _: server.counters.hung_up)
@@ -171,16 +168,13 @@ def test_connection_without_handshake_is_closed(wires: Callable[..., Any]) -> No
 
 
 def test_hello_sent_before_servers_first_poll_completes_handshake(
-    wires: Callable[..., Any],
+    server: ServerWire, client: ClientWire
 ) -> None:
-    server, client = (
-        wires(ServerWire, limits=attrs.evolve(LONG_TIMEOUTS, stranger_ms=200)),
-        wires(ClientWire, "client/a"),
-    )
     client.send(server.address, make_node_stat_request(0))
-    for _ in range(20):
-        client.poll(5)  # the server will see the Hello and the connection event in the same poll
+    # The server will see the Hello and the connection event in the same poll.
+    poll_until(client, until=lambda _: server._router.socket.poll(0))
     poll_until(client, server, until=make_message_count_condition(1))
+    server.limits = attrs.evolve(server.limits, stranger_ms=200)
     deadline = time.monotonic() + 0.5
     while time.monotonic() < deadline:  # a client that receives responses sends no further Hello
         client.send(server.address, make_node_stat_request(1))

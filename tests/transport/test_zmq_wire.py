@@ -249,8 +249,9 @@ def test_client_reconnects_to_restarted_server(
     client.send(first.address, make_node_stat_request(1))
     poll_until(client, first, until=make_message_count_condition(1))
     first.close()
-    client.poll(2_000)
-    assert [event.peer for event in client.unreachable()] == [first.address]
+    lost: list[Any] = []
+    poll_until(client, until=lambda _: lost.extend(client.unreachable()) or lost)
+    assert [event.peer for event in lost] == [first.address]
     deadline = time.monotonic() + WAIT_S
     second = None
     while second is None:  # ZeroMQ releases an address asynchronously, in its own thread
