@@ -24,7 +24,6 @@ from pinfold.core.client.calls import Ask
 from pinfold.core.client.state import Degradation
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import GroupId, Key, Layout, Peer, group_id
-from pinfold.loops import POLL_MS_MAX
 from pinfold.transport.base import IdentityTaken, MisuseError
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
@@ -195,7 +194,7 @@ def test_call_to_a_silent_cluster_fails_at_its_deadline(harness: ConnectionHarne
     started = time.monotonic()
     with pytest.raises(CallFailed, match="DeadlineReached"):
         harness.cache.status(timeout_ms=200)
-    assert 0.15 < time.monotonic() - started < 3
+    assert 0.15 < time.monotonic() - started < harness.cache.config.timeout_ms / 1_000
 
 
 def test_stalled_client_thread_raises_in_the_caller(
@@ -320,11 +319,13 @@ def test_close_ends_the_session_and_releases_holds() -> None:
         harness.cache.status()
 
 
-def test_closing_an_unused_connection_is_fast() -> None:
+def test_closing_an_unused_connection_is_fast(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The close does not wait for the client thread's poll to time out."""
+    monkeypatch.setattr("pinfold.loops.client.POLL_MS_MAX", 60_000)
     harness = ConnectionHarness()
     started = time.monotonic()
-    harness.cache.close()
-    assert time.monotonic() - started < POLL_MS_MAX / 2_000
+    harness.cache.close(timeout_ms=60_000)
+    assert time.monotonic() - started < WAIT_S
 
 
 def test_close_keeps_named_session_and_sends_pending_unpins() -> None:
@@ -343,7 +344,7 @@ def test_close_fails_pending_calls_without_hanging() -> None:
     future = harness.cache._loop.submit(Ask(commands.Status(Peer(""), "")), 60_000)
     started = time.monotonic()
     harness.cache.close(timeout_ms=300)
-    assert time.monotonic() - started < 3
+    assert time.monotonic() - started < loop.GRACE_MS / 1_000
     with pytest.raises(ConnectionEnded):
         future.result(0)
 

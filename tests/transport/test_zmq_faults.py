@@ -379,7 +379,7 @@ def test_close_is_bounded_and_counts_unsent_messages(wires: Callable[..., Any]) 
         client.poll(20)
         started = time.monotonic()
         assert client.close() == 20
-        assert time.monotonic() - started < 1.5
+        assert time.monotonic() - started < WAIT_S
         assert client.close() == 0
         for call in (
             lambda: client.send("client/b", make_node_stat_request()),
@@ -434,7 +434,7 @@ def test_close_from_another_thread_interrupts_poll(
     started = time.monotonic()
     with pytest.raises(WireClosed, match="by another thread"):
         server.poll(60_000)
-    assert time.monotonic() - started < 3
+    assert time.monotonic() - started < WAIT_S
     timer.join()
 
 

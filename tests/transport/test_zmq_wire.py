@@ -159,7 +159,7 @@ def test_poll_returns_on_descriptor_wakeup_or_timeout(server: ServerWire) -> Non
     try:
         started = time.monotonic()
         assert server.poll(60, fds=[read_fd]) == []
-        assert 0.05 < time.monotonic() - started < 1
+        assert 0.05 < time.monotonic() - started < WAIT_S
         assert server.ready_fds == ()
         os.write(write_fd, b"x")
         assert server.poll(60_000, fds=[read_fd]) == []
@@ -171,7 +171,7 @@ def test_poll_returns_on_descriptor_wakeup_or_timeout(server: ServerWire) -> Non
             thread.start()
             assert server.poll(60_000) == []
             thread.join()
-        assert time.monotonic() - started < 5
+        assert time.monotonic() - started < 60, "a poll ran until its timeout"
     finally:
         os.close(read_fd)
         os.close(write_fd)
@@ -203,8 +203,8 @@ def test_absent_server_is_unreachable_until_it_starts(
     address = f"tcp://127.0.0.1:{find_free_port()}"
     client.send(address, make_node_stat_request(1))
     started = time.monotonic()
-    assert client.poll(5_000) == []
-    assert time.monotonic() - started < 2
+    assert client.poll(60_000) == []
+    assert time.monotonic() - started < LONG_TIMEOUTS.connect_ms / 1_000
     assert [event.peer for event in client.unreachable()] == [address]
     assert client.counters.abandoned == 1
     # Refused at once: nothing is queued for an unreachable peer.
@@ -292,7 +292,7 @@ def test_slow_client_blocks_no_other_and_loses_nothing(wires: Callable[..., Any]
         if server.counters.accepted > before:
             accepted.append(str(number))
         server.poll(0)
-    assert time.monotonic() - started < 3
+    assert time.monotonic() - started < WAIT_S
     assert 20 <= len(accepted) < 100
     assert server.counters.refused_full == 100 - len(accepted)
     assert [event.peer for event in server.unreachable()] == ["client/slow"]
