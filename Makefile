@@ -25,7 +25,7 @@ MUTANT_FLAGS ?=
 MUTATION_FLAGS ?=
 FIND_FLAGS ?=
 
-.PHONY: setup newest demo soak month test torch transformers demo-transformers gpu engines format lint types explore swarm check check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
+.PHONY: setup newest demo soak month test test-extended torch transformers demo-transformers gpu engines format lint types explore swarm check check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
 
 setup: $(STAMP)
 
@@ -49,7 +49,7 @@ newest:
 	@{ sed -n '/^#/p' constraints.txt; .venv-newest/bin/python -m pip freeze --all --exclude-editable | grep -v '^pip=='; } > .venv-newest/constraints.txt
 	@diff --unified=0 constraints.txt .venv-newest/constraints.txt || \
 	  echo "If the checks below pass: cp .venv-newest/constraints.txt constraints.txt, and explain the update in the commit."
-	@$(MAKE) --no-print-directory --keep-going VENV=.venv-newest CONSTRAINTS= lint types test
+	@$(MAKE) --no-print-directory --keep-going VENV=.venv-newest CONSTRAINTS= lint types test test-extended
 
 demo: $(STAMP)
 	$(BIN)/pinfold demo $(DEMO_FLAGS)
@@ -63,8 +63,16 @@ month: $(STAMP)
 	$(BIN)/python -m tests.month $(MONTH_FLAGS)
 
 # One worker runs a whole file, so that its fixtures are built once.
+PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist loadfile --no-loadscope-reorder
+
+# The product's tests, or the paths in PYTEST_FLAGS. tests/suites.py divides the tests between this target and the next.
 test: $(STAMP)
-	$(BIN)/python -m pytest --numprocesses auto --dist loadfile --no-loadscope-reorder $(PYTEST_FLAGS)
+	$(PYTEST) --suite=product $(PYTEST_FLAGS)
+
+# All other tests: those of the tools, most of those with real processes, and the long ones. SLOW= skips those marked `slow`.
+SLOW := --slow
+test-extended: $(STAMP)
+	$(PYTEST) --suite=extended $(SLOW) $(PYTEST_FLAGS)
 
 # CPU-only torch, for the tensor and HBM tier tests. If pip finds only the multi-gigabyte CUDA build, they are skipped.
 torch: $(STAMP)

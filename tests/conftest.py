@@ -1,4 +1,4 @@
-"""Shared test configuration: Hypothesis profiles, command-line options and fixtures."""
+"""Shared test configuration: Hypothesis profiles, command-line options, suites and fixtures."""
 
 import os
 from collections.abc import Generator, Iterator
@@ -10,6 +10,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.database import DirectoryBasedExampleDatabase
 
 from pinfold.verify.mutants import MUTANTS, planted
+from tests.suites import EXTENDED, FIRST_TESTS, PRODUCT, SUITES, is_listed_as_extended
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -54,6 +55,36 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="fail instead of skipping if the public traces are missing",
     )
     group.addoption("--slow", action="store_true", help="also run the tests marked `slow`")
+    group.addoption(
+        "--suite",
+        choices=SUITES,
+        help="run only this suite (tests/suites.py), unless paths are given",
+    )
+
+
+def get_selected_suite(config: pytest.Config) -> str | None:
+    """Return the suite to run, or None to run everything that is collected."""
+    return None if config.getoption("file_or_dir") else config.getoption("--suite")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare the product suite the import of extended files, which takes seconds per worker."""
+    if get_selected_suite(config) == PRODUCT and collection_path.is_file():
+        if is_listed_as_extended(os.path.relpath(collection_path, ROOT)):
+            return True
+    return None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    suite = get_selected_suite(config)
+    if suite is None:
+        return
+    by_suite: dict[str, list[pytest.Item]] = {name: [] for name in SUITES}
+    for item in items:
+        is_extended = is_listed_as_extended(item.nodeid) or item.get_closest_marker("slow")
+        by_suite[EXTENDED if is_extended else PRODUCT].append(item)
+    items[:] = sorted(by_suite.pop(suite), key=lambda item: not item.nodeid.startswith(FIRST_TESTS))
+    config.hook.pytest_deselected(items=by_suite.popitem()[1])
 
 
 def pytest_runtest_setup(item):

@@ -1,0 +1,60 @@
+"""The split of the tests between `make test` and `make test-extended`.
+
+A test is in the extended suite if it is listed here or marked `slow`. Every other test is in the
+product suite, so each test is in exactly one. An entry is a folder, a file or a test function.
+"""
+
+PRODUCT, EXTENDED = SUITES = ("product", "extended")
+
+EXTENDED_TESTS = (
+    # Tools, and the project itself.
+    "tests/project",
+    "tests/verify",
+    "tests/workloads",
+    # Real processes and external servers.
+    "tests/processes",
+    "tests/compatibility",
+    "tests/metrics",
+    "tests/cli",
+    "tests/deploy",
+    "tests/engines",
+    "tests/backends/etcd",
+    "tests/backends/test_tier_bucket.py",
+    # Tests of the verification tools and the conformance suites.
+    "tests/backends/test_store_kit.py",
+    "tests/backends/test_tier_kit.py",
+    "tests/cases/test_mutants_of_cases.py",
+    "tests/core/directory/test_holds.py::test_simulator_detects_pin_on_wrong_copy",
+    "tests/core/test_symbolic.py",
+    # Long simulations and stress tests.
+    "tests/backends/test_slab.py::test_concurrent_changes_never_tear_a_slab_read",
+    "tests/backends/test_tier_ssd.py::test_kill_at_any_step_leaves_whole_copy_or_none",
+    "tests/core/directory/test_check_walk.py",
+    "tests/core/test_mixed_sizes.py",
+    "tests/loops/test_isolation.py",
+    "tests/loops/test_slow_storage.py",
+)
+
+PRODUCT_EXCEPTIONS = (
+    "tests/processes/test_cluster_zmq.py",
+    "tests/processes/test_directory_process.py",
+    "tests/processes/test_keys.py",
+    "tests/processes/test_node_process.py",
+    "tests/processes/test_node_senders.py",
+)
+"""Files in the folders above that stay in the product suite."""
+
+FIRST_TESTS = ("tests/verify", "tests/workloads", "tests/project")
+"""The folders with the longest files. They start first, so that no worker finishes late."""
+
+
+def is_within(test_id: str, entry: str) -> bool:
+    """Return whether `test_id` is `entry`, or one of its files, tests or parameter sets."""
+    return test_id == entry or test_id.startswith((f"{entry}/", f"{entry}::", f"{entry}["))
+
+
+def is_listed_as_extended(test_id: str) -> bool:
+    """Return whether the lists above put a test, or a whole file, into the extended suite."""
+    return any(is_within(test_id, entry) for entry in EXTENDED_TESTS) and not any(
+        is_within(test_id, entry) for entry in PRODUCT_EXCEPTIONS
+    )
