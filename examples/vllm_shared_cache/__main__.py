@@ -1,11 +1,12 @@
-"""Two vLLM engines that reuse each other's prefill through pinfold.
+"""Compare vLLM's tokens and time to first token with and without pinfold.
 
     python examples/vllm_shared_cache    # on a CPU, with a small model
-    python examples/vllm_shared_cache --device cuda --model meta-llama/Llama-3.1-8B-Instruct
+    python examples/vllm_shared_cache --device cuda --model Qwen/Qwen3-8B -- --kv-cache-dtype fp8
 
-Starts a cluster and two `vllm serve`, sends both the same prompts, and prints the time to first
-token and the number of cached tokens. Needs vLLM and `pip install 'PATH/TO/CLONE[server]'` in one
-environment (docs/engines/vllm.md).
+Starts a cluster and three `vllm serve`, one at a time, and sends each the same prompts. The first
+engine runs without pinfold, the second stores its KV, and the third loads it. Prints a report, and
+exits with 1 if tokens differ or a prompt misses. Needs vLLM and
+`pip install 'PATH/TO/CLONE[server]'` in one environment (docs/engines/vllm.md).
 """
 
 from __future__ import annotations
@@ -13,22 +14,28 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import platform
+import re
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection
+from importlib.metadata import version
 from pathlib import Path
+from shutil import which
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 import pinfold
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
-START_S = 600.0
+START_S = 1_800.0
+"""The longest wait for an engine's start, which can include downloading the model."""
 STORE_TIMEOUT_S = 60.0
 """The longest wait for the engines to finish storing their chunks."""
 CPU_ENVIRONMENT = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
@@ -39,6 +46,22 @@ CPU_FLAGS = ["--enforce-eager", "--dtype", "float32"]
 float32, because many CPUs lack bfloat16.
 """
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+CHUNK_TOKENS = 256
+TAIL_TOKENS = 4
+"""The tokens after a prompt's last chunk. They fill no block, so both caches restore the same
+prefix, and rounding cannot make their outputs differ.
+"""
+OUTPUT_TOKENS = 16
+REFERENCES = {"computed and stored": "computed", "pinfold": "its own cache"}
+"""Each source of KV with pinfold, and the source without pinfold that must give equal tokens."""
+REPORTED_FLAGS = ("-size", "dtype", "-backend", "quantization", "-utilization")
+"""The endings of the vLLM flags whose values are reported. Others could be secrets or paths."""
+
+
+class Completion(NamedTuple):
+    first_token_s: float
+    cached_tokens: int
+    tokens: list[int]
 
 
 def make_kv_transfer_config(endpoint: str) -> dict[str, Any]:
@@ -51,19 +74,29 @@ def make_kv_transfer_config(endpoint: str) -> dict[str, Any]:
     }
 
 
+def log_progress(message: str) -> None:
+    print(message, file=sys.stderr, flush=True)
+
+
 class Engine:
-    """One `vllm serve`."""
+    """One `vllm serve`, for prompts of `chunks` whole chunks."""
 
-    def __init__(self, name: str, port: int) -> None:
-        self.name = name
+    def __init__(self, port: int, chunks: int) -> None:
         self.port = port
+        self.prompt_tokens = chunks * CHUNK_TOKENS + TAIL_TOKENS
 
-    def complete_prompt(self, prompt: str, tokens: int = 1) -> tuple[float, int, str]:
-        """Return the seconds to the first token, the cached prompt tokens and the completion."""
+    def complete_prompt(self, number: int) -> Completion:
+        """Complete the prompt with this number, which shares no prefix with any other."""
         request = {
-            "prompt": prompt,
-            "max_tokens": tokens,
+            "prompt": " ".join(
+                f"Item {number}.{item} costs {(item * 7919 + number * 104729) % 997} coins."
+                for item in range(self.prompt_tokens // 6)
+            ),
+            "truncate_prompt_tokens": self.prompt_tokens,
+            "max_tokens": OUTPUT_TOKENS,
+            "ignore_eos": True,
             "temperature": 0,
+            "return_token_ids": True,
             "stream": True,
             "stream_options": {"include_usage": True},
         }
@@ -74,18 +107,19 @@ class Engine:
             )
             response = connection.getresponse()
             if response.status != 200:
-                raise SystemExit(f"{self.name}: {response.read().decode()}")
-            first_token_s, text, cached = 0.0, "", 0
+                raise SystemExit(f"a request failed: {response.read().decode()}")
+            first_token_s, cached, tokens = 0.0, 0, []
             for line in response:
                 if not line.startswith(b"data: {"):
                     continue
                 first_token_s = first_token_s or time.perf_counter() - started
                 event = json.loads(line[6:])
-                text += "".join(choice["text"] for choice in event["choices"])
-                cached = ((event.get("usage") or {}).get("prompt_tokens_details") or {}).get(
-                    "cached_tokens"
-                ) or cached
-        return first_token_s, cached, text
+                if "error" in event:
+                    raise SystemExit(f"a request failed: {event['error']}")
+                tokens += [token for choice in event["choices"] for token in choice["token_ids"]]
+                details = (event.get("usage") or {}).get("prompt_tokens_details") or {}
+                cached = details.get("cached_tokens") or cached
+        return Completion(first_token_s, cached, tokens)
 
     def is_healthy(self) -> bool:
         """Return whether the engine's health endpoint responds with 200."""
@@ -98,129 +132,167 @@ class Engine:
 
 
 @contextmanager
-def run_vllm_server(
-    name: str, model: str, config: dict[str, Any], device: str, gpu: int, folder: Path
-) -> Iterator[Engine]:
-    """Start `vllm serve`, yield it once it is healthy, and stop it afterward."""
+def run_vllm_server(args: argparse.Namespace, log: Path, endpoint: str = "") -> Iterator[Engine]:
+    """Start `vllm serve`, with pinfold unless `endpoint` is "". Yield it once it is healthy."""
+    log_progress(f"starting an engine {'with' if endpoint else 'without'} pinfold; log: {log}")
     with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    config = config | {"engine_id": os.urandom(16).hex()}
-    command = [
-        str(Path(sys.executable).with_name("vllm")),
-        "serve",
-        model,
-        "--host",
-        "127.0.0.1",
-        "--port",
-        str(port),
-        "--max-model-len",
-        "2048",
-        "--enable-prompt-tokens-details",
-        "--kv-transfer-config",
-        json.dumps(config),
-        *(CPU_FLAGS if device == "cpu" else []),
-    ]
-    environment = os.environ | LOCAL_ONLY
-    environment |= CPU_ENVIRONMENT if device == "cpu" else {"CUDA_VISIBLE_DEVICES": str(gpu)}
-    log = folder / f"{name}.log"
+        engine = Engine(free.getsockname()[1], args.tokens // CHUNK_TOKENS)
+    command = [sys.executable, "-m", "vllm.entrypoints.cli.main", "serve", args.model]
+    command += ["--host=127.0.0.1", f"--port={engine.port}", "--enable-prompt-tokens-details"]
+    command += [f"--max-model-len={engine.prompt_tokens + OUTPUT_TOKENS}"]
+    if endpoint:
+        command += ["--kv-transfer-config", json.dumps(make_kv_transfer_config(endpoint))]
+    command += [*(CPU_FLAGS if args.device == "cpu" else []), *args.vllm_flags]
+    environment = os.environ | LOCAL_ONLY | (CPU_ENVIRONMENT if args.device == "cpu" else {})
     with (
         log.open("wb") as output,
         subprocess.Popen(command, env=environment, stdout=output, stderr=output) as process,
     ):
         try:
-            engine, deadline = Engine(name, port), time.monotonic() + START_S
+            deadline = time.monotonic() + START_S
             while not engine.is_healthy():
                 if process.poll() is not None or time.monotonic() > deadline:
-                    raise SystemExit(
-                        f"{name} did not start:\n" + "\n".join(log.read_text().splitlines()[-20:])
-                    )
+                    raise SystemExit("the engine did not start; its log is above")
                 time.sleep(0.5)
             yield engine
+        except (SystemExit, OSError):
+            log_progress(log.read_text(errors="replace"))
+            raise
         finally:
             process.terminate()
-            process.wait()
-            # vLLM can exit without removing its shared-memory pool.
-            for pool in Path("/dev/shm").glob(f"vllm_offload_{config['engine_id']}*"):
-                pool.unlink(missing_ok=True)
 
 
-def make_prompt(number: int, words: int) -> str:
-    """Return a prompt that differs for each `number`, so that it is not cached yet."""
-    return " ".join(
-        f"Item {number}.{item} costs {(item * 7919 + number * 104729) % 997} coins."
-        for item in range(words // 6)
-    )
-
-
-def wait_until_chunks_stored(cache: pinfold.Connection) -> int:
-    """Wait until the number of chunks in pinfold stops changing, and return it."""
-    previous, deadline = -1, time.monotonic() + STORE_TIMEOUT_S
+def wait_until_chunks_stored(cache: pinfold.Connection, before: int) -> int:
+    """Wait until the number of chunks exceeds `before` and stops changing, and return it."""
+    previous, deadline = before, time.monotonic() + STORE_TIMEOUT_S
     while time.monotonic() < deadline:
         count = cache.status().groups
-        if count == previous:
-            return count
+        if count == previous > before:
+            break
         previous = count
         time.sleep(1)
     return previous
 
 
-def main() -> None:
+def complete_prompts(args: argparse.Namespace, folder: Path) -> dict[str, list[Completion]]:
+    """Return the completions by the source of the prompt's KV. Each first one is a warm-up."""
+    numbers = range(args.rounds + 1)
+    samples: dict[str, list[Completion]] = defaultdict(list)
+    with run_vllm_server(args, folder / "reference.log") as engine:
+        for number in numbers:
+            samples["computed"].append(engine.complete_prompt(number))
+            samples["its own cache"].append(engine.complete_prompt(number))
+    options = ClusterOptions(("n1",), folder / "cluster", {"node.dram": args.dram}, stores=())
+    with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
+        with run_vllm_server(args, folder / "store.log", cluster.endpoint) as engine:
+            chunks = 0
+            for number in numbers:
+                samples["computed and stored"].append(engine.complete_prompt(number))
+                chunks = wait_until_chunks_stored(cache, chunks)
+                log_progress(f"{chunks} chunks in pinfold")
+        with run_vllm_server(args, folder / "load.log", cluster.endpoint) as engine:
+            samples["pinfold"] = [engine.complete_prompt(number) for number in numbers]
+    return samples
+
+
+def list_wrong_outputs(samples: Mapping[str, Sequence[Completion]]) -> list[str]:
+    return [
+        f"prompt {number}: '{name}' gave {ours.tokens}, but '{reference}' gave {theirs.tokens}"
+        for name, reference in REFERENCES.items()
+        for number, (ours, theirs) in enumerate(zip(samples[name], samples[reference], strict=True))
+        if ours.tokens != theirs.tokens
+    ]
+
+
+def list_missing_hits(samples: Mapping[str, Sequence[Completion]]) -> list[str]:
+    pairs = zip(samples["pinfold"], samples["its own cache"], strict=True)
+    return [
+        f"prompt {number}: {ours.cached_tokens} tokens came from pinfold, and "
+        f"{theirs.cached_tokens} from vLLM's own cache"
+        for number, (ours, theirs) in enumerate(pairs)
+        if ours.cached_tokens < max(1, theirs.cached_tokens)
+    ]
+
+
+def hide_private_flag_values(flags: Sequence[str]) -> str:
+    words, name = [], ""
+    for flag in flags:
+        value = flag
+        if re.match(r"--?[a-z]", flag):
+            name, _, value = flag.partition("=")
+            words.append(name)
+        if value:
+            words.append(value if name.endswith(REPORTED_FLAGS) else "(hidden)")
+    return " ".join(words)
+
+
+def describe_setup(args: argparse.Namespace) -> dict[str, str]:
+    """Return versions, hardware and settings, without secrets, host names or paths."""
+    packages = [f"{name} {version(name)}" for name in ("vllm", "torch", "transformers")]
+    is_local = Path(args.model).exists()
+    setup = {
+        "versions": ", ".join([f"pinfold {pinfold.__version__}", *packages]),
+        "host": f"{platform.system()} {platform.machine()}, {os.cpu_count()} CPUs, "
+        f"Python {platform.python_version()}",
+        "model": "a local folder" if is_local else args.model,
+        "settings": f"--device {args.device} --tokens {args.tokens} --rounds {args.rounds} "
+        f"--dram {args.dram}",
+        "vLLM flags": hide_private_flag_values(args.vllm_flags) or "none",
+    }
+    if args.device == "cuda" and which("nvidia-smi"):
+        query = "--query-gpu=name,memory.total,driver_version", "--format=csv,noheader"
+        gpus = Counter(subprocess.check_output(["nvidia-smi", *query], text=True).splitlines())
+        setup["GPU, driver"] = "; ".join(f"{count} x {gpu}" for gpu, count in gpus.items())
+    return setup
+
+
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--model", default=DEFAULT_MODEL)
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=3, help="timed prompts")
+    parser.add_argument("--tokens", type=int, default=768, help="cached tokens of each prompt")
+    parser.add_argument("--dram", default="1GiB", help="capacity of the node's DRAM tier")
     parser.add_argument("--json", action="store_true")
+    parser.add_argument("vllm_flags", nargs="*", help="flags for `vllm serve`, after --")
     args = parser.parse_args()
+    if args.rounds < 1 or args.tokens < 1 or args.tokens % CHUNK_TOKENS:
+        parser.error(f"--rounds must be positive, and --tokens a multiple of {CHUNK_TOKENS}")
+    return args
 
-    def log_progress(message: str) -> None:
-        """Print a progress message to stderr."""
-        print(message, file=sys.stderr, flush=True)
 
-    samples: dict[str, list[tuple[float, int]]] = {
-        "computed": [],
-        "its own cache": [],
-        "pinfold": [],
-    }
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(TemporaryDirectory(prefix="pinfold-")))
-        cluster = stack.enter_context(
-            LocalCluster(ClusterOptions(("n1", "n2"), folder / "cluster"))
-        )
-        cache = stack.enter_context(pinfold.connect(cluster.endpoint))
-        log_progress(f"pinfold is at {cluster.endpoint}; starting two engines")
-        config = make_kv_transfer_config(cluster.endpoint)
-        first_engine, second_engine = [
-            stack.enter_context(run_vllm_server(name, args.model, config, args.device, gpu, folder))
-            for gpu, name in enumerate(("one", "other"))
-        ]
-        for engine in (first_engine, second_engine):
-            engine.complete_prompt("Hello")
-        for number in range(args.rounds):
-            text = make_prompt(number, 400)
-            samples["computed"].append(first_engine.complete_prompt(text)[:2])
-            samples["its own cache"].append(first_engine.complete_prompt(text)[:2])
-            log_progress(f"round {number + 1}: {wait_until_chunks_stored(cache)} chunks in pinfold")
-            samples["pinfold"].append(second_engine.complete_prompt(text)[:2])
-        is_same_output = (
-            first_engine.complete_prompt(text, 16)[2] == second_engine.complete_prompt(text, 16)[2]
-        )
+def main() -> int:
+    args = parse_arguments()
+    setup = describe_setup(args)
+    if not args.json:  # first, so that the report of a failed start has it
+        print(*[f"{name + ':':13} {value}" for name, value in setup.items()], sep="\n", flush=True)
+    with TemporaryDirectory(prefix="pinfold-") as folder:
+        samples = complete_prompts(args, Path(folder))
+        logs = "".join(log.read_text(errors="replace") for log in Path(folder).glob("*.log"))
+    problems = (wrong := list_wrong_outputs(samples)) + list_missing_hits(samples)
+    if problems:
+        log_progress("\n".join(line for line in logs.splitlines() if "pinfold: " in line))
     table = {
         name: {
-            "first_token_s": median(s for s, _ in times),
-            "cached_tokens": median(c for _, c in times),
+            "first_token_s": median(each.first_token_s for each in completions[1:]),
+            "cached_tokens": median(each.cached_tokens for each in completions[1:]),
         }
-        for name, times in samples.items()
+        for name, completions in samples.items()
     }
     if args.json:
-        print(json.dumps({"table": table, "same_answer": is_same_output}))
-        return
-    print(f"{'KV of the prompt':20} {'first token':>12} {'tokens from a cache':>20}")
+        result = {"table": table, "same_answer": not wrong, "problems": problems, "setup": setup}
+        print(json.dumps(result))
+        return 1 if problems else 0
+    print(f"\n{'KV of the prompt':20} {'first token':>12} {'tokens from a cache':>20}")
     for name, row in table.items():
-        print(f"{name:20} {row['first_token_s']:10.2f} s {row['cached_tokens']:20.0f}")
-    print("the same answer" if is_same_output else "ANSWERS DIFFER")
+        print(f"{name:20} {row['first_token_s']:10.3f} s {row['cached_tokens']:20.0f}")
+    if "pinfold: cannot pin" in logs:
+        print("pinning failed, so the copies used pageable memory")
+    print("ANSWERS DIFFER" if wrong else "the same answer", *problems, sep="\n")
+    return 1 if problems else 0
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

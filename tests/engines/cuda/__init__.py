@@ -1,0 +1,1 @@
+"""The CUDA builds of PyTorch and vLLM on a stand-in CUDA runtime. `run` starts these tests."""
