@@ -19,7 +19,7 @@ import os
 import threading
 from collections import deque
 from contextlib import contextmanager
-from functools import partial
+from functools import partial, wraps
 from types import SimpleNamespace
 
 import torch
@@ -274,14 +274,17 @@ class RealGpu:
     def __init__(self, monkeypatch):
         self.bus_bytes = self.pageable_bytes = 0
         copy, cpu = torch.Tensor.copy_, torch.Tensor.cpu
-        monkeypatch.setattr(
-            torch.Tensor,
-            "copy_",
-            lambda to, source, **options: self._count_transfer(copy(to, source, **options), source),
-        )
-        monkeypatch.setattr(
-            torch.Tensor, "cpu", lambda source: self._count_transfer(cpu(source), source)
-        )
+
+        @wraps(copy)
+        def copy_and_count(target, source, **options):
+            return self._count_transfer(copy(target, source, **options), source)
+
+        @wraps(cpu)
+        def download_and_count(source):
+            return self._count_transfer(cpu(source), source)
+
+        monkeypatch.setattr(torch.Tensor, "copy_", copy_and_count)
+        monkeypatch.setattr(torch.Tensor, "cpu", download_and_count)
 
     def _count_transfer(self, target, source):
         if target.device != source.device:

@@ -1,0 +1,97 @@
+"""Supplies the results that the stand-in runtime's empty kernels do not compute.
+
+Python imports this module at start in every process of `tests/engines/cuda/run`.
+"""
+
+import sys
+import threading
+from importlib.machinery import PathFinder
+from inspect import unwrap
+
+COMPUTED_MODULES = ("pinfold.", "tests.", "benchmarks.")
+SAMPLED_TOKEN = 5
+
+
+def compute_own_operations_on_host(torch):
+    """Run each CUDA operation of this project twice: for its CUDA calls, then for its values."""
+    from torch.utils._pytree import tree_leaves, tree_map
+
+    def is_on_device(value):
+        return isinstance(value, torch.Tensor) and value.is_cuda
+
+    def view_on_host(value):
+        if isinstance(value, torch.device | str) and str(value).startswith("cuda"):
+            return "cpu"
+        if not is_on_device(value):
+            return value
+        memory = value.untyped_storage()
+        alias = torch._C._construct_storage_from_data_pointer(
+            memory.data_ptr(), torch.device("cpu"), memory.nbytes()
+        )
+        view = torch.empty(0, dtype=value.dtype, device="cpu")
+        return view.set_(alias, value.storage_offset(), value.shape, value.stride())
+
+    class ComputeOnHost(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, function, types, args=(), kwargs=None):
+            if function.__name__ in {"copy_", "cpu"}:
+                function = unwrap(function)  # or `RealGpu` would count a transfer twice
+            result = function(*args, **kwargs or {})
+            if not sys._getframe(1).f_globals["__name__"].startswith(COMPUTED_MODULES):
+                return result
+            reads_values = function.__name__ in {"equal", "allclose", "tolist", "__setitem__"}
+            if not (reads_values or isinstance(result, torch.Tensor)) or not any(
+                map(is_on_device, tree_leaves((args, kwargs, result)))
+            ):
+                return result
+            args, kwargs = tree_map(view_on_host, (args, kwargs or {}))
+            computed = function(*args, **kwargs)
+            if reads_values:
+                return computed
+            if computed.data_ptr() != result.data_ptr():
+                view_on_host(result).copy_(computed.detach())
+            return result
+
+    def run_thread(thread, run=threading.Thread.run):
+        with ComputeOnHost():
+            run(thread)
+
+    threading.Thread.run = run_thread
+    ComputeOnHost().__enter__()
+
+
+def skip_triton_kernels(jit):
+    jit.JITFunction.run = lambda *_, **__: None
+
+
+def sample_constant_token(async_utils):
+    """Give each request one token, unless the step leaves part of its prompt uncomputed."""
+    initialize = async_utils.AsyncOutput.__init__
+
+    def initialize_with_tokens(output, **options):
+        initialize(output, **options)
+        batch = sys._getframe(1).f_locals["input_batch"]
+        computed = batch.num_computed_tokens_np[: batch.num_reqs] + batch.num_scheduled_tokens
+        output.num_sampled_tokens_np[:] = computed >= batch.prefill_len_np[: batch.num_reqs]
+        output.sampled_token_ids[:] = SAMPLED_TOKEN
+
+    async_utils.AsyncOutput.__init__ = initialize_with_tokens
+
+
+PATCHES = {
+    "torch": compute_own_operations_on_host,
+    "triton.runtime.jit": skip_triton_kernels,
+    "vllm.v1.worker.gpu.async_utils": sample_constant_token,
+}
+
+
+class PatchAfterImport:
+    @staticmethod
+    def find_spec(name, path, target=None):
+        spec = PathFinder.find_spec(name, path) if name in PATCHES else None
+        if spec is not None:
+            execute = spec.loader.exec_module
+            spec.loader.exec_module = lambda module: (execute(module), PATCHES[name](module))
+        return spec
+
+
+sys.meta_path.insert(0, PatchAfterImport)

@@ -1,0 +1,131 @@
+"""Contexts, device memory and hits with the CUDA builds of PyTorch and vLLM."""
+
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from unittest.mock import patch
+
+import pytest
+
+from pinfold import Tier
+from tests.engines.cuda.forked import run_scenario
+from tests.engines.helpers import ROOT, SLOW, make_kv_transfer_config
+
+pytestmark = pytest.mark.skipif(
+    not os.environ.get("PINFOLD_CUDA_STAND_IN"), reason="run tests/engines/cuda/run"
+)
+ENVIRONMENT = {
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
+    "VLLM_ALLOW_INSECURE_SERIALIZATION": "1",
+    "VLLM_USE_FLASHINFER_SAMPLER": "0",
+    "VLLM_ALLREDUCE_USE_SYMM_MEM": "0",
+    "VLLM_ALLREDUCE_USE_FLASHINFER": "0",
+    "TORCHDYNAMO_DISABLE": "1",
+    "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # keeps CUDA usable after a fork
+}
+SHAPE = {
+    "architectures": ["LlamaForCausalLM"],
+    "model_type": "llama",
+    "hidden_size": 256,
+    "intermediate_size": 512,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 32,
+    "head_dim": 128,
+    "vocab_size": 1_000,
+    "max_position_embeddings": 4_096,
+}
+SLIDING = {"architectures": ["Gemma2ForCausalLM"], "model_type": "gemma2", "sliding_window": 256}
+MLA = {
+    "architectures": ["DeepseekV2ForCausalLM"],
+    "model_type": "deepseek_v2",
+    "first_k_dense_replace": 4,
+    "q_lora_rank": None,
+    "num_experts_per_tok": 2,
+}
+MIB = 2**20
+ALLOCATOR_SEGMENT_BYTES = 20 * MIB
+"""torch serves a request of 1 to 10 MiB from a segment of this size."""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def stand_in_environment():
+    with patch.dict(os.environ, ENVIRONMENT):
+        yield
+
+
+def serve_prompt_twice(folder, shape, **options):
+    (folder / "config.json").write_text(json.dumps(SHAPE | shape))
+    return run_scenario("serve_prompt_twice", folder, **options)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize(
+    ("shape", "dtype", "chunk_mib"),
+    [
+        ({}, "auto", {1: 16, 2: 8}),
+        ({}, "fp8", {1: 8, 2: 4}),
+        (SLIDING, "auto", {1: 8, 2: 4}),
+        (MLA, "auto", {1: 1.125, 2: 1.125}),
+    ],
+    ids=["dense", "fp8", "sliding_window", "mla"],
+)
+def test_each_rank_hits_with_one_context_and_two_chunks_of_device_memory(
+    tmp_path, empty_tenant_options, shape, dtype, chunk_mib, ranks
+):
+    """The reference is the same engine without pinfold, which fills vLLM's memory budget."""
+    options = {"tensor_parallel_size": ranks, "kv_cache_dtype": dtype}
+    transfer = make_kv_transfer_config(**empty_tenant_options)
+    result, log = serve_prompt_twice(tmp_path, shape, kv_transfer_config=transfer, **options)
+    assert log.count("pinfold: the self-test passed") == ranks
+    assert "cannot pin" not in log
+    assert result["cached"] == [0, 512]
+    assert result["contexts"] == [[rank] for rank in range(ranks)]
+    # With one rank, the scheduler runs in the worker's process.
+    assert result["scheduler_contexts"] == ([0] if ranks == 1 else [])
+
+    reference, _ = serve_prompt_twice(tmp_path, shape, **options)
+    assert reference["cached"] == [0, 0]
+    assert reference["blocks"] == result["blocks"]
+    for peak, reference_peak in zip(result["peak_bytes"], reference["peak_bytes"], strict=True):
+        assert peak - reference_peak <= 2 * chunk_mib[ranks] * MIB + ALLOCATOR_SEGMENT_BYTES
+
+
+def test_engine_hits_with_one_warning_if_pinning_fails(tmp_path, empty_tenant_options):
+    transfer = make_kv_transfer_config(**empty_tenant_options)
+    result, log = serve_prompt_twice(tmp_path, {}, kv_transfer_config=transfer, can_pin=False)
+    assert log.count("pinfold: cannot pin") == 1
+    assert result["cached"] == [0, 512]
+
+
+@pytest.mark.parametrize("can_pin", [True, False])
+@pytest.mark.parametrize("tier", [Tier.HBM, Tier.DRAM], ids=["hbm", "dram"])
+def test_cache_on_second_device_opens_no_other_context(tier, can_pin):
+    contexts, log = run_scenario("use_cache_on_second_device", tier, can_pin)
+    assert contexts == [1]
+    assert log.count("pinfold: cannot pin") == (0 if can_pin else 1)
+
+
+def test_device_tests_of_make_gpu_pass():
+    """Leaves out the tests of transformers, whose models the stand-in does not compute."""
+    files = "client/test_cuda.py", "client/test_tensors.py", "backends/test_tier_hbm.py"
+    command = [sys.executable, "-m", "pytest", "-q", "-Wignore", *(f"tests/{f}" for f in files)]
+    subprocess.run(command, cwd=ROOT, env=os.environ | {"PINFOLD_DEVICE": "cuda"}, check=True)
+
+
+@SLOW
+def test_comparison_of_make_gpu_hits_and_reports_no_private_data():
+    from huggingface_hub import snapshot_download
+
+    model = snapshot_download(
+        "HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=["*.json", "*.txt", "*.safetensors"]
+    )
+    command = [sys.executable, "examples/vllm_shared_cache", "--device=cuda", f"--model={model}"]
+    command += ["--tokens=512", "--rounds=1", "--", "--enforce-eager", "--hf-token", "secret"]
+    report = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
+    assert re.search(r"^pinfold +[.\d]+ s +512$", report, re.MULTILINE)
+    assert "vllm 0.35" in report
+    assert not re.search(rf"/\w+/|secret|\b{re.escape(socket.gethostname())}\b", report)
