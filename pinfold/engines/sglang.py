@@ -11,31 +11,35 @@ between SGLang's host pool and the cache. See `docs/engines/sglang.md`.
 from __future__ import annotations
 
 import logging
-import os
-import time
+from collections.abc import Collection
+from copy import copy
 from itertools import accumulate, compress
-from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final
 from uuid import uuid4
 
-import torch
-from sglang.srt import runtime_context
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolHitPolicy, PoolTransferResult
-from sglang.version import __version__
-
 from pinfold.core.ids import Key, Layout
 from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
-from pinfold.engines.identity import (
-    Identity,
-    Unidentified,
-    Weights,
-    check_version,
-    extract_model_config_fields,
-    find_cached_hub_commit,
-    hash_json_value,
-    identify_model_weights,
-    read_non_none_attributes,
-)
+from pinfold.engines.identity import Identity, check_version, identify_model_weights
+from pinfold.engines.sglang_identity import ServerIdentity, build_server_identity
+from pinfold.engines.sglang_pools import POOLS as POOLS  # a released import path
+from pinfold.engines.sglang_pools import check_pool, make_page_suffix, read_pool_layout
+from pinfold.engines.versions import explain_import_errors, read_identity_fields, require_attributes
+
+TESTED: Final = ("0.5.23", "1.0.1")
+
+with explain_import_errors("SGLang", "sglang", TESTED):
+    import torch
+    from sglang.srt import runtime_context
+    from sglang.srt.arg_groups.fields.model import Model
+    from sglang.srt.mem_cache import utils as page_hashes
+    from sglang.srt.mem_cache.hicache_storage import (
+        HiCacheStorage,
+        PoolHitPolicy,
+        PoolTransferResult,
+    )
+    from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
+    from sglang.version import __version__
 
 log = logging.getLogger(__name__)
 THEIRS: Final = frozenset(
@@ -52,15 +56,23 @@ THEIRS: Final = frozenset(
     }
 )
 """The options that SGLang itself reads or adds."""
-TESTED: Final = ("0.5.23", "1.0.1")
-POOLS: Final = ("kv", "swa", "mamba", "draft", "draft_swa")
-"""The supported host pools."""
+HIT_POLICIES: Final = (PoolHitPolicy.ALL_PAGES, PoolHitPolicy.TRAILING_PAGES)
 
 
 class PinfoldStorage(HiCacheStorage):
     """Stores SGLang's pages in a cluster. `docs/engines/sglang.md` lists the options."""
 
+    rank_keyed_mha_drafts = True
+    """Makes SGLang store every rank's heads of an MHA draft model, also beside an MLA model."""
+
     def __init__(self, storage_config: Any, kwargs: Any = None) -> None:
+        self._engine = check_version("SGLang", __version__, TESTED, log)
+        # Without these, page hashes would omit the request's cache salt and LoRA adapter.
+        require_attributes("SGLang", page_hashes, "storage_namespace_seed", "get_storage_hash_str")
+        require_attributes("SGLang", HybridCacheController, "should_backup")
+        require_attributes("SGLang", storage_config, "is_storage_writer")
+        if _is_running_in_sglang_server():
+            _check_server_reuses_prefixes()
         options = {
             name: value for name, value in storage_config.extra_config.items() if name not in THEIRS
         }
@@ -69,6 +81,10 @@ class PinfoldStorage(HiCacheStorage):
             name: options.pop(name, "") for name in ("model", "revision", "revision_file")
         }
         self._config = storage_config
+        other_rank = copy(storage_config)
+        other_rank.tp_rank, other_rank.dcp_rank = 1, 0
+        self._is_replicated = not other_rank.is_storage_writer
+        """Whether all ranks load the main pool's pages that rank 0 stores."""
         served = (
             runtime_context.get_serving().served_model_name
             if _is_running_in_sglang_server()
@@ -79,64 +95,86 @@ class PinfoldStorage(HiCacheStorage):
         self._buffers_per_page = 1
         self._pools: dict[str, tuple[str, int]] = {}
         """For each extra pool: the suffix of its page names, and the number of blocks per page."""
+        self._unsupported: set[str] = set()
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """Register the host pool, and compute the model identity, which covers its layout."""
         super().register_mem_pool_host(mem_pool_host)
         pool, config = mem_pool_host, self._config
         direct = bool(config.extra_config.get("interface_v1"))
+        pool_layout = read_pool_layout(pool)
+        self._has_markers = not pool.size_per_token
         sizes = (
             pool.get_page_buffer_meta(torch.arange(pool.page_size))[1]
-            if direct
+            if direct and not self._has_markers
             else [pool.get_dummy_flat_data_page().nbytes]
         )
         self._buffers_per_page, self._blocks_per_page = len(sizes), count_chunk_blocks(*sizes)
-        is_replicated = getattr(config, "is_rank_replicated", config.is_mla_model)
-        heads = () if is_replicated else ("tp_rank", "tp_size")
-        ranks = read_non_none_attributes(
-            config,
-            *heads,
-            "pp_rank",
-            "pp_size",
-            "attn_cp_rank",
-            "attn_cp_size",
-            "dcp_rank",
-            "dcp_size",
-        )
+        heads = () if self._is_replicated else ("tp_rank", "tp_size")
+        others = "pp_rank", "pp_size", "attn_cp_rank", "attn_cp_size", "dcp_rank", "dcp_size"
         layout = {
-            "parallel": ranks,
-            "pool": _collect_pool_identity_fields(pool),
+            "parallel": read_identity_fields("SGLang", config, *heads, *others),
+            "pool": pool_layout,
             "interface_v1": direct,
         }
         server_id = uuid4().hex
-        if is_replicated and config.tp_size > 1 and torch.distributed.is_initialized():
+        if self._is_replicated and config.tp_size > 1 and torch.distributed.is_initialized():
             # All ranks attach the backend together, so none waits here for long.
             server_id = runtime_context.get_parallel().attn_tp_group.broadcast_object(server_id)
-        self.identity = _build_identity(layout, self._label, server_id, **self._identity_options)
+        self.identity = self._build_identity(layout, server_id)
+
+    def _build_identity(self, layout: dict[str, Any], server_id: str) -> Identity:
+        options = self._identity_options
+        if _is_running_in_sglang_server():
+            defaults = Model(model_path="")
+            return build_server_identity(
+                runtime_context,
+                {name: getattr(defaults, name) for name in Model.__struct_fields__},
+                layout | {"engine": self._engine},
+                server_id,
+                **options,
+            )
+        return ServerIdentity(
+            server_id,
+            self._label,
+            layout,
+            lambda: identify_model_weights(""),
+            revision=options["revision"],
+            revision_file=options["revision_file"],
+            log=log,
+        )
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
-        """Register an extra pool of a hybrid model.
-
-        Unless it is an MLA pool, each rank has its own pages.
-        """
+        """Register an extra pool of a hybrid model. Raises ValueError for an unsupported one."""
         name = str(host_pool_name)
-        if name not in POOLS:
-            raise ValueError(
-                f"pinfold does not support this model's {name} pool (only {', '.join(POOLS)}); "
-                "use another backend"
-            )
-        super().register_mem_host_pool_v2(host_pool, host_pool_name)
+        check_pool(name, host_pool)
         if name != "kv":
-            rank = (
-                None
-                if type(host_pool).__name__.startswith("MLA")
-                else (self._config.tp_rank, self._config.tp_size)
+            suffix = make_page_suffix(
+                name,
+                host_pool,
+                self._config,
+                is_main_replicated=self._is_replicated,
+                is_stored_by_every_rank=self._is_stored_by_every_rank(host_pool, host_pool_name),
             )
-            layout = hash_json_value([_collect_pool_identity_fields(host_pool), rank])
-            self._pools[name] = (
-                f".{name}.{layout}",
-                count_chunk_blocks(host_pool.get_dummy_flat_data_page().nbytes),
-            )
+            page_bytes = host_pool.get_dummy_flat_data_page().nbytes
+            self._pools[name] = suffix, count_chunk_blocks(page_bytes)
+        super().register_mem_host_pool_v2(host_pool, host_pool_name)
+
+    def _is_stored_by_every_rank(self, pool: Any, name: str) -> bool:
+        """Apply SGLang's rule to a stand-in for the controller of a rank other than 0."""
+        controller = SimpleNamespace(
+            backup_skip=self._is_replicated,
+            storage_backend=self,
+            storage_backend_type="dynamic",
+            mem_pool_host=SimpleNamespace(entry_map={name: SimpleNamespace(host_pool=pool)}),
+        )
+        try:
+            return bool(HybridCacheController.should_backup(controller, SimpleNamespace(name=name)))
+        except AttributeError as error:
+            raise RuntimeError(
+                f"pinfold: {self._engine} is not supported: cannot tell which ranks store the "
+                f"{name} pool: {error}; install a tested version: {', '.join(TESTED)}"
+            ) from error
 
     def clear(self) -> None:
         """Clear the cache by switching to a new identity.
@@ -151,10 +189,20 @@ class PinfoldStorage(HiCacheStorage):
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         """Return the number of leading pages that are cached."""
-        if prefix := _get_prefix_keys(extra_info):
-            self._chunks.use(list(map(self._make_key, prefix + keys)))
-        found = self._chunks.find(list(map(self._make_key, keys)), 0, chain=not prefix)
+        return self._find_chain(keys, extra_info)
+
+    def _find_chain(self, keys: list[str], extra_info: Any, pool: str = "kv") -> int:
+        """Mark a pool's pages and their prefix as used, and count the leading cached pages."""
+        prefix = _get_prefix_keys(extra_info)
+        chain = [self._make_key(key, pool) for key in prefix + keys]
+        if prefix:
+            self._chunks.use(chain)
+        found = self._chunks.find(chain[len(prefix) :], 0, chain=not prefix)
         return [*found, False].index(False)
+
+    def _link_chain(self, keys: list[str], extra_info: Any, pool: str = "kv") -> None:
+        pages = _get_prefix_keys(extra_info)[-1:] + keys
+        self._chunks.link([self._make_key(key, pool) for key in pages])
 
     def exists(self, key: str) -> bool:
         return self.batch_exists([key]) == 1
@@ -169,25 +217,50 @@ class PinfoldStorage(HiCacheStorage):
         pages = self.batch_exists(keys, extra_info)
         hits, lengths = {"kv": pages}, list(range(1, pages + 1))
         for transfer in pool_transfers or ():
-            found = self._chunks.find(
-                [self._make_key(key, transfer.name) for key in keys[:pages]], 0, chain=False
-            )
-            needed = (
-                max(1, len(transfer.keys or ()))
-                if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
-                else pages
-            )
-            runs = list(accumulate(found, lambda run, hit: run + 1 if hit else 0, initial=0))
-            usable = {length for length, run in enumerate(runs) if run >= min(length, needed)}
-            hits[transfer.name], lengths = (
-                max(usable),
-                [length for length in lengths if length in usable],
-            )
+            usable = self._find_restorable_lengths(transfer, keys, pages, extra_info)
+            hits[transfer.name] = max(usable)
+            lengths = [length for length in lengths if length in usable]
         return PoolTransferResult(
             max(lengths, default=0), {name: count for name, count in hits.items() if count}, lengths
         )
 
+    def _find_restorable_lengths(
+        self, transfer: Any, keys: list[str], pages: int, extra_info: Any
+    ) -> Collection[int]:
+        """Return the prefix lengths, from 0 to `pages`, that one pool can restore."""
+        if not self._is_supported(transfer):
+            return {0}
+        if transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
+            return range(min(pages, self._find_chain(keys, extra_info, transfer.name)) + 1)
+        found = self._chunks.find(
+            [self._make_key(key, transfer.name) for key in keys[:pages]], 0, chain=False
+        )
+        needed = max(1, len(transfer.keys or ()))
+        runs = accumulate(found, lambda run, hit: run + 1 if hit else 0, initial=0)
+        return {length for length, run in enumerate(runs) if run >= min(length, needed)}
+
+    def _is_supported(self, transfer: Any) -> bool:
+        """Return whether a transfer's pool and hit policy are supported, and log once if not.
+
+        Raising would end the SGLang thread that every request waits for.
+        """
+        name = str(transfer.name)
+        if transfer.hit_policy in HIT_POLICIES and (name == "kv" or name in self._pools):
+            return True
+        if name not in self._unsupported:
+            self._unsupported.add(name)
+            log.error(
+                "pinfold: every lookup misses: the %s pool with the hit policy %s is not "
+                "supported; use another backend",
+                name,
+                transfer.hit_policy.name,
+            )
+        return False
+
     def batch_set_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
+        for transfer in transfers:
+            if transfer.hit_policy == PoolHitPolicy.ALL_PAGES and self._is_supported(transfer):
+                self._link_chain(transfer.keys or [], extra_info, transfer.name)
         return {transfer.name: self._transfer_pages(transfer, store=True) for transfer in transfers}
 
     def batch_get_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
@@ -196,16 +269,16 @@ class PinfoldStorage(HiCacheStorage):
         }
 
     def _transfer_pages(self, transfer: Any, *, store: bool) -> list[bool]:
-        pool, keys, indices = (
-            self.registered_pools[transfer.name],
-            transfer.keys or [],
-            transfer.host_indices,
-        )
-        if not keys or indices is None or len(indices) != len(keys) * pool.page_size:
+        keys, indices = transfer.keys or [], transfer.host_indices
+        if not self._is_supported(transfer):
+            return [False] * len(keys)
+        pool = self.registered_pools[transfer.name]
+        slots_per_key = getattr(pool, "storage_page_span", pool.page_size)
+        if not keys or indices is None or len(indices) != len(keys) * slots_per_key:
             return [False] * len(keys)
         if transfer.name == "kv" and self._config.extra_config.get("interface_v1"):
             return (self.batch_set_v1 if store else self.batch_get_v1)(keys, indices)
-        starts = indices[:: pool.page_size].tolist()
+        starts = indices[::slots_per_key].tolist()
         pages = [
             pool.get_data_page(start).contiguous() if store else pool.get_dummy_flat_data_page()
             for start in starts
@@ -225,6 +298,8 @@ class PinfoldStorage(HiCacheStorage):
         self, keys: list[str], host_indices: Any
     ) -> list[tuple[Key, list[memoryview]]]:
         """Return each page's cache key and its memory in the host pool, for zero-copy transfers."""
+        if self._has_markers:
+            return [(self._make_key(key), [_make_marker()]) for key in keys]
         memory = [
             view_memory_at_address(*part)
             for part in zip(*self.mem_pool_host.get_page_buffer_meta(host_indices), strict=True)
@@ -240,7 +315,7 @@ class PinfoldStorage(HiCacheStorage):
     def batch_set_v1(
         self, keys: list[str], host_indices: Any, extra_info: Any = None
     ) -> list[bool]:
-        self._chunks.link(list(map(self._make_key, _get_prefix_keys(extra_info)[-1:] + keys)))
+        self._link_chain(keys, extra_info)
         return self._chunks.store(self._make_keys_and_buffers(keys, host_indices))
 
     def batch_get_v1(
@@ -293,48 +368,12 @@ class PinfoldStorage(HiCacheStorage):
         self._chunks.close()
 
 
-class _ServerIdentity(Identity):
-    """An identity whose private names are equal on all ranks that have the same `server_id`.
-
-    With MLA, every rank loads the pages that rank 0 stores. SGLang sends each reset to all ranks,
-    so their reset counts are equal.
-    """
-
-    def __init__(self, server_id: str, *args: Any, **options: Any) -> None:
-        self._server_id, self._resets = server_id, 0
-        super().__init__(*args, **options)
-
-    def reset(self) -> None:
-        self._resets += 1
-        super().reset()
-
-    def switch_to_unshared_identity(self, reason: str) -> None:
-        log.warning("pinfold: not sharing KV with other engines: %s", reason)
-        self._set_name_from_weights(
-            Weights(self._model, f"private-{hash_json_value([self._server_id, self._resets])}")
-        )
-
-
 def _get_prefix_keys(extra_info: Any) -> list[str]:
     """Return the keys of the pages that precede those of a call.
 
     SGLang passes them only with `hicache_storage_pass_prefix_keys`.
     """
     return list(getattr(extra_info, "prefix_keys", None) or ())
-
-
-def _collect_pool_identity_fields(pool: Any) -> dict[str, Any]:
-    names = (
-        "dtype",
-        "temporal_dtype",
-        "layout",
-        "page_size",
-        "size_per_token",
-        "start_layer",
-        "end_layer",
-        "storage_format_tag",
-    )
-    return {"type": type(pool).__name__} | read_non_none_attributes(pool, *names)
 
 
 def _is_running_in_sglang_server() -> bool:
@@ -346,121 +385,36 @@ def _is_running_in_sglang_server() -> bool:
     return True
 
 
-def _build_identity(
-    layout: dict[str, Any],
-    alias: str,
-    server_id: str,
-    *,
-    model: str,
-    revision: str,
-    revision_file: str,
-) -> Identity:
-    if not _is_running_in_sglang_server():
-        return _ServerIdentity(
-            server_id,
-            alias,
-            layout,
-            lambda: identify_model_weights(""),
-            revision=revision,
-            revision_file=revision_file,
-            log=log,
+def _check_server_reuses_prefixes() -> None:
+    """Raise ValueError if SGLang has turned its own prefix cache off.
+
+    A decode server is exempt. It has none by default, and only stores pages for prefill servers.
+    """
+    if runtime_context.get_disagg().disaggregation_mode == "decode":
+        return
+    if runtime_context.get_memory().disable_radix_cache:
+        raise ValueError(
+            "pinfold: SGLang reuses no prefixes, because this model or a flag sets "
+            "--disable-radix-cache; remove that flag or --hicache-storage-backend"
         )
-    args, draft, started_ns = (
-        runtime_context.get_model(),
-        runtime_context.get_spec(),
-        _process_start_ns(),
-    )
-
-    def identify_weights(
-        path: str, version: str | None, load_format: str, file: str = "config.json"
-    ) -> Weights:
-        commit = find_cached_hub_commit(path, version, args.download_dir, file)
-        return identify_model_weights(path, commit, load_format=load_format, loaded_ns=started_ns)
-
-    parts = layout | {
-        "engine": check_version("SGLang", __version__, TESTED, log),
-        "config": extract_model_config_fields(runtime_context.process_model_config().hf_config),
-        "model": read_non_none_attributes(
-            args,
-            "load_format",
-            "model_loader_extra_config",
-            "model_impl",
-            "json_model_override_args",
-            "context_length",
-            "dtype",
-            "quantization",
-            "modelopt_quant",
-            "rl_quant_profile",
-            "kv_cache_dtype",
-            "is_embedding",
-        ),
-        "attention": runtime_context.attention_backends(),
-        "draft": read_non_none_attributes(
-            draft,
-            "speculative_algorithm",
-            "speculative_draft_model_quantization",
-            "speculative_draft_kv_cache_dtype",
-            "speculative_draft_attention_backend",
-        ),
-    }
-    try:
-        if draft.speculative_draft_model_path not in (None, args.model_path):
-            source = draft.speculative_draft_model_path, draft.speculative_draft_model_revision
-            parts["draft"]["weights"] = identify_weights(
-                *source, draft.speculative_draft_load_format or args.load_format
+    if (model := runtime_context.process_model_config()).is_multimodal:
+        with explain_import_errors("SGLang", "sglang", TESTED):
+            from sglang.srt.model_loader.utils import ModelImpl, get_resolved_model_impl
+        if get_resolved_model_impl(model) == ModelImpl.TRANSFORMERS:
+            raise ValueError(
+                "pinfold: SGLang reuses no prefixes of a multimodal model that runs with "
+                "--model-impl transformers; remove --hicache-storage-backend"
             )
-        if args.quantization_param_path:
-            parts["kv_scales"] = identify_weights(args.quantization_param_path, None, "auto")
-        # Page hashes contain the LoRA adapter's ID. The ID is random for adapters loaded at run
-        # time, but depends only on name and path for those given at startup, so identify their
-        # weights.
-        adapters = runtime_context.get_lora().lora_paths or ()
-        parts["lora"] = {
-            each.lora_name: identify_weights(each.lora_path, None, "auto", "adapter_config.json")
-            for each in adapters
-        }
-    except Unidentified as error:
-        log.warning(
-            "pinfold: not sharing KV with other engines: cannot identify a draft model or "
-            "adapter: %s",
-            error,
-        )
-        parts["private"] = server_id
-    log.info(
-        "pinfold: PYTHONHASHSEED=%s (SGLang's page hashes do not depend on it)",
-        os.environ.get("PYTHONHASHSEED"),
-    )
-    identity = _ServerIdentity(
-        server_id,
-        model or args.model_path.rstrip("/"),
-        parts,
-        lambda: identify_weights(args.model_path, args.revision, args.load_format),
-        revision=revision,
-        revision_file=revision_file,
-        loaded_ns=started_ns,
-        dummy=args.load_format == "dummy",
-        log=log,
-    )
-    if any(
-        {"weight_version", "model_path"} & fields.keys()
-        for _, fields in runtime_context.get_context().overrides_log()
-    ):
-        identity.switch_to_unshared_identity(
-            "the weights were updated before the storage backend was attached"
-        )
-    return identity
 
 
-def _process_start_ns() -> int:
-    """Return this process's wall-clock start time, which precedes its loading of any weights."""
-    ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
-    return (
-        time.time_ns()
-        - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-        + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
-    )
+def _make_marker() -> memoryview:
+    """Return the content of a page without bytes, as in DeepSeek V4's main pool.
+
+    Storing it keeps the main pool a chain like any other.
+    """
+    return memoryview(bytearray(1))
 
 
 def view_page_as_bytes(page: Any) -> memoryview:
-    """Return a flat byte view of a contiguous tensor."""
-    return view_memory_at_address(page.data_ptr(), page.nbytes)
+    """Return a flat byte view of a contiguous tensor, or a marker if it is empty."""
+    return view_memory_at_address(page.data_ptr(), page.nbytes) if page.nbytes else _make_marker()

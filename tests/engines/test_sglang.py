@@ -181,7 +181,7 @@ def storage_factory(empty_tenant_options, model, monkeypatch):
     from sglang.srt.server_args import ServerArgs
 
     # Make each storage behave as if it were in a new process.
-    monkeypatch.setattr("pinfold.engines.sglang._process_start_ns", time.time_ns)
+    monkeypatch.setattr("pinfold.engines.sglang_identity._process_start_ns", time.time_ns)
 
     def make_storage(args=None, resolved=None, **options):
         arguments = {"model_path": str(model), "served_model_name": "alias", "device": "cpu"} | (
@@ -265,6 +265,13 @@ def test_sglang_servers_with_different_configs_share_no_pages(storage_factory, t
         *[{"resolved": {"kv_cache_dtype": dtype}} for dtype in ("fp8_e4m3", "fp8_e5m2")],
         {"resolved": {"quantization": "fp8"}},
         {"resolved": {"attention_backend": "fa3"}},
+        {"resolved": {"qsa_indexer_dtype": "fp8_e4m3"}},
+        {"resolved": {"enable_decoder_swa_bounded_replay": True}},
+        {"resolved": {"enable_encoder_swa_bounded_replay": True}},
+        *[{"resolved": {"forward_hooks": [{"hook_factory": "steering:make"}]}}] * 2,
+        *[{"resolved": {"weight_cache_mode": "client"}}] * 2,
+        *[{"resolved": {"modelopt_checkpoint_restore_path": "/saved"}}] * 2,
+        *[{"resolved": {"checkpoint_engine_wait_weights_before_ready": True}}] * 2,
         {"resolved": {"speculative_draft_model_path": str(tmp_path / "other")}},
     ]
     for change in changes:
@@ -372,8 +379,6 @@ def test_sglang_hybrid_model_pools_round_trip(storage_factory, name, policy, sto
         torch.equal(target_pool.get_data_page(index), source_pool.get_data_page(index))
         for index in starts
     )
-    with pytest.raises(ValueError, match="does not support this model's deepseek_v4_c4 pool"):
-        first.register_mem_host_pool_v2(None, PoolName.DEEPSEEK_V4_C4)
 
 
 def test_unreachable_cluster_gives_miss_and_one_warning(

@@ -1,0 +1,208 @@
+"""The model identity of an SGLang server, from its arguments. See `docs/engines/identity.md`."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from pinfold.engines.identity import (
+    Identity,
+    Unidentified,
+    Weights,
+    extract_model_config_fields,
+    find_cached_hub_commit,
+    hash_json_value,
+    identify_model_weights,
+)
+from pinfold.engines.versions import read_identity_fields, require_attributes
+
+log = logging.getLogger("pinfold.engines.sglang")
+MODEL_SETTINGS: Final = (
+    "load_format",
+    "model_loader_extra_config",
+    "model_impl",
+    "json_model_override_args",
+    "context_length",
+    "dtype",
+    "quantization",
+    "modelopt_quant",
+    "rl_quant_profile",
+    "kv_cache_dtype",
+    "is_embedding",
+)
+"""Model arguments that are part of the identity even at their defaults."""
+NEUTRAL_SETTINGS: Final = re.compile(
+    r"model_(path|checksum|config_parser)|revision|download_dir|trust_remote_code"
+    r"|quantization_param_path|decrypted_(draft_)?config_file|modelexpress_config"
+    r"|(remote_instance_)?weight_loader_.*|weight_cache_.*|custom_weight_loader"
+    r"|startup_weight_load_mode|checkpoint_engine_wait_weights_before_ready"
+    r"|engine_info_bootstrap_port|delete_ckpt_after_loading|modelopt_(checkpoint_save|export)_path"
+    r"|disable_normalize_embedding|inkling2_tool_call_author_name_mode"
+)
+"""Model arguments that cannot change the KV of given weights, configuration and tokens."""
+
+
+class ServerIdentity(Identity):
+    """An identity whose private names are equal on all ranks that have the same `server_id`.
+
+    With MLA, every rank loads the pages that rank 0 stores. SGLang sends each reset to all ranks,
+    so their reset counts are equal.
+    """
+
+    def __init__(self, server_id: str, *args: Any, **options: Any) -> None:
+        self._server_id, self._resets = server_id, 0
+        super().__init__(*args, **options)
+
+    def reset(self) -> None:
+        self._resets += 1
+        super().reset()
+
+    def switch_to_unshared_identity(self, reason: str) -> None:
+        log.warning("pinfold: not sharing KV with other engines: %s", reason)
+        self._set_name_from_weights(
+            Weights(self._model, f"private-{hash_json_value([self._server_id, self._resets])}")
+        )
+
+
+def build_server_identity(
+    context: Any,
+    defaults: dict[str, Any],
+    parts: dict[str, Any],
+    server_id: str,
+    *,
+    model: str,
+    revision: str,
+    revision_file: str,
+) -> Identity:
+    """Return the identity of the server whose arguments are in `context`.
+
+    `context` is SGLang's module `runtime_context`, and `defaults` has the default of each of its
+    model arguments. `parts` describes the engine and its KV layout.
+    """
+    require_attributes(
+        "SGLang",
+        context.get_model(),
+        "model_path",
+        "weight_cache_mode",
+        "modelopt_checkpoint_restore_path",
+        "checkpoint_engine_wait_weights_before_ready",
+    )
+    # Weight updates are recognized by this name and `model_path` in the log of overrides.
+    require_attributes("SGLang", context.get_serving(), "weight_version")
+    args, draft, started_ns = context.get_model(), context.get_spec(), _process_start_ns()
+
+    def identify_weights(
+        path: str, version: str | None, load_format: str, file: str = "config.json"
+    ) -> Weights:
+        commit = find_cached_hub_commit(path, version, args.download_dir, file)
+        return identify_model_weights(path, commit, load_format=load_format, loaded_ns=started_ns)
+
+    def identify_main_weights() -> Weights:
+        sources = {
+            "--weight-cache-mode": args.weight_cache_mode not in ("off", "daemon"),
+            "--modelopt-checkpoint-restore-path": args.modelopt_checkpoint_restore_path,
+            "--checkpoint-engine-wait-weights-before-ready": (
+                args.checkpoint_engine_wait_weights_before_ready
+            ),
+        }
+        if flags := [flag for flag, is_set in sources.items() if is_set]:
+            raise Unidentified(f"with {flags[0]}, they do not come from {args.model_path}")
+        return identify_weights(args.model_path, args.revision, args.load_format)
+
+    parts = parts | {
+        "config": extract_model_config_fields(context.process_model_config().hf_config),
+        "model": _read_model_settings(context, defaults),
+        "attention": context.attention_backends(),
+        "draft": read_identity_fields(
+            "SGLang",
+            draft,
+            "speculative_algorithm",
+            "speculative_draft_model_quantization",
+            "speculative_draft_kv_cache_dtype",
+            "speculative_draft_attention_backend",
+        ),
+    }
+    try:
+        if draft.speculative_draft_model_path not in (None, args.model_path):
+            source = draft.speculative_draft_model_path, draft.speculative_draft_model_revision
+            parts["draft"]["weights"] = identify_weights(
+                *source, draft.speculative_draft_load_format or args.load_format
+            )
+        if args.quantization_param_path:
+            parts["kv_scales"] = identify_weights(args.quantization_param_path, None, "auto")
+        # Page hashes contain the LoRA adapter's ID. The ID is random for adapters loaded at run
+        # time, but depends only on name and path for those given at startup, so identify their
+        # weights.
+        adapters = context.get_lora().lora_paths or ()
+        parts["lora"] = {
+            each.lora_name: identify_weights(each.lora_path, None, "auto", "adapter_config.json")
+            for each in adapters
+        }
+    except Unidentified as error:
+        log.warning(
+            "pinfold: not sharing KV with other engines: cannot identify a draft model or "
+            "adapter: %s",
+            error,
+        )
+        parts["private"] = server_id
+    if context.get_observability().forward_hooks:
+        log.warning("pinfold: not sharing KV with other engines: --forward-hooks may change it")
+        parts["private"] = server_id
+    log.info(
+        "pinfold: PYTHONHASHSEED=%s (SGLang's page hashes do not depend on it)",
+        os.environ.get("PYTHONHASHSEED"),
+    )
+    identity = ServerIdentity(
+        server_id,
+        model or args.model_path.rstrip("/"),
+        parts,
+        identify_main_weights,
+        revision=revision,
+        revision_file=revision_file,
+        loaded_ns=started_ns,
+        dummy=args.load_format == "dummy",
+        log=log,
+    )
+    if any(
+        {"weight_version", "model_path"} & fields.keys()
+        for _, fields in context.get_context().overrides_log()
+    ):
+        identity.switch_to_unshared_identity(
+            "the weights were updated before the storage backend was attached"
+        )
+    return identity
+
+
+def _read_model_settings(context: Any, defaults: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments that may change the KV, including those that pinfold does not know."""
+    args = context.get_model()
+    settings = read_identity_fields("SGLang", args, *MODEL_SETTINGS)
+    changed = {
+        name: getattr(args, name)
+        for name, default in defaults.items()
+        if getattr(args, name) != default
+        and name not in MODEL_SETTINGS
+        and not NEUTRAL_SETTINGS.fullmatch(name)
+    }
+    replays = read_identity_fields(
+        "SGLang",
+        context.get_exec().features,
+        "enable_encoder_swa_bounded_replay",
+        "enable_decoder_swa_bounded_replay",
+    )
+    enabled = {name: value for name, value in replays.items() if value}
+    return settings | changed | enabled
+
+
+def _process_start_ns() -> int:
+    """Return this process's wall-clock start time, which precedes its loading of any weights."""
+    ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
+    return (
+        time.time_ns()
+        - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
+    )

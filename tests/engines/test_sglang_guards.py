@@ -1,0 +1,120 @@
+"""The SGLang backend shares only what SGLang would reuse, and refuses a changed SGLang."""
+
+import importlib
+import sys
+
+import pytest
+
+from tests.engines.helpers import require_engine
+from tests.engines.test_sglang import (  # noqa: F401  fixtures
+    KEYS,
+    PAGES,
+    make_mamba_pool,
+    storage_factory,
+    store_pages,
+    stub_imports_fixture,
+)
+
+# ruff: noqa: F811  the imported fixture `storage_factory` is an argument of the tests
+
+pytestmark = require_engine("sglang")
+
+
+def test_server_without_radix_cache_is_refused(storage_factory):
+    with pytest.raises(ValueError, match=r"reuses no prefixes.*--disable-radix-cache"):
+        storage_factory({"disable_radix_cache": True})
+    store_pages(
+        storage_factory(resolved={"disable_radix_cache": True, "disaggregation_mode": "decode"})
+    )
+    assert storage_factory().batch_exists(KEYS) == PAGES
+
+
+def test_multimodal_model_on_transformers_is_refused(storage_factory, monkeypatch):
+    """SGLang turns the radix cache off for it, but leaves `disable_radix_cache` unset."""
+    from sglang.srt.configs.model_config import ModelConfig
+
+    # A property overrides the instance's attribute. The real lookup would import every model.
+    multimodal = property(lambda _: True, lambda *_: None)
+    monkeypatch.setattr(ModelConfig, "is_multimodal", multimodal, raising=False)
+    monkeypatch.setattr(ModelConfig, "_resolved_model_arch", "LlamaForCausalLM", raising=False)
+    store_pages(storage_factory())
+    monkeypatch.setattr(ModelConfig, "_resolved_model_arch", "TransformersMultiModalForCausalLM")
+    with pytest.raises(ValueError, match="multimodal model that runs with --model-impl"):
+        storage_factory()
+
+
+def test_only_model_arguments_known_as_neutral_share(storage_factory):
+    from sglang.srt.arg_groups.fields.model import Model
+
+    store_pages(storage_factory())
+    neutral = {"trust_remote_code": True, "weight_loader_disable_mmap": True, "download_dir": "/a"}
+    assert storage_factory(resolved=neutral).batch_exists(KEYS) == PAGES
+    changes = {
+        "quantize_and_serve": True,
+        "training_free_loop": '{"start": 0, "end": 1}',  # this and the following since SGLang 1.0
+        "inkling2_loop_num_passes": 3,
+        "indexer_kv_cache_dtype": "int8",
+    }
+    for name in changes.keys() & set(Model.__struct_fields__):
+        storage = storage_factory(resolved={name: changes[name]})
+        assert storage.batch_exists(KEYS) == 0, name
+        store_pages(storage)
+        assert storage_factory(resolved={name: changes[name]}).batch_exists(KEYS) == PAGES, name
+
+
+@pytest.mark.parametrize(
+    ("group", "name"),
+    [
+        ("get_model", "kv_cache_dtype"),
+        ("get_model", "weight_cache_mode"),
+        ("get_serving", "weight_version"),
+        ("get_spec", "speculative_draft_kv_cache_dtype"),
+    ],
+)
+def test_renamed_server_argument_is_refused(storage_factory, monkeypatch, group, name):
+    from sglang.srt import runtime_context
+
+    def publish_without_argument(*args, **options):
+        publish(*args, **options)
+        arguments = vars(getattr(runtime_context, group)())
+        del arguments[name], arguments["_fields"][name]
+
+    publish = runtime_context.publish
+    monkeypatch.setattr(runtime_context, "publish", publish_without_argument)
+    with pytest.raises(RuntimeError, match=f"SGLang is not supported: .* has no {name}"):
+        storage_factory()
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "utils.storage_namespace_seed",
+        "hicache_storage.HiCacheStorageConfig.is_storage_writer",
+        "hybrid_cache.hybrid_cache_controller.HybridCacheController.should_backup",
+    ],
+)
+def test_renamed_rule_of_sglang_is_refused(storage_factory, monkeypatch, path):
+    monkeypatch.delattr(f"sglang.srt.mem_cache.{path}")
+    with pytest.raises(RuntimeError, match=f"has no {path.rpartition('.')[2]}"):
+        storage_factory()
+
+
+def test_changed_pool_or_backup_rule_is_refused(storage_factory, monkeypatch):
+    from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
+
+    storage, pool = storage_factory(), make_mamba_pool()
+    del pool.temporal_dtype
+    with pytest.raises(RuntimeError, match="MambaPoolHost has no temporal_dtype"):
+        storage.register_mem_host_pool_v2(pool, "mamba")
+    monkeypatch.setattr(HybridCacheController, "should_backup", lambda self, _: self.writes_all)
+    with pytest.raises(RuntimeError, match=r"which ranks store the mamba pool: .*writes_all"):
+        storage.register_mem_host_pool_v2(make_mamba_pool(), "mamba")
+
+
+def test_failed_import_names_the_sglang_version(monkeypatch):
+    from sglang.version import __version__
+
+    monkeypatch.delitem(sys.modules, "pinfold.engines.sglang", raising=False)
+    monkeypatch.delattr("sglang.srt.mem_cache.hicache_storage.PoolHitPolicy")
+    with pytest.raises(ImportError, match=f"cannot use SGLang {__version__}: .*PoolHitPolicy"):
+        importlib.import_module("pinfold.engines.sglang")
