@@ -14,26 +14,32 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import fields
 from functools import partial
 from itertools import count
 from threading import Lock
 from typing import Any, Final
 
-from lmcache import __version__
-from lmcache.lmcache_native import Bitmap
-from lmcache.logging import init_logger
-from lmcache.utils import get_size_bytes
-from lmcache.v1.distributed.api import MemoryResidency, MemorySegment, MemoryTags
-from lmcache.v1.distributed.internal_api import L2StoreResult
-from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
-from lmcache.v1.platform import create_event_notifier
-
 from pinfold.core.ids import Key, Layout, group_id
 from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
 from pinfold.engines.identity import check_options_are_strings, check_version, hash_json_value
 from pinfold.engines.inventory import Entry, Inventory
+from pinfold.engines.versions import explain_import_errors, require_attributes
 
 TESTED: Final = ("0.5.7.post1",)
+
+with explain_import_errors("LMCache", "lmcache", TESTED):
+    from lmcache import __version__
+    from lmcache.lmcache_native import Bitmap
+    from lmcache.logging import init_logger
+    from lmcache.utils import get_size_bytes
+    from lmcache.v1.distributed.api import MemoryResidency, MemorySegment, MemoryTags, ObjectKey
+    from lmcache.v1.distributed.internal_api import L2StoreResult
+    from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
+    from lmcache.v1.platform import create_event_notifier
+
+KEY_FIELDS: Final = ("chunk_hash", "model_name", "kv_rank", "object_group_id", "cache_salt")
+"""The fields of LMCache's key, all of which are part of the cache key."""
 KNOWN_MAX: Final = 262_144
 """The maximum number of chunks in LMCache's accounting. Older ones stay cached, but no longer
 count.
@@ -82,6 +88,10 @@ class PinfoldL2Adapter(L2AdapterInterface):
 
     def __init__(self, params: dict[str, Any], l1_memory_desc: Any = None) -> None:
         super().__init__()
+        self._engine = check_version("LMCache", str(__version__), TESTED, log)
+        _check_key_fields(self._engine)
+        notifiers = "_notify_keys_stored", "_notify_keys_accessed", "_notify_keys_deleted"
+        require_attributes(self._engine, L2AdapterInterface, *notifiers)
         options = dict(params)
         self._tenant = options.pop("tenant", "default")
         self._layout = options.pop("layout", "")
@@ -92,10 +102,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
                 "pinfold: LMCache cannot identify the weights, so models with equal names load "
                 "each other's KV; set the option revision"
             )
-        self._revision, self._engine = (
-            revision or "unidentified",
-            check_version("LMCache", str(__version__), TESTED, log),
-        )
+        self._revision = revision or "unidentified"
         log.info(
             "pinfold: identity: revision=%s engine=%s layout=%s PYTHONHASHSEED=%s",
             self._revision,
@@ -287,6 +294,19 @@ class PinfoldL2Adapter(L2AdapterInterface):
         self._chunks.close()
         for jobs in (self._store_jobs, self._lookup_jobs, self._load_jobs):
             jobs.event.close()
+
+
+def _check_key_fields(engine: str) -> None:
+    """Raise RuntimeError unless LMCache distinguishes chunks by exactly `KEY_FIELDS`."""
+    key = ObjectKey(b"", "model", 0)
+    require_attributes(engine, key, *KEY_FIELDS)
+    parts = key, getattr(key, "identity", key)
+    compared = {field.name for part in parts for field in fields(part) if field.compare}
+    if unknown := sorted(compared - {"identity", *KEY_FIELDS}):
+        raise RuntimeError(
+            f"pinfold: {engine} is not supported: its keys also contain {', '.join(unknown)}; "
+            f"install a tested version: {', '.join(TESTED)}"
+        )
 
 
 def make_bitmap(flags: list[bool]) -> Bitmap:
