@@ -137,30 +137,42 @@ class Identity:
     def reset(self) -> None:
         """Choose a new name, because the weights may have changed.
 
-        Use the name in the revision file if the file was written since it was last read. Otherwise,
-        make the identity private.
+        The identity becomes private, unless the revision file has a new name.
         """
-        before, self._last_read = self._last_read, self._read_revision_file()
-        if self._last_read[0] and self._last_read != before:
-            self._set_name_from_weights(Weights(self._model, self._last_read[0]))
-        else:
-            remedy = (
-                f"write it to {self._file} before each reset"
-                if self._file
-                else "set the option revision_file"
-            )
+        if not self.adopt_new_revision():
             self.switch_to_unshared_identity(
-                f"the cache was reset and the weights' version is unknown; {remedy}"
+                f"the cache was reset and the weights' version is unknown; {self.naming_remedy}"
             )
 
-    def switch_to_unshared_identity(self, reason: str) -> None:
-        """Switch to a unique name, so that no other engine shares this engine's chunks."""
-        self._log.warning("pinfold: not sharing KV with other engines: %s", reason)
-        self._set_name_from_weights(Weights(self._model, f"private-{uuid4().hex}"))
+    def adopt_new_revision(self) -> bool:
+        """Use the name in the revision file, if the file was written since it was last read."""
+        before, self._last_read = self._last_read, self._read_revision_file()
+        is_new = bool(self._last_read[0]) and self._last_read != before
+        if is_new:
+            self._set_name_from_weights(Weights(self._model, self._last_read[0]))
+        return is_new
 
-    def _set_name_from_weights(self, weights: Weights) -> None:
-        self.name = weights.model, f"{weights.revision}#{self._digest}"
-        self._log.info("pinfold: identity: model=%s revision=%s", *self.name)
+    @property
+    def naming_remedy(self) -> str:
+        """How the operator names a new version of the weights."""
+        if self._file:
+            return f"write it to {self._file} before each reset"
+        return "set the option revision_file"
+
+    def switch_to_unshared_identity(self, reason: str, *, quiet: bool = False) -> None:
+        """Switch to a unique name, so that no other engine shares this engine's chunks."""
+        weights = Weights(self._model, f"private-{uuid4().hex}")
+        if not quiet:
+            self._log.warning("pinfold: not sharing KV with other engines: %s", reason)
+        self._set_name_from_weights(weights, quiet=quiet)
+
+    def set_name(self, name: tuple[str, str], *, quiet: bool = False) -> None:
+        self.name = name
+        if not quiet:
+            self._log.info("pinfold: identity: model=%s revision=%s", *name)
+
+    def _set_name_from_weights(self, weights: Weights, *, quiet: bool = False) -> None:
+        self.set_name((weights.model, f"{weights.revision}#{self._digest}"), quiet=quiet)
 
     def _read_revision_file(self) -> tuple[str, int]:
         if self._file:

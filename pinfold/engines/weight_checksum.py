@@ -1,0 +1,69 @@
+"""A checksum of all bytes of a running engine's weights, on any device.
+
+The bytes are hashed on the host, which takes no device memory. Only checksums of one process are
+comparable, because kernels choose their own formats.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+import torch
+
+from pinfold.backends.checksums import compute_checksums, fastest_checksum_name
+from pinfold.engines.identity import hash_json_value
+
+SLICE_BYTES: Final = 8 * 2**20
+PROBE_ROWS: Final = 16
+
+
+def compute_weight_checksum(models: Iterable[Any]) -> str:
+    """Return a checksum of the parameters and persistent buffers of torch modules."""
+    host = torch.empty(SLICE_BYTES, dtype=torch.uint8, device="cpu")
+    with torch.inference_mode():
+        return hash_json_value(
+            [
+                [tensor.dtype, tensor.shape, tensor.stride(), *_checksum_slices(tensor, host)]
+                for model in models
+                for module in model.modules()
+                for weight in _list_weights(module)
+                for tensor in _list_plain_tensors(weight)
+            ]
+        )
+
+
+def _list_weights(module: Any) -> Iterator[Any]:
+    yield from module.parameters(recurse=False)
+    # The other buffers are tables and workspaces, which change without an update.
+    for name, buffer in module.named_buffers(recurse=False):
+        if name not in module._non_persistent_buffers_set:
+            yield buffer
+    # vLLM's CPU kernels keep a linear layer's weight to themselves, so only its output shows it.
+    if hasattr(module, "cpu_linear") and not module.weight.numel():
+        shape = PROBE_ROWS, getattr(module, "input_size_per_partition", module.input_size)
+        probe = torch.randn(shape, generator=torch.Generator().manual_seed(0), device="cpu")
+        yield module.cpu_linear(probe.to(module.params_dtype), module.weight, None)
+
+
+def _list_plain_tensors(weight: Any) -> Iterator[Any]:
+    """Unwrap quantized and shared weights, which keep their bytes in inner tensors."""
+    if hasattr(weight, "__tensor_flatten__"):
+        for name in weight.__tensor_flatten__()[0]:
+            yield from _list_plain_tensors(getattr(weight, name))
+    elif hasattr(weight, "partitions"):
+        yield from weight.partitions.values()
+    elif weight.numel() and not weight.is_meta:  # in the middle of an update, weights are meta
+        yield weight
+
+
+def _checksum_slices(tensor: Any, host: Any) -> Iterator[int]:
+    """Read the tensor's range of its storage. Making it contiguous would take device memory."""
+    last = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
+    width = tensor.element_size()
+    data = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(
+        tensor.untyped_storage(), tensor.storage_offset() * width, ((last + 1) * width,)
+    )
+    for part in data.split(SLICE_BYTES):
+        on_host = part if part.device.type == "cpu" else host[: len(part)].copy_(part)
+        yield from compute_checksums(fastest_checksum_name(), [memoryview(on_host.numpy())])
