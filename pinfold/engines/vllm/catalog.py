@@ -65,6 +65,7 @@ class Options:
     revision: str = ""
     revision_file: str = ""
     handoff_wait: str = "2s"
+    shards: int | None = None
 
     def connect(self, path: str) -> Chunks:
         return Chunks(
@@ -129,7 +130,11 @@ class Prompt:
     root: str = ""
     """The same in all of its keys, so that all workers' chunks go to one cell."""
     fingerprint: Callable[[], str | None] | None = None
-    """Identifies its LoRA adapter. Called for every transfer, because the files can change."""
+    """Identifies its LoRA adapter, or returns None if it bypasses pinfold. Called for every
+    transfer, because the files can change, and a streaming request gets new inputs.
+    """
+    is_stale: bool = False
+    """The weights changed while it ran, so its KV belongs to no identity."""
     handoff: HandoffWait | None = None
     cached: list[Future[list[bool]]] = field(factory=list)
     """For each chain passed to `mark_chain_used`, which of its chunks were readable then."""
@@ -211,7 +216,7 @@ class Catalog:
         """Return None if the request bypasses pinfold."""
         prompt = self._prompts.get(request) or Prompt()
         adapter = "" if prompt.fingerprint is None else prompt.fingerprint()
-        if adapter is None:
+        if adapter is None or prompt.is_stale:
             return None
         blocks = count_chunk_blocks(self._shard_bytes)
         return KeyTemplate(self._tenant, self.identity.name, adapter, prompt.root, blocks)
@@ -225,10 +230,10 @@ class Catalog:
         """Reduce results in the order of `_make_keys` to one per chunk."""
         return [all(found[i : i + self._shards]) for i in range(0, len(found), self._shards)]
 
-    def register_request_lora_adapter(
-        self, request: str, fingerprint: Callable[[], str | None]
-    ) -> None:
-        self.get_request_lookup_record(request).fingerprint = fingerprint
+    def mark_requests_stale(self, is_stale: bool) -> None:
+        """Make all unfinished requests bypass pinfold, or use it again."""
+        for prompt in self._prompts.values():
+            prompt.is_stale = is_stale
 
     def mark_chain_used(self, request: str, keys: Sequence[Any]) -> None:
         """Mark a prompt's whole chain as used, in every shard.

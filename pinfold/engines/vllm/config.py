@@ -9,15 +9,17 @@ from typing import Any, Final
 from attrs import fields_dict
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.platforms import current_platform
-from vllm.v1.kv_cache_interface import MambaSpec
+from vllm.v1.core.single_type_kv_cache_manager import MambaManager
 
 from pinfold.engines.vllm.catalog import Options
 from pinfold.engines.vllm.guards import (
     all_gather_worker_properties,
     can_kv_cache_group_omit_blocks,
     check_workers_share_staging_pool,
+    list_layer_managers,
 )
 from pinfold.engines.vllm.model import log
+from pinfold.engines.vllm.shards import check_engine_can_be_sharded
 
 OPTIONS: Final = tuple(fields_dict(Options))
 """pinfold's entries of `kv_connector_extra_config`. All others are vLLM's."""
@@ -54,13 +56,23 @@ def make_config_with_offloading_spec(vllm_config: Any) -> Any:
             'pinfold: kv_connector_extra_config needs an endpoint, such as {"endpoint": '
             '"tcp://HOST:7400"}'
         )
+    parallel = vllm_config.parallel_config
+    if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
+        raise ValueError(
+            "pinfold: --distributed-executor-backend external_launcher runs a scheduler in each "
+            "worker, and their lookups and identities could disagree; use mp or ray"
+        )
     defaults: dict[str, Any] = {"self_describing_kv_events": True}
     can_copy = current_platform.is_cpu() or current_platform.is_cuda_alike()
-    if can_copy and not any(map(extra.get, POOL_OPTIONS)):
+    uses_pool = not can_copy or any(map(extra.get, POOL_OPTIONS))
+    if options.get("shards") is not None:
+        check_engine_can_be_sharded(vllm_config, options["shards"], uses_pool=uses_pool)
+    if not uses_pool:
         extra |= {"spec_name": "WorkerSpec", "spec_module_path": f"{__package__}.spec"}
         extra["pinfold"] = Options(**options), vllm_config
     else:
         tier = {"type": "PinfoldTier", "module_path": __package__, "vllm_config": vllm_config}
+        options.pop("shards", None)
         tier |= {"enable_kv_events": True} | options
         extra["secondary_tiers"] = [*extra.get("secondary_tiers", []), tier]
         defaults["spec_name"] = "TieringOffloadingSpec"
@@ -133,7 +145,4 @@ def set_chunk_size(
 
 
 def _is_recurrent_kv_cache_group(group: Any) -> bool:
-    if hasattr(group, "kv_cache_specs"):  # vLLM 0.35
-        return bool(group.manager_cls.__name__ == "MambaManager")
-    specs = getattr(group.kv_cache_spec, "kv_cache_specs", {"": group.kv_cache_spec})
-    return any(isinstance(spec, MambaSpec) for spec in specs.values())
+    return any(issubclass(manager, MambaManager) for manager in list_layer_managers(group))

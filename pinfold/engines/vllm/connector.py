@@ -23,8 +23,15 @@ from pinfold.engines.vllm.config import (
     make_config_with_offloading_spec,
 )
 from pinfold.engines.vllm.guards import find_connector_args_on_call_stack
+from pinfold.engines.vllm.hooks import EngineHooks
+from pinfold.engines.vllm.internals import (
+    check_engine_interface,
+    check_methods_are_overrides,
+    check_offloading_scheduler,
+)
 from pinfold.engines.vllm.manager import WorkerManager
 from pinfold.engines.vllm.model import LoraAdapterRegistry, log
+from pinfold.engines.vllm.reuse import check_model_reuses_prefixes, find_unhashed_input
 from pinfold.engines.vllm.worker import TransferWorker
 
 TICKET: Final = "pinfold_handoff"
@@ -35,7 +42,10 @@ class PinfoldConnector(OffloadingConnector):
     """Shares KV through a pinfold cluster. `kv_connector_extra_config` needs only `endpoint`."""
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+        check_methods_are_overrides(PinfoldConnector, OffloadingConnector, "_max_loadable_tokens")
+        check_engine_interface(vllm_config)
         config = make_config_with_offloading_spec(vllm_config)
+        check_model_reuses_prefixes(config, kv_cache_config)
         add_kv_cache_sizes_to_config(
             config, kv_cache_config, is_worker=role == KVConnectorRole.WORKER
         )
@@ -46,6 +56,7 @@ class PinfoldConnector(OffloadingConnector):
         self._manager: WorkerManager | None = None
         if role != KVConnectorRole.SCHEDULER:
             return
+        check_offloading_scheduler(self.scheduler)
         manager = self.scheduler.manager
         if isinstance(manager, WorkerManager):
             self._manager, manager.scheduler = manager, self.scheduler
@@ -55,6 +66,7 @@ class PinfoldConnector(OffloadingConnector):
         else:
             groups = self.scheduler.config.kv_group_configs
             self._admission = Admission(manager.primary_tier._num_chunks, groups)
+        EngineHooks(self, self._catalog)
 
     @classmethod
     def build_prom_metrics(cls, vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
@@ -75,11 +87,13 @@ class PinfoldConnector(OffloadingConnector):
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         """Start the worker, and test its copies on the model's own tensors."""
         super().register_kv_caches(kv_caches)
-        fences.patch_runners_to_wait_for_stores()
         if self._worker is not None:
-            blocks = self._kv_cache_config.num_blocks
-            for index, group in enumerate(self.connector_worker.spec.config.groups):
+            blocks, spec = self._kv_cache_config.num_blocks, self.connector_worker.spec
+            for index, group in enumerate(spec.config.groups):
                 layers = {n: group_kernel_blocks(kv_caches[n], blocks) for n in group.layer_names}
+                if spec.is_portable:
+                    layout = spec.config.kv_cache_layout
+                    self._worker.verify_shards(index, layers, layout, spec.shards)
                 self._worker.verify_store_and_load_round_trip(index, layers)
             log.info("pinfold: the self-test passed")
 
@@ -162,14 +176,10 @@ class PinfoldConnector(OffloadingConnector):
 
     def on_new_request(self, request: Any) -> None:
         super().on_new_request(request)
+        prompt = self._catalog.get_request_lookup_record(request.request_id)
+        prompt.fingerprint = partial(self._fingerprint_request, request)
         if self._manager is not None and request.block_hashes:
-            self._manager.get_request_lookup_record(request.request_id).root = request.block_hashes[
-                0
-            ].hex()
-        if request.lora_request is not None:
-            self._catalog.register_request_lora_adapter(
-                request.request_id, partial(self._adapters.fingerprint, request.lora_request)
-            )
+            prompt.root = request.block_hashes[0].hex()
         chains = self._list_prompt_chains(request)
         for chain in chains:
             self._catalog.mark_chain_used(request.request_id, chain)
@@ -183,6 +193,14 @@ class PinfoldConnector(OffloadingConnector):
                 "pinfold: ignoring a hand-off from an engine with another identity; compare "
                 "their logs"
             )
+
+    def _fingerprint_request(self, request: Any) -> str | None:
+        """Return what a request adds to its cache keys, or None if it bypasses pinfold."""
+        if unhashed := find_unhashed_input(self._vllm_config, request):
+            log.warning_once("pinfold: not caching requests with %s", unhashed)
+            return None
+        lora = request.lora_request
+        return "" if lora is None else self._adapters.fingerprint(lora)
 
     def _list_prompt_chains(self, request: Any) -> list[list[Any]]:
         """Return, for each KV cache group, the chunks that restore the prompt.
@@ -213,7 +231,7 @@ class PinfoldConnector(OffloadingConnector):
         return keep_blocks, params
 
     def reset_cache(self) -> Any:
-        """Switch to a new identity, because the weights may have changed."""
+        """Forget the transfers in flight. `hooks.py` decides about the identity."""
         # vLLM 0.32 asserts that a step has run since the last reset.
         to_flush, self.scheduler._current_batch_jobs_to_flush = (
             self.scheduler._current_batch_jobs_to_flush,
@@ -221,12 +239,5 @@ class PinfoldConnector(OffloadingConnector):
         )
         result = super().reset_cache()
         self.scheduler._current_batch_jobs_to_flush |= to_flush
-        # vLLM kept the old KV of running requests, and will offer it for storing again.
-        if self._kv_cache_manager.usage > 0:
-            self._catalog.identity.switch_to_unshared_identity(
-                "the cache was reset while requests were running; reset it again"
-            )
-        else:
-            self._catalog.identity.reset()
         self._catalog.publish_removal_of_all_chunks()
         return result

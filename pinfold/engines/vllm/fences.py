@@ -13,21 +13,30 @@ from typing import Any, Final
 
 from vllm.distributed import kv_transfer
 from vllm.distributed.kv_transfer.kv_connector.utils import yield_req_data
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
+    OffloadingConnectorMetadata,
+)
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
+
+from pinfold.engines.vllm.model import ENGINE
+from pinfold.engines.vllm.worker import TransferWorker
 
 RUNNERS: Final = {
     "vllm.v1.worker.gpu.model_runner": "GPUModelRunner",
     "vllm.v1.worker.cpu.standalone_model_runner": "StandaloneCPUModelRunner",
 }
 """The model runners that zero or copy into new blocks before they notify the connector."""
+SAFE_RUNNER: Final = "vllm.v1.worker.gpu_model_runner.GPUModelRunner"
+"""The model runner that notifies the connector first."""
 
 
 def patch_runners_to_wait_for_stores() -> None:
     """Make the imported model runners wait for stores before they initialize new blocks."""
     for module, name in RUNNERS.items():
         runner: Any = getattr(sys.modules.get(module), name, None)
-        if runner is not None and not hasattr(runner.update_requests, "waits_for_stores"):
-            runner.update_requests = _wrap_to_wait_for_pending_stores(runner.update_requests)
+        update = getattr(runner, "update_requests", None)
+        if update is not None and not hasattr(update, "waits_for_stores"):
+            runner.update_requests = _wrap_to_wait_for_pending_stores(update)
 
 
 def _wrap_to_wait_for_pending_stores(update_requests: Callable[..., Any]) -> Callable[..., Any]:
@@ -40,6 +49,42 @@ def _wrap_to_wait_for_pending_stores(update_requests: Callable[..., Any]) -> Cal
 
     vars(wait_and_update)["waits_for_stores"] = True
     return wait_and_update
+
+
+def check_runner_waits_for_stores(runner: Any) -> None:
+    """Raise RuntimeError unless a worker's model runner is patched, or needs no patch."""
+    if not any(
+        hasattr(vars(kind).get("update_requests"), "waits_for_stores")
+        or (f"{kind.__module__}.{kind.__name__}" == SAFE_RUNNER and "_update_states" in vars(kind))
+        for kind in type(runner).__mro__
+    ):
+        raise RuntimeError(
+            f"pinfold: {ENGINE} is not supported: its model runner {type(runner).__name__} has no "
+            "known update_requests, so it could overwrite blocks that are being stored"
+        )
+    if not _list_offloading_connectors(kv_transfer.get_kv_transfer_group()):
+        raise RuntimeError(
+            f"pinfold: {ENGINE} is not supported: the worker's connector is not among "
+            "get_kv_transfer_group() and its _connectors"
+        )
+
+
+def _list_offloading_connectors(connector: Any) -> list[Any]:
+    if isinstance(connector, OffloadingConnector):
+        return [connector]
+    children = getattr(connector, "_connectors", ())  # a `MultiConnector`
+    return [found for child in children for found in _list_offloading_connectors(child)]
+
+
+def finish_pending_stores(_worker: Any) -> None:
+    """Run in each worker before its KV cache loses its memory, as in a sleep.
+
+    vLLM defers stores to the next step, which would read the cache after the wake-up.
+    """
+    for connector in _list_offloading_connectors(kv_transfer.get_kv_transfer_group()):
+        if isinstance(worker := connector.connector_worker.worker, TransferWorker):
+            connector.handle_preemptions(OffloadingConnectorMetadata({}, {}))  # submits them
+            worker.wait_for_stores()
 
 
 def _wait_for_stores(connector: Any, metadata: Any) -> None:

@@ -117,12 +117,32 @@ def find_connector_args_on_call_stack(name: str) -> Iterator[Any]:
 
     vLLM gives a tier no configuration, and a child of `MultiConnector` only a copy of it.
     """
+    return find_objects_under_construction(KVConnectorBase_V1, name)
+
+
+def find_objects_under_construction(kind: type, variable: str = "self") -> Iterator[Any]:
+    """Yield a variable of each running constructor of a `kind`, innermost first."""
     frame = inspect.currentframe()
     while frame is not None:
-        if frame.f_code.co_name == "__init__" and name in frame.f_locals:
-            if isinstance(frame.f_locals.get("self"), KVConnectorBase_V1):
-                yield frame.f_locals[name]
+        if frame.f_code.co_name == "__init__" and variable in frame.f_locals:
+            if isinstance(frame.f_locals.get("self"), kind):
+                yield frame.f_locals[variable]
         frame = frame.f_back
+
+
+def list_layer_specs(group: Any) -> list[Any]:
+    """Return the specs of a KV cache group's layers. Equal ones may appear once."""
+    holder = getattr(group, "kv_cache_spec", group)  # vLLM 0.35 has them in the group itself
+    return list(holder.kv_cache_specs.values()) if hasattr(holder, "kv_cache_specs") else [holder]
+
+
+def list_layer_managers(group: Any) -> list[type]:
+    """Return the classes with which vLLM manages the blocks of a KV cache group."""
+    if hasattr(group, "manager_cls"):
+        return [group.manager_cls]
+    from vllm.v1.kv_cache_spec_registry import KVCacheSpecRegistry  # exists only before vLLM 0.35
+
+    return [KVCacheSpecRegistry.get_manager_class(spec) for spec in list_layer_specs(group)]
 
 
 def can_kv_cache_group_omit_blocks(group: Any) -> bool:
@@ -130,12 +150,4 @@ def can_kv_cache_group_omit_blocks(group: Any) -> bool:
 
     Only plain full attention is known to keep all blocks.
     """
-    if hasattr(group, "manager_cls"):
-        return group.manager_cls is not FullAttentionManager
-    from vllm.v1.kv_cache_spec_registry import KVCacheSpecRegistry  # exists only before vLLM 0.35
-
-    spec = group.kv_cache_spec  # a worker's group can have one spec per layer
-    layers = spec.kv_cache_specs.values() if hasattr(spec, "kv_cache_specs") else [spec]
-    return any(
-        KVCacheSpecRegistry.get_manager_class(layer) is not FullAttentionManager for layer in layers
-    )
+    return any(manager is not FullAttentionManager for manager in list_layer_managers(group))

@@ -1,6 +1,6 @@
 """The scheduler's half of `PinfoldConnector`: it looks chunks up and pins them, and moves no bytes.
 
-Each worker stores its own KV as one shard of a chunk. A chunk is a hit only if every shard is.
+Each worker stores its own KV as shards of a chunk. A chunk is a hit only if every shard is.
 """
 
 from __future__ import annotations
@@ -79,8 +79,12 @@ class WorkerManager(Catalog, OffloadingManager):
     """Answers vLLM's lookups, and tells the workers which chunks to transfer."""
 
     def __init__(self, spec: Any, options: Options, vllm_config: Any) -> None:
-        shard_bytes = spec.config.worker_kv_bytes_per_block * spec.blocks_per_chunk
+        worker_bytes = spec.config.worker_kv_bytes_per_block * spec.blocks_per_chunk
+        shard_bytes = worker_bytes // spec.shards_per_worker
         layout = describe_kv_layout_for_identity(spec, shard_bytes) | {"shards": spec.shards}
+        if spec.is_portable:
+            for name in ("tp_size", "parallel_agnostic", "replicated_layout"):
+                layout["layout"].pop(name, None)
         self._open(spec, options, vllm_config, layout, shard_bytes, spec.shards)
         self._blocks_per_chunk = spec.blocks_per_chunk
         self._lookups: dict[str, Lookups] = {}

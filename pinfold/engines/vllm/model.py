@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+from functools import partial
 from typing import Any, Final
 from uuid import uuid4
 
@@ -22,15 +23,17 @@ from pinfold.engines.identity import (
     find_cached_hub_commit,
     hash_json_value,
     identify_model_weights,
-    read_non_none_attributes,
 )
+from pinfold.engines.versions import read_identity_fields
+from pinfold.engines.vllm.tested import TESTED
 
-TESTED: Final = ("0.32.0", "0.35.0")
+ENGINE: Final = f"vLLM {__version__}"
 CHUNK_FORMAT: Final = 2
 """The chunk format version, which is part of every identity. Increment it when chunks that earlier
 releases stored must not be loaded.
 """
 log = init_logger("vllm.pinfold")
+_read_fields = partial(read_identity_fields, ENGINE)
 
 
 def describe_kv_layout_for_identity(spec: Any, chunk_bytes: int) -> dict[str, Any]:
@@ -89,20 +92,18 @@ def build_engine_identity(
     target, load = config.model_config, config.load_config
     parts = layout | {
         "model": _collect_model_identity_fields(target),
-        "load": read_non_none_attributes(
-            load, "load_format", "model_loader_extra_config", "ignore_patterns"
-        ),
-        "cache": read_non_none_attributes(
+        "load": _read_fields(load, "load_format", "model_loader_extra_config", "ignore_patterns"),
+        "cache": _read_fields(
             config.cache_config,
             "cache_dtype",
             "kv_cache_dtype_skip_layers",
             "mamba_cache_dtype",
             "mamba_ssm_cache_dtype",
-            "mamba_cache_mode",
             "use_replayssm",
             "kv_sharing_fast_prefill",
             "swa_bounded_replay",
             "prefix_caching_hash_algo",
+            optional=["mamba_cache_mode"],  # removed after vLLM 0.32
         ),
         "attention": _collect_attention_identity_fields(config),
         "draft": _collect_draft_model_identity_fields(config),
@@ -162,8 +163,8 @@ def _collect_model_identity_fields(model: Any) -> dict[str, Any]:
     )
     return (
         {"config": fields}
-        | read_non_none_attributes(model.multimodal_config, *multimodal)
-        | read_non_none_attributes(
+        | _read_fields(model.multimodal_config, *multimodal)
+        | _read_fields(
             model,
             "dtype",
             "quantization",
@@ -179,7 +180,7 @@ def _collect_model_identity_fields(model: Any) -> dict[str, Any]:
 
 
 def _collect_attention_identity_fields(config: Any) -> dict[str, Any]:
-    parts = read_non_none_attributes(
+    parts = _read_fields(
         config.attention_config, "backend_per_kind", "indexer_kv_dtype", "use_non_causal"
     )
     try:
@@ -189,14 +190,14 @@ def _collect_attention_identity_fields(config: Any) -> dict[str, Any]:
         parts["backend"] = [config.attention_config.backend, current_platform.get_device_name()]
     if current_platform.is_cpu():  # the CPU backend packs KV for the instruction set
         parts["cpu"] = [platform.machine(), current_platform._is_amx_tile_supported()]
-    return parts | read_non_none_attributes(config, "use_v2_model_runner")
+    return parts | _read_fields(config, optional=["use_v2_model_runner"])  # removed after vLLM 0.32
 
 
 def _collect_draft_model_identity_fields(config: Any) -> dict[str, Any] | None:
     speculative = config.speculative_config
     if speculative is None:
         return None
-    parts = read_non_none_attributes(
+    parts = _read_fields(
         speculative, "method", "attention_backend", "kv_cache_dtype", "draft_tensor_parallel_size"
     )
     draft, target = speculative.draft_model_config, config.model_config
@@ -228,7 +229,7 @@ class LoraAdapterRegistry:
 
     def __init__(self, config: Any) -> None:
         self._started_ns = _engine_start_ns(config)
-        self._settings = read_non_none_attributes(
+        self._settings = _read_fields(
             config.lora_config, "lora_dtype", "target_modules", "enable_tower_connector_lora"
         )
         self._paths: dict[int, str] = {}

@@ -9,6 +9,7 @@ from vllm.v1.kv_offload.base import OffloadingSpec
 from pinfold.engines.vllm.catalog import METRICS
 from pinfold.engines.vllm.manager import WorkerManager
 from pinfold.engines.vllm.model import get_model_name
+from pinfold.engines.vllm.shards import count_shards_per_worker
 from pinfold.engines.vllm.worker import TransferWorker
 
 WINDOW_BYTES_MAX: Final = 2**30
@@ -26,6 +27,13 @@ class WorkerSpec(OffloadingSpec):
         self.shards = workers // replicas
         self.shard, replica = divmod(config.parallel.rank % workers, replicas)
         self.is_writer = replica == 0
+        self.is_portable = self._options.shards is not None
+        """Whether engines of other tensor-parallel sizes can share the chunks."""
+        self.shards_per_worker = count_shards_per_worker(
+            self._options.shards or self.shards, self.shards
+        )
+        self.shards *= self.shards_per_worker
+        self.shard *= self.shards_per_worker
 
     @classmethod
     def build_metric_definitions(cls, extra_config: dict[str, Any]) -> dict[str, Any]:
@@ -50,4 +58,4 @@ class WorkerSpec(OffloadingSpec):
 
     def get_worker(self, kv_caches: Any) -> TransferWorker:
         path = get_model_name(self._vllm_config.model_config)
-        return TransferWorker(self, kv_caches, self._options, path)
+        return TransferWorker(self, kv_caches, self._options, path, self.shards_per_worker)

@@ -28,8 +28,11 @@ from pinfold.engines.vllm.catalog import Catalog, KeyTemplate, Options
 from pinfold.engines.vllm.guards import (
     check_staging_pool_exists_and_unlink,
     check_tier_is_safe_without_connector,
+    find_connector_args_on_call_stack,
 )
+from pinfold.engines.vllm.hooks import EngineHooks
 from pinfold.engines.vllm.model import describe_kv_layout_for_identity, log
+from pinfold.engines.vllm.reuse import check_tier_can_share_all_requests
 
 try:
     from vllm.v1.kv_offload.async_lookup import AsyncLookupManager
@@ -93,8 +96,15 @@ class PinfoldTier(Catalog, SecondaryTierManager):
             self, offloading_spec, primary_kv_view, tier_type, backpressure_detector, **newer
         )
         self._standalone = vllm_config is None
+        connector = next(find_connector_args_on_call_stack("self"), None)
+        self._is_watched = connector is not None
         if self._standalone:
             check_tier_is_safe_without_connector(offloading_spec)
+            if connector is not None:
+                check_tier_can_share_all_requests(
+                    next(find_connector_args_on_call_stack("vllm_config")),
+                    next(find_connector_args_on_call_stack("kv_cache_config")),
+                )
         check_staging_pool_exists_and_unlink(offloading_spec)
         options = Options(
             endpoint=endpoint,
@@ -116,6 +126,8 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         self._memory = primary_kv_view.cast("B")
         self._jobs: dict[int, Job] = {}
         self._finder = Finder(self)
+        if self._standalone and connector is not None:
+            EngineHooks(connector, self)
 
     def _view_chunk_in_staging_buffer(self, index: int) -> memoryview:
         size = self.block_size_bytes
@@ -138,6 +150,7 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         The cluster may have lost chunks that the engine still has.
         """
         self._chunks.begin(req_context.req_id)
+        self.get_request_lookup_record(req_context.req_id)
         return TierContext(policy=OffloadPolicy.REQUEST_LEVEL)
 
     def on_schedule_end(self, context: Any) -> None:
@@ -218,16 +231,14 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         return bool(self._jobs)
 
     def drain_jobs(self) -> None:
-        """Wait for all transfers, and make a standalone tier's identity private.
+        """Wait for all transfers. vLLM calls this only during a cache reset.
 
-        vLLM calls this only during a cache reset, and gives a standalone tier no other sign of one.
+        Outside an engine, the weights cannot be compared, so the identity becomes private.
         """
         wait([job.moved for job in self._jobs.values()])
-        if self._standalone:
-            self.identity.switch_to_unshared_identity(
-                "the cache was reset; to share again, use PinfoldConnector with revision_file"
-            )
-            self.publish_removal_of_all_chunks()
+        if not self._is_watched:
+            self.identity.switch_to_unshared_identity("the cache was reset outside an engine")
+        self.publish_removal_of_all_chunks()
 
     def shutdown(self) -> None:
         """Wait for transfers in flight. The engine's memory is not accessed afterwards."""

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from functools import partial
 from threading import Event, Lock
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from pinfold.engines.paged import BlockCopier, Piece, TransferWindow, find_round
 from pinfold.engines.vllm.catalog import Options, take_transfer_stats_as_vllm_metrics
 from pinfold.engines.vllm.manager import IDLE_WAIT_S, Transfer
 from pinfold.engines.vllm.model import log
+from pinfold.engines.vllm.shards import check_layers_can_be_sharded, find_misplaced_heads
 from pinfold.settings.units import parse_duration_ms
 
 FLUSH_WAIT_S: Final = 0.2
@@ -24,6 +26,10 @@ FLUSH_WAIT_S: Final = 0.2
 BATCH_BYTES: Final = 64 * 2**20
 LOAD_TIMEOUT_MS: Final = 2_000
 """The timeout for one batch of a load, unless the option `timeout` is set."""
+UNSUPPORTED: Final = (
+    "so cached prompts would get wrong tokens; this model, attention backend or vLLM version is "
+    "not supported"
+)
 
 
 @define(eq=False)
@@ -45,16 +51,23 @@ class Job:
 
 
 class TransferWorker(OffloadingWorker):
-    """Transfers shard number `shard` of each chunk. No method blocks on the cluster.
+    """Transfers `parts` shards of each chunk, from `spec.shard`. No method blocks on the cluster.
 
-    Ranks with equal KV load the same shard, and only the one with `is_writer` stores it.
+    Ranks with equal KV load the same shards, and only the one with `is_writer` stores them.
     """
 
-    def __init__(self, spec: Any, caches: Any, options: Options, path: str) -> None:
-        groups = [
+    def __init__(self, spec: Any, caches: Any, options: Options, path: str, parts: int = 1) -> None:
+        pages = [
             [caches.tensors[ref.tensor_idx].tensor[:, : ref.page_size_bytes] for ref in refs]
             for refs in caches.group_data_refs
         ]
+        # The copiers treat each part of a KV cache group as a group of its own.
+        groups = [
+            [layer.tensor_split(parts, 1)[part] if parts > 1 else layer for layer in layers]
+            for layers in pages
+            for part in range(parts)
+        ]
+        self._refs, self._parts = caches.group_data_refs, parts
         self._shard, self._is_writer = spec.shard, spec.is_writer
         self._blocks_per_chunk = spec.blocks_per_chunk
         self._downloader = BlockCopier(groups, spec.blocks_per_chunk)
@@ -77,34 +90,59 @@ class TransferWorker(OffloadingWorker):
             "pinfold: shard %d transfers through %d chunks of %d bytes", spec.shard, rows, row_bytes
         )
 
+    def _split_into_shards(self, piece: Piece) -> dict[int, Piece]:
+        """Return this worker's parts of a chunk, by shard."""
+        return {
+            self._shard + part: piece._replace(group=piece.group * self._parts + part)
+            for part in range(self._parts)
+        }
+
     def verify_store_and_load_round_trip(self, group: int, layers: Mapping[str, Any]) -> None:
         """Raise RuntimeError unless a group's blocks survive a store and a load, without a cluster.
 
         `layers` are the model's own KV tensors, by name and indexed by block.
         """
         blocks = min([self._blocks_per_chunk, *(len(layer) - 2 for layer in layers.values())])
-        [stored] = self._store_window.take(1, lambda: False)
-        [loaded] = self._load_window.take(1, lambda: False)
+        stored: dict[int, Any] = {}
 
         def store(block_ids: list[int]) -> None:
-            self._downloader.copy_blocks_to_host(
-                Piece(group, 0, block_ids), stored, self._downloader.record_cuda_event()
-            )
+            stored.update(self._download_for_test(group, block_ids))
 
-        def load(block_ids: list[int]) -> None:
-            self._view_chunk(group, loaded)[0][:] = self._view_chunk(group, stored)[0]
-            self._uploader.copy_blocks_from_host(
-                Piece(group, 0, block_ids), loaded, self._uploader.record_cuda_event()
-            )
-
+        load = partial(self._upload_for_test, group, stored)
         if blocks > 0 and (wrong := find_round_trip_copy_error(layers, blocks, store, load)):
             raise RuntimeError(
                 f"pinfold: the self-test failed: the KV of layer {wrong} changed in a store and a "
-                "load, so cached prompts would get wrong tokens; this model, attention backend or "
-                "vLLM version is not supported"
+                f"load, {UNSUPPORTED}"
             )
-        self._store_window.release([stored])
-        self._load_window.release([loaded])
+
+    def verify_shards(self, group: int, layers: Mapping[str, Any], layout: str, count: int) -> None:
+        """Raise an error unless each of the `count` shards has exactly its own KV heads."""
+        check_layers_can_be_sharded(layout, layers, self._refs[group])
+        store, blocks = partial(self._download_for_test, group), self._blocks_per_chunk
+        if wrong := find_misplaced_heads(layers, self._refs[group], count, blocks, store):
+            raise RuntimeError(f"pinfold: the self-test failed: {wrong}, {UNSUPPORTED}")
+
+    def _download_for_test(self, group: int, block_ids: list[int]) -> dict[int, Any]:
+        """Return the shards of these blocks, as the thread of real stores copies them."""
+        after, shards = self._downloader.record_cuda_event(), {}
+        [row] = self._store_window.take(1, lambda: False)
+        for shard, piece in self._split_into_shards(Piece(group, 0, block_ids)).items():
+            self._store_thread.submit(
+                self._downloader.copy_blocks_to_host, piece, row, after
+            ).result()
+            shards[shard] = row[: self._uploader.chunk_bytes[piece.group]].clone()
+        self._store_window.release([row])
+        return shards
+
+    def _upload_for_test(self, group: int, shards: Mapping[int, Any], block_ids: list[int]) -> None:
+        after = self._uploader.record_cuda_event()
+        [row] = self._load_window.take(1, lambda: False)
+        for shard, piece in self._split_into_shards(Piece(group, 0, block_ids)).items():
+            self._view_chunk(piece.group, row)[0][:] = memoryview(shards[shard].numpy()).cast("B")
+            self._chunks.submit_load(
+                self._uploader.copy_blocks_from_host, piece, row, after
+            ).result()
+        self._load_window.release([row])
 
     def _view_chunk(self, group: int, row: Any) -> list[memoryview]:
         return [memoryview(row[: self._uploader.chunk_bytes[group]].numpy()).cast("B")]
@@ -126,10 +164,14 @@ class TransferWorker(OffloadingWorker):
             template = job.transfer.template
             if template is None:
                 return False
-            keys = [template.make_key(chunk, self._shard) for chunk in job.transfer.chunks]
-            for chunk, parent in job.transfer.parents.items():
-                self._chunks.link([template.make_key(c, self._shard) for c in (parent, chunk)])
-            return transfer(job, list(zip(keys, job.transfer.pieces, strict=True)))
+            shards = []
+            for chunk, piece in zip(job.transfer.chunks, job.transfer.pieces, strict=True):
+                for shard, part in self._split_into_shards(piece).items():
+                    key = template.make_key(chunk, shard)
+                    shards.append((key, part))
+                    if parent := job.transfer.parents.get(chunk):
+                        self._chunks.link([template.make_key(parent, shard), key])
+            return transfer(job, shards)
         finally:
             job.blocks_done.set()
 
@@ -275,6 +317,9 @@ class TransferWorker(OffloadingWorker):
         for job in jobs:
             with job.block_lock:  # waits for one device copy at most
                 pass
+
+    def wait_for_stores(self) -> None:
+        self.wait({job_id for job_id, job in self._jobs.items() if not job.is_load})
 
     def take_stats(self) -> Any:
         return take_transfer_stats_as_vllm_metrics(self._chunks)

@@ -1,0 +1,77 @@
+"""Startup checks of the names inside vLLM that the connector relies on.
+
+A renamed method would no longer be overridden, and a renamed field would fail only under load.
+"""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from importlib import import_module
+from inspect import isfunction
+from types import SimpleNamespace
+from typing import Any, Final
+
+from pinfold.engines.versions import require_attributes
+from pinfold.engines.vllm.model import ENGINE
+
+FIELDS: Final = {
+    "vllm.v1.core.sched.output.SchedulerOutput": (
+        "new_block_ids_to_zero",
+        "kv_cache_block_copies",
+        "kv_connector_metadata",
+        "total_num_scheduled_tokens",
+    ),
+    "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorTransferResults": (
+        "failed_recving",
+    ),
+    "vllm.multimodal.inputs.MultiModalFeatureSpec": ("mm_hash",),
+}
+"""The fields of vLLM's data classes that exist only once requests run."""
+CONFIG: Final = (
+    "instance_id",
+    "cache_config.enable_prefix_caching",
+    "kv_transfer_config.kv_load_failure_policy",
+    "model_config.attn_type",
+    "model_config.is_diffusion",
+    "model_config.is_prefix_caching_supported",
+    "model_config.multimodal_config",
+    "model_config.pooler_config",
+)
+SCHEDULER: Final = (
+    "_current_batch_allocated_block_ids",
+    "_current_batch_jobs_to_flush",
+    "_events_tracker._pending_event_metadata",
+    "_req_status",
+)
+GROUP: Final = (
+    "group_idx",
+    "hashes_per_chunk",
+    "requires_cow_source",
+    "sliding_window_size_in_chunks",
+    "tokens_per_chunk",
+)
+
+
+def check_engine_interface(config: Any) -> None:
+    """Raise RuntimeError if vLLM's configuration or messages lack a field."""
+    require_attributes(ENGINE, config, *CONFIG)
+    if config.model_config.multimodal_config is not None:
+        require_attributes(ENGINE, config.model_config.multimodal_config, "mm_processor_cache_gb")
+    for path, names in FIELDS.items():
+        module, _, name = path.rpartition(".")
+        require_attributes(ENGINE, import_module(module), name)
+        declared = {each.name: None for each in fields(getattr(import_module(module), name))}
+        require_attributes(ENGINE, SimpleNamespace(__name__=name, **declared), *names)
+
+
+def check_methods_are_overrides(subclass: type, base: type, *private: str) -> None:
+    """Raise RuntimeError unless `base` has each public method of `subclass`, and `private`."""
+    methods = [name for name in vars(subclass) if isfunction(getattr(subclass, name))]
+    require_attributes(ENGINE, base, *[name for name in methods if name[0] != "_"], *private)
+
+
+def check_offloading_scheduler(scheduler: Any) -> None:
+    """Raise RuntimeError if vLLM's `OffloadingConnectorScheduler` lacks a field."""
+    require_attributes(ENGINE, scheduler, *SCHEDULER)
+    for group in scheduler.config.kv_group_configs:
+        require_attributes(ENGINE, group, *GROUP)

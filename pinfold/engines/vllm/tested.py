@@ -1,0 +1,5 @@
+"""The vLLM versions that the adapter is tested with. This module does not import vLLM."""
+
+from typing import Final
+
+TESTED: Final = ("0.32.0", "0.35.0")
