@@ -9,10 +9,16 @@ import os
 import socket
 import time
 import traceback
+from functools import partial
 from itertools import count
 
+import tests.engines.newest_on_cpu  # noqa: F401
+
+# isort: split
+import pytest
 import vllm.v1.worker.cpu_worker  # noqa: F401  imported before the fork, to save time
-from vllm import LLM, EngineArgs, SamplingParams
+from PIL import Image
+from vllm import LLM, EngineArgs, PoolingParams, SamplingParams
 from vllm.lora.request import LoRARequest
 from vllm.sampling_params import RequestOutputKind
 from vllm.v1.executor import multiproc_executor
@@ -56,7 +62,30 @@ def make_sampling_params(tokens, params=None, top=0):
     )
 
 
+def make_request(prompt, salt=None):
+    """A prompt is a list of tokens, or a dict with `tokens`, and perhaps `image` and `uuid`."""
+    prompt = prompt if isinstance(prompt, dict) else {"tokens": prompt}
+    request = {"prompt_token_ids": list(prompt["tokens"])} | ({"cache_salt": salt} if salt else {})
+    if prompt.get("image"):
+        request["multi_modal_data"] = {"image": Image.new("RGB", (32, 32), prompt["image"])}
+    if prompt.get("uuid"):
+        request["multi_modal_uuids"] = {"image": [prompt["uuid"]]}
+    return request
+
+
+def make_lora_request(prompt, folder=None):
+    """A dict prompt names its adapter with `lora`: an ID and a folder."""
+    number, folder = (isinstance(prompt, dict) and prompt.get("lora")) or (1, folder)
+    return folder and LoRARequest("adapter", number, str(folder))
+
+
 def describe_output(output):
+    if hasattr(output.outputs, "data"):
+        return {
+            "cached": output.num_cached_tokens,
+            "tokens": [],
+            "vector": output.outputs.data.tolist(),
+        }
     [answer] = output.outputs
     top = [{token: each.logprob for token, each in place.items()} for place in answer.logprobs]
     return {
@@ -83,15 +112,23 @@ class Engine:
             # In eager mode on a CPU, nothing else allocates the buffers between the stages.
             self.llm.collective_rpc("execute_dummy_batch")
         self._request_ids, self._requests = count(), []
+        self._pools = options.get("runner") == "pooling"
+
+    def _make_params(self, tokens, params=None, top=0):
+        return (
+            PoolingParams(task="embed")
+            if self._pools
+            else make_sampling_params(tokens, params, top)
+        )
 
     def ask(self, prompt, lora=None, salt=None, params=None, tokens=8, settle=True, top=0):
         """Generate greedily from `prompt`. Return the cached token count and the output."""
-        request = {"prompt_token_ids": prompt} | ({"cache_salt": salt} if salt else {})
-        [output] = self.llm.generate(
-            [request],
-            make_sampling_params(tokens, params, top),
+        run = partial(self.llm.encode, pooling_task="embed") if self._pools else self.llm.generate
+        [output] = run(
+            [make_request(prompt, salt)],
+            self._make_params(tokens, params, top),
             use_tqdm=False,
-            lora_request=lora and LoRARequest("adapter", 1, str(lora)),
+            lora_request=make_lora_request(prompt, lora),
         )
         if settle:
             self.settle()
@@ -101,8 +138,10 @@ class Engine:
         """Add requests without running them, and return their IDs."""
         names = [f"submitted-{next(self._request_ids)}" for _ in prompts]
         for name, prompt in zip(names, prompts, strict=True):
-            request = {"prompt_token_ids": prompt}
-            self.llm.llm_engine.add_request(name, request, make_sampling_params(tokens))
+            [request] = self.llm.renderer.render_cmpl([make_request(prompt)])
+            self.llm.llm_engine.add_request(
+                name, request, self._make_params(tokens), lora_request=make_lora_request(prompt)
+            )
         self._requests += self.core.scheduler.requests.values()
         return names
 
@@ -152,6 +191,7 @@ class Engine:
             prompt, options.get("lora"), os.urandom(8).hex(), {"max_offload_tokens": 0}
         )
         assert (computed["cached"], computed["tokens"]) == (0, result["tokens"]), (computed, result)
+        assert result.get("vector") == pytest.approx(computed.get("vector"), abs=0.002)
         return result["cached"]
 
     def settle(self):
@@ -160,10 +200,36 @@ class Engine:
             self.llm.llm_engine.step()
             time.sleep(0.002)
 
-    def reload_weights(self, weights):
-        """Reload the weights and reset the caches. Return whether the reset succeeded."""
-        self.llm.collective_rpc("reload_weights", kwargs={"weights_path": str(weights)})
-        return self.llm.reset_prefix_cache(reset_connector=True)
+    def reload_weights(self, weights, reset="connector"):
+        """Reload the weights, within or before a reset. Return whether the reset succeeded."""
+        call = partial(
+            self.llm.collective_rpc, "reload_weights", None, (), {"weights_path": str(weights)}
+        )
+        return self.reset(reset, call)
+
+    def reset(self, kind, update=lambda: None):
+        """Reset in a way of `forked.RESETS`, and run `update` where a trainer would."""
+        if kind == "pause":
+            self.core.pause_scheduler()
+        elif kind == "sleep":
+            self.llm.sleep(1)
+            self.llm.wake_up(["weights"])
+        update()
+        if kind == "pause":
+            self.core.resume_scheduler()
+        elif kind == "sleep":
+            self.llm.wake_up(["kv_cache"])
+        elif kind is not None:
+            return self.llm.reset_prefix_cache(reset_connector=kind == "connector")
+        return True
+
+    def resume(self):
+        """Pause and resume, without a reset."""
+        self.core.pause_scheduler(clear_cache=False)
+        self.core.resume_scheduler()
+
+    def count_running_requests(self):
+        return len(self.core.scheduler.running)
 
     def start_request(self, prompt):
         """Start a request and leave it running."""

@@ -10,6 +10,9 @@ from unittest.mock import patch
 
 from tests.engines.helpers import make_kv_transfer_config
 
+RESETS = ("plain", "connector", "pause", "sleep")
+"""The ways in which `Engine.reset` empties vLLM's cache."""
+
 
 def make_prompt(seed, tokens=600):
     """Return a random prompt, by default of two whole chunks and a remainder."""
@@ -52,10 +55,11 @@ def _run_engine_process(pipe, log, environment):
 
 
 @contextmanager
-def start_engine(model, endpoint, extra=None, environment=None, **options):
+def start_engine(model, endpoint, extra=None, environment=None, patches=(), **options):
     """Run an engine with the documented configuration.
 
-    `extra` holds the connector's options, and `options` holds vLLM's.
+    `extra` holds the connector's options, and `options` holds vLLM's. `patches` are functions
+    that first run in the engine's process.
     """
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tests.engines.engine_process"])
@@ -72,6 +76,8 @@ def start_engine(model, endpoint, extra=None, environment=None, **options):
             process.start()
         remote = EngineProxy(process, parent_end, output)
         try:
+            for function in patches:
+                remote.run(function)
             remote.start(
                 model,
                 **{"kv_transfer_config": make_kv_transfer_config(endpoint, **extra or {})}

@@ -41,6 +41,9 @@ ON_CPU = {
 """Environment for a small model on the CPU, on loopback, without telemetry."""
 SLOW = pytest.mark.nightly
 """Marks tests that `make engines` runs but CI skips."""
+IMAGES = {"skip_tokenizer_init": False, "skip_mm_profiling": True}
+"""vLLM's options for the model of `make_image_model`."""
+EMBEDDINGS = {"runner": "pooling", "convert": "embed"}
 FAMILIES = {
     "Llama": {},
     "Gemma2": {"head_dim": 64, "sliding_window": 128, "tie_word_embeddings": True},
@@ -116,6 +119,43 @@ def make_model(folder, seed=7, family="Llama", **overrides):
     return folder
 
 
+def make_image_model(folder, seed=7):
+    """Save a random BLIP-2, which needs no torchvision. An image becomes 256 tokens: one chunk."""
+    import tokenizers
+    import torch
+    import transformers
+
+    torch.manual_seed(seed)
+    vocabulary = {f"w{number}": number for number in range(1_000)} | {"<image>": 1_000}
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, unk_token="w0"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    shape = {
+        "hidden_size": 256,
+        "intermediate_size": 256,
+        "num_hidden_layers": 2,
+        "num_attention_heads": 4,
+        "initializer_range": 0.2,
+    }
+    llama = {"model_type": "llama", "architectures": ["LlamaForCausalLM"], "vocab_size": 1_001}
+    config = transformers.Blip2Config(
+        vision_config=shape | {"image_size": 32, "patch_size": 8},
+        qformer_config=shape,
+        text_config=shape | llama,
+        num_query_tokens=256,
+        image_token_index=1_000,
+        initializer_range=0.2,
+    )
+    transformers.Blip2ForConditionalGeneration(config).save_pretrained(folder)
+    transformers.Blip2Processor(
+        transformers.BlipImageProcessor(size={"height": 32, "width": 32}),
+        transformers.PreTrainedTokenizerFast(
+            tokenizer_object=words, bos_token="w1", eos_token="w2"
+        ),
+        num_query_tokens=256,
+    ).save_pretrained(folder)
+    return folder
+
+
 def make_lora(folder, seed):
     """Save a random LoRA adapter for the value projection of `make_model`'s Llama."""
     import torch
@@ -139,6 +179,21 @@ def make_kv_transfer_config(endpoint: str, **extra: Any) -> dict[str, Any]:
     transfer: dict[str, Any] = json.loads(config)
     transfer["kv_connector_extra_config"] |= extra
     return transfer
+
+
+def make_engine_config(model, extra=None, endpoint="tcp://127.0.0.1:1", **options):
+    """Return vLLM's configuration with the documented connector, without starting an engine."""
+    import tests.engines.newest_on_cpu  # noqa: F401
+
+    # isort: split
+    from vllm.config import KVTransferConfig
+    from vllm.engine.arg_utils import EngineArgs
+
+    transfer = KVTransferConfig(**make_kv_transfer_config(endpoint, **extra or {}))
+    arguments = EngineArgs(
+        str(model), skip_tokenizer_init=True, kv_transfer_config=transfer, **options
+    )
+    return arguments.create_engine_config()
 
 
 def make_tier_config(**tier):

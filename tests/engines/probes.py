@@ -23,3 +23,13 @@ def allocate_block_and_list_reallocated(engine):
     )
     reported = connector.scheduler._current_batch_allocated_block_ids
     return [reported.pop() for _ in range(len(reported))]
+
+
+def change_one_weight(engine, reset):
+    """Write to one value of the last worker's weights, as a trainer in the same process can."""
+
+    def write(worker):
+        if worker.rank == worker.parallel_config.world_size - 1:
+            worker.get_model().model.layers[0].input_layernorm.weight.data[-1] += 1
+
+    return engine.reset(reset, lambda: engine.llm.collective_rpc(write))

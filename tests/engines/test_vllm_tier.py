@@ -7,11 +7,12 @@ import os
 import time
 from contextlib import ExitStack
 from dataclasses import fields
+from functools import partial
 
 import pytest
 
 from pinfold import connect
-from tests.engines.helpers import require_engine
+from tests.engines.helpers import make_engine_config, make_model, require_engine
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("vllm")
@@ -271,25 +272,11 @@ def test_scheduler_does_not_block_on_unreachable_cluster(
     assert isolated.load() == content
 
 
-def test_connector_builds_identity_from_real_vllm_config(
-    model, empty_tenant_options, tmp_path, monkeypatch
-):
-    import vllm.model_executor.model_loader  # noqa: F401  must see the true value of HAS_TRITON
-    from vllm.config import KVTransferConfig
-    from vllm.engine.arg_utils import EngineArgs
-
+def test_connector_builds_identity_from_real_vllm_config(model, tmp_path, monkeypatch):
     from pinfold.engines.vllm import PinfoldConnector
     from pinfold.engines.vllm.model import build_engine_identity
-    from tests.engines.helpers import make_kv_transfer_config, make_model
 
-    # vLLM 0.35 requires Triton, although no kernel runs here.
-    monkeypatch.setattr("vllm.triton_utils.HAS_TRITON", True)
-
-    def make_config(endpoint=empty_tenant_options["endpoint"], extra=None, **options):
-        transfer = KVTransferConfig(**make_kv_transfer_config(endpoint, **extra or {}))
-        return EngineArgs(
-            str(model), skip_tokenizer_init=True, kv_transfer_config=transfer, **options
-        ).create_engine_config()
+    make_config = partial(make_engine_config, model)
 
     def compute_model_identity_string(**options):
         return build_engine_identity(
@@ -325,7 +312,7 @@ def test_connector_builds_identity_from_real_vllm_config(
         compute_identity_with_draft_model(1),
     ] == names[:2]
     for bad, message in (
-        (make_config(""), "needs an endpoint"),
+        (make_config(endpoint=""), "needs an endpoint"),
         (make_config(extra={"revison": "1"}), "did you mean 'revision'"),
     ):
         with pytest.raises(ValueError, match=message):

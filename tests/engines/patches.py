@@ -1,0 +1,92 @@
+"""Changes to an engine's process before the engine starts, for `start_engine(patches=...)`.
+
+The workers are forked from that process, so they inherit them.
+"""
+
+from importlib import import_module
+
+
+def use_tcp(_):
+    """Reach the nodes as from another host: without their sockets and shared memory."""
+    from pinfold.transport.zmq import ClientWire
+
+    ClientWire._switch_to_unix_or_tcp_socket = lambda *_: None
+
+
+def use_adapters_of(tree, _):
+    """Import `pinfold.engines` from another checkout."""
+    import_module("pinfold.engines").__path__[:] = [f"{tree}/pinfold/engines"]
+
+
+def swap_two_shards(_):
+    """A mutant: a worker with several shards confuses the first two, in stores and loads alike."""
+    from pinfold.engines.vllm.worker import TransferWorker
+
+    split = TransferWorker._split_into_shards
+
+    def split_and_swap(worker, piece):
+        shards = split(worker, piece)
+        if len(shards) > 1:
+            one, other, *_ = shards
+            shards[one], shards[other] = shards[other], shards[one]
+        return shards
+
+    TransferWorker._split_into_shards = split_and_swap
+
+
+def skip_self_test_of_shards(_):
+    from pinfold.engines.vllm.worker import TransferWorker
+
+    TransferWorker.verify_shards = lambda *_: None
+
+
+def discard_kv_cache_in_sleep(_):
+    """As a GPU does. vLLM's CPU worker ignores a sleep."""
+    from vllm.v1.worker.cpu_worker import CPUWorker
+
+    def sleep(worker, level=1):
+        for layer in worker.model_runner.kv_caches:
+            layer.data.fill_(1)
+
+    CPUWorker.sleep = sleep
+
+
+def rename(path, _):
+    """Rename an attribute of a class in vLLM's sources, as a new release might.
+
+    `path` is `module:Class.attribute`, or `module:Class().attribute` for one of each instance.
+    """
+    module, _, name = path.partition(":")
+    owner, attribute = name.split(".")
+    kind = getattr(import_module(module), owner.removesuffix("()"))
+    if not owner.endswith("()"):
+        setattr(kind, f"{attribute}_v2", getattr(kind, attribute))
+        delattr(kind, attribute)
+        return
+    construct = kind.__init__
+
+    def construct_and_rename(instance, *args, **kwargs):
+        construct(instance, *args, **kwargs)
+        vars(instance)[f"{attribute}_v2"] = vars(instance).pop(attribute)
+
+    kind.__init__ = construct_and_rename
+
+
+def replace_model_runner(_):
+    """Hide the model runner behind a class that pinfold does not know."""
+    from vllm.v1.worker.cpu_worker import CPUWorker
+
+    class NewRunner:
+        def __init__(self, runner):
+            self.runner = runner
+
+        def __getattr__(self, name):
+            return getattr(self.runner, name)
+
+    warm_up = CPUWorker.compile_or_warm_up_model
+
+    def warm_up_and_replace(worker):
+        times, worker.model_runner = warm_up(worker), NewRunner(worker.model_runner)
+        return times
+
+    CPUWorker.compile_or_warm_up_model = warm_up_and_replace
