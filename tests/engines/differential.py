@@ -2,34 +2,30 @@
 
 import random
 from contextlib import contextmanager, suppress
+from uuid import uuid4
 
+import pytest
 from attrs import define, field
 
 from pinfold import CallFailed, connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import make_prompt, start_engine
-from tests.engines.helpers import make_kv_transfer_config
+from tests.engines.helpers import (
+    EMBEDDINGS,
+    IMAGES,
+    make_image_model,
+    make_kv_transfer_config,
+    make_lora,
+    make_model,
+)
+from tests.engines.patches import use_tcp
+from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS, MODELS, NGRAM, Variation
 from tests.support.processes import wait_until
 
-MODELS = {
-    "full": {"family": "Llama", "num_hidden_layers": 3},
-    "window": {"family": "Gemma2", "num_hidden_layers": 4},
-    "mla": {"family": "DeepseekV2"},
-    "recurrent": {"family": "Qwen3Next"},
-}
-ENGINE_OPTIONS = {
-    "mla": {"compilation_config": {"custom_ops": ["none"]}},
-    "recurrent": {"dtype": "bfloat16"},
-}
 BLOCK_FACTOR = {"window": 2, "mla": 2, "recurrent": 2}
 """These need twice the device blocks: they have two KV cache groups, or blocks of half the size."""
-MULTIPROCESS = {"distributed_executor_backend": "mp"}
-LAYOUTS = {
-    "one worker": {},
-    "tensor parallel": {"tensor_parallel_size": 2} | MULTIPROCESS,
-    "two hosts": {"tensor_parallel_size": 2, "nnodes": 2} | MULTIPROCESS,
-    "pipeline": {"pipeline_parallel_size": 2} | MULTIPROCESS,  # unequal stages for "full"
-}
+TASK_OPTIONS = {"image": IMAGES, "pooling": EMBEDDINGS, "lora": {"enable_lora": True}}
+COLORS = ("red", "green", "blue")
 TOLERANCE = {"recurrent": 0.25}
 """How far log probabilities may differ, if not 0.002. vLLM's last bits depend on the batch, and
 the recurrent model runs only in bfloat16.
@@ -42,75 +38,139 @@ class WrongAnswer(AssertionError):
     """The engine's answer differs from that of an engine without a cache."""
 
 
-def pick_model_family_and_layout(seed):
-    """Sixteen consecutive seeds cover every pair."""
-    return list(MODELS)[seed % 4], list(LAYOUTS)[(seed + seed // 4) % 4]
+class References:
+    """Random models, and for each a running engine without a connector."""
+
+    def __init__(self, folder, stack):
+        self._folder, self._stack, self._engines = folder, stack, {}
+        self.adapters = [None, *[(n, make_lora(folder / f"lora-{n}", n)) for n in (1, 2)]]
+
+    def get_model(self, variation, weights):
+        name = "image" if variation.task == "image" else variation.family
+        folder, seed = self._folder / f"{name}-{weights}", 7 if weights == "original" else 8
+        if folder.exists():
+            return folder
+        if name == "image":
+            return make_image_model(folder, seed)
+        return make_model(folder, seed, **MODELS[name])
+
+    def get_engine(self, variation, weights):
+        options = TASK_OPTIONS.get(variation.task, {}) | ENGINE_OPTIONS.get(variation.family, {})
+        key = self.get_model(variation, weights), str(options)
+        if key not in self._engines:
+            started = start_engine(key[0], "", kv_transfer_config=None, **options)
+            self._engines[key] = self._stack.enter_context(started)
+        return self._engines[key]
 
 
 @define
 class Scenario:
     seed: int
-    model: object
-    reference: object
-    """A running engine with the same model, and without a connector."""
+    variation: Variation
+    references: References
     connector_module: str = "pinfold.engines.vllm"
+    patches: tuple = ()
     counts: dict = field(factory=lambda: {"answers": 0, "cached": 0, "ties": 0, "preemptions": 0})
     _rng: random.Random = field(init=False)
-    _family: str = field(init=False)
+    _weights: str = "original"
+    """Those of the running engine."""
+    _uuids: dict = field(factory=dict)
     _expected: dict = field(factory=dict)
 
     def run(self, folder):
         """Run two engines, one after the other, on a cluster that loses chunks."""
         rng = self._rng = random.Random(self.seed)
-        self._family, layout = pick_model_family_and_layout(self.seed)
+        variation, (first, second) = self.variation, self.variation.engines
         extra = rng.choice([{}, {}, {"blocks_per_chunk": 2}]) | rng.choice(
             [{}, {"cpu_bytes_to_use": 8 << 20}]
         )
-        options = LAYOUTS[layout] | ENGINE_OPTIONS.get(self._family, {})
-        options["max_num_batched_tokens"] = rng.choice([160, 1_024])
-        options["num_gpu_blocks_override"] = rng.choice([40, 400]) * BLOCK_FACTOR.get(
-            self._family, 1
-        )
+        options = {
+            "max_num_batched_tokens": rng.choice([160, 1_024]),
+            "num_gpu_blocks_override": rng.choice([40, 400])
+            * BLOCK_FACTOR.get(variation.family, 1),
+        }
         head = make_prompt(self.seed, 1_024)
         prompts = [
-            (head[: rng.choice([0, 0, 256, 300])] + make_prompt(rng.random()))[
-                : self._draw_prompt_length()
-            ]
+            self._add_inputs(
+                (head[: rng.choice([0, 0, 256, 300])] + make_prompt(rng.random()))[
+                    : self._draw_prompt_length()
+                ]
+            )
             for _ in range(6)
         ]
-        undisturbed = make_prompt(rng.random(), rng.choice([513, 600, 768]))
-        print(f"seed {self.seed}: {self._family}, {layout}, {extra}, {options}")
-        nodes = ClusterOptions(("n1", "n2"), folder, {"node.ssd": "0B"}, stores=())
+        undisturbed = {"tokens": make_prompt(rng.random(), rng.choice([513, 600, 768]))}
+        print(f"seed {self.seed}: {variation}, {extra}, {options}")
+        ssd = "256MiB" if "ssd" in (first.tier, second.tier) else "0B"
+        nodes = ClusterOptions(("n1", "n2"), folder, {"node.ssd": ssd}, stores=())
         with LocalCluster(nodes) as cluster, connect(cluster.endpoint) as cache:
-            with self._start_engine(cluster, extra, options) as llm:
-                for _ in range(4):
+            with self._start_engine(cluster, first, extra, options) as llm:
+                for number in range(4):
                     self._run_batch(llm, cluster, cache, prompts)
                     prompts = rng.sample(prompts, len(prompts))
+                    if number < len(variation.resets):
+                        self._reset(llm, prompts, *variation.resets[number])
+                if self._weights != "original":
+                    self._reset(llm, prompts, variation.resets[0][0], "original")
                 wait_until(
                     lambda: self._can_store_new_prompt(llm, cache),
                     "the engine stores again",
                     wait_s=60,
                 )
-                self._check_answer(undisturbed, llm.ask(undisturbed, tokens=NEW_TOKENS))
-            with self._start_engine(cluster, extra, options) as llm:
-                answer, chunk_tokens = llm.ask(undisturbed, tokens=NEW_TOKENS), llm.chunk_tokens()
-                self._check_answer(undisturbed, answer)
+                self._ask(llm, undisturbed)
+            with self._start_engine(cluster, second, extra, options) as llm:
+                answer, chunk_tokens = self._ask(llm, undisturbed), llm.chunk_tokens()
                 for prompt in prompts:
-                    self._check_answer(prompt, llm.ask(prompt, tokens=NEW_TOKENS))
+                    self._ask(llm, prompt)
                 self._run_batch(llm, cluster, cache, prompts)
-        reusable = (len(undisturbed) - 1) // chunk_tokens * chunk_tokens
-        assert answer["cached"] >= reusable > 0, f"{answer['cached']} of {reusable} tokens hit"
+        reusable = (len(undisturbed["tokens"]) - 1) // chunk_tokens * chunk_tokens
+        if variation.is_shared:
+            assert answer["cached"] >= reusable > 0, f"{answer['cached']} of {reusable} tokens hit"
 
     def _draw_prompt_length(self):
         return self._rng.choice([256, 512]) + self._rng.choice([-1, 0, 1, 31, 44, 88])
 
+    def _add_inputs(self, tokens):
+        if self.variation.task == "image":
+            return {"tokens": tokens, "image": self._rng.choice(COLORS)}
+        if self.variation.task == "lora":
+            return {"tokens": tokens, "lora": self._rng.choice(self.references.adapters)}
+        return {"tokens": tokens}
+
+    def _name_image(self, prompt):
+        """Number the images in the order in which this engine's clients first send them."""
+        if not (self.variation.names_images and "image" in prompt):
+            return prompt
+        return prompt | {"uuid": self._uuids.setdefault(prompt["image"], f"id-{len(self._uuids)}")}
+
     @contextmanager
-    def _start_engine(self, cluster, extra, options):
+    def _start_engine(self, cluster, engine, extra, options):
+        variation, self._uuids = self.variation, {}
+        extra = extra | variation.extra | {"tier": engine.tier}
         transfer = make_kv_transfer_config(cluster.endpoint, **extra)
         transfer["kv_connector_module_path"] = self.connector_module
-        with start_engine(self.model, "", kv_transfer_config=transfer, **options) as llm:
+        options = options | LAYOUTS[engine.layout] | engine.flags | {"kv_transfer_config": transfer}
+        options |= TASK_OPTIONS.get(variation.task, {}) | ENGINE_OPTIONS.get(variation.family, {})
+        if variation.task == "speculation":
+            options["speculative_config"] = NGRAM
+        patches = (*self.patches, use_tcp) if engine.uses_tcp else self.patches
+        model = self.references.get_model(variation, "original")
+        with start_engine(model, "", patches=patches, **options) as llm:
             yield llm
             self.counts["preemptions"] += llm.count_preemptions()
+
+    def _ask(self, llm, prompt):
+        answer = llm.ask(self._name_image(prompt), tokens=NEW_TOKENS)
+        self._check_answer(prompt, answer)
+        return answer
+
+    def _reset(self, llm, prompts, kind, weights):
+        """Reset the engine, perhaps with other weights, and ask for a prompt that may be cached."""
+        if weights is None:
+            assert llm.reset(kind)
+        else:
+            assert llm.reload_weights(self.references.get_model(self.variation, weights), kind)
+            self._weights = weights
+        self._ask(llm, prompts[-1])
 
     def _can_store_new_prompt(self, llm, cache):
         before = {line.group for line in cache.list_groups(limit=1_000).groups}
@@ -126,8 +186,8 @@ class Scenario:
         batch = prompts[: rng.choice([1, 3, 6])]
         if rng.random() < 0.3:  # only the device has these, as after the loss of a node
             for prompt in batch:
-                llm.ask(prompt, tokens=1, params={"max_offload_tokens": 0})
-        requests = llm.add_requests(batch, NEW_TOKENS)
+                llm.ask(self._name_image(prompt), tokens=1, params={"max_offload_tokens": 0})
+        requests = llm.add_requests(list(map(self._name_image, batch)), NEW_TOKENS)
         answers = llm.run_steps(rng.choice([0, 1, 2, 3, 8]))
         fault = rng.choice(["none", "abort", "evict", "restart"])
         if fault == "abort":
@@ -150,15 +210,18 @@ class Scenario:
 
     def _check_answer(self, prompt, answer):
         """Require equal tokens, up to a position where the reference has a numerical tie."""
-        if tuple(prompt) not in self._expected:
-            expected = self.reference.ask(
-                prompt, salt=f"{self.seed}/{len(self._expected)}", tokens=NEW_TOKENS, top=5
-            )
-            self._expected[tuple(prompt)] = expected
-        expected, tolerance = self._expected[tuple(prompt)], TOLERANCE.get(self._family, 0.002)
-        assert (expected["cached"], len(answer["tokens"])) == (0, NEW_TOKENS)
+        if (key := (self._weights, str(prompt))) not in self._expected:
+            reference = self.references.get_engine(self.variation, self._weights)
+            self._expected[key] = reference.ask(prompt, salt=uuid4().hex, tokens=NEW_TOKENS, top=5)
+        expected, tolerance = self._expected[key], TOLERANCE.get(self.variation.family, 0.002)
+        assert expected["cached"] == 0
         self.counts["answers"] += 1
         self.counts["cached"] += answer["cached"]
+        if self.variation.task == "pooling":
+            if answer["vector"] != pytest.approx(expected["vector"], abs=tolerance):
+                raise WrongAnswer(f"the embedding differs after {answer['cached']} cached tokens")
+            return
+        assert len(answer["tokens"]) == NEW_TOKENS
         steps = zip(
             answer["tokens"], answer["logprobs"], expected["tokens"], expected["top"], strict=True
         )

@@ -1,44 +1,48 @@
-"""vLLM with pinfold against vLLM without a cache, on random models, layouts and faults."""
+"""vLLM with pinfold against vLLM without a cache, on random models, engines, inputs and faults.
+
+`test_newest.py` repeats the fast tests on the newest vLLM.
+"""
 
 import subprocess
 from contextlib import ExitStack
-from functools import cache
 
 import pytest
 
-from tests.engines.differential import (
-    ENGINE_OPTIONS,
-    MODELS,
-    Scenario,
-    WrongAnswer,
-    pick_model_family_and_layout,
-)
-from tests.engines.forked import start_engine
-from tests.engines.helpers import ROOT, SLOW, make_model, require_engine
+from tests.engines.differential import References, Scenario, WrongAnswer
+from tests.engines.helpers import ROOT, SLOW, require_engine
+from tests.engines.variations import draw_equal_engines, draw_variation
 
 pytestmark = require_engine("vllm")
 CI_SEEDS = (1, 8, 12)
+FIRST_VARIED_SEED = 50
 
 
 @pytest.fixture(scope="module")
-def make_scenario(tmp_path_factory):
-    @cache
-    def start_reference_engine(family):
-        model = make_model(tmp_path_factory.mktemp(family) / "model", **MODELS[family])
-        options = ENGINE_OPTIONS.get(family, {}) | {"kv_transfer_config": None}
-        return model, engines.enter_context(start_engine(model, "", **options))
-
+def references(tmp_path_factory):
     with ExitStack() as engines:
-        yield lambda seed, *rest: Scenario(
-            seed, *start_reference_engine(pick_model_family_and_layout(seed)[0]), *rest
-        )
+        yield References(tmp_path_factory.mktemp("models"), engines)
+
+
+def draw(seed):
+    from tests.engines.newest_on_cpu import IS_NEWEST
+
+    if seed < FIRST_VARIED_SEED:
+        return draw_equal_engines(seed)
+    return draw_variation(seed, can_speculate=not IS_NEWEST)
+
+
+def extract_release(commit, folder):
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"the release {commit} is not in this checkout's git history")
+    subprocess.run(["tar", "-xC", folder], input=archive.stdout, check=True)
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=() if seed in CI_SEEDS else SLOW) for seed in range(50)]
+    "seed", [pytest.param(seed, marks=() if seed in CI_SEEDS else SLOW) for seed in range(80)]
 )
-def test_tokens_equal_those_without_a_cache(make_scenario, seed, tmp_path):
-    scenario = make_scenario(seed)
+def test_tokens_equal_those_without_a_cache(references, seed, tmp_path):
+    scenario = Scenario(seed, draw(seed), references)
     scenario.run(tmp_path / "cluster")
     print(f"seed {seed}: {scenario.counts}")
 
@@ -47,17 +51,10 @@ def test_tokens_equal_those_without_a_cache(make_scenario, seed, tmp_path):
 @pytest.mark.parametrize(
     "seed", [8, 12, 45], ids=["two hosts", "unequal stages", "partly filled chunk"]
 )
-def test_scenarios_detect_the_wrong_tokens_of_release_0_3(
-    make_scenario, seed, tmp_path, monkeypatch
-):
-    archive = subprocess.run(
-        ["git", "archive", "5e679a6"], cwd=ROOT, capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip("release 0.3 is not in this checkout's git history")
-    subprocess.run(["tar", "-xC", tmp_path], input=archive.stdout, check=True)
+def test_scenarios_detect_the_wrong_tokens_of_release_0_3(references, seed, tmp_path, monkeypatch):
+    extract_release("5e679a6", tmp_path)
     (tmp_path / "modules").mkdir()
     (tmp_path / "modules" / "pinfold_0_3").symlink_to(tmp_path / "pinfold")
     monkeypatch.syspath_prepend(tmp_path / "modules")  # the engine's process inherits the path
     with pytest.raises(WrongAnswer):
-        make_scenario(seed, "pinfold_0_3.engines.vllm").run(tmp_path / "cluster")
+        Scenario(seed, draw(seed), references, "pinfold_0_3.engines.vllm").run(tmp_path / "cluster")

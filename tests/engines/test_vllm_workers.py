@@ -5,10 +5,10 @@ import time
 import pytest
 
 from pinfold import connect
-from tests.engines.differential import ENGINE_OPTIONS, LAYOUTS
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_model, require_engine
 from tests.engines.probes import reset_prefix_cache_twice
+from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("vllm")

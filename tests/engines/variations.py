@@ -1,0 +1,122 @@
+"""What users vary between engines, drawn for one seed of the differential test."""
+
+import random
+
+from attrs import field, frozen
+
+from tests.engines.forked import RESETS
+
+MODELS = {
+    "full": {"family": "Llama", "num_hidden_layers": 3},
+    "window": {"family": "Gemma2", "num_hidden_layers": 4},
+    "mla": {"family": "DeepseekV2"},
+    "recurrent": {"family": "Qwen3Next"},
+}
+ENGINE_OPTIONS = {
+    "mla": {"compilation_config": {"custom_ops": ["none"]}},
+    "recurrent": {"dtype": "bfloat16"},
+}
+MULTIPROCESS = {"distributed_executor_backend": "mp"}
+LAYOUTS = {
+    "one worker": {},
+    "tensor parallel": {"tensor_parallel_size": 2} | MULTIPROCESS,
+    "two hosts": {"tensor_parallel_size": 2, "nnodes": 2} | MULTIPROCESS,
+    "pipeline": {"pipeline_parallel_size": 2} | MULTIPROCESS,  # unequal stages for "full"
+}
+NGRAM = {
+    "method": "ngram",
+    "num_speculative_tokens": 3,
+    "prompt_lookup_max": 2,
+    "prompt_lookup_min": 1,
+}
+
+
+@frozen
+class EngineChoice:
+    """The choices of one engine. Only `layout` can change its identity."""
+
+    layout: str
+    flags: dict = field(factory=dict)
+    tier: str = "dram"
+    uses_tcp: bool = False
+
+
+@frozen
+class Variation:
+    """A model, two engines, and what their users do."""
+
+    family: str
+    engines: tuple
+    task: str = "text"
+    """"text", "lora", "speculation", "pooling" or "image"."""
+    extra: dict = field(factory=dict)
+    """Options of both connectors."""
+    names_images: bool = False
+    """Whether clients name images by UUIDs, which are unique only within an engine."""
+    resets: tuple = ()
+    """The first engine's reset after each batch, as `(kind, weights to load or None)`."""
+
+    @property
+    def is_shared(self):
+        return self.engines[0].layout == self.engines[1].layout or "shards" in self.extra
+
+
+def draw_equal_engines(seed):
+    """Text on two equal engines. Sixteen consecutive seeds cover every family and layout."""
+    engine = EngineChoice(list(LAYOUTS)[(seed + seed // 4) % 4])
+    return Variation(list(MODELS)[seed % 4], (engine, engine))
+
+
+def draw_variation(seed, can_speculate=True):
+    """Ten consecutive seeds cover every task and family."""
+    rng = random.Random(f"variation {seed}")
+    task, family = [
+        ("text", "full"),
+        ("image", "full"),
+        ("text", "window"),
+        ("lora", "full"),
+        ("text", "mla"),
+        ("pooling", rng.choice(["full", "window"])),
+        ("image", "full"),
+        ("text", "recurrent"),
+        ("speculation" if can_speculate else "text", rng.choice(["full", "window"])),
+        ("text", rng.choice(["full", "window", "mla"])),
+    ][seed % 10]
+    layouts = ["one worker"] * 3 + ["tensor parallel", "two hosts"]
+    extra, sharing = (
+        {},
+        rng.choice(["equal", "equal", "equal", "shards", "shards", "pool", "unequal"]),
+    )
+    if sharing == "shards" and family != "recurrent":
+        extra["shards"] = 1 if family == "mla" else 2
+        pair = rng.sample(["one worker", rng.choice(layouts[3:])], 2)
+    elif sharing == "pool":
+        extra["eviction_policy"] = "lru"
+        pair = [rng.choice(layouts[:4])] * 2
+    else:
+        layouts += ["pipeline"] * (task in ("text", "lora"))
+        pair = [rng.choice(layouts)] * 2 if sharing != "unequal" else rng.sample(layouts[2:], 2)
+    common = _draw_flags(rng, task, family)
+    if task == "image" and rng.random() < 0.5:  # the usual way to serve an OCR model
+        common |= {"enable_prefix_caching": False, "mm_processor_cache_gb": 0}
+    engines = tuple(
+        EngineChoice(
+            layout,
+            common if rng.random() < 0.7 else _draw_flags(rng, task, family),
+            rng.choice(["dram", "dram", "ssd"]),
+            rng.random() < 0.3,
+        )
+        for layout in pair
+    )
+    weights = [None, "trained", "trained", "original"] if rng.random() < 0.7 else [None]
+    resets = tuple((rng.choice(RESETS), rng.choice(weights)) for _ in range(3))
+    return Variation(family, engines, task, extra, task == "image" and rng.random() < 0.3, resets)
+
+
+def _draw_flags(rng, task, family):
+    flags = {"enable_prefix_caching": family == "recurrent" or rng.random() < 0.5}
+    if task == "image":
+        flags["mm_processor_cache_gb"] = rng.choice([0, 0, 1])
+    if task in ("text", "lora", "image"):
+        flags["async_scheduling"] = rng.random() < 0.5
+    return flags
