@@ -1,0 +1,85 @@
+"""A vLLM that has changed what pinfold relies on is refused at start, by name.
+
+`test_newest.py` repeats the fast tests on the newest vLLM.
+"""
+
+import subprocess
+import sys
+from functools import partial
+
+import pytest
+
+from tests.engines.forked import start_engine
+from tests.engines.helpers import SLOW, make_engine_config, require_engine
+from tests.engines.patches import rename, replace_model_runner
+
+pytestmark = require_engine("vllm")
+OFFLOADING = "vllm.distributed.kv_transfer.kv_connector.v1.offloading"
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "vllm.v1.worker.gpu_worker:Worker.reload_weights",
+        *[
+            pytest.param(path, marks=SLOW)
+            for path in (
+                "vllm.v1.worker.gpu_worker:Worker.update_weights",
+                "vllm.v1.engine.core:EngineCore.resume_scheduler",
+                f"{OFFLOADING}_connector:OffloadingConnector._max_loadable_tokens",
+                f"{OFFLOADING}.scheduler:OffloadingConnectorScheduler()._req_status",
+                "vllm.v1.executor.abstract:Executor().sleeping_tags",
+            )
+        ],
+    ],
+)
+def test_renamed_internal_is_refused(model, unreachable_endpoint, path):
+    name = path.rpartition(".")[2]
+    refusal = pytest.raises(AssertionError, match=rf"pinfold: vLLM \d.* has no \S*{name}")
+    with refusal, start_engine(model, unreachable_endpoint, patches=[partial(rename, path)]):
+        pass
+
+
+def test_unknown_model_runner_is_refused(model, unreachable_endpoint):
+    refusal = pytest.raises(AssertionError, match=r"pinfold: vLLM \d.* model runner NewRunner")
+    with refusal, start_engine(model, unreachable_endpoint, patches=[replace_model_runner]):
+        pass
+
+
+def test_renamed_identity_field_is_refused(model, monkeypatch):
+    from pinfold.engines.vllm.model import build_engine_identity
+
+    config = make_engine_config(model)
+    monkeypatch.delattr(config.cache_config, "cache_dtype")
+    monkeypatch.delattr(type(config.cache_config), "cache_dtype")
+    with pytest.raises(RuntimeError, match=r"^pinfold: vLLM \d.* CacheConfig has no cache_dtype"):
+        build_engine_identity(config, {}, model="", revision="", revision_file="")
+
+
+@pytest.mark.parametrize("backend", ["native", "lmcache"])
+def test_kv_offloading_size_is_named_as_the_conflict(model, backend):
+    with pytest.raises(ValueError, match="pinfold: --kv-offloading-size replaces PinfoldConnector"):
+        make_engine_config(model, kv_offloading_size=1, kv_offloading_backend=backend)
+
+
+def test_external_launcher_with_several_workers_is_refused(model):
+    from pinfold.engines.vllm import PinfoldConnector
+
+    config = make_engine_config(model)
+    vars(config.parallel_config).update(
+        distributed_executor_backend="external_launcher", world_size=2
+    )
+    with pytest.raises(
+        ValueError, match=r"^pinfold: .* external_launcher runs a scheduler in each"
+    ):
+        PinfoldConnector(config, None, None)
+
+
+def test_vllm_without_a_module_is_named_with_its_version(tmp_path):
+    (tmp_path / "vllm").mkdir()
+    (tmp_path / "vllm" / "__init__.py").touch()
+    (tmp_path / "vllm-0.9.0.dist-info").mkdir()
+    (tmp_path / "vllm-0.9.0.dist-info" / "METADATA").write_text("Name: vllm\nVersion: 0.9.0\n")
+    command = [sys.executable, "-c", "import pinfold.engines.vllm"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "pinfold: cannot use vLLM 0.9.0: " in result.stderr.splitlines()[-1]

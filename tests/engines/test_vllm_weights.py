@@ -1,0 +1,145 @@
+"""The identity follows the weights in whole engines, whose outputs are compared with uncached runs.
+
+`test_newest.py` repeats the fast tests on the newest vLLM.
+"""
+
+import shutil
+from contextlib import ExitStack
+from itertools import count
+
+import pytest
+
+from tests.engines.forked import RESETS, make_prompt, start_engine
+from tests.engines.helpers import SLOW, make_model, make_tier_config, require_engine
+from tests.engines.patches import discard_kv_cache_in_sleep
+from tests.engines.probes import change_one_weight
+from tests.engines.variations import LAYOUTS
+
+pytestmark = require_engine("vllm")
+ALL = 512
+PROMPTS = map(make_prompt, count())
+CONFIGURATIONS = [
+    "default",
+    pytest.param("tensor parallel", marks=SLOW),
+    pytest.param("staging pool", marks=SLOW),
+    pytest.param("secondary tier", marks=SLOW),
+]
+
+
+@pytest.fixture(scope="module")
+def trained(model, tmp_path_factory):
+    """The model after training of one projection. vLLM's CPU kernels hide exactly such weights."""
+    from safetensors.torch import load_file, save_file
+
+    folder = shutil.copytree(model, tmp_path_factory.mktemp("trained") / "model")
+    name, file = "model.layers.0.self_attn.v_proj.weight", folder / "model.safetensors"
+    other = load_file(make_model(folder.with_name("other"), 8) / file.name)
+    save_file(load_file(model / file.name) | {name: other[name]}, file)
+    return folder
+
+
+@pytest.fixture(scope="module", params=CONFIGURATIONS)
+def engine_pair(request, module_cluster, model):
+    extra, options = {"tenant": request.param.replace(" ", "-")}, LAYOUTS.get(request.param, {})
+    if request.param == "staging pool":
+        extra["eviction_policy"] = "lru"
+    elif request.param == "secondary tier":
+        tier = {"type": "PinfoldTier", "module_path": "pinfold.engines.vllm"}
+        config = make_tier_config(**tier | extra, endpoint=module_cluster.endpoint)
+        config["kv_connector_extra_config"]["blocks_per_chunk"] = 8
+        options = {"kv_transfer_config": config}
+    options = options | {"patches": [discard_kv_cache_in_sleep]}
+    with ExitStack() as stack:
+        yield [
+            stack.enter_context(start_engine(model, module_cluster.endpoint, extra, **options))
+            for _ in range(2)
+        ]
+
+
+@pytest.fixture
+def engines(engine_pair, model):
+    """An engine that the test changes, and one that keeps the original weights."""
+    assert engine_pair[0].reload_weights(model)
+    return engine_pair
+
+
+def count_shared_tokens(one, other):
+    """Return the tokens that each engine loads of a new prompt of the other."""
+    first, second = next(PROMPTS), next(PROMPTS)
+    one.ask(first)
+    other.ask(second)
+    return other.check(first), one.check(second)
+
+
+@pytest.mark.parametrize("reset", RESETS)
+def test_sharing_continues_while_the_weights_are_equal(engines, model, reset):
+    one, other = engines
+    assert one.reset(reset)
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+    assert one.reload_weights(model, reset)
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+
+
+@pytest.mark.parametrize("reset", RESETS)
+def test_updated_engine_shares_nothing_until_it_has_the_old_weights(engines, model, trained, reset):
+    (one, other), prompt = engines, next(PROMPTS)
+    before = one.ask(prompt)
+    assert one.reload_weights(trained, reset)
+    assert one.check(prompt) == 0
+    assert one.ask(prompt)["tokens"] != before["tokens"]
+    assert count_shared_tokens(one, other) == (0, 0)
+    assert one.reload_weights(model, reset)
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+
+
+def test_update_makes_the_identity_private_without_a_reset(engines, trained):
+    one, other = engines
+    one.reload_weights(trained, None)
+    assert count_shared_tokens(one, other) == (0, 0)
+    assert "reload_weights changes the weights" in one.read_log()
+
+
+@pytest.mark.parametrize("reset", RESETS)
+def test_direct_write_is_found_by_a_reset(engines, reset):
+    one, other = engines
+    assert one.run(change_one_weight, reset)
+    assert count_shared_tokens(one, other) == (0, 0)
+
+
+def test_kv_of_other_weights_in_the_engine_is_never_shared(engines, model, trained):
+    (one, other), prompt = engines, next(PROMPTS)
+    one.reload_weights(trained, None)
+    one.ask(prompt)
+    one.reload_weights(model, None)
+    one.resume()
+    assert one.ask(prompt)["cached"] >= ALL, "vLLM still has the KV of the other weights"
+    assert other.check(prompt) == 0
+
+
+def test_failed_reset_keeps_sharing_if_the_weights_are_equal(engines):
+    one, other = engines
+    one.start_request(next(PROMPTS))
+    assert not one.reset("connector")
+    one.settle()
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+
+
+def test_store_that_is_pending_during_a_sleep_has_the_right_kv(engines):
+    (one, other), prompt = engines, next(PROMPTS)
+    one.ask(prompt, tokens=1, settle=False)
+    one.reset("sleep")
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+    other.check(prompt)
+
+
+def test_request_that_runs_during_an_update_stores_nothing(cluster, model, trained):
+    """Without prefix caching, vLLM needs no reset, so only pinfold could serve the old KV."""
+    prompt = next(PROMPTS)[:250]
+    with start_engine(model, cluster.endpoint, enable_prefix_caching=False) as llm:
+        [request] = llm.add_requests([prompt], 12)
+        while not llm.count_running_requests():
+            llm.run_steps(1)
+        llm.reload_weights(trained, None)
+        output = llm.run_steps(None)[request]["tokens"]
+        llm.settle()
+        assert llm.check(prompt + output) == 0
