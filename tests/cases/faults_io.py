@@ -202,7 +202,7 @@ def inject_bug_send_blocks_when_full(patch: pytest.MonkeyPatch) -> None:
     def send_after_sleeping(original: Any, socket: Any, *frame_args: Any) -> bool:
         if original(socket, *frame_args):
             return True
-        time.sleep(5)
+        time.sleep(1.2)
         sent: bool = original(socket, *frame_args)
         return sent
 

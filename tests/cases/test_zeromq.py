@@ -290,10 +290,12 @@ def test_c96_dead_peer_with_full_pipe_blocks_no_send() -> None:
         )
         sender.send(other.address, make_node_stat_request(0))
         zmq_world.poll_transports_until_condition(sender, other, until=lambda received: received)
+        slow_sends = 0  # a stall of the host delays one send, but a blocking pipe delays each
         for number in range(400):
             began = time.monotonic()
             sender.send(dying_peer.address, make_blocks(number, bytes(200_000)))
-            assert time.monotonic() - began < 5, "a send blocked on a peer that does not read"
+            slow_sends += time.monotonic() - began >= 1.0
+            assert slow_sends < 2, "sends block on a peer that does not read"
             if sender.counters.refused_full:
                 break
         assert sender.counters.refused_full
