@@ -39,7 +39,9 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 	  echo "pinfold/core is not a symbolic link: clone again with 'git -c core.symlinks=true clone'." >&2; exit 1; }
 	$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv $(VENV)
 	$(PIP) 'setuptools>=77'
-	$(PIP) --no-build-isolation --editable '.[all]'
+	$(PIP) --no-build-isolation --no-compile --editable '.[all]'
+	@# pip would compile on one core. Like pip, ignore files that do not compile.
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 $(VENV)/lib || true
 	@touch $@
 
 # Install the latest dependencies in a separate environment, show what changed, and run lint, types and tests.

@@ -20,12 +20,16 @@ EXTENDED_TESTS = (
     "tests/engines",
     "tests/backends/etcd",
     "tests/backends/test_tier_bucket.py",
+    "tests/backends/test_tier_remote.py::test_processes_use_shared_store_concurrently",
+    "tests/client/test_client_cluster.py::test_killing_a_reader_or_node_never_yields_wrong_bytes",
+    "tests/transport/test_zmq_wire.py::test_server_pause_kill_and_return_are_detected",
     # Tests of the verification tools and the conformance suites.
     "tests/backends/test_store_kit.py",
     "tests/backends/test_tier_kit.py",
     "tests/cases/test_mutants_of_cases.py",
     "tests/core/directory/test_holds.py::test_simulator_detects_pin_on_wrong_copy",
     "tests/core/test_symbolic.py",
+    "tests/model_based/test_mutants_die.py",
     # Long simulations and stress tests.
     "tests/backends/test_slab.py::test_concurrent_changes_never_tear_a_slab_read",
     "tests/backends/test_tier_ssd.py::test_kill_at_any_step_leaves_whole_copy_or_none",
@@ -33,6 +37,7 @@ EXTENDED_TESTS = (
     "tests/core/test_mixed_sizes.py",
     "tests/loops/test_isolation.py",
     "tests/loops/test_slow_storage.py",
+    "tests/loops/test_takeover.py",
 )
 
 PRODUCT_EXCEPTIONS = (
