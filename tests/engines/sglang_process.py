@@ -15,7 +15,7 @@ from array import array
 import torch
 import transformers.image_utils  # noqa: F401  must see that torchvision is absent
 
-from tests.engines.test_sglang import StubImportHook
+from tests.engines.test_sglang import Stands, StubImportHook
 
 
 class FinishedEvent:
@@ -48,17 +48,21 @@ def hash_pages(tokens, prior, page_size=None):
 
 def replace_gpu_code_with_stubs():
     sys.meta_path.append(StubImportHook())
+    needs_torchvision = "sglang.srt.multimodal.exact_gpu_image_preprocess"  # since SGLang 1.0
+    sys.modules[needs_torchvision] = Stands(needs_torchvision)
     torch.cpu.Event = torch.cpu.Stream = torch.cpu.current_stream = FinishedEvent
     # The scheduler process must be forked, so that it inherits the replacements.
     multiprocessing.set_start_method("fork")
     multiprocessing.set_start_method = lambda *_, **__: None
 
     from sglang.srt.mem_cache import utils
+    from sglang.srt.mem_cache.cpp_utils import native_hash
     from sglang.srt.mem_cache.pool_host import base, common
     from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0
     common._cuda_host_register = lambda *_, **__: None
+    native_hash.ensure_native_hash = lambda: None
     utils.get_native_hash = hash_pages
     MHATokenToKVPoolHost.load_to_device_per_layer = copy_to_device
     MHATokenToKVPoolHost.backup_from_device_all_layer = copy_to_host
