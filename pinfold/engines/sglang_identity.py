@@ -61,11 +61,11 @@ class ServerIdentity(Identity):
         self._resets += 1
         super().reset()
 
-    def switch_to_unshared_identity(self, reason: str) -> None:
-        log.warning("pinfold: not sharing KV with other engines: %s", reason)
-        self._set_name_from_weights(
-            Weights(self._model, f"private-{hash_json_value([self._server_id, self._resets])}")
-        )
+    def switch_to_unshared_identity(self, reason: str, *, quiet: bool = False) -> None:
+        if not quiet:
+            log.warning("pinfold: not sharing KV with other engines: %s", reason)
+        name = f"private-{hash_json_value([self._server_id, self._resets])}"
+        self._set_name_from_weights(Weights(self._model, name), quiet=quiet)
 
 
 def build_server_identity(
