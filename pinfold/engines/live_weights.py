@@ -13,6 +13,7 @@ import torch
 
 from pinfold.backends.tensors import Streams, is_dense
 from pinfold.engines.identity import Unidentified, hash_json_value
+from pinfold.engines.versions import require_attributes
 
 SAMPLES: Final = 16
 """The number of values per tensor that are compared on each call.
@@ -46,6 +47,8 @@ class LiveWeights:
                     raise Unidentified("the model has forward hooks")
             if module.training and (hasattr(module, "config") or state.get("p")):
                 raise Unidentified("the model is in training mode; call model.eval()")
+            if type(module).__module__.startswith("peft.") and hasattr(type(module), "merge"):
+                _check_peft_layer(module)
             modules.append(
                 (
                     type(module).__name__,
@@ -76,6 +79,13 @@ class LiveWeights:
                 )
         self._hashes = {stamp: hashes[stamp] for stamp in stamps.values()}
         return hash_json_value([modules, {name: hashes[stamp] for name, stamp in stamps.items()}])
+
+
+def _check_peft_layer(layer: Any) -> None:
+    """Raise RuntimeError if PEFT has renamed an attribute that affects the layer's output."""
+    require_attributes("PEFT", layer, "_active_adapter", "_disable_adapters", "merged_adapters")
+    if hasattr(layer, "lora_A"):
+        require_attributes("PEFT", layer, "scaling", "lora_variant")
 
 
 def _fingerprint_tensor_for_change_detection(tensor: Any) -> tuple[Any, ...]:

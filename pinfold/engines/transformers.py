@@ -10,10 +10,8 @@ See `docs/engines/transformers.md`.
 from __future__ import annotations
 
 import inspect
-import json
 import logging
 import mmap
-import re
 from collections.abc import Callable
 from contextlib import suppress
 from math import prod
@@ -41,13 +39,17 @@ from pinfold.engines.identity import (
     Unidentified,
     Weights,
     check_options_are_strings,
+    check_version,
     extract_model_config_fields,
     hash_json_value,
 )
 from pinfold.engines.live_weights import LiveWeights
 from pinfold.engines.outage import KnownChunks
+from pinfold.engines.transformers_models import find_reason_not_to_reuse
+from pinfold.engines.versions import require_attributes
 
 LOG: Final = logging.getLogger(__name__)
+TESTED: Final = ("5.27.1",)
 HARMLESS: Final = frozenset(
     {
         "input_ids",
@@ -60,11 +62,6 @@ HARMLESS: Final = frozenset(
     }
 )
 """Arguments of `generate`, besides generation settings, that need no special handling."""
-NOT_CAUSAL: Final = re.compile(
-    r'"(rope_)?type": "(dynamic|longrope)"|"is_causal": false|"use_bidirectional_attention": '
-    r'(true|"all")'
-)
-"""Configurations in which a token's KV depends on later tokens or on the prompt's length."""
 _transformers: Any = transformers  # untyped, because transformers exports its names lazily
 
 
@@ -121,6 +118,10 @@ class PrefixCache:
         if type(chunk_tokens) is not int or chunk_tokens < 1:
             raise ValueError(f"chunk_tokens must be a positive integer, got {chunk_tokens!r}")
         check_options_are_strings(tenant=tenant)
+        self._engine = check_version("transformers", _transformers.__version__, TESTED, LOG)
+        require_attributes(
+            self._engine, model, "_prepare_generation_config", "config._attn_implementation"
+        )
         self.model, self._cache, self._chunk_tokens, self._tenant = (
             model,
             cache,
@@ -213,20 +214,11 @@ class PrefixCache:
         model, config = self.model, self.model.config
         fields, device = extract_model_config_fields(config), model.device.type
         adapters = getattr(model, "peft_config", {})
-        if config.is_encoder_decoder or config.get_text_config(decoder=True) is not config:
-            raise _Uncacheable("only decoder-only text models are supported")
-        if match := NOT_CAUSAL.search(json.dumps(fields)):
-            raise _Uncacheable(f"with {match[0]}, KV depends on the rest of the prompt")
-        if any(
-            each.is_prompt_learning or getattr(each, "alora_invocation_tokens", None)
-            for each in adapters.values()
-        ):
-            raise _Uncacheable("prompt-learning and activated LoRA adapters are not supported")
-        if getattr(model, "is_quantized", False):
-            raise _Uncacheable("quantized models are not supported")
+        if reason := find_reason_not_to_reuse(model, fields):
+            raise _Uncacheable(reason)
         weights = Weights(LOCAL, self._weights.fingerprint())
         parts = {
-            "engine": f"transformers {_transformers.__version__}",
+            "engine": self._engine,
             "config": fields,
             "attention": config._attn_implementation,
             "autocast": torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device),
@@ -246,11 +238,6 @@ class PrefixCache:
     def _probe_kv_shapes(self) -> list[tuple[Any, Any]]:
         """Run one token to find the KV shapes, which the configuration does not reliably give."""
         unsupported = _Uncacheable("only models with full attention in every layer are supported")
-        if (
-            getattr(self.model, "_is_stateful", False)
-            or not self.model._supports_default_dynamic_cache()
-        ):
-            raise unsupported
         past = _transformers.DynamicCache(config=self.model.config)
         if any(type(layer) is not _transformers.DynamicLayer for layer in past.layers):
             raise unsupported
