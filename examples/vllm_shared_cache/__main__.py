@@ -229,7 +229,7 @@ def hide_private_flag_values(flags: Sequence[str]) -> str:
 def describe_setup(args: argparse.Namespace) -> dict[str, str]:
     """Return versions, hardware and settings, without secrets, host names or paths."""
     packages = [f"{name} {version(name)}" for name in ("vllm", "torch", "transformers")]
-    is_local = Path(args.model).exists()
+    is_local = Path(args.model).exists() or not re.fullmatch(r"[\w-]+(/[\w.-]+)?", args.model)
     setup = {
         "versions": ", ".join([f"pinfold {pinfold.__version__}", *packages]),
         "host": f"{platform.system()} {platform.machine()}, {os.cpu_count()} CPUs, "

@@ -1,41 +1,48 @@
 """The verdicts of `make gpu`, without an engine."""
 
+import json
 import os
 import subprocess
-from runpy import run_path
-from types import SimpleNamespace
+from importlib import import_module
 
 import pytest
 
 from tests.engines.helpers import ROOT
 
-EXAMPLE = SimpleNamespace(**run_path(str(ROOT / "examples/vllm_shared_cache/__main__.py")))
+EXAMPLE = import_module("examples.vllm_shared_cache.__main__")
 
 
 def make_samples(stored=(1, 2), loaded=(1, 3), cached=512, own_cached=512):
     """Rounding gives the engine without pinfold other tokens from its own cache."""
     return {
-        "computed": [EXAMPLE.Completion(1.0, 0, [1, 2])],
-        "its own cache": [EXAMPLE.Completion(0.1, own_cached, [1, 3])],
-        "computed and stored": [EXAMPLE.Completion(1.0, 0, list(stored))],
-        "pinfold": [EXAMPLE.Completion(0.2, cached, list(loaded))],
+        "computed": [EXAMPLE.Completion(1.0, 0, [1, 2])] * 2,
+        "its own cache": [EXAMPLE.Completion(0.1, own_cached, [1, 3])] * 2,
+        "computed and stored": [EXAMPLE.Completion(1.0, 0, list(stored))] * 2,
+        "pinfold": [EXAMPLE.Completion(0.2, cached, list(loaded))] * 2,
     }
 
 
 @pytest.mark.parametrize(
-    ("changes", "wrong", "missing"),
+    ("changes", "is_same_answer", "exit_code"),
     [
-        ({}, 0, 0),
-        ({"stored": (1, 3)}, 1, 0),
-        ({"loaded": (1, 2)}, 1, 0),
-        ({"cached": 256}, 0, 1),
-        ({"cached": 0, "own_cached": 0}, 0, 1),
+        ({}, True, 0),
+        ({"stored": (1, 3)}, False, 1),
+        ({"loaded": (1, 2)}, False, 1),
+        ({"cached": 256}, True, 1),
+        ({"cached": 0, "own_cached": 0}, True, 1),
     ],
 )
-def test_comparison_finds_wrong_tokens_and_missing_hits(changes, wrong, missing):
-    samples = make_samples(**changes)
-    assert len(EXAMPLE.list_wrong_outputs(samples)) == wrong
-    assert len(EXAMPLE.list_missing_hits(samples)) == missing
+def test_comparison_fails_on_wrong_tokens_or_a_miss(
+    monkeypatch, capsys, changes, is_same_answer, exit_code
+):
+    monkeypatch.setattr(EXAMPLE, "complete_prompts", lambda *_: make_samples(**changes))
+    monkeypatch.setattr(EXAMPLE, "version", str)
+    monkeypatch.setattr("sys.argv", ["example"])
+    assert EXAMPLE.main() == exit_code
+    assert ("ANSWERS DIFFER" not in capsys.readouterr().out) == is_same_answer
+    monkeypatch.setattr("sys.argv", ["example", "--json"])
+    assert EXAMPLE.main() == exit_code
+    assert json.loads(capsys.readouterr().out)["same_answer"] == is_same_answer
 
 
 def test_report_hides_values_of_unknown_flags():
