@@ -24,8 +24,9 @@ CHECK_FLAGS  ?=
 MUTANT_FLAGS ?=
 MUTATION_FLAGS ?=
 FIND_FLAGS ?=
+GPU_FLAGS ?=
 
-.PHONY: setup newest demo soak month test test-extended torch transformers demo-transformers gpu engines format lint types explore swarm check check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
+.PHONY: setup newest demo soak month test test-extended torch transformers demo-transformers gpu cuda engines format lint types explore swarm check check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
 
 setup: $(STAMP)
 
@@ -93,13 +94,13 @@ transformers: torch
 demo-transformers: transformers
 	$(BIN)/python -m benchmarks.transformers_prefix
 
-# Needs a GPU: the CUDA, HBM tier and transformer tests, and the time-to-first-token benchmark.
-gpu: $(STAMP)
-	@$(BIN)/python -c 'import torch; assert torch.cuda.is_available()' 2>/dev/null || { \
-	  echo "make gpu needs a GPU and a CUDA build of torch in $(VENV)." >&2; exit 1; }
-	PINFOLD_DEVICE=cuda $(BIN)/python -m pytest tests/backends/test_tier_hbm.py tests/client/test_transformer.py \
-	  tests/client/test_cuda.py tests/client/test_tensors.py tests/client/test_transformers_adapter.py $(PYTEST_FLAGS)
-	PINFOLD_DEVICE=cuda $(BIN)/python -m benchmarks first_token
+# Needs a GPU: compare vLLM with and without pinfold, run the device tests, and print a report (docs/gpu.md).
+gpu:
+	@PYTHON=$(PYTHON) tests/engines/cuda/run_on_gpu $(GPU_FLAGS)
+
+# Test the CUDA builds of PyTorch and vLLM on a stand-in runtime, after `make engines` (1.2 GB more). Needs gcc, but no GPU.
+cuda:
+	tests/engines/cuda/run
 
 # Test real inference engines in a separate environment (4 GB). TORCH_INDEX: a package index with CPU builds of torch.
 engines:
@@ -145,7 +146,7 @@ spec: $(STAMP)
 
 # Run each mutant against its two fastest known killers (mutants-full: against every check), and show that each promise's check
 # is needed. Then remove each guard of the I/O layer, and reintroduce each fixed bug, to confirm that its test fails (specs/mutants.md).
-mutants: torch
+mutants: transformers
 	$(BIN)/python -m tests.mutants $(MUTANT_FLAGS)
 	$(BIN)/python -m tests.mutants.sole_kills
 	$(BIN)/python -m tests.mutation.guards

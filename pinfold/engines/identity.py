@@ -315,14 +315,6 @@ def extract_model_config_fields(config: Any) -> Any:
     )
 
 
-def read_non_none_attributes(source: Any, *names: str) -> dict[str, Any]:
-    """Return those of the named attributes that `source` has and that are not None.
-
-    The available attributes differ between engine versions.
-    """
-    return {name: value for name in names if (value := getattr(source, name, None)) is not None}
-
-
 def hash_json_value(value: Any) -> str:
     """Return a 128-bit hash of JSON-like data that is the same in every process."""
     return sha256(json.dumps(value, sort_keys=True, default=_to_json_value).encode()).hexdigest()[

@@ -77,8 +77,9 @@ class TransferWorker(OffloadingWorker):
         self._batch_rows = max(1, BATCH_BYTES // row_bytes)
         # Stores get most rows, because a store without a row keeps the engine's blocks busy.
         load_rows = max(1, min(rows // 4, options.threads * self._batch_rows))
-        self._load_window = TransferWindow(load_rows, row_bytes, pinned=is_cuda)
-        self._store_window = TransferWindow(rows - load_rows, row_bytes, pinned=is_cuda)
+        make_window = partial(TransferWindow, pinned=is_cuda, device=self._uploader.device)
+        self._load_window = make_window(load_rows, row_bytes)
+        self._store_window = make_window(rows - load_rows, row_bytes)
         self._timeout_ms = 0 if options.timeout is None else parse_duration_ms(options.timeout)
         self._chunks = options.connect(path)
         self._store_thread = ThreadPoolExecutor(1, "pinfold-copy")
