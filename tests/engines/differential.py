@@ -17,6 +17,7 @@ from tests.engines.helpers import (
     make_kv_transfer_config,
     make_lora,
     make_model,
+    make_tokenizer,
 )
 from tests.engines.patches import use_tcp
 from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS, MODELS, NGRAM, Variation
@@ -43,7 +44,8 @@ class References:
 
     def __init__(self, folder, stack):
         self._folder, self._stack, self._engines = folder, stack, {}
-        self.adapters = [None, *[(n, make_lora(folder / f"lora-{n}", n)) for n in (1, 2)]]
+        # Even without a cache, vLLM on a CPU fails on batches in which only some requests have one.
+        self.adapters = [(n, make_lora(folder / f"lora-{n}", n)) for n in (1, 2)]
 
     def get_model(self, variation, weights):
         name = "image" if variation.task == "image" else variation.family
@@ -52,6 +54,7 @@ class References:
             return folder
         if name == "image":
             return make_image_model(folder, seed)
+        make_tokenizer().save_pretrained(folder)
         return make_model(folder, seed, **MODELS[name])
 
     def get_engine(self, variation, weights):

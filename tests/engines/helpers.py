@@ -43,7 +43,8 @@ SLOW = pytest.mark.nightly
 """Marks tests that `make engines` runs but CI skips."""
 IMAGES = {"skip_tokenizer_init": False, "skip_mm_profiling": True}
 """vLLM's options for the model of `make_image_model`."""
-EMBEDDINGS = {"runner": "pooling", "convert": "embed"}
+EMBEDDINGS = {"runner": "pooling", "convert": "embed", "skip_tokenizer_init": False}
+"""These need `make_tokenizer` in the model's folder."""
 FAMILIES = {
     "Llama": {},
     "Gemma2": {"head_dim": 64, "sliding_window": 128, "tie_word_embeddings": True},
@@ -119,16 +120,26 @@ def make_model(folder, seed=7, family="Llama", **overrides):
     return folder
 
 
+def make_tokenizer(*more_words):
+    """Return a tokenizer with the words w0 to w999."""
+    import tokenizers
+    import transformers
+
+    words = [f"w{number}" for number in range(1_000)] + list(more_words)
+    vocabulary = {word: number for number, word in enumerate(words)}
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, unk_token="w0"))
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=tokenizer, bos_token="w1", eos_token="w2"
+    )
+
+
 def make_image_model(folder, seed=7):
     """Save a random BLIP-2, which needs no torchvision. An image becomes 256 tokens: one chunk."""
-    import tokenizers
     import torch
     import transformers
 
     torch.manual_seed(seed)
-    vocabulary = {f"w{number}": number for number in range(1_000)} | {"<image>": 1_000}
-    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, unk_token="w0"))
-    words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
     shape = {
         "hidden_size": 256,
         "intermediate_size": 256,
@@ -148,9 +159,7 @@ def make_image_model(folder, seed=7):
     transformers.Blip2ForConditionalGeneration(config).save_pretrained(folder)
     transformers.Blip2Processor(
         transformers.BlipImageProcessor(size={"height": 32, "width": 32}),
-        transformers.PreTrainedTokenizerFast(
-            tokenizer_object=words, bos_token="w1", eos_token="w2"
-        ),
+        make_tokenizer("<image>"),
         num_query_tokens=256,
     ).save_pretrained(folder)
     return folder

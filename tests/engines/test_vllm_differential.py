@@ -5,11 +5,13 @@
 
 import subprocess
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
 from tests.engines.differential import References, Scenario, WrongAnswer
 from tests.engines.helpers import ROOT, SLOW, require_engine
+from tests.engines.patches import skip_self_test_of_shards, swap_two_shards, use_adapters_of
 from tests.engines.variations import draw_equal_engines, draw_variation
 
 pytestmark = require_engine("vllm")
@@ -58,3 +60,21 @@ def test_scenarios_detect_the_wrong_tokens_of_release_0_3(references, seed, tmp_
     monkeypatch.syspath_prepend(tmp_path / "modules")  # the engine's process inherits the path
     with pytest.raises(WrongAnswer):
         Scenario(seed, draw(seed), references, "pinfold_0_3.engines.vllm").run(tmp_path / "cluster")
+
+
+@SLOW
+@pytest.mark.parametrize("seed", [76, 70], ids=["another image", "weight update"])
+def test_scenarios_detect_the_wrong_tokens_of_release_0_4(references, seed, tmp_path):
+    extract_release("584f20b", tmp_path)
+    scenario = Scenario(seed, draw(seed), references, patches=(partial(use_adapters_of, tmp_path),))
+    with pytest.raises(WrongAnswer, match=r"after [1-9]\d* cached"):
+        scenario.run(tmp_path / "cluster")
+
+
+@SLOW
+def test_scenarios_detect_two_swapped_shards(references, tmp_path):
+    scenario = Scenario(
+        79, draw(79), references, patches=(swap_two_shards, skip_self_test_of_shards)
+    )
+    with pytest.raises(WrongAnswer, match=r"after [1-9]\d* cached"):
+        scenario.run(tmp_path / "cluster")

@@ -17,6 +17,7 @@ from tests.engines.helpers import (
     make_image_model,
     make_model,
     make_tier_config,
+    make_tokenizer,
     require_engine,
 )
 from tests.engines.test_vllm_guards import make_kv_group
@@ -110,6 +111,7 @@ def test_models_whose_prefixes_vllm_does_not_reuse_are_refused(
     if pooling := options.get("pooler_config"):
         options = options | {"pooler_config": PoolerConfig(seq_pooling_type=pooling)}
     model = make_model(tmp_path / "model", family=family)
+    make_tokenizer().save_pretrained(model)
     refusal = pytest.raises(AssertionError, match=f"pinfold: .*{message}")
     with refusal, start_engine(model, unreachable_endpoint, **options):
         pass

@@ -109,6 +109,8 @@ def draw_variation(seed, can_speculate=True):
         for layout in pair
     )
     weights = [None, "trained", "trained", "original"] if rng.random() < 0.7 else [None]
+    if family == "recurrent":  # on a CPU, vLLM's reload damages it even without a cache
+        weights = [None]
     resets = tuple((rng.choice(RESETS), rng.choice(weights)) for _ in range(3))
     return Variation(family, engines, task, extra, task == "image" and rng.random() < 0.3, resets)
 
