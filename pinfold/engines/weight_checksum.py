@@ -61,8 +61,8 @@ def _checksum_slices(tensor: Any, host: Any) -> Iterator[int]:
     """Read the tensor's range of its storage. Making it contiguous would take device memory."""
     last = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
     width = tensor.element_size()
-    data = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(
-        tensor.untyped_storage(), tensor.storage_offset() * width, ((last + 1) * width,)
+    data: Any = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(
+        tensor.untyped_storage(), tensor.storage_offset() * width, ((last + 1) * width,), (1,)
     )
     for part in data.split(SLICE_BYTES):
         on_host = part if part.device.type == "cpu" else host[: len(part)].copy_(part)

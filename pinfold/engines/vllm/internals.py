@@ -5,28 +5,38 @@ A renamed method would no longer be overridden, and a renamed field would fail o
 
 from __future__ import annotations
 
-from dataclasses import fields
 from importlib import import_module
-from inspect import isfunction
+from inspect import isfunction, signature
 from types import SimpleNamespace
 from typing import Any, Final
 
 from pinfold.engines.versions import require_attributes
 from pinfold.engines.vllm.model import ENGINE
 
-FIELDS: Final = {
+CONNECTORS: Final = "vllm.distributed.kv_transfer.kv_connector.v1"
+MEMBERS: Final = {
     "vllm.v1.core.sched.output.SchedulerOutput": (
         "new_block_ids_to_zero",
         "kv_cache_block_copies",
         "kv_connector_metadata",
         "total_num_scheduled_tokens",
     ),
-    "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorTransferResults": (
-        "failed_recving",
-    ),
+    "vllm.v1.request.Request": ("mm_features", "pooling_params", "lora_request"),
     "vllm.multimodal.inputs.MultiModalFeatureSpec": ("mm_hash",),
+    "vllm.v1.kv_offload.base.OffloadingManager": (
+        "complete_store",
+        "on_new_request",
+        "on_request_finished",
+        "reset_cache",
+    ),
+    "vllm.v1.kv_offload.base.OffloadingWorker": ("get_finished", "wait"),
+    "vllm.v1.kv_offload.base.ReqContext": ("get_offload_key_position",),
+    f"{CONNECTORS}.base.KVConnectorTransferResults": ("failed_recving",),
+    f"{CONNECTORS}.offloading_connector.OffloadingConnector": ("handle_preemptions",),
+    f"{CONNECTORS}.offloading.scheduler.RequestOffloadState": ("group_states",),
+    f"{CONNECTORS}.offloading.scheduler.RequestGroupState": ("block_ids", "offload_keys"),
 }
-"""The fields of vLLM's data classes that exist only once requests run."""
+"""The methods and constructor arguments of vLLM's classes that matter only once requests run."""
 CONFIG: Final = (
     "instance_id",
     "cache_config.enable_prefix_caching",
@@ -53,15 +63,16 @@ GROUP: Final = (
 
 
 def check_engine_interface(config: Any) -> None:
-    """Raise RuntimeError if vLLM's configuration or messages lack a field."""
+    """Raise RuntimeError if vLLM's configuration or classes lack a member."""
     require_attributes(ENGINE, config, *CONFIG)
     if config.model_config.multimodal_config is not None:
         require_attributes(ENGINE, config.model_config.multimodal_config, "mm_processor_cache_gb")
-    for path, names in FIELDS.items():
+    for path, names in MEMBERS.items():
         module, _, name = path.rpartition(".")
         require_attributes(ENGINE, import_module(module), name)
-        declared = {each.name: None for each in fields(getattr(import_module(module), name))}
-        require_attributes(ENGINE, SimpleNamespace(__name__=name, **declared), *names)
+        kind = getattr(import_module(module), name)
+        members = dict.fromkeys([*dir(kind), *signature(kind).parameters])
+        require_attributes(ENGINE, SimpleNamespace(**members | {"__name__": name}), *names)
 
 
 def check_methods_are_overrides(subclass: type, base: type, *private: str) -> None:

@@ -141,7 +141,8 @@ def find_unhashed_input(config: Any, request: Any) -> str:
         return "multimodal inputs that the client names by a UUID; omit the UUIDs"
     if request.pooling_params is not None and request.pooling_params.extra_kwargs:
         return "pooling inputs such as token types, which vLLM does not hash"
-    for name, default in _list_unknown_arguments(type(request)).items():
+    request_class: Any = type(request)
+    for name, default in _list_unknown_arguments(request_class).items():
         if getattr(request, name, ...) is not default:
             return f"the argument {name}, which is new in this vLLM version"
     return ""
