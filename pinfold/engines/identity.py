@@ -140,8 +140,9 @@ class Identity:
         The identity becomes private, unless the revision file has a new name.
         """
         if not self.adopt_new_revision():
+            remedy = self.describe_naming("reset")
             self.switch_to_unshared_identity(
-                f"the cache was reset and the weights' version is unknown; {self.naming_remedy}"
+                f"the cache was reset and the weights' version is unknown; {remedy}"
             )
 
     def adopt_new_revision(self) -> bool:
@@ -152,11 +153,10 @@ class Identity:
             self._set_name_from_weights(Weights(self._model, self._last_read[0]))
         return is_new
 
-    @property
-    def naming_remedy(self) -> str:
-        """How the operator names a new version of the weights."""
+    def describe_naming(self, reset: str) -> str:
+        """Return how the operator names a new version of the weights, given a kind of reset."""
         if self._file:
-            return f"write it to {self._file} before each reset"
+            return f"write it to {self._file} before each {reset}"
         return "set the option revision_file"
 
     def switch_to_unshared_identity(self, reason: str, *, quiet: bool = False) -> None:

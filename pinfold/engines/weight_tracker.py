@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from pinfold.engines.identity import Identity
+from logging import Logger
+
+from pinfold.engines.identity import LOG, Identity
 
 
 class WeightTracker:
@@ -12,8 +14,8 @@ class WeightTracker:
     checksum, and equals no other.
     """
 
-    def __init__(self, identity: Identity, checksum: str | None) -> None:
-        self._identity = identity
+    def __init__(self, identity: Identity, checksum: str | None, log: Logger = LOG) -> None:
+        self._identity, self._log = identity, log
         self._name, self._named_checksum = identity.name, checksum
         self._has_foreign_kv = False
         """The engine's own cache may hold KV of other weights than the named ones."""
@@ -40,6 +42,13 @@ class WeightTracker:
         """
         self._has_foreign_kv = False
         if read_revision and self._identity.adopt_new_revision():
+            is_renamed = self._identity.name != self._name
+            if is_renamed == (checksum == self._named_checksum):
+                self._log.warning(
+                    "pinfold: revision_file gives %s; engines will load wrong KV unless it names "
+                    "the weights that this engine has at every reset, pause and sleep",
+                    "the same weights a new name" if is_renamed else "other weights the same name",
+                )
             self._name, self._named_checksum = self._identity.name, checksum
         else:
             self.compare_checksum(checksum)
@@ -47,9 +56,9 @@ class WeightTracker:
     def compare_checksum(self, checksum: str | None) -> None:
         """Share under the last name if it still applies, or else take a new private one."""
         if checksum is None or checksum != self._named_checksum:
+            remedy = self._identity.describe_naming("reset with reset_connector=True")
             self._identity.switch_to_unshared_identity(
-                f"the weights have changed, and their version is unknown; "
-                f"{self._identity.naming_remedy}"
+                f"the weights have changed, and their version is unknown; {remedy}"
             )
         elif self._has_foreign_kv:
             self._identity.switch_to_unshared_identity(

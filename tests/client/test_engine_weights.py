@@ -4,6 +4,7 @@ import pytest
 
 from pinfold.engines.identity import Identity, Weights
 from pinfold.engines.weight_tracker import WeightTracker
+from tests.support.processes import wait_until
 
 
 def make_identity(**options):
@@ -63,6 +64,26 @@ def test_revision_file_is_read_only_at_a_reset_of_the_connector(tmp_path):
         tracker.record_reset(checksum, read_revision=True)
         assert (identity.name == make_identity(revision="v2").name) == (checksum == "b")
         assert identity.name != SHARED
+
+
+@pytest.mark.parametrize(
+    ("name", "checksum", "warning"),
+    [
+        ("v1", "a", ""),
+        ("v2", "b", ""),
+        ("v2", "a", "the same weights a new name"),
+        ("v1", "b", "other weights the same name"),
+    ],
+)
+def test_name_that_contradicts_the_checksum_warns(tmp_path, caplog, name, checksum, warning):
+    file = tmp_path / "revision"
+    file.write_text("v1")
+    identity = make_identity(revision_file=str(file))
+    tracker, written_ns = WeightTracker(identity, "a"), file.stat().st_ctime_ns
+    wait_until(lambda: file.write_text(name) and file.stat().st_ctime_ns != written_ns, "it is new")
+    tracker.record_reset(checksum, read_revision=True)
+    assert identity.name == make_identity(revision=name).name
+    assert [warning in message for message in caplog.messages] == [True] * bool(warning)
 
 
 def test_checksum_sees_every_byte_of_every_weight(monkeypatch):

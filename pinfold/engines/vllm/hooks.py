@@ -49,7 +49,7 @@ class EngineHooks:
         self._is_resetting = False
         self._call_workers(_prepare_worker)
         self._checksum = self._compute_checksum()
-        self._tracker = WeightTracker(catalog.identity, self._checksum)
+        self._tracker = WeightTracker(catalog.identity, self._checksum, log)
         _wrap_method(core.model_executor, "collective_rpc", self._on_worker_call)
         _wrap_method(core, "resume_scheduler", self._compare_weights_first)  # ends a wake-up too
         _wrap_method(connector, "reset_cache", self._on_connector_reset)
@@ -102,7 +102,7 @@ class EngineHooks:
         resets_connector = signature(reset).bind(*args, **kwargs).arguments.get("reset_connector")
         name, is_empty, self._is_resetting = self._catalog.identity.name, False, True
         try:
-            is_empty = reset(*args, **kwargs)
+            is_empty = bool(reset(*args, **kwargs))
         finally:
             with self._handle_renaming():
                 checksum = self._refresh_checksum()
