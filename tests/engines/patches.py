@@ -4,6 +4,7 @@ The workers are forked from that process, so they inherit them.
 """
 
 from importlib import import_module
+from unittest.mock import patch
 
 
 def use_tcp(_):
@@ -90,3 +91,8 @@ def replace_model_runner(_):
         return times
 
     CPUWorker.compile_or_warm_up_model = warm_up_and_replace
+
+
+def skip(path, _):
+    """A mutant: the function or method at this path does nothing."""
+    patch(path, lambda *_: None).start()

@@ -1,6 +1,6 @@
 """vLLM with pinfold against vLLM without a cache, on random models, engines, inputs and faults.
 
-`test_newest.py` repeats the fast tests on the newest vLLM.
+`test_newest.py` repeats two seeds on the newest vLLM.
 """
 
 import subprocess
@@ -15,7 +15,7 @@ from tests.engines.patches import skip_self_test_of_shards, swap_two_shards, use
 from tests.engines.variations import draw_equal_engines, draw_variation
 
 pytestmark = require_engine("vllm")
-CI_SEEDS = (1, 8, 12)
+CI_SEEDS = (1, 8, 12, 60, 76)
 FIRST_VARIED_SEED = 50
 
 

@@ -5,13 +5,14 @@
 
 import shutil
 from contextlib import ExitStack
+from functools import partial
 from itertools import count
 
 import pytest
 
 from tests.engines.forked import RESETS, make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_model, make_tier_config, require_engine
-from tests.engines.patches import discard_kv_cache_in_sleep
+from tests.engines.patches import discard_kv_cache_in_sleep, skip
 from tests.engines.probes import change_one_weight
 from tests.engines.variations import LAYOUTS
 
@@ -133,9 +134,13 @@ def test_store_that_is_pending_during_a_sleep_has_the_right_kv(engines):
 
 
 def test_request_that_runs_during_an_update_stores_nothing(cluster, model, trained):
+    check_update_during_a_request(cluster, model, trained, [])
+
+
+def check_update_during_a_request(cluster, model, trained, patches):
     """Without prefix caching, vLLM needs no reset, so only pinfold could serve the old KV."""
     prompt = next(PROMPTS)[:250]
-    with start_engine(model, cluster.endpoint, enable_prefix_caching=False) as llm:
+    with start_engine(model, cluster.endpoint, patches=patches, enable_prefix_caching=False) as llm:
         [request] = llm.add_requests([prompt], 12)
         while not llm.count_running_requests():
             llm.run_steps(1)
@@ -143,3 +148,37 @@ def test_request_that_runs_during_an_update_stores_nothing(cluster, model, train
         output = llm.run_steps(None)[request]["tokens"]
         llm.settle()
         assert llm.check(prompt + output) == 0
+
+
+@SLOW
+@pytest.mark.parametrize(
+    "mutant",
+    [
+        "weight_tracker.WeightTracker.record_update",
+        "weight_tracker.WeightTracker.record_computation",
+        "vllm.fences.finish_pending_stores",
+        "vllm.catalog.Catalog.mark_requests_stale",
+    ],
+)
+def test_mutant_fails_its_test(cluster, model, trained, mutant):
+    patches = [discard_kv_cache_in_sleep, partial(skip, f"pinfold.engines.{mutant}")]
+    with (
+        start_engine(model, cluster.endpoint, patches=patches) as one,
+        start_engine(model, cluster.endpoint) as other,
+    ):
+        tests = {
+            "record_update": partial(
+                test_update_makes_the_identity_private_without_a_reset, (one, other), trained
+            ),
+            "record_computation": partial(
+                test_kv_of_other_weights_in_the_engine_is_never_shared, (one, other), model, trained
+            ),
+            "finish_pending_stores": partial(
+                test_store_that_is_pending_during_a_sleep_has_the_right_kv, (one, other)
+            ),
+            "mark_requests_stale": partial(
+                check_update_during_a_request, cluster, model, trained, patches
+            ),
+        }
+        with pytest.raises(AssertionError, match=r"'cached': [1-9]"):
+            tests[mutant.rpartition(".")[2]]()
