@@ -7,7 +7,7 @@ import pytest
 from pinfold import connect
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_model, require_engine
-from tests.engines.probes import reset_prefix_cache_twice
+from tests.engines.probes import change_one_weight, reset_prefix_cache_twice
 from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS
 from tests.support.processes import wait_until
 
@@ -152,6 +152,7 @@ def test_stores_to_a_frozen_cluster_are_dropped_and_counted(cluster, model):
 def test_cache_can_be_reset_twice_while_a_store_is_pending(cluster, model):
     with start_engine(model, cluster.endpoint) as llm:
         llm.ask(make_prompt(1), tokens=1, settle=False)
+        llm.run(change_one_weight, None)
         assert llm.run(reset_prefix_cache_twice) == [True, True]
         assert llm.check(make_prompt(1)) == 0
 
