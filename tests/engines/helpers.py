@@ -16,6 +16,7 @@ from pathlib import Path
 from runpy import run_path
 from threading import Thread
 from typing import Any
+from unittest.mock import patch
 from urllib.request import Request, urlopen
 
 import pytest
@@ -202,7 +203,10 @@ def make_engine_config(model, extra=None, endpoint="tcp://127.0.0.1:1", **option
     arguments = EngineArgs(
         str(model), skip_tokenizer_init=True, kv_transfer_config=transfer, **options
     )
-    return arguments.create_engine_config()
+    # The newest vLLM refuses a draft model for the model runner that `newest_on_cpu` selects.
+    runner = "vllm.platforms.cpu.CpuPlatform.uses_standalone_cpu_model_runner"
+    with patch(runner, lambda _: False, create=True):
+        return arguments.create_engine_config()
 
 
 def make_tier_config(**tier):

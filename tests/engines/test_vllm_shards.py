@@ -52,14 +52,8 @@ def test_one_and_two_ranks_share_all_whole_chunks(cluster, tmp_path, family, hea
     [
         (2, {"patches": [swap_two_shards]}, "self-test failed: shard 0 contains other KV heads"),
         pytest.param(1, TP2, "shards is 1, but must be a multiple of 2", marks=SLOW),
-        pytest.param(
-            2,
-            {"environment": {"VLLM_KV_CACHE_LAYOUT": "BLHNC"}},
-            "does not support the KV cache layout BLHNC",
-            marks=SLOW,
-        ),
     ],
-    ids=["wrong split", "fewer shards than ranks", "other layout"],
+    ids=["wrong split", "fewer shards than ranks"],
 )
 def test_engine_with_a_wrong_split_does_not_start(
     model, unreachable_endpoint, capsys, shards, options, message
@@ -68,6 +62,20 @@ def test_engine_with_a_wrong_split_does_not_start(
     with pytest.raises(AssertionError) as refusal, started:
         pass
     assert message in f"{refusal.value} {capsys.readouterr().out}"
+
+
+@pytest.mark.parametrize(
+    ("layout", "message"),
+    [("LBNHC", "the KV cache layout LBNHC"), ("LBHNC", "layers that are packed")],
+)
+def test_layouts_that_only_gpus_have_are_not_sharded(layout, message):
+    from vllm.v1.kv_offload.base import CanonicalKVCacheRef
+
+    from pinfold.engines.vllm.shards import check_layers_can_be_sharded
+
+    packed_page = [CanonicalKVCacheRef(0, 4_096)]
+    with pytest.raises(ValueError, match=f"shards does not support {message}"):
+        check_layers_can_be_sharded(layout, {"first": None, "second": None}, packed_page)
 
 
 @SLOW

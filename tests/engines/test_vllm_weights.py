@@ -139,15 +139,15 @@ def test_request_that_runs_during_an_update_stores_nothing(cluster, model, train
 
 def check_update_during_a_request(cluster, model, trained, patches):
     """Without prefix caching, vLLM needs no reset, so only pinfold could serve the old KV."""
-    prompt = next(PROMPTS)[:250]
-    with start_engine(model, cluster.endpoint, patches=patches, enable_prefix_caching=False) as llm:
-        [request] = llm.add_requests([prompt], 12)
+    prompt, options = next(PROMPTS), {"enable_prefix_caching": False, "max_num_batched_tokens": 160}
+    with start_engine(model, cluster.endpoint, patches=patches, **options) as llm:
+        llm.add_requests([prompt], 1)
         while not llm.count_running_requests():
             llm.run_steps(1)
-        llm.reload_weights(trained, None)
-        output = llm.run_steps(None)[request]["tokens"]
+        llm.reload_weights(trained, None)  # within the prompt's first chunk
+        llm.run_steps(None)
         llm.settle()
-        assert llm.check(prompt + output) == 0
+        assert llm.check(prompt) == 0
 
 
 @SLOW
