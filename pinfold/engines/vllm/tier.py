@@ -236,9 +236,10 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         Outside an engine, the weights cannot be compared, so the identity becomes private.
         """
         wait([job.moved for job in self._jobs.values()])
-        if not self._is_watched:
-            self.identity.switch_to_unshared_identity("the cache was reset outside an engine")
-        self.publish_removal_of_all_chunks()
+        if self._standalone:
+            if not self._is_watched:
+                self.identity.switch_to_unshared_identity("the cache was reset outside an engine")
+            self.publish_removal_of_all_chunks()
 
     def shutdown(self) -> None:
         """Wait for transfers in flight. The engine's memory is not accessed afterwards."""
