@@ -107,6 +107,9 @@ def add_kv_cache_sizes_to_config(config: Any, kv_cache_config: Any, *, is_worker
         # Each pipeline stage has its own count, and the scheduler knows only the first.
         is_tensor_parallel = parallel.world_size == parallel.tp_size
         extra["pinfold_replicas"] = kv_cache_config.kv_tp_replicas if is_tensor_parallel else 1
+        if extra["pinfold"][0].shards:  # vLLM does not count the ranks that repeat a KV head
+            heads = config.model_config.get_total_num_kv_heads()
+            extra["pinfold_replicas"] = max(extra["pinfold_replicas"], parallel.tp_size // heads)
         extra["pinfold_window_bytes"] = max(POOL_BYTES_MIN, worker_bytes)
 
 
