@@ -27,7 +27,7 @@ from tests.mutation.trial import ENDED
 ROOT = Path(__file__).resolve().parents[2]
 LISTED = Path(__file__).with_name("guards.toml")
 CPU_S_MAX = 8.0
-"""The CPU time limit of one test."""
+"""The default CPU time limit of one test."""
 PARALLEL = 3
 """The number of parallel jobs: one more than CI's cores, because some tests wait for timeouts."""
 
@@ -37,7 +37,7 @@ class Guard:
     """A safety check, and the edit that removes it.
 
     `line` occurs once in `file` and is replaced by `without`. `test` must then fail. `loses`
-    describes the consequence.
+    describes the consequence. A test with long imports needs a larger `cpu_s`.
     """
 
     name: str
@@ -46,6 +46,7 @@ class Guard:
     without: str
     test: str
     loses: str
+    cpu_s: float = CPU_S_MAX
 
     def make_mutant(self) -> Mutant:
         """Return a mutant that lacks this safety check.
@@ -83,13 +84,14 @@ def make_safety_check_removal_jobs(safety_checks: Sequence[Guard]) -> list[Job]:
     file = safety_checks[0].file
     unedited = Mutant(file, IMPORT_TIME, 0, "", (ROOT / file).read_text(encoding="utf-8"), "")
     trials = [(unedited, tests), *((guard.make_mutant(), [guard.test]) for guard in safety_checks)]
+    cpu_s = {guard.test: guard.cpu_s for guard in safety_checks}
     return [
         make_fresh_import_job(
             mutant,
             import_name_of(mutant.module),
             ROOT / mutant.module,
             ["--slow", *trial_tests],
-            CPU_S_MAX * len(trial_tests),
+            sum(cpu_s[test] for test in trial_tests),
         )
         for mutant, trial_tests in trials
     ]
