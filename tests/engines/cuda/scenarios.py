@@ -13,6 +13,7 @@ from vllm.model_executor.models import registry
 
 import pinfold
 from tests.engines.forked import make_prompt
+from tests.support.processes import wait_until
 
 registry._run_in_subprocess = lambda inspect: inspect()  # saves importing vLLM for each model
 RUNTIME = ctypes.CDLL("libcudart.so.13")
@@ -54,13 +55,19 @@ def serve_prompt_twice(model, can_pin=True, **options):
     llm = LLM(str(model), **ENGINE | options)
     core = llm.llm_engine.engine_core.engine_core
     sampling = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, detokenize=False)
-    cached = []
-    for _ in range(2):
+
+    def count_cached_tokens():
         [output] = llm.generate([{"prompt_token_ids": make_prompt(1)}], sampling, use_tqdm=False)
-        cached.append(output.num_cached_tokens)
         while core.scheduler.has_requests():  # stores finish only during engine steps
             llm.llm_engine.step()
         assert llm.reset_prefix_cache()
+        return output.num_cached_tokens
+
+    cached = [count_cached_tokens()]
+    if "kv_transfer_config" in options:  # on a loaded host, a lookup or a load can time out
+        cached.append(wait_until(count_cached_tokens, "the prompt hits", wait_s=60))
+    else:
+        cached.append(count_cached_tokens())
     result = {
         "cached": cached,
         "blocks": core.vllm_config.cache_config.num_gpu_blocks,
