@@ -1,11 +1,15 @@
 """The models and adapters that `PrefixCache` caches, and those that it runs uncached."""
 
 from importlib import import_module
+from importlib.util import find_spec
 
 import pytest
 
+if not all(map(find_spec, ("torch", "transformers", "peft"))):
+    pytest.skip("needs torch, transformers and peft: make transformers", allow_module_level=True)
+
 from pinfold.engines.transformers_models import ADAPTER_TYPES, MODEL_TYPES
-from tests.client.test_transformers_adapter import (  # noqa: F401  skips without transformers
+from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     PROMPT,
     cache_fixture,
     count_hit_tokens,
