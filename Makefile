@@ -125,8 +125,9 @@ explore: $(STAMP)
 	$(BIN)/pinfold check --all --mutants --jobs 2 $(CHECK_FLAGS)
 
 # Simulate with random subsets of all features and faults, with a floor on statement coverage (specs/simulator.md).
+SWARM_SEEDS := 60..129
 swarm: $(STAMP)
-	$(BIN)/pinfold simulate --profile swarm --seeds 60..129 --jobs 2 --coverage 95
+	$(BIN)/pinfold simulate --profile swarm --seeds $(SWARM_SEEDS) --jobs 2 --coverage 95
 
 # Everything that CI runs.
 check:
@@ -154,8 +155,9 @@ mutants: transformers
 mutants-full: $(STAMP)
 	$(BIN)/python -m tests.mutants --deep --write $(MUTANT_FLAGS)
 
-# Automatic mutation testing (specs/mutation.md). Resumable.
+# Automatic mutation testing (specs/mutation.md). Resumable. Without flags: against the checkers alone, then against the tests.
 mutation: $(STAMP)
+	@$(if $(MUTATION_FLAGS),,$(BIN)/python -m tests.mutation --checkers --jobs 2)
 	@$(BIN)/python -m tests.mutation $(MUTATION_FLAGS)
 
 # Symbolic execution of properties of pure functions (tests/core/test_symbolic.py).

@@ -20,7 +20,7 @@ from pinfold.verify import machines, simulator
 from pinfold.verify.checker import check as checker
 from pinfold.verify.checker import full_run
 from pinfold.verify.checker.search import CheckOutcome
-from pinfold.verify.checker.world_file import load_world, world_names
+from pinfold.verify.checker.world_file import list_fast_worlds, load_world, world_names
 from pinfold.verify.mutants import MUTANTS
 from pinfold.verify.simulator import BadRun, SimulationResult
 from pinfold.verify.simulator.run import PROFILES
@@ -198,9 +198,7 @@ def run_check_command(
     if coverage is not None and (deep or mutants):
         raise click.UsageError("--coverage cannot be combined with --deep or --mutants")
     measured = _CoverageRun(coverage)
-    names = worlds or [
-        name for name in world_names() if every and (deep or load_world(name).tier == "fast")
-    ]
+    names = worlds or (world_names() if deep else list_fast_worlds() if every else [])
     if not names:
         raise click.UsageError("pass --world NAME or --all")
 

@@ -1,6 +1,7 @@
 """Mutation testing: `make mutation`, or `python -m tests.mutation --module core/driver.py`.
 
 Without `--module`, it tries a random sample of 300 mutants of `core/`, which `--seed` determines.
+With `--checkers`, the model checker and the swarm replace the tests: see `--checkers --help`.
 
 Results are saved in `build/mutation/`, one file per module, and a run resumes where the last one
 stopped. A mutant counts as new if its function has changed. `--again` retries the survivors after
@@ -31,8 +32,15 @@ import pytest
 from attrs import define
 
 from tests.mutants.forked import Job, run_jobs_in_forked_processes
+from tests.mutation import share
 from tests.mutation.fresh import PYTEST, import_name_of, make_fresh_import_job
-from tests.mutation.mutants import IMPORT_TIME, Mutant, generate_mutants
+from tests.mutation.mutants import (
+    IMPORT_TIME,
+    Mutant,
+    generate_mutants,
+    load_exemptions,
+    rank_in_sample,
+)
 from tests.mutation.probes import ReachProbes
 from tests.mutation.trial import (
     KILLED,
@@ -114,27 +122,14 @@ def load_module_results(module: str) -> ModuleResults:
 
 def load_sample(modules: Sequence[str], seed: int, size: int) -> list[ModuleResults]:
     """Load the mutants whose keys have the lowest seeded hashes, so edits change few of them."""
-
-    def rank(mutant: Mutant) -> bytes:
-        return blake2b(f"{seed} {mutant.key}".encode()).digest()
-
     sample, all_results = list[Mutant](), []
     for module in modules:
         all_results.append(results := load_module_results(module))
-        sample, results.mutants = sorted(sample + results.mutants, key=rank)[:size], []
+        sample = sorted(sample + results.mutants, key=lambda m: rank_in_sample(m, seed))[:size]
+        results.mutants = []
     for results in all_results:
         results.mutants = [mutant for mutant in sample if mutant.module == results.module]
     return all_results
-
-
-def load_exemptions() -> dict[tuple[str, str, str], dict[str, str]]:
-    """Return the entries of `accepted.toml` by `(module, function, change)`."""
-    entries = tomllib.loads(ACCEPTED.read_text()).get("accepted", [])
-    return {
-        (entry["module"], entry["function"], change): entry
-        for entry in entries
-        for change in entry["changes"]
-    }
 
 
 class Progress:
@@ -293,7 +288,7 @@ def select_pending_mutants(results: ModuleResults, again: bool, sample: int) -> 
 
 
 def summarize_results(all_results: Sequence[ModuleResults]) -> list[dict[str, Any]]:
-    exemptions = load_exemptions()
+    exemptions = load_exemptions(ACCEPTED)
     rows = []
     for results in all_results:
         counts = results.count_outcomes()
@@ -421,4 +416,4 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(share.main() if "--checkers" in sys.argv else main())

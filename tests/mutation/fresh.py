@@ -15,6 +15,7 @@ from types import CodeType
 import pytest
 
 from tests.mutants.forked import Job, SendMessage
+from tests.mutation.inputs import ROOT
 from tests.mutation.mutants import Mutant
 from tests.mutation.trial import ENDED, NOT_PYTHON
 
@@ -84,6 +85,14 @@ def import_name_of(module: str) -> str:
     return "pinfold." + module.removeprefix("pinfold/").removesuffix(".py").removesuffix(
         "/__init__"
     ).replace("/", ".")
+
+
+def import_again_with_sources(sources: dict[str, str]) -> None:
+    """Make the next import of pinfold a fresh one, with these sources in place of their files."""
+    for name in [name for name in sys.modules if name.partition(".")[0] == "pinfold"]:
+        del sys.modules[name]
+    for module, source in sources.items():
+        sys.meta_path.insert(0, _MutantFinder(import_name_of(module), ROOT / module, source))
 
 
 def make_fresh_import_job(

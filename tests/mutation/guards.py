@@ -70,11 +70,11 @@ class Guard:
         )
 
 
-def load_safety_checks() -> dict[str, Guard]:
+def load_safety_checks(file: Path = LISTED) -> dict[str, Guard]:
     """Return the entries of `guards.toml` by name."""
     return {
         entry["name"]: Guard(**entry)
-        for entry in tomllib.loads(LISTED.read_text(encoding="utf-8"))["guard"]
+        for entry in tomllib.loads(file.read_text(encoding="utf-8"))["guard"]
     }
 
 

@@ -7,9 +7,11 @@ import, so here each mutant is a complete module source. `trial.py` decides how 
 
 from __future__ import annotations
 
+import tomllib
 from collections import Counter
 from collections.abc import Iterable
 from hashlib import blake2b
+from pathlib import Path
 
 import libcst as cst
 from attrs import frozen
@@ -39,6 +41,20 @@ class Mutant:
     @property
     def name(self) -> str:
         return f"{self.module}:{self.line} {self.function or 'module'}: {self.change}"
+
+
+def rank_in_sample(mutant: Mutant, seed: int) -> bytes:
+    return blake2b(f"{seed} {mutant.key}".encode()).digest()
+
+
+def load_exemptions(file: Path) -> dict[tuple[str, str, str], dict[str, str]]:
+    """Return the entries of a file like `accepted.toml` by `(module, function, change)`."""
+    entries = tomllib.loads(file.read_text()).get("accepted", [])
+    return {
+        (entry["module"], entry["function"], change): entry
+        for entry in entries
+        for change in entry["changes"]
+    }
 
 
 def remove_call_statement(node: cst.Expr) -> Iterable[cst.CSTNode]:

@@ -312,6 +312,11 @@ def load_world(name: str, folder: Path | None = None) -> WorldFile:
     return file if name == stem else evolve(file, kills=(), shipped=True)
 
 
+def list_fast_worlds() -> list[str]:
+    """Return the names of the worlds that `pinfold check --all` explores."""
+    return [name for name in world_names() if load_world(name).tier == "fast"]
+
+
 def world_names(folder: Path | None = None) -> list[str]:
     stems = {path.stem for path in (folder or worlds_folder()).glob("*.toml")}
     return sorted([*stems, *(f"{name}_shipped" for name in SHIPPED if name in stems)])

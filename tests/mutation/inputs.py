@@ -1,0 +1,78 @@
+"""The inputs of the model checker and the simulator, named `world NAME` and `PROFILE SEED`.
+
+pinfold is imported inside the functions, because a child process may import it again with a mutant.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from importlib import import_module
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+PASSED, KILLED, CRASHED, TIMED_OUT = "passed", "killed", "crashed", "timed out"
+PARTIAL = "partial"
+"""A world passed, but its search ended at the limit on states."""
+
+
+def import_checkers() -> None:
+    sys.dont_write_bytecode = False  # children import pinfold many times
+    for module in ("checker.world", "checker.search", "simulator"):
+        import_module(f"pinfold.verify.{module}")
+
+
+def list_ci_inputs() -> list[str]:
+    """Return the worlds of `make explore` and the seeds of `make swarm`."""
+    from pinfold.verify.checker.world_file import list_fast_worlds
+
+    (ranges,) = re.findall(r"^SWARM_SEEDS *:= *(.+)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    seeds = [
+        seed
+        for first, last in re.findall(r"(\d+)(?:\.\.(\d+))?", ranges)
+        for seed in range(int(first), int(last or first) + 1)
+    ]
+    return [*(f"world {name}" for name in list_fast_worlds()), *(f"swarm {n}" for n in seeds)]
+
+
+def is_world(name: str) -> bool:
+    return name.startswith("world ")
+
+
+def run_input(name: str, states_max: int = 0) -> tuple[str, str]:
+    """Return the outcome, with the invariant's ID, the exception, or a fingerprint of the run.
+
+    A `states_max` of 0 stands for the world's own limit.
+    """
+    from pinfold.core.errors import InvariantViolation
+
+    kind, _, which = name.partition(" ")
+    try:
+        return _run_world(which, states_max) if is_world(name) else _run_seed(kind, int(which))
+    except InvariantViolation as error:
+        return KILLED, error.invariant
+    except Exception as error:  # noqa: BLE001  # a mutant may raise anything
+        return CRASHED, f"{type(error).__name__}: {error}"
+
+
+def _run_world(name: str, states_max: int) -> tuple[str, str]:
+    from pinfold.verify.checker.search import CheckOutcome, explore
+    from pinfold.verify.checker.world import World
+    from pinfold.verify.checker.world_file import load_world
+
+    file = load_world(name)
+    result = explore(World(file).packed, states_max=states_max or file.states_max)
+    if result.invariant or result.loop:
+        return KILLED, result.invariant or "livelock"
+    if result.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE):
+        return CRASHED, result.what
+    return PASSED if result.complete else PARTIAL, f"{result.states} {result.transitions}"
+
+
+def _run_seed(profile: str, seed: int) -> tuple[str, str]:
+    from pinfold.verify.simulator import simulate
+
+    result = simulate(seed, profile=profile)
+    if result.verdict == "broken":
+        return CRASHED, result.what.splitlines()[-1]
+    return (KILLED, result.invariant) if result.has_failed else (PASSED, result.digest)
