@@ -178,7 +178,7 @@ class GrowthHarness(DirectoryHarness):
         """Promise a second copy of every group, which no node can take."""
         state = self.directory.state
         for group in state.groups.values():
-            group.writer = SessionId(-2)
+            group.wanted_copies = 2
             insert_sorted(state.under_replicated, group.id)
         self.advance_clock(3 * self.directory.config.node_lease_ms)
         assert state.counters.get("repairs", 0) == 0

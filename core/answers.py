@@ -27,7 +27,7 @@ from pinfold.core.ids import (
     Tier,
 )
 from pinfold.core.limits import TenantLimits
-from pinfold.core.plain import added_field
+from pinfold.core.plain import StoredRecord, added_field
 from pinfold.core.reports import Symptom, TierFill
 
 
@@ -291,7 +291,7 @@ class BatchAnswer:
 
 
 @define
-class Answered:
+class Answered(StoredRecord):
     """The response to the command with the number `sequence` in `session`.
 
     After an admission refusal (`Early`, `WindowFull`, `Overloaded`), the client can send the same

@@ -25,11 +25,11 @@ from pinfold.core.ids import (
     Tier,
     slots_of,
 )
-from pinfold.core.plain import added_field
+from pinfold.core.plain import StoredRecord, added_field
 
 
 @define
-class Spec:
+class Spec(StoredRecord):
     """The immutable description of a group.
 
     `sizes` are bytes per block, and `block_ids` are in prefix order. `parent` is advisory (eviction

@@ -1,43 +1,61 @@
-"""A fast replacement for `attrs.evolve`, at about a tenth of its cost.
+"""Fast copies of records, at about a tenth of the cost of `attrs.evolve`.
 
-Copying records dominates the work of the state machines. Type checkers see `attrs.evolve`, and so
-check field names and types. At run time, all fields are read in one call and the changed ones are
-replaced by position.
+Copying records dominates the work of the state machines. For `evolve`, type checkers see
+`attrs.evolve`, and so check field names and types. At run time, all fields are read in one call and
+the changed ones are replaced by position.
 """
 
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
-import attrs
+from pinfold.core.plain import StoredRecord, list_known_fields
+
+R = TypeVar("R", bound=StoredRecord)
+
+
+class _Plans(dict[type, tuple[Any, dict[str, int]]]):
+    """Per class, a getter for all its fields, and each field's position in its constructor."""
+
+    def __missing__(self, kind: type) -> tuple[Any, dict[str, int]]:
+        names = list_known_fields(kind)
+        plan = self[kind] = (
+            attrgetter(*names) if len(names) > 1 else lambda one: [getattr(one, n) for n in names],
+            {name: position for position, name in enumerate(names)},
+        )
+        return plan
+
+
+_plans = _Plans()
+
+
+def copy_record(record: R) -> R:
+    """Return a copy of `record`, whose fields the caller may set until it shares the copy.
+
+    This is for the most frequent changes, where it takes half the time of `evolve`.
+    """
+    kind = type(record)
+    copied = kind(*_plans[kind][0](record))
+    copied.unknown_fields = record.unknown_fields
+    return copied
+
 
 if TYPE_CHECKING:
     from attrs import evolve as evolve
 else:
-    _plans: dict[type, tuple[Any, dict[str, int]]] = {}
 
     def evolve(record, /, **changes):
         """Return a copy of `record` with `changes`. Raises `TypeError` for an unknown field."""
         kind = type(record)
-        plan = _plans.get(kind)
-        if plan is None:
-            plan = _plans[kind] = _make_field_accessors(kind)
-        read_fields, positions = plan
+        read_fields, positions = _plans[kind]
         values = list(read_fields(record))
+        kept = None
+        if isinstance(record, StoredRecord):
+            kept = changes.pop("unknown_fields", record.unknown_fields)
         try:
             for name, value in changes.items():
                 values[positions[name]] = value
         except KeyError as unknown:
             raise TypeError(f"{kind.__name__} has no field {unknown}") from None
-        return kind(*values)
-
-
-def _make_field_accessors(kind: type) -> tuple[Any, dict[str, int]]:
-    """Return a getter for all fields of a class, and each field's position in its constructor."""
-    names = [field.name for field in attrs.fields(kind)]
-    if len(names) < 2:
-        return (lambda record: [getattr(record, name) for name in names]), {
-            name: position for position, name in enumerate(names)
-        }
-    return attrgetter(*names), {name: position for position, name in enumerate(names)}
+        return kind(*values, unknown_fields=kept) if kept else kind(*values)

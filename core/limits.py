@@ -7,6 +7,9 @@ from typing import Final
 
 from attrs import define
 
+from pinfold.core.evolve import evolve
+from pinfold.core.plain import StoredRecord, list_known_fields
+
 OTHERS: Final = "*"
 """The wildcard tenant name, whose limits are the defaults for every tenant."""
 PRIORITIES: Final = ("high", "normal", "low")
@@ -21,7 +24,7 @@ keeps the request's position in the queue.
 
 
 @define
-class TenantLimits:
+class TenantLimits(StoredRecord):
     """The limits of one tenant across a cluster.
 
     A limit of 0 or "" is not set, so the default from the wildcard tenant `*` applies, if any.
@@ -37,6 +40,7 @@ class TenantLimits:
 
 
 UNLIMITED: Final = TenantLimits("")
+_LIMIT_NAMES: Final = list_known_fields(TenantLimits)[1:]
 
 
 def limits_of(table: Mapping[str, TenantLimits], tenant: str) -> TenantLimits:
@@ -44,12 +48,5 @@ def limits_of(table: Mapping[str, TenantLimits], tenant: str) -> TenantLimits:
     own, default = table.get(tenant), table.get(OTHERS)
     if own is None or default is None:
         return own or default or UNLIMITED
-    return TenantLimits(
-        tenant,
-        own.read_bytes_per_s or default.read_bytes_per_s,
-        own.write_bytes_per_s or default.write_bytes_per_s,
-        own.requests_per_s or default.requests_per_s,
-        own.priority or default.priority,
-        own.quota_bytes or default.quota_bytes,
-        own.records or default.records,
-    )
+    unset = {name: getattr(default, name) for name in _LIMIT_NAMES if not getattr(own, name)}
+    return evolve(own, **unset)

@@ -9,7 +9,8 @@ field's type is a union of classes, the class name precedes the tuple. `Any` fie
 buffers) are omitted and sent separately. A bare `tuple` holds plain values, nested to any depth.
 
 `unpack` treats its input as untrusted: a wrong type, length, enum value or class name raises a
-`PlainError` that names the path to the field.
+`PlainError` that names the path to the field. Only a `StoredRecord` may have more fields than its
+class declares.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from __future__ import annotations
 import types
 import typing
 from collections.abc import Callable
+from contextlib import suppress
 from enum import IntEnum
 from functools import cache
 from typing import Any, Final, TypeVar, Union, get_args, get_origin, get_type_hints
@@ -39,6 +41,22 @@ class PlainError(PeerError):
 
 class UnknownClass(PlainError):
     """A union member has an unknown type tag."""
+
+
+@attrs.define
+class StoredRecord:
+    """A value that is stored, and that a later release may extend with `added_field`.
+
+    It keeps the fields that this release does not know, and `pack` writes them back. Change it with
+    `evolve` or `copy_record`, because a constructor call would reset them.
+    """
+
+    unknown_fields: tuple[tuple[int, Plain], ...] = attrs.field(
+        default=(), kw_only=True, repr=False
+    )
+    """(position, plain form) of each unknown field, and of each known field whose value has unknown
+    fields but is not a `StoredRecord`.
+    """
 
 
 _SCALAR_TYPES: Final = frozenset((str, bytes, bool, float, type(None)))
@@ -127,10 +145,15 @@ def payload_fields(kind: type) -> list[str]:
     return [name for name, hint in _field_types(kind) if _is_payload(hint)]
 
 
+def list_known_fields(kind: type) -> list[str]:
+    """Return the names of the fields of an attrs class, without `StoredRecord.unknown_fields`."""
+    return [field.name for field in attrs.fields(kind) if field.name != "unknown_fields"]
+
+
 @cache
 def _field_types(kind: type) -> tuple[tuple[str, Any], ...]:
     hints = get_type_hints(kind)
-    return tuple([(field.name, hints[field.name]) for field in attrs.fields(kind)])
+    return tuple([(name, hints[name]) for name in list_known_fields(kind)])
 
 
 def _is_payload(hint: Any) -> bool:
@@ -232,6 +255,19 @@ def _make_class_packer(kind: Any) -> Convert:
         )
 
     defaults = pack_defaults_of_optional_fields(kind)
+
+    def pack_record(record: StoredRecord) -> Any:
+        packed = pack_fields(record)
+        for position, stored in record.unknown_fields:
+            if position < len(plan):
+                name, hint = serialized_fields(kind)[position]
+                if get_unpacker(hint)(_drop_unknown_fields(hint, stored)) != getattr(record, name):
+                    continue  # the value was replaced, and its unknown fields with it
+            packed = (*packed[:position], stored, *packed[position + 1 :])
+        return packed if len(packed) > len(plan) else trim_defaults(packed, defaults)
+
+    if issubclass(kind, StoredRecord):
+        return pack_record
     return (lambda value: trim_defaults(pack_fields(value), defaults)) if defaults else pack_fields
 
 
@@ -359,7 +395,44 @@ def _make_class_unpacker(kind: Any) -> Convert:
                 raise type(error)(f"{kind.__name__}.{name}: {error}") from None
         return kind(**values)
 
-    return unpack_class
+    def unpack_record(plain: Any) -> Any:
+        with suppress(PlainError):
+            return unpack_class(plain)
+        known = _drop_unknown_fields_of_class(kind, plain)
+        record = unpack_class(known)
+        record.unknown_fields = tuple(
+            [
+                (position, stored)
+                for position, stored in enumerate(_unpack_untyped_tuple(plain))
+                if (stored,) != _unpack_untyped_tuple(known[position : position + 1])
+            ]
+        )
+        return record
+
+    return unpack_record if issubclass(kind, StoredRecord) else unpack_class
+
+
+def _drop_unknown_fields_of_class(kind: type, plain: Any) -> list[Any]:
+    items = zip(serialized_fields(kind), _check_sequence(plain), strict=False)
+    return [_drop_unknown_fields(hint, item) for (_, hint), item in items]
+
+
+def _drop_unknown_fields(hint: Any, plain: Any) -> Any:
+    """Return `plain` without the unknown fields that are not inside a `StoredRecord`."""
+    if type(plain) not in (list, tuple):
+        return plain
+    if (members := union_members(hint)) is not None:
+        kinds = [m for m in members if m is not type(None)]
+        if len(kinds) == 1:
+            return _drop_unknown_fields(kinds[0], plain)
+        for kind in kinds:
+            if len(plain) == 2 and plain[0] == kind.__name__:
+                return plain[0], _drop_unknown_fields(kind, plain[1])
+    elif get_args(hint)[1:] == (...,):
+        return [_drop_unknown_fields(get_args(hint)[0], item) for item in plain]
+    elif attrs.has(hint) and not issubclass(hint, StoredRecord):
+        return _drop_unknown_fields_of_class(hint, plain)
+    return plain
 
 
 def _format_value(plain: Any) -> str:

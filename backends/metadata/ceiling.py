@@ -72,6 +72,8 @@ class CeilingStore(MetadataStore):
         self._last_term = 0
         self._meta = Meta("", 0, 1, 0, 0, 0)
         """The most recently committed meta record."""
+        self._restored = Restored(0)
+        """The restore record that `scan` found, whose other fields each new ceiling keeps."""
         self._start_revision = 0
         """The revision at which the current term started."""
         self._ceiling = -1
@@ -153,6 +155,8 @@ class CeilingStore(MetadataStore):
                 raise StoreForeign(
                     f"{problem}: run `pinfold restore --from-nodes` to set them aside and rebuild"
                 )
+            if (table, key) == (RESTORED, SELF_KEY):
+                self._restored = record
             yield table, key, record
 
     def fence(self, term: int) -> None:
@@ -173,7 +177,7 @@ class CeilingStore(MetadataStore):
             pending, self._pending_writes = self._pending_writes, {}
             writes = (
                 (META, META, evolve(meta, revision=ceiling)),
-                (RESTORED, SELF_KEY, Restored(ceiling)),
+                (RESTORED, SELF_KEY, evolve(self._restored, revision=ceiling)),
                 *pending.values(),
             )
             self._in_flight = _CeilingWrite(

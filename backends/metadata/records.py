@@ -4,11 +4,17 @@ A value is a 4-byte CRC-32 of the key and the body, followed by the body:
 `[record version, plain form]` in MessagePack. The checksum covers the key, so a value under the
 wrong key is also detected as corrupt; LMDB and file systems detect neither kind of corruption.
 Decoding never executes code, and each decoded record is checked against its table's class.
+
+Releases 0.3 and 0.4 write version 7 and treat an unknown field as corruption. A record is therefore
+written as version 7 while it uses only their fields, and otherwise as `EXTENDED_FORMAT`, which they
+refuse as a newer format. Later releases read both, and keep the fields that they do not know.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache
 from typing import Any, Final
 from zlib import crc32
 
@@ -21,20 +27,22 @@ from pinfold.backends.metadata.validation import (
     format_value,
 )
 from pinfold.core import plain
-from pinfold.core.directory.state import RECORD_TYPES
+from pinfold.core.directory.state import RECORD_TYPES, GroupRecord
 from pinfold.core.effects import Write
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import SessionId
 from pinfold.core.plain import Plain, PlainError
 
 try:
+    from pinfold.packing import Dialect, NewerFieldInUse, decode_untyped
     from pinfold.packing import Packer as Packer
-    from pinfold.packing import decode_untyped
 except ImportError:
     raise StoreLibraryMissing(
         "stored records need msgspec, which is not installed: pip install '.[server]' in a clone"
     ) from None
 
-_PAIR_HEADER: Final = b"\x92"
-"""The MessagePack header of a two-element array."""
+EXTENDED_FORMAT: Final = 8
+"""The version of a directory's record that uses fields added after format 7."""
 
 RECORD_BYTES_MAX: Final = 16 * 1024 * 1024
 _NO_PREFIX: Final = bytes(KEY_BYTES_MAX + 1)
@@ -70,6 +78,51 @@ def verify_checksum(key: bytes, value: bytes) -> bytes | None:
     )
 
 
+@cache
+def _encode_header(version: int) -> bytes:
+    """Return the start of the MessagePack array `[version, record]`."""
+    return b"\x92" + Packer(int).encode(version)
+
+
+def _fold_wanted_copies(record: GroupRecord) -> GroupRecord:
+    """Store `wanted_copies` as -N in `writer`, where 0.4 reads it and 0.3 leaves it unchanged."""
+    group = record.group
+    if group.writer < 0:
+        raise PlainError(f"the writer must be a session ID or 0, got {group.writer}")
+    if group.wanted_copies <= 1 or group.writer:
+        return record
+    folded = evolve(group, writer=SessionId(-group.wanted_copies), wanted_copies=1)
+    return evolve(record, group=folded)
+
+
+def _unfold_wanted_copies(record: GroupRecord) -> None:
+    group = record.group
+    if group.writer < 0:
+        group.wanted_copies, group.writer = -group.writer, SessionId(0)
+
+
+_get_packer: Final = cache(Packer)
+
+
+class _TableCodec:
+    """The encoding of one table's records as `[version, record]`."""
+
+    def __init__(self, kind: Any, version: int, *, check: bool) -> None:
+        self.header = _encode_header(version)
+        self.can_extend = kind in RECORD_TYPES.values() and version < EXTENDED_FORMAT
+        self.packer = _get_packer(kind, Dialect.FORMAT_7 if self.can_extend else Dialect.EXACT)
+        self._kind = kind
+        self._encode = Packer.encode_checked if check else Packer.encode
+
+    def encode(self, record: Any) -> bytes:
+        if self._kind is GroupRecord:
+            record = _fold_wanted_copies(record)
+        try:
+            return self.header + self._encode(self.packer, record)
+        except NewerFieldInUse:
+            return _encode_header(EXTENDED_FORMAT) + self._encode(_get_packer(self._kind), record)
+
+
 class RecordCodec:
     """An encoder and decoder of a schema's keys and records, with checksums and record versions.
 
@@ -87,12 +140,6 @@ class RecordCodec:
         versions: int | Mapping[str, int] = 1,
         migrations: Mapping[tuple[str, int], Migration] | None = None,
     ) -> None:
-        packers = {table: Packer(kind) for table, kind in schema.items()}
-        forms = {
-            table: (packer.encode_checked if check else packer.encode, packer.decode)
-            for table, packer in packers.items()
-        }
-        self.validator = SchemaValidator(schema, check=False, forms=forms)
         self._schema = schema
         self._versions = {
             table: versions if isinstance(versions, int) else versions.get(table, 1)
@@ -103,13 +150,12 @@ class RecordCodec:
             f"{table}={version}" for table, version in sorted(self._versions.items())
         ).encode()
         """A string that identifies the record versions that this codec writes."""
-        headers = {
-            table: _PAIR_HEADER + Packer(int).encode(version)
-            for table, version in self._versions.items()
+        self._tables = {
+            table: _TableCodec(kind, self._versions[table], check=check)
+            for table, kind in schema.items()
         }
-        self._readers: dict[str, tuple[bytes, Callable[[bytes], Any]]] = {
-            table: (headers[table], packer.decode) for table, packer in packers.items()
-        }
+        forms = {table: (each.encode, each.packer.decode) for table, each in self._tables.items()}
+        self.validator = SchemaValidator(schema, check=False, forms=forms)
 
     def encode_key(self, table: str, key: Key) -> bytes:
         """Return the encoded key, including the table prefix. Raises StoreUnfit."""
@@ -117,7 +163,7 @@ class RecordCodec:
 
     def encode_value(self, key: bytes, table: str, record: Any) -> bytes:
         """Return the value to store for `record` under the encoded `key`. Raises StoreUnfit."""
-        body = self._readers[table][0] + self.validator.encode_record(table, record)
+        body = self.validator.encode_record(table, record)
         if len(body) > RECORD_BYTES_MAX:
             raise StoreUnfit(
                 f"a record of {table} takes {len(body)} bytes; the limit is {RECORD_BYTES_MAX}"
@@ -147,7 +193,7 @@ class RecordCodec:
                 name = key[len(prefix) :]
             else:
                 table, name = self.validator.decode_full_key(key)
-                header, read = self._readers[table]
+                header, read = self._tables[table].header, self._tables[table].packer.decode
                 prefix = key[: len(key) - len(name)] if type(name) is bytes else _NO_PREFIX
             body = verify_checksum(key, value)
             if body is None:
@@ -165,6 +211,8 @@ class RecordCodec:
                 raise StoreDamaged(
                     f"the record of {table} under {format_value(name)} is damaged: {error}"
                 ) from None
+            if type(record) is GroupRecord:
+                _unfold_wanted_copies(record)
             yield table, name, record
 
     def migrated(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
@@ -178,6 +226,10 @@ class RecordCodec:
                     yield key, current
 
     def _decode_other_version(self, table: str, body: bytes) -> Any:
+        extended = _encode_header(EXTENDED_FORMAT)
+        if self._tables[table].can_extend and body.startswith(extended):
+            with suppress(PlainError):  # more than added fields: refused below as a newer format
+                return self._tables[table].packer.decode(body[len(extended) :])
         envelope = decode_untyped(body)
         if type(envelope) is not list or len(envelope) != 2 or type(envelope[0]) is not int:
             raise PlainError("it has no version")

@@ -40,6 +40,7 @@ from pinfold.core.directory.state import (
     DirectoryState,
     Group,
     Lease,
+    Restored,
 )
 from pinfold.core.errors import DOOR, InvariantViolation
 from pinfold.core.ids import FREEING, NO_COPY, CopyId, GroupId, Reason, Role, State
@@ -614,7 +615,7 @@ def _may_copy_reappear_after_restore(
         copy is not None
         and restore is not None
         and copy_id.revision <= restore.revision
-        and state.restored.get(copy.node) != restore
+        and state.restored.get(copy.node, Restored(-1)).revision != restore.revision
     )
 
 

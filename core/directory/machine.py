@@ -55,7 +55,7 @@ from pinfold.core.directory.state import (
 from pinfold.core.effects import NOTHING, Ready, Reply
 from pinfold.core.errors import Refusal, WorldError
 from pinfold.core.events import DirectoryEvent, ForTenant, Tick
-from pinfold.core.evolve import evolve
+from pinfold.core.evolve import copy_record, evolve
 from pinfold.core.ids import FREEING, CopyId, HoldId, HoldKind, NodeName, SessionId
 
 SHARDS_MAX: Final = 4_096
@@ -112,6 +112,8 @@ class Directory:
                 indexes.update_group_counts(state, group, group_copies, 1)
             if record.used:
                 state.last_used[group_id] = record.used
+            if record.unknown_fields:
+                state.unknown_record_fields[group_id] = record.unknown_fields
             for copy in group_copies:
                 copy_id, node = copy.id, copy.node
                 group_of[copy_id] = group_id
@@ -164,9 +166,7 @@ class Directory:
         state = self.state
         meta = state.meta
         term = max(meta.term, claimed) + 1
-        state.meta = Meta(
-            meta.store_id, meta.shard, meta.shards, term, meta.revision, meta.clock_ms
-        )
+        state.meta = evolve(meta, term=term)
         state.last_now = now
         writes = leases.persist_lease_expiries(state, self.config)
         for node in state.nodes.values():
@@ -215,9 +215,7 @@ class Directory:
         )(ctx)
         restoration.fence_sessions_and_nodes(ctx)
         restoration.assign_new_epoch_to_every_group(ctx)
-        self.state.meta = Meta(
-            meta.store_id, meta.shard, meta.shards, meta.term, ctx.revision, meta.clock_ms
-        )
+        self.state.meta = evolve(meta, revision=ctx.revision)
         invariants.check_all(self.state, self.config)
         return Ready(
             (
@@ -268,9 +266,8 @@ class Directory:
             type(event) is Tick and leases.should_persist_lease_clock(ctx)
         )
         if commits or elapsed or ctx.revision != meta.revision:
-            state.meta = Meta(
-                meta.store_id, meta.shard, meta.shards, meta.term, ctx.revision, clock
-            )
+            state.meta = meta = copy_record(meta)
+            meta.revision, meta.clock_ms = ctx.revision, clock
             if commits:
                 ctx.persist.append((effects.META, effects.META, state.meta))
                 state.saved_ms = clock

@@ -44,11 +44,14 @@ from pinfold.core.ids import (
     Tier,
 )
 from pinfold.core.limits import TenantLimits
-from pinfold.core.plain import added_field
+from pinfold.core.plain import Plain, StoredRecord, added_field
 from pinfold.core.reports import InventoryEntry, StoreScanned, Symptom, TierFill
 
 FORMAT: Final = 7
-"""Version of the record formats below. Metadata stores write it with every record."""
+"""Version of the record formats below. Metadata stores write it with every record.
+
+An `added_field` does not change it (see `backends/metadata/records.py`).
+"""
 
 Owner = SessionId | str
 """The party that a hold belongs to: the session name, which several sessions can share, or the
@@ -57,7 +60,7 @@ session ID if the session has no name.
 
 
 @define
-class Copy:
+class Copy(StoredRecord):
     """One copy of a group's data, on a node or in a shared store.
 
     - `incarnation`: the node's incarnation when the copy was reserved or last returned from
@@ -80,7 +83,7 @@ class Copy:
 
 
 @define
-class Group:
+class Group(StoredRecord):
     """The fixed-size part of a group's record. The list of copies is kept separately.
 
     - `epoch`: the revision of the last ownership or lifecycle decision (EPOCH-1).
@@ -92,8 +95,8 @@ class Group:
     - `leaving`: an eviction is deferred until the write and all holds end.
     - `created`: the revision at which the current content began. Older copies may hold other bytes.
     - `failures`, `move_after` (directory time, ms): the backoff between the group's moves.
-    - `writer`: the writer's session in WRITING. Afterward, -N stores `wanted_copies`. Release 0.3
-      would refuse a new field, but keeps this one unchanged.
+    - `writer`: the session that writes the group. It has no meaning outside WRITING.
+    - `wanted_copies`: the most copies that a put of the current content was promised.
     """
 
     id: GroupId
@@ -111,15 +114,11 @@ class Group:
     created: int = 0
     failures: int = 0
     move_after: int = 0
-
-    @property
-    def wanted_copies(self) -> int:
-        """The most copies that a put of the current content was promised."""
-        return -self.writer if self.writer < 0 else 1
+    wanted_copies: int = added_field(1)
 
 
 @define
-class GroupRecord:
+class GroupRecord(StoredRecord):
     """A group and its copies, as persisted in the metadata store."""
 
     group: Group
@@ -131,7 +130,7 @@ class GroupRecord:
 
 
 @define
-class Hold:
+class Hold(StoredRecord):
     """A hold record: one pin on a copy, one ref on a group, or all pins of one `PinPrefix`.
 
     - `copy`: the pinned copy, or NO_COPY for a ref.
@@ -163,7 +162,7 @@ class Hold:
 
 
 @define
-class Session:
+class Session(StoredRecord):
     """A client's session and the length of its lease.
 
     The last applied sequence number is not stored here. It is derived from the session's newest
@@ -182,7 +181,7 @@ class Session:
 
 
 @define
-class Node:
+class Node(StoredRecord):
     """A registered node.
 
     `alive` becomes False when the lease expires. `incarnation` is assigned at registration, which
@@ -208,7 +207,7 @@ class Node:
 
 
 @define
-class Lease:
+class Lease(StoredRecord):
     """The persisted lease of a session or node that has not renewed its lease since the directory
     started.
 
@@ -219,7 +218,7 @@ class Lease:
 
 
 @define
-class Mark:
+class Mark(StoredRecord):
     """The directory's record that the data folder of a node or store has a mark for `cluster`.
 
     The record is stored under the name of the node or store. For a node without a data folder,
@@ -233,7 +232,7 @@ class Mark:
 
 
 @define
-class Restored:
+class Restored(StoredRecord):
     """The revision of the last restore, stored under `SELF_KEY`.
 
     The same record is stored under the name of each node or store that has since reported all of
@@ -244,7 +243,7 @@ class Restored:
 
 
 @define
-class Purged:
+class Purged(StoredRecord):
     """The durable record of a purge (see `purging.py`).
 
     - `last`: the highest revision in the ID of a purged copy, or 0 while groups are still being
@@ -263,7 +262,7 @@ SELF_KEY: Final = NodeName("")
 
 
 @define
-class Meta:
+class Meta(StoredRecord):
     """The directory's identity and counters. A metadata store has exactly one such record.
 
     `clock_ms` is directory time, and `revision` is that of the last applied change.
@@ -566,6 +565,8 @@ class DirectoryState:
     """Per group, the revision of its last access as saved in `GroupRecord.used`, if that is
     nonzero.
     """
+    unknown_record_fields: dict[GroupId, tuple[tuple[int, Plain], ...]] = _make_dict_field()
+    """Per group, `GroupRecord.unknown_fields`, if it has any."""
     freeing: dict[NodeName, int] = _make_dict_field()
     """Slots of FREEING copies, per location."""
     by_request: dict[str, dict[GroupId, None]] = _make_dict_field()
@@ -817,10 +818,22 @@ class DirectoryState:
         return copied
 
 
+def build_group_record(state: DirectoryState, group_id: GroupId) -> GroupRecord:
+    """Return the record to persist for a group, from the tables that hold its parts."""
+    record = GroupRecord(
+        state.groups[group_id], state.copies[group_id], state.last_used.get(group_id, 0)
+    )
+    if group_id in state.unknown_record_fields:
+        record.unknown_fields = state.unknown_record_fields[group_id]
+    return record
+
+
 def is_post_restore_inventory_pending(state: DirectoryState, location: NodeName) -> bool:
     """Return whether a node or store has yet to report all its contents since a restore."""
     restore = state.restored.get(SELF_KEY)
-    return restore is not None and state.restored.get(location) != restore
+    if restore is None:
+        return False
+    return location not in state.restored or state.restored[location].revision != restore.revision
 
 
 _FIELDS: Final[tuple[Attribute[Any], ...]] = fields(DirectoryState)

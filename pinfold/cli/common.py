@@ -21,6 +21,7 @@ from attrs import define, field
 
 from pinfold.core.errors import PinfoldError, Refusal
 from pinfold.core.ids import CopyId, GroupId, HoldId, in_cell
+from pinfold.core.plain import list_known_fields
 from pinfold.loops.logs import Log, escape_unprintable, make_log
 from pinfold.settings import SCHEMA, Settings
 from pinfold.settings.cells import (
@@ -164,8 +165,7 @@ def to_json_value(value: Any) -> Any:
         return value.hex()
     if attrs.has(type(value)):
         return {
-            attribute.name: to_json_value(getattr(value, attribute.name))
-            for attribute in attrs.fields(type(value))
+            name: to_json_value(getattr(value, name)) for name in list_known_fields(type(value))
         }
     if isinstance(value, dict):
         return {str(to_json_value(key)): to_json_value(item) for key, item in value.items()}

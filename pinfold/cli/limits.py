@@ -5,10 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import click
-from attrs import asdict
 
 from pinfold.cli.calls import CliConnection
-from pinfold.cli.common import RATE, SIZE, CliContext, pass_cli
+from pinfold.cli.common import RATE, SIZE, CliContext, pass_cli, to_json_value
 from pinfold.core import answers, commands
 from pinfold.core.limits import PRIORITIES, TenantLimits
 from pinfold.settings.units import format_rounded_size
@@ -63,7 +62,9 @@ def run_limits_command(cli: CliContext, /, tenant: str | None, clear: bool, **ch
     if report.trouble:
         cli.print_progress(report.trouble)
     document = {
-        "limits": [asdict(tenant_limits) | {"cell": cell} for cell, tenant_limits in matching]
+        "limits": [
+            to_json_value(tenant_limits) | {"cell": cell} for cell, tenant_limits in matching
+        ]
     }
     cli.print_result(
         document, lambda: [format_limits(*each) for each in matching] or ["no limits are set"]

@@ -24,7 +24,7 @@ import msgspec
 
 from pinfold.core import plain
 from pinfold.core.ids import Layout
-from pinfold.core.plain import INT_MAX, Convert, Plain, PlainError, serialized_fields
+from pinfold.core.plain import INT_MAX, Convert, Plain, PlainError, StoredRecord, serialized_fields
 
 # msgspec raises a ValueError for its own errors and for invalid UTF-8, and so does a field
 # validator.
@@ -37,6 +37,18 @@ _CACHED_CLASSES: Final = frozenset({Layout})
 _INTERNED_FIELDS: Final = frozenset({"tenant", "model", "model_revision", "node", "checksum"})
 """String fields whose values recur in many records, and are therefore interned."""
 
+_ADDED_FIELDS_OF_FORMAT_7: Final = {
+    "GroupRecord": 1,
+    "Layout": 2,
+    "Mark": 2,
+    "Node": 3,
+    "Purged": 1,
+    "Replica": 1,
+    "ReplicaAccepted": 1,
+    "Route": 2,
+}
+"""Per stored class, how many of its added fields release 0.4 knows. This table never changes."""
+
 _encode_msgpack: Final = msgspec.msgpack.Encoder().encode
 _decode_msgpack: Final = msgspec.msgpack.Decoder().decode
 
@@ -45,7 +57,9 @@ class Dialect(Enum):
     """How a packer treats the differences between releases."""
 
     EXACT = "exact"
-    """Unknown fields are refused: a record that is written back would lose them."""
+    """A `StoredRecord` keeps unknown fields. Any other value would lose them, and refuses them."""
+    FORMAT_7 = "format 7"
+    """Like EXACT, but encoding raises `NewerFieldInUse` if record format 7 lacks a field in use."""
     TOLERANT = "tolerant"
     """Unknown trailing fields, sent by a newer peer, are ignored."""
     PROTOCOL_8 = "protocol 8"
@@ -55,11 +69,16 @@ class Dialect(Enum):
     """
 
 
+class NewerFieldInUse(Exception):
+    """A value has an unknown field, or sets a field that record format 7 does not have."""
+
+
 class Packer:
     """Encodes and decodes values of one type."""
 
     def __init__(self, kind: Any, dialect: Dialect = Dialect.EXACT) -> None:
         self._kind = kind
+        self._keeps_unknown_fields = dialect in (Dialect.EXACT, Dialect.FORMAT_7)
         schema = _get_schema(kind, dialect)
         self._pack = _compile_emitter(schema.pack)
         self._build = _compile_emitter(schema.build)
@@ -83,7 +102,7 @@ class Packer:
         try:
             self._decode(data)
         except _DECODE_ERRORS as error:
-            raise self._explain_error(data, error) from None
+            self._decode_slowly(data, error)
         return data
 
     def decode(self, data: bytes | bytearray | memoryview) -> Any:
@@ -91,20 +110,23 @@ class Packer:
         try:
             return self._build(self._decode(data))
         except _DECODE_ERRORS as error:
-            raise self._explain_error(data, error) from None
+            return self._decode_slowly(data, error)
 
-    def _explain_error(self, data: bytes | bytearray | memoryview, error: Exception) -> PlainError:
-        """Return the error that `core/plain.py` reports for invalid data.
+    def _decode_slowly(self, data: bytes | bytearray | memoryview, error: Exception) -> Any:
+        """Decode data that msgspec has rejected with `error`, using `core/plain.py`.
 
-        That error names the field, whereas msgspec reports only list positions.
+        That module keeps a record's unknown fields. For invalid data its error names the field,
+        whereas msgspec reports only list positions.
         """
         try:
-            plain.get_unpacker(self._kind)(_decode_msgpack(data))
+            value = plain.get_unpacker(self._kind)(_decode_msgpack(data))
+            if self._keeps_unknown_fields:
+                return value
         except PlainError as plain_error:
-            return plain_error
+            raise plain_error from None
         except _DECODE_ERRORS:
             pass
-        return PlainError(str(error))
+        raise PlainError(str(error)) from None
 
 
 def decode_untyped(data: bytes | memoryview) -> Plain:
@@ -336,17 +358,30 @@ def _build_class_schema(
     }
     defaults = plain.pack_defaults_of_optional_fields(kind)
     required = fields[: len(fields) - len(defaults)]
+    is_record = issubclass(kind, StoredRecord)
     encoded = required if dialect is Dialect.PROTOCOL_8 else fields
+    must_be_unset: list[tuple[str, Any]] = []
+    if dialect is Dialect.FORMAT_7:
+        known = _ADDED_FIELDS_OF_FORMAT_7.get(kind.__name__, 0)
+        encoded = fields[: len(required) + known]
+        must_be_unset = list(plain.get_defaults_of_added_fields(kind).items())[known:]
+        must_be_unset += [("unknown_fields", ())] if is_record else []
 
     def emit_pack(builder: _FunctionBuilder, value: str) -> str:
         value = builder.emit_type_check(value, kind)
+        for name, default in must_be_unset:
+            unset, error = map(builder.bind_global_constant, (default, NewerFieldInUse))
+            builder.lines.append(f"if {value}.{name} != {unset}: raise {error}")
         items = [schema.pack(builder, f"{value}.{name}") for name, schema in encoded]
         packed = f"({_format_items(items)})"
-        if len(encoded) == len(required):
-            return packed
-        return builder.format_call(
-            plain.trim_defaults, packed, builder.bind_global_constant(defaults)
-        )
+        if trimmed := defaults[: len(encoded) - len(required)]:
+            packed = builder.format_call(
+                plain.trim_defaults, packed, builder.bind_global_constant(trimmed)
+            )
+        if is_record and dialect in (Dialect.EXACT, Dialect.TOLERANT):
+            whole = builder.format_call(plain.pack, value)
+            return f"({whole} if {value}.unknown_fields else {packed})"
+        return packed
 
     def emit_build(builder: _FunctionBuilder, value: str) -> str:
         value = builder.assign_local(value)
@@ -374,6 +409,8 @@ def _build_class_schema(
         builder.lines += [
             f"{instance}.{name} = {value}" for value, (name, _) in zip(values, fields, strict=True)
         ]
+        if is_record:
+            builder.lines.append(f"{instance}.unknown_fields = ()")
         if hasattr(kind, "__attrs_post_init__"):
             builder.lines.append(f"{instance}.__attrs_post_init__()")
         return instance

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from pinfold.backends.base import StoreDamaged, StoreUnfit, StoreVersion
 from pinfold.backends.metadata.records import (
+    EXTENDED_FORMAT,
     RECORD_BYTES_MAX,
     RecordCodec,
     add_checksum,
@@ -23,6 +24,7 @@ from pinfold.backends.metadata.records import (
 from pinfold.backends.metadata.validation import SchemaValidator, decode_key, encode_key
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.testing.records import KEYS, KIT_SCHEMA, SAMPLES, TUPLE_RECORDS, Small
+from tests.support.strategies import make_strategy_for_type
 
 CODEC = RecordCodec(KIT_SCHEMA)
 
@@ -153,7 +155,9 @@ def test_old_record_is_read_through_migrations() -> None:
 
 
 @pytest.mark.parametrize("table", sorted(RECORD_TYPES))
-@pytest.mark.parametrize(("version", "relative_age"), [(5, "an older"), (FORMAT + 1, "a newer")])
+@pytest.mark.parametrize(
+    ("version", "relative_age"), [(5, "an older"), (EXTENDED_FORMAT + 1, "a newer")]
+)
 def test_other_record_format_is_refused_with_remedy(
     table: str, version: int, relative_age: str
 ) -> None:
@@ -212,7 +216,7 @@ def test_invalid_table_name_is_refused(name: str) -> None:
 def test_any_directory_record_round_trips_or_is_refused(data: st.DataObject, table: str) -> None:
     codec = RecordCodec(RECORD_TYPES, versions=FORMAT)
     key = codec.encode_key(table, 1)
-    record = data.draw(st.from_type(RECORD_TYPES[table]))
+    record = data.draw(make_strategy_for_type(RECORD_TYPES[table]))
     try:
         value = codec.encode_value(key, table, record)
     except StoreUnfit:

@@ -55,7 +55,7 @@ def list_defaults():
                 yield from (f"{name}.{label}.{each.name} = {each.value!r}" for each in kind)
             elif attrs.has(kind):
                 for field in attrs.fields(kind):
-                    if field.default is not attrs.NOTHING:
+                    if field.default is not attrs.NOTHING and field.name != "unknown_fields":
                         is_factory = isinstance(field.default, attrs.Factory)
                         value = field.default.factory() if is_factory else field.default
                         yield f"{name}.{label}.{field.name} = {value!r}"

@@ -91,7 +91,7 @@ class StagedDirectory(DirectoryHarness):
         for target in replicas:
             self.report_copy_done(self.execute(commands.Replicate(group, target)).copy)
         if copies:
-            self.change_group(name, writer=-copies)
+            self.change_group(name, wanted_copies=copies)
         return group
 
     def fill(self, names: str, node: NodeName = N1, *, chain: bool = False, **spec: Any) -> None:

@@ -76,19 +76,18 @@ def on_register(ctx: StepContext, event: Register) -> None:
         _send_name_taken(ctx, existing, event)
         return
     incarnation = ctx.next_revision()
-    draining = existing is not None and existing.draining
-    record = Node(
-        event.node,
-        event.address,
-        event.boot,
-        incarnation,
-        event.capacity,
-        event.stores,
-        True,
-        draining,
-        event.group_slots,
-        event.copies_max,
-        event.host,
+    record = evolve(
+        existing or Node(event.node, RECORDED_ADDRESS, NO_BOOT, 0, 0, ()),
+        address=event.address,
+        boot=event.boot,
+        incarnation=incarnation,
+        capacity=event.capacity,
+        stores=event.stores,
+        alive=True,
+        group_slots=event.group_slots,
+        copies_max=event.copies_max,
+        host=event.host,
+        retired=False,
     )
     state.nodes[event.node] = record
     state.links[event.node] = NodeLink(0, ctx.now, False, event.tiers)
@@ -148,7 +147,7 @@ def _record_folder_ownership_markers(ctx: StepContext, event: Register) -> None:
         else ()
     ):
         if name not in state.marks or (cluster and not state.marks[name].cluster):
-            state.marks[name] = Mark(cluster)
+            state.marks[name] = evolve(state.marks.get(name, Mark("")), cluster=cluster)
             ctx.persist.append((effects.MARKS, name, state.marks[name]))
 
 

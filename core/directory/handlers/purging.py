@@ -106,7 +106,8 @@ def handle_purge(ctx: StepContext, body: Purge) -> ItemAnswer | Refusal:
     if replaced:
         del state.purges[replaced]
         ctx.persist.append((effects.PURGES, replaced, None))
-    _save_purge(ctx, name, Purged(body.tenant, body.model, revision=body.revision))
+    purged = state.purges.get(name) or Purged(body.tenant, body.model, revision=body.revision)
+    _save_purge(ctx, name, evolve(purged, last=0, gone=False))
     state.purge_passes[name] = PASS_START, False
     state.repair_at = ctx.now  # the first pass begins at once
     ctx.request_tick(ctx.now)

@@ -14,7 +14,7 @@ from typing import Final
 from pinfold.core import effects
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy.policies import ADAPTIVE
-from pinfold.core.directory.state import NEVER_USED, DirectoryState, GroupRecord
+from pinfold.core.directory.state import NEVER_USED, DirectoryState, build_group_record
 from pinfold.core.ids import GroupId
 from pinfold.core.split_tables import link_if_large
 
@@ -129,10 +129,8 @@ def persist_last_access_times(ctx: StepContext) -> None:
     # A large dict would take ever longer to skip the entries that were removed from its front.
     state.unsaved = link_if_large(state.unsaved)
     for group in list(islice(state.unsaved, ctx.config.housekeeping_items)):
-        used = state.last_used[group] = state.unsaved.pop(group)
-        ctx.persist.append(
-            (effects.GROUPS, group, GroupRecord(state.groups[group], state.copies[group], used))
-        )
+        state.last_used[group] = state.unsaved.pop(group)
+        ctx.persist.append((effects.GROUPS, group, build_group_record(state, group)))
 
 
 def rebuild_access_stats(state: DirectoryState) -> None:

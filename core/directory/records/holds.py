@@ -120,9 +120,7 @@ def iter_holds_in_record(state: DirectoryState, record: Hold) -> Iterator[Hold]:
     for offset, copy in enumerate(record.run):
         if copy != NO_COPY:
             pin_id = HoldId(record.id.session, record.id.sequence, ~record.id.ordinal + offset)
-            yield Hold(
-                pin_id, record.kind, state.group_of[copy], copy, record.request, False, record.name
-            )
+            yield evolve(record, id=pin_id, group=state.group_of[copy], copy=copy, run=())
 
 
 def iter_holds(state: DirectoryState, owner: Owner | None = None) -> Iterator[Hold]:

@@ -35,8 +35,8 @@ from pinfold.core.directory.state import (
     Copy,
     DirectoryState,
     Group,
-    GroupRecord,
     OrderedScan,
+    build_group_record,
     is_post_restore_inventory_pending,
 )
 from pinfold.core.errors import InvariantViolation, Refusal
@@ -285,9 +285,7 @@ def _replace_record(
         chains.update_reachability(state, group_id)
         if state.chain_checks:
             ctx.request_tick(ctx.now)
-    ctx.persist.append(
-        (effects.GROUPS, group_id, GroupRecord(after, new_copies, state.last_used.get(group_id, 0)))
-    )
+    ctx.persist.append((effects.GROUPS, group_id, build_group_record(state, group_id)))
     ctx.touched[group_id] = None
     if new_copies is not before:
         _track_copy_changes(ctx, after, before, new_copies)
@@ -408,6 +406,7 @@ def delete_group_record(ctx: StepContext, group: Group) -> Refusal | None:
         state.access,
         state.unsaved,
         state.last_used,
+        state.unknown_record_fields,
         state.shared_prefixes,
     ):
         soft.pop(group.id, None)

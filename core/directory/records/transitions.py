@@ -9,6 +9,9 @@ Returning None for a copy removes it from the record. The arguments are the fixe
 record, the affected copy (`NULL_COPY` if there is none), and the `Facts` that `ledger.py` derived
 from the record's lists. Only the ledger iterates. No function here sees a list, so each can be
 proved for any number of copies.
+
+A body copies a record and sets only the fields that it changes, so that all others survive,
+including those that this release does not know.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from typing import Final
 from attrs import define
 
 from pinfold.core.directory.state import Copy, Group
+from pinfold.core.evolve import copy_record, evolve
 from pinfold.core.ids import (
     AUTHORITATIVE,
     EVICTED,
@@ -117,24 +121,12 @@ def with_new_epoch(
     The move is cleared unless `target` and `source` are given. A deferred eviction stays pending
     until the group is EVICTING or EVICTED.
     """
-    leaving = group.leaving and state is not EVICTING and state is not EVICTED
-    return Group(
-        group.id,
-        group.spec,
-        state,
-        facts.revision,
-        group.version + 1,
-        reason,
-        group.manifest,
-        target,
-        source,
-        facts.cause,
-        leaving,
-        group.writer,
-        group.created,
-        failures,
-        move_after or group.move_after,
-    )
+    after = with_new_version(group)
+    after.state, after.epoch, after.reason, after.cause = state, facts.revision, reason, facts.cause
+    after.target, after.source = target, source
+    after.leaving = group.leaving and state is not EVICTING and state is not EVICTED
+    after.failures, after.move_after = failures, move_after or group.move_after
+    return after
 
 
 def with_new_version(group: Group) -> Group:
@@ -142,23 +134,9 @@ def with_new_version(group: Group) -> Group:
 
     This suits any change that is not an ownership or lifecycle decision.
     """
-    return Group(
-        group.id,
-        group.spec,
-        group.state,
-        group.epoch,
-        group.version + 1,
-        group.reason,
-        group.manifest,
-        group.target,
-        group.source,
-        group.cause,
-        group.leaving,
-        group.writer,
-        group.created,
-        group.failures,
-        group.move_after,
-    )
+    after = copy_record(group)
+    after.version += 1
+    return after
 
 
 def with_role(copy: Copy, role: Role, due: int = 0) -> Copy:
@@ -166,17 +144,9 @@ def with_role(copy: Copy, role: Role, due: int = 0) -> Copy:
 
     An absent copy keeps its own deadline, at which it is dropped permanently.
     """
-    return Copy(
-        copy.id,
-        copy.node,
-        copy.store,
-        copy.tier,
-        role,
-        copy.slots,
-        copy.incarnation,
-        copy.due if copy.absent else due,
-        copy.absent,
-    )
+    after = copy_record(copy)
+    after.role, after.due = role, copy.due if copy.absent else due
+    return after
 
 
 def is_readable(copy: Copy) -> bool:
@@ -332,23 +302,13 @@ def start_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | N
     """Start a new write. The group's earlier copies stay listed, but no longer count as its
     data.
     """
-    return Group(
-        group.id,
-        group.spec,
-        WRITING,
-        facts.revision,
-        group.version + 1,
-        REASON_NONE,
-        b"",
-        copy.id,
-        NO_COPY,
-        CAUSE_CALLER,
-        False,
-        facts.writer,
-        facts.revision,
-        0,
-        0,
-    ), copy
+    after = with_new_version(group)
+    after.state, after.reason, after.cause = WRITING, REASON_NONE, CAUSE_CALLER
+    after.epoch = after.created = facts.revision
+    after.target, after.source, after.writer = copy.id, NO_COPY, facts.writer
+    after.manifest, after.leaving, after.wanted_copies = b"", False, 1
+    after.failures = after.move_after = 0
+    return after, copy
 
 
 def retire_or_free_outdated_copy(
@@ -367,23 +327,11 @@ def retire_or_free_outdated_copy(
 
 def commit_verified_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Make the writer's verified copy authoritative. This is the only way from WRITING to LOCAL."""
-    return Group(
-        group.id,
-        group.spec,
-        LOCAL,
-        facts.revision,
-        group.version + 1,
-        REASON_NONE,
-        facts.manifest,
-        NO_COPY,
-        NO_COPY,
-        CAUSE_CALLER,
-        group.leaving,
-        group.writer,
-        group.created,
-        0,
-        group.move_after,
-    ), Copy(copy.id, copy.node, False, copy.tier, AUTHORITATIVE, copy.slots, copy.incarnation)
+    after = with_new_version(group)
+    after.state, after.epoch, after.manifest = LOCAL, facts.revision, facts.manifest
+    after.target = after.source = NO_COPY
+    after.reason, after.cause, after.failures = REASON_NONE, CAUSE_CALLER, 0
+    return after, with_role(copy, AUTHORITATIVE)
 
 
 def abort_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
@@ -413,7 +361,8 @@ def demote_authoritative_copy(
 
 def set_wanted_copies(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     after = with_new_version(group)
-    after.writer = SessionId(-facts.wanted_copies)
+    # Older releases can read the number only from a record without a writer (see `RecordCodec`).
+    after.wanted_copies, after.writer = facts.wanted_copies, SessionId(0)
     return after, copy
 
 
@@ -570,17 +519,7 @@ def mark_absent(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | N
 
     The copy is unreadable and accepts no new holds, but existing holds remain.
     """
-    return with_new_version(group), Copy(
-        copy.id,
-        copy.node,
-        copy.store,
-        copy.tier,
-        copy.role,
-        copy.slots,
-        copy.incarnation,
-        facts.due,
-        True,
-    )
+    return with_new_version(group), evolve(copy, due=facts.due, absent=True)
 
 
 def mark_present(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
@@ -588,17 +527,8 @@ def mark_present(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | 
 
     Restoring the authoritative copy starts a new epoch.
     """
-    present = Copy(
-        copy.id,
-        copy.node,
-        copy.store,
-        copy.tier,
-        copy.role,
-        copy.slots,
-        facts.incarnation,
-        facts.now if copy.role is RETIRING else 0,
-        False,
-    )
+    due = facts.now if copy.role is RETIRING else 0
+    present = evolve(copy, incarnation=facts.incarnation, due=due, absent=False)
     after = with_new_version(group)
     if copy.role is AUTHORITATIVE:
         after.epoch = facts.revision

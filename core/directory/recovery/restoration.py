@@ -16,7 +16,7 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership, sessions
 from pinfold.core.directory.records import ledger, migration
 from pinfold.core.directory.records.ledger import find_copy
-from pinfold.core.directory.state import SELF_KEY, GroupRecord, Restored
+from pinfold.core.directory.state import SELF_KEY, Restored, build_group_record
 from pinfold.core.errors import WorldError
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import EVICTED, INCOMING, REVISION_BITS, Reason
@@ -80,10 +80,8 @@ def assign_new_epoch_to_every_group(ctx: StepContext) -> None:
     """Give every group a new epoch, because clients may have seen later ones (EPOCH-1)."""
     state = ctx.state
     for group_id, group in tuple(state.groups.items()):
-        renewed = state.groups[group_id] = evolve(
-            group, epoch=ctx.next_revision(), version=group.version + 1
-        )
-        ctx.persist.append((effects.GROUPS, group_id, GroupRecord(renewed, state.copies[group_id])))
+        state.groups[group_id] = evolve(group, epoch=ctx.next_revision(), version=group.version + 1)
+        ctx.persist.append((effects.GROUPS, group_id, build_group_record(state, group_id)))
     state.routes.clear()
 
 
@@ -102,7 +100,8 @@ def start_adopting_unrecorded_copies(ctx: StepContext) -> None:
                 migration.on_copy_gone(ctx, state.groups[group_id], copy, Reason.LOST)
         if state.groups[group_id].state is EVICTED:
             ledger.delete_group_record(ctx, state.groups[group_id])
-    state.restored[SELF_KEY] = Restored(ctx.revision)
+    previous = state.restored.get(SELF_KEY, Restored(0))
+    state.restored[SELF_KEY] = evolve(previous, revision=ctx.revision)
     ctx.persist.append((effects.RESTORED, SELF_KEY, state.restored[SELF_KEY]))
 
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from pinfold.core import effects
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.state import SELF_KEY, DirectoryState, Mark, Restored
+from pinfold.core.directory.state import SELF_KEY, DirectoryState, Mark
 from pinfold.core.evolve import evolve
 from pinfold.core.reports import Heartbeat
 
@@ -33,8 +33,9 @@ def skip_to_revision(state: DirectoryState, floor: int) -> list[effects.Write]:
     state.meta = evolve(state.meta, revision=floor)
     # A blank metadata store that was just restored has no stale records to protect, so the skipped
     # revisions need not be remembered.
-    if state.restored == {SELF_KEY: Restored(last)} and not state.groups:
-        state.restored[SELF_KEY] = Restored(floor)
+    restored_at = {name: restore.revision for name, restore in state.restored.items()}
+    if restored_at == {SELF_KEY: last} and not state.groups:
+        state.restored[SELF_KEY] = evolve(state.restored[SELF_KEY], revision=floor)
         return [(effects.RESTORED, SELF_KEY, state.restored[SELF_KEY])]
     bounds = mark.skipped[:-1] if mark.skipped[-1:] == (last,) else (*mark.skipped, last)
     return [_save_cluster_record(state, evolve(mark, skipped=(*bounds, floor)[-2 * RANGES_MAX :]))]
@@ -47,7 +48,8 @@ def forget_skipped_revision_ranges(state: DirectoryState) -> list[effects.Write]
     longer count as evidence of a rollback.
     """
     mark = state.marks.get(SELF_KEY, _UNMARKED)
-    return [_save_cluster_record(state, Mark(mark.cluster))] if mark.skipped else []
+    cleared = evolve(mark, skipped=(), regressed="")
+    return [_save_cluster_record(state, cleared)] if mark.skipped else []
 
 
 def is_unissued_revision(state: DirectoryState, revision: int) -> bool:

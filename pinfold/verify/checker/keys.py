@@ -73,6 +73,7 @@ def _make_group_key(group: Group, clock: int) -> Key:
         int(group.cause),
         group.leaving,
         group.writer,
+        group.wanted_copies,
         group.created,
         group.failures,
         group.move_after > clock,

@@ -80,7 +80,7 @@ def test_replica_that_keeps_a_promise_is_no_longer_hot() -> None:
     d = StagedDirectory()
     d.add("a")
     add_automatic(d, "a", N2)
-    d.change_group("a", writer=-2)
+    d.change_group("a", wanted_copies=2)
     assert (plan(d), d.state.hot) == ([], {})
 
 
@@ -286,7 +286,7 @@ def test_drop_task_keeps_a_needed_replica(obstacle: str) -> None:
     add_automatic(d, "a", N2, N3)
     if obstacle == "pin":
         d.pin("a", near=N3)
-    d.change_group("a", writer=-3 if obstacle == "promise" else 0)
+    d.change_group("a", wanted_copies=3 if obstacle == "promise" else 1)
     d.change_copy("a", 0, absent=obstacle == "absent owner")
     if obstacle == "not hot":
         d.state.hot.clear()

@@ -418,10 +418,10 @@ def test_missing_rank_is_tolerated_only_in_an_incomplete_index(
 @pytest.mark.parametrize(
     ("state", "is_listed"),
     [
-        (make_state(LOCAL, OWNER, writer=-2), True),
-        (make_state(LOCAL, OWNER, SECOND, writer=-2), False),
-        (make_state(LOCAL, OWNER, writer=-2, leaving=True), False),
-        (make_state(EVICTING, writer=-2), False),
+        (make_state(LOCAL, OWNER, wanted_copies=2), True),
+        (make_state(LOCAL, OWNER, SECOND, wanted_copies=2), False),
+        (make_state(LOCAL, OWNER, wanted_copies=2, leaving=True), False),
+        (make_state(EVICTING, wanted_copies=2), False),
         (make_state(LOCAL, ABSENT_OWNER), False),
     ],
 )
@@ -506,7 +506,7 @@ STEPS = [
     (make_state(), make_state(epoch=4), "EPOCH-1"),
     (make_state(), make_state(version=1), "EPOCH-1"),
     (make_state(), make_state(epoch=4, version=1, created=6), ""),
-    (make_state(writer=-3), make_state(writer=-2), "REPL-1"),
+    (make_state(wanted_copies=3), make_state(wanted_copies=2), "REPL-1"),
     (make_state(leaving=True), make_state(), "HOLD-1"),
     (make_state(leaving=True), make_state(leaving=True), ""),
     (make_state(leaving=True), make_state(EVICTING, epoch=6), ""),

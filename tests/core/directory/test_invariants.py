@@ -339,7 +339,7 @@ def test_broken_promise_violates_invariant(invariant: str) -> None:
     world.send_heartbeat(N2, last=True)
     before = world.state.copy()
     if invariant == "REPL-1":
-        overwrite_group_record_fields(world, writer=0)
+        overwrite_group_record_fields(world, wanted_copies=1)
     else:
         world.state.meta = evolve(world.state.meta, revision=world.state.meta.revision + 1)
         overwrite_copy_record_fields(world, 0, role=Role.FREEING)

@@ -134,7 +134,7 @@ def test_replica_of_a_referenced_group_is_evictable_but_last_if_fresh():
 @pytest.mark.parametrize(("promised", "rank"), [(1, LEAF), (2, INNER)])
 def test_promised_replica_ranks_like_its_owner_but_expires_only_once(promised, rank):
     ctx = make_context_with_group(N1, N2, ttl_ms=5)
-    ctx.state.groups[A] = evolve(ctx.state.groups[A], writer=-promised)
+    ctx.state.groups[A] = evolve(ctx.state.groups[A], wanted_copies=promised)
     ctx.state.children[A] = 1
     assert list_entries(ctx) == [(N1, INNER), ((), (105, 2, A)), (N2, rank)]
 

@@ -167,7 +167,7 @@ def test_repair_outcome_names_its_obstacle(obstacle: str, outcome: Repair) -> No
         "client's replica": lambda: d.execute(Replicate(a, N2)),
         "failed repair": lambda: d.state.repairing.update({a: NO_COPY}),
         "leaving": lambda: d.change_group("a", leaving=True),
-        "spilled": lambda: (d.change_group("a", writer=0), d.move_and_commit("a", STORE)),
+        "spilled": lambda: (d.change_group("a", wanted_copies=1), d.move_and_commit("a", STORE)),
         "absent": lambda: d.change_copy("a", 0, absent=True),
         "no node": lambda: d.change_node(N2, draining=True),
         "other repair": lambda: d.state.repairing.update({GroupId(b"x"): NO_COPY}),

@@ -11,7 +11,6 @@ from pinfold.core.directory.state import (
     SELF_KEY,
     DirectoryConfig,
     DirectoryState,
-    Group,
     Hold,
     Mark,
     Meta,
@@ -22,7 +21,7 @@ from pinfold.core.directory.state import (
 from pinfold.core.effects import Send
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, HoldKind
 from tests.support.bare_directory import add_group, add_node, make_context
-from tests.support.directory_harness import CLIENT, N1, N2, N3, group_id_of, make_spec
+from tests.support.directory_harness import CLIENT, N1, N2, N3, group_id_of
 
 A, B, C = map(group_id_of, "ABC")
 COPY = CopyId(0, 5, 0)
@@ -62,11 +61,6 @@ def test_copy_of_the_state_shares_no_table():
     for field in fields(DirectoryState):
         own, other = (list_containers(getattr(each, field.name)) for each in (state, copied))
         assert set(own).isdisjoint(other), field.name
-
-
-@pytest.mark.parametrize(("writer", "copies"), [(7, 1), (0, 1), (-1, 1), (-3, 3)])
-def test_negative_writer_is_the_promised_copy_count(writer, copies):
-    assert Group(A, make_spec("A"), writer=writer).wanted_copies == copies
 
 
 @pytest.mark.parametrize(("name", "owner"), [("", 7), ("shared", "shared")])
