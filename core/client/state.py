@@ -1,7 +1,7 @@
 """The client state machine's configuration and state: pending requests, holds and cached routes.
 
-The objects in the state are treated as immutable: a change stores a new object in its table. Only
-`CallRecord` and `Exchange` are mutated in place, so `ClientState.copy` duplicates them.
+The objects in the state are treated as immutable: a change stores a new object in its table. The
+exceptions derive from `UpdatedInPlace`.
 
 Every wait is recorded here and never in a closure: a call names the sequence number, requests or
 time that it is waiting for.
@@ -13,15 +13,15 @@ from collections import OrderedDict, deque
 from enum import IntEnum
 from typing import Any
 
-from attrs import define, field
+from attrs import define
 
 from pinfold.core.answers import HoldLine, Route
 from pinfold.core.client.calls import CallId, Done, Op
 from pinfold.core.client.pacing import Breaker, BreakerLimits, TokenBucket, make_full_token_bucket
 from pinfold.core.commands import Batch, Body, Unpin, Unref
 from pinfold.core.errors import Refusal
-from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, SessionId, Tier
+from pinfold.core.state_fields import UpdatedInPlace, copy_state, index, soft, statistic
 
 BACKGROUND: CallId = ""
 """The call ID of background requests: cancels, releases, aborts and session messages."""
@@ -226,7 +226,7 @@ class PendingCommand:
 
 
 @define
-class Exchange:
+class Exchange(UpdatedInPlace):
     """A pending query or node request, which is resent unchanged until it is answered.
 
     A `target` of "" is the directory. `owner` is the call that sent the request, and `slot` names
@@ -312,7 +312,7 @@ class ReadPart:
 
 
 @define
-class CallRecord:
+class CallRecord(UpdatedInPlace):
     """A call in flight.
 
     It waits for a command's response (`queued` or `sequence`), for other requests (`tokens`), for a
@@ -377,126 +377,86 @@ class ClientState:
     response has a lower one is resent.
     """
 
-    random: int
-    calls_bucket: TokenBucket
-    retries_bucket: TokenBucket
-    tokens: int = 0
-    directory: int = 0
+    random: int = soft()
+    calls_bucket: TokenBucket = soft()
+    retries_bucket: TokenBucket = soft()
+    tokens: int = soft(0)
+    directory: int = soft(0)
     """Index into `config.directories`."""
-    session: Session = field(factory=Session)
-    has_resumed: bool = False
+    session: Session = soft(Session)
+    has_resumed: bool = soft(False)
     """Whether this client has opened its first session.
 
     Only the first session replaces other sessions with the same session name. Later ones share the
     name instead, because a successor process may be using it by then.
     """
-    next_sequence: int = 1
-    term: int = 0
-    revision: int = 0
-    numbers: dict[int, PendingCommand] = field(factory=dict)
+    next_sequence: int = soft(1)
+    term: int = soft(0)
+    revision: int = soft(0)
+    numbers: dict[int, PendingCommand] = soft(dict)
     """The unanswered commands by sequence number, in ascending order."""
-    queue: deque[QueuedCommand] = field(factory=deque)
-    releases: deque[Unpin | Unref] = field(factory=deque)
+    queue: deque[QueuedCommand] = soft(deque)
+    releases: deque[Unpin | Unref] = soft(deque)
     """Background releases, which get sequence numbers before anything in `queue`."""
-    exchanges: dict[str, Exchange] = field(factory=dict)
-    calls: dict[CallId, CallRecord] = field(factory=dict)
-    holds: dict[HoldId, HoldInfo] = field(factory=dict)
+    exchanges: dict[str, Exchange] = soft(dict)
+    calls: dict[CallId, CallRecord] = soft(dict)
+    holds: dict[HoldId, HoldInfo] = soft(dict)
     """The holds that callers have received or that calls are using (the client's side of
     HOLD-1).
     """
-    lost_holds: tuple[HoldId, ...] = ()
+    lost_holds: tuple[HoldId, ...] = soft(())
     """Holds that the directory ended or that ended with their session, newest last.
 
     The oldest are dropped beyond `lost_holds_max`.
     """
-    routes: OrderedDict[GroupId, CachedRoute] = field(factory=OrderedDict)
+    routes: OrderedDict[GroupId, CachedRoute] = soft(OrderedDict)
     """The route cache, least recently used first."""
-    left: OrderedDict[GroupId, int] = field(factory=OrderedDict)
+    left: OrderedDict[GroupId, int] = soft(OrderedDict)
     """For each group without a cached route, the oldest copy revision that may still be read.
 
     A group is added when this client moves or evicts it or drops its route, so that an old copy is
     not read from a node that still has it. The entry is removed when a route is cached again. The
     oldest entries are dropped beyond `routes_max`.
     """
-    breakers: dict[Peer, Breaker] = field(factory=dict)
+    breakers: dict[Peer, Breaker] = soft(dict)
     """The circuit breakers of peers that have failed since their last response."""
-    heard: dict[Peer, int] = field(factory=dict)
+    heard: dict[Peer, int] = soft(dict)
     """The time of each node's last response, most recent last."""
-    flights: dict[Peer, int] = field(factory=dict)
+    flights: dict[Peer, int] = index(dict)
     """The payload in flight to and from each node, in bytes."""
-    stalled: dict[Peer, dict[CallId, None]] = field(factory=dict)
+    stalled: dict[Peer, dict[CallId, None]] = soft(dict)
     """For each node, the calls that wait for space in its flow control window, in order."""
-    counters: dict[str, int] = field(factory=dict)
-    alarm: int | None = None
+    counters: dict[str, int] = statistic(dict)
+    alarm: int | None = soft(None)
     """A lower bound on the time of the next timer, or None if no timer is set."""
-    node_names: dict[Peer, NodeName] = field(factory=dict)
+    node_names: dict[Peer, NodeName] = soft(dict)
     """The names of the nodes that this client has written to, by address."""
-    old_sessions: tuple[SessionId, ...] = ()
+    old_sessions: tuple[SessionId, ...] = soft(())
     """The IDs of sessions that had holds in a previous cluster at the same address.
 
     Reusing such a session ID would make the old hold IDs valid again.
     """
-    refreshing: dict[GroupId, None] = field(factory=dict)
+    refreshing: dict[GroupId, None] = soft(dict)
     """Groups whose routes are looked up again by the first read after `refresh_at`."""
-    refresh_at: int = 0
-    replicating: dict[CallId, None] = field(factory=dict)
+    refresh_at: int = soft(0)
+    replicating: dict[CallId, None] = soft(dict)
     """Puts that are waiting for additional replicas. Only the first `REPLICATING_MAX` of these puts
     send replication requests at a time.
     """
-    slow_writes: dict[NodeName, tuple[int, int]] = field(factory=dict)
+    slow_writes: dict[NodeName, tuple[int, int]] = soft(dict)
     """For each node, the number of consecutive slow writes and the time when the last write
     ended.
     """
-    slow_nodes: tuple[NodeName, ...] = ()
+    slow_nodes: tuple[NodeName, ...] = soft(())
 
     def copy(self) -> ClientState:
-        new = ClientState(self.random, self.calls_bucket, self.retries_bucket)
-        for name in _SCALARS:
-            setattr(new, name, getattr(self, name))
-        for name in _TABLES:
-            setattr(new, name, getattr(self, name).copy())
-        new.calls = {call: evolve(record) for call, record in self.calls.items()}
-        new.exchanges = {token: evolve(exchange) for token, exchange in self.exchanges.items()}
-        new.refreshing, new.refresh_at, new.replicating = (
-            self.refreshing.copy(),
-            self.refresh_at,
-            self.replicating.copy(),
-        )
-        new.slow_writes, new.slow_nodes = self.slow_writes.copy(), self.slow_nodes
-        new.stalled = {peer: calls.copy() for peer, calls in self.stalled.items()}
-        return new
+        """Return an independent state."""
+        return copy_state(self)
 
     @property
     def lowest_unanswered_sequence(self) -> int:
         """The lowest unanswered sequence number."""
         return next(iter(self.numbers), self.next_sequence)
-
-
-_TABLES = (
-    "numbers",
-    "queue",
-    "releases",
-    "holds",
-    "routes",
-    "left",
-    "breakers",
-    "heard",
-    "flights",
-    "counters",
-    "node_names",
-)
-_SCALARS = (
-    "tokens",
-    "directory",
-    "session",
-    "has_resumed",
-    "next_sequence",
-    "term",
-    "revision",
-    "lost_holds",
-    "alarm",
-    "old_sessions",
-)
 
 
 def make_initial_state(config: ClientConfig) -> ClientState:

@@ -376,6 +376,7 @@ def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
         "ending": {group: None for group, each in unsettled.items() if each.is_removable},
         "coming": Counter([location for each in work for location in each.incoming]),
         "leaving": _sum_by_key([entry for each in work for entry in each.leaving]),
+        "charged": charged,
         "tenant_slots": _sum_by_key([(tenants[group], n) for group, (n, _) in charged.items()]),
         "tenant_records": _sum_by_key([(tenants[group], n) for group, (_, n) in charged.items()]),
     }
@@ -443,8 +444,8 @@ def _check_eviction_order(state: DirectoryState, config: DirectoryConfig) -> Non
     for scope, rank in chain.from_iterable(state.ranks.values()):
         entries.setdefault(scope, []).append(rank)
     actual = {
-        scope: (list(chain.from_iterable(parts)), state.evictable[scope])
-        for scope, parts in state.eviction_order.items()
+        scope: (list(chain(*state.eviction_order.get(scope, ()))), state.evictable.get(scope))
+        for scope in (*state.eviction_order, *state.evictable)
     }
     if actual != {
         scope: (sorted(ranks), sum([rank[-2] for rank in ranks]))

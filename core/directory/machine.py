@@ -57,6 +57,7 @@ from pinfold.core.errors import Refusal, WorldError
 from pinfold.core.events import DirectoryEvent, ForTenant, Tick
 from pinfold.core.evolve import copy_record, evolve
 from pinfold.core.ids import FREEING, CopyId, HoldId, HoldKind, NodeName, SessionId
+from pinfold.core.state_fields import Kind, Trait, list_fields
 
 SHARDS_MAX: Final = 4_096
 
@@ -92,6 +93,8 @@ class Directory:
                 "directory's, or damaged"
             )
         state = DirectoryState(meta)
+        for name in list_fields(DirectoryState, Kind.DURABLE, without=Trait.IN_GROUP_RECORD)[1:]:
+            getattr(state, name).update(tables.get(name, {}))
         groups, copies, group_of, copies_at, used = (
             state.groups,
             state.copies,
@@ -123,8 +126,7 @@ class Directory:
                 unsettled.append(group_id)
         for session in tables.get(effects.SESSIONS, {}).values():
             sessions.add_session_to_tables(state, session, 0, 1)
-        for (session_id, sequence), answered in sorted(tables.get(effects.ANSWERS, {}).items()):
-            state.answers[(session_id, sequence)] = answered
+        for session_id, sequence in sorted(tables.get(effects.ANSWERS, {})):
             if session_id not in state.progress:
                 raise WorldError(
                     f"the store is damaged: it has a response for unknown session {session_id}"
@@ -142,13 +144,6 @@ class Directory:
             indexes.refresh_group_background_work(state, group_id)
             for copy in [copy for copy in copies[group_id] if copy.role is FREEING]:
                 indexes.add_count(state.freeing, copy.node, copy.slots)
-        state.nodes.update(tables.get(effects.NODES, {}))
-        state.session_leases.update(tables.get(effects.SESSION_LEASES, {}))
-        state.node_leases.update(tables.get(effects.NODE_LEASES, {}))
-        state.marks.update(tables.get(effects.MARKS, {}))
-        state.restored.update(tables.get(effects.RESTORED, {}))
-        state.purges.update(tables.get(effects.PURGES, {}))
-        state.tenants.update(tables.get(effects.TENANTS, {}))
         return state
 
     def start(self, now: int, claimed: int = 0, cluster: str = "", floor: int = 0) -> Ready:

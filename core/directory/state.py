@@ -1,20 +1,16 @@
 """The directory's records, and the tables that hold them.
 
 Records are treated as immutable: a change replaces the record. A state can therefore be copied and
-compared through its dicts, and restored from the metadata store. `DirectoryState` has three parts:
-
-- Durable state, all of which is in the metadata store.
-- Indexes, which are derived from the durable state and rebuilt at load.
-- Soft state, which a restart may lose: lease renewals, order numbers, inventories and statistics.
+compared through its dicts, and restored from the metadata store. Each field of `DirectoryState`
+declares its kind (see `state_fields.py`).
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from operator import attrgetter
 from typing import Any, Final
 
-from attrs import Attribute, define, field, fields
+from attrs import define, fields
 
 from pinfold.core import effects
 from pinfold.core.answers import Answered, Route
@@ -46,6 +42,17 @@ from pinfold.core.ids import (
 from pinfold.core.limits import TenantLimits
 from pinfold.core.plain import Plain, StoredRecord, added_field
 from pinfold.core.reports import InventoryEntry, StoreScanned, Symptom, TierFill
+from pinfold.core.state_fields import (
+    Kind,
+    Trait,
+    UpdatedInPlace,
+    copy_state,
+    durable,
+    index,
+    list_fields,
+    soft,
+    statistic,
+)
 
 FORMAT: Final = 7
 """Version of the record formats below. Metadata stores write it with every record.
@@ -455,7 +462,7 @@ class InventoryComparison:
 
 
 @define
-class ScanProgress:
+class ScanProgress(UpdatedInPlace):
     """The progress of a shared-store scan that has several pages.
 
     `number` is the number of the order that requested the first page, and `revision` is the
@@ -495,300 +502,285 @@ class OrderedScan:
 
 
 LEASES: Final = ("session_leases", "node_leases")
-DURABLE: Final = (
-    "groups",
-    "copies",
-    "holds",
-    "sessions",
-    "answers",
-    "nodes",
-    *LEASES,
-    "marks",
-    "restored",
-    "purges",
-    "tenants",
-)
-"""The fields of `DirectoryState`, other than `meta`, that are persisted and survive a restart."""
-
-
-def _make_dict_field() -> Any:
-    return field(factory=dict)
 
 
 @define
 class DirectoryState:
     """The directory's entire state: durable records, derived indexes and soft state."""
 
-    meta: Meta
+    meta: Meta = durable()
 
-    # Durable state, persisted in the metadata store.
-    groups: dict[GroupId, Group] = _make_dict_field()
-    copies: dict[GroupId, tuple[Copy, ...]] = _make_dict_field()
-    holds: dict[HoldId, Hold] = _make_dict_field()
-    sessions: dict[SessionId, Session] = _make_dict_field()
-    answers: dict[tuple[int, int], Answered] = _make_dict_field()
-    nodes: dict[NodeName, Node] = _make_dict_field()
-    session_leases: dict[SessionId, Lease] = _make_dict_field()
-    node_leases: dict[NodeName, Lease] = _make_dict_field()
-    marks: dict[NodeName, Mark] = _make_dict_field()
-    restored: dict[NodeName, Restored] = _make_dict_field()
-    purges: dict[str, Purged] = _make_dict_field()
-    tenants: dict[str, TenantLimits] = _make_dict_field()
+    groups: dict[GroupId, Group] = durable(dict, Trait.LARGE, Trait.IN_GROUP_RECORD)
+    copies: dict[GroupId, tuple[Copy, ...]] = durable(dict, Trait.LARGE, Trait.IN_GROUP_RECORD)
+    holds: dict[HoldId, Hold] = durable(dict, Trait.LARGE)
+    sessions: dict[SessionId, Session] = durable(dict)
+    answers: dict[tuple[int, int], Answered] = durable(dict)
+    nodes: dict[NodeName, Node] = durable(dict)
+    session_leases: dict[SessionId, Lease] = durable(dict)
+    node_leases: dict[NodeName, Lease] = durable(dict)
+    marks: dict[NodeName, Mark] = durable(dict)
+    restored: dict[NodeName, Restored] = durable(dict)
+    purges: dict[str, Purged] = durable(dict)
+    tenants: dict[str, TenantLimits] = durable(dict)
 
-    # Indexes, derived from the durable state and rebuilt at load.
-    group_of: dict[CopyId, GroupId] = _make_dict_field()
-    copies_at: dict[NodeName, dict[CopyId, GroupId]] = _make_dict_field()
-    routes: dict[GroupId, Route] = _make_dict_field()
+    group_of: dict[CopyId, GroupId] = index(dict, Trait.LARGE)
+    copies_at: dict[NodeName, dict[CopyId, GroupId]] = index(dict, Trait.LARGE_VALUES)
+    routes: dict[GroupId, Route] = index(dict, Trait.LARGE, Trait.CUSTOM_CHECK)
     """Cached routes of the groups that can always be pinned without checking the transition table.
 
     Such a group is LOCAL or REMOTE, with one readable copy and no deferred eviction. Its route is
     cached when the group reaches that state or, after a restart, on the first lookup.
     """
-    used: dict[NodeName, int] = _make_dict_field()
+    used: dict[NodeName, int] = index(dict)
     """Slots in use at each location (node or shared store), by copies of any role."""
-    tenant_slots: dict[str, int] = _make_dict_field()
+    tenant_slots: dict[str, int] = index(dict, Trait.CUSTOM_CHECK)
     """Slots in use by each tenant that has a quota (see `quotas.py`)."""
-    tenant_records: dict[str, int] = _make_dict_field()
+    tenant_records: dict[str, int] = index(dict, Trait.CUSTOM_CHECK)
     """The number of copies charged to each tenant that has a quota."""
-    charged: dict[GroupId, tuple[int, int]] = _make_dict_field()
+    charged: dict[GroupId, tuple[int, int]] = index(dict, Trait.LARGE, Trait.CUSTOM_CHECK)
     """The slots and the number of copies that each group counts against its tenant's quota."""
-    children: dict[GroupId, int] = _make_dict_field()
+    children: dict[GroupId, int] = index(dict, Trait.LARGE)
     """Per group, the number of its children (groups that have it as parent) that are not
     evicted.
     """
-    first_child: dict[GroupId, GroupId] = _make_dict_field()
-    other_children: dict[GroupId, dict[GroupId, None]] = _make_dict_field()
+    first_child: dict[GroupId, GroupId] = index(dict, Trait.LARGE, Trait.CUSTOM_CHECK)
+    other_children: dict[GroupId, dict[GroupId, None]] = index(
+        dict, Trait.LARGE, Trait.CUSTOM_CHECK
+    )
     """Together, the IDs of those children. Most groups have one, which needs no inner dict."""
-    offloaded: dict[GroupId, int] = _make_dict_field()
+    offloaded: dict[GroupId, int] = index(dict, Trait.LARGE)
     """Per group, the number of its children in a shared store or on an unreachable node."""
-    last_used: dict[GroupId, int] = _make_dict_field()
+    last_used: dict[GroupId, int] = durable(dict, Trait.LARGE, Trait.IN_GROUP_RECORD)
     """Per group, the revision of its last access as saved in `GroupRecord.used`, if that is
     nonzero.
     """
-    unknown_record_fields: dict[GroupId, tuple[tuple[int, Plain], ...]] = _make_dict_field()
+    unknown_record_fields: dict[GroupId, tuple[tuple[int, Plain], ...]] = durable(
+        dict, Trait.IN_GROUP_RECORD
+    )
     """Per group, `GroupRecord.unknown_fields`, if it has any."""
-    freeing: dict[NodeName, int] = _make_dict_field()
+    freeing: dict[NodeName, int] = index(dict)
     """Slots of FREEING copies, per location."""
-    by_request: dict[str, dict[GroupId, None]] = _make_dict_field()
-    by_block: dict[str, tuple[GroupId, ...]] = _make_dict_field()
-    pinned: dict[CopyId, int] = _make_dict_field()
+    by_request: dict[str, dict[GroupId, None]] = index(dict, Trait.LARGE)
+    by_block: dict[str, tuple[GroupId, ...]] = index(dict, Trait.LARGE)
+    pinned: dict[CopyId, int] = index(dict, Trait.LARGE)
     """The number of live pins on each copy. An unpinned copy has no entry."""
-    referred: dict[GroupId, int] = _make_dict_field()
+    referred: dict[GroupId, int] = index(dict, Trait.LARGE)
     """The number of live refs on each group. An unreferenced group has no entry."""
-    holders: dict[CopyId | GroupId, dict[HoldId, None]] = _make_dict_field()
+    holders: dict[CopyId | GroupId, dict[HoldId, None]] = index(dict, Trait.LARGE)
     """The records of the live pins on each copy, and of the live refs on each group."""
-    held: dict[Owner, dict[HoldId, None]] = _make_dict_field()
+    held: dict[Owner, dict[HoldId, None]] = index(dict, Trait.LARGE_VALUES)
     """The IDs of the hold records, by session name (or session ID, for an unnamed session)."""
-    holding: dict[Owner, int] = _make_dict_field()
+    holding: dict[Owner, int] = index(dict)
     """The number of holds, by session name or ID. Lost holds count, and so does each pin of a
     `PinPrefix`.
     """
-    requested: dict[tuple[Owner, str], dict[HoldId, None]] = _make_dict_field()
+    requested: dict[tuple[Owner, str], dict[HoldId, None]] = index(dict, Trait.LARGE)
     """The IDs of the hold records, by session name or ID and by request ID."""
-    lost: dict[Owner, dict[HoldId, None]] = _make_dict_field()
+    lost: dict[Owner, dict[HoldId, None]] = index(dict)
     """The IDs of the holds whose data was lost, by session name or ID."""
-    tokens: dict[Peer, dict[str, SessionId]] = _make_dict_field()
+    tokens: dict[Peer, dict[str, SessionId]] = index(dict)
     """The sessions of each client, by the token that opened them."""
-    named: dict[str, dict[SessionId, None]] = _make_dict_field()
+    named: dict[str, dict[SessionId, None]] = index(dict)
     """The IDs of the sessions that share each session name, oldest first."""
-    progress: dict[SessionId, tuple[int, int]] = _make_dict_field()
+    progress: dict[SessionId, tuple[int, int]] = index(dict)
     """Per session, the last applied sequence number and the lowest one with a stored response."""
-    sorted_copies: dict[NodeName, list[list[CopyId]]] = _make_dict_field()
+    sorted_copies: dict[NodeName, list[list[CopyId]]] = index(dict, Trait.CUSTOM_CHECK)
     """The copy IDs at each location, sorted and split into short sublists."""
-    sorted_groups: list[list[GroupId]] = field(factory=list)
+    sorted_groups: list[list[GroupId]] = index(list, Trait.CUSTOM_CHECK)
     """All group IDs, sorted and split into short sublists (see `indexes.py`)."""
-    under_replicated: list[list[GroupId]] = field(factory=list)
+    under_replicated: list[list[GroupId]] = index(list, Trait.CUSTOM_CHECK)
     """The groups with fewer readable copies than they were promised, in sorted sublists."""
-    unsettled: dict[GroupId, PendingWork] = _make_dict_field()
+    unsettled: dict[GroupId, PendingWork] = index(dict, Trait.LARGE)
     """The pending deadlines and background work of each group that has any.
 
     Such a group is WRITING, moving, EVICTING or EVICTED, has a deferred eviction, or has a copy
     with a deadline. The next eight fields are indexes over this table.
     """
-    timed: dict[int, dict[CopyId, GroupId]] = _make_dict_field()
+    timed: dict[int, dict[CopyId, GroupId]] = index(dict, Trait.LARGE_VALUES)
     """Copies that will be aborted, dropped or freed at a deadline, by that deadline."""
-    coming: dict[NodeName, int] = _make_dict_field()
+    coming: dict[NodeName, int] = index(dict)
     """The number of INCOMING copies at each location."""
-    loading: dict[NodeName, int] = _make_dict_field()
+    loading: dict[NodeName, int] = index(dict)
     """Per node, the slots that are being loaded from shared stores."""
-    leaving: dict[NodeName, int] = _make_dict_field()
+    leaving: dict[NodeName, int] = index(dict)
     """Per node or store, the slots that are about to become free: those of FREEING copies, of
     unpinned RETIRING copies and of the source copies of moves.
     """
-    moves: dict[NodeName, dict[GroupId, None]] = _make_dict_field()
+    moves: dict[NodeName, dict[GroupId, None]] = index(dict)
     """The groups with a move in progress, by the location of the source."""
-    writes: dict[SessionId, dict[GroupId, None]] = _make_dict_field()
+    writes: dict[SessionId, dict[GroupId, None]] = index(dict)
     """The groups that each session is writing."""
-    ending: dict[GroupId, None] = _make_dict_field()
+    ending: dict[GroupId, None] = index(dict)
     """Groups whose deferred eviction can proceed, or whose record can be deleted."""
-    unfreed: dict[NodeName, dict[CopyId, None]] = _make_dict_field()
+    unfreed: dict[NodeName, dict[CopyId, None]] = index(dict)
     """FREEING copies in each shared store. Their deletion orders are resent to the steward."""
 
-    # Soft state, which a restart loses.
-    last_now: int | None = None
-    halted: str = ""
+    last_now: int | None = soft(None)
+    halted: str = soft("")
     """Why this directory stopped permanently (`StoreRegressed`), or "" while it runs."""
-    saved_ms: int = 0
+    saved_ms: int = soft(0)
     """The directory time that the last commit persisted."""
-    session_due: dict[SessionId, int] = _make_dict_field()
-    node_due: dict[NodeName, int] = _make_dict_field()
-    links: dict[NodeName, NodeLink] = _make_dict_field()
-    numbers: dict[NodeName, int] = _make_dict_field()
+    session_due: dict[SessionId, int] = soft(dict)
+    node_due: dict[NodeName, int] = soft(dict)
+    links: dict[NodeName, NodeLink] = soft(dict)
+    numbers: dict[NodeName, int] = soft(dict)
     """The number of the last order sent to each node in this term."""
-    ordered: dict[CopyId, int] = _make_dict_field()
+    ordered: dict[CopyId, int] = soft(dict, Trait.LARGE)
     """The number of the last order about each copy, in this term and node incarnation (INV-1)."""
-    hints: dict[CopyId, Tier] = _make_dict_field()
+    hints: dict[CopyId, Tier] = soft(dict, Trait.LARGE)
     """The tier that a copy's node last reported, if it differs from the tier in the record."""
-    partial_inventories: dict[NodeName, PartialInventory] = _make_dict_field()
-    comparing: dict[NodeName, InventoryComparison] = _make_dict_field()
-    freed_during_inventory: dict[NodeName, dict[CopyId, None]] = _make_dict_field()
+    partial_inventories: dict[NodeName, PartialInventory] = soft(dict)
+    comparing: dict[NodeName, InventoryComparison] = soft(dict)
+    freed_during_inventory: dict[NodeName, dict[CopyId, None]] = soft(dict)
     """Copies that the inventory in progress may still list, although they are not unknown."""
-    scans: dict[NodeName, OrderedScan] = _make_dict_field()
-    clean_scans: dict[NodeName, int] = _make_dict_field()
+    scans: dict[NodeName, OrderedScan] = soft(dict)
+    clean_scans: dict[NodeName, int] = soft(dict)
     """Per shared store, the revision at the start of the last scan that found no unrecorded
     objects.
     """
-    unreadable_stores: dict[NodeName, int] = _make_dict_field()
+    unreadable_stores: dict[NodeName, int] = soft(dict)
     """Shared stores from which every fetch has failed, and the time of the first failure."""
-    unreachable_stores: dict[NodeName, int] = _make_dict_field()
+    unreachable_stores: dict[NodeName, int] = soft(dict)
     """Shared stores with copies that none of the live nodes can read, and since when.
 
     Empty while no node is alive.
     """
-    sought: dict[GroupId, None] = _make_dict_field()
+    sought: dict[GroupId, None] = soft(dict)
     """Groups that a client requested while their shared store was unreachable."""
-    access: dict[GroupId, AccessStats] = _make_dict_field()
-    touches: int = 0
+    access: dict[GroupId, AccessStats] = soft(dict, Trait.LARGE)
+    touches: int = soft(0)
     """The serial number of the last use of any group."""
-    announced: OrderedDict[GroupId, AccessStats] = field(factory=OrderedDict)
+    announced: OrderedDict[GroupId, AccessStats] = soft(OrderedDict)
     """Chunks that a lookup did not find, with the access statistics that each will get if a client
     then stores it.
 
     In these statistics, the field for the number of uses contains the chunk's position in its
     chain.
     """
-    unsaved: dict[GroupId, int] = _make_dict_field()
+    unsaved: dict[GroupId, int] = soft(dict)
     """Groups whose last use is not yet persisted, with the revision of that use."""
-    reuse: ReuseModel = field(factory=ReuseModel)
-    eviction_order: dict[Scope, list[list[Rank]]] = _make_dict_field()
+    reuse: ReuseModel = soft(ReuseModel)
+    eviction_order: dict[Scope, list[list[Rank]]] = index(dict, Trait.CUSTOM_CHECK)
     """The evictable copies in eviction order, for each node, store or tenant and for TTL expiry.
     Each list is split into short sublists (see `ranking.py`).
     """
-    ranks: dict[GroupId, tuple[tuple[Scope, Rank], ...]] = _make_dict_field()
+    ranks: dict[GroupId, tuple[tuple[Scope, Rank], ...]] = index(
+        dict, Trait.LARGE, Trait.CUSTOM_CHECK
+    )
     """Each group's entries in the eviction order."""
-    evictable: dict[Scope, int] = _make_dict_field()
+    evictable: dict[Scope, int] = index(dict, Trait.CUSTOM_CHECK)
     """The total slots of the copies in each list of `eviction_order`."""
-    unranked: dict[GroupId, None] = _make_dict_field()
+    unranked: dict[GroupId, None] = soft(dict)
     """Groups whose entries in the eviction order are out of date."""
-    prioritized: dict[str, int] = _make_dict_field()
+    prioritized: dict[str, int] = index(dict)
     """The number of groups that have a priority, per tenant."""
-    shared_prefixes: dict[GroupId, None] = _make_dict_field()
+    shared_prefixes: dict[GroupId, None] = soft(dict)
     """Prompt prefixes that many chains share and that may need a second copy, each identified by
     its last group (see `shared_prefixes.py`).
     """
-    repairing: dict[GroupId, CopyId] = _make_dict_field()
+    repairing: dict[GroupId, CopyId] = soft(dict)
     """The replicas that repairs have started, by group (see `redundancy.py`)."""
-    repair_after: GroupId | None = None
+    repair_after: GroupId | None = soft(None)
     """The last group that the current pass over `under_replicated` examined, or None."""
-    started_at: int = 0
-    read_rates: dict[NodeName, NodeReadRates] = _make_dict_field()
-    hot: dict[GroupId, HotGroup] = _make_dict_field()
-    balancing: dict[tuple[GroupId, NodeName], int] = _make_dict_field()
+    started_at: int = soft(0)
+    read_rates: dict[NodeName, NodeReadRates] = soft(dict)
+    hot: dict[GroupId, HotGroup] = soft(dict)
+    balancing: dict[tuple[GroupId, NodeName], int] = soft(dict)
     """Planned load-balancing tasks, in order (see `balancing.py`)."""
-    balance_at: int = 0
+    balance_at: int = soft(0)
     """The time of the next load-balancing round."""
-    balanced_at: dict[NodeName, int] = _make_dict_field()
+    balanced_at: dict[NodeName, int] = soft(dict)
     """The time of each node's last load-balancing round."""
-    prefetches: dict[tuple[bool, NodeName], dict[GroupId, None]] = _make_dict_field()
+    prefetches: dict[tuple[bool, NodeName], dict[GroupId, None]] = soft(dict)
     """Queues of groups to load from shared stores, by (no reader waits yet, preferred node)."""
-    fresh: dict[GroupId, int] = _make_dict_field()
+    fresh: dict[GroupId, int] = soft(dict)
     """When each group was loaded from a shared store, for `repair_ms` after that, oldest first."""
-    transfer_windows: dict[NodeName, int] = _make_dict_field()
+    transfer_windows: dict[NodeName, int] = soft(dict)
     """Per node, the number of loads, and of spills, that shared stores can finish in time."""
-    unreachable: dict[GroupId, None] = _make_dict_field()
-    chain_checks: dict[GroupId, bool] = _make_dict_field()
+    unreachable: dict[GroupId, None] = soft(dict, Trait.LARGE)
+    chain_checks: dict[GroupId, bool] = soft(dict)
     """Groups whose parent has changed (see `chains.py`). True: evict the group if it is spilled."""
-    deferred: dict[SessionId, DeferredCommands] = _make_dict_field()
-    claimed: dict[NodeName, int] = _make_dict_field()
+    deferred: dict[SessionId, DeferredCommands] = soft(dict)
+    claimed: dict[NodeName, int] = index(dict, Trait.CUSTOM_CHECK)
     """Slots that deferred commands wait for, per node."""
-    extending: dict[GroupId, int] = _make_dict_field()
+    extending: dict[GroupId, int] = soft(dict)
     """Groups that are the parent of a put that is waiting for space, with the number of such puts.
     Eviction does not treat these groups as the end of a chain.
     """
-    slow_to_free: dict[NodeName, None] = _make_dict_field()
+    slow_to_free: dict[NodeName, None] = soft(dict)
     """Nodes that did not free space in time for a put that was waiting for it.
 
     No further put waits for such a node until the node frees a copy or the next repair pass runs.
     """
-    stuck_freeing: dict[NodeName, int] = _make_dict_field()
+    stuck_freeing: dict[NodeName, int] = soft(dict)
     """Per node, at most how many FREEING slots an abandoned transfer may still be using."""
-    last_placed: NodeName = NodeName("")
-    waiters: dict[tuple[str, str], Waiter] = _make_dict_field()
-    waiters_on: dict[GroupId | NodeName, dict[tuple[str, str], None]] = _make_dict_field()
+    last_placed: NodeName = soft(NodeName(""))
+    waiters: dict[tuple[str, str], Waiter] = soft(dict)
+    waiters_on: dict[GroupId | NodeName, dict[tuple[str, str], None]] = soft(dict)
     """The keys of `waiters`, indexed by the group, draining node or purge that they wait for."""
-    pressure: dict[tuple[NodeName, ...], int] = _make_dict_field()
+    pressure: dict[tuple[NodeName, ...], int] = soft(dict)
     """The slots that a refused `Create` or move needed, by the nodes or stores that it could use.
 
     The next `Tick` evicts at one of those locations. The special key `()` requests eviction because
     the number of groups is near `groups_max`.
     """
-    quota_pressure: dict[str, int] = _make_dict_field()
+    quota_pressure: dict[str, int] = soft(dict)
     """Tenants near their quota, with the slots that a refused `Create` needed.
 
     The next `Tick` evicts for them.
     """
-    over_quota: dict[str, int] = _make_dict_field()
+    over_quota: dict[str, int] = soft(dict)
     """Tenants that holds keep above their quota. Each repair pass retries their eviction."""
-    recounting: GroupId | None = None
+    recounting: GroupId | None = soft(None)
     """Progress of recomputing tenant usage after a quota change: the ID of the last group
     processed, or None if no recomputation is running.
     """
-    paced: dict[str, int] = _make_dict_field()
+    paced: dict[str, int] = soft(dict)
     """Per tenant, the time (ns) until which earlier puts have used up its write bandwidth (see
     `tenants.py`).
     """
-    tickets: dict[tuple[str, GroupId], int] = _make_dict_field()
+    tickets: dict[tuple[str, GroupId], int] = soft(dict)
     """The time (ms) at which each rate-limited put may start, by tenant and group."""
-    throttled: dict[str, int] = _make_dict_field()
-    evicting_to_low: dict[NodeName, bool] = _make_dict_field()
+    throttled: dict[str, int] = statistic(dict)
+    evicting_to_low: dict[NodeName, bool] = soft(dict)
     """Locations that are being evicted down to the low watermark, one batch per `Tick`.
 
     The value is True if the next batch can start now, and False if moves must finish first.
     """
-    shrunk: dict[NodeName, None] = _make_dict_field()
+    shrunk: dict[NodeName, None] = soft(dict)
     """Nodes and stores that came back with less capacity than their recorded copies need."""
-    futile_visits: dict[NodeName, int] = _make_dict_field()
+    futile_visits: dict[NodeName, int] = soft(dict)
     """Per draining node, how many of its copies the drain has examined since any record, hold or
     node last changed. The drain pauses once it has examined them all.
     """
-    drain_after: dict[NodeName, CopyId] = _make_dict_field()
+    drain_after: dict[NodeName, CopyId] = soft(dict)
     """Per draining node, the last copy that the drain has examined."""
-    eviction_blocked: bool = False
+    eviction_blocked: bool = soft(False)
     """True if eviction could not reach a low watermark. Releasing a hold then triggers eviction
     again.
     """
-    alarm_at: int = 0
+    alarm_at: int = soft(0)
     """The directory time at which the next `Tick` is needed."""
-    placed: int = 0
+    placed: int = soft(0)
     """The number of groups stored so far: the logical clock of eviction and placement."""
-    expiring_nodes: dict[NodeName, CopyId] = _make_dict_field()
+    expiring_nodes: dict[NodeName, CopyId] = soft(dict)
     """Nodes whose lease has expired, with the last of their copies that was made absent or removed.
     Each `Tick` processes one batch.
     """
-    orphaned_owners: dict[Owner, None] = _make_dict_field()
+    orphaned_owners: dict[Owner, None] = soft(dict)
     """Session names and IDs that have no session left but still have holds. Each `Tick` releases
     one batch of these holds.
     """
-    erasures: dict[str, int] = _make_dict_field()
+    erasures: dict[str, int] = soft(dict)
     """Per purge that has no copy left, the revision that all nodes must report as `erased`."""
-    purge_passes: dict[str, tuple[GroupId, bool]] = _make_dict_field()
+    purge_passes: dict[str, tuple[GroupId, bool]] = soft(dict)
     """Per running purge, the progress of its current pass over all groups: the last group examined,
     and whether the pass has found a copy that is still to be deleted.
     """
-    repair_at: int = 0
-    idle: dict[NodeName, int] = _make_dict_field()
+    repair_at: int = soft(0)
+    idle: dict[NodeName, int] = soft(dict)
     """Unreachable nodes without copies, and the time at which each was first seen in that state."""
-    counters: dict[str, int] = _make_dict_field()
+    counters: dict[str, int] = statistic(dict)
 
     @property
     def cluster(self) -> str:
@@ -798,24 +790,13 @@ class DirectoryState:
 
     def copy(self) -> DirectoryState:
         """Return an independent state that shares the records but not the tables."""
-        values = list(_GET_FIELDS(self))
-        for index in _FLAT:
-            values[index] = values[index].copy()
-        for index in _NESTED:
-            values[index] = {key: inner.copy() for key, inner in values[index].items()}
-        copied = DirectoryState(*values)
-        copied.sorted_groups = [sublist.copy() for sublist in self.sorted_groups]
-        copied.under_replicated = [sublist.copy() for sublist in self.under_replicated]
-        copied.sorted_copies = {
-            location: [sublist.copy() for sublist in sublists]
-            for location, sublists in self.sorted_copies.items()
-        }
-        copied.eviction_order = {
-            scope: [sublist.copy() for sublist in sublists]
-            for scope, sublists in self.eviction_order.items()
-        }
-        copied.announced, copied.reuse = self.announced.copy(), self.reuse.copy()
-        return copied
+        return copy_state(self)
+
+
+DURABLE: Final = list_fields(DirectoryState, Kind.DURABLE)[1:]
+"""The fields of `DirectoryState`, other than `meta`, that are persisted and survive a restart."""
+INDEXES: Final = list_fields(DirectoryState, Kind.INDEX, without=Trait.CUSTOM_CHECK)
+"""The indexes that must always equal those that `Directory.load` builds."""
 
 
 def build_group_record(state: DirectoryState, group_id: GroupId) -> GroupRecord:
@@ -834,12 +815,6 @@ def is_post_restore_inventory_pending(state: DirectoryState, location: NodeName)
     if restore is None:
         return False
     return location not in state.restored or state.restored[location].revision != restore.revision
-
-
-_FIELDS: Final[tuple[Attribute[Any], ...]] = fields(DirectoryState)
-_GET_FIELDS: Final = attrgetter(*[one.name for one in _FIELDS])
-_NESTED: Final = tuple(at for at, one in enumerate(_FIELDS) if str(one.type).count("dict[") == 2)
-_FLAT: Final = tuple(at for at, one in enumerate(_FIELDS) if str(one.type).count("dict[") == 1)
 
 
 @define(frozen=True)

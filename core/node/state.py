@@ -16,7 +16,7 @@ from enum import IntEnum
 from itertools import islice
 from typing import Final
 
-from attrs import Factory, define
+from attrs import define
 
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
@@ -38,6 +38,7 @@ from pinfold.core.orders import Fetch, Reserve, Spill
 from pinfold.core.reports import Condition, Inventory, Lasting, TierFill
 from pinfold.core.requests import Write
 from pinfold.core.sorted_ids import iter_ids_greater_than
+from pinfold.core.state_fields import copy_state, index, soft
 
 SPEC_CHARS_MAX: Final = 2**20
 """Maximum characters of `Spec` data in one part of an inventory or store listing, to bound the
@@ -455,128 +456,89 @@ class NodeState:
     Dicts keep insertion order, and no output depends on any other order (DET-1).
     """
 
-    links: dict[int, DirectoryLink]
-    slots: dict[Tier, SlotPool]
-    lru: dict[Tier, OrderedDict[CopyId, None]]
+    links: dict[int, DirectoryLink] = soft(dict)
+    slots: dict[Tier, SlotPool] = soft(dict)
+    lru: dict[Tier, OrderedDict[CopyId, None]] = soft(dict)
     """Per tier, the copies with a VERIFIED instance there, least recently used first. Recency is an
     order rather than a counter, so that no value grows without bound.
     """
-    spares: dict[Tier, OrderedDict[CopyId, None]]
+    spares: dict[Tier, OrderedDict[CopyId, None]] = soft(dict)
     """Per file tier, the copies with a spare there, in the order in which to release them."""
-    copies: dict[CopyId, Copy]
-    guards: dict[int, Guard]
-    guard_by_token: dict[tuple[Peer, str], int]
+    copies: dict[CopyId, Copy] = soft(dict)
+    guards: dict[int, Guard] = soft(dict)
+    guard_by_token: dict[tuple[Peer, str], int] = index(dict)
     """The guard granted to each `Acquire`, by `(client, token)`, so that a retry gets no second
     guard.
     """
-    ops: dict[int, StorageOp]
-    guard_counts: dict[tuple[CopyId, Tier], int]
+    ops: dict[int, StorageOp] = soft(dict)
+    guard_counts: dict[tuple[CopyId, Tier], int] = index(dict)
     """Per instance, the number of guards and storage operations that access it; no entry for 0
     (USE-1: `invariants.check_guard_counts`).
     """
-    jobs: dict[CopyId, CopyJob]
-    fetch_tokens: dict[str, CopyId]
+    jobs: dict[CopyId, CopyJob] = soft(dict)
+    fetch_tokens: dict[str, CopyId] = index(dict)
     """The copy being fetched, by the token of its `Read` requests."""
-    moves: dict[CopyId, LocalMove]
-    under_pressure: dict[Tier, bool]
+    moves: dict[CopyId, LocalMove] = soft(dict)
+    under_pressure: dict[Tier, bool] = soft(dict)
     """Per tier, whether it has exceeded its high watermark and not yet reached the low one."""
-    release_retries: dict[tuple[CopyId, Tier], ReleaseRetry]
-    quarantine: dict[CopyId, tuple[tuple[Tier, Runs], ...]]
-    failed_spills: dict[CopyId, Reason]
-    shortfall: dict[Tier, int]
+    release_retries: dict[tuple[CopyId, Tier], ReleaseRetry] = soft(dict)
+    quarantine: dict[CopyId, tuple[tuple[Tier, Runs], ...]] = soft(dict)
+    failed_spills: dict[CopyId, Reason] = soft(dict)
+    shortfall: dict[Tier, int] = soft(dict)
     """Per tier, how many of the configured slots the device lacks because it is full (see
     `tiering.py`). Tiers that lack none have no entry.
     """
-    unreadable_since: dict[CopyId | Tier, int]
+    unreadable_since: dict[CopyId | Tier, int] = soft(dict)
     """Per copy or tier whose reads are failing, the time of the first failure since the last
     successful read.
     """
-    scrub_queue: dict[CopyId, bool]
+    scrub_queue: dict[CopyId, bool] = soft(dict)
     """The copies to verify in the background, one at a time.
 
     The value is False for a copy recovered at startup, which is skipped if a read has verified it
     since.
     """
-    unacked_facts: dict[CopyId, Lasting]
+    unacked_facts: dict[CopyId, Lasting] = soft(dict)
     """The latest unacknowledged fact about each copy. Every heartbeat repeats these."""
-    reads: dict[CopyId, int]
+    reads: dict[CopyId, int] = soft(dict)
     """How often clients have read each copy since the last heartbeat, in the order of last use."""
-    next_id: int = 1
+    next_id: int = soft(1)
     """The next ID for a storage operation, guard or fetch token."""
-    move_retry_at: int = 0
-    flush_queue: list[CopyId] | None = None
+    move_retry_at: int = soft(0)
+    flush_queue: list[CopyId] | None = soft(None)
     """The memory-only copies still to be flushed to disk, hottest last. None until shutdown is
     requested.
     """
-    scrub_read_at: int = 0
-    scrub_at: int = 0
-    started: bool = False
-    fenced: bool = False
-    admission_queue: dict[CopyId, QueuedOrder] = Factory(dict[CopyId, QueuedOrder])
+    scrub_read_at: int = soft(0)
+    scrub_at: int = soft(0)
+    started: bool = soft(False)
+    fenced: bool = soft(False)
+    admission_queue: dict[CopyId, QueuedOrder] = soft(dict)
     """The admission queue, oldest first."""
-    promotions: dict[CopyId, tuple[Tier, int]] = Factory(dict[CopyId, tuple[Tier, int]])
+    promotions: dict[CopyId, tuple[Tier, int]] = soft(dict)
     """Queued promotions, oldest first: the target tier and the size in slots."""
-    lost_tiers: tuple[Tier, ...] = ()
+    lost_tiers: tuple[Tier, ...] = soft(())
     """Tiers whose device has been lost."""
-    shared_reads: dict[CopyId, int] = Factory(dict[CopyId, int])
+    shared_reads: dict[CopyId, int] = soft(dict)
     """Per copy, how many of the counted `reads` used shared memory."""
-    recent_reads: dict[CopyId, bool] = Factory(dict[CopyId, bool])
+    recent_reads: dict[CopyId, bool] = soft(dict)
     """The copies with a file that clients read last, as many as there are copies in memory, oldest
     first. The value is True for a *hot* copy: one that was read again while it was listed.
     """
-    split_reads: dict[CopyId, int] = Factory(dict[CopyId, int])
+    split_reads: dict[CopyId, int] = soft(dict)
     """The slots of each promoted copy whose first block was requested, but not yet its last."""
-    sorted_ids: dict[int, list[list[CopyId]]] = Factory(dict[int, list[list[CopyId]]])
+    sorted_ids: dict[int, list[list[CopyId]]] = index(dict)
     """Per shard, the IDs of the local copies, so that a pass over them can proceed in batches."""
-    scrub_passes: dict[int, IdRange] = Factory(dict[int, IdRange])
-    surplus: OrderedDict[CopyId, Tier] = Factory(OrderedDict[CopyId, Tier])
+    scrub_passes: dict[int, IdRange] = soft(dict)
+    surplus: OrderedDict[CopyId, Tier] = soft(OrderedDict)
     """The files that a shrunk tier has no slots for. They get the next slots that become free."""
 
-    queued_jobs: tuple[dict[CopyId, tuple[Fetch | Spill, int]], ...] = Factory(lambda: ({}, {}))
+    queued_jobs: tuple[dict[CopyId, tuple[Fetch | Spill, int]], ...] = soft(lambda: ({}, {}))
     """The orders beyond `jobs_max` with their deadlines: those for stores, then those for peers."""
 
     def copy(self) -> NodeState:
         """Return an independent state. Dicts are copied, and the immutable records are shared."""
-        return NodeState(
-            dict(self.links),
-            dict(self.slots),
-            {tier: copy_ids.copy() for tier, copy_ids in self.lru.items()},
-            {tier: copy_ids.copy() for tier, copy_ids in self.spares.items()},
-            dict(self.copies),
-            dict(self.guards),
-            dict(self.guard_by_token),
-            dict(self.ops),
-            dict(self.guard_counts),
-            dict(self.jobs),
-            dict(self.fetch_tokens),
-            dict(self.moves),
-            dict(self.under_pressure),
-            dict(self.release_retries),
-            dict(self.quarantine),
-            dict(self.failed_spills),
-            dict(self.shortfall),
-            dict(self.unreadable_since),
-            dict(self.scrub_queue),
-            dict(self.unacked_facts),
-            dict(self.reads),
-            self.next_id,
-            self.move_retry_at,
-            None if self.flush_queue is None else list(self.flush_queue),
-            self.scrub_read_at,
-            self.scrub_at,
-            self.started,
-            self.fenced,
-            dict(self.admission_queue),
-            dict(self.promotions),
-            self.lost_tiers,
-            dict(self.shared_reads),
-            dict(self.recent_reads),
-            dict(self.split_reads),
-            {shard: list(map(list, sublists)) for shard, sublists in self.sorted_ids.items()},
-            dict(self.scrub_passes),
-            self.surplus.copy(),
-            tuple(map(dict, self.queued_jobs)),
-        )
+        return copy_state(self)
 
 
 NO_SPEC = Spec(GroupId(b""), Key("", "", "", Layout(), "", 0), ())
@@ -592,23 +554,7 @@ def make_node_state(config: NodeConfig) -> NodeState:
         spares={
             tier_config.tier: OrderedDict() for tier_config in config.tiers if not tier_config.slab
         },
-        copies={},
-        guards={},
-        guard_by_token={},
-        ops={},
-        guard_counts={},
-        jobs={},
-        fetch_tokens={},
-        moves={},
         under_pressure={tier_config.tier: False for tier_config in config.tiers},
-        release_retries={},
-        quarantine={},
-        failed_spills={},
-        shortfall={},
-        unreadable_since={},
-        scrub_queue={},
-        unacked_facts={},
-        reads={},
     )
 
 

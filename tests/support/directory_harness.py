@@ -19,6 +19,7 @@ from pinfold.core.directory.invariants import check_all, check_state_never_regre
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import (
     DURABLE,
+    INDEXES,
     LEASES,
     RECORD_TYPES,
     Copy,
@@ -57,36 +58,6 @@ CLIENT = Peer("client/a")
 N1, N2, N3 = NodeName("n1"), NodeName("n2"), NodeName("n3")
 STORE = NodeName("s1")
 
-INDEXES = (
-    "group_of",
-    "copies_at",
-    "used",
-    "coming",
-    "leaving",
-    "children",
-    "by_request",
-    "by_block",
-    "pinned",
-    "referred",
-    "holders",
-    "held",
-    "requested",
-    "lost",
-    "tokens",
-    "named",
-    "progress",
-    "timed",
-    "unsettled",
-    "moves",
-    "writes",
-    "unfreed",
-    "ending",
-    "holding",
-    "offloaded",
-    "freeing",
-    "last_used",
-    "prioritized",
-)
 # A command refused for one of these reasons does not consume its sequence number. One refused with
 # `BadRequest` may or may not consume it.
 ADMISSION_REFUSALS = ("Early", "WindowFull", "Overloaded", "SessionEnded")

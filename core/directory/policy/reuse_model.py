@@ -22,8 +22,8 @@ from typing import Final
 
 from attrs import define, field
 
-from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId
+from pinfold.core.state_fields import UpdatedInPlace
 
 PERIODS_PER_TURNOVER: Final = 4
 PERIOD_MIN: Final = 64
@@ -57,7 +57,7 @@ ChunkClass = tuple[bool, int, int]
 
 
 @define
-class ClassObservations:
+class ClassObservations(UpdatedInPlace):
     """Reuse counts of one chunk class, indexed by the observation periods since the last request.
 
     `open` counts the chunks that have not been requested again.
@@ -69,7 +69,7 @@ class ClassObservations:
 
 
 @define
-class ReuseModel:
+class ReuseModel(UpdatedInPlace):
     """Reuse statistics per chunk class, and the eviction bonuses derived from them.
 
     `history` maps each tracked chunk to the observation period of its latest request, its class and
@@ -104,15 +104,6 @@ class ReuseModel:
     """
     trust: float = 0.5
     """A factor that scales all bonuses. It decreases while an LRU cache would get more hits."""
-
-    def copy(self) -> ReuseModel:
-        classes = {
-            kind: ClassObservations(
-                observed.open.copy(), observed.hits.copy(), observed.survived.copy()
-            )
-            for kind, observed in self.classes.items()
-        }
-        return evolve(self, history=self.history.copy(), classes=classes, shadow=self.shadow.copy())
 
     def observe_request(
         self, chain: Sequence[GroupId], cached: Sequence[int]

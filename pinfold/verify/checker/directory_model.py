@@ -23,9 +23,9 @@ from pinfold.verify.checker import properties
 from pinfold.verify.checker.expressions import Restart
 from pinfold.verify.checker.keys import (
     Key,
-    make_directory_key,
     make_durable_state_key,
     make_message_key,
+    make_state_key,
 )
 from pinfold.verify.checker.node_model import ANY_TIME, FOR_REPAIR, WHEN_IDLE
 from pinfold.verify.checker.participants import NOW, Participants, outgoing_messages
@@ -65,7 +65,7 @@ class DirectoryModel:
                 "down",
                 None if self.durable_state is None else make_durable_state_key(self.durable_state),
             )
-        running = make_directory_key(self.machine.state)
+        running = make_state_key(self.machine.state)
         if not self.uncommitted:
             return (self.deposed, self.messages_left, running)
         durable = make_durable_state_key(Directory.load(self.tables))

@@ -1,305 +1,163 @@
-"""Canonical keys that decide when two directories, nodes or messages are the same state.
+"""Canonical keys that decide when two states of a machine, or two messages, are the same.
 
-A key omits the following. Two states that differ only in these have the same future behavior, apart
-from the omitted values.
-
-- **Time.** Clocks do not advance in a world. The model checker fires timers at any moment and in
-  any order, regardless of what is in flight, and the world's file limits how often a timer fires
-  early. So a key records only whether each deadline has passed. A deadline that a step sets to "now
-  + a duration" has not.
-- **Statistics.** Counters, access times, the alarm, versions (`check_state_never_regresses`
-  compares them on whole states), an inventory's snapshot number (unless inventories
-  are split), and the count of registration
-  attempts (it only spaces the retries). The *order* of last use is kept, because eviction depends
-  on it.
-- **Indexes.** An invariant already requires them to match the records. The order in which they list
-  copies is kept.
+A key contains every durable and soft field (see `core/state_fields.py`), at every depth, and keeps
+the order of every table that is not `LARGE`. `ABSTRACTIONS` lists all exceptions. Statistics affect
+nothing, and invariants require the indexes to match the other fields, so a key omits both.
 
 Revisions, epochs, terms, incarnations, order numbers, job numbers and tokens are kept exactly,
-because scripts and fault budgets bound them.
+because scripts and fault budgets bound them. So are most times, because clocks do not advance in a
+world: the model checker fires a timer by moving its deadline to the present.
 """
 
 from __future__ import annotations
 
-from operator import attrgetter
-from typing import Any
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from enum import EnumType, IntEnum
+from operator import itemgetter
+from typing import Any, Final, cast, get_type_hints
+
+import attrs
 
 from pinfold.core import plain
-from pinfold.core.directory.state import Copy, DirectoryState, Group, Hold
+from pinfold.core.commands import Spec
+from pinfold.core.directory.state import Copy, DirectoryState, Group, NodeLink, OrderedScan
 from pinfold.core.evolve import evolve
-from pinfold.core.node.state import Copy as NodeCopy
-from pinfold.core.node.state import NodeState
+from pinfold.core.ids import CopyId, HoldId, Runs
+from pinfold.core.node.state import CopyJob, DirectoryLink, NodeState
 from pinfold.core.reports import Inventory
+from pinfold.core.state_fields import Kind, Trait, list_fields
 
 Key = tuple[Any, ...]
+View = Callable[[Any], Any]
 
-_get_background_work = attrgetter(
-    "purge_passes",
-    "erasures",
-    "repairing",
-    "repair_after",
-    "started_at",
-    "read_rates",
-    "hot",
-    "balancing",
-    "expiring_nodes",
-    "orphaned_owners",
-    "partial_inventories",
-    "comparing",
-    "freed_during_inventory",
-    "recounting",
-    "over_quota",
-    "paced",
-    "tickets",
-    "unreachable",
-    "announced",
-)
+DIRECTORY_TIME_MS: Final = 1
+"""The directory's clock in every world."""
+OMITTED: Final = None
 
 
-def _make_deadline_key(due: int, clock: int) -> int:
+def _is_in_future(due: int) -> bool:
+    return due > DIRECTORY_TIME_MS
+
+
+def _classify_deadline(due: int) -> int:
     """Return 0 if there is no deadline, 1 if it has passed, or 2 if it is in the future."""
-    return 0 if due == 0 else 1 if due <= clock else 2
+    return bool(due) + _is_in_future(due)
 
 
-def _make_group_key(group: Group, clock: int) -> Key:
-    return (
-        group.id,
-        int(group.state),
-        group.epoch,
-        int(group.reason),
-        group.manifest,
-        *group.target,
-        *group.source,
-        int(group.cause),
-        group.leaving,
-        group.writer,
-        group.wanted_copies,
-        group.created,
-        group.failures,
-        group.move_after > clock,
-        group.spec.request,
-        group.spec.parent,
-    )
+def _ignore_order(table: Mapping[Any, Any]) -> list[tuple[Any, Any]]:
+    return sorted(table.items(), key=itemgetter(0))
 
 
-def _make_copy_key(copy: Copy, clock: int) -> Key:
-    return (
-        *copy.id,
-        copy.node,
-        int(copy.tier),
-        int(copy.role),
-        copy.slots,
-        copy.incarnation,
-        _make_deadline_key(copy.due, clock),
-        copy.absent,
-    )
+ABSTRACTIONS: Final[dict[type, dict[str, View | None]]] = {
+    DirectoryState: {
+        **dict.fromkeys(
+            (
+                *("sessions", "answers", "session_leases", "node_leases", "marks", "restored"),
+                *("purges", "tenants", "numbers", "clean_scans", "pressure", "quota_pressure"),
+                *("prefetches", "futile_visits", "drain_after", "transfer_windows"),
+            ),
+            _ignore_order,
+        ),
+        # The order of these two indexes depends on the history, and decides the order of work.
+        "copies_at": lambda table: [(place, list(copies)) for place, copies in table.items()],
+        "ending": list,
+        # Reads would count up without bound. Eviction depends on the order of last use.
+        "access": lambda table: sorted(table, key=table.__getitem__),
+        "touches": OMITTED,
+        "reuse": OMITTED,  # it affects no rank until more groups were stored than a world has
+        "unranked": OMITTED,  # the ranks are refreshed before they are read
+        "alarm_at": OMITTED,  # a world ticks at any time
+        "idle": OMITTED,  # no time passes, with or without an entry
+        "repair_at": _is_in_future,
+        "balance_at": _is_in_future,
+    },
+    # `check_state_never_regresses` compares versions on whole states.
+    Group: {"version": OMITTED, "move_after": _is_in_future},
+    Copy: {"due": _classify_deadline},
+    Spec: {"key": OMITTED},  # the group's ID is its hash
+    NodeLink: {"seen_at": OMITTED},  # a world backdates it before each heartbeat
+    OrderedScan: {"due": _is_in_future},
+    NodeState: {"reads": list, "shared_reads": list, "unacked_facts": _ignore_order},
+    # The attempts only space the retries. `NodeModel.key` adds the snapshot of split inventories.
+    DirectoryLink: {"register_at": OMITTED, "register_tries": OMITTED, "snapshot": OMITTED},
+    CopyJob: {"retry_at": bool},
+}
+"""What a key contains instead of a field's exact value, to keep worlds finite and small."""
+
+_SCALARS: Final[frozenset[type]] = frozenset((int, str, bytes, bool, float, type(None)))
+_FLAT_TYPES: Final = (CopyId, HoldId, tuple[int, ...], tuple[str, ...], Runs)
 
 
-def _make_hold_key(hold: Hold) -> Key:
-    return (
-        *hold.id,
-        int(hold.kind),
-        hold.group,
-        *hold.copy,
-        hold.request,
-        hold.lost,
-        *hold.run,
-        *hold.deaf,
-    )
+def _convert_items(items: Iterable[Any]) -> list[Any]:
+    return [item if type(item) in _SCALARS else _converters[type(item)](item) for item in items]
+
+
+def _convert_table(table: Mapping[Any, Any]) -> Key:
+    return _convert_items(table), _convert_items(table.values())
+
+
+def _make_object_converter(owner: type, *kinds: Kind) -> View:
+    """Return the function that makes the key of an attrs object from its fields of some kinds.
+
+    The function is compiled, because a loop over the fields would take twice as long.
+    """
+    names, hints = list_fields(owner, *kinds), get_type_hints(owner)
+    views: dict[str, View | None] = dict.fromkeys(list_fields(owner, Trait.LARGE), _ignore_order)
+    views |= ABSTRACTIONS.get(owner, {})
+    if Kind.INDEX in kinds:
+        unused = set(list_fields(owner, Kind.INDEX)).difference(ABSTRACTIONS.get(owner, ()))
+        views |= dict.fromkeys(unused, OMITTED)
+    parts = [repr(owner.__name__)]
+    for name in [name for name in names if views.get(name, True)]:
+        hint = None if name in views else plain.unwrap_newtype(hints[name])
+        if hint in _SCALARS:
+            parts.append(f"it.{name}")
+        elif hint in _FLAT_TYPES:
+            parts.append(f"tuple(it.{name})")
+        elif type(hint) is EnumType:
+            parts.append(f"it.{name}._value_")
+        else:
+            view = f"and (value := views[{name!r}](value))" if name in views else ""
+            parts.append(
+                f"converters[type(value)](value) if (value := it.{name}) {view} "
+                "else None if value is None else 0"
+            )
+    source = f"lambda it: ({', '.join(parts)},)"
+    return cast(View, eval(source, {"views": views, "converters": _converters}))  # noqa: S307
+
+
+class _Converters(dict[type, View]):
+    """For each type, the function that reduces its values to nested scalars."""
+
+    def __missing__(self, kind: type) -> View:
+        convert: View = repr
+        if attrs.has(kind):
+            convert = _make_object_converter(kind, Kind.DURABLE, Kind.INDEX, Kind.SOFT)
+        elif issubclass(kind, IntEnum):
+            convert = int
+        elif issubclass(kind, Mapping):
+            convert = _convert_table
+        elif issubclass(kind, tuple | list | deque):
+            convert = _convert_items
+        elif issubclass(kind, set | frozenset):
+            convert = sorted
+        self[kind] = convert
+        return convert
+
+
+_converters: Final = _Converters(dict.fromkeys(_SCALARS, lambda it: it))
+_converters.update({CopyId: tuple, HoldId: tuple})
+_convert_durable_fields: Final = _make_object_converter(DirectoryState, Kind.DURABLE)
+
+
+def make_state_key(state: Any) -> Key:
+    """Return the canonical key of the state of a running directory, node or client."""
+    return cast(Key, _converters[type(state)](state))
 
 
 def make_durable_state_key(state: DirectoryState) -> Key:
-    meta = state.meta
-    clock = meta.clock_ms
-    return (
-        meta.term,
-        meta.revision,
-        [_make_group_key(state.groups[group_id], clock) for group_id in sorted(state.groups)],
-        [
-            [_make_copy_key(copy, clock) for copy in state.copies[group_id]]
-            for group_id in sorted(state.groups)
-        ],
-        [_make_hold_key(state.holds[hold_id]) for hold_id in sorted(state.holds)],
-        [plain.pack(state.sessions[session]) for session in sorted(state.sessions)],
-        [plain.pack(state.answers[answer_id]) for answer_id in sorted(state.answers)],
-        [plain.pack(node) for node in state.nodes.values()],
-        sorted(state.session_leases),
-        sorted(state.node_leases),
-        sorted([(name, restored.revision) for name, restored in state.restored.items()]),
-        repr([sorted(table.items()) for table in (state.marks, state.purges, state.tenants)]),
-    )
-
-
-def make_directory_key(state: DirectoryState) -> Key:
-    """Return the canonical key of a running directory, including its volatile state."""
-    clock = state.meta.clock_ms
-    access_order = sorted(state.access, key=state.access.__getitem__)
-    return (
-        make_durable_state_key(state),
-        [
-            (place, [tuple(copy_id) for copy_id in copies])
-            for place, copies in state.copies_at.items()
-        ],
-        tuple(state.ending),
-        state.halted,
-        [
-            (
-                name,
-                link.seen,
-                link.ready,
-                tuple(map(plain.pack, link.tiers)),
-                link.stuck,
-                link.identify_numbers,
-                repr((link.symptoms, link.pages, link.demands, link.erased)),
-                link.has_unknown_copies and bool(state.purges),
-            )
-            for name, link in state.links.items()
-        ],
-        sorted(state.numbers.items()),
-        sorted([(*copy_id, number) for copy_id, number in state.ordered.items()]),
-        sorted([(*copy_id, int(tier)) for copy_id, tier in state.hints.items()]),
-        [
-            (
-                name,
-                scan.node,
-                scan.number,
-                scan.revision,
-                scan.due > clock,
-                scan.sought,
-                repr(scan.listing),
-            )
-            for name, scan in state.scans.items()
-        ],
-        sorted(state.clean_scans.items()) if state.purges else (),
-        tuple(state.waiters),
-        sorted(state.pressure.items()),
-        tuple(state.shrunk),
-        tuple(state.evicting_to_low.items()),
-        [
-            (tuple(map(plain.pack, deferred.commands)), deferred.claims)
-            for deferred in state.deferred.values()
-        ],
-        (tuple(state.slow_to_free), tuple(state.shared_prefixes)),
-        [(key, tuple(queue)) for key, queue in sorted(state.prefetches.items())],
-        (tuple(state.fresh), tuple(state.chain_checks.items())),
-        sorted(state.quota_pressure.items()),
-        (sorted(state.futile_visits.items()), sorted(state.drain_after.items())),
-        state.eviction_blocked,
-        (state.repair_at > clock, state.balance_at > clock),
-        tuple(access_order),
-        tuple(state.session_due),
-        tuple(state.node_due),
-        repr(_get_background_work(state)),
-    )
-
-
-def _make_node_copy_key(copy: NodeCopy) -> Key:
-    ending = copy.pending_seal
-    return (
-        *copy.id,
-        copy.spec.group,
-        int(copy.condition),
-        [(int(place.instance.tier), place.slots, int(place.stage)) for place in copy.places],
-        copy.manifest,
-        copy.writer,
-        copy.store,
-        copy.stored_mask,
-        copy.checksums,
-        copy.mapped,
-        ending and (ending.client, ending.token, ending.manifest),
-        int(copy.failed),
-        copy.needs_quarantine,
-        copy.free_ordered,
-    )
-
-
-def make_node_key(state: NodeState) -> Key:
-    return (
-        [
-            (link.term, link.incarnation, link.number, link.registered, link.over, link.cluster)
-            for link in state.links.values()
-        ],
-        [slots.free_bitmap for slots in state.slots.values()],
-        [[tuple(copy) for copy in order] for order in state.lru.values()],
-        [[tuple(copy) for copy in order] for order in state.spares.values()],
-        [_make_node_copy_key(copy) for copy in state.copies.values()],
-        [
-            (
-                guard.guard,
-                *guard.copy,
-                int(guard.tier),
-                guard.owner,
-                guard.client,
-                guard.token,
-                guard.write,
-                guard.stay,
-            )
-            for guard in state.guards.values()
-        ],
-        [
-            (
-                pending.job,
-                int(pending.kind),
-                *pending.copy,
-                int(pending.tier),
-                pending.client,
-                pending.token,
-                pending.blocks,
-                pending.order,
-            )
-            for pending in state.ops.values()
-        ],
-        [
-            (
-                *job.copy,
-                job.manifest,
-                *job.source_copy,
-                job.source_address,
-                job.token,
-                job.storing_mask,
-                job.requested_mask,
-                job.retry_at > 0,
-                job.tries,
-            )
-            for job in state.jobs.values()
-        ],
-        [
-            (*move.copy, int(move.source), int(move.target), move.exempt)
-            for move in state.moves.values()
-        ],
-        tuple(state.under_pressure.values()),
-        [
-            (
-                plain.pack(pending.order),
-                [(write.token, write.blocks) for write in pending.writes],
-            )
-            for pending in state.admission_queue.values()
-        ],
-        [tuple(copy) for copy in state.promotions],
-        [(*copy, is_hot) for copy, is_hot in state.recent_reads.items()],
-        [tuple(copy) for copy in state.split_reads],
-        [
-            (*copy, int(tier), unreleased.tries)
-            for (copy, tier), unreleased in state.release_retries.items()
-        ],
-        [
-            (*copy, [(int(part_tier), n) for part_tier, n in parts])
-            for copy, parts in state.quarantine.items()
-        ],
-        [(*copy, int(reason)) for copy, reason in state.failed_spills.items()],
-        [(int(tier), slots) for tier, slots in state.shortfall.items()],
-        [tuple(copy) for copy in state.scrub_queue],
-        sorted([(type(fact).__name__, plain.pack(fact)) for fact in state.unacked_facts.values()]),
-        [tuple(copy) for copy in state.reads],
-        [tuple(copy) for queue in state.queued_jobs for copy in queue],
-        state.next_id,
-        state.move_retry_at > 0,
-        tuple(map(int, state.lost_tiers)),
-        None if state.flush_queue is None else [tuple(copy) for copy in state.flush_queue],
-        [tuple(copy) for copy in (*state.surplus, *state.shared_reads)],
-        state.started,
-        state.fenced,
-    )
+    return cast(Key, _convert_durable_fields(state))
 
 
 def make_message_key(target: str, message: Any) -> Key:

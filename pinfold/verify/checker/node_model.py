@@ -28,7 +28,7 @@ from pinfold.core.node.state import NO_SPEC, NodeState
 from pinfold.core.plain import pack
 from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.verify.checker import properties
-from pinfold.verify.checker.keys import Key, make_node_key
+from pinfold.verify.checker.keys import Key, make_state_key
 from pinfold.verify.checker.participants import NOW, Participants
 from pinfold.verify.checker.storage_model import (
     CORRUPTED,
@@ -78,7 +78,7 @@ class NodeModel:
         return (
             self.index,
             self.boot,
-            None if self.machine is None else make_node_key(self.machine.state),
+            None if self.machine is None else make_state_key(self.machine.state),
             [_make_operation_key(operation) for operation in self.operations],
             sorted(self.tier_data.items()),
             sorted(self.files.items()),

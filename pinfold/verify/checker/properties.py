@@ -15,7 +15,7 @@ from pinfold.core.commands import Command, OpenSession
 from pinfold.core.directory import Directory, invariants
 from pinfold.core.directory.records.ledger import find_copy
 from pinfold.core.directory.records.table import MOVING
-from pinfold.core.directory.state import DURABLE, DirectoryState
+from pinfold.core.directory.state import DURABLE, INDEXES, DirectoryState
 from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import ForTenant, InstanceCloned, InstanceFound, InstanceVerified, Tick
@@ -25,7 +25,7 @@ from pinfold.core.node import invariants as node_invariants
 from pinfold.core.node.state import Stage
 from pinfold.core.orders import Order
 from pinfold.core.reports import Condition, CopyFailed, Heartbeat, Inventory, Register, Report
-from pinfold.verify.checker.keys import make_node_key
+from pinfold.verify.checker.keys import make_state_key
 from pinfold.verify.checker.participants import NOW, outgoing_messages
 from pinfold.verify.checker.storage_model import (
     StoredBlocks,
@@ -41,27 +41,6 @@ UNCHANGED_BY_REFUSAL = ("groups", "copies", "holds", "sessions", "nodes")
 
 A refusal may change only its stored response and its own session's lease.
 """
-INDEXES = (
-    "group_of",
-    "copies_at",
-    "used",
-    "coming",
-    "leaving",
-    "children",
-    "pinned",
-    "referred",
-    "holders",
-    "held",
-    "lost",
-    "progress",
-    "timed",
-    "unsettled",
-    "moves",
-    "writes",
-    "unfreed",
-    "ending",
-    "holding",
-)
 IDEMPOTENT_EVENTS = (Command, OpenSession, Register, Report, Inventory, Heartbeat)
 ADMISSION_REFUSALS = ("Early", "WindowFull", "SessionEnded", "Overloaded")
 
@@ -262,13 +241,13 @@ def _check_stale_orders_are_not_executed(
     )
     has_output = bool(ready.send or ready.transfer or ready.reply)
     if not fresh or before.state.fenced:
-        ignored = not has_output and make_node_key(before.state) == make_node_key(after.state)
+        ignored = not has_output and make_state_key(before.state) == make_state_key(after.state)
         _require(ignored, "FENCE-1", "a stale order took effect")
     twice = after.copy()
     second_ready = twice.step(event, NOW)
     quiet = not (second_ready.send or second_ready.transfer or second_ready.reply)
     _require(
-        quiet and make_node_key(after.state) == make_node_key(twice.state),
+        quiet and make_state_key(after.state) == make_state_key(twice.state),
         "FENCE-1",
         "an order had an effect twice",
     )

@@ -38,6 +38,7 @@ from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, HoldId, NodeName, Peer
 from pinfold.verify.checker import formatting
+from pinfold.verify.checker.keys import make_state_key
 from pinfold.verify.checker.node_model import ANY_TIME, WHEN_IDLE
 from pinfold.verify.checker.participants import DIRECTORY, Participants
 from pinfold.verify.checker.scripted_client import (
@@ -74,9 +75,8 @@ class Application:
 
     @property
     def key(self) -> tuple[Any, ...]:
-        state = evolve(self.machine.state, counters={})
         return (
-            repr(state),
+            make_state_key(self.machine.state),
             self.now,
             self.inbox,
             repr((self.running, self.pins, self.stored, self.failed_manifests, self.violation)),

@@ -410,7 +410,7 @@ def test_missing_rank_is_tolerated_only_in_an_incomplete_index(
         state.tenants = {"t": TenantLimits("t", quota_bytes=1 << 20)}
         state.charged, state.tenant_slots, state.tenant_records = {A: (1, 1)}, {"t": 1}, {"t": 1}
     state.ranks[A] = tuple(entry for entry in state.ranks[A] if entry[0] != scope)
-    del state.eviction_order[scope]
+    del state.eviction_order[scope], state.evictable[scope]
     state = evolve(state, **fields)
     assert find_violation(invariants.check_indexes, state, world.config, dump=True) == expected
 

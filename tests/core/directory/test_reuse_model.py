@@ -5,6 +5,7 @@ from attrs import evolve
 
 from pinfold.core.directory.policy import reuse_model
 from pinfold.core.directory.policy.reuse_model import ClassObservations, ReuseModel
+from pinfold.core.state_fields import copy_state
 
 CHUNKS = [number.to_bytes(16) for number in range(1, 129)]
 A, B, C, D, E = CHUNKS[:5]
@@ -125,7 +126,7 @@ def test_large_cache_is_sampled(capacity, sampling):
 def test_new_period_ages_and_decays_the_observations():
     model = ReuseModel(period=1, periods_weight=78, sampling=2, hits=128, squares=256)
     model.classes[X] = ClassObservations(by_age(100, 28), by_age(0, 256), by_age(28, 100))
-    copied = model.copy()
+    copied = copy_state(model)
     model.advance_observation_period(100, 101)
     assert model == ReuseModel(
         classes={X: ClassObservations(by_age(0, 100, 28), by_age(0, 254), by_age(127, 127))},
@@ -143,7 +144,7 @@ def test_copy_shares_no_observations():
     model, expected = ReuseModel(shadow_max=9), ReuseModel(shadow_max=9)
     for each in (model, expected):
         each.observe_request([A], [0])
-    copied = model.copy()
+    copied = copy_state(model)
     model.observe_request([A, B], [1, 0])
     assert copied == expected
 
