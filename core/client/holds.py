@@ -9,27 +9,10 @@ from pinfold.core.client import rpc
 from pinfold.core.client.routes import update_route_cache
 from pinfold.core.client.rpc import StepContext
 from pinfold.core.client.state import BACKGROUND, HoldInfo, PendingCommand
+from pinfold.core.command_table import get_command_entry
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, HoldKind, Peer
 from pinfold.core.requests import AbortWrite
-
-_ANSWER_TYPES: Final[dict[type, tuple[type, ...]]] = {
-    commands.Create: (answers.Created, answers.Joined, answers.Exists),
-    commands.Pin: (answers.Pinned,),
-    commands.PinPrefix: (answers.PrefixPinned,),
-    commands.Unpin: (answers.Released,),
-    commands.Unref: (answers.Released,),
-    commands.Ref: (answers.Referred,),
-    commands.Move: (answers.MoveAccepted,),
-    commands.CancelMove: (answers.MoveCancelled,),
-    commands.Replicate: (answers.ReplicaAccepted,),
-    commands.DropReplica: (answers.ReplicaDropped,),
-    commands.Evict: (answers.EvictAccepted,),
-    commands.ReleaseRequest: (answers.RequestReleased,),
-    commands.Drain: (answers.DrainAccepted,),
-    commands.Purge: (answers.PurgeAccepted,),
-    commands.SetLimits: (answers.LimitsSet,),
-}
 
 
 def is_valid_response(
@@ -55,7 +38,7 @@ def is_valid_response(
 def _is_valid_item_response(body: commands.Body, answer: answers.ItemAnswer) -> bool:
     if isinstance(answer, answers.Refused):
         return True
-    if not isinstance(answer, _ANSWER_TYPES.get(type(body), ())):
+    if not isinstance(answer, get_command_entry(body).responses):
         return False
     if isinstance(answer, answers.PrefixPinned):
         groups = tuple(route.group for route in answer.routes)

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from pinfold.core import commands, effects, reports
 from pinfold.core.answers import Answered, BatchAnswer, CommandCancelled, ItemAnswer, Refused
+from pinfold.core.command_table import Sender, get_command_entry, list_permitted_requests
 from pinfold.core.commands import Batch, Body, Command
 from pinfold.core.directory import invariants, timers
 from pinfold.core.directory.context import StepContext
@@ -335,8 +336,10 @@ def _on_command(ctx: StepContext, command: Command, *, may_wait: bool = True) ->
 
 def apply_command(ctx: StepContext, session: SessionId, hold: HoldId, body: Body) -> ItemAnswer:
     """Apply one command body and return its response. A refusal changes nothing."""
-    response = validation.check_text_lengths(ctx.config, body) or _COMMAND_HANDLERS[type(body)](
-        ctx, session, hold, body
+    response = validation.check_text_lengths(ctx.config, body) or (
+        _COMMAND_HANDLERS[type(body)](ctx, session, hold, body)
+        if type(body) in (_TENANT_COMMANDS if ctx.tenant else _ADMIN_COMMANDS)
+        else _refuse_sender(ctx, body)
     )
     if isinstance(response, Refusal):
         ctx.increment_counter(f"refused_{response.reason}")
@@ -344,6 +347,15 @@ def apply_command(ctx: StepContext, session: SessionId, hold: HoldId, body: Body
     return response
 
 
+def _refuse_sender(ctx: StepContext, body: Body) -> Refusal:
+    if not ctx.tenant:
+        return Refusal("Forbidden", check="role")
+    detail = f"a tenant's key cannot {get_command_entry(body).action}"
+    return Refusal("Forbidden", detail, check="all_tenants")
+
+
+_TENANT_COMMANDS: Final = list_permitted_requests(Sender.TENANT)
+_ADMIN_COMMANDS: Final = list_permitted_requests(Sender.ADMIN)
 _COMMAND_HANDLERS: Final[
     dict[type, Callable[[StepContext, SessionId, HoldId, Any], ItemAnswer | Refusal]]
 ] = {

@@ -6,6 +6,8 @@
     client:TENANT    all client operations, on the groups of its tenant
     admin            all client operations
 
+`core/command_table.py` lists the roles that may send each request to the directory.
+
 The transport has already authenticated the key in a peer's name (`transport/keys.py`). The
 directory's state machine receives a client's tenant with each request (`events.ForTenant`), and
 responds accordingly. A node learns a copy's tenant from the order that created the copy.
@@ -18,6 +20,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from pinfold.core import commands, events, reports, requests
+from pinfold.core.command_table import Sender, get_command_entry
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, NodeName
@@ -33,6 +36,7 @@ ROLE: Final = re.compile(r"directory|admin|node:\*|(node|client):[A-Za-z0-9_.-]{
 A tenant name may not contain a slash, because session names are stored as `TENANT/NAME`.
 """
 
+CLIENT_SENDERS: Final = {ADMIN: Sender.ADMIN, CLIENT: Sender.TENANT}
 NODE_MESSAGES: Final = (reports.Register, reports.Heartbeat, reports.Inventory, reports.Report)
 COPY_REQUESTS: Final = (requests.Write, requests.EndWrite, requests.AbortWrite, requests.Read)
 """Client requests to a node that refer to one copy."""
@@ -56,15 +60,15 @@ def parse_role(role: str) -> str:
 
 
 def _is_drain_message(message: Any, node: NodeName) -> bool:
-    """Return whether a message is one that `pinfold drain` sends to drain this node."""
-    if isinstance(message, commands.Command):
-        return isinstance(message.body, commands.Cancel) or message.body in (
-            commands.Drain(node),
-            commands.Drain(node, on=False),
-        )
-    if isinstance(message, commands.Await):
-        return message.want == "drained" and message.node == node
-    return isinstance(message, commands.SessionCall) and not getattr(message, "name", "")
+    """Return whether a node's key may send a message: one that `pinfold drain` sends for it."""
+    request = message.body if isinstance(message, commands.Command) else message
+    if Sender.NODE not in get_command_entry(request).senders:
+        return False
+    if isinstance(request, commands.Drain):
+        return request in (commands.Drain(node), commands.Drain(node, on=False))
+    if isinstance(request, commands.Await):
+        return request.want == "drained" and request.node == node
+    return not getattr(request, "name", "")
 
 
 class Roles:
@@ -91,6 +95,10 @@ class Roles:
             name = getattr(getattr(message, "body", message), "node", name)
         if isinstance(message, NODE_MESSAGES):
             return message if (kind, name) == (NODE, message.node) else None
+        # The state machine checks each command of a client, so that a refusal consumes its number.
+        if kind in CLIENT_SENDERS and not isinstance(message, commands.Command):
+            if CLIENT_SENDERS[kind] not in get_command_entry(message).senders:
+                return None
         if kind == CLIENT:
             return events.ForTenant(name, message)
         return (

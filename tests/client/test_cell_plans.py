@@ -8,10 +8,11 @@ import pytest
 from pinfold.client import calls
 from pinfold.client.cells.plans import make_failure, plan_op_across_cells
 from pinfold.client.cells.routing import Cell, Router
+from pinfold.core import commands
 from pinfold.core.answers import Located
-from pinfold.core.client.calls import Done, PutGroup
+from pinfold.core.client.calls import Ask, Do, Done, GetGroup, PutGroup
 from pinfold.core.commands import Spec
-from pinfold.core.ids import Key, Layout, group_id
+from pinfold.core.ids import HoldId, Key, Layout, group_id, in_cell
 from pinfold.engines.outage import KnownChunks
 from pinfold.settings import ClientSettings
 from pinfold.settings.cells import ROUTINGS
@@ -60,3 +61,43 @@ def test_one_silent_cell_is_no_outage_for_an_engine(routing, down):
     known.is_directory_down = True
     known._probe_directory()
     assert not known.is_directory_down
+
+
+G = group_id(Key("t", "m", "1", Layout(), "g", 1))
+
+
+@pytest.mark.parametrize(
+    ("op", "plan"),
+    [
+        (Do(commands.Create(Spec(G, None, ()))), "single_cell_op"),
+        (Do(commands.Unpin(in_cell(HoldId(1, 1, 0), "a"))), "single_cell_op"),
+        (Do(commands.Drain("a/n1")), "single_cell_op"),
+        (Do(commands.Batch((commands.Evict(G), commands.Ref(G)))), "single_cell_op"),
+        (Do(commands.Batch((commands.Evict(G),))), "evict"),
+        (Do(commands.Evict(G)), "evict"),
+        (Do(commands.PinPrefix((G,))), "lookup"),
+        (Do(commands.ReleaseRequest("r")), "release"),
+        (Do(commands.Ref(G)), "single_group_op"),
+        (Do(commands.SetLimits("t")), "broadcast_op"),
+        (GetGroup(G), "single_group_op"),
+        (Ask(commands.Status("", "")), "status_query"),
+        (Ask(commands.ListGroups("", "")), "broadcast_op"),
+        (Ask(commands.Await("", "", "readable", G)), "single_group_op"),
+        (Ask(commands.Await("", "", "gone", G)), "broadcast_op"),
+        (Ask(commands.Await("", "", "purged", node="p")), "broadcast_op"),
+        (Ask(commands.Explain("", "", 0, commands.Evict(G))), "single_group_op"),
+        (Ask(commands.Explain("", "", 0, commands.PinPrefix((G,)))), "broadcast_op"),
+    ],
+)
+def test_routing_selects_the_plan(op, plan):
+    assert plan_op_across_cells(make_router(), op).__name__ == f"_plan_{plan}"
+
+
+@pytest.mark.parametrize(
+    "body",
+    [commands.Drain("n1"), commands.Batch((commands.Ref(G), commands.Purge("t")))],
+)
+def test_command_without_a_unique_cell_is_refused(body):
+    with pytest.raises(StopIteration) as end:
+        next(plan_op_across_cells(make_router(), Do(body)))
+    assert end.value.value.refusal.reason == "BadRequest"

@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from attrs import make_class
 
 from pinfold.core import commands, reports, requests
 from pinfold.core.events import ForTenant
@@ -45,6 +46,16 @@ def test_status_query_is_scoped_by_role(roles: Roles) -> None:
         roles.authorize_at_directory(make_client_identity("c", KeyPair("z" * 43, "")), query)
         is None
     )
+
+
+def test_no_role_may_send_a_query_without_an_entry(roles: Roles) -> None:
+    query = make_class("NewQuery", ["client", "token"])(Peer("c"), "t")
+    assert [roles.authorize_at_directory(PEERS[role], query) for role in ROLES] == [None] * 3
+
+
+def test_node_role_may_not_send_a_command_without_an_entry(roles: Roles) -> None:
+    command = commands.Command(Peer("c"), SessionId(1), 1, 1, make_class("NewCommand", [])())
+    assert roles.authorize_at_directory(PEERS["node:n1"], command) is None
 
 
 def test_node_role_may_only_drain_itself(roles: Roles) -> None:

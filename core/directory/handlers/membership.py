@@ -462,8 +462,6 @@ def forget_node(ctx: StepContext, name: NodeName) -> None:
 def handle_drain(ctx: StepContext, body: Drain) -> ItemAnswer | Refusal:
     """Start or stop draining a node. Background work then moves its copies."""
     state = ctx.state
-    if ctx.tenant:
-        return Refusal("Forbidden", "a tenant's key cannot drain a node", check="all_tenants")
     node = state.nodes.get(body.node)
     is_marked = (
         body.node and body.node in state.marks and not capacity.is_shared_store(ctx, body.node)

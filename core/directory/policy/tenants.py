@@ -34,8 +34,6 @@ NS_PER_MS: Final = 1_000_000
 
 def handle_set_limits(ctx: StepContext, body: SetLimits) -> ItemAnswer | Refusal:
     state, tenant = ctx.state, body.tenant
-    if ctx.tenant:
-        return Refusal("Forbidden", "a tenant's key cannot change limits", check="all_tenants")
     before = state.tenants.get(tenant, TenantLimits(tenant))
     after = evolve(
         before, **{name: value for name, value in asdict(body).items() if value is not None}

@@ -17,6 +17,7 @@ from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
 from pinfold.core.client.calls import Ask, AskNode, CloseSessionOp, Do, Done, Failed, GetGroup
 from pinfold.core.client.routes import UNREACHABLE_REASONS, UNREADABLE_REASONS
+from pinfold.core.command_table import COMMAND_TABLE, Routing
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId, HoldId, Reason, State
@@ -45,6 +46,11 @@ TRY_OTHER_CELL_REASONS: Final = UNREACHABLE_REASONS | UNREADABLE_REASONS | {"Deg
 """Refusal reasons after which the operation is retried in another cell, which may have the
 group.
 """
+EVERY_CELL_COMMANDS: Final = frozenset(
+    kind
+    for kind, entry in COMMAND_TABLE.items()
+    if entry.routing in (Routing.EVICTION, Routing.RELEASE, Routing.BROADCAST)
+)
 
 
 def make_failure(reason: str, detail: str) -> CallFailed:
@@ -52,34 +58,39 @@ def make_failure(reason: str, detail: str) -> CallFailed:
 
 
 def plan_op_across_cells(router: Router, op: Any) -> Plan[CellOutcome]:
-    body = op.body if isinstance(op, Do) else op.query if isinstance(op, Ask) else op
+    body: Any = op.body if isinstance(op, Do) else op.query if isinstance(op, Ask) else op
     items: Sequence[Any] = (
         body.items
         if isinstance(body, commands.Batch)
         else [body.body if isinstance(body, commands.Explain) else body]
     )
     named_cells = labels.strip_cell_name_from_ids(op)[1]
-    if (
-        items
-        and not isinstance(op, Ask)
-        and all(isinstance(item, commands.Evict) for item in items)
-    ):
+    routing, item_routings = _find_routing(body), set(map(_find_routing, items))
+    if item_routings == {Routing.EVICTION} and routing is not Routing.DRY_RUN:
         return _plan_evict(router, op, items)
-    if named_cells or isinstance(body, commands.Batch) or hasattr(items[0], "spec"):
+    if named_cells or isinstance(body, commands.Batch) or Routing.WRITE in item_routings:
         return _plan_single_cell_op(router, op, items, named_cells)
-    if isinstance(body, commands.Locate | commands.PinPrefix):
+    if routing is Routing.LOOKUP:
         return _plan_lookup(router, op, body)
-    if isinstance(body, commands.ReleaseRequest):
+    if routing is Routing.RELEASE:
         return _plan_release(router, op, body.request)
-    if isinstance(body, commands.Status | AskNode):
-        return (
-            _plan_node_request(router, op)
-            if isinstance(op, AskNode)
-            else _plan_status_query(router)
-        )
-    if (group := getattr(items[0], "group", None)) and getattr(body, "want", "") != "gone":
-        return _plan_single_group_op(router, op, body, group)
+    if routing is Routing.STATUS:
+        return _plan_status_query(router)
+    if isinstance(op, AskNode):
+        return _plan_node_request(router, op)
+    if item_routings <= {Routing.GROUP, Routing.EVICTION} and items[0].group:
+        if getattr(body, "want", "") != "gone":
+            return _plan_single_group_op(router, op, body, items[0].group)
     return _plan_broadcast_op(router, op, body)
+
+
+def _find_routing(item: Any) -> Routing:
+    """Return the routing of a request, or of a client operation that consists of several."""
+    if entry := COMMAND_TABLE.get(type(item)):
+        return entry.routing
+    if hasattr(item, "spec"):
+        return Routing.WRITE
+    return Routing.GROUP if hasattr(item, "group") else Routing.BROADCAST
 
 
 def _plan_single_cell_op(
@@ -100,9 +111,7 @@ def _plan_single_cell_op(
         )
     chosen: set[Cell | None] = {cells[name] for name in named_cells}
     for item in items:
-        if isinstance(
-            item, commands.Evict | commands.Purge | commands.ReleaseRequest | commands.SetLimits
-        ):
+        if type(item) in EVERY_CELL_COMMANDS:
             chosen.update(cells.values())
         elif named_cells and (len(items) == 1 or labels.strip_cell_name_from_ids(item)[1]):
             continue
@@ -397,7 +406,8 @@ def _plan_node_request(router: Router, op: AskNode) -> Plan[CellOutcome]:
 def _plan_broadcast_op(router: Router, op: Any, body: Any) -> Plan[CellOutcome]:
     """Plan an operation that must succeed in every cell, such as a purge or a listing."""
     cells, want = list(router.cells.values()), getattr(body, "want", "")
-    if (isinstance(body, commands.Drain) or want == "drained") and len(cells) > 1:
+    routing = _find_routing(body)
+    if (routing is Routing.NODE or want == "drained") and len(cells) > 1:
         return make_failure(
             "BadRequest", f"name the node with its cell, such as {cells[0].name}/{body.node}"
         )
@@ -418,7 +428,7 @@ def _plan_broadcast_op(router: Router, op: Any, body: Any) -> Plan[CellOutcome]:
                     outcome.action,
                 )
             )
-    if isinstance(body, commands.ListGroups):
+    if routing is Routing.LISTING:
         return Done(merging.merge_listing_pages(list(values.values()), body.limit))
     if isinstance(op, CloseSessionOp):
         return Done(

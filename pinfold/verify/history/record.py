@@ -19,37 +19,14 @@ from attrs import evolve
 
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import Client
+from pinfold.core.command_table import COMMAND_TABLE
 from pinfold.core.driver import Driver
 from pinfold.core.effects import Ready
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, Role
 from pinfold.verify.history.format import History, Op
 
 OP_NAMES: Final[dict[type, str]] = {
-    commands.Create: "create",
-    commands.Pin: "pin",
-    commands.PinPrefix: "pin_prefix",
-    commands.Unpin: "unpin",
-    commands.Ref: "ref",
-    commands.Unref: "unref",
-    commands.Move: "move",
-    commands.CancelMove: "cancel_move",
-    commands.Replicate: "replicate",
-    commands.DropReplica: "drop_replica",
-    commands.Evict: "evict",
-    commands.SetLimits: "set_limits",
-    commands.ReleaseRequest: "release_request",
-    commands.Drain: "drain",
-    commands.Purge: "purge",
-    commands.Cancel: "cancel",
-    commands.OpenSession: "open",
-    commands.KeepAlive: "keep_alive",
-    commands.CloseSession: "close",
-    commands.Locate: "locate",
-    commands.Await: "await",
-    commands.Describe: "describe",
-    commands.ListGroups: "list",
-    commands.Status: "status",
-    commands.Explain: "explain",
+    **{kind: entry.name for kind, entry in COMMAND_TABLE.items()},
     requests.Read: "read",
     requests.Write: "write",
     requests.EndWrite: "end_write",

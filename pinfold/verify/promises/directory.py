@@ -129,7 +129,7 @@ def _check_item(step: Step, body: Any, answer: Any) -> None:
 
 def _check_query(step: Step, client: str, token: str, answer: Any) -> None:
     event = step.event
-    is_own = getattr(event, "token", None) == token
+    is_own = getattr(event, "token", None) == token and event.client == client
     if is_own:
         responses.check_response(step, answer)
     waiter = event if is_own else step.before.waiters.get((client, token))

@@ -8,6 +8,7 @@ from typing import Any
 from attrs import asdict
 
 from pinfold.core import answers, commands
+from pinfold.core.command_table import Sender, get_command_entry
 from pinfold.core.directory.state import Copy, DirectoryState, NodeLink, Waiter
 from pinfold.core.ids import EVICTED, NO_COPY, REPLICA, GroupId, Tier
 from pinfold.verify.promises.step import Step, is_selected, list_live_holds, list_readable, require
@@ -16,6 +17,8 @@ from pinfold.verify.promises.step import Step, is_selected, list_live_holds, lis
 def check_response(step: Step, answer: Any) -> None:
     check_tenant(step, answer)
     after, body = step.after, step.event
+    possible = (*get_command_entry(body).responses, answers.Refused, answers.CommandCancelled)
+    require(type(answer) in possible, "ANSWER-1", "a response does not fit its request")
     routes = getattr(answer, "routes", [answer.route] if hasattr(answer, "route") else [])
     if isinstance(answer, answers.Located | answers.PrefixPinned):
         _check_prefix(step, [route.group for route in routes])
@@ -83,7 +86,7 @@ def check_tenant(step: Step, answer: Any) -> None:
             is_scoped = answer.state < 0 or not step.is_foreign(answer.group)
         case _:
             is_scoped = not (
-                isinstance(body, commands.Drain | commands.SetLimits)
+                Sender.TENANT not in get_command_entry(body).senders
                 or owner != step.tenant
                 or step.is_foreign(getattr(subject, "group", GroupId(b"")))
             )

@@ -432,21 +432,20 @@ def test_forgotten_node_loses_its_copies_in_batches_and_then_its_record(restore)
 
 
 @pytest.mark.parametrize(
-    ("n1", "tenant", "body", "reason", "check"),
+    ("n1", "body", "reason", "check"),
     [
-        ({}, "t", Drain(N1), "Forbidden", "all_tenants"),
-        (None, "", Drain(N1), "UnknownNode", "known_node"),
-        (None, "", Drain(N2, on=False), "UnknownNode", "known_node"),
-        (None, "", Drain(STORE), "UnknownNode", "known_node"),
-        (None, "", Drain(SELF_KEY), "UnknownNode", "known_node"),
-        ({"boot": "forgotten"}, "", Drain(N1), "UnknownNode", "known_node"),
-        ({}, "", Drain(N1, forget=True), "BadRequest", "node_stopped"),
-        ({"alive": False}, "", Drain(N1, on=False, forget=True), "BadRequest", "node_stopped"),
+        (None, Drain(N1), "UnknownNode", "known_node"),
+        (None, Drain(N2, on=False), "UnknownNode", "known_node"),
+        (None, Drain(STORE), "UnknownNode", "known_node"),
+        (None, Drain(SELF_KEY), "UnknownNode", "known_node"),
+        ({"boot": "forgotten"}, Drain(N1), "UnknownNode", "known_node"),
+        ({}, Drain(N1, forget=True), "BadRequest", "node_stopped"),
+        ({"alive": False}, Drain(N1, on=False, forget=True), "BadRequest", "node_stopped"),
     ],
 )
-def test_invalid_drain_names_the_failed_check(n1, tenant, body, reason, check):
+def test_invalid_drain_names_the_failed_check(n1, body, reason, check):
     ctx = make_directory(n1, stores=(StoreSpec(STORE, 9),))
-    ctx.tenant, ctx.state.marks = tenant, dict.fromkeys((SELF_KEY, N2, STORE), Mark("x"))
+    ctx.state.marks = dict.fromkeys((SELF_KEY, N2, STORE), Mark("x"))
     refusal = membership.handle_drain(ctx, body)
     assert (refusal.reason, refusal.check, ctx.persist) == (reason, check, [])
     assert reason != "UnknownNode" or refusal.detail == repr(body.node)

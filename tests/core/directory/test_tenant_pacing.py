@@ -41,13 +41,6 @@ def test_limits_are_merged_persisted_and_deleted_when_empty() -> None:
     assert (ctx.state.recounting, ctx.state.alarm_at) == (None, NO_ALARM)
 
 
-def test_tenant_cannot_set_limits() -> None:
-    ctx = make_context()
-    ctx.tenant = "t"
-    refusal = tenants.handle_set_limits(ctx, SetLimits("t", 5))
-    assert summarize(refusal) == ("Forbidden", "all_tenants", 0)
-
-
 @pytest.mark.parametrize(
     ("body", "kept"),
     [(SetLimits("t", 5), "tu"), (SetLimits("t", None, 5), "u"), (SetLimits("*", None, 5), "")],
