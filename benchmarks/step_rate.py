@@ -5,16 +5,30 @@ batch. Each runs in batches of 1, 32 and 256, with one node, one session, one-bl
 invariant checks. To profile the directory:
 
     python -m cProfile -s tottime -m benchmarks step_rate --quick
+
+To compare the working tree with a commit, in CPU time (exit code 1 if a rate is over 5% lower):
+
+    python -m benchmarks.step_rate COMMIT [--rounds N]
 """
 
 from __future__ import annotations
 
+import argparse
 import gc
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
+from statistics import quantiles
+from tempfile import TemporaryDirectory
 from time import perf_counter
 
 from benchmarks import reference_manager
 from benchmarks.measure import (
+    QUICK,
     MeasuredSystem,
     RunSize,
     SectionResult,
@@ -39,6 +53,17 @@ NODE = NodeName("n1")
 LAYOUT = Layout()
 HASH = b"m" * 16
 WARM_MEGABYTES = 256
+ROOT = Path(__file__).resolve().parents[1]
+COMMIT_RATIO_MIN = 0.95
+WORKER = """
+import sys, time
+from benchmarks import step_rate
+step_rate.perf_counter = time.process_time
+ballast = step_rate.preallocate_heap(64)
+for kind, batch, groups in map(str.split, sys.stdin):
+    print(step_rate.time_directory_operations(kind, int(batch), int(groups)).elapsed_s, flush=True)
+"""
+"""A program that times operations on request, with the benchmark of the tree that it runs in."""
 
 
 class DirectoryHarness:
@@ -146,3 +171,55 @@ def run(size: RunSize) -> SectionResult:
             )
     assert ballast
     return result
+
+
+@contextmanager
+def start_worker(tree: Path) -> Iterator[Callable[[str, int], float]]:
+    """Yield a function that returns the CPU seconds of an operation and batch size in `tree`."""
+    with subprocess.Popen(
+        [sys.executable, "-c", WORKER],
+        cwd=tree,
+        env=os.environ | {"PYTHONPATH": str(tree), "PYTHONHASHSEED": "0"},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as worker:
+
+        def measure(kind: str, batch: int) -> float:
+            assert worker.stdout is not None
+            print(kind, batch, QUICK.cycles, file=worker.stdin, flush=True)
+            return float(worker.stdout.readline())
+
+        yield measure
+
+
+def compare_with_commit(commit: str, rounds: int) -> bool:
+    """Print the working tree's rates relative to `commit`, and return whether all are enough."""
+    archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
+    medians = []
+    with TemporaryDirectory() as folder:
+        subprocess.run(["tar", "-xC", folder], input=archive, check=True)
+        with start_worker(Path(folder)) as old, start_worker(ROOT) as new:
+            for kind in TARGET_RATIOS:
+                for batch in BATCHES:
+                    ratios = []
+                    for turn in range(rounds):
+                        order = (old, new) if turn % 2 else (new, old)
+                        seconds = {measure: measure(kind, batch) for measure in order}
+                        ratios.append(seconds[old] / seconds[new])
+                    low, median, high = quantiles(ratios)
+                    medians.append(median)
+                    print(
+                        f"{kind}, batch {batch}: {median:.3f} times the rate of {commit} "
+                        f"(quartiles {low:.3f} and {high:.3f})",
+                        flush=True,
+                    )
+    return min(medians) >= COMMIT_RATIO_MIN
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description="Compare the directory's rates with a commit.")
+    parser.add_argument("commit")
+    parser.add_argument("--rounds", type=int, default=31, help="interleaved pairs (default 31)")
+    args = parser.parse_args()
+    sys.exit(not compare_with_commit(args.commit, args.rounds))
