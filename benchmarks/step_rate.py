@@ -28,7 +28,6 @@ from time import perf_counter
 
 from benchmarks import reference_manager
 from benchmarks.measure import (
-    QUICK,
     MeasuredSystem,
     RunSize,
     SectionResult,
@@ -55,11 +54,14 @@ HASH = b"m" * 16
 WARM_MEGABYTES = 256
 ROOT = Path(__file__).resolve().parents[1]
 COMMIT_RATIO_MIN = 0.95
+COMMIT_GROUPS = 512
+"""Groups per interval. Short intervals keep a change of the host's speed out of most pairs."""
 WORKER = """
-import sys, time
+import os, sys, time
 from benchmarks import step_rate
 step_rate.perf_counter = time.process_time
-ballast = step_rate.preallocate_heap(64)
+os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
+ballast = step_rate.preallocate_heap(16)
 for kind, batch, groups in map(str.split, sys.stdin):
     print(step_rate.time_directory_operations(kind, int(batch), int(groups)).elapsed_s, flush=True)
 """
@@ -187,7 +189,7 @@ def start_worker(tree: Path) -> Iterator[Callable[[str, int], float]]:
 
         def measure(kind: str, batch: int) -> float:
             assert worker.stdout is not None
-            print(kind, batch, QUICK.cycles, file=worker.stdin, flush=True)
+            print(kind, batch, COMMIT_GROUPS, file=worker.stdin, flush=True)
             return float(worker.stdout.readline())
 
         yield measure
@@ -220,6 +222,6 @@ def compare_with_commit(commit: str, rounds: int) -> bool:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="Compare the directory's rates with a commit.")
     parser.add_argument("commit")
-    parser.add_argument("--rounds", type=int, default=31, help="interleaved pairs (default 31)")
+    parser.add_argument("--rounds", type=int, default=61, help="interleaved pairs (default 61)")
     args = parser.parse_args()
     sys.exit(not compare_with_commit(args.commit, args.rounds))

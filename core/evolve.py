@@ -14,20 +14,17 @@ from pinfold.core.plain import StoredRecord, list_known_fields
 
 R = TypeVar("R", bound=StoredRecord)
 
-
-class _Plans(dict[type, tuple[Any, dict[str, int]]]):
-    """Per class, a getter for all its fields, and each field's position in its constructor."""
-
-    def __missing__(self, kind: type) -> tuple[Any, dict[str, int]]:
-        names = list_known_fields(kind)
-        plan = self[kind] = (
-            attrgetter(*names) if len(names) > 1 else lambda one: [getattr(one, n) for n in names],
-            {name: position for position, name in enumerate(names)},
-        )
-        return plan
+_plans: dict[type, tuple[Any, dict[str, int]]] = {}
 
 
-_plans = _Plans()
+def _make_plan(kind: type) -> tuple[Any, dict[str, int]]:
+    """Cache a getter for all fields of a class, and each field's position in its constructor."""
+    names = list_known_fields(kind)
+    _plans[kind] = (
+        attrgetter(*names) if len(names) > 1 else lambda one: [getattr(one, n) for n in names],
+        {name: position for position, name in enumerate(names)},
+    )
+    return _plans[kind]
 
 
 def copy_record(record: R) -> R:
@@ -36,7 +33,8 @@ def copy_record(record: R) -> R:
     This is for the most frequent changes, where it takes half the time of `evolve`.
     """
     kind = type(record)
-    copied = kind(*_plans[kind][0](record))
+    read_fields, _ = _plans.get(kind) or _make_plan(kind)
+    copied = kind(*read_fields(record))
     copied.unknown_fields = record.unknown_fields
     return copied
 
@@ -48,7 +46,7 @@ else:
     def evolve(record, /, **changes):
         """Return a copy of `record` with `changes`. Raises `TypeError` for an unknown field."""
         kind = type(record)
-        read_fields, positions = _plans[kind]
+        read_fields, positions = _plans.get(kind) or _make_plan(kind)
         values = list(read_fields(record))
         kept = None
         if isinstance(record, StoredRecord):

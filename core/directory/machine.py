@@ -244,7 +244,7 @@ class Directory:
             )
             state.last_now = now
         clock = meta.clock_ms + elapsed
-        ctx = StepContext(state, self.config, clock, revision=meta.revision)
+        ctx = StepContext(state, self.config, clock, meta.revision)
         handler(ctx, event)
         if state.deferred and type(event) in _RESUMING_EVENTS:
             _resume_deferred_commands(ctx)

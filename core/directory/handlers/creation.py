@@ -58,7 +58,8 @@ def handle_create(
         spec = evolve(spec, parent=None)
         body = evolve(body, spec=spec)
     group = ctx.state.groups.get(spec.group) or Group(spec.group, spec)
-    facts = Facts(ctx.revision + 1, ctx.now, writer=session)
+    facts = Facts(ctx.revision + 1, ctx.now)
+    facts.writer = session
     if group.created:
         facts = gather_transition_inputs(ctx, group, NULL_COPY, writer=session)
         refusal = check_transition(ctx, group, ON_CREATE, NULL_COPY, facts)

@@ -134,7 +134,8 @@ def _find_matching_purges(state: DirectoryState, spec: Spec) -> list[Purged]:
 
 def is_create_blocked_by_purge(state: DirectoryState, spec: Spec) -> bool:
     """Return whether a purge in its first pass forbids creating this group."""
-    return any(not purged.last for purged in _find_matching_purges(state, spec))
+    purges = _find_matching_purges(state, spec)
+    return bool(purges) and any(not purged.last for purged in purges)
 
 
 def is_copy_purged(state: DirectoryState, spec: Spec, revision: int) -> bool:

@@ -277,7 +277,9 @@ def would_chunk_evict_its_prompt_prefix(ctx: StepContext, spec: Spec) -> bool:
     This is the case when the prompt's chain alone fills the cache or the tenant's quota.
     """
     state, config = ctx.state, ctx.config
-    touch, _, position, *_ = state.announced.get(spec.group, NEVER_USED)
+    if spec.group not in state.announced:
+        return False
+    touch, _, position, *_ = state.announced[spec.group]
     slots, tenant = spec.slots, spec.key.tenant
     length = (position + 1) * slots * 1000 if position else 0
     if (

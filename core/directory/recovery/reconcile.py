@@ -201,9 +201,9 @@ def _on_write_verified(
             f"{copy.id} was sealed without a manifest hash",
             check="manifest_given",
         )
-    return try_transition(
-        ctx, group, ON_SEALED, copy, Facts(ctx.revision + 1, ctx.now, manifest=manifest)
-    )
+    facts = Facts(ctx.revision + 1, ctx.now)
+    facts.manifest = manifest
+    return try_transition(ctx, group, ON_SEALED, copy, facts)
 
 
 def _update_tier_hint(ctx: StepContext, copy: Copy, tier: Tier) -> None:
