@@ -18,12 +18,13 @@ from pinfold.backends.metadata.ceiling import CeilingStore
 from pinfold.backends.metadata.etcd import EtcdStore, replace_store
 from pinfold.backends.metadata.memory import Fault
 from pinfold.backends.metadata.records import RecordCodec
-from pinfold.core.directory.state import RECORD_TYPES, Meta
+from pinfold.core.directory.state import FORMAT, RECORD_TYPES, Meta
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import META
 from pinfold.testing import StoreConformance
 from pinfold.testing.records import KIT_SCHEMA, Small
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+from tests.support.growing_records import GrowingHarness, move_group_with_a_new_directory
 
 pytestmark = NEEDS_ETCD
 
@@ -314,6 +315,16 @@ def test_restored_etcd_snapshot_is_refused(tmp_path):
             store.load()
         with pytest.raises(base.StoreCopied, match="pinfold restore"):
             EtcdStore(private_server.client("p"), KIT_SCHEMA)
+
+
+def test_unknown_fields_pass_through_etcd(etcd_server):
+    world, etcd = GrowingHarness(), etcd_server.client()
+    world.fill_every_table()
+    replace_store(etcd, world.store, RecordCodec(RECORD_TYPES, versions=FORMAT))
+    with EtcdStore(etcd, RECORD_TYPES, versions=FORMAT) as store:
+        assert store.load() == world.store.load()
+        move_group_with_a_new_directory(store)
+        assert all(each.group.unknown_fields for each in store.load()["groups"].values())
 
 
 def test_interrupted_store_copy_is_never_served(etcd_server, monkeypatch):

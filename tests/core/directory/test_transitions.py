@@ -36,8 +36,8 @@ class TransitionSetup:
     at n5.
     """
 
-    def __init__(self, state: State) -> None:
-        self.world = world = DirectoryHarness(N1, N2, N3, N4, N5, N6, stores=50)
+    def __init__(self, state: State, harness: type[DirectoryHarness] = DirectoryHarness) -> None:
+        self.world = world = harness(N1, N2, N3, N4, N5, N6, stores=50)
         self.state = state
         self.first = world.put("A", N1)
         self.retiring, self.pin = self._add_dropped_replica(pinned=True)
@@ -213,11 +213,17 @@ TRIGGERS: dict[On, Callable[[TransitionSetup, Transition], object]] = {
 """For each event, the commands, reports or passage of time that trigger it."""
 
 
-@pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
-def test_every_transition_can_be_triggered_by_real_events(transition: Transition) -> None:
-    setup = TransitionSetup(transition.state)
+def trigger_transition(transition: Transition, harness: type[DirectoryHarness]) -> DirectoryHarness:
+    """Reach a transition in a new directory, assert that it was taken, and return the directory."""
+    setup = TransitionSetup(transition.state, harness)
     with record_coverage() as coverage:
         TRIGGERS[transition.event](setup, transition)
     assert transition.name in coverage.taken, (
         f"not reached: {transition.name}; reached were {sorted(coverage.taken)}"
     )
+    return setup.world
+
+
+@pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
+def test_every_transition_can_be_triggered_by_real_events(transition: Transition) -> None:
+    trigger_transition(transition, DirectoryHarness)
