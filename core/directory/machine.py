@@ -61,6 +61,8 @@ from pinfold.core.ids import FREEING, CopyId, HoldId, HoldKind, NodeName, Sessio
 from pinfold.core.state_fields import Kind, Trait, list_fields
 
 SHARDS_MAX: Final = 4_096
+SPLIT_INTERVAL_BITS: Final = 10
+"""Large tables are split every 2 ** SPLIT_INTERVAL_BITS revisions."""
 
 
 class Directory:
@@ -254,7 +256,7 @@ class Directory:
             queries.notify_waiters(ctx)
         if type(event) is Tick:
             state.alarm_at = timers.next_tick_time(ctx)
-        if ctx.revision >> 10 != meta.revision >> 10:
+        if (ctx.revision ^ meta.revision) >> SPLIT_INTERVAL_BITS:
             split_large_tables(state)
         if ctx.touched:
             state.futile_visits.clear()

@@ -25,6 +25,7 @@ from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
 from pinfold.verify.checker.successors import CRASH_BEFORE_SEND, CRASH_DURING_COMMIT, LOST_RESPONSE
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import STATES_MAX, WorldFile, load_world, world_names
+from pinfold.verify.constants import replace_constants
 from pinfold.verify.coverage import Coverage, record_coverage
 from pinfold.verify.mutants import planted
 from pinfold.verify.workers import make_worker_pool
@@ -90,7 +91,11 @@ def check_world(
     progress: Callable[[int, int, int], None] | None = None,
 ) -> WorldResult:
     """Explore one world, with `mutant` injected unless it is ""."""
-    with planted(mutant) if mutant else nullcontext(), record_coverage() as coverage:
+    with (
+        planted(mutant) if mutant else nullcontext(),
+        replace_constants(file.overrides.get("constants", {})),
+        record_coverage() as coverage,
+    ):
         world = World(file)
         search_result = explore(world.packed, states_max=states_max, progress=progress)
         result = _build_result(world, search_result, mutant, coverage, states_max)

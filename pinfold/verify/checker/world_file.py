@@ -149,7 +149,7 @@ class WorldFile:
 
 _TOP_LEVEL_KEYS: Final = set(fields_dict(WorldFile)) - {"name", "shipped"}
 _SCOPES: Final = ("directory", "node", "quiescent")
-_OVERRIDABLE: Final = ("directory", "message", "io", "found", "key")
+_OVERRIDABLE: Final = ("directory", "message", "io", "found", "key", "constants")
 
 
 def parse_world(name: str, text: str) -> WorldFile:

@@ -11,6 +11,7 @@ from attrs import define, evolve, field
 
 from pinfold.core.errors import PinfoldError
 from pinfold.transport.inproc import Faults
+from pinfold.verify.constants import replace_constants
 from pinfold.verify.simulator.actions import (
     CLIENT_ACTIONS,
     Action,
@@ -34,7 +35,7 @@ from pinfold.verify.simulator.fault_actions import (
 )
 from pinfold.verify.simulator.model import GROUPS, Run
 from pinfold.verify.simulator.quiescence import quiesce_and_check
-from pinfold.verify.simulator.swarm import replace_constants, turn_on_random_features
+from pinfold.verify.simulator.swarm import turn_on_random_features
 
 
 @define(frozen=True)
@@ -289,7 +290,7 @@ def run_simulation(
     done: list[Step] = []
     try:
         run.start()
-        with replace_constants(shape):
+        with replace_constants(shape.settings.get("constants", {})):
             for name, args in actions(run):
                 done.append((name, args))
                 run.world.trace.record_event(
@@ -397,7 +398,7 @@ class ScenarioRunner:
 
     def execute_line(self, args: Sequence[str]) -> None:
         """Execute one line: an action, or `rest` to quiesce the cluster."""
-        with replace_constants(self.run.world.shape):
+        with replace_constants(self.run.world.shape.settings.get("constants", {})):
             if list(args) == ["rest"]:
                 quiesce_and_check(self.run)
                 self.lines.append("at rest")

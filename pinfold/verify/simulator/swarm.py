@@ -5,9 +5,6 @@ A run without some features takes the others to extremes that a run with all of 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from importlib import import_module
 from typing import Any, Final
 
 from attrs import evolve
@@ -99,16 +96,8 @@ SETTINGS: Final[dict[str, dict[str, Any]]] = {
 }
 """Settings and constants of the core, mostly limits that are low enough to be reached."""
 
-
-@contextmanager
-def replace_constants(shape: ClusterShape) -> Iterator[None]:
-    with ExitStack() as stack:
-        for name, value in shape.settings.get("constants", {}).items():
-            path, _, constant = name.rpartition(".")
-            module = import_module(f"pinfold.core.{path}")
-            stack.callback(setattr, module, constant, getattr(module, constant))
-            setattr(module, constant, value)
-        yield
+SPLIT_TABLES: Final = {"directory.machine.SPLIT_INTERVAL_BITS": 2, "split_tables.SPLIT_SIZE": 3}
+"""Constants that only together split the tables of a small cluster."""
 
 
 def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
@@ -118,7 +107,7 @@ def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
         on = [(name, each) for name, each in options.items() if rng.random_below(100) < percent]
         return {name: rng.pick(each) if type(each) is list else each for name, each in on}
 
-    return evolve(
+    shape = evolve(
         shape,
         groups=rng.pick((6, 16, 99, 99)),
         spread=rng.pick((12, 18, 30)),
@@ -127,3 +116,6 @@ def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
         },
         **choose(FEATURES, 50),
     )
+    if rng.random_below(100) < 10:
+        shape.settings["constants"] |= SPLIT_TABLES
+    return shape
