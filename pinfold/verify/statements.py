@@ -17,8 +17,8 @@ import pinfold.core
 T = TypeVar("T")
 CORE: Final = Path(pinfold.core.__file__).resolve().parent
 MACHINES: Final = ("client", "directory", "node")
-SCORING_MODULES: Final = ("policies", "ranking", "read_rates", "reuse_model", "usage")
-"""Pure functions that rank groups. They decide nothing that an invariant depends on."""
+SCORING_MODULES: Final = ("policies", "read_rates", "reuse_model", "usage")
+"""Modules that only score groups. They decide nothing that an invariant depends on."""
 TRACED_STATES_MAX: Final = 15_000
 """Tracing is slow, and a search runs new statements early. So only its start is traced."""
 

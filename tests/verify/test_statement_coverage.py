@@ -23,7 +23,8 @@ def test_check_lists_statements_that_never_ran(capsys, jobs):
     assert 15 < report["percent"] < 60
     assert is_listed(report, "core/client/get.py", "start_read(ctx, record, op.route)")
     assert not is_listed(report, "core/directory/machine.py", "revision=meta.revision)")
-    assert "core/directory/policy/ranking.py" not in report["never_run"]
+    assert "core/directory/policy/policies.py" not in report["never_run"]
+    assert is_listed(report, "core/directory/policy/ranking.py", "tails = {")
 
 
 def test_coverage_below_the_minimum_fails(capsys):
