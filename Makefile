@@ -145,15 +145,13 @@ prove: $(STAMP)
 spec: $(STAMP)
 	$(BIN)/python specs/bind $(SPEC_FLAGS)
 
-# Run each mutant against its two fastest known killers (mutants-full: against every check), and show that each promise's check
-# is needed. Then remove each guard of the I/O layer, and reintroduce each fixed bug, to confirm that its test fails (specs/mutants.md).
+# Apply each listed source edit, and require its killer to fail (specs/mutants.md).
 mutants: transformers
 	$(BIN)/python -m tests.mutants $(MUTANT_FLAGS)
-	$(BIN)/python -m tests.mutants.sole_kills
-	$(BIN)/python -m tests.mutation.guards
 
-mutants-full: $(STAMP)
-	$(BIN)/python -m tests.mutants --deep --write $(MUTANT_FLAGS)
+# The same, and require each killer to pass on the unchanged code.
+mutants-full: transformers
+	$(BIN)/python -m tests.mutants --full $(MUTANT_FLAGS)
 
 # Automatic mutation testing (specs/mutation.md). Resumable. Without flags: against the checkers alone, then against the tests.
 mutation: $(STAMP)

@@ -7,7 +7,6 @@ import os
 import resource
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack
 from typing import Any
 
 from pinfold.backends.base import StoreError
@@ -110,10 +109,9 @@ COMMANDS: dict[str, Callable[..., None]] = {
 
 if __name__ == "__main__":
     command, *args = sys.argv[1:]
-    with ExitStack() as stack:
-        mutant = os.environ.get("PINFOLD_CASE_MUTANT", "")
-        if mutant:
-            from tests.cases.mutants import inject_mutant_in_child_process
+    if mutant := os.environ.get("PINFOLD_MUTANT"):
+        from tests.mutants.edits import load_edits
+        from tests.mutants.trials import swap_in
 
-            stack.enter_context(inject_mutant_in_child_process(mutant))
-        COMMANDS[command](*args[:1], *map(int, args[1:]))
+        swap_in(load_edits()[mutant])
+    COMMANDS[command](*args[:1], *map(int, args[1:]))

@@ -1,18 +1,12 @@
-"""Tests that each of the 72 bug cases has a test, a mutant that fails it, and a row in cases.md."""
+"""Tests that each of the 72 bug cases has a test, a mutant and a row in cases.md."""
 
-import inspect
 import re
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import Any
 
-import pytest
-
-from pinfold.core.errors import PinfoldError
-from pinfold.verify.mutants.declaration import Mutant
-from tests.cases import zmq_world
-from tests.cases.mutants import MUTANTS
+from pinfold.verify.mutants import MUTANTS as SHIPPED
+from tests.mutants.edits import load_edits
 
 HERE = Path(__file__).resolve().parent
 SPEC = HERE.parent.parent / "specs" / "cases.md"
@@ -93,12 +87,6 @@ CASES = (
     108,
 )
 
-DETECTING_ERRORS = (AssertionError, PinfoldError, pytest.fail.Exception)
-"""The exceptions with which a case's test can detect a mutant.
-
-Any other exception means that the mutant's own patch is broken.
-"""
-
 Test = Callable[..., None]
 
 
@@ -113,36 +101,12 @@ def collect_tests_by_bug_case_id() -> dict[str, list[Test]]:
     return found
 
 
-def run_test_and_detect_failure(test: Test, request: pytest.FixtureRequest) -> bool:
-    fixtures: dict[str, Any] = {
-        name: request.getfixturevalue(name) for name in inspect.signature(test).parameters
-    }
-    try:
-        test(**fixtures)
-    except DETECTING_ERRORS:
-        return True
-    return False
-
-
-def make_mutant_params() -> list[Any]:
-    """Return the mutants as pytest parameters, with the slow ones marked `processes`."""
-    marks = {True: [pytest.mark.processes], False: []}
+def list_mutants() -> list[tuple[str, str]]:
+    """Return the case and the description of each mutant. `make mutants` runs them."""
     return [
-        pytest.param(mutant, marks=marks[mutant.slow], id=f"{mutant.case}-{mutant.name}")
-        for mutant in MUTANTS
+        (CASE_TEST_NAME.findall(edit.test)[0].upper(), edit.loses or SHIPPED[edit.name].what)
+        for edit in load_edits([HERE.parent / "mutants" / "cases.toml"]).values()
     ]
-
-
-@pytest.mark.parametrize("mutant", make_mutant_params())
-def test_bug_case_detects_its_mutant(
-    mutant: Mutant, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(zmq_world, "PATIENCE_S", 1.5)
-    tests = collect_tests_by_bug_case_id()[mutant.case]
-    with mutant.inject():
-        assert any(run_test_and_detect_failure(test, request) for test in tests), (
-            f"{mutant.case} does not detect its mutant: {mutant.what}"
-        )
 
 
 def test_each_bug_case_has_test_mutant_and_docstring() -> None:
@@ -150,8 +114,7 @@ def test_each_bug_case_has_test_mutant_and_docstring() -> None:
     assert len(expected) == 72
     tests = collect_tests_by_bug_case_id()
     assert set(tests) == expected
-    assert {mutant.case for mutant in MUTANTS} == expected
-    assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
+    assert {case for case, _ in list_mutants()} == expected
     assert [
         test.__name__
         for found in tests.values()
@@ -168,5 +131,4 @@ def test_cases_page_lists_all_tests_and_mutants() -> None:
     for case, row in rows_by_case.items():
         for test in tests[case]:
             assert f"`{test.__name__}`" in row, case
-        for mutant in MUTANTS:
-            assert mutant.case != case or mutant.what in row, mutant.name
+    assert [what for case, what in list_mutants() if what not in rows_by_case[case]] == []

@@ -1,69 +1,100 @@
-"""Command line of the kill matrix, which runs each mutant against checks such as test suites.
+"""Apply each listed source edit, and verify that its killer detects it (specs/mutants.md).
 
-A mutant's killer is a check, with one of its inputs, that detects the mutant.
-
-    python -m tests.mutants                     # each mutant against its two fastest known killers
-    python -m tests.mutants --deep              # every mutant against every check
-    python -m tests.mutants --deep --mutant M   # only M; --mutant and --check can be repeated
-
-The first is `make mutants`, and also runs the killers on the unmodified code. The second is
-`make mutants-full`, and resumes an earlier run unless `--fresh` is passed. After a complete run,
-`--write` updates `specs/mutants.md`; with `--deep` it also saves the killers in `killers.json`.
-
-Exit codes: 0 if two independent checks kill each mutant, each check kills some mutant, and all
-checks pass on the unmodified code; 1 otherwise; 2 for a usage error.
+Exit code: 0 if every mutant is killed, 1 if not, and 2 if an edit or a name is out of date.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
-from tests.mutants.program import Arguments, run_mutant_kill_matrix
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # forking is unsafe in a process with threads
+
+from tests.mutants.edits import FILES, Edit, load_edits
+from tests.mutants.sole_kills import find_sole_kill, list_promise_ids
+from tests.mutants.trials import SEARCH_CPU_S, Outcome, try_by_importing, try_by_swapping
+from tests.mutation.checkers import TRACED_STATES, Campaign, make_mutant_of_edit
+from tests.mutation.inputs import CHECKERS, KILLED, PASSED, list_ci_inputs, list_inputs_of_killer
+
+SEEDS_PER_WORKLOAD = 4
+"""The seeds of each workload that `--full` runs on the unchanged code."""
 
 
-def main(arguments: list[str]) -> int:
-    parser = argparse.ArgumentParser(
-        prog="python -m tests.mutants", description="Run the mutants against the checks."
-    )
-    parser.add_argument("--deep", action="store_true", help="run every mutant against every check")
-    parser.add_argument(
-        "--fresh", action="store_true", help="with --deep: discard the results of earlier runs"
-    )
-    parser.add_argument(
-        "--mutant",
-        action="append",
-        default=[],
-        metavar="M",
-        help="run only this mutant (can be repeated)",
-    )
-    parser.add_argument(
-        "--check",
-        action="append",
-        default=[],
-        metavar="C",
-        help="run only this check (can be repeated)",
-    )
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.add_argument(
-        "--jobs", type=int, default=2, help="number of parallel processes (default 2)"
-    )
-    parser.add_argument(
-        "--seconds",
-        type=float,
-        default=6.0,
-        help="with --deep: CPU seconds per mutant and check (default 6)",
-    )
-    parser.add_argument(
-        "--pairs", action="store_true", help="with --deep: stop at two killers per mutant"
-    )
-    parser.add_argument(
-        "--write",
-        action="store_true",
-        help="write specs/mutants.md; with --deep: also save the killers found",
-    )
-    return run_mutant_kill_matrix(Arguments(**vars(parser.parse_args(arguments))))
+def kill_mutants(edits: Sequence[Edit], jobs: int) -> dict[str, Outcome]:
+    outcomes = dict(zip([edit.name for edit in edits], try_by_swapping(edits, jobs), strict=True))
+    left = [edit for edit in edits if outcomes[edit.name][0] != KILLED]
+    outcomes |= zip([edit.name for edit in left], try_by_importing(left, jobs), strict=True)
+    if left := [e for e in left if outcomes[e.name][0] != KILLED and e.test == CHECKERS]:
+        mutants = [make_mutant_of_edit(edit) for edit in left]
+        campaign = Campaign(list_ci_inputs(), SEARCH_CPU_S, TRACED_STATES, jobs)
+        campaign.run(mutants, print)
+        for edit, mutant in zip(left, mutants, strict=True):
+            verdict = campaign.verdicts[mutant.key]
+            outcomes[edit.name] = verdict.outcome, verdict.by, verdict.detail
+    return outcomes
+
+
+def list_problems(edits: Sequence[Edit], options: argparse.Namespace) -> Iterator[str]:
+    outcomes = kill_mutants(edits, options.jobs)
+    kills, killers = [], set[str]()
+    for edit in edits:
+        outcome, killer, detail = outcomes[edit.name]
+        evidence = f"{killer}: {' '.join(detail.split())[:120]}"
+        if outcome != KILLED:
+            yield f"{edit.name}: {edit.test} does not notice: {edit.loses} ({outcome}, {evidence})"
+            continue
+        kills.append((edit, outcomes[edit.name]))
+        if options.verbose:
+            print(f"{edit.name}: killed by {evidence}")
+        if (edit.hint or edit.test == CHECKERS) and killer not in edit.hint:
+            print(f'{edit.name}: to save time, set hint = ["{killer}"]')
+        if options.full or options.names or not edit.is_killed_by_pytest:
+            killers.add(killer)
+        if options.full and edit.test.startswith("workload "):
+            killers.update(list_inputs_of_killer(edit.test)[:SEEDS_PER_WORKLOAD])
+    unchanged = [Edit("", killer, cpu_s=SEARCH_CPU_S) for killer in sorted(killers)]
+    for edit, outcome in zip(unchanged, try_by_swapping(unchanged, options.jobs), strict=True):
+        if outcome[0] != PASSED:
+            yield f"{edit.test} fails without an edit: {outcome[2]}"
+    is_complete = {edit.name for edit in edits} >= {
+        name for name, edit in load_edits().items() if edit.test.startswith("workload ")
+    }
+    for invariant in list_promise_ids() if is_complete else ():
+        if not (found := find_sole_kill(invariant, kills)):
+            yield f"{invariant}: no mutant is killed by this check alone"
+        elif options.verbose:
+            print(f"{invariant} alone kills {found}")
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
+    add = parser.add_argument
+    add("names", nargs="*", metavar="NAME", help="run only these mutants")
+    add("--file", action="append", type=Path, help="run only the mutants of this file")
+    add("--full", action="store_true", help="also run all killers on the unchanged code")
+    add("--jobs", type=int, default=3, help="parallel processes; some tests only wait")
+    add("--verbose", "-v", action="store_true", help="print each kill")
+    options, started = parser.parse_args(argv), time.monotonic()
+    sys.dont_write_bytecode = False  # children import pinfold many times
+    try:
+        listed = load_edits(options.file or FILES)
+        if unknown := set(options.names) - set(listed):
+            raise ValueError(f"no mutant is named {', '.join(sorted(unknown))}")
+        edits = [listed[name] for name in options.names or listed]
+        for edit in edits:
+            edit.make_sources()
+        problems = list(list_problems(edits, options))
+    except ValueError as error:
+        print(error, file=sys.stderr)
+        return 2
+    summary = f"{len(edits)} mutants: {len(problems)} problems, {time.monotonic() - started:.0f} s"
+    print(*problems, summary, sep="\n")
+    return 1 if problems else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())

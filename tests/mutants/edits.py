@@ -1,37 +1,60 @@
-"""Mutants that are one edit of a function's source."""
+"""The format of test-only mutants: a source edit and its killer (specs/mutants.md)."""
 
 from __future__ import annotations
 
-import importlib
-import inspect
-from types import FunctionType
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
 
-from pinfold.verify.mutants.declaration import Mutant
-from pinfold.verify.mutants.patching import Patcher
+from attrs import frozen
+
+ROOT = Path(__file__).resolve().parents[2]
+FILES = (*sorted(Path(__file__).parent.glob("*.toml")), ROOT / "tests/mutation/guards.toml")
 
 
-def declare_edit(
-    name: str, family: str, breaks: str, what: str, function: str, old: str, new: str
-) -> Mutant:
-    """Return the mutant that replaces `old`, which must occur once in `function`, with `new`.
+@frozen
+class Edit:
+    """`line` occurs once in `file` and is replaced by `without`. `test` must then fail.
 
-    `function` is the dotted path of a top-level function below `pinfold.core`.
+    An entry without a `file` names a mutant of `pinfold.verify.mutants`.
     """
 
-    def apply_edit(patcher: Patcher) -> None:
-        module_name, _, function_name = f"pinfold.core.{function}".rpartition(".")
-        module = importlib.import_module(module_name)
-        original = getattr(module, function_name)
-        lines, first = inspect.getsourcelines(original)
-        source = "".join(lines)
-        if source.count(old) != 1:
-            raise LookupError(f"{function} has {old!r} {source.count(old)} times, not once")
-        edited = "\n" * (first - 1) + source.replace(old, new)
-        defined: dict[str, FunctionType] = {}
-        code = compile(edited, original.__code__.co_filename, "exec")
-        exec(code, vars(module), defined)  # noqa: S102
-        patcher.replace_function(original, defined[function_name])
-        if ".transitions." in function:
-            patcher.replace_transition_body(original, defined[function_name])
+    name: str
+    test: str
+    file: str = ""
+    line: str = ""
+    without: str = ""
+    also: Sequence[dict[str, str]] = ()
+    hint: Sequence[str] = ()
+    loses: str = ""
+    breaks: str = ""
+    cpu_s: float = 8.0
 
-    return Mutant(name, family, breaks, what, apply_edit)
+    @property
+    def is_killed_by_pytest(self) -> bool:
+        return "::" in self.test
+
+    def make_sources(self) -> dict[str, str]:
+        """Return the edited files. Raise `ValueError` unless each fragment occurs exactly once."""
+        sources: dict[str, str] = {}
+        first = {"file": self.file, "line": self.line, "without": self.without}
+        for part in (first, *self.also) if self.file else ():
+            file, line = part["file"], part["line"]
+            source = sources.get(file) or (ROOT / file).read_text(encoding="utf-8")
+            if source.count(line) != 1:
+                raise ValueError(
+                    f"{self.name}: {line!r} occurs {source.count(line)} times, not once, in {file}"
+                )
+            sources[file] = source.replace(line, part["without"])
+        return sources
+
+
+def load_edits(files: Sequence[Path] = FILES) -> dict[str, Edit]:
+    """Return the entries of these files by name."""
+    edits: dict[str, Edit] = {}
+    for file in files:
+        for entry in tomllib.loads(file.read_text(encoding="utf-8"))["guard"]:
+            if entry["name"] in edits:
+                raise ValueError(f"two mutants are named {entry['name']}")
+            edits[entry["name"]] = Edit(**entry)
+    return edits

@@ -1,52 +1,51 @@
-"""Show that each check of a promise is the only one that kills some mutant in the simulator.
-
-python -m tests.mutants.sole_kills [ID ...]
-"""
+"""Show that each promise's check is needed: without it, a mutant passes the run that killed it."""
 
 from __future__ import annotations
 
+import ast
 import re
-import sys
+from collections.abc import Sequence
+from typing import Any
 
-from pinfold.verify.simulator.run import Failure
-from tests.mutants.kills import ROOT
-from tests.mutants.promises import MUTANTS_BY_WORKLOAD
-from tests.mutants.without_invariants import disable_promises
-from tests.mutants.workloads import SEEDS, run_workload
+from attrs import evolve
 
-
-def find_sole_kill(invariant: str) -> str:
-    """Describe a mutant and a seed that fail with `invariant` and pass without it, or return ""."""
-    for workload, mutants in MUTANTS_BY_WORKLOAD.items():
-        for mutant in [each for each in mutants if invariant in each.breaks.split("; ")]:
-            with mutant.inject():
-                for seed in range(SEEDS):
-                    outcome = run_workload(workload, seed)
-                    if isinstance(outcome, Failure):
-                        break
-                if not (isinstance(outcome, Failure) and outcome.kind.endswith(invariant)):
-                    continue
-                with disable_promises([invariant]):
-                    if not isinstance(run_workload(workload, seed), Failure):
-                        return f"{mutant.name} on {workload} {seed}"
-    return ""
+from tests.mutants.edits import ROOT, Edit
+from tests.mutants.trials import Outcome, try_by_importing
+from tests.mutation.inputs import PASSED
 
 
 def list_promise_ids() -> list[str]:
     section = (ROOT / "specs/invariants.md").read_text().partition("## Documented promises")[2]
-    return re.findall(
-        r"^\| ([A-Z]+-\d) \|", section.partition("\nThe checks have")[0], re.MULTILINE
-    )
+    first_table = section.partition("\n\n|")[2].partition("\n\n")[0]
+    return re.findall(r"^\| ([A-Z]+-\d) \|", first_table, re.MULTILINE)
 
 
-def main(invariants: list[str]) -> int:
-    exit_code = 0
-    for invariant in invariants or list_promise_ids():
-        found = find_sole_kill(invariant)
-        print(f"{invariant}: {found or 'NONE'}", flush=True)
-        exit_code |= not found
-    return exit_code
+def make_sources_without_check(invariant: str) -> dict[str, str]:
+    """Return the files of `pinfold.verify`, changed to raise no violation with this ID."""
+
+    class Silencer(ast.NodeTransformer):
+        def visit_Raise(self, node: Any) -> ast.AST:
+            if not ast.unparse(node).startswith("raise InvariantViolation("):
+                return node
+            is_other = ast.Compare(node.exc.args[0], [ast.NotEq()], [ast.Constant(invariant)])
+            return ast.If(is_other, [node], [])
+
+    return {
+        path.relative_to(ROOT).as_posix(): ast.unparse(Silencer().visit(ast.parse(source)))
+        for path in (ROOT / "pinfold/verify").rglob("*.py")
+        if "raise InvariantViolation(" in (source := path.read_text())
+    }
 
 
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+def find_sole_kill(invariant: str, kills: Sequence[tuple[Edit, Outcome]]) -> str:
+    """Describe a kill by this ID that no other check repeats, or return ""."""
+
+    def change(edit: Edit) -> dict[str, str]:
+        return edit.make_sources() | make_sources_without_check(invariant)
+
+    for edit, (_, killer, detail) in kills:
+        if detail == invariant and not edit.is_killed_by_pytest:
+            (outcome,) = try_by_importing([evolve(edit, test=killer, hint=())], 1, change)
+            if outcome[0] == PASSED:
+                return f"{edit.name} on {killer}"
+    return ""

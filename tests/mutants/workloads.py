@@ -1,7 +1,7 @@
 """Dense simulator workloads, each of which crosses a few features with a few faults.
 
 The shipped profiles spread their actions over everything, and so need many seeds to reach one rare
-combination. These reach it within `SEEDS` seeds.
+combination. These reach it within a few seeds.
 """
 
 from __future__ import annotations
@@ -13,11 +13,9 @@ from pinfold.core.client import calls
 from pinfold.transport.inproc import Faults
 from pinfold.verify.simulator import actions, fault_actions
 from pinfold.verify.simulator.drawing import OPERATIONS, call
-from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.run import Failure, build_action_table
 from tests.support.simulated_runs import generate_steps, run_steps
 
-SEEDS = 4
 STEPS = 300
 SHAPE: dict[str, Any] = {
     "nodes": 3,
@@ -146,6 +144,7 @@ WORKLOADS: dict[str, tuple[dict[Any, int], dict[str, Any]]] = {
         },
         {"balance_mib_per_s": 1, "dram": 8, "ssd": 8},
     ),
+    "commits": ({fault_actions.inject_commit_fault: 4}, {}),
     "rollbacks": (
         {fault_actions.roll_back: 2, fault_actions.stop_node: 2},
         {"spread": 30, "clock_floor": True},
@@ -178,12 +177,14 @@ POOLS: dict[tuple[str, Any], dict[str, range]] = {
         "kind": range(1),
         "length": range(5, 7),
     },
+    ("commits", fault_actions.inject_commit_fault): {"kind": range(3, 4)},
     ("hot", actions.create_hot_spot): {"flag": range(1)},
 }
 """Narrower ranges for the arguments of an action in a workload."""
 
 
-def run_workload(name: str, seed: int) -> Run | Failure:
+def run_workload(name: str, seed: int) -> None:
+    """Raise the error of a run that fails."""
     weights, shape = WORKLOADS[name]
     table = []
     for kind, weight in (BASE | weights).items():
@@ -192,13 +193,6 @@ def run_workload(name: str, seed: int) -> Run | Failure:
             table += build_action_table({call: weight}, operation=range(index, index + 1))
         else:
             table += build_action_table({kind: weight}, **POOLS.get((name, kind), {}))
-    return run_steps(seed, generate_steps(seed, STEPS, table), **SHAPE | shape)
-
-
-def run_until_failure(name: str) -> Run | Failure:
-    """Try `SEEDS` seeds, because any change to the simulator changes which of them reach a bug."""
-    for seed in range(SEEDS):
-        outcome = run_workload(name, seed)
-        if isinstance(outcome, Failure):
-            break
-    return outcome
+    outcome = run_steps(seed, generate_steps(seed, STEPS, table), **SHAPE | shape)
+    if isinstance(outcome, Failure):
+        raise outcome.error

@@ -19,6 +19,7 @@ from typing import Any
 
 from attrs import asdict, define, evolve, field
 
+from tests.mutants.edits import ROOT, Edit
 from tests.mutants.forked import Job, JobResult, SendMessage, run_jobs_in_forked_processes
 from tests.mutation.differences import HITS, Change, add_probes, locate_change
 from tests.mutation.fresh import import_again_with_sources
@@ -27,7 +28,6 @@ from tests.mutation.inputs import (
     KILLED,
     PARTIAL,
     PASSED,
-    ROOT,
     TIMED_OUT,
     import_checkers,
     is_world,
@@ -38,6 +38,7 @@ from tests.mutation.trial import find_function_objects, install_mutant
 
 SURVIVED, UNREACHED = "survived", "unreached"
 ROUNDS = 8
+TRACED_STATES = 3_000
 WHOLE = " (whole)"
 """The suffix of a world that is searched beyond the traced states."""
 TRACE_CPU_S_MAX = 3_600
@@ -293,6 +294,15 @@ class Campaign:
                 verdict.timed_out.append(name)
             elif trace and trace.version == self.version and detail != trace.fingerprint:
                 verdict.changed.append(name)
+
+
+def make_mutant_of_edit(edit: Edit) -> Mutant:
+    """Convert a hand-written edit of a single file."""
+    (source,) = edit.make_sources().values()
+    line = (ROOT / edit.file).read_text().partition(edit.line)[0].count("\n") + 1
+    change = "  =>  ".join(" ".join(text.split()) for text in (edit.line, edit.without))
+    key = blake2b(f"{edit.file} {change} {edit.also}".encode(), digest_size=8).hexdigest()
+    return Mutant(edit.file, edit.name, line, change, source, key)
 
 
 def _path_of(mutant: Mutant) -> str:

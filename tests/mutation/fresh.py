@@ -14,8 +14,8 @@ from types import CodeType
 
 import pytest
 
+from tests.mutants.edits import ROOT
 from tests.mutants.forked import Job, SendMessage
-from tests.mutation.inputs import ROOT
 from tests.mutation.mutants import Mutant
 from tests.mutation.trial import ENDED, NOT_PYTHON
 

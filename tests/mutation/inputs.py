@@ -1,4 +1,4 @@
-"""The inputs of the model checker and the simulator, named `world NAME` and `PROFILE SEED`.
+"""The inputs of the checkers, such as `world move`, `swarm 60` or `workload hot 2`.
 
 pinfold is imported inside the functions, because a child process may import it again with a mutant.
 """
@@ -8,12 +8,17 @@ from __future__ import annotations
 import re
 import sys
 from importlib import import_module
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.mutants.edits import ROOT
+
 PASSED, KILLED, CRASHED, TIMED_OUT = "passed", "killed", "crashed", "timed out"
 PARTIAL = "partial"
 """A world passed, but its search ended at the limit on states."""
+CHECKERS = "checkers"
+SEEDS = {"workload": 12, "mixed": 40, "brief swarm": 1_000}
+"""The number of seeds in each family of simulated runs."""
+STEPS = {"mixed": 150, "brief swarm": 40}
+PROOF_CPU_S = 75.0
 
 
 def import_checkers() -> None:
@@ -35,6 +40,14 @@ def list_ci_inputs() -> list[str]:
     return [*(f"world {name}" for name in list_fast_worlds()), *(f"swarm {n}" for n in seeds)]
 
 
+def list_inputs_of_killer(killer: str) -> list[str]:
+    """Return a family's seeds, or the single input that `killer` names. `CHECKERS` is searched."""
+    family = "workload" if re.fullmatch(r"workload \w+", killer) else killer
+    if family in SEEDS:
+        return [f"{killer} {seed}" for seed in range(SEEDS[family])]
+    return [] if killer == CHECKERS else [killer]
+
+
 def is_world(name: str) -> bool:
     return name.startswith("world ")
 
@@ -46,9 +59,18 @@ def run_input(name: str, states_max: int = 0) -> tuple[str, str]:
     """
     from pinfold.core.errors import InvariantViolation
 
-    kind, _, which = name.partition(" ")
+    kind, _, which = name.rpartition(" ")
     try:
-        return _run_world(which, states_max) if is_world(name) else _run_seed(kind, int(which))
+        if kind == "world":
+            return _run_world(which, states_max)
+        if kind == "proof":
+            return _run_proof(which)
+        if kind.startswith("workload "):
+            from tests.mutants.workloads import run_workload
+
+            run_workload(kind.removeprefix("workload "), int(which))
+            return PASSED, ""
+        return _run_seed(kind, int(which))
     except InvariantViolation as error:
         return KILLED, error.invariant
     except Exception as error:  # noqa: BLE001  # a mutant may raise anything
@@ -69,10 +91,21 @@ def _run_world(name: str, states_max: int) -> tuple[str, str]:
     return PASSED if result.complete else PARTIAL, f"{result.states} {result.transitions}"
 
 
-def _run_seed(profile: str, seed: int) -> tuple[str, str]:
-    from pinfold.verify.simulator import simulate
+def _run_proof(function: str) -> tuple[str, str]:
+    from proofs.obligations import all_contracts
+    from proofs.run import analyze_contract
 
-    result = simulate(seed, profile=profile)
+    (contract,) = (each for each in all_contracts() if each.function == function)
+    verdict = analyze_contract(contract, "", PROOF_CPU_S).verdict
+    return KILLED if verdict == "refuted" else PASSED, verdict
+
+
+def _run_seed(family: str, seed: int) -> tuple[str, str]:
+    from pinfold.verify.simulator import DEFAULT_STEPS, simulate
+
+    result = simulate(
+        seed, profile=family.rsplit(maxsplit=1)[-1], steps=STEPS.get(family, DEFAULT_STEPS)
+    )
     if result.verdict == "broken":
         return CRASHED, result.what.splitlines()[-1]
     return (KILLED, result.invariant) if result.has_failed else (PASSED, result.digest)

@@ -17,11 +17,15 @@ from hashlib import blake2b
 from math import sqrt
 from pathlib import Path
 
-from attrs import evolve
-
-from tests.mutation.checkers import SURVIVED, UNREACHED, Campaign
-from tests.mutation.guards import load_safety_checks
-from tests.mutation.inputs import CRASHED, KILLED, ROOT, list_ci_inputs
+from tests.mutants.edits import ROOT, load_edits
+from tests.mutation.checkers import (
+    SURVIVED,
+    TRACED_STATES,
+    UNREACHED,
+    Campaign,
+    make_mutant_of_edit,
+)
+from tests.mutation.inputs import CRASHED, KILLED, list_ci_inputs
 from tests.mutation.mutants import Mutant, generate_mutants, load_exemptions, rank_in_sample
 
 FOLDER = ROOT / "build" / "mutation"
@@ -49,18 +53,6 @@ def draw_sample(seed: int, size: int) -> list[Mutant]:
                 sample = sorted(sample, key=lambda mutant: rank_in_sample(mutant, seed))[:size]
         cache.write_bytes(pickle.dumps(sample))
     return list(pickle.loads(cache.read_bytes()))  # noqa: S301
-
-
-def load_edits(file: Path) -> list[Mutant]:
-    mutants = []
-    for edit in load_safety_checks(file).values():
-        line = (ROOT / edit.file).read_text().partition(edit.line)[0].count("\n") + 1
-        change = "  =>  ".join(" ".join(text.split()) for text in (edit.line, edit.without))
-        key = f"{edit.name}-{hash_files((), edit.file, change)[:4]}"
-        mutants.append(
-            evolve(edit.make_mutant(), line=line, change=change, key=key, function=edit.name)
-        )
-    return mutants
 
 
 def compute_wilson_interval(successes: int, trials: int) -> tuple[float, float]:
@@ -105,7 +97,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     )
     add("--inputs", action="append", metavar="GLOB", help="such as 'world purge*' or 'swarm 6?'")
     add("--seconds", type=float, default=10, help="CPU seconds per mutant")
-    add("--states", type=int, default=3_000, help="states to trace per world; 0 for all")
+    add("--states", type=int, default=TRACED_STATES, help="states to trace per world; 0 for all")
     add("--jobs", type=int, default=1, help="parallel processes")
     add("--again", action="store_true", help="try the survivors once more")
     add("--keep-traces", action="store_true", help="reuse the traces of an older source")
@@ -117,9 +109,10 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
 def main(argv: Sequence[str] | None = None) -> int:
     options = parse_options(argv)
     FOLDER.mkdir(parents=True, exist_ok=True)
-    mutants = (
-        load_edits(options.edits) if options.edits else draw_sample(options.seed, options.size)
-    )
+    if options.edits:
+        mutants = [make_mutant_of_edit(edit) for edit in load_edits([options.edits]).values()]
+    else:
+        mutants = draw_sample(options.seed, options.size)
     if options.only:
         mutants = [m for m in mutants if any(text in f"{m.key} {m.name}" for text in options.only)]
     inputs = [n for n in list_ci_inputs() if any(fnmatch(n, g) for g in options.inputs or "*")]

@@ -14,6 +14,7 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
 from itertools import accumulate
 from pathlib import Path
 from types import CodeType, FunctionType
@@ -137,8 +138,6 @@ class Session:
         if self.collection_error:
             raise pytest.UsageError(self.collection_error)
         tests = SuiteProfile(list(session.items), at_import=self.probes.take_reached_sites())
-        # Find the function objects before forking. `gc.freeze` runs at the fork, and hides them
-        # from `gc.get_objects`.
         self.functions = find_function_objects(self.probes.by_path)
         self._measure_baseline(tests)
         self.body(tests, self)
@@ -207,9 +206,11 @@ class Session:
 def find_function_objects(paths: Iterable[str]) -> dict[str, list[FunctionType]]:
     """Return all function objects defined in these files, by file."""
     by_path: dict[str, list[FunctionType]] = {path: [] for path in paths}
+    resolve = cache(os.path.realpath)
+    gc.unfreeze()
     for candidate in gc.get_objects():
-        if isinstance(candidate, FunctionType):
-            functions = by_path.get(os.path.realpath(candidate.__code__.co_filename))
+        if type(candidate) is FunctionType:
+            functions = by_path.get(resolve(candidate.__code__.co_filename))
             if functions is not None:
                 functions.append(candidate)
     return by_path
@@ -221,7 +222,8 @@ def install_mutant(functions: Sequence[FunctionType], mutant: Mutant) -> None:
     Every existing reference to the function then runs the mutant.
     """
     module_code = compile(mutant.source, mutant.module, "exec", dont_inherit=True)
-    changed = next(
+    # Raises `ValueError` if a name has several definitions, as a property with a setter has.
+    (changed,) = (
         code for code in walk_code_objects(module_code) if code.co_qualname == mutant.function
     )
     # A decorator's inner function was created at import, so it needs its own replacement.

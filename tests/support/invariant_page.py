@@ -7,7 +7,6 @@ A test compares the page with this module's output. To regenerate the table:
 
 from __future__ import annotations
 
-import json
 import re
 import sys
 from collections.abc import Iterator
@@ -15,11 +14,12 @@ from pathlib import Path
 from typing import Final
 
 from pinfold.core.invariants import INVARIANTS
-from tests.mutants.registry import load_mutants
+from pinfold.verify.mutants import MUTANTS
+from proofs.canaries import CANARIES
+from tests.mutants.edits import load_edits
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "specs" / "invariants.md"
-KILLERS = ROOT / "tests" / "mutants" / "killers.json"
 BEGIN: Final = (
     "<!-- from here to the end of the table: `python -m tests.support.invariant_page` -->"
 )
@@ -59,24 +59,10 @@ def find_invariant_ids_in_files(files: tuple[str, ...]) -> set[str]:
     }
 
 
-def count_mutant_kills() -> dict[str, tuple[int, int, list[str]]]:
-    """Map each invariant to statistics of the mutants that violate it.
-
-    Each value has the number of such mutants, the number that at least two checks detect, and the
-    names of the detecting checks.
-    """
-    killers = json.loads(KILLERS.read_text(encoding="utf-8"))
-    found: dict[str, tuple[int, int, list[str]]] = {}
-    for invariant in INVARIANTS:
-        breaking = [
-            mutant.name
-            for mutant in load_mutants().values()
-            if invariant in find_invariant_ids(mutant.breaks)
-        ]
-        killed_twice = [name for name in breaking if len(killers.get(name, ())) >= 2]
-        checks = {killer["check"] for name in killed_twice for killer in killers[name]}
-        found[invariant] = len(breaking), len(killed_twice), sorted(checks, key=str.lower)
-    return found
+def list_what_mutants_break() -> list[list[str]]:
+    """Return, for each mutant that says so, the rules and invariants that it breaks."""
+    mutants = (*MUTANTS.values(), *CANARIES, *load_edits().values())
+    return [mutant.breaks.split("; ") for mutant in mutants if mutant.breaks]
 
 
 def format_table() -> Iterator[str]:
@@ -84,13 +70,12 @@ def format_table() -> Iterator[str]:
     checked_by = {"runtime": checked_at_runtime} | {
         tool: find_invariant_ids_in_files(files) for tool, files in CHECKER_FILES.items()
     }
-    yield f"| id | {' | '.join(checked_by)} | mutants, killed twice | fastest killers |"
-    yield "|---" * (len(checked_by) + 3) + "|"
-    for invariant, (total, killed_twice, checks) in count_mutant_kills().items():
+    broken = list_what_mutants_break()
+    yield f"| id | {' | '.join(checked_by)} | mutants |"
+    yield "|---" * (len(checked_by) + 2) + "|"
+    for invariant in INVARIANTS:
         marks = ["yes" if invariant in found else "" for found in checked_by.values()]
-        yield (
-            f"| {invariant} | {' | '.join(marks)} | {total}, {killed_twice} | {', '.join(checks)} |"
-        )
+        yield f"| {invariant} | {' | '.join(marks)} | {sum(invariant in each for each in broken)} |"
 
 
 def format_page() -> str:

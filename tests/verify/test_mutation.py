@@ -9,7 +9,6 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from tests.mutation.guards import load_safety_checks
 from tests.mutation.mutants import IMPORT_TIME, Mutant, generate_mutants
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -195,52 +194,3 @@ def test_mutation_configuration_names_existing_files() -> None:
         )[0],
         Mutant,
     )
-
-
-def test_safety_check_mutations_match_source_and_name_existing_tests() -> None:
-    """Detect quickly when a source line that `guards.toml` edits has changed.
-
-    The mutants themselves run in `make mutants`.
-    """
-    suite_sources = "".join(path.read_text() for path in (ROOT / "pinfold/testing").glob("*.py"))
-    for guard in load_safety_checks().values():
-        compile(guard.make_mutant().source, guard.file, "exec")
-        file, *_, name = guard.test.split("::")
-        assert f"def {name}(" in (ROOT / file).read_text() + suite_sources, guard.name
-
-
-GUARDS = """\
-import io, json, sys
-from contextlib import redirect_stdout
-from pathlib import Path
-from tests.mutation import guards
-
-guards.LISTED = Path(sys.argv[1]) / "guards.toml"
-with redirect_stdout(io.StringIO()) as output:
-    codes = [guards.main([]), guards.main(["noticed"]), guards.main(["unknown"])]
-print(json.dumps([codes, output.getvalue().splitlines()]))
-"""
-GUARD = """
-[[guard]]
-name = "{}"
-file = "core/driver.py"
-line = "COMMIT_TRIES = {}"
-without = "COMMIT_TRIES = 1"
-test = "tests/core/test_driver.py::{}"
-loses = "tries"
-"""
-
-
-def test_safety_check_mutation_run_reports_survivors_and_outdated_patterns(tmp_path: Path) -> None:
-    detecting_test = "test_driver_retries_commit_that_is_known_to_have_failed"
-    unrelated_test = "test_driver_emits_outputs_in_step_order"
-    listed = [("noticed", 3, detecting_test), ("unnoticed", 3, unrelated_test)]
-    (tmp_path / "guards.toml").write_text("".join(GUARD.format(*entry) for entry in listed))
-    codes, output = run_script(GUARDS, tmp_path)
-    assert codes == [1, 0, 2]
-    assert (
-        output[0]
-        == f"unnoticed: tests/core/test_driver.py::{unrelated_test} does not notice: tries"
-    )
-    (tmp_path / "guards.toml").write_text(GUARD.format("moved", 7, detecting_test))
-    assert run_script(GUARDS.replace('"noticed"', '"moved"'), tmp_path)[0] == [2, 2, 2]

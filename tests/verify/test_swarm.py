@@ -22,7 +22,6 @@ from pinfold.verify.simulator.run import (
     build_action_table_for_profile,
     make_initial_steps,
 )
-from tests.mutants.reverts import REVERTS
 
 SWARM = PROFILES["swarm"]
 FILLED_IN_BY_CLIENT = ("client", "token")
@@ -108,26 +107,3 @@ def test_history_accepts_a_command_after_an_empty_prefix_pin() -> None:
     run.world.advance(100)
     assert run.answers["Batch:BatchAnswer"] == 1
     assert check_history(run.world.recorder.history(complete=True)).status == "ok"
-
-
-REVERT_SEEDS = {
-    "hung_store_delays_reads": (35, 91),
-    "loads_beyond_the_limit_fail": (35, 604),
-    "slow_store_keeps_unusable_tails": (232, 256),
-    "drain_drops_requested_copies": (6, 51),
-    "dead_node_blocks_purges": (7, 8),
-    "smaller_ssd_deletes_files": (32, 63),
-    "inventory_stalls_reads": (6, 11),
-}
-"""Two seeds for each mutant, because a change to the core can make one of them miss it."""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", REVERTS)
-def test_swarm_finds_reverted_fix(name: str) -> None:
-    with REVERTS[name].inject():
-        outcomes = (simulate(seed, steps=40, profile="swarm") for seed in REVERT_SEEDS[name])
-        found = next((outcome for outcome in outcomes if outcome.has_failed), None)
-    assert found is not None
-    assert found.verdict in ("violated", "stuck"), found.what
-    assert simulate(found.seed, steps=40, profile="swarm").verdict == "fine"
