@@ -26,7 +26,7 @@ MUTATION_FLAGS ?=
 FIND_FLAGS ?=
 GPU_FLAGS ?=
 
-.PHONY: setup newest demo soak month test test-extended torch transformers demo-transformers gpu cuda engines format lint types explore swarm check check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
+.PHONY: setup newest demo soak month test test-extended torch transformers demo-transformers gpu cuda engines format lint types explore swarm check nightly check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
 
 setup: $(STAMP)
 
@@ -120,18 +120,24 @@ types: $(STAMP)
 	$(BIN)/pyright --pythonpath $(BIN)/python
 
 # Model-check the fast configurations with a floor on statement coverage, then check that each detects the mutants that it lists.
+# QUICK=1 leaves out the coverage, here and in `make swarm`, and the mutants, which `make test-extended` also runs.
 explore: $(STAMP)
-	$(BIN)/pinfold check --all --jobs 2 --coverage 92 $(CHECK_FLAGS)
-	$(BIN)/pinfold check --all --mutants --jobs 2 $(CHECK_FLAGS)
+	$(BIN)/pinfold check --all --jobs 2 $(if $(QUICK),,--coverage 92) $(CHECK_FLAGS)
+	$(if $(QUICK),,$(BIN)/pinfold check --all --mutants --jobs 2 $(CHECK_FLAGS))
 
 # Simulate with random subsets of all features and faults, with a floor on statement coverage (specs/simulator.md).
 SWARM_SEEDS := 60..129
 swarm: $(STAMP)
-	$(BIN)/pinfold simulate --profile swarm --seeds $(SWARM_SEEDS) --jobs 2 --coverage 95
+	$(BIN)/pinfold simulate --profile swarm --seeds $(SWARM_SEEDS) --jobs 2 $(if $(QUICK),,--coverage 95)
 
 # Everything that CI runs.
 check:
 	bash .ci/run
+
+# What CI leaves out to save time: the floors on statement coverage, the killers on unchanged code, and half of the CUDA cases.
+nightly: explore swarm mutants-full
+	PYTHON=$(PYTHON) tests/engines/run --quick --collect-only -qq  # only installs the engines
+	tests/engines/cuda/run --quick
 
 # Model-check all configurations, including the deep ones. Resumable; updates specs/results.md.
 check-full: $(STAMP)
