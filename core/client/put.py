@@ -40,7 +40,7 @@ from pinfold.core.client.session import can_restart_call
 from pinfold.core.client.state import CallRecord
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, CopyId, HoldId, NodeName, Peer, manifest_hash
+from pinfold.core.ids import NO_COPY, CopyId, HoldId, NodeName, Peer, Reason, manifest_hash
 
 TEMPORARY_REASONS: Final = frozenset(
     {"NoSpace", "NodeNotReady", "TooManyHolds", "TooManyRecords", "Leaving", "RateLimited"}
@@ -51,6 +51,9 @@ COPY_FAILED_REASONS: Final = frozenset(
     {"Unreachable", "BreakerOpen", "StaleCopy", "Freeing", "TierFailed", "NotVerified"}
 )
 """Failures after which this copy cannot be completed, but a new one may be."""
+
+REASONS_AFTER_SEALING: Final = (Reason.NONE, Reason.EVICTED, Reason.LOST)
+"""A copy that is gone for one of these reasons may have been readable before."""
 
 
 def start_put(ctx: StepContext, record: CallRecord) -> None:
@@ -323,9 +326,8 @@ def _on_long_poll_result(
         # retry without counting another attempt.
         pause_call(ctx, release_call_resources(ctx, record))
     elif answer.outcome != "readable":
-        _restart_put(
-            ctx, record, Refusal("Unreadable", f"the write has ended: {answer.reason.name}")
-        )
+        refusal = Refusal("Unreadable", f"the write has ended: {answer.reason.name}")
+        _restart_put(ctx, record, refusal, may_be_stored=answer.reason in REASONS_AFTER_SEALING)
     elif record.step != "join":
         assert record.copy is not None
         assert record.route is not None
@@ -431,7 +433,12 @@ def _resend_write(ctx: StepContext, record: CallRecord, node: Peer, completion: 
 
 
 def _restart_put(
-    ctx: StepContext, record: CallRecord, refusal: Refusal, completion: Completion | None = None
+    ctx: StepContext,
+    record: CallRecord,
+    refusal: Refusal,
+    completion: Completion | None = None,
+    *,
+    may_be_stored: bool = False,
 ) -> None:
     """Abort this write attempt and start over with a new `Create`.
 
@@ -439,7 +446,9 @@ def _restart_put(
     (`Joined`), and the put waits. The new `Create` asks to avoid the failed node, which may be
     unreachable from this client or may not have received the reservation yet.
     """
-    unsure = record.unsure and not _is_definite_write_failure(refusal, completion)
+    unsure = record.unsure and (
+        may_be_stored or not _is_definite_write_failure(refusal, completion)
+    )
     avoid = (
         record.route.node
         if record.route is not None and record.step in ("write", "end")

@@ -1,6 +1,9 @@
 """Races among writer, node and directory during a put, when one link is slow or lossy."""
 
-from pinfold.core.client.calls import CancelCall, Done
+from pinfold.core.client.calls import BeginGroup, CancelCall, Do, Done, WriteBlocks
+from pinfold.core.commands import Move
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import NodeName
 from pinfold.core.reports import Condition
 from pinfold.embedded import DIRECTORY
 from tests.cases.embedded_world import BLOCK, Cluster, make_put
@@ -41,3 +44,22 @@ def test_put_cancelled_before_node_reserves_space_blocks_no_other_put() -> None:
     cluster.put("G", other)
     assert cluster.now - begun < 1_000
     cluster.run_to_quiescence_and_check_consistency()
+
+
+def test_streamed_put_of_a_moved_copy_does_not_fail_definitely() -> None:
+    """The copy is sealed and leaves its node before the writer polls the directory for it."""
+    cluster = Cluster("n1", "n2")
+    writer, put = cluster.connect_client("b"), make_put("G")
+    cluster.start_call(writer, "begin", BeginGroup(put.spec, NodeName("n1")))
+    cluster.settle()
+    begun = cluster.reply_to(writer, "begin").value
+    blocks = tuple(range(len(put.checksums)))
+    cluster.start_call(writer, "write", WriteBlocks(begun, blocks, put.checksums, put.data))
+    cluster.settle()
+    cluster.start_call(writer, "put", evolve(put, begun=begun))
+    cluster.settle()
+    cluster.start_call(writer, "move", Do(Move(put.spec.group, NodeName("n2"))))
+    cluster.advance(2_000)
+    assert cluster.get("G") == ""
+    reply = cluster.reply_to(writer, "put")
+    assert isinstance(reply, Done) or not reply.definite

@@ -10,7 +10,7 @@ from pinfold.core.client.rpc import Completion, drop_pending_request
 from pinfold.core.client.state import CachedRoute, Timer
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, Tier
+from pinfold.core.ids import NO_COPY, Reason, Tier
 from tests.support.client_harness import CLIENT, COPY, DIRECTORY, NODE, make_put_op, make_route
 from tests.support.client_step import (
     GROUP,
@@ -224,13 +224,19 @@ def test_ended_write_stops_resends_and_polls_sooner() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "reason"),
-    [(evolve(ENDED, manifest=b"x"), "ManifestMismatch"), (make_awaited("gone"), "Unreadable")],
+    ("answer", "failure"),
+    [
+        (evolve(ENDED, manifest=b"x"), failed("ManifestMismatch")),
+        (evolve(make_awaited("gone"), reason=Reason.WRITE_ENDED), failed("Unreadable")),
+        (make_awaited("gone"), failed("Unreadable", False)),
+        (evolve(make_awaited("gone"), reason=Reason.EVICTED), failed("Unreadable", False)),
+        (evolve(make_awaited("gone"), reason=Reason.LOST), failed("Unreadable", False)),
+    ],
 )
-def test_write_that_ends_badly_fails_streamed_put(answer, reason) -> None:
+def test_write_that_ends_badly_fails_streamed_put(answer, failure) -> None:
     ctx = make_context()
     complete(ctx, start_write(ctx, BEGUN, avoid="n2"), answer)
-    assert list_replies(ctx) == [failed(reason)]
+    assert list_replies(ctx) == [failure]
 
 
 @pytest.mark.parametrize("keep_pin", [False, True])
