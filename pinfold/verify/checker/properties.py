@@ -91,8 +91,10 @@ def _check_idempotent(after: Directory, event: Any, ready: Ready) -> None:
     table = first_differing_table(after.state, twice.state, DURABLE)
     _require(not table, "ONCE-1", f"a second {type(event).__name__} changed {table}")
     if type(inner) is Command:
+        # A command can also end a wait, which is notified only once.
+        responses = tuple([each for each in ready.reply if type(each.message) is Answered])
         _require(
-            second_ready.reply == ready.reply or not second_ready.reply,
+            second_ready.reply == responses or not second_ready.reply,
             "ONCE-1",
             "a duplicate command got a different response",
         )
