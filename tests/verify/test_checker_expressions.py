@@ -29,6 +29,29 @@ def test_unexpected_result_is_a_violation() -> None:
     assert (result.outcome, result.invariant) == ("SAFETY", "ANSWER-1")
 
 
+@pytest.mark.parametrize(
+    ("line", "outcome"),
+    [
+        ("call Evict(g) -> Pinned", "FINE"),
+        ("call Evict(g) -> ok Pinned => outcome.definite", "FINE"),
+        ("call Evict(g)", "FINE"),
+        ("call Evict(g) -> ok", "SAFETY"),
+        ("call Evict(g) -> Referenced", "SAFETY"),
+        ("call Evict(g) -> ok ?Pinned", "SAFETY"),
+        ("call Evict(g) -> Pinned => not outcome.definite", "SAFETY"),
+        ("call get g -> ok", "FINE"),
+        ("call get g -> Pinned", "SAFETY"),
+    ],
+)
+def test_call_must_end_with_a_listed_outcome(line: str, outcome: str) -> None:
+    assert check(f'a = ["call Pin(g)", "{line}"]').outcome == outcome
+
+
+@pytest.mark.parametrize(("listed", "outcome"), [("?SessionEnded", "FINE"), ("", "SAFETY")])
+def test_refusal_that_needs_a_fault_is_allowed_after_one(listed: str, outcome: str) -> None:
+    assert check(f'a = ["call Pin(g) -> ok {listed}"]\n[faults]\nexpire = 1').outcome == outcome
+
+
 def test_listed_calls_share_a_batch() -> None:
     assert "directory: Command Batch" in check('a = ["call [Pin(g), Ref(g)]"]').events_taken
 
@@ -59,6 +82,8 @@ def test_false_property_is_reported(line: str, outcome: str, invariant: str) -> 
         'a = ["call Pin(x)"]',
         'a = ["call Pin(g"]',
         'a = ["call str(g)"]',
+        'a = ["call Pin(g) -> fine"]',
+        'a = ["pin g -> ok"]',
         "[overrides]\nn9 = { copies_max = 1 }",
         "[overrides]\nn1 = { colour = 1 }",
         "[overrides]\nn1 = 5",

@@ -72,6 +72,8 @@ class Application:
     failed_manifests: tuple[bytes, ...] = ()
     """The manifests of puts that failed with the guarantee that nothing was stored."""
     violation: tuple[str, str] | None = None
+    needs_fault: str = ""
+    """A refusal in the latest step that the script allows only after a fault, or ""."""
 
     @property
     def key(self) -> tuple[Any, ...]:
@@ -81,6 +83,7 @@ class Application:
             self.inbox,
             repr((self.running, self.pins, self.stored, self.failed_manifests, self.violation)),
             repr(self.variables),
+            self.needs_fault,
         )
 
     @property
@@ -212,9 +215,10 @@ def _releases(application: Application, op: Op, hold: HoldId) -> bool:
 def _build_operation(
     participants: Participants, model: ClientModel, instruction: Instruction
 ) -> Any:
-    def put(group: GroupId, **options: Any) -> PutGroup:
+    def put(group: GroupId, as_setup: bool = False, **options: Any) -> PutGroup:
         index = participants.group_index[group]
-        checksums = participants.block_checksums(index, model.index)
+        writer = len(participants.clients) if as_setup else model.index
+        checksums = participants.block_checksums(index, writer)
         return PutGroup(participants.specs[index], checksums, **options)
 
     application = model.application
@@ -245,6 +249,7 @@ def _step_client(
     A violation is stored in the resulting state, so it is reported only if the action is taken.
     """
     after = evolve(application, machine=application.machine.copy(), running={**application.running})
+    after.needs_fault = ""
     ready = after.machine.step(event, after.now)
     try:
         check_client_step(application.machine.state, after.machine.state, event, ready)
@@ -277,6 +282,7 @@ def _record_call_result(
     reason = outcome.refusal.reason if isinstance(outcome, Failed) else ""
     if instruction.variable:
         application.variables = application.variables | {instruction.variable: value}
+    _check_outcome_is_listed(application, instruction, reason, outcome)
     variables = {"it": value, "reason": reason, "outcome": outcome, **application.variables}
     if instruction.expected and not participants.expressions.evaluate(
         instruction.expected, client=application.machine.state, op=op, **variables
@@ -285,7 +291,8 @@ def _record_call_result(
     if isinstance(outcome, Failed):
         if isinstance(op, PutGroup) and outcome.definite:
             group = participants.group_index[op.spec.group]
-            application.failed_manifests += (participants.manifest_for(group, model.index),)
+            if op.checksums == participants.block_checksums(group, model.index):
+                application.failed_manifests += (participants.manifest_for(group, model.index),)
         if isinstance(op, GetGroup) and reason in ("StaleCopy", "Freeing") and not application.now:
             application.violation = (
                 "ROUTE-1",
@@ -312,6 +319,24 @@ def _record_call_result(
             "BYTES-1",
             "a read returned data that was never written under its key",
         )
+
+
+def _check_outcome_is_listed(
+    application: Application, instruction: Instruction, reason: str, outcome: Done | Failed
+) -> None:
+    listed = instruction.outcomes
+    if listed and (reason or "ok") not in listed:
+        message = f"expected {' '.join(listed)}, got {outcome}"
+        if f"?{reason}" in listed:
+            application.needs_fault = message
+        else:
+            application.violation = ("ANSWER-1", message)
+
+
+def check_no_refusal_needs_fault(application: Application | None) -> None:
+    """Check a client in a state that was reached without a fault."""
+    if application is not None and application.needs_fault:
+        raise InvariantViolation("ANSWER-1", f"{application.needs_fault} without a fault")
 
 
 def check_call_results_match_directory(application: Application, state: DirectoryState) -> None:

@@ -13,6 +13,7 @@ from typing import Any, Final
 from attrs import define
 
 from pinfold.core import commands, requests
+from pinfold.core.errors import REFUSALS
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, NodeName, Peer, Runs, SessionId, Tier
 from pinfold.verify.checker.keys import Key
@@ -318,6 +319,7 @@ COMMANDS: Final = (
 REQUESTS: Final = ("write", "guard", "let", "read")
 CALLS: Final = ("put", "get", "pin", "unpin")
 EXPRESSION_LINE: Final = re.compile(r"(then )?(async )?call (?:(\w+) = )?(.*?\(.*?)(?: => (.*))?")
+OUTCOMES: Final = re.compile(r" ->((?: \??\w+)+)(?= => |$)")
 FINAL_VERBS: Final = ("close", "die")
 VERBS_WITHOUT_GROUP: Final = ("release", *FINAL_VERBS)
 
@@ -337,8 +339,13 @@ class Instruction:
     is_call: bool = False
     waits_for_idle: bool = False
     expression: str = ""
-    """The operations of a line `call [VARIABLE =] EXPRESSION [=> EXPECTED]`."""
+    """The operations of a line `call [VARIABLE =] EXPRESSION [-> OUTCOMES] [=> EXPECTED]`."""
     variable: str = ""
+    outcomes: tuple[str, ...] = ()
+    """How a call may end: "ok", a refusal's reason, or "?REASON" for one that needs a fault.
+
+    An empty tuple allows every outcome.
+    """
     expected: str = ""
 
 
@@ -369,18 +376,33 @@ def parse_script(
 def _parse_instruction(
     world: str, text: str, groups: Sequence[str], places: Sequence[str]
 ) -> Instruction:
-    tokens = text.split()
-    if match := EXPRESSION_LINE.fullmatch(" ".join(tokens)):
+    line = " ".join(text.split())
+    outcomes = tuple(" ".join(OUTCOMES.findall(line)).split())
+    for outcome in outcomes:
+        if outcome != "ok" and outcome.removeprefix("?") not in REFUSALS:
+            raise WorldFileError(f"world {world}: unknown outcome {outcome!r} in {text!r}")
+    line = OUTCOMES.sub("", line)
+    if match := EXPRESSION_LINE.fullmatch(line):
         then, cancellable, variable, expression, expected = match.groups("")
         return Instruction(
-            "call", "", "", "", bool(cancellable), True, bool(then), expression, variable, expected
+            "call",
+            is_async=bool(cancellable),
+            is_call=True,
+            waits_for_idle=bool(then),
+            expression=expression,
+            variable=variable,
+            outcomes=outcomes,
+            expected=expected,
         )
+    tokens = line.split()
     is_async = bool(tokens) and tokens[0] == "async"
     is_call = tokens[is_async : is_async + 1] == ["call"]
     tokens = tokens[is_async + is_call :]
     verb = tokens[0] if tokens else ""
     if verb not in (CALLS if is_call else (*COMMANDS, *REQUESTS, *FINAL_VERBS, "prefetch")):
         raise WorldFileError(f"world {world}: unknown instruction {text!r}")
+    if outcomes and not is_call:
+        raise WorldFileError(f"world {world}: only a `call` line can list outcomes, not {text!r}")
     group = place = flag = ""
     for token in tokens[1:]:
         if token in groups and not group and verb != "drain":
@@ -395,4 +417,4 @@ def _parse_instruction(
         verb == "drain" and not place
     ):
         raise WorldFileError(f"world {world}: {text!r} is missing an argument")
-    return Instruction(verb, group, place, flag, is_async, is_call)
+    return Instruction(verb, group, place, flag, is_async, is_call, outcomes=outcomes)

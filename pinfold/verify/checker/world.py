@@ -155,6 +155,7 @@ class PackedWorld:
         ]
         for index, at in enumerate(clients):
             checks.append(([DIR, at], partial(self._check_commands, index)))
+            checks.append(([at, generator.budget], partial(self._check_refusals, index)))
             checks.append(([at, *nodes], partial(self._check_zero_copy_reads, index)))
         self._checks = [(mask(fields), set[int](), check) for fields, check in checks]
         self._running_mask = mask([DEPOSED, *clients])
@@ -204,6 +205,12 @@ class PackedWorld:
         model = self.generator.list_clients(state)[index]
         if directory and model.alive:
             responses.check_acknowledged_commands_are_retained(model, directory.state)
+
+    def _check_refusals(self, index: int, state: int) -> None:
+        # The initial budget is the first one that is interned.
+        if self.generator.layout.unpack(state)[-1] == 0:
+            model = self.generator.list_clients(state)[index]
+            real_client.check_no_refusal_needs_fault(model.application)
 
     def _check_zero_copy_reads(self, index: int, state: int) -> None:
         model = self.generator.list_clients(state)[index]
