@@ -27,6 +27,7 @@ from pinfold.verify.checker.world_file import (
     load_world,
     parse_world,
     world_names,
+    worlds_folder,
 )
 from pinfold.verify.coverage import record_coverage
 from pinfold.verify.mutants import MUTANTS, planted
@@ -429,7 +430,7 @@ def count_symmetries(file: WorldFile) -> int:
 
 
 def test_symmetry_reduction_would_shrink_no_shipped_checker_config() -> None:
-    """No shipped world is symmetric, so symmetry reduction would not shrink any search."""
+    """No world file is symmetric, so symmetry reduction would not shrink any search."""
     twins = TINY.replace("a = [", 'z = ["create g at n1"]\nb = ["create g at n1"]\na = [')
     assert count_symmetries(parse_world("twins", twins)) > 1
     twin_nodes = TINY.replace(
@@ -437,7 +438,9 @@ def test_symmetry_reduction_would_shrink_no_shipped_checker_config() -> None:
     )
     assert count_symmetries(parse_world("rooms", twin_nodes)) > 1
     assert {
-        name: count for name in world_names() if (count := count_symmetries(load_world(name))) != 1
+        name: count
+        for name in world_names(worlds_folder())
+        if (count := count_symmetries(load_world(name))) != 1
     } == {}
 
 

@@ -195,14 +195,16 @@ def check_worlds(
     """Check the named worlds on up to `jobs` processes, and return the results in the same order.
 
     Each world runs in a single process. If `states_max` is None, each world's own limit applies.
+    `run_one` can trace a search. Ordered worlds bypass it, because tracing would double their time.
     """
     files = [load_world(name) for name in names]
     limits = {file.name: file.states_max if states_max is None else states_max for file in files}
+    runners = {file.name: check_world if file.ordered else run_one for file in files}
     done: dict[str, WorldResult] = {}
     if jobs > 1 and len(files) > 1:
         with make_worker_pool(jobs) as pool:
             futures = [
-                pool.submit(run_one, file, mutant=mutant, states_max=limits[file.name])
+                pool.submit(runners[file.name], file, mutant=mutant, states_max=limits[file.name])
                 for file in files
             ]
             for future in as_completed(futures):
@@ -212,7 +214,9 @@ def check_worlds(
                     on_result(result)
     else:
         for file in files:
-            result = done[file.name] = run_one(file, mutant=mutant, states_max=limits[file.name])
+            result = done[file.name] = runners[file.name](
+                file, mutant=mutant, states_max=limits[file.name]
+            )
             if on_result is not None:
                 on_result(result)
     return [done[name] for name in names]

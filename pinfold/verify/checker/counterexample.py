@@ -144,7 +144,7 @@ def build_itf_trace(world: World, result: SearchResult) -> dict[str, Any]:
     meta: dict[str, Any] = {
         "format": "ITF",
         "format-description": DESCRIPTION,
-        "source": name if name.endswith(".toml") else f"specs/worlds/{name}.toml",
+        "source": f"specs/worlds/{name}.toml" if name.isidentifier() else name,
         "description": f"{result.outcome.name}: {result.what.splitlines()[0]}",
         "status": "violation",
         "invariant": result.invariant,

@@ -230,12 +230,15 @@ def restart_directory(
     before = state.copy()
     machine = Directory(participants.directory_config, state)
     cluster = restart.cluster or participants.file.cluster
+    term = (model.machine.state if model.machine else state).meta.term
     if restart.restore:
-        beyond = restoration.revision_upper_bound_for_time(1)
+        # The wall clock has advanced by a second since any earlier restore.
+        beyond = restoration.revision_upper_bound_for_time(
+            1 + term // restoration.REVISIONS_PER_SECOND
+        )
         ready = machine.restore(NOW, beyond, cluster=cluster, adopt=restart.adopt)
     else:
         # The wall clock advances by 10 ms per term, and is not rolled back with the tables.
-        term = (model.machine.state if model.machine else state).meta.term
         floor = restoration.starting_revision_for_time(term * 10**7) if state.cluster else 0
         ready = machine.start(NOW, cluster=cluster, floor=floor)
         properties.check_restart_keeps_state_in_new_term(before, machine)
@@ -323,7 +326,8 @@ def _run_background_work(participants: Participants, model: DirectoryModel) -> D
     state.read_rates.clear()
     state.fresh = dict.fromkeys(state.fresh, LONG_AGO)
     state.hot = {group: evolve(hot, warm_at=LONG_AGO) for group, hot in state.hot.items()}
-    state.waiters = {key: evolve(waiter, due=NOW) for key, waiter in state.waiters.items()}
+    if not participants.file.ordered:  # there, a client would poll forever instead of timing out
+        state.waiters = {key: evolve(waiter, due=NOW) for key, waiter in state.waiters.items()}
     state.scans |= {name: evolve(scan, due=NOW) for name, scan in state.scans.items() if scan.node}
     # A repair waits for an absent copy for a multiple of the lease.
     config = evolve(model.machine.config, node_lease_ms=0)

@@ -23,6 +23,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from pinfold.core.errors import InvariantViolation
+from pinfold.core.evolve import evolve
 from pinfold.verify.checker.formatting import format_message, is_message_id
 from pinfold.verify.checker.keys import make_message_key
 from pinfold.verify.checker.participants import Participants
@@ -152,7 +153,7 @@ class Replay:
     """
 
     def __init__(self, file: WorldFile) -> None:
-        self.world = World(file)
+        self.world = World(evolve(file, quick_exit=False))  # a scenario may use any order
         self.state: State = self.world.initial()
         self.lines: list[str] = []
 

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from math import prod
 from typing import Any
 
+from pinfold.core.directory.state import DirectoryState
 from pinfold.core.ids import SessionId
 from pinfold.verify.checker import directory_model, quiescence
 from pinfold.verify.checker.node_model import ANY_TIME, FOR_REPAIR, WHEN_IDLE, NodeModel
@@ -168,6 +169,8 @@ class SuccessorGenerator:
                     self._iter_client_changes(self.layout.unpack(packed_parts), position, idle)
                 )
             if changes:
+                if self.file.quick_exit and len(changes) == 1 and changes[0][3][0][1:] == ("die",):
+                    return [(changes, in_flight)]
                 all_changes.append((changes, in_flight))
         if in_flight:
             for shifted_id, mask, others in self.message_sets.list_deliverable_messages(in_flight):
@@ -422,7 +425,10 @@ class SuccessorGenerator:
             step_cache = self.step_cache
             directory = step_cache.directories.items[parts[DIR]].machine
             assert directory is not None
-            name = directory.state.sessions[SessionId(action.subject_id)].client.partition("/")[2]
+            session = SessionId(action.subject_id)
+            if self.file.quick_exit and not _owns_anything(directory.state, session):
+                return action.trigger
+            name = directory.state.sessions[session].client.partition("/")[2]
             position = self.clients + self.participants.clients.index(name)
             if not step_cache.clients.items[parts[position]].alive:
                 return WHEN_IDLE
@@ -480,6 +486,15 @@ class SuccessorGenerator:
             if model_id != parts[position] or label[1] != NO_OUTPUTS:
                 new = {position: model_id, STORE: store, self.budget: budget}
                 yield self._make_change(parts, new, label, fault)
+
+
+def _owns_anything(state: DirectoryState, session: SessionId) -> bool:
+    """Return whether the end of a session would release a hold, a write or a deferred command."""
+    return (
+        session in state.deferred
+        or any(hold.session == session for hold in state.holds)
+        or any(group.writer == session for group in state.groups.values())
+    )
 
 
 LOST_RESPONSE = "the answer is lost"

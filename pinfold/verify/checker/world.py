@@ -42,6 +42,7 @@ from pinfold.verify.checker.participants import (
     outgoing_messages,
 )
 from pinfold.verify.checker.pool import cached_method
+from pinfold.verify.checker.scheduling import OrderedSchedule
 from pinfold.verify.checker.scripted_client import ClientModel, parse_script
 from pinfold.verify.checker.step_cache import Label, StepCache
 from pinfold.verify.checker.storage_model import StoredBlocks
@@ -146,6 +147,8 @@ class PackedWorld:
         self.participants = world.participants
         self.generator = generator = world.generator
         self.successors: Callable[[int], list[PackedSuccessor]] = generator.successors
+        if world.file.ordered:
+            self.successors = OrderedSchedule(self.successors, world.file.fault_first).successors
         mask = generator.layout.mask_for_fields
         nodes, clients = range(NODES, generator.clients), range(generator.clients, generator.budget)
         checks: list[tuple[list[int], Callable[[int], None]]] = [

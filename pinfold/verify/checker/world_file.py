@@ -1,4 +1,4 @@
-"""The file format of worlds. Each world is one file, `specs/worlds/NAME.toml`.
+"""The file format of worlds. Each world is generated, or is one file, `specs/worlds/NAME.toml`.
 
     about = "The purpose of the world, in one sentence."
     kills = ["mutant", ...]           # mutants that this world must detect
@@ -50,6 +50,11 @@ from attrs import Factory, define, fields_dict
 from pinfold.core.errors import WorldError
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Tier
+from pinfold.verify.checker.generated_worlds import (
+    generate_world,
+    list_fast_generated_names,
+    list_generated_names,
+)
 
 FAULTS: Final = (
     "drop",
@@ -140,6 +145,12 @@ class WorldFile:
     """Whether the directory's slow timers fire when idle: repairs, purges, balancing and waits."""
     lossy: bool = False
     """Whether a script can lose data without a fault."""
+    quick_exit: bool = False
+    """Whether a finished client exits first, and its session stays open if it owns nothing."""
+    ordered: bool = False
+    """Whether messages and storage I/O finish in one fixed order (`scheduling.py`)."""
+    fault_first: bool = False
+    """Whether an ordered world injects its first possible fault at once, instead of anywhere."""
     overrides: dict[str, Any] = Factory(dict[str, Any])
     properties: dict[str, tuple[str, ...]] = Factory(dict[str, tuple[str, ...]])
 
@@ -158,6 +169,10 @@ def parse_world(name: str, text: str) -> WorldFile:
         data = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise WorldFileError(f"world {name}: {error}") from None
+    return _build_world(name, data)
+
+
+def _build_world(name: str, data: dict[str, Any]) -> WorldFile:
     faults = _read_table(name, data, "faults")
     overrides, properties = (_read_table(name, data, key) for key in ("overrides", "properties"))
     named = [
@@ -217,6 +232,9 @@ def parse_world(name: str, text: str) -> WorldFile:
         cluster=str(data.get("cluster", "")),
         background=_read_bool(name, data, "background", False),
         lossy=_read_bool(name, data, "lossy", False),
+        quick_exit=_read_bool(name, data, "quick_exit", False),
+        ordered=_read_bool(name, data, "ordered", False),
+        fault_first=_read_bool(name, data, "fault_first", False),
         overrides=overrides,
         properties={scope: _read_strings(name, properties, scope) for scope in properties},
     )
@@ -287,11 +305,13 @@ def load_world(name: str, folder: Path | None = None) -> WorldFile:
 
     Raises `WorldFileError` if the world is unknown or its file cannot be read.
     """
+    if folder is None and name in list_generated_names():
+        return _build_world(name, generate_world(name))
     source_folder = folder or worlds_folder()
     stem = name.removesuffix("_shipped")
     is_path = name.endswith(".toml")
     path = Path(name) if is_path else source_folder / f"{stem}.toml"
-    available = world_names(source_folder)
+    available = world_names(folder)
     if not is_path and name not in available:
         suggestions = get_close_matches(name, available, 1, 0.5)
         hint = (
@@ -318,5 +338,7 @@ def list_fast_worlds() -> list[str]:
 
 
 def world_names(folder: Path | None = None) -> list[str]:
+    """Return the worlds that a full run checks, or those in `folder`."""
+    generated = list_fast_generated_names() if folder is None else ()
     stems = {path.stem for path in (folder or worlds_folder()).glob("*.toml")}
-    return sorted([*stems, *(f"{name}_shipped" for name in SHIPPED if name in stems)])
+    return sorted([*stems, *(f"{name}_shipped" for name in SHIPPED if name in stems), *generated])
