@@ -40,7 +40,7 @@ def kill_mutants(edits: Sequence[Edit], jobs: int) -> dict[str, Outcome]:
 
 def list_problems(edits: Sequence[Edit], options: argparse.Namespace) -> Iterator[str]:
     outcomes = kill_mutants(edits, options.jobs)
-    kills, killers = [], set[str]()
+    kills, killers = [], dict[str, float]()
     for edit in edits:
         outcome, killer, detail = outcomes[edit.name]
         evidence = f"{killer}: {' '.join(detail.split())[:120]}"
@@ -52,11 +52,11 @@ def list_problems(edits: Sequence[Edit], options: argparse.Namespace) -> Iterato
             print(f"{edit.name}: killed by {evidence}")
         if (edit.hint or edit.test == CHECKERS) and killer not in edit.hint:
             print(f'{edit.name}: to save time, set hint = ["{killer}"]')
-        if options.full or options.names or not edit.is_killed_by_pytest:
-            killers.add(killer)
+        if options.full or options.names or not edit.is_killed_by_pytest or detail == "out of time":
+            killers[killer] = edit.cpu_s
         if options.full and edit.test.startswith("workload "):
-            killers.update(list_inputs_of_killer(edit.test)[:SEEDS_PER_WORKLOAD])
-    unchanged = [Edit("", killer, cpu_s=SEARCH_CPU_S) for killer in sorted(killers)]
+            killers |= dict.fromkeys(list_inputs_of_killer(edit.test)[:SEEDS_PER_WORKLOAD], 0)
+    unchanged = [Edit("", killer, cpu_s=cpu_s) for killer, cpu_s in killers.items()]
     for edit, outcome in zip(unchanged, try_by_swapping(unchanged, options.jobs), strict=True):
         if outcome[0] != PASSED:
             yield f"{edit.test} fails without an edit: {outcome[2]}"
