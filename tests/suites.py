@@ -34,14 +34,17 @@ EXTENDED_TESTS = (
     "tests/backends/test_slab.py::test_concurrent_changes_never_tear_a_slab_read",
     "tests/backends/test_tier_ssd.py::test_kill_at_any_step_leaves_whole_copy_or_none",
     "tests/core/directory/test_check_walk.py",
+    "tests/core/directory/test_directory_walk.py",
     "tests/core/test_mixed_sizes.py",
     "tests/loops/test_isolation.py",
     "tests/loops/test_slow_storage.py",
     "tests/loops/test_takeover.py",
+    "tests/model_based/test_arbitrary_messages.py",
+    "tests/model_based/test_cluster_model.py",
+    "tests/transport/test_zmq_unknown_peers.py",
 )
 
 PRODUCT_EXCEPTIONS = (
-    "tests/processes/test_cluster_zmq.py",
     "tests/processes/test_directory_process.py",
     "tests/processes/test_keys.py",
     "tests/processes/test_node_process.py",
@@ -49,7 +52,7 @@ PRODUCT_EXCEPTIONS = (
 )
 """Files in the folders above that stay in the product suite."""
 
-FIRST_TESTS = ("tests/verify", "tests/workloads", "tests/project")
+FIRST_TESTS = ("tests/verify", "tests/workloads", "tests/project", "tests/model_based")
 """The folders with the longest files. They start first, so that no worker finishes late."""
 
 
