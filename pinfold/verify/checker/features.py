@@ -193,10 +193,10 @@ FAULT_REFUSALS: Final = {
     AWAY: NODE_LOSS,
     "lapse": NODE_LOSS,
     "crash_node": f"{NODE_LOSS} AttemptsUsed",
-    "crash_directory": "DeadlineReached NodeNotReady",
+    "crash_directory": "DeadlineReached SessionEnded NodeNotReady NoSpace",
     "expire": "DeadlineReached SessionEnded UnknownHold",
     "drop": "DeadlineReached SessionEnded",
     "fail": "DeadlineReached TierFailed AttemptsUsed",
-    "early": "DeadlineReached MoveInProgress NotSealed",
+    "early": "DeadlineReached SessionEnded MoveInProgress NotSealed",
 }
 """The faults of generated worlds, and the refusals that each causes."""
