@@ -195,11 +195,11 @@ def check_worlds(
     """Check the named worlds on up to `jobs` processes, and return the results in the same order.
 
     Each world runs in a single process. If `states_max` is None, each world's own limit applies.
-    `run_one` can trace a search. Ordered worlds bypass it, because tracing would double their time.
+    `run_one` can trace a search. Worlds with `quick_exit` bypass it, to halve their time.
     """
     files = [load_world(name) for name in names]
     limits = {file.name: file.states_max if states_max is None else states_max for file in files}
-    runners = {file.name: check_world if file.ordered else run_one for file in files}
+    runners = {file.name: check_world if file.quick_exit else run_one for file in files}
     done: dict[str, WorldResult] = {}
     if jobs > 1 and len(files) > 1:
         with make_worker_pool(jobs) as pool:
