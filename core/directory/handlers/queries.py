@@ -313,6 +313,8 @@ def handle_await(ctx: StepContext, event: Await) -> None:
             "no such purge: if the directory was restored since, purge again",
             check="known_purge",
         )
+    elif (event.client, event.token) in state.waiters:
+        pass  # a repeated request replaces its waiter
     elif 8 * len(state.waiters) >= (7 if event.want == "loaded" else 8) * config.waiters_max:
         # Loads leave some waiters for the notifications of puts.
         refusal = Refusal(

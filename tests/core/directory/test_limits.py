@@ -192,6 +192,15 @@ def test_await_over_waiters_max_is_refused() -> None:
     assert len(world.state.waiters) == 1
 
 
+def test_repeated_await_is_not_refused_by_waiters_max() -> None:
+    """A refusal would leave the waiter in place, and so give the request two responses."""
+    world = DirectoryHarness(waiters_max=1)
+    world.create("A")
+    wait = commands.Await(CLIENT, "one", "readable", group_id_of("A"), timeout_ms=1_000)
+    assert [world.step(wait).reply for _ in range(2)] == [(), ()]
+    assert len(world.tick(1_000).reply) == 1
+
+
 def test_inventory_over_inventory_parts_max_is_dropped() -> None:
     world = DirectoryHarness(inventory_parts_max=2)
     world.expect_no_change(Inventory(N1, world.incarnation_of(N1), 1, 0, 99, 0, 3, ()))
