@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum, auto
+from itertools import groupby
 from typing import Final
 
 from pinfold.verify.checker.pool import cached_method
@@ -68,7 +69,7 @@ class OrderedSchedule:
         scheduled = (
             steps[StepKind.IN_FLIGHT][:1]
             or self._find_first_useful(state, steps[StepKind.HOUSEKEEPING])
-            or self._find_first_useful(state, steps[StepKind.RETURN])
+            or self._find_reports(state, steps[StepKind.RETURN])
             + steps[StepKind.LOSS][:1]
             + steps[StepKind.CALL]
             or steps[StepKind.TIMEOUT]
@@ -82,6 +83,11 @@ class OrderedSchedule:
         for step in sorted(self._list_all_steps(state), key=lambda step: step[2][0] == ("tick",)):
             groups[_classify_step(step)].append(step)
         return groups
+
+    def _find_reports(self, state: int, reports: list[Successor]) -> list[Successor]:
+        """Return each node's first useful report, so that one can stay away while others go on."""
+        by_node = groupby(reports, key=lambda step: step[2][0][1])
+        return [step for _, own in by_node for step in self._find_first_useful(state, list(own))]
 
     def _find_first_useful(self, state: int, timers: list[Successor]) -> list[Successor]:
         return next(([timer] for timer in timers if not self._leads_back(state, timer)), [])
