@@ -1,4 +1,4 @@
-"""Test a cluster of the real state machines against a dictionary, under network faults and crashes.
+"""Test a cluster of the real state machines against the reference model, under faults.
 
 Hypothesis draws the simulator's actions (`actions` and `fault_actions` in
 `pinfold/verify/simulator`) in any order and with any arguments. After each step, the invariants and
@@ -19,17 +19,26 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 from pinfold.core.errors import InvariantViolation
+from pinfold.verify.constants import replace_constants
 from pinfold.verify.mutants import planted
 from pinfold.verify.simulator import format_failure, make_plan, simulate
 from pinfold.verify.simulator.actions import argument_ranges
-from pinfold.verify.simulator.config import choose_cluster_config_for_seed
 from pinfold.verify.simulator.fault_actions import ACTIONS
 from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.quiescence import quiesce_and_check
-from pinfold.verify.simulator.run import BadLine, Failure, Step, format_scenario
+from pinfold.verify.simulator.run import (
+    PROFILES,
+    BadLine,
+    Failure,
+    Step,
+    format_scenario,
+)
 from tests.model_based.failure_transcript import make_model_with_one_scripted_rule
 from tests.support.simulated_runs import generate_steps
 from tests.support.transcript import TranscriptRunner, format_transcript, replay_transcript
+
+DRAWN_PROFILES = ["mixed"] if settings().derandomize else ["mixed", "swarm"]
+"""The profiles whose cluster settings are drawn. Nightly runs add those of the swarm."""
 
 
 class _Cluster(RuleBasedStateMachine):
@@ -38,14 +47,14 @@ class _Cluster(RuleBasedStateMachine):
     seed = 0
     failed = False
 
-    @initialize(seed=st.integers(0, 1_000))
-    def start_from_seed(self, seed: int) -> None:
-        self.run_steps(seed, generate_steps(seed, 7))
+    @initialize(seed=st.integers(0, 1_000), profile=st.sampled_from(DRAWN_PROFILES))
+    def start_from_seed(self, seed: int, profile: str) -> None:
+        self.run_steps(seed, generate_steps(seed, 7), profile)
 
-    def run_steps(self, seed: int, steps: Sequence[Step]) -> None:
-        self.seed = seed
+    def run_steps(self, seed: int, steps: Sequence[Step], profile: str = "mixed") -> None:
+        self.seed, self.profile = seed, profile
         self.executed: list[Step] = []
-        self.run = Run(choose_cluster_config_for_seed(seed))
+        self.run = Run(PROFILES[profile].make_shape(seed))
         self.call_adding_repro_steps_on_failure(self.run.start)
         for name, args in steps:
             self.run_action(name, args)
@@ -56,14 +65,18 @@ class _Cluster(RuleBasedStateMachine):
         The command needs no Hypothesis, and the scenario can be pasted into tests/scenarios.
         """
         try:
-            return action()
+            with replace_constants(self.run.world.shape.settings.get("constants", {})):
+                return action()
         except Exception as error:
             self.failed = True
-            command = make_plan(self.seed, profile="mixed").shell_command(self.executed)
+            command = make_plan(self.seed, profile=self.profile).shell_command(self.executed)
             note(f"REPRODUCE: {command}")
             note(
                 format_scenario(
-                    self.seed, "mixed", self.executed, ["Found by the cluster model.", str(error)]
+                    self.seed,
+                    self.profile,
+                    self.executed,
+                    ["Found by the cluster model.", str(error)],
                 )
             )
             raise
@@ -115,6 +128,14 @@ def test_generated_scenario_fails_with_mutant_and_passes_without(mutant: str, se
     assert format_transcript(replay_transcript(text)) == text
 
 
+def test_cluster_model_runs_with_swarm_settings() -> None:
+    model = Cluster()
+    model.start_from_seed(seed=1, profile="swarm")
+    model.teardown()
+    assert model.run.world.shape.settings["constants"]
+    assert model.run.verdict.status != "violated"
+
+
 def test_failing_cluster_model_prints_its_scenario() -> None:
     """The scenario in Hypothesis's failure notes fails with the mutant and passes without it."""
     with planted("evicts_ignore_pins"):
@@ -123,7 +144,7 @@ def test_failing_cluster_model_prints_its_scenario() -> None:
         failing_model = make_model_with_one_scripted_rule(
             Cluster, lambda model: model.run_steps(0, failure.steps)
         )
-        with pytest.raises(InvariantViolation, match="USE-1") as failed:
+        with pytest.raises(InvariantViolation, match=failure.error.invariant) as failed:
             run_state_machine_as_test(
                 failing_model, settings=settings(TestCluster.settings, max_examples=1)
             )
@@ -133,7 +154,7 @@ def test_failing_cluster_model_prints_its_scenario() -> None:
             r"^# Found by the cluster model\.\n.*?^at rest\n", notes, re.MULTILINE | re.DOTALL
         )
         assert text is not None
-        with pytest.raises(InvariantViolation, match="USE-1"):
+        with pytest.raises(InvariantViolation, match=failure.error.invariant):
             replay_transcript(text[0])
     assert format_transcript(replay_transcript(text[0])) == text[0]
 

@@ -34,9 +34,15 @@ CHECKER_FILES: Final[dict[str, tuple[str, ...]]] = {
         "pinfold/verify/checker/world.py",
         "pinfold/verify/checker/real_client.py",
         "pinfold/verify/promises/*.py",
+        "pinfold/verify/reference/*.py",
         "specs/worlds/*.toml",
     ),
-    "simulator": ("pinfold/verify/simulator/*.py", "pinfold/verify/promises/*.py", "core/audit.py"),
+    "simulator": (
+        "pinfold/verify/simulator/*.py",
+        "pinfold/verify/promises/*.py",
+        "pinfold/verify/reference/*.py",
+        "core/audit.py",
+    ),
     "histories": ("pinfold/verify/history/check.py",),
     "TLA+": ("specs/pinfold.tla", "specs/pinfold_live.tla"),
 }

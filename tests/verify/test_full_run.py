@@ -165,7 +165,7 @@ def test_checker_results_replace_old_section_of_results_page(
         f"2 worlds, {small_checker_results[0].states + small_checker_results[1].states:,} "
         "distinct states"
     ) in text
-    assert "| reader_dies | no faults | 369 |" in text
+    assert "| reader_dies | no faults | 399 |" in text
     assert "| deferred frees | reader_dies |" in text
     assert "| replicas | **none** |" in text
     with pytest.raises(full_run.PageError):

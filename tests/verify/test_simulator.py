@@ -27,9 +27,11 @@ from pinfold.verify.mutants import MUTANTS
 from pinfold.verify.simulator import (
     BadRun,
     SimulationResult,
+    checks,
     format_failure,
     format_result,
     make_plan,
+    monitor,
     run_plan,
     run_twice,
     simulate,
@@ -47,9 +49,9 @@ from pinfold.verify.simulator.fault_actions import (
     slow_store,
 )
 from pinfold.verify.simulator.faulty_io import Clock
+from pinfold.verify.simulator.model import SPECS
 from pinfold.verify.simulator.run import PROFILES, Failure, count_faults, run_simulation
 from pinfold.verify.simulator.trace import find_first_difference
-from pinfold.verify.simulator.world import World
 from tests.support.simulated_runs import generate_steps
 
 
@@ -316,12 +318,10 @@ def test_shrunk_actions_reproduce_the_same_failure() -> None:
 
 
 def test_unexpected_simulator_error_keeps_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
-    from pinfold.verify.simulator import monitor
-
     def raise_error(*_: object) -> None:
         raise ZeroDivisionError("on purpose")
 
-    monkeypatch.setattr(monitor, "check_nodes_hold_their_recorded_copies", raise_error)
+    monkeypatch.setattr(checks, "check_stored_bytes", raise_error)
     outcome = simulate(1, steps=20)
     assert (outcome.verdict, outcome.code, outcome.has_failed) == ("broken", 1, True)
     assert "Traceback" in outcome.what
@@ -361,7 +361,7 @@ def test_fault_is_counted_only_when_it_takes_effect() -> None:
         assert count_faults(run) == {}
         yield "commit_fault", (0,)
         assert count_faults(run) == {}
-        run.world.call("client/a", 9_999, Do(Ref(next(iter(run.sealed)), "")), 500)
+        run.world.call("client/a", 9_999, Do(Ref(SPECS[0].group, "")), 500)
         run.on_reply = run.world.on_reply = lambda *_: None
         yield "advance", (50,)
         assert count_faults(run) == {"commits refused": 1}
@@ -382,7 +382,7 @@ def corrupt_and_find_violation(
     """Return the invariant that the full check reports after `corrupt` damages a cluster with one
     group.
     """
-    monkeypatch.setattr(World, "FULL_CHECK_INTERVAL", 1)
+    monkeypatch.setattr(monitor, "FULL_CHECK_INTERVAL", 1)
 
     def generate_actions(run: Any) -> Any:
         yield from generate_steps(1, 7)
@@ -407,7 +407,7 @@ def test_simulator_detects_bytes_silently_lost_by_tier(monkeypatch: pytest.Monke
 def test_simulator_detects_store_that_drops_commits(monkeypatch: pytest.MonkeyPatch) -> None:
     def drop_commits(run: Any) -> None:
         run.world.store._apply_batch = lambda batch: None
-        run.world.call("client/a", 9_999, Do(Ref(next(iter(run.sealed)), "")), 500)
+        run.world.call("client/a", 9_999, Do(Ref(SPECS[0].group, "")), 500)
         run.on_reply = run.world.on_reply = lambda *_: None
 
     assert corrupt_and_find_violation(monkeypatch, drop_commits) == "DUR-1"

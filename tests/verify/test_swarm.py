@@ -24,7 +24,7 @@ from pinfold.verify.simulator.run import (
 )
 
 SWARM = PROFILES["swarm"]
-FILLED_IN_BY_CLIENT = ("client", "token")
+FILLED_IN_BY_CLIENT = ("client", "token", "unknown_fields")
 
 
 def start_run() -> Run:

@@ -29,6 +29,8 @@ from pinfold.verify.checker.keys import (
 )
 from pinfold.verify.checker.node_model import ANY_TIME, FOR_REPAIR, WHEN_IDLE
 from pinfold.verify.checker.participants import NOW, Participants, outgoing_messages
+from pinfold.verify.promises import check_directory_step, observe
+from pinfold.verify.reference import Reference
 
 Tables = dict[str, dict[Any, Any]]
 
@@ -44,6 +46,8 @@ class DirectoryModel:
     - `uncommitted`: steps whose outputs wait until their writes are committed.
     - `deposed`: a newer directory has taken over the metadata store, so every commit of this
       directory fails.
+    - `reference`: the reference model after the latest step, and `durable_reference` as of
+      `tables` while there are uncommitted steps.
     """
 
     machine: Directory | None
@@ -57,9 +61,15 @@ class DirectoryModel:
     bounded.
     """
     durable_state: DirectoryState | None = None
+    reference: Reference | None = None
+    durable_reference: Reference | None = None
 
     @property
     def key(self) -> Key:
+        references = self.reference, self.durable_reference
+        return self._make_machine_key(), [each and repr(each.key) for each in references]
+
+    def _make_machine_key(self) -> Key:
         if self.machine is None:
             return (
                 "down",
@@ -141,12 +151,21 @@ def step_directory(
     before = prepared or machine
     if type(event) is Heartbeat:
         before = _backdate_last_heartbeat(before, event)
-    after = before.copy()
+    after, reference = before.copy(), model.reference and model.reference.copy()
     # With one copy per page, a small world reaches the adoption of several pages.
     page_max, adoption.IDENTIFY_PAGE_MAX = adoption.IDENTIFY_PAGE_MAX, 1  # type: ignore[misc]
     try:
         ready = after.step(event, NOW)
         properties.check_directory_step_invariants(before, after, event, ready)
+        check_directory_step(
+            after.config,
+            before.state,
+            after.state,
+            event,
+            ready,
+            reference,
+            is_overdue=bool(prepared),
+        )
     finally:
         adoption.IDENTIFY_PAGE_MAX = page_max  # type: ignore[misc]
     after.config = machine.config
@@ -160,27 +179,25 @@ def step_directory(
         answers=properties.list_new_answers(before.state, ready),
         ready=ready,
     )
+    stepped = evolve(model, machine=after, reference=reference)
     if model.deposed:
         if ready.persist:
             # The commit is refused because the term has ended, so no output is sent.
             return DirectoryResult(NO_DIRECTORY, (), False)
-        return DirectoryResult(
-            DirectoryModel(
-                after, model.tables, (), True, model.messages_left - (type(event) is not Tick)
-            ),
-            (ready,),
-            False,
-        )
+        left = model.messages_left - (type(event) is not Tick)
+        return DirectoryResult(evolve(stepped, messages_left=left), (ready,), False)
     if participants.file.pipelined:
         held = (
             (*model.uncommitted, ready)
             if ready.persist or ready.send or ready.reply
             else model.uncommitted
         )
-        return DirectoryResult(DirectoryModel(after, model.tables, held), (), bool(ready.persist))
+        durable = (model.durable_reference or model.reference) if held else None
+        stepped = evolve(stepped, uncommitted=held, durable_reference=durable)
+        return DirectoryResult(stepped, (), bool(ready.persist))
     tables = apply_writes(model.tables, ready) if ready.persist else model.tables
     properties.check_durable_before_send(after, tables, (ready,))
-    return DirectoryResult(DirectoryModel(after, tables), (ready,), bool(ready.persist))
+    return DirectoryResult(evolve(stepped, tables=tables), (ready,), bool(ready.persist))
 
 
 def _backdate_last_heartbeat(machine: Directory, event: Heartbeat) -> Directory:
@@ -203,7 +220,8 @@ def commit_pending_steps(participants: Participants, model: DirectoryModel) -> D
     tables = apply_writes(model.tables, *model.uncommitted)
     assert model.machine is not None
     properties.check_durable_before_send(model.machine, tables, model.uncommitted)
-    return DirectoryResult(DirectoryModel(model.machine, tables), model.uncommitted, False)
+    committed = DirectoryModel(model.machine, tables, reference=model.reference)
+    return DirectoryResult(committed, model.uncommitted, False)
 
 
 def crash_directory(model: DirectoryModel, *, committed: bool) -> DirectoryModel:
@@ -217,7 +235,8 @@ def crash_directory(model: DirectoryModel, *, committed: bool) -> DirectoryModel
         table: {key: records[key] for key in sorted(records)}
         for table, records in sorted(tables.items())
     }
-    return DirectoryModel(None, ordered, durable_state=Directory.load(ordered))
+    reference = (not committed and model.durable_reference) or model.reference
+    return DirectoryModel(None, ordered, durable_state=Directory.load(ordered), reference=reference)
 
 
 def restart_directory(
@@ -225,7 +244,8 @@ def restart_directory(
 ) -> DirectoryResult:
     """Start a new term from the durable tables, or from those that `restart` selects."""
     restart = restart or Restart()
-    tables = {"current": model.tables, "backup": participants.backup, "blank": {}}[restart.source]
+    sources = {"current": (model.tables, model.reference), "backup": participants.backup}
+    tables, recorded = sources.get(restart.source, ({}, None))
     state = Directory.load(tables) if tables else Directory.blank("world")
     before = state.copy()
     machine = Directory(participants.directory_config, state)
@@ -244,11 +264,20 @@ def restart_directory(
         properties.check_restart_keeps_state_in_new_term(before, machine)
     tables = apply_writes(tables, ready)
     properties.check_durable_before_send(machine, tables, (ready,))
-    return DirectoryResult(DirectoryModel(machine, tables), (ready,), True)
+    view = observe(machine.config, machine.state)
+    if restart.restore and model.reference:
+        reference = model.reference.copy()
+        reference.restore(recorded, view, adopt=restart.adopt)
+    else:
+        reference = (recorded or Reference(machine.config, view, participants.offers)).copy()
+        reference.restart(view)
+    return DirectoryResult(DirectoryModel(machine, tables, reference=reference), (ready,), True)
 
 
 def make_superseded_directory(model: DirectoryModel) -> DirectoryModel:
-    return DirectoryModel(model.machine, model.tables, (), True, DEPOSED_MESSAGES_MAX)
+    return DirectoryModel(
+        model.machine, model.tables, (), True, DEPOSED_MESSAGES_MAX, reference=model.reference
+    )
 
 
 def iter_directory_actions(
@@ -326,7 +355,8 @@ def _run_background_work(participants: Participants, model: DirectoryModel) -> D
     state.read_rates.clear()
     state.fresh = dict.fromkeys(state.fresh, LONG_AGO)
     state.hot = {group: evolve(hot, warm_at=LONG_AGO) for group, hot in state.hot.items()}
-    if not participants.file.ordered:  # there, a client would poll forever instead of timing out
+    # In these two cases, a client would poll forever instead of timing out.
+    if not (participants.file.ordered or state.erasures):
         state.waiters = {key: evolve(waiter, due=NOW) for key, waiter in state.waiters.items()}
     state.scans |= {name: evolve(scan, due=NOW) for name, scan in state.scans.items() if scan.node}
     # A repair waits for an absent copy for a multiple of the lease.

@@ -79,7 +79,7 @@ def _make_restore(source: str) -> Feature:
     restore = f"call Send('directory/0', Restart('{source}', restore=True)) -> ok"
     forgets_purges = "" if source == "current" else "BadRequest"
     causes = f"{NODE_LOSS} SessionEnded {forgets_purges}"
-    return Feature((restore,), causes=causes, world={"lossy": True})
+    return Feature((restore,), causes=causes)
 
 
 FEATURES: Final = {

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from attrs import define
 
+from pinfold.backends.tiers.executor import copies_used_by
 from pinfold.core import effects, events
 from pinfold.core.effects import (
     CloneInstance,
@@ -22,11 +23,12 @@ from pinfold.core.effects import (
 )
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, CopyId, Reason, Tier
+from pinfold.core.ids import NO_COPY, CopyId, NodeName, Reason, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import NO_SPEC, NodeState
+from pinfold.core.orders import HeartbeatSeen
 from pinfold.core.plain import pack
-from pinfold.core.reports import Condition, InventoryEntry
+from pinfold.core.reports import Condition, Heartbeat, Inventory, InventoryEntry
 from pinfold.verify.checker import properties
 from pinfold.verify.checker.keys import Key, make_state_key
 from pinfold.verify.checker.participants import NOW, Participants
@@ -41,6 +43,7 @@ from pinfold.verify.checker.storage_model import (
     read_block_checksums,
     remove_blocks,
 )
+from pinfold.verify.reference import Stored
 
 ANY_TIME: Final = "free"
 """The trigger condition of an action that can run at any time, without using a fault budget."""
@@ -61,8 +64,9 @@ time, it uses the budget of the fault `beat`.
 class NodeModel:
     """One state of a node process and its storage. Treat it as immutable.
 
-    `machine` is None while the process is down. `had_io_fault` means that an injected fault hit
-    this node's storage I/O, so copies may have been lost.
+    `machine` is None while the process is down. Injected faults have hit the copies in `damaged`.
+    In a world with a purge, `freed` has the copies whose bytes are freed but not erased, each with
+    its group, and `erased` is the last revision for which the node has erased them.
     """
 
     index: int
@@ -71,7 +75,14 @@ class NodeModel:
     operations: tuple[Transfer, ...]
     tier_data: StoredBlocks
     files: Files
-    had_io_fault: bool = False
+    damaged: frozenset[CopyId] = frozenset()
+    freed: frozenset[tuple[CopyId, int]] = frozenset()
+    erased: int = 0
+
+    @property
+    def had_io_fault(self) -> bool:
+        """Whether any copy is damaged, for the properties in world files."""
+        return bool(self.damaged)
 
     @property
     def key(self) -> Key:
@@ -82,7 +93,7 @@ class NodeModel:
             [_make_operation_key(operation) for operation in self.operations],
             sorted(self.tier_data.items()),
             sorted(self.files.items()),
-            self.had_io_fault,
+            (sorted(self.damaged), sorted(self.freed), self.erased),
             # Snapshot numbers separate the parts of split inventories.
             self.machine
             and self.machine.config.inventory_part == 1
@@ -133,15 +144,54 @@ def step_node(
         machine=after,
         operations=(*model.operations, *ready.transfer),
         tier_data=tier_data,
-        had_io_fault=model.had_io_fault or type(event) is events.TierWithdrawn,
     )
+    if type(event) is events.TierWithdrawn:
+        next_model.damaged |= {
+            key
+            for key, copy in machine.state.copies.items()
+            if any(place.instance.tier is event.tier for place in copy.places)
+        }
+    if participants.has_purges:
+        ready = _erase_and_report(next_model, event, ready)
     participants.expressions.check(
         "node", before=machine.state, state=after.state, model=next_model, event=event, ready=ready
     )
     properties.check_stored_data_matches_manifests(
-        next_model.machine, next_model.tier_data, next_model.had_io_fault
+        next_model.machine, next_model.tier_data, next_model.damaged
     )
     return NodeResult(next_model, store, ready)
+
+
+def _erase_and_report(model: NodeModel, event: Any, ready: Ready) -> Ready:
+    """Do the work of a node's loop for a purge, which changes the new `model`."""
+    if type(event) is HeartbeatSeen and event.erase > model.erased:
+        model.freed, model.erased = frozenset(), event.erase
+    sends = [
+        evolve(send, message=evolve(send.message, erased=model.erased))
+        if isinstance(send.message, Heartbeat | Inventory)
+        else send
+        for send in ready.send
+    ]
+    return evolve(ready, send=tuple(sends))
+
+
+def list_stored(participants: Participants, model: NodeModel) -> list[Stored]:
+    """Describe the bytes in a node's files, and in the memory that it would read for each copy."""
+    specs = participants.specs
+    stored = [Stored(copy, specs[group], b"", is_freed=True) for copy, group in model.freed]
+    instances = [
+        (Instance(copy, Tier[tier]), specs[at]) for (tier, copy), (at, _) in model.files.items()
+    ]
+    for copy in model.machine.state.copies.values() if model.machine else ():
+        instances += [(place.instance, copy.spec) for place in copy.places if not copy.store]
+    for instance, spec in instances:
+        values = read_block_checksums(
+            model.tier_data, list_block_addresses(instance, len(spec.sizes))
+        )
+        stored.append(
+            Stored(instance.copy, spec, compute_manifest(spec, values) if values else b"")
+        )
+    return stored
 
 
 def iter_node_actions(
@@ -193,7 +243,7 @@ def start_node(participants: Participants, model: NodeModel, store: StoredBlocks
     boot = model.boot + 1
     config, override = participants.node_configs[model.index], participants.expressions.override
     config = override(config.name, config, boot=boot)
-    booted = evolve(model, boot=boot, machine=Node(config, f"{config.name}-{boot}"))
+    booted = evolve(model, boot=boot, erased=0, machine=Node(config, f"{config.name}-{boot}"))
     for (place, copy), (group, manifest) in sorted(model.files.items()):
         event = events.InstanceFound(copy, participants.specs[group], manifest, Tier[place])
         for found in override("found", (event,)):
@@ -206,12 +256,14 @@ def crash_node(model: NodeModel, store: StoredBlocks, *, io_completes: bool) -> 
 
     `io_completes` chooses whether I/O in flight on files and shared stores still takes effect.
     """
-    storage = Storage(model.tier_data, model.files, store, model.had_io_fault)
+    storage = Storage(model.tier_data, model.files, store, model.damaged)
     for operation in model.operations if io_completes else ():
         storage.apply_orphaned_io(operation)
     kept = {(place, copy.revision, copy.ordinal) for place, copy in storage.files}
     data = {address: value for address, value in storage.tier_data.items() if address[:3] in kept}
-    crashed = evolve(model, machine=None, operations=(), tier_data=data, files=storage.files)
+    crashed = evolve(
+        model, machine=None, operations=(), tier_data=data, files=storage.files, freed=frozenset()
+    )
     return NodeResult(crashed, storage.store, effects.NOTHING)
 
 
@@ -246,19 +298,23 @@ def _iter_completion_actions(
         )
 
 
+def list_objects(participants: Participants, store: StoredBlocks, name: NodeName) -> list[Stored]:
+    """Describe the complete objects in a shared store."""
+    sought = tuple(sorted({CopyId(0, *address[1:3]) for address in store if address[0] == name}))
+    found = _describe_requested_objects(participants, name, sought, store)
+    return [Stored(each.copy, each.spec, each.manifest) for each in found if each.spec]
+
+
 def _describe_requested_objects(
-    participants: Participants, operation: ListStore, store: StoredBlocks
+    participants: Participants, name: NodeName, sought: Iterable[CopyId], store: StoredBlocks
 ) -> tuple[InventoryEntry, ...]:
     """Return inventory entries for the requested objects that are complete in the shared store.
 
     An object's group is derived from its block checksums (see `Participants.block_checksums`).
     """
     entries = []
-    for copy in operation.sought:
-        values = (
-            read_block_checksums(store, list_file_block_addresses(store, operation.store, copy))
-            or ()
-        )
+    for copy in sought:
+        values = read_block_checksums(store, list_file_block_addresses(store, name, copy)) or ()
         spec = participants.specs[values[0] // 1_000 - 1] if values else None
         if spec is not None and len(values) == len(spec.sizes):
             manifest = compute_manifest(spec, values)
@@ -278,17 +334,23 @@ def _deliver_completion(
     operation: Transfer,
     failure: str,
 ) -> NodeResult:
-    storage = Storage(model.tier_data, model.files, store, model.had_io_fault)
+    storage = Storage(model.tier_data, model.files, store, model.damaged)
     event = storage.complete_io(participants, operation, failure)
     before = evolve(
         model,
         operations=(*model.operations[:index], *model.operations[index + 1 :]),
         tier_data=storage.tier_data,
         files=storage.files,
-        had_io_fault=model.had_io_fault or failure != "",
     )
-    event = participants.expressions.override("io", event, operation=operation)
-    return step_node(participants, before, storage.store, event)
+    reported = participants.expressions.override("io", event, operation=operation)
+    if failure or reported != event:
+        before.damaged |= set(copies_used_by(operation))
+    assert model.machine is not None
+    if participants.has_purges and type(event) is events.InstanceReleased:
+        copy = model.machine.state.copies.get(event.copy)
+        if copy and not copy.store:
+            before.freed |= {(copy.id, participants.group_index[copy.spec.group])}
+    return step_node(participants, before, storage.store, reported)
 
 
 def _iter_timer_actions(
@@ -383,7 +445,7 @@ class Storage:
     tier_data: StoredBlocks
     files: Files
     store: StoredBlocks
-    had_io_fault: bool
+    damaged: frozenset[CopyId]
 
     def complete_io(
         self, participants: Participants, operation: Transfer, failure: str
@@ -394,7 +456,9 @@ class Storage:
             if failure:
                 return events.WorkFailed(job, NO_COPY, Reason.FAILED)
             objects = {CopyId(0, *at[1:3]) for at in self.store if at[0] == operation.store}
-            found = _describe_requested_objects(participants, operation, self.store)
+            found = _describe_requested_objects(
+                participants, operation.store, operation.sought, self.store
+            )
             return events.StoreListed(job, operation.store, tuple(sorted(objects)), found=found)
         instance = operation.target if isinstance(operation, CloneInstance) else operation.instance
         copy = instance.copy
@@ -415,14 +479,14 @@ class Storage:
             if failure:
                 self.tier_data = fill_blocks(self.tier_data, wanted, CORRUPTED)
             values = read_block_checksums(self.tier_data, wanted)
-            if values is None or (DIRTY in values and not self.had_io_fault):
+            if values is None or (DIRTY in values and copy not in self.damaged):
                 raise InvariantViolation("USE-1", f"{copy} was freed during a read")
             return events.BlocksLoaded(job, copy, values)
         if isinstance(operation, VerifyInstance):
             values = read_block_checksums(self.tier_data, addresses)
         elif (values := self._clone(operation)) is None:
             source = operation.source
-            if not source.place and not self.had_io_fault:
+            if not source.place and source.copy not in self.damaged:
                 raise InvariantViolation("USE-1", f"{source.copy} was freed during a clone")
             return events.WorkFailed(job, copy, Reason.LOST)
         if values is None or compute_manifest(operation.spec, values) != operation.manifest:

@@ -10,13 +10,14 @@ from pinfold.core.commands import Spec
 from pinfold.core.directory.state import DirectoryConfig, StoreSpec
 from pinfold.core.effects import Ready, Reply, Send
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import Key, Layout, NodeName, Peer, group_id
+from pinfold.core.ids import GroupId, Key, Layout, NodeName, Peer, group_id
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.verify.checker.expressions import Expressions
 from pinfold.verify.checker.keys import make_message_key
 from pinfold.verify.checker.pool import Pool, compute_key_digest
 from pinfold.verify.checker.storage_model import compute_manifest
 from pinfold.verify.checker.world_file import BLOCK_BYTES, WorldFile
+from pinfold.verify.reference import Reference
 
 NOW: Final = 1
 """The constant time in every world. Clocks do not advance (see `keys.py`)."""
@@ -58,8 +59,9 @@ class Participants:
         self.stores = [name for name, _ in file.stores]
         self.groups = [declared.name for declared in file.groups]
         self.expressions = expressions = Expressions(file)
-        self.backup: dict[str, dict[Any, Any]] = {}
-        """The directory's durable tables in the initial state."""
+        self.backup: tuple[dict[str, dict[Any, Any]], Reference | None] = {}, None
+        """The directory's durable tables and the reference model in the initial state."""
+        self.has_purges = "Purge(" in repr((file.setup, file.clients))
         self.specs: list[Spec] = []
         for declared in file.groups:
             key = Key("t", "m", "1", Layout(), declared.name, declared.blocks)
@@ -73,6 +75,11 @@ class Participants:
         expressions.names |= {name: name for name in (*self.nodes, *self.stores)}
         expressions.names |= {"specs": {spec.group: spec for spec in self.specs}}
         self.group_index = {spec.group: index for index, spec in enumerate(self.specs)}
+        self.offers: dict[GroupId, dict[bytes, tuple[int, ...]]] = {}
+        """The reference model's `offers`, which are the same in every state."""
+        for index, spec in enumerate(self.specs):
+            for writer in range(len(self.clients) + 1):
+                self.offer(spec, self.block_checksums(index, writer))
         self.node_index = {NodeName(name): index for index, name in enumerate(self.nodes)}
         self.messages: Pool[AddressedMessage] = Pool()
         stores = tuple(StoreSpec(NodeName(name), slots) for name, slots in file.stores)
@@ -113,6 +120,9 @@ class Participants:
         """
         blocks = len(self.specs[group].sizes)
         return tuple([1_000 * (group + 1) + 100 * (writer + 1) + block for block in range(blocks)])
+
+    def offer(self, spec: Spec, checksums: tuple[int, ...]) -> None:
+        self.offers.setdefault(spec.group, {})[compute_manifest(spec, checksums)] = checksums
 
     def manifest_for(self, group: int, writer: int) -> bytes:
         return compute_manifest(self.specs[group], self.block_checksums(group, writer))

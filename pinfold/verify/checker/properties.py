@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from pinfold.core.answers import Answered, Refused
-from pinfold.core.audit import audit_recorded_copies
 from pinfold.core.commands import Command, OpenSession
 from pinfold.core.directory import Directory, invariants
 from pinfold.core.directory.records.ledger import find_copy
@@ -19,7 +18,7 @@ from pinfold.core.directory.state import DURABLE, INDEXES, DirectoryState
 from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import ForTenant, InstanceCloned, InstanceFound, InstanceVerified, Tick
-from pinfold.core.ids import NodeName, Reason, Role, State
+from pinfold.core.ids import CopyId, Reason, Role, State
 from pinfold.core.node import Node
 from pinfold.core.node import invariants as node_invariants
 from pinfold.core.node.state import Stage
@@ -33,8 +32,7 @@ from pinfold.verify.checker.storage_model import (
     list_block_addresses,
     read_block_checksums,
 )
-from pinfold.verify.checker.world_file import WorldFile
-from pinfold.verify.promises import check_directory_step, check_node_step
+from pinfold.verify.promises import check_node_protocol, check_node_step
 
 UNCHANGED_BY_REFUSAL = ("groups", "copies", "holds", "sessions", "nodes")
 """The tables that a refused command must not change.
@@ -64,14 +62,11 @@ def check_directory_step_invariants(
     invariants.check_state_never_regresses(before.state, after.state)
     check_pending_copies_have_live_owner(after.state)
     _check_idempotent(after, event, ready)
-    check_directory_step(after.config, before.state, after.state, event, ready)
     event = event.event if type(event) is ForTenant else event
     if type(event) is Tick:
         _check_move_survives_timeout(before.state, after.state)
     if type(event) is Command:
         _check_refusal_is_noop(before, after, ready)
-    if type(event) is Report or type(event) is Inventory:
-        _check_stale_report_is_ignored(before, after, event)
 
 
 def list_new_answers(before: DirectoryState, ready: Ready) -> list[Any]:
@@ -171,21 +166,6 @@ def check_pending_copies_have_live_owner(state: DirectoryState) -> None:
                 )
 
 
-def _check_stale_report_is_ignored(
-    before: Directory, after: Directory, event: Report | Inventory
-) -> None:
-    """FENCE-1: a report from another incarnation, or after lease expiry, has no effect."""
-    node = before.state.nodes.get(event.node)
-    if node is not None and node.alive and node.incarnation == event.incarnation:
-        return
-    table = first_differing_table(before.state, after.state, DURABLE)
-    _require(
-        not table,
-        "FENCE-1",
-        f"a {type(event).__name__} of incarnation {event.incarnation} changed {table}",
-    )
-
-
 def check_durable_before_send(
     machine: Directory, tables: dict[str, dict[Any, Any]], readies: Iterable[Ready]
 ) -> None:
@@ -227,6 +207,7 @@ def check_node_step_invariants(before: Node, after: Node, event: Any, ready: Rea
         _check_node_has_space_for_reservations(before, event, ready)
     _check_verified_before_readable(before, after, event)
     check_node_step(before.state, after.state, event, ready)
+    check_node_protocol(before.state, after, event, ready, NOW)
 
 
 def _check_stale_orders_are_not_executed(
@@ -300,13 +281,11 @@ def _check_verified_before_readable(before: Node, after: Node, event: Any) -> No
 
 
 def check_stored_data_matches_manifests(
-    machine: Node | None, stored_blocks: StoredBlocks, had_io_fault: bool
+    machine: Node | None, stored_blocks: StoredBlocks, damaged: frozenset[CopyId]
 ) -> None:
     """COPY-1, USE-1: the stored data of each verified instance exists and matches its manifest."""
-    if machine is None or had_io_fault:
-        return
-    for copy in machine.state.copies.values():
-        for place in copy.places:
+    for copy in machine.state.copies.values() if machine else ():
+        for place in () if copy.id in damaged else copy.places:
             if place.stage in (Stage.VERIFIED, Stage.SPARE):
                 values = read_block_checksums(
                     stored_blocks, list_block_addresses(place.instance, len(copy.spec.sizes))
@@ -317,57 +296,3 @@ def check_stored_data_matches_manifests(
                 assert values is not None
                 same_bytes = compute_manifest(copy.spec, values) == copy.manifest
                 _require(same_bytes, "BYTES-1", f"{copy.id} differs from the verified data")
-
-
-ROLES_WITH_DATA = (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING)
-
-
-def check_node_has_copies(state: DirectoryState, machine: Node, had_io_fault: bool) -> None:
-    """COPY-2, MOVE-2: check that a registered node has verified data for its recorded copies."""
-    name = machine.config.name
-    record = state.nodes.get(name)
-    link = machine.state.links[0]
-    if record is None or not record.alive or machine.state.fenced:
-        return
-    if (record.boot, record.incarnation) != (machine.boot, link.incarnation):
-        return
-    _require(link.term <= state.meta.term, "EPOCH-1", f"{name} knows a term that has not begun")
-    if had_io_fault:
-        return
-    for finding in audit_recorded_copies(state, name, machine.state.copies):
-        raise InvariantViolation(finding.invariant, finding.what)
-
-
-def check_stores_have_objects(
-    state: DirectoryState, store: StoredBlocks, names: Iterable[str]
-) -> None:
-    """COPY-2: each object that the directory records in a shared store exists there."""
-    objects = {cell[:3] for cell in store}
-    for name in names:
-        for copy_id, group_id in state.copies_at.get(NodeName(name), {}).items():
-            copy = next(each for each in state.copies[group_id] if each.id == copy_id)
-            if copy.role in ROLES_WITH_DATA:
-                exists = (name, copy_id.revision, copy_id.ordinal) in objects
-                _require(exists, "COPY-2", f"{name} lacks {copy_id}, which is {copy.role.name}")
-
-
-LOSSY_FAULTS = ("crash_node", "crash_client", "expire", "lapse", "early", "fail", "rot")
-"""Faults that can lose a group, a hold or a write. Lost, late and duplicate messages cannot."""
-
-
-def check_no_spurious_loss(
-    state: DirectoryState, file: WorldFile, budgets_left: tuple[int, ...]
-) -> None:
-    """INV-1, MOVE-1: no group is declared lost unless a fault that can lose data has occurred."""
-    if file.lossy or any(
-        initial != remaining
-        for (fault, initial), remaining in zip(file.faults, budgets_left, strict=True)
-        if fault in LOSSY_FAULTS
-    ):
-        return
-    for group in state.groups.values():
-        _require(
-            group.reason is not Reason.LOST,
-            "INV-1",
-            "a group was declared lost although no data was lost",
-        )

@@ -19,6 +19,8 @@ from pinfold.verify.checker.directory_model import DirectoryModel
 from pinfold.verify.checker.node_model import NodeModel
 from pinfold.verify.checker.participants import Participants
 from pinfold.verify.checker.storage_model import StoredBlocks
+from pinfold.verify.reference import Reference
+from pinfold.verify.reference.view import list_readable
 
 
 def find_pending_work(
@@ -40,6 +42,8 @@ def find_pending_work(
     ):
         return "a group has no record although its data survived"
     reason = _find_pending_in_directory(state)
+    if participants.file.background and directory.reference:
+        reason = reason or _find_missing_copy(directory.reference)
     for model in nodes:
         reason = reason or _find_pending_at_node(participants, state, model)
     try:
@@ -53,6 +57,15 @@ def _find_pending_in_directory(state: DirectoryState) -> str:
     if state.pressure or state.eviction_blocked:
         return "a capacity request is pending"
     return next((finding.what for finding in find_unfinished_work(state)), "")
+
+
+def _find_missing_copy(model: Reference) -> str:
+    """REPL-1: describe a copy that is owed although a node has space for it."""
+    for group in model.list_short_groups(model.view):
+        is_over = model.exceeds_quota(group.spec.key.tenant, group.spec.slots)
+        if list_readable(group) and not is_over and model.find_spare_node(group, model.view):
+            return f"{group.spec.key.prefix} lacks a promised copy"
+    return ""
 
 
 def _find_pending_at_node(
@@ -117,6 +130,8 @@ def node_needs_repair(state: DirectoryState, model: NodeModel) -> bool:
     if not link.registered or not state.links[name].ready:
         return True
     if state.purge_passes and state.links[name].has_unknown_copies:
+        return True
+    if state.links[name].erased < max(state.erasures.values(), default=-1):
         return True
     listed = state.copies_at.get(name, {})
     if {copy_id for copy_id, copy in node.copies.items() if not copy.store} != set(listed):

@@ -74,6 +74,8 @@ class Application:
     violation: tuple[str, str] | None = None
     needs_fault: str = ""
     """A refusal in the latest step that the script allows only after a fault, or ""."""
+    reads: tuple[tuple[GroupId, tuple[int, ...], tuple[int, ...]], ...] = ()
+    """The group, blocks and checksums of each read that the latest step returned."""
 
     @property
     def key(self) -> tuple[Any, ...]:
@@ -83,7 +85,7 @@ class Application:
             self.inbox,
             repr((self.running, self.pins, self.stored, self.failed_manifests, self.violation)),
             repr(self.variables),
-            self.needs_fault,
+            (self.needs_fault, self.reads),
         )
 
     @property
@@ -178,6 +180,10 @@ def _start_instruction(
     model, sends = evolve(model, line=model.line + 1), []
     for index, item in enumerate(value if isinstance(value, list) else [value] if value else []):
         op = Do(item) if isinstance(item, commands.Body | commands.Batch) else item
+        written = getattr(op, "checksums", getattr(getattr(op, "request", None), "checksums", ()))
+        for spec in [op.spec] if isinstance(op, PutGroup) else participants.specs:
+            if len(written) == len(spec.sizes):
+                participants.offer(spec, written)
         if isinstance(op, Op):
             call = f"{model.line}.{index}" if index else str(model.line)
             application.running[call] = instruction, op
@@ -249,7 +255,7 @@ def _step_client(
     A violation is stored in the resulting state, so it is reported only if the action is taken.
     """
     after = evolve(application, machine=application.machine.copy(), running={**application.running})
-    after.needs_fault = ""
+    after.needs_fault, after.reads = "", ()
     ready = after.machine.step(event, after.now)
     try:
         check_client_step(application.machine.state, after.machine.state, event, ready)
@@ -306,19 +312,8 @@ def _record_call_result(
             application.pins += (item.hold,)
     if isinstance(value, PutDone):
         application.stored += (value.copy,)
-    if isinstance(value, GotGroup) and value.checksums not in [
-        tuple(
-            [
-                participants.block_checksums(participants.group_index[value.group], writer)[block]
-                for block in value.blocks
-            ]
-        )
-        for writer in range(len(participants.clients) + 1)
-    ]:
-        application.violation = (
-            "BYTES-1",
-            "a read returned data that was never written under its key",
-        )
+    if isinstance(value, GotGroup):
+        application.reads += ((value.group, value.blocks, value.checksums),)
 
 
 def _check_outcome_is_listed(

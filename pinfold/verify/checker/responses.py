@@ -239,7 +239,7 @@ def check_data_in_use_is_unchanged(
                 Instance(guarded_read.copy, guarded_read.tier, guarded_read.slots), blocks
             ),
         )
-        if values != guarded_read.checksums and not node.had_io_fault:
+        if values != guarded_read.checksums and guarded_read.copy not in node.damaged:
             raise InvariantViolation(
                 "USE-1",
                 f"the bytes of {guarded_read.copy} changed under guard {guarded_read.guard}",

@@ -20,12 +20,12 @@ from typing import Any
 from pinfold.core.answers import SessionOpened, Told
 from pinfold.core.commands import OpenSession
 from pinfold.core.effects import Ready
+from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Tick
-from pinfold.core.ids import SessionId
+from pinfold.core.ids import NodeName, SessionId
 from pinfold.verify.checker import (
     directory_model,
     node_model,
-    properties,
     quiescence,
     real_client,
     responses,
@@ -152,8 +152,7 @@ class PackedWorld:
         mask = generator.layout.mask_for_fields
         nodes, clients = range(NODES, generator.clients), range(generator.clients, generator.budget)
         checks: list[tuple[list[int], Callable[[int], None]]] = [
-            ([DIR, STORE], self._check_stores),
-            ([DIR, generator.budget], self._check_losses),
+            *[([DIR, STORE, *nodes], self._check_stores)] * bool(self.participants.stores),
             *[([DIR, at], partial(self._check_node, index)) for index, at in enumerate(nodes)],
         ]
         for index, at in enumerate(clients):
@@ -188,26 +187,36 @@ class PackedWorld:
                 passed.add(pair)
 
     def _check_stores(self, state: int) -> None:
-        if directory := self.generator.get_directory(state).machine:
-            store = self.generator.get_store(state)
-            properties.check_stores_have_objects(directory.state, store, self.participants.stores)
-
-    def _check_losses(self, state: int) -> None:
-        if directory := self.generator.get_directory(state).machine:
-            budgets_left = self.step_cache.budgets.items[self.generator.layout.unpack(state)[-1]]
-            properties.check_no_spurious_loss(directory.state, self.world.file, budgets_left)
+        directory, generator = self.generator.get_directory(state), self.generator
+        if directory.machine and directory.reference:
+            damaged = {copy for node in generator.list_nodes(state) for copy in node.damaged}
+            for name in map(NodeName, self.participants.stores):
+                stored = node_model.list_objects(
+                    self.participants, generator.get_store(state), name
+                )
+                directory.reference.check_bytes(name, stored, damaged, 0)
 
     def _check_node(self, index: int, state: int) -> None:
-        directory = self.generator.get_directory(state).machine
-        node = self.generator.list_nodes(state)[index]
-        if directory and node.machine:
-            properties.check_node_has_copies(directory.state, node.machine, node.had_io_fault)
+        directory = self.generator.get_directory(state)
+        node, name = self.generator.list_nodes(state)[index], self.participants.nodes[index]
+        if directory.machine and directory.reference:
+            running = node.machine and not node.machine.state.fenced and node.machine.state.links[0]
+            incarnation = running.incarnation if running else -1
+            stored = node_model.list_stored(self.participants, node)
+            directory.reference.check_bytes(name, stored, node.damaged, incarnation)
+            record = directory.machine.state.nodes.get(NodeName(name))
+            if running and record and record.alive and record.incarnation == incarnation:
+                if running.term > directory.machine.state.meta.term:
+                    raise InvariantViolation("EPOCH-1", f"{name} knows a term that has not begun")
 
     def _check_commands(self, index: int, state: int) -> None:
-        directory = self.generator.get_directory(state).machine
+        directory = self.generator.get_directory(state)
         model = self.generator.list_clients(state)[index]
-        if directory and model.alive:
-            responses.check_acknowledged_commands_are_retained(model, directory.state)
+        if directory.machine and model.alive:
+            responses.check_acknowledged_commands_are_retained(model, directory.machine.state)
+        if directory.reference and model.application:
+            for read in model.application.reads:
+                directory.reference.check_read(*read)
 
     def _check_refusals(self, index: int, state: int) -> None:
         # The initial budget is the first one that is interned.
@@ -344,7 +353,7 @@ def _set_up_cluster(participants: Participants, setup: _SetupRun) -> list[Sessio
     setup.step_directory(Tick())
     setup.run()
     setup.step_directory(Tick())
-    participants.backup = setup.directory.tables
+    participants.backup = setup.directory.tables, setup.directory.reference
     return sessions
 
 

@@ -144,7 +144,7 @@ class WorldFile:
     background: bool = False
     """Whether the directory's slow timers fire when idle: repairs, purges, balancing and waits."""
     lossy: bool = False
-    """Whether a script can lose data without a fault."""
+    """Accepted from older world files, and ignored."""
     quick_exit: bool = False
     """Whether a finished client exits first, and its session stays open if it owns nothing."""
     ordered: bool = False

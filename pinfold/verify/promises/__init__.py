@@ -1,6 +1,13 @@
-"""Stateless checks of the documented promises on one step (`specs/invariants.md`)."""
+"""Checks of the documented promises on one step (`specs/invariants.md`)."""
 
-from pinfold.verify.promises.directory import check_directory_step
+from pinfold.verify.promises.directory import check_directory_step, observe
+from pinfold.verify.promises.node import check_node_protocol
 from pinfold.verify.promises.peers import check_client_step, check_node_step
 
-__all__ = ["check_client_step", "check_directory_step", "check_node_step"]
+__all__ = [
+    "check_client_step",
+    "check_directory_step",
+    "check_node_protocol",
+    "check_node_step",
+    "observe",
+]

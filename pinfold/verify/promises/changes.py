@@ -3,109 +3,105 @@
 from __future__ import annotations
 
 from pinfold.core import commands
-from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, Group
+from pinfold.core.directory.state import Copy, Group, GroupRecord
 from pinfold.core.events import Tick
 from pinfold.core.ids import (
+    AUTHORITATIVE,
     EVICTED,
     EVICTING,
     FREEING,
     INCOMING,
+    NO_COPY,
     REPLICA,
     RETIRING,
     WRITING,
+    Cause,
     Reason,
 )
-from pinfold.verify.promises.step import (
-    Step,
-    is_held,
-    is_selected,
-    list_live_holds,
-    list_readable,
-    require,
-)
+from pinfold.verify.promises.step import Step, is_held, list_readable, require
+from pinfold.verify.reference.view import is_selected
 
 
 def check_records(step: Step) -> None:
     before, after = step.before, step.after
-    _check_leases(step)
-    if any(purge.gone and purge != before.purges[name] for name, purge in after.purges.items()):
-        is_reached = all(node.alive or node.retired for node in after.nodes.values())
-        require(is_reached, "PURGE-2", "a purge ends without a dead node")
-    if before.holds != after.holds:
-        _check_ended_holds(step)
-    for group in after.groups.values():
-        _check_purges(step, group)
-        if before.groups.get(group.id) is not group:
-            nodes = [copy.node for copy in list_readable(after, group.id)]
-            require(len(set(nodes)) == len(nodes), "REPL-3", "two copies share a node")
-            old = {copy.id: copy for copy in before.copies.get(group.id, ())}
-            for copy in after.copies[group.id]:
-                if copy.id in old:
-                    is_kept = copy.due == step.now + step.config.absent_limit_ms
-                    require(
-                        is_kept or copy.absent <= old[copy.id].absent,
-                        "REPL-2",
-                        "a wrong absence limit",
-                    )
-                elif copy.role is INCOMING:
-                    _check_new_copy(step, group, copy)
-                elif copy.role <= REPLICA:
-                    require(
-                        group.wanted_copies >= copy.id.purpose, "REPL-1", "a promise is forgotten"
-                    )
+    for name, old_node in before.nodes.items():
+        if old_node.alive and not after.nodes[name].alive:
+            is_last = getattr(step.event, "node", "") == name and step.event.last
+            require(is_last or before.node_due[name] <= step.now, "LEASE-2", "a node fails early")
+    for old, new in step.iter_transitions():
+        nodes = [c.node for c in new.copies if c.role in (AUTHORITATIVE, REPLICA) and not c.absent]
+        require(len(set(nodes)) == len(nodes), "REPL-3", "two copies share a node")
+        earlier = {copy.id: copy for copy in old.copies} if old else {}
+        if old:
+            _check_transition(step, old, new)
+        for copy in new.copies:
+            if old and copy.id in earlier:
+                _check_changed_copy(step, new.group, old.group, earlier[copy.id], copy)
+            elif copy.role is INCOMING:
+                _check_new_copy(step, new.group, copy)
     for copy_id in sorted(before.group_of.keys() - after.group_of):
         group = before.groups[before.group_of[copy_id]]
         _check_removed_copy(step, group, *[c for c in before.copies[group.id] if c.id == copy_id])
+    for purge in after.purges.values():
+        for group in after.groups.values() if purge.last else ():
+            for copy in after.copies[group.id] if is_selected(group.spec, purge) else ():
+                is_doomed = group.leaving or copy.role >= RETIRING or copy.id.revision > purge.last
+                require(is_doomed, "PURGE-2", f"{copy.id} escapes the first pass of a purge")
 
 
-def _check_leases(step: Step) -> None:
-    """LEASE-2, DRAIN-1: sessions and nodes change only by expiry or on request."""
-    before, after, event = step.before, step.after, step.event
-    for session in before.sessions.values():
-        if session.id in after.sessions:
-            continue
-        if type(event) is commands.OpenSession:
-            name = f"{step.tenant}/{event.name}" if step.tenant else event.name
-            may_end = event.name and session.name == name and not event.join
-        elif type(event) is commands.CloseSession:
-            may_end = (event.client, event.session) == (session.client, session.id)
-        else:
-            may_end = before.session_due[session.id] <= step.now
-        require(may_end, "LEASE-2", "a session ends within its lease")
-    for name, old in before.nodes.items():
-        new = after.nodes.get(name, old)
-        is_named = getattr(event, "node", "") == name
-        if old.alive and not new.alive:
-            may_end = before.node_due[name] <= step.now or (is_named and step.event.last)
-            require(may_end, "LEASE-2", "a node fails within its lease")
-        is_asked = is_named and type(event) is commands.Drain
-        require(
-            new.draining == (step.event.on if is_asked else old.draining),
-            "DRAIN-1",
-            "a drain changes",
-        )
+def _describe_decision(record: GroupRecord) -> object:
+    owners = [(c.id, c.incarnation) for c in record.copies if c.role is AUTHORITATIVE]
+    return record.group.state, record.group.target, owners
 
 
-def _check_ended_holds(step: Step) -> None:
-    before, after, event = step.before, step.after, step.event
-    owners = {session.owner for session in before.sessions.values()}
-    owners &= {session.owner for session in after.sessions.values()}
-    live = list_live_holds(after)
-    for key, (hold, target) in list_live_holds(before).items():
-        if key in live:
-            continue
-        if key in after.holds:
-            group = after.groups.get(target)
-            copies = after.copies.get(before.group_of.get(target) or target, ())
-            is_there = any(copy.id == target and copy.role is not FREEING for copy in copies)
-            is_there |= group is not None and group.state not in (EVICTING, EVICTED)
-            require(not is_there, "HOLD-4", f"{key} is lost, but its data is not")
-        elif not step.session:
-            is_closed = type(event) is commands.CloseSession and (
-                key.session == event.session
-                or (event.everything and hold.owner == before.sessions[event.session].owner)
-            )
-            require(is_closed or hold.owner not in owners, "HOLD-3", f"{key} ends unreleased")
+def _check_transition(step: Step, before: GroupRecord, after: GroupRecord) -> None:
+    """Check the version, epoch, reason, pins and backoff across one transition."""
+    old, new, config = before.group, after.group, step.config
+    is_decision = _describe_decision(before) != _describe_decision(after)
+    require(new.version == old.version + 1, "EPOCH-1", "a change is not one version")
+    require((new.epoch > old.epoch) == is_decision, "EPOCH-1", "an epoch is not one decision")
+    was_live, is_live = (each.state not in (EVICTING, EVICTED) for each in (old, new))
+    require(is_live == (new.reason is Reason.NONE), "ANSWER-1", f"a group has reason {new.reason}")
+    if not is_live:
+        is_write = new.reason is Reason.WRITE_ENDED
+        is_right = is_write == (old.state is WRITING) if was_live else new.reason is old.reason
+        require(is_right and not new.leaving, "ANSWER-1", f"a group ends as {new.reason}")
+    if was_live and new.reason in (Reason.EVICTED, Reason.DRAINED):
+        readable = [
+            c.id for c in before.copies if c.role in (AUTHORITATIVE, REPLICA) and not c.absent
+        ]
+        require(not step.after.pinned.keys() & readable, "USE-1", "evicted under a pin")
+    if old.source != NO_COPY != old.target != new.target and new.created == old.created:
+        roles = {copy.id: copy.role for copy in after.copies}
+        if AUTHORITATIVE in (roles.get(old.target), roles.get(old.source)):
+            delay = min(config.backoff_ms * 2 ** min(old.failures, 20), config.backoff_ms_max)
+            failures = 0 if roles.get(old.target) is AUTHORITATIVE else old.failures + 1
+            is_right = (new.failures, new.move_after) == (failures, step.now + delay)
+            require(is_right, "MOVE-1", "a move ends with the wrong backoff")
+    elif old.target == NO_COPY != new.source:
+        is_right = old.move_after <= step.now and new.failures == old.failures
+        require(is_right, "MOVE-1", "a move ignores its backoff")
+        if type(step.event) is commands.Move:
+            require(new.cause is step.event.cause, "ANSWER-1", "a move has another cause")
+
+
+def _check_changed_copy(step: Step, group: Group, earlier: Group, old: Copy, new: Copy) -> None:
+    """Check that a copy keeps its place, and gets and keeps the time that it was promised."""
+    config, now = step.config, step.now
+    fixed = [(copy.node, copy.store, copy.tier, copy.slots) for copy in (old, new)]
+    require(fixed[0] == fixed[1], "COPY-3", f"{new.id} changes its place")
+    if new.absent:
+        due = old.due if old.absent else now + config.absent_limit_ms
+        require(new.due == due, "REPL-2", "a wrong absence limit")
+    elif new.role is RETIRING and old.role is AUTHORITATIVE and group.reason is Reason.NONE:
+        is_replaced = earlier.manifest != group.manifest
+        grace_ms = min(1, config.grace_ms) if earlier.cause is Cause.PRESSURE else config.grace_ms
+        is_right = new.due == now + grace_ms or (is_replaced and new.due <= now + config.grace_ms)
+        require(is_right, "MOVE-2", f"{new.id} gets the wrong grace period")
+    elif new.role is FREEING and old.role is RETIRING and group.reason is Reason.NONE:
+        require(old.due <= now, "MOVE-2", f"{new.id} is freed within its grace period")
+    elif new.role in (AUTHORITATIVE, REPLICA):
+        require(not new.due, "REPL-2", f"{new.id} is readable, but has a deadline")
 
 
 def _check_removed_copy(step: Step, group: Group, copy: Copy) -> None:
@@ -136,10 +132,14 @@ def _check_removed_copy(step: Step, group: Group, copy: Copy) -> None:
 
 
 def _check_new_copy(step: Step, group: Group, copy: Copy) -> None:
-    after, tenant = step.after, group.spec.key.tenant
+    after, tenant, config = step.after, group.spec.key.tenant, step.config
     node = after.nodes.get(copy.node)
     require(not node or (node.alive and not node.draining), "DRAIN-1", "a closed node gets a copy")
-    if copy.store and group.cause.name == "PRESSURE":
+    limit_ms = config.write_ms if group.state is WRITING else config.move_ms
+    asked_ms = getattr(step.event, "write_ms", getattr(step.event, "deadline_ms", 0))
+    is_right = copy.due == step.now + min(asked_ms or limit_ms, limit_ms)
+    require(is_right and copy.slots == group.spec.slots, "MOVE-1", f"{copy} is reserved wrongly")
+    if copy.store and group.cause is Cause.PRESSURE:
         is_cut_off = group.id in step.before.unreachable and group.id in after.unreachable
         require(not is_cut_off, "CHAIN-1", "an unreachable group is spilled")
     if copy.id == group.target and group.state is not WRITING:
@@ -164,19 +164,26 @@ def _check_new_copy(step: Step, group: Group, copy: Copy) -> None:
         require(10 * used <= total, "HOT-1", "automatic replicas take over a tenth")
 
 
-def _check_purges(step: Step, group: Group) -> None:
-    for purge in step.after.purges.values():
-        for copy in step.after.copies[group.id] if is_selected(group, purge) else ():
-            if purge.last:
-                is_doomed = group.leaving or copy.role in (RETIRING, FREEING)
-                is_kept = copy.id.revision <= purge.last and (purge.gone or not is_doomed)
-            else:
-                is_kept = group.state is WRITING and copy.id not in step.before.group_of
-            require(not is_kept, "PURGE-2", f"{copy.id} escapes a purge")
-
-
-def check_id_was_issued(state: DirectoryState, revision: int) -> None:
-    """ROLLBACK-1: an ID that this metadata never issued proves a rollback, not garbage."""
-    bounds = getattr(state.marks.get(SELF_KEY), "skipped", ())
-    is_skipped = any(a < revision <= b for a, b in zip(bounds[::2], bounds[1::2], strict=True))
-    require(revision <= state.meta.revision and not is_skipped, "ROLLBACK-1", "newer data is freed")
+def check_alarm(step: Step) -> None:
+    """TIME-1: the directory asks for a tick no later than its next deadline or pending work."""
+    state, now = step.after, step.now
+    deadlines = [*state.session_due.values(), *state.node_due.values()]
+    deadlines += [each.due for each in state.waiters.values()]
+    deadlines += [each.due for each in state.deferred.values()]
+    for key, group in state.groups.items():
+        for copy in state.copies[key]:
+            is_kept = copy.id in state.pinned or not list_readable(state, key)
+            if copy.due and (copy.role is not RETIRING or copy.absent or not is_kept):
+                deadlines.append(copy.due)
+        is_free = group.leaving and group.state is not WRITING and not is_held(state, key)
+        if is_free or group.state is EVICTED:
+            deadlines.append(now)
+    batched = state.orphaned_owners, state.expiring_nodes, state.comparing, state.chain_checks
+    is_asked = step.before.purges.keys() < state.purges.keys() or any(
+        node.draining > step.before.nodes.get(name, node).draining
+        for name, node in state.nodes.items()
+    )
+    if is_asked or any(batched) or state.pressure or state.quota_pressure:
+        deadlines.append(now)
+    due = max(now, min(deadlines, default=state.alarm_at))
+    require(state.halted or state.alarm_at <= due, "TIME-1", f"the directory sleeps past {due}")

@@ -1,140 +1,195 @@
-"""The entry point for directory steps, which splits a batch into its single commands."""
+"""The entry point for directory steps, which splits a step at each command that it applies."""
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Any
 
-from pinfold.core import commands
-from pinfold.core.answers import Answered, Awaited, Refused
-from pinfold.core.directory import machine
+from pinfold.core import commands, orders
+from pinfold.core.answers import Answered, Refused, StatusReport
+from pinfold.core.directory import Directory, machine
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.handlers.admission import place_or_defer_puts
+from pinfold.core.directory.handlers import queries, sessions
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState
 from pinfold.core.effects import Ready
 from pinfold.core.events import ForTenant, Tick
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import HoldId
-from pinfold.core.orders import Free, FreeObject
-from pinfold.verify.promises import changes, eviction, responses
-from pinfold.verify.promises.step import Step, require
+from pinfold.core.ids import CopyId, HoldId, NodeName, Peer, SessionId
+from pinfold.verify.promises import changes, counters, eviction, membership, responses
+from pinfold.verify.promises.step import Step, check_types, require
+from pinfold.verify.reference import Reference, View, check_admission, check_call
 
 RECORDS = ("groups", "copies", "holds", "nodes", "purges", "tenants")
 SOFT_STATE = ("waiters", "access", "pressure", "quota_pressure", "paced", "tickets", "sought")
+OPERATOR = Peer("")
+STEP = Directory.step
+"""Bound early, so that code that wraps a directory's steps does not see the replays."""
+
+
+def observe(config: DirectoryConfig, state: DirectoryState, groups: Any = None) -> View:
+    """Return what an operator's queries would show. `groups` are descriptions known to hold."""
+    ctx = StepContext(state, config, state.meta.clock_ms, revision=state.meta.revision)
+    status = queries.handle_status(ctx, commands.Status(OPERATOR, ""))
+    assert isinstance(status, StatusReport)
+    groups = groups or {
+        key: queries.handle_describe(ctx, commands.Describe(OPERATOR, "", key))
+        for key in state.groups
+    }
+    return View(
+        state.meta.term, status, groups, lambda *who: bool(sessions.find_client_session(ctx, *who))
+    )
 
 
 def check_directory_step(
-    config: DirectoryConfig, before: DirectoryState, after: DirectoryState, event: Any, ready: Ready
+    config: DirectoryConfig,
+    before: DirectoryState,
+    after: DirectoryState,
+    event: Any,
+    ready: Ready,
+    model: Reference | None = None,
+    *,
+    is_overdue: bool = False,
+    damaged: Container[CopyId] = (),
 ) -> None:
-    """Raise `InvariantViolation` if the step from `before` to `after` broke a promise."""
+    """Raise `InvariantViolation` if the step from `before` to `after` broke a promise.
+
+    The `model` is compared with the step, and advanced. With `is_overdue`, a timer was fired
+    without advancing the clock. Faults have hit the copies in `damaged`.
+    """
     if before.halted:
         return
-    tenant, event = (event.tenant, event.event) if type(event) is ForTenant else ("", event)
-    step = Step(config, before, after, event, tenant)
-    answers = [reply.message for reply in ready.reply if type(reply.message) is Answered]
-    is_command = type(event) is commands.Command
-    if is_command and after.progress.get(event.session) != before.progress.get(event.session):
-        _check_command(step, answers[0].answer)
-    elif answers and not is_command:
-        # Deferred commands resumed, so their changes cannot be told from those of the event.
-        eviction.check_held_groups(step)
-        for each in answers:
-            deferral = before.deferred[each.session]
-            body = next(one.body for one in deferral.commands if one.sequence == each.sequence)
-            items = getattr(body, "items", [body]), getattr(each.answer, "items", [each.answer])
-            for item, answer in zip(*items, strict=False):
-                responses.check_tenant(evolve(step, event=item, tenant=deferral.tenant), answer)
-    else:
-        _check_changes(step)
-        if hasattr(event, "incarnation"):
-            node = before.nodes.get(step.event.node)
-            is_current = node and node.alive and node.incarnation == step.event.incarnation
-            require(is_current or _are_equal(before, after), "FENCE-1", "a stale report counts")
-    if isinstance(event, commands.Query):
+    check_types(ready)
+    tenant, inner = (event.tenant, event.event) if type(event) is ForTenant else ("", event)
+    step = Step(config, before, after, inner, tenant, ready)
+    answered = [reply.message for reply in ready.reply if type(reply.message) is Answered]
+    if model and type(inner) is commands.Command:
+        check_admission(model, inner, answered[0] if answered else None, step.now)
+    for part in _split_at_commands(step, event, answered):
+        if model:
+            _compare_with_model(part, model, is_overdue)
+        _check_part(part)
+    if model:
+        model.end_commands(answered)
+        for order in [each.body for each in step.list_sent(orders.Order)]:
+            if isinstance(order, orders.Free | orders.FreeObject) and order.copy not in damaged:
+                model.check_deletion(order.copy)
+    responses.check_replies(step)
+    changes.check_alarm(step)
+    if not after.halted:
+        counters.check_counters(step)
+    if isinstance(inner, commands.Query):
         require(not ready.persist and _are_equal(before, after), "QUERY-1", "a query wrote")
-    for reply in ready.reply:
-        if type(reply.message) is not Answered:
-            _check_query(step, reply.target, reply.message.token, reply.message.answer)
-    responses.check_no_waiter_is_overdue(after)
-    if type(event) is Tick:
+    if type(inner) is commands.Explain:
+        require(_are_equal(before, after, SOFT_STATE), "QUERY-1", "a dry run had effects")
+    if type(inner) is Tick:
         eviction.check_tick(step)
-    for send in ready.send:
-        order = getattr(send.message, "body", None)
-        if isinstance(order, Free | FreeObject) and order.copy not in after.group_of:
-            changes.check_id_was_issued(after, order.copy.revision)
 
 
 def _are_equal(left: object, right: object, tables: tuple[str, ...] = RECORDS) -> bool:
     return all(getattr(left, name) == getattr(right, name) for name in tables)
 
 
-def _check_changes(step: Step) -> None:
-    if (
-        step.before.meta.revision != step.after.meta.revision
-        or step.before.purges != step.after.purges
-    ):
+def _split_at_commands(step: Step, event: Any, answered: list[Answered]) -> list[Step]:
+    """Return the parts of a step: each command that it applies, and the work around them."""
+    progress, inner = step.before.progress, step.event
+    applied = [
+        each
+        for each in answered
+        if progress.get(each.session, (0,))[0] < each.sequence
+        and step.after.progress.get(each.session, (0,))[0] >= each.sequence
+    ]
+    body = getattr(inner, "body", None) if type(inner) is commands.Command else None
+    if not applied:
+        return [step]
+    if body and type(body) is not commands.Batch and not getattr(body, "wait", False):
+        return [evolve(step, event=body, session=inner.session, answer=applied[0].answer)]
+    parts = _replay(step, event)
+    asked = [inner] if body else [c for d in step.before.deferred.values() for c in d.commands]
+    expected = []
+    for each in applied:
+        (items,) = [
+            c.body for c in asked if (c.session, c.sequence) == (each.session, each.sequence)
+        ]
+        if type(items) is not commands.Batch:
+            expected.append((each.session, _without_node(items), each.answer))
+        elif len(items.items) <= step.config.batch_items:
+            pairs = zip(items.items, getattr(each.answer, "items", ()), strict=False)
+            expected += [(each.session, _without_node(item), answer) for item, answer in pairs]
+            require(
+                len(items.items) == len(getattr(each.answer, "items", "?" * 999)), "BATCH-1", ""
+            )
+        else:
+            is_refused = type(each.answer) is Refused and each.answer.refusal.reason == "TooLarge"
+            require(is_refused, "BATCH-1", "an oversized batch is not refused")
+    alone = [(p.session, _without_node(p.event), p.answer) for p in parts if p.session]
+    require(alone == expected, "BATCH-1", "a batch differs from its single commands")
+    return parts
+
+
+def _without_node(body: Any) -> Any:
+    """Return a command without the node that the directory chooses for a put that may wait."""
+    return evolve(body, node=NodeName("")) if type(body) is commands.Create and body.wait else body
+
+
+def _replay(step: Step, event: Any) -> list[Step]:
+    """Run a step again on a copy, and cut it before and after each command."""
+    parts: list[Step] = []
+    last = evolve(step, after=step.before, ready=Ready())
+    marks = [0, 0]
+
+    def cut(ctx: StepContext, event: Any, session: Any = None, answer: Any = None) -> None:
+        nonlocal last
+        state = ctx.state.copy()
+        state.meta = evolve(step.after.meta, revision=ctx.revision)
+        ready = Ready(tuple(ctx.persist[marks[0] :]), tuple(ctx.send[marks[1] :]))
+        marks[:] = len(ctx.persist), len(ctx.send)
+        last = Step(step.config, last.after, state, event, ctx.tenant, ready, session, answer)
+        parts.append(last)
+
+    def apply_and_cut(ctx: StepContext, session: SessionId, hold: HoldId, body: Any) -> Any:
+        cut(ctx, None if parts else step.event)
+        answer = apply(ctx, session, hold, body)
+        cut(ctx, body, session, answer)
+        return answer
+
+    apply, machine.apply_command = machine.apply_command, apply_and_cut
+    try:
+        STEP(Directory(step.config, step.before.copy()), event, step.after.last_now or 0)
+    finally:
+        machine.apply_command = apply
+    rest = Ready(step.ready.persist[marks[0] :], step.ready.send[marks[1] :])
+    event = None if parts else step.event
+    return [*parts, Step(step.config, last.after, step.after, event, "", rest)]
+
+
+def _compare_with_model(step: Step, model: Reference, is_overdue: bool) -> None:
+    event, is_same = step.event, not step.ready.persist and step.before.hints == step.after.hints
+    view = observe(step.config, step.after, model.view.groups if is_same else None)
+    if step.session:
+        check_call(model, step.tenant, step.session, event, step.answer, view)
+    elif isinstance(event, commands.Query | commands.SessionCall):
+        own = [each.message for each in step.ready.reply if each.target == event.client]
+        answer = next((each.answer for each in own if each.token == event.token), None)
+        check_call(model, step.tenant, SessionId(0), event, answer, view)
+    else:
+        if step.list_sent(orders.Registered):
+            model.start_node(event, view.now)
+        model.compare(view, is_overdue=is_overdue)
+        if type(event) is Tick:
+            model.tick()
+
+
+def _check_part(step: Step) -> None:
+    if step.session:
+        # Two refusals have an effect: one acknowledges a loss, the other drops automatic replicas.
+        effective = "NoSpace" if getattr(step.event, "copies", 0) else "HoldLost"
+        if type(step.answer) is Refused and step.answer.refusal.reason != effective:
+            require(_are_equal(step.before, step.after), "REFUSE-1", "a refusal changed a record")
+        responses.check_response(step, step.answer)
+    elif hasattr(step.event, "incarnation") and not membership.is_current(step):
+        require(_are_equal(step.before, step.after), "FENCE-1", "a stale report counts")
+    if not step.after.halted:
+        membership.check_node_messages(step)
+    if step.ready.persist or step.before.meta.revision != step.after.meta.revision:
         changes.check_records(step)
-        eviction.check_held_groups(step)
-        eviction.check_victims(step)
-
-
-def _apply_alone(step: Step, ctx: StepContext, body: Any, hold: HoldId) -> Any:
-    """Apply one command to the scratch state in `ctx`. Check its effect, and return its answer."""
-    before = ctx.state.copy()
-    answer = machine.apply_command(ctx, step.event.session, hold, body)
-    ctx.state.meta = evolve(step.after.meta, revision=ctx.revision)
-    _check_item(evolve(step, before=before, after=ctx.state), body, answer)
-    return answer
-
-
-def _make_scratch_context(step: Step) -> StepContext:
-    revision = step.before.meta.revision
-    return StepContext(step.before.copy(), step.config, step.now, revision, step.tenant)
-
-
-def _check_command(step: Step, answer: Any) -> None:
-    """BATCH-1: replay the eviction for waiting puts and then each item, and compare the results."""
-    command = step.event
-    is_batch = hasattr(answer, "items")
-    if not is_batch and not (type(command.body) is commands.Create and command.body.wait):
-        _check_item(step, command.body, answer)
-        return
-    ctx = _make_scratch_context(step)
-    body: Any = (place_or_defer_puts(ctx, command) or command).body
-    ctx.state.meta = evolve(step.after.meta, revision=ctx.revision)
-    _check_changes(evolve(step, after=ctx.state))
-    ordinal, alone = 0, []
-    for item in body.items if is_batch else [body]:
-        alone.append(
-            _apply_alone(step, ctx, item, HoldId(command.session, command.sequence, ordinal))
-        )
-        ordinal += len(item.groups) if type(item) is commands.PinPrefix else 1
-    require(
-        alone == list(answer.items if is_batch else [answer]) and _are_equal(ctx.state, step.after),
-        "BATCH-1",
-        "a batch differs from its single commands",
-    )
-
-
-def _check_item(step: Step, body: Any, answer: Any) -> None:
-    step = evolve(step, event=body, session=step.event.session)
-    # Two refusals have an effect: one acknowledges a loss, the other drops automatic replicas.
-    if type(answer) is Refused and answer.refusal.reason != (
-        "NoSpace" if getattr(body, "copies", 0) else "HoldLost"
-    ):
-        require(_are_equal(step.before, step.after), "REFUSE-1", "a refusal changed a record")
-    responses.check_response(step, answer)
-    responses.check_holds(step, answer)
-    _check_changes(step)
-
-
-def _check_query(step: Step, client: str, token: str, answer: Any) -> None:
-    event = step.event
-    is_own = getattr(event, "token", None) == token and event.client == client
-    if is_own:
-        responses.check_response(step, answer)
-    waiter = event if is_own else step.before.waiters.get((client, token))
-    if type(answer) is Awaited and waiter and answer.outcome == waiter.want != "loaded":
-        is_true = responses.is_wait_over(step.after, waiter) or step.is_foreign(waiter.group)
-        require(is_true, "WAIT-1", f"{waiter.want} is reported too early")
-    if type(event) is commands.Explain:
-        require(_are_equal(step.before, step.after, SOFT_STATE), "QUERY-1", "a dry run had effects")
+        eviction.check_order(step)

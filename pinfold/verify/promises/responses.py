@@ -1,17 +1,70 @@
-"""The promises about a response to one command or query."""
+"""The promises about a response that only the directory's records can confirm."""
 
 from __future__ import annotations
 
-from itertools import takewhile
 from typing import Any
 
-from attrs import asdict
-
 from pinfold.core import answers, commands
-from pinfold.core.command_table import Sender, get_command_entry
-from pinfold.core.directory.state import Copy, DirectoryState, NodeLink, Waiter
-from pinfold.core.ids import EVICTED, NO_COPY, REPLICA, GroupId, Tier
-from pinfold.verify.promises.step import Step, is_selected, list_live_holds, list_readable, require
+from pinfold.core.command_table import get_command_entry
+from pinfold.core.directory.state import DirectoryState, Waiter
+from pinfold.core.ids import EVICTED, EVICTING, FREEING, NO_COPY, RETIRING, GroupId, Reason
+from pinfold.verify.promises.queries import check_query
+from pinfold.verify.promises.step import Step, list_readable, require
+
+
+def check_replies(step: Step) -> None:
+    """Check the stamp of each response, the response to a query, and the end of each wait."""
+    event, meta, told = step.event, step.after.meta, {}
+    for reply in step.ready.reply:
+        message = reply.message
+        if type(message) is answers.Answered:
+            is_old = message in step.before.answers.values()
+            require(is_old or message.term == meta.term, "EPOCH-1", "a response has another term")
+            continue
+        is_now = message.term == meta.term and step.before.meta.revision <= message.revision
+        require(is_now and message.revision <= meta.revision, "LIN-1", "a response is misdated")
+        key = reply.target, message.token
+        told[key] = answer = message.answer
+        is_own = key == (getattr(event, "client", None), getattr(event, "token", None))
+        if is_own:
+            check_response(step, answer)
+            check_query(step, answer)
+        if type(answer) is answers.Awaited:
+            _check_end_of_wait(step, event if is_own else step.before.waiters.get(key), answer)
+    if isinstance(event, commands.Query | commands.SessionCall):
+        key = event.client, event.token
+        require(key in told or key in step.after.waiters, "ANSWER-1", "a query gets no response")
+        if key not in told:
+            due = step.now + min(getattr(event, "timeout_ms", 0), step.config.wait_ms_max)
+            require(step.now < step.after.waiters[key].due == due, "WAIT-1", "a wrong timeout")
+    ended = step.before.waiters.keys() - step.after.waiters
+    require(ended <= told.keys(), "ANSWER-1", "a wait ends without a response")
+    for name, waiter in step.after.waiters.items():
+        require(not _find_outcome(step.after, waiter), "WAIT-1", f"{waiter.want} is not reported")
+        require(name not in told or name not in step.before.waiters, "ANSWER-1", "two responses")
+
+
+def _check_end_of_wait(step: Step, waiter: Any, answer: answers.Awaited) -> None:
+    if waiter is None:  # a put's notification, which began and ended in this step
+        return
+    is_foreign = waiter is step.event and step.is_foreign(waiter.group)
+    has_group = waiter.want not in ("drained", "purged")
+    outcome = "gone" if is_foreign and has_group else _find_outcome(step.after, waiter)
+    if waiter.want == "loaded" and not outcome:
+        is_loaded = any(not copy.store for copy in list_readable(step.after, waiter.group))
+        outcome = answer.outcome if is_loaded or answer.outcome != "loaded" else ""
+    is_due = waiter.timeout_ms <= 0 if waiter is step.event else waiter.due <= step.now
+    is_right = answer.outcome == (outcome or ("timeout" if is_due else ""))
+    # A timeout is reported before the commands that its tick resumes.
+    is_right |= is_due and answer.outcome == "timeout" and bool(step.before.deferred)
+    require(is_right, "WAIT-1", f"a wait for {waiter.want} ends with {answer.outcome}")
+    group = step.after.groups.get(waiter.group) if has_group and not is_foreign else None
+    shown = (group.state, group.epoch, group.reason) if group else (-1, 0, Reason.NONE)
+    is_right = (answer.state, answer.epoch, answer.reason) == shown or answer.outcome == "timeout"
+    is_explained = bool(answer.waiting_for) == (
+        (waiter.want, answer.outcome) == ("purged", "timeout")
+    )
+    require(is_right and is_explained and answer.group == waiter.group, "WAIT-1", f"{answer}")
 
 
 def check_response(step: Step, answer: Any) -> None:
@@ -19,48 +72,21 @@ def check_response(step: Step, answer: Any) -> None:
     after, body = step.after, step.event
     possible = (*get_command_entry(body).responses, answers.Refused, answers.CommandCancelled)
     require(type(answer) in possible, "ANSWER-1", "a response does not fit its request")
+    revision = getattr(answer, "revision", after.meta.revision)
+    require(revision == after.meta.revision, "LIN-1", f"{answer} is misdated")
     routes = getattr(answer, "routes", [answer.route] if hasattr(answer, "route") else [])
-    if isinstance(answer, answers.Located | answers.PrefixPinned):
-        _check_prefix(step, [route.group for route in routes])
-    for route in routes:
-        group = after.groups[route.group]
-        readable = {
-            (copy.id, copy.node, "" if copy.store else after.nodes[copy.node].address)
-            for copy in list_readable(after, group.id)
-        }
-        require(
-            {(each.copy, each.node, each.address) for each in (route, *route.replicas)} <= readable
-            and (route.manifest, route.epoch) == (group.manifest, group.epoch),
-            "ROUTE-2",
-            "a route is out of date when it is given",
-        )
-        if getattr(body, "touch", getattr(body, "pin", True)):
-            require(after.access[group.id][1] == step.now, "TTL-1", "a use is not recorded")
-    match answer:
-        case answers.KeptAlive(session):
-            owner = after.sessions[session].owner
-            lost = {
-                hold.id
-                for hold in after.holds.values()
-                if hold.lost and hold.owner == owner and session in (hold.deaf or [session])
-            }
-            require(set(answer.lost) == lost, "HOLD-4", "a loss is not reported")
-        case answers.ReplicaAccepted(enough=True):
-            copies = list_readable(after, body.group)
-            lasting = {c.node for c in copies if (c.id.purpose, c.role) != (1, REPLICA)}
-            kept = min(len(lasting), after.groups[body.group].wanted_copies)
-            require(kept >= body.copies, "REPL-3", "a put succeeds with too few copies")
-        case answers.PurgeAccepted(name):
-            purge = after.purges[name]
-            is_new = commands.Purge(purge.tenant, purge.model, purge.revision) == body
-            require(is_new and not purge.last, "PURGE-2", "an accepted purge does not start")
-        case answers.LimitsSet(limits):
-            old = asdict(step.before.tenants.get(body.tenant, type(limits)(body.tenant)))
-            new = old | {name: value for name, value in asdict(body).items() if value is not None}
-            stored = after.tenants.get(body.tenant, type(limits)(body.tenant))
-            require(asdict(stored) == new, "LIMIT-1", "other limits are stored than were set")
-        case answers.Created():
-            _check_write_rate(step, body.spec)
+    used = [route.group for route in routes if getattr(body, "touch", getattr(body, "pin", True))]
+    for group in [answer.group] if isinstance(answer, answers.Referred | answers.Created) else used:
+        require(after.access.get(group, (0, 0))[1] == step.now, "TTL-1", "a use is not recorded")
+    if routes and not used:
+        require(after.access == step.before.access, "TTL-1", "a lookup counts as a use")
+    if type(answer) is answers.Created:
+        _check_write_rate(step, body.spec)
+    if isinstance(answer, answers.Created | answers.Joined) and body.promise:
+        waiter = after.waiters.get((after.sessions[step.session].client, body.promise))
+        is_full = len(after.waiters) >= step.config.waiters_max
+        is_right = waiter and (waiter.group, waiter.copy) == (answer.group, answer.copy)
+        require(is_right or is_full, "WAIT-1", "a put will not be notified")
 
 
 def check_tenant(step: Step, answer: Any) -> None:
@@ -72,9 +98,7 @@ def check_tenant(step: Step, answer: Any) -> None:
         case answers.Refused() | answers.Explained():
             return
         case answers.Listed(lines):
-            groups = [step.after.groups[line.group] for line in lines]
-            require(all(is_selected(g, body) for g in groups), "QUERY-1", "a filter is ignored")
-            is_scoped = not any(step.is_foreign(group.id) for group in groups)
+            is_scoped = not any(step.is_foreign(line.group) for line in lines)
         case answers.Located(_, missing):
             is_scoped = all(each.state < 0 for each in missing if step.is_foreign(each.group))
         case answers.StatusReport():
@@ -86,42 +110,11 @@ def check_tenant(step: Step, answer: Any) -> None:
             is_scoped = answer.state < 0 or not step.is_foreign(answer.group)
         case _:
             is_scoped = not (
-                Sender.TENANT not in get_command_entry(body).senders
+                isinstance(body, commands.Drain | commands.SetLimits)
                 or owner != step.tenant
                 or step.is_foreign(getattr(subject, "group", GroupId(b"")))
             )
     require(is_scoped or not step.tenant, "TENANT-1", "a tenant reaches beyond its own groups")
-
-
-def _can_load(state: DirectoryState, copy: Copy) -> bool:
-    medium = copy.node if copy.store else ""
-    return state.hints.get(copy.id, copy.tier) < Tier.SSD or any(
-        not any(
-            each.unreadable and each.subject == medium
-            for each in state.links.get(name, NodeLink()).symptoms
-        )
-        for name, node in state.nodes.items()
-        if name == copy.node or (node.alive and copy.node in node.stores)
-    )
-
-
-def _check_prefix(step: Step, found: list[GroupId]) -> None:
-    before, body = step.before, step.event
-
-    def is_usable(group: GroupId) -> bool:
-        return (
-            any(_can_load(before, copy) for copy in list_readable(before, group))
-            and not step.is_foreign(group)
-            and not (step.session and before.groups[group].leaving)
-        )
-
-    usable = list(
-        takewhile(is_usable, body.groups) if body.prefix else filter(is_usable, body.groups)
-    )
-    if step.session:
-        held = before.holding.get(before.sessions[step.session].owner, 0)
-        del usable[step.config.session_holds_max - held :]
-    require(found == usable, "PREFIX-1", f"{len(found)} groups are found, {len(usable)} are usable")
 
 
 def _check_write_rate(step: Step, spec: commands.Spec) -> None:
@@ -141,60 +134,25 @@ def _check_write_rate(step: Step, spec: commands.Spec) -> None:
         require(turn_ms <= step.now, "LIMIT-1", "a put starts before its turn")
 
 
-def check_holds(step: Step, answer: Any) -> None:
-    """HOLD-3: a command takes exactly the holds that it grants, and ends those that it names."""
-    body, owner = step.event, step.before.sessions[step.session].owner
-    before, after = list_live_holds(step.before), list_live_holds(step.after)
-    granted: dict[Any, Any] = {}
-    match answer:
-        case answers.PrefixPinned(routes):
-            granted = {hold: route.copy for hold, route in zip(answer.holds, routes, strict=True)}
-        case answers.Pinned() | answers.Exists():
-            granted[answer.hold] = answer.route.copy
-        case answers.Created() | answers.Referred():
-            granted[answer.hold] = getattr(answer, "copy", answer.group)
-    taken = {
-        key: target
-        for key, (hold, target) in after.items()
-        if key not in before and (hold.owner, hold.request) == (owner, body.request)
-        if not step.after.groups[step.after.group_of.get(target) or target].leaving
-    }
-    granted.pop(None, None)
-    require(
-        taken == granted and after.keys() - before == granted.keys(),
-        "HOLD-3",
-        "other holds are taken than granted",
+def _find_outcome(state: DirectoryState, waiter: Waiter | commands.Await) -> str:
+    """Return how a wait must end in this state, or "" if it must go on."""
+    group, want = state.groups.get(waiter.group), waiter.want
+    if want == "drained":
+        return "" if waiter.node in state.copies_at else want
+    if want == "purged":
+        return want if waiter.node not in state.purges or state.purges[waiter.node].gone else ""
+    if group is None or (want == "gone" and group.state is EVICTED):
+        return "gone"
+    if want == "settled":
+        is_moving = group.state.name.startswith("MIGRATING")
+        return "" if is_moving and waiter.copy in (NO_COPY, group.target) else want
+    if want != "readable":
+        return ""
+    if any(waiter.copy in (NO_COPY, copy.id) for copy in list_readable(state, group.id)):
+        return want
+    coming = [copy.id for copy in state.copies[group.id] if copy.role not in (RETIRING, FREEING)]
+    return (
+        "gone"
+        if group.state in (EVICTING, EVICTED) or waiter.copy not in (NO_COPY, *coming)
+        else ""
     )
-
-    def is_named(key: Any, hold: Any) -> Any:
-        if type(answer) is answers.Released:
-            first, start = body.hold.ordinal, max(hold.id.ordinal, ~hold.id.ordinal)
-            last = first + max(1, getattr(body, "parts", 1))
-            return key[:2] == body.hold[:2] and start <= first <= key.ordinal < last
-        return type(answer) is answers.RequestReleased and hold.request == body.request != ""
-
-    named = {
-        key for key, (hold, _) in before.items() if hold.owner == owner and is_named(key, hold)
-    }
-    ended = before.keys() - after - step.after.holds.keys()
-    require(ended == named, "HOLD-3", f"{sorted(ended)} end instead of {sorted(named)}")
-
-
-def is_wait_over(state: DirectoryState, waiter: Waiter | commands.Await) -> bool:
-    group = state.groups.get(waiter.group)
-    match waiter.want:
-        case "readable":
-            return any(waiter.copy in (NO_COPY, c.id) for c in list_readable(state, waiter.group))
-        case "settled":
-            is_moving = group and group.state.name.startswith("MIGRATING")
-            return not (group and is_moving and waiter.copy in (NO_COPY, group.target))
-        case "drained":
-            return waiter.node not in state.copies_at
-        case "purged":
-            return waiter.node not in state.purges or state.purges[waiter.node].gone
-    return group is None or group.state is EVICTED
-
-
-def check_no_waiter_is_overdue(state: DirectoryState) -> None:
-    for waiter in state.waiters.values():
-        require(not is_wait_over(state, waiter), "WAIT-1", f"{waiter.want} is not reported")

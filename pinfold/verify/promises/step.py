@@ -2,30 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from attrs import define
 
-from pinfold.core.directory.state import Copy, DirectoryConfig, DirectoryState, Group, Hold
+from pinfold.core import commands, effects
+from pinfold.core.directory.state import Copy, DirectoryConfig, DirectoryState, GroupRecord
+from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
-from pinfold.core.ids import AUTHORITATIVE, NO_COPY, REPLICA, GroupId, HoldId
-
-
-def require(condition: object, invariant: str, message: str) -> None:
-    if not condition:
-        raise InvariantViolation(invariant, message)
+from pinfold.core.ids import AUTHORITATIVE, REPLICA, GroupId
+from pinfold.core.plain import PlainError, pack, unpack
+from pinfold.verify.reference import require as require
 
 
 @define
 class Step:
-    """`event` is a directory event, or the body of one command, which `session` sent."""
+    """A step, or the part of one that applies a single command.
+
+    `event` is a directory event, or the body of the command that `session` sent and that got
+    `answer`. It is None for the work between two commands.
+    """
 
     config: DirectoryConfig
     before: DirectoryState
     after: DirectoryState
     event: Any
     tenant: str
+    ready: Ready
     session: Any = None
+    answer: Any = None
 
     @property
     def now(self) -> int:
@@ -45,6 +51,29 @@ class Step:
         }
         return quotas.get(tenant, quotas.get("*", 0))
 
+    def list_puts(self) -> list[commands.Spec]:
+        """Return the specs of the puts that this step brings, and of those that wait for space."""
+        waiting = [command for each in self.before.deferred.values() for command in each.commands]
+        bodies = [getattr(each, "body", each) for each in (self.event, *waiting)]
+        items = [item for body in bodies for item in getattr(body, "items", [body])]
+        return [item.spec for item in items if type(item) is commands.Create]
+
+    def list_sent(self, *kinds: type) -> list[Any]:
+        return [send.message for send in self.ready.send if isinstance(send.message, kinds)]
+
+    def iter_transitions(self) -> Iterator[tuple[GroupRecord | None, GroupRecord]]:
+        """Yield a group's record before and after each single transition, in order."""
+        latest: dict[GroupId, GroupRecord | None] = {}
+        for table, key, new in self.ready.persist:
+            if table == effects.GROUPS:
+                group = self.before.groups.get(key)
+                old = latest.get(
+                    key, GroupRecord(group, self.before.copies[key]) if group else None
+                )
+                latest[key] = new
+                if new and not (old and (old.group, old.copies) == (new.group, new.copies)):
+                    yield old, new
+
 
 def list_readable(state: DirectoryState, group: GroupId) -> list[Copy]:
     copies = state.copies.get(group, ())
@@ -55,24 +84,11 @@ def is_held(state: DirectoryState, group: GroupId) -> bool:
     return group in state.referred or any(copy.id in state.pinned for copy in state.copies[group])
 
 
-def list_live_holds(state: DirectoryState) -> dict[HoldId, tuple[Hold, Any]]:
-    """Map each live hold to its record, and to the ID of its copy or, for a ref, its group."""
-    return {
-        HoldId(*hold.id[:2], ordinal): (hold, target)
-        for hold in state.holds.values()
-        for ordinal, target in enumerate(
-            hold.run or [hold.group if hold.copy == NO_COPY else hold.copy],
-            max(hold.id.ordinal, ~hold.id.ordinal),
-        )
-        if target != NO_COPY and not hold.lost
-    }
-
-
-def is_selected(group: Group, selection: Any) -> bool:
-    """Return whether a purge or a listing selects a group by tenant, model and revision."""
-    key = group.spec.key
-    return (
-        selection.tenant in ("", key.tenant)
-        and (selection.model in ("", key.model) or group.spec.request == f"model:{selection.model}")
-        and selection.revision in ("", key.model_revision, key.model_revision.rpartition("#")[0])
-    )
+def check_types(ready: Ready) -> None:
+    """WIRE-1: every field of a message or storage operation has its declared type."""
+    messages = [each.message for each in ready.send] + [each.message for each in ready.reply]
+    for value in (*messages, *ready.transfer):
+        try:
+            unpack(type(value), pack(value))
+        except (PlainError, TypeError, AttributeError, ValueError, KeyError) as error:
+            raise InvariantViolation("WIRE-1", f"{value} is malformed: {error}") from None

@@ -84,7 +84,7 @@ class Draw:
                 "groups": [chain, chain, chain[::-2], chain[:1] * 2, ()],
                 "parent beside after": [each.group for each in SPECS[number // 6 * 6 :][:7]],
                 "node near avoid target": [*nodes, *nodes, STORE, STORE, "", "n9"],
-                "Await.node": [*nodes, *run.purges],
+                "Await.node": [*nodes, *run.world.model.purges],
                 "PutGroup.node BeginGroup.node GetGroup.near": nodes,
                 "AskNode.target": [f"node/{name}" for name in nodes],
                 "blocks": [(0,), range(spec.key.blocks)[::-1]],

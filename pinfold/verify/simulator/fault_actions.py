@@ -214,7 +214,7 @@ def start_duplicate_node(run: Run, kind: int, length: int) -> None:
     """Start a duplicate node: a second process with the name n1."""
     if kind == 0 and DUPLICATE_NODE not in run.world.members:
         run.count("second processes of one name")
-        run.world.abandoned.add("n1")  # a purge cannot reach a node whose name is taken
+        run.world.duplicated.add("n1")
         run.world.start_node("n1", DUPLICATE_NODE)
         _schedule_recovery(
             run,
@@ -269,10 +269,10 @@ def back_up_or_restore_metadata(run: Run, kind: int, length: int) -> None:
     if world.shape.memory or not _is_directory_healthy(run):
         return
     if kind == 0 or world.backup is None:
-        world.backup = world.store.copy()
+        world.backup = world.store.copy(), world.model.copy()
         return
     run.count("metadata begun anew" if kind == 1 else "metadata put back from a backup")
-    recovery.restore_metadata(world, None if kind == 1 else world.backup)
+    recovery.restore_metadata(world, *((None, None) if kind == 1 else world.backup))
     run.on_metadata_restored()
     _schedule_recovery(run, length, world.revive_directory)
 
@@ -283,7 +283,7 @@ def roll_back(run: Run, length: int) -> None:
     if world.backup is None:
         back_up_or_restore_metadata(run, 0, length)
     elif _is_directory_healthy(run):
-        recovery.roll_back_metadata(world, world.backup, 300 + FAULT_DURATIONS_MS[length] // 4)
+        recovery.roll_back_metadata(world, *world.backup, 300 + FAULT_DURATIONS_MS[length] // 4)
         run.on_metadata_restored()
         world.backup = None
         world.revive_directory()

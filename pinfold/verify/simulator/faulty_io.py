@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, Self
 
 from attrs import define, evolve, field
 
 from pinfold.backends.base import StoreError
+from pinfold.backends.checksums import get_checksum_function
 from pinfold.backends.metadata.ceiling import CeilingStore
 from pinfold.backends.metadata.memory import Fault, MemoryMedium, MemoryStore
 from pinfold.backends.tier import (
@@ -31,8 +33,9 @@ from pinfold.core.commands import Spec
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import Instance, Write
 from pinfold.core.errors import InvariantViolation
-from pinfold.core.ids import CopyId, Key
+from pinfold.core.ids import CopyId, manifest_hash
 from pinfold.core.requests import Payload
+from pinfold.verify.reference import Stored
 
 SLOW_MS = 100
 """The duration from which a commit or storage operation counts as slow."""
@@ -212,12 +215,31 @@ class SimCeiling(CeilingStore):
 
 
 class SimEraser:
-    """A node's `Eraser` that is done at once, because a `SimTier` keeps no freed bytes."""
+    """A node's `Eraser`. It erases the bytes that were freed before a request, after a delay."""
 
-    erased = 0
+    def __init__(
+        self, tiers: list[SimTier], schedule: Callable[[Callable[[], None]], None]
+    ) -> None:
+        self.erased = self._requested = 0
+        self._tiers, self._schedule = tiers, schedule
 
     def request(self, revision: int) -> None:
-        self.erased = max(self.erased, revision)
+        def erase() -> None:
+            for tier, freed in doomed:
+                tier.freed = {
+                    key: each for key, each in tier.freed.items() if each is not freed.get(key)
+                }
+            self.erased = revision
+
+        if revision > self.erased == self._requested:
+            self._requested, doomed = revision, [(tier, dict(tier.freed)) for tier in self._tiers]
+            self._schedule(erase)
+
+
+@lru_cache(4_096)
+def _hash_blocks(checksum: str, blocks: tuple[bytes, ...]) -> bytes:
+    checksums = tuple(map(get_checksum_function(checksum), blocks))
+    return manifest_hash(checksum, tuple(map(len, blocks)), checksums)
 
 
 class SimTier(MemoryTier):
@@ -233,6 +255,8 @@ class SimTier(MemoryTier):
         self._counts = counts
         self._damaged = damaged
         self._had_read_error = False
+        self.freed: dict[CopyId, Stored] = {}
+        self.keeps_freed_bytes = True
         self.mark = ""
         self.is_unmounted = False
         self.unread_at_scan = 0
@@ -328,8 +352,19 @@ class SimTier(MemoryTier):
         """Return the stored data of a copy, by block."""
         return {key: data for key, data in self._bytes.items() if key[0] == copy}
 
-    def list_keys(self) -> dict[CopyId, Key]:
-        return {each.instance.copy: each.spec.key for each in self._instances.values()}
+    def list_stored(self) -> list[Stored]:
+        """Describe the bytes that are really there, including freed ones that are not erased."""
+        stored = list(self.freed.values())
+        for (copy, slots), each in self._instances.items():
+            count = len(each.spec.sizes)
+            blocks = tuple([self._bytes.get((copy, slots, at), b"") for at in range(count)])
+            stored.append(Stored(copy, each.spec, _hash_blocks(each.spec.checksum, blocks)))
+        return stored
+
+    def _free_blocks(self, instance: Instance, spec: Spec) -> None:
+        super()._free_blocks(instance, spec)
+        if self.keeps_freed_bytes:
+            self.freed[instance.copy] = Stored(instance.copy, spec, b"", is_freed=True)
 
     def get_stored_block(self, key: Any) -> bytes | None:
         return self._bytes.get(key)

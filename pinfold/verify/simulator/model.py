@@ -1,13 +1,12 @@
-"""The reference model of a simulated run: each group's valid contents and each client's holds.
+"""The callers of a simulated run, and the checks of what their calls return.
 
-A `Run` is one cluster with its callers. Every client response is checked against the model on
-arrival. `quiescence.py` ends a run and makes the final checks.
+A `Run` is one cluster with its callers. Reads are checked against the reference model
+(`pinfold.verify.reference`). `quiescence.py` ends a run and makes the final checks.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
@@ -46,7 +45,6 @@ from pinfold.core.ids import (
     Peer,
     Role,
     SessionId,
-    State,
     Tier,
     group_id,
     manifest_hash,
@@ -57,6 +55,7 @@ from pinfold.verify.history.check import check_history
 from pinfold.verify.simulator.checks import make_violation
 from pinfold.verify.simulator.config import SIBLING_CLIENTS, STORE, ClusterShape
 from pinfold.verify.simulator.process import BorrowedBuffer, mark_buffers_reusable_by_caller
+from pinfold.verify.simulator.recovery import expect_old_holds_dropped
 from pinfold.verify.simulator.trace import Trace
 from pinfold.verify.simulator.world import World
 
@@ -134,8 +133,8 @@ def _list_released_holds(body: Any) -> list[HoldId]:
 class PendingCall:
     """A client call that has no response yet.
 
-    `oldest_seal` is the index in `Run.sealed` of the oldest content of the group that the call may
-    read. `seen` is the newest (term, revision) that the client had seen when the call began.
+    `since` marks the oldest content of the group that the call may read (`Reference.mark_history`).
+    `seen` is the newest (term, revision) that the client had seen when the call began.
     """
 
     client: str
@@ -143,7 +142,7 @@ class PendingCall:
     op: Any
     started_ms: int
     timeout_ms: int
-    oldest_seal: int
+    since: int
     seen: tuple[int, int]
 
 
@@ -194,39 +193,16 @@ class Run:
         self.moves: dict[str, dict[GroupId, CopyId]] = {client: {} for client in self.held}
         self.first_copies: dict[GroupId, CopyId] = {}
         """The ID of the copy that each group's first put created. These IDs soon become stale."""
-        self.purges: dict[str, tuple[commands.Purge, int]] = {}
-        """Each purge and the revision at which the directory last accepted it, by its name."""
-        self.newest_seen_seal: dict[tuple[str, int, GroupId], int] = {}
-        """The newest content that a client has written or read, as a value of `World.written_at`.
+        self.newest_seen: dict[tuple[str, int, GroupId], tuple[int, int]] = {}
+        """The newest content that a client has written or read (`Reference.find_last_write`).
 
         The key is (client, the client's start count, group).
         """
         self.seen: dict[str, tuple[int, int]] = dict.fromkeys(self.held, (0, 0))
-        self.sealed: dict[GroupId, list[bytes]] = {spec.group: [] for spec in SPECS}
-        """Each group's manifests, in the order in which they became readable."""
-        self.version_of: dict[bytes, int] = {}
-        self.evicted_seals: dict[GroupId, int] = dict.fromkeys(self.sealed, 0)
-        """For each group, how many entries of `sealed` (its successive contents) have been evicted.
-
-        A call that starts after the eviction must not read those contents.
-        """
-        self.seals_before_restore: dict[GroupId, int] = {}
-        """How many successive contents (`sealed`) each group had when the metadata was lost.
-
-        After the restore, any of those contents may be the current one.
-        """
         self.owners: dict[tuple[GroupId, int], Any] = {}
-        self.uncommitted: deque[tuple[int, tuple[GroupId, int, bytes, int, Any]]] = deque()
-        """The group record changes that the directory has not committed yet, in revision order.
-
-        Each is (revision, (group, creation revision, manifest, epoch, owner)).
-        """
-        self.creations: dict[GroupId, tuple[int, bytes]] = {}
         self.guards: dict[tuple[str, str, int], EngineGuard] = {}
         self.released_guards: dict[tuple[str, str, int], None] = {}
         """Guards that the engine has released. A delayed duplicate grant must not revive them."""
-        self.directory: Any = None
-        self.revision = -1
         self.faults: dict[str, int] = {}
         """How often each fault had occurred when fault injection stopped."""
         self.verdict: HistoryVerdict | None = None
@@ -234,7 +210,7 @@ class Run:
         self.world = World(shape, self.on_reply, Trace((spec.group for spec in SPECS), trace_tail))
         self.count = self.world.counts.increment
         self.world.on_blank_start = self.on_metadata_restored
-        self.world.on_durable = self._record_durable_changes
+        self.world.on_durable = self._check_one_owner_per_epoch
         self.world.on_message[ENGINE] = self.snapshot_data_of_granted_guard
         self.engine = self.world.wire.port(ENGINE)
         self.world.on_message[BURST_CLIENT] = lambda _: None
@@ -244,7 +220,7 @@ class Run:
 
         `client/b` inherits their holds, because it has the same session name.
         """
-        self.world.checks += [self.track_group_changes, self.check_data_in_use_is_unchanged]
+        self.world.checks += [self.check_data_in_use_is_unchanged]
 
     @property
     def directory_state(self) -> DirectoryState:
@@ -268,6 +244,7 @@ class Run:
         held, answers = self.held, self.answers
         Run.__init__(self, old.shape)
         self.versions, self.answers, world = versions, answers, self.world
+        world.model.offers = old.model.offers
         world.now, world.steps, world.trace, world.boots = old.now, old.steps, old.trace, old.boots
         world.counts.by_name = old.counts.by_name
         world.settle()
@@ -301,12 +278,7 @@ class Run:
             for held in self.held[client].values():
                 held.releasing |= held.hold in _list_released_holds(item)
         group: Any = getattr(op, "group", None) or getattr(getattr(op, "spec", None), "group", None)
-        seals = len(self.sealed.get(group, ()))
-        floor = (
-            max(seals - 1, self.evicted_seals[group])
-            if seals > self.seals_before_restore.get(group, 0)
-            else 0
-        )
+        floor = self.world.durable.model.mark_history(group) if self.world.durable else 0
         if (
             isinstance(op, GetGroup)
             and not needs_pin(op)
@@ -332,40 +304,31 @@ class Run:
         state = self.world.members[client].machine.state
         if self.world.members[client].machine.config.routes_max < len(SPECS):
             return  # the client may have forgotten what it has seen
-        for copy_id, copy in [
-            entry
-            for process in self.world.nodes()
-            for entry in process.machine.state.copies.items()
-        ]:
-            group = copy.spec.group
-            if (
-                copy.condition is not Condition.VERIFIED
-                or group not in self.sealed
-                or not is_copy_current(state, group, copy_id)
-            ):
-                continue
-            newest_seen = self.newest_seen_seal.get((client, incarnation, group), 0)
-            written_at = self.world.written_at.get(copy.manifest, newest_seen)
-            # A repeated put has the manifest of older content until the directory commits it.
-            if max(written_at, copy_id.revision if copy.writer else 0) < newest_seen:
-                raise make_violation(
-                    "LIN-1",
-                    f"{client} may read {copy_id} of g{GROUP_NUMBERS[group]}, and has seen a newer "
-                    "content",
-                )
+        for process in self.world.nodes():
+            for copy_id, copy in process.machine.state.copies.items():
+                group = copy.spec.group
+                seen = self.newest_seen.get((client, incarnation, group))
+                if (
+                    seen
+                    and copy.condition is Condition.VERIFIED
+                    and is_copy_current(state, group, copy_id)
+                ):
+                    at, write = self.world.model.find_last_write(group, copy.manifest)
+                    # A repeated put has the manifest of older content until it is committed.
+                    write = max(write, copy_id.revision if copy.writer else 0)
+                    if 0 <= at < seen[0] and write < seen[1]:
+                        raise make_violation(
+                            "LIN-1", f"{client} may read {copy_id}, and has seen newer content"
+                        )
 
-    def _find_last_manifest_index(self, group: GroupId, sealed: bytes) -> int:
-        """Return a manifest's last index among the group's sealed manifests, or -1 if none."""
-        return max(
-            (index for index, each in enumerate(self.sealed[group]) if each == sealed), default=-1
-        )
-
-    def _record_seen_content(self, call: PendingCall, group: GroupId, sealed: bytes) -> None:
-        """Record that the calling client has seen the content with this manifest."""
-        key = call.client, call.incarnation, group
-        self.newest_seen_seal[key] = max(
-            self.newest_seen_seal.get(key, 0), self.world.written_at.get(sealed, 0)
-        )
+    def _check_content(
+        self, call: PendingCall, group: GroupId, blocks: Any, checksums: Any
+    ) -> None:
+        """Check the content that a get or put has ended with, and note that its client saw it."""
+        model, key = self.world.model, (call.client, call.incarnation, group)
+        at = model.check_read(group, blocks, checksums, call.since)
+        seen = at, model.history[group][at][0]
+        self.newest_seen[key] = max(self.newest_seen.get(key, seen), seen)
 
     def cancel_call(self, number: int) -> None:
         """Cancel a call. If the call obtains a hold anyway, the client releases that hold."""
@@ -385,7 +348,7 @@ class Run:
         number = GROUP_NUMBERS[op.spec.group]
         self.versions += 1
         data = tuple([BorrowedBuffer(block) for block in make_group_blocks(number, self.versions)])
-        self.version_of[compute_manifest(number, self.versions)] = self.versions
+        self.world.model.offer(op.spec, compute_checksums(data))
         return evolve(op, checksums=compute_checksums(data), data=data)
 
     def stream_put(self, client: str, op: PutGroup, timeout_ms: int) -> None:
@@ -415,17 +378,9 @@ class Run:
 
         All sessions and holds have ended, and evicted or replaced content may reappear.
         """
-        self.seals_before_restore = {group: len(seals) for group, seals in self.sealed.items()}
-        self.evicted_seals = dict.fromkeys(self.sealed, 0)
-        self.newest_seen_seal.clear()
-        if not self.world.shape.memory:
-            # A restored backup may predate the purges and so undo them. An in-memory directory
-            # remembers its purges across restarts.
-            self.purges.clear()
-        self.creations.clear()
-        self.pending = {
-            number: evolve(call, oldest_seal=0) for number, call in self.pending.items()
-        }
+        self.newest_seen.clear()
+        if self.world.shape.memory:
+            expect_old_holds_dropped(self.world)
         for held in [held for holds in self.held.values() for held in holds.values()]:
             held.releasing = True
 
@@ -450,7 +405,6 @@ class Run:
         return f"engine.{self.tokens}"
 
     def on_reply(self, client: str, number: int, outcome: Any) -> None:
-        self.track_group_changes()
         self.futures.pop(number, None)
         call = self.pending.pop(number, None)
         if call is None:
@@ -478,10 +432,7 @@ class Run:
         if isinstance(call.op, Ask | Do):
             self.seen[client] = max(self.seen[client], (outcome.term, outcome.revision))
         if isinstance(value, answers.Awaited) and value.outcome == "purged":
-            awaited: Any = call.op
             self.count("purges to the last byte")
-            if awaited.query.node in self.purges:
-                self.check_no_copy_survives_purge(*self.purges[awaited.query.node], "LIN-1")
         if isinstance(value, answers.BatchAnswer):
             for command, item in zip(body.items, value.items, strict=True):
                 self._on_command_response(client, command, item)
@@ -526,7 +477,7 @@ class Run:
         return held.hold not in process.machine.state.holds
 
     def _on_command_response(self, client: str, body: Any, response: Any) -> None:
-        """Check one command's response, and record the holds, moves, evictions or purges in it."""
+        """Check one command's response, and record the holds, moves or purges in it."""
         granted = self.held[client]
         if isinstance(response, answers.Pinned) and getattr(body, "copy", NO_COPY) not in (
             NO_COPY,
@@ -563,47 +514,10 @@ class Run:
                 del granted[hold]
         elif isinstance(response, answers.MoveAccepted):
             self.moves[client][response.group] = response.move
-        elif isinstance(response, answers.EvictAccepted) and not response.waiting:
-            self._record_eviction(response)
         elif isinstance(response, answers.PurgeAccepted) and body.tenant != UNUSED_TENANT:
-            self.purges[response.purge] = body, response.revision
             self.count("purges")
             wait = commands.Await(Peer(""), "", "purged", node=NodeName(response.purge))
             self.submit_call(client, Ask(wait), self.scale_ms(10_000))
-
-    def check_no_copy_survives_purge(self, purge: Any, since: int, invariant: str) -> None:
-        """Check that no copy from before a completed purge remains, even on an unreachable node."""
-        places = {
-            f"the memory of {process.address}": process.tiers[Tier.DRAM]
-            for process in self.world.nodes()
-            if process.machine.config.name not in self.world.abandoned
-        }
-        for place, tier in {**places, **self.world.disks, "the store": self.world.remote}.items():
-            old = [
-                copy
-                for copy, key in tier.list_keys().items()
-                if copy.revision <= since
-                and purge.tenant == key.tenant
-                and purge.model in ("", key.model)
-                and purge.revision in ("", key.model_revision.partition("#")[0])
-            ]
-            if old and place.removeprefix("node/") not in {*self.world.abandoned, "n1x"}:
-                raise make_violation(
-                    invariant, f"a purge is reported complete, but {place} has {old}"
-                )
-
-    def _record_eviction(self, response: answers.EvictAccepted) -> None:
-        """Record that later lookups must not return content that was written before this eviction.
-
-        A resent response is ignored if the group has been created again since the eviction.
-        """
-        directory = self.world.directory
-        state = None if directory is None else directory.state
-        group = None if state is None else state.groups.get(response.group)
-        if group is None or group.created <= response.epoch:
-            self.evicted_seals[response.group] = max(
-                self.evicted_seals[response.group], len(self.sealed[response.group])
-            )
 
     def _record_pin(self, client: str, hold: HoldId | None, request: str, on: Any) -> None:
         """Record a pin, if one was granted, on the copy of a route or of a write."""
@@ -623,45 +537,19 @@ class Run:
 
         That put must not have been obsolete when the read began.
         """
-        number = GROUP_NUMBERS[result.group]
-        version = self.version_of.get(result.route.manifest)
-        expected = (
-            ()
-            if version is None
-            else tuple(make_group_blocks(number, version)[block] for block in result.blocks)
-        )
-        if (
-            tuple(bytes(buffer) for buffer in result.data) != expected
-            or compute_checksums(expected) != result.checksums
-        ):
-            raise make_violation(
-                "BYTES-1",
-                f"g{number} read as {result.data} from {result.route.copy}, sealed was {expected}",
-            )
+        checksums = compute_checksums(tuple(map(bytes, result.data)))
+        if checksums != result.checksums:
+            raise make_violation("BYTES-1", f"{result.route.copy} is read as {result.data}")
         if isinstance(call.op, GetGroup):
-            last = self._find_last_manifest_index(result.group, result.route.manifest)
-            if last < 0:
-                raise make_violation(
-                    "COPY-1", f"g{number}: version {version} was read and is not sealed"
-                )
-            if last < call.oldest_seal:
-                raise make_violation(
-                    "LIN-1",
-                    f"g{number}: read version {version}, which was obsolete when the read began",
-                )
-            self._record_seen_content(call, result.group, result.route.manifest)
+            self._check_content(call, result.group, result.blocks, checksums)
+        offered = self.world.model.offers[result.group].get(result.route.manifest)
+        if offered is None or checksums != tuple([offered[at] for at in result.blocks]):
+            raise make_violation("BYTES-1", f"{result.data} is not the content of {result.route}")
         self._record_pin(call.client, result.hold, getattr(call.op, "request", ""), result.route)
 
     def _on_put_done(self, call: PendingCall, done: PutDone) -> None:
         op: PutGroup = call.op
-        put_manifest = manifest_hash(op.spec.checksum, op.spec.sizes, op.checksums)
-        if put_manifest not in self.sealed[done.group]:
-            raise make_violation(
-                "COPY-1",
-                f"g{GROUP_NUMBERS[done.group]} is reported to exist, but this data was never "
-                "sealed",
-            )
-        self._record_seen_content(call, done.group, put_manifest)
+        self._check_content(call, done.group, range(len(op.checksums)), op.checksums)
         self.first_copies.setdefault(done.group, done.copy)
         self._record_pin(call.client, done.hold, op.request, done)
 
@@ -699,73 +587,16 @@ class Run:
         for process in self.world.nodes():
             process.loop.step(ProcessExited("process:engine"))
 
-    def track_group_changes(self) -> None:
-        """Queue the directory's changes to group records.
-
-        Once a change is durable, it is checked for a second owner in the same epoch (OWN-1).
-        """
-        directory = self.world.directory
-        if directory is not self.directory:
-            self.directory, self.revision = directory, -1
-            self.uncommitted.clear()
-        if directory is not None and directory.state.meta.revision != self.revision:
-            self.revision = directory.state.meta.revision
-            if directory.state.purge_passes:  # a purge cannot wait for a forgotten node
-                known = {*directory.state.nodes, *directory.state.marks}
-                self.world.abandoned |= set(self.world.shape.node_names) - known
-            # After a metadata restore, an evicted group may reappear from a node that had not yet
-            # reported its whole inventory.
-            if self.seals_before_restore:
-                self.creations = {
-                    group_id: creation
-                    for group_id, creation in self.creations.items()
-                    if group_id in directory.state.groups
-                }
-            for group in directory.state.groups.values():
-                copies = directory.state.copies[group.id]
-                owner = next(
-                    ((x.node, x.incarnation, x.id) for x in copies if x.role is Role.AUTHORITATIVE),
-                    None,
+    def _check_one_owner_per_epoch(self) -> None:
+        """OWN-1: check that no durable commit gives a group a second owner in the same epoch."""
+        assert self.world.durable is not None
+        for key, group in self.world.durable.model.view.groups.items():
+            owner = [(c.node, c.copy) for c in group.copies if c.role is Role.AUTHORITATIVE]
+            if (first := self.owners.setdefault((key, group.epoch), owner)) != owner:
+                name = group.spec.key.prefix
+                raise make_violation(
+                    "OWN-1", f"epoch {group.epoch} of {name} has owners {first} and {owner}"
                 )
-                sealed = group.manifest if group.state is not State.WRITING else b""
-                self.uncommitted.append(
-                    (self.revision, (group.id, group.created, sealed, group.epoch, owner))
-                )
-            self._record_durable_changes()
-
-    def _record_durable_changes(self) -> None:
-        """Add the queued group record changes that have become durable to the reference model.
-
-        This must happen right after the commit, because the directory may crash on its next output.
-        """
-        durable = self.world.durable
-        while (
-            durable is not None
-            and self.uncommitted
-            and self.uncommitted[0][0] <= durable.meta.revision
-        ):
-            self._record_group_change(*self.uncommitted.popleft()[1])
-
-    def _record_group_change(
-        self, group: GroupId, created: int, sealed: bytes, epoch: int, owner: Any
-    ) -> None:
-        # Test for inequality, not for a newer revision: after a metadata restore, an older instance
-        # of the group may reappear.
-        if sealed and self.creations.get(group) != (created, sealed):
-            self.creations[group] = created, sealed
-            if owner and (sealed not in self.world.written_at or owner[2].revision == created):
-                self.world.written_at[sealed] = owner[2].revision
-            self.sealed[group].append(sealed)
-            # Older content may be adopted once the newer is gone, and is then the current one.
-            for key, seen in self.newest_seen_seal.items():
-                if key[2] == group:
-                    self.newest_seen_seal[key] = min(seen, self.world.written_at.get(sealed, seen))
-        recorded_owner = self.owners.setdefault((group, epoch), owner)
-        if recorded_owner != owner:
-            raise make_violation(
-                "OWN-1",
-                f"epoch {epoch} of g{GROUP_NUMBERS[group]} has owners {recorded_owner} and {owner}",
-            )
 
     def check_data_in_use_is_unchanged(self) -> None:
         """Check that no guarded data is freed, reused or overwritten (USE-1)."""

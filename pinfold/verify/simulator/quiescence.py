@@ -49,9 +49,7 @@ def quiesce_and_check(run: Run) -> None:
     close_sessions(run)
     advance_until(run, "nothing is left over", _list_cleanup_blockers)
     advance_until(run, "purges end", lambda run: list(run.directory_state.purge_passes), "PURGE-1")
-    run.world.abandoned.clear()
-    for purge in run.directory_state.purges.values():
-        run.check_no_copy_survives_purge(purge, purge.last, "PURGE-1")
+    _check_no_copy_survives_purges(run)
     _check_metadata_store_matches_directory(run)
     _check_tiers_match_node_records(run)
     run.check_history()
@@ -262,6 +260,17 @@ def close_sessions(run: Run) -> None:
         run.world.crash_client(client)
         run.held[client].clear()
     run.pending.clear()
+
+
+def _check_no_copy_survives_purges(run: Run) -> None:
+    """PURGE-1: check that purges have also reached the nodes that they did not wait for."""
+    world = run.world
+    for tier in [world.remote, *[tier for each in world.nodes() for tier in each.tiers.values()]]:
+        for each in tier.list_stored():
+            if not each.is_freed and any(
+                purge.covers(each.spec, each.copy) for purge in world.model.purges.values()
+            ):
+                raise make_violation("PURGE-1", f"{each.copy} has survived a purge")
 
 
 def _check_metadata_store_matches_directory(run: Run) -> None:

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from pinfold.core.directory import Directory
-from pinfold.core.directory.state import RECORD_TYPES, DirectoryState
-from pinfold.verify.simulator.checks import check_seen_revisions_are_durable, make_violation
+from pinfold.core.directory.state import RECORD_TYPES
+from pinfold.verify.promises import observe
+from pinfold.verify.reference import Reference
+from pinfold.verify.simulator.checks import make_violation
 from pinfold.verify.simulator.config import CLUSTER, DIRECTORY
-from pinfold.verify.simulator.faulty_io import SLOW_MS, DeferredTask, SimCeiling, SimStore
-
-if TYPE_CHECKING:
-    from pinfold.verify.simulator.process import SimProcess
-    from pinfold.verify.simulator.world import World
+from pinfold.verify.simulator.faulty_io import SimStore
+from pinfold.verify.simulator.world import World
 
 RENEWAL_SLACK_MS = 400
 """The extra time that a client gets to complete a lease renewal, to allow for retries."""
@@ -31,10 +28,10 @@ BLOCKING_FAULTS = (
 """The names of the fault counters for faults that can keep a client from renewing its lease."""
 
 
-def restore_metadata(world: World, backup: SimStore | None) -> None:
+def restore_metadata(world: World, backup: SimStore | None, model: Reference | None) -> None:
     """Restore the metadata from `backup`, or if it is None, from the nodes and shared stores.
 
-    The directory stays down until the caller restarts it.
+    `model` is the model at the backup. The directory stays down until the caller restarts it.
     """
     if DIRECTORY in world.members:
         world.crash_directory()
@@ -47,6 +44,7 @@ def restore_metadata(world: World, backup: SimStore | None) -> None:
     ready = Directory(world.config, state).restore(
         0, beyond, cluster=CLUSTER if backup is None else ""
     )
+    world.model.restore(model, observe(world.config, state))
     store.fence(state.meta.term)
     store.commit(ready.persist)
     store.sync()
@@ -59,7 +57,7 @@ def _reopen_without_latency(world: World, store: SimStore) -> None:
     store.counts, store.on_commit, store.block_caller = world.counts, int, lambda ms: None
 
 
-def roll_back_metadata(world: World, backup: SimStore, duration_ms: int) -> None:
+def roll_back_metadata(world: World, backup: SimStore, model: Reference, duration_ms: int) -> None:
     """Run a directory on an old snapshot of its store, and then restore that store.
 
     The directory must halt before it accepts a node with a newer copy (DUR-1). Only nodes reach
@@ -69,6 +67,7 @@ def roll_back_metadata(world: World, backup: SimStore, duration_ms: int) -> None
     world.store, world.is_rolled_back = backup.copy(), True
     _reopen_without_latency(world, world.store)
     old = Directory.load(world.store.load())
+    world.stale_model = model = model.copy()
     world.start_directory()
     stale = world.deposed
     assert stale is not None
@@ -82,36 +81,14 @@ def roll_back_metadata(world: World, backup: SimStore, duration_ms: int) -> None
                 if any(copy.revision in newer for copy in node.state.copies):
                     raise make_violation("DUR-1", f"a rolled-back directory has accepted {name}")
     world.counts.increment("rollbacks detected", bool(state.halted))
-    world.deposed, world.is_rolled_back = None, False
+    world.deposed, world.stale_model, world.is_rolled_back = None, None, False
     world.wire.remove(DIRECTORY)
     world.store.sync()
-    restore_metadata(world, world.store)
+    restore_metadata(world, world.store, model)
 
 
-def make_simulated_metadata_store(
-    world: World, process: SimProcess, store: SimStore
-) -> SimStore | SimCeiling:
-    """Return the store for a directory, wrapped in `SimCeiling` if metadata is in memory."""
-
-    def schedule_task(task: DeferredTask) -> None:
-        took_ms = world.rng.random_below(world.commit_ms + 1)
-        if took_ms >= SLOW_MS:
-            world.counts.increment("commits slow")
-        world.after(took_ms, lambda: task.run() if world.is_alive(process) else None)
-
-    return SimCeiling(store, world.on_commit, schedule_task) if world.shape.memory else store
-
-
-def check_empty_start_reuses_no_revision(world: World, loaded: DirectoryState) -> None:
-    """Check a directory that starts with empty metadata.
-
-    No process may have seen a revision that the new directory could reuse, and clients must soon
-    drop their old holds.
-    """
-    world.durable, world.blank_start_revision = None, loaded.meta.revision
-    world.committed.clear()
-    check_seen_revisions_are_durable(world, loaded)
-    world.on_blank_start()
+def expect_old_holds_dropped(world: World) -> None:
+    """Check that clients soon drop their holds after a start with empty metadata."""
 
     def count_blocking_faults() -> list[int]:
         return [

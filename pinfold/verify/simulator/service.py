@@ -5,12 +5,13 @@ Each check starts from the state that the run has left, and gives the cluster on
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from pinfold.core import commands
 from pinfold.core.client.calls import Do, Done, GetGroup, PutGroup
-from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.ids import NodeName, State
+from pinfold.verify.reference.view import list_readable
 from pinfold.verify.simulator.checks import make_violation
 from pinfold.verify.simulator.config import STORE
 from pinfold.verify.simulator.fault_actions import resize_node
@@ -24,13 +25,26 @@ OPERATOR = "client/a"
 
 def check_service(run: Run) -> None:
     shape = run.world.shape
+    if not any(line.quarantined for line in run.world.model.view.status.nodes):
+        _check_puts(run)
     if shape.settings and shape.with_store and shape.spill:
         _check_slow_and_hung_store(run)
-    if any(group.wanted_copies > 1 for group in run.directory_state.groups.values()):
+    if any(entry.copies > 1 for entry in run.world.model.entries.values()):
         _check_repairs_and_drain(run)
     elif shape.settings:
         resize_node(run, 0, 0)
         _check_dead_node(run)
+
+
+def _check_puts(run: Run) -> None:
+    """Check that puts succeed, since all that the cache holds can now be evicted."""
+    for spec in SPECS[GROUPS : GROUPS + 12 : 6]:
+        _insist(
+            run,
+            lambda spec=spec: run.add_new_content(PutGroup(spec, ())),
+            "TooLarge",
+            "ManifestMismatch",
+        )
 
 
 def _check_slow_and_hung_store(run: Run) -> None:
@@ -86,7 +100,7 @@ def _check_dead_node(run: Run) -> None:
     run.world.crash_node(f"node/{name}")
     run.world.advance(1_500)
     _check_gets(run, name, 1_000, "DeadlineReached")
-    _insist(run, commands.Purge("t"))
+    _insist(run, lambda: Do(commands.Purge("t")))
 
     def drain_and_list_purges(run: Run) -> list[str]:
         submit(run, Do(commands.Drain(name)))  # in-memory metadata may forget a drain
@@ -100,23 +114,22 @@ def _check_repairs_and_drain(run: Run) -> None:
     """Check that promised copies return, and that a drain ends and preserves them (REPL-1)."""
 
     def list_short_groups(run: Run) -> list[str]:
-        state = run.directory_state
-        nodes = sum(not node.draining for node in state.nodes.values())
+        view = run.world.model.view
+        nodes = sum(not line.draining and not line.store for line in view.status.nodes)
         return [
-            f"group {group.id.hex()[:6]} lacks a copy"
-            for group in state.groups.values()
-            if group.state is State.LOCAL
-            and sum(map(is_readable, state.copies[group.id])) < min(group.wanted_copies, nodes)
+            f"{group.spec.key.prefix} lacks a copy"
+            for group in run.world.model.list_short_groups(view)
+            if group.state is State.LOCAL and len(list_readable(group)) < nodes
         ]
 
     advance_until(run, "promised copies return", list_short_groups, "REPL-1")
     name = NodeName(run.world.shape.node_names[0])
-    _insist(run, commands.Drain(name))
+    _insist(run, lambda: Do(commands.Drain(name)))
     advance_until(
         run, "a drain ends", lambda run: list(run.directory_state.copies_at.get(name, ()))
     )
     advance_until(run, "a drain preserves copies", list_short_groups, "REPL-1")
-    _insist(run, commands.Purge(UNUSED_TENANT))  # must not wait for the node
+    _insist(run, lambda: Do(commands.Purge(UNUSED_TENANT)))  # must not wait for the node
 
 
 def advance_until(run: Run, goal: str, find_blockers: Any, invariant: str = "LIVE-1") -> None:
@@ -137,14 +150,20 @@ def submit(run: Run, op: Any, client: str = OPERATOR, then: Any = id) -> None:
     run.submit_call(client, op, run.scale_ms(5_000), then)
 
 
-def _insist(run: Run, body: commands.Body, client: str = OPERATOR) -> None:
-    """Apply a command, and repeat it until it succeeds."""
-    outcomes: list[Any] = [None]
+def _insist(run: Run, make_op: Callable[..., Any], *final_refusals: str) -> None:
+    """Repeat a call until it succeeds, or gets one of the refusals."""
+    outcomes: list[Any] = []
 
     def retry(run: Run) -> list[str]:
-        if outcomes and not isinstance(outcomes[0], Done):
+        if outcomes and (
+            isinstance(outcomes[0], Done) or outcomes[0].refusal.reason in final_refusals
+        ):
+            return []
+        blockers = [f"{outcomes}"]
+        if outcomes:
             outcomes.clear()
-            submit(run, Do(body), client, outcomes.append)
-        return [] if outcomes and isinstance(outcomes[0], Done) else [f"{outcomes}"]
+            submit(run, make_op(), OPERATOR, outcomes.append)
+        return blockers
 
-    advance_until(run, f"{body} is applied", retry)
+    submit(run, op := make_op(), OPERATOR, outcomes.append)
+    advance_until(run, f"{op} succeeds", retry)

@@ -5,7 +5,7 @@ of order. A commit takes time, during which the directory reads no input. A cras
 that is not durable, while SSD tiers and shared stores outlive their processes.
 
 Every step is followed by checks of the state machine's invariants, of monotonic values, and of the
-directory's records against the nodes' actual copies (see `checks`).
+reference model against the directory's responses and the stored bytes (see `monitor`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from pinfold.core.client.calls import Done, Failed
 from pinfold.core.directory import Directory
 from pinfold.core.directory.invariants import check_all
 from pinfold.core.directory.recovery.restoration import revision_upper_bound_for_time
-from pinfold.core.directory.state import RECORD_TYPES, DirectoryState
 from pinfold.core.driver import Driver, TermEnded
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
@@ -37,9 +36,10 @@ from pinfold.loops.logs import Log
 from pinfold.loops.node import NodeLoop
 from pinfold.loops.roles import Roles
 from pinfold.transport.inproc import Faults, InprocWire
-from pinfold.transport.virtual_time import VirtualTime
 from pinfold.verify.history.record import Recorder
-from pinfold.verify.simulator.checks import check_recovered_state_was_committed
+from pinfold.verify.reference import Reference
+from pinfold.verify.simulator.checks import check_recovered_state
+from pinfold.verify.simulator.cluster import Cluster, Commit
 from pinfold.verify.simulator.config import (
     CLUSTER,
     DIRECTORY,
@@ -47,32 +47,29 @@ from pinfold.verify.simulator.config import (
     ClusterShape,
     Rng,
     make_client_config,
-    make_directory_config,
     make_node_config,
 )
 from pinfold.verify.simulator.faulty_io import (
+    SLOW_MS,
     Clock,
-    FaultCounts,
+    DeferredTask,
     SimCeiling,
     SimEraser,
     SimStore,
     SimTier,
 )
-from pinfold.verify.simulator.monitor import MonitoredMachine
+from pinfold.verify.simulator.monitor import MonitoredMachine, follow_term
 from pinfold.verify.simulator.process import SimExecutor, SimProcess
-from pinfold.verify.simulator.recovery import (
-    check_empty_start_reuses_no_revision,
-    make_simulated_metadata_store,
-)
 from pinfold.verify.simulator.trace import Trace
 
 SILENT = Log("simulator", threshold=1_000)
 RESCAN_DELAY_MS = 1_000
+ERASE_MS = 20
 DEPOSED_SHARE = 4
 """One in this many messages to the directory goes to the superseded directory instead."""
 
 
-class World(VirtualTime):
+class World(Cluster):
     """A simulated cluster: its processes, transport, stores and scheduled callbacks.
 
     `on_reply(client, call, outcome)` receives the result of every call. `on_message` holds the
@@ -80,18 +77,13 @@ class World(VirtualTime):
     """
 
     STEPS_MAX = 3_000
-    FULL_CHECK_INTERVAL = 200
-    """The number of steps between checks of the whole cluster, including unchanged state."""
 
     def __init__(
         self, shape: ClusterShape, on_reply: Callable[[str, Any, Any], None], trace: Trace
     ) -> None:
-        self.shape = shape
-        self.trace = trace
-        self.counts = FaultCounts()
+        super().__init__(shape, trace)
         self.recorder = Recorder()
         self.rng = Rng(shape.seed)
-        self.config = shape.apply_settings("directory", make_directory_config(shape))
         allowlist: Any = SimpleNamespace(role_of=self._get_role, version="")
         self.roles = Roles(allowlist) if shape.tenant else None
         self.resized: dict[str, ClusterShape] = {}
@@ -100,47 +92,25 @@ class World(VirtualTime):
             seed=shape.seed, faults=shape.wire, through_codec=shape.through_codec
         )
         self.commit_ms = shape.commit_ms
-        self.store = SimStore(RECORD_TYPES, store_id="model", sync=shape.memory)
         self.store.counts, self.store.on_commit = (
             self.counts,
             int if shape.memory else self.on_commit,
         )
         self.on_blank_start: Callable[[], object] = int
-        """Called when a directory starts with empty metadata.
-
-        Its first revision, `blank_start_revision`, is higher than every earlier revision.
-        """
-        self.blank_start_revision = -1
-        self.written_at: dict[bytes, int] = {}
-        """The revision of the put that wrote each manifest. Adoption does not change it."""
-        self.members: dict[str, SimProcess] = {}
-        self.deposed: SimProcess | None = None
-        """A superseded directory that is unaware of its successor and still gets messages."""
+        """Called when a directory with in-memory metadata starts."""
         self.is_rolled_back = False
         """Whether the only directory is `deposed`, on a metadata store that was rolled back."""
         self.boots: dict[str, int] = {}
-        self.disks: dict[str, SimTier] = {}
-        # Copies whose data an injected fault corrupted, deleted or made unreadable.
-        self.damaged: dict[CopyId, None] = {}
-        self.remote = SimTier(self.counts, self.damaged, durable=True)
         self.store_ms = self.store_hung_until = 0
         """The shared store's latency, and the time until which it completes nothing."""
-        self.abandoned: set[str] = set()
-        """The nodes that were drained while dead. Purges reach them only when they return."""
-        self.checks: list[Callable[[], None]] = []
         self.on_reply = on_reply
         self.on_message: dict[str, Callable[[Any], None]] = {}
         self.scheduled: list[tuple[int, int, Callable[[], object], bool]] = []
         """Scheduled callbacks: (time in ms, tiebreaker, callback, whether `heal` runs it)."""
-        self.durable: DirectoryState | None = None
-        """The latest directory state whose commit is known to have succeeded.
-
-        `on_durable` is called whenever this changes.
-        """
         self.on_durable: Callable[[], object] = int
-        self.committed: list[DirectoryState] = []
-        """The states of commits after `durable`, each of which may or may not survive a crash."""
-        self.backup: SimStore | None = None  # an operator's backup of the metadata
+        """Called when a commit has become `durable`."""
+        self.backup: tuple[SimStore, Reference] | None = None
+        """An operator's backup of the metadata, and the model at that time."""
         self.restores = 0
         self._finished_calls: deque[tuple[str, int, Future[Done]]] = deque()
 
@@ -179,26 +149,16 @@ class World(VirtualTime):
         if process.executor is not None:
             process.executor.crash()
 
-    def is_alive(self, process: SimProcess) -> bool:
-        return self.members.get(process.address) is process or self.deposed is process
-
     def _make_driver(self, process: SimProcess, machine: Any, **ports: Any) -> Driver:
         driver = Driver(machine, **ports)
         if isinstance(machine, Client):
             self.recorder.start_recording_client(process.address, driver)
         if isinstance(machine, Directory) and process is not self.deposed:
-            (
-                check_empty_start_reuses_no_revision
-                if self.shape.memory
-                else check_recovered_state_was_committed
-            )(self, machine.state)
+            self.model = check_recovered_state(self, machine.state)
+            if self.shape.memory:
+                self.on_blank_start()
         driver.machine = MonitoredMachine(self, process, driver.machine)
         return driver
-
-    @property
-    def directory(self) -> Directory | None:
-        process = self.members.get(DIRECTORY)
-        return None if process is None else process.machine
 
     def start_directory(self) -> None:
         """Start a directory from the metadata store.
@@ -224,9 +184,7 @@ class World(VirtualTime):
         )
         self.store.block_caller = process.pause
         try:
-            process.run_iteration(
-                lambda: process.loop.start(make_simulated_metadata_store(self, process, self.store))
-            )
+            process.run_iteration(lambda: process.loop.start(self._wrap_store(process, self.store)))
         except (TermEnded, StoreError) as error:
             self._on_directory_exit(process, error)
 
@@ -236,7 +194,18 @@ class World(VirtualTime):
         store = process.loop.store.inner if self.shape.memory else process.loop.store
         store.sync()
         store.reopen()
-        return make_simulated_metadata_store(self, process, store)
+        return self._wrap_store(process, store)
+
+    def _wrap_store(self, process: SimProcess, store: SimStore) -> SimStore | SimCeiling:
+        """Return the store for a directory, wrapped in `SimCeiling` if metadata is in memory."""
+
+        def schedule_task(task: DeferredTask) -> None:
+            took_ms = self.rng.random_below(self.commit_ms + 1)
+            if took_ms >= SLOW_MS:
+                self.counts.increment("commits slow")
+            self.after(took_ms, lambda: task.run() if self.is_alive(process) else None)
+
+        return SimCeiling(store, self.on_commit, schedule_task) if self.shape.memory else store
 
     def _on_directory_exit(self, process: SimProcess, error: Exception) -> None:
         """Remove a directory that cannot continue, and schedule a restart as a supervisor would.
@@ -258,7 +227,8 @@ class World(VirtualTime):
         """Check and record the state being committed, and return the commit's duration in ms."""
         assert self.directory is not None
         check_all(self.directory.state, self.config)
-        self.committed.append(self.directory.state.copy())
+        follow_term(self.model, self.directory)
+        self.committed.append(Commit(self.directory.state.copy(), self.model.copy()))
         return self.rng.random_below(self.commit_ms + 1)
 
     def _make_latest_commit_durable(self) -> None:
@@ -336,8 +306,8 @@ class World(VirtualTime):
                 RESCAN_DELAY_MS, partial(self._rescan_copies, disk, unread, found), surely=True
             ),
         )
-        if self.shape.settings:
-            process.loop._detector.eraser = SimEraser()
+        erase_later = partial(self.after, self.shape.work_ms + ERASE_MS, surely=True)
+        process.loop._detector.eraser = SimEraser(list(process.tiers.values()), erase_later)
         process.run_iteration(process.loop.start)
 
     def _rescan_copies(self, disk: SimTier, unread: list[CopyId], found: deque[Found]) -> None:
@@ -358,12 +328,6 @@ class World(VirtualTime):
     def revive_node(self, name: str) -> None:
         if f"node/{name}" not in self.members:
             self.start_node(name)
-
-    def nodes(self) -> list[SimProcess]:
-        return [process for process in self.members.values() if isinstance(process.machine, Node)]
-
-    def clients(self) -> list[SimProcess]:
-        return [process for process in self.members.values() if isinstance(process.machine, Client)]
 
     def start_client(self, client: str) -> None:
         incarnation = self.boots[client] = self.boots.get(client, 0) + 1

@@ -1,0 +1,76 @@
+"""QUERY-2: the directory's counters, which operators see as metrics, count what has happened."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from pinfold.core import answers, commands, orders
+from pinfold.core.ids import AUTHORITATIVE, EVICTED, EVICTING, INCOMING, NO_COPY, WRITING, Reason
+from pinfold.verify.promises.step import Step, require
+
+CHECKED = (
+    *("copies_adopted", "evictions", "garbage_objects", "holds_lost", "lapses", "moves_begun"),
+    *("moves_committed", "names_taken", "nodes_forgotten", "purges", "registrations", "returns"),
+    *("sessions_ended", "authorities_lost"),
+)
+
+
+def check_counters(step: Step) -> None:
+    before, after, seen = step.before, step.after, Counter[str]()
+    for old, new in step.iter_transitions():
+        earlier = {copy.id: copy for copy in old.copies} if old else {}
+        seen["copies_adopted"] += sum(
+            c.id not in earlier and c.role is not INCOMING for c in new.copies
+        )
+        seen["returns"] += sum(c.absent < earlier.get(c.id, c).absent for c in new.copies)
+        if old is None or old.group.state in (EVICTING, EVICTED, WRITING):
+            continue
+        owner = next((c for c in new.copies if c.role is AUTHORITATIVE), None)
+        source = next((c.id for c in old.copies if c.role is AUTHORITATIVE), None)
+        is_evicted = new.group.reason in (Reason.EVICTED, Reason.DRAINED)
+        seen["evictions"] += is_evicted
+        seen["replaced"] += is_evicted and any(
+            each.group == new.group.id for each in step.list_puts()
+        )
+        seen["authorities_lost"] += not is_evicted and source not in (
+            None,
+            *[c.id for c in new.copies],
+        )
+        seen["moves_begun"] += old.group.target == NO_COPY != new.group.source
+        seen["moves_committed"] += bool(owner and owner.id == old.group.target)
+    seen["lapses"] = sum(n.alive and not after.nodes[n.name].alive for n in before.nodes.values())
+    seen["nodes_forgotten"] = len({*before.nodes, *before.marks} - {*after.nodes, *after.marks})
+    seen["registrations"] = sum(
+        node.alive and not (name in before.nodes and before.nodes[name].alive)
+        for name, node in after.nodes.items()
+    )
+    seen["sessions_ended"] = len(before.sessions.keys() - after.sessions)
+    lost = {key for table, key, hold in step.ready.persist if getattr(hold, "lost", False)}
+    seen["holds_lost"] = sum(not getattr(before.holds.get(key), "lost", False) for key in lost)
+    seen["names_taken"] = len(step.list_sent(orders.NameTaken))
+    deletions = [each.body for each in step.list_sent(orders.Order)]
+    seen["garbage_objects"] = sum(
+        type(each) is orders.FreeObject and each.copy not in {**before.group_of, **after.group_of}
+        for each in deletions
+    )
+    for reply in step.ready.reply:
+        if type(reply.message) is answers.Answered and reply.message not in before.answers.values():
+            for item in getattr(reply.message.answer, "items", [reply.message.answer]):
+                seen["purges"] += type(item) is answers.PurgeAccepted
+                if type(item) is answers.Refused and item.refusal.check != "batch_items":
+                    seen[f"refused_{item.refusal.reason}"] += 1
+    counted = Counter(after.counters)
+    counted.subtract(before.counters)
+    counted["evictions"] += counted["evictions_asked"]
+    if 0 < seen["evictions"] - counted["evictions"] <= seen["replaced"]:
+        counted["evictions"] = seen["evictions"]  # a put has replaced an unreadable group
+    counted["moves_committed"] -= counted["moves_adopted"]
+    refusals = [
+        name for name in {*counted, *seen} if name.startswith("refused_") and not name.islower()
+    ]
+    for name in (*CHECKED, *refusals) if type(step.event) is not commands.Explain else ():
+        require(
+            counted[name] == seen[name],
+            "QUERY-2",
+            f"{name} grows by {counted[name]}, not {seen[name]}",
+        )

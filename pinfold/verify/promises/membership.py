@@ -1,0 +1,280 @@
+"""The directory's side of the protocol with nodes: notices, orders and the effect of reports."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pinfold.core import orders, reports
+from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, NodeLink
+from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, WRITING, CopyId, Tier
+from pinfold.core.reports import Condition
+from pinfold.verify.promises.step import Step, require
+
+
+def is_current(step: Step) -> bool:
+    """Return whether a node's message comes from its live incarnation."""
+    node = step.before.nodes.get(step.event.node)
+    return node is not None and node.alive and node.incarnation == step.event.incarnation
+
+
+def check_node_messages(step: Step) -> None:
+    event, meta = step.event, step.after.meta
+    for send in step.ready.send:
+        stamp = send.message.shard, getattr(send.message, "term", meta.term)
+        require(stamp == (meta.shard, meta.term), "FENCE-1", f"{send} has another term")
+    _check_orders(step)
+    if type(event) is reports.Register:
+        _check_registration(step)
+    elif isinstance(event, reports.NodeReport) and not is_current(step):
+        _check_rejection(step)
+    elif isinstance(event, reports.NodeReport):
+        for fact in getattr(event, "facts", ()):
+            _check_fact(step, fact)
+        if type(event) is reports.Heartbeat:
+            _check_heartbeat(step)
+        elif type(event) is reports.Inventory and event.parts == 1 and not event.page:
+            _check_inventory(step)
+
+
+def _find_copy(state: DirectoryState, copy_id: CopyId) -> Copy | None:
+    copies = state.copies.get(state.group_of.get(copy_id), ())  # type: ignore[arg-type]
+    return next((copy for copy in copies if copy.id == copy_id), None)
+
+
+def _is_adopting(state: DirectoryState, location: Any) -> bool:
+    return state.restored.get(SELF_KEY) not in (None, state.restored.get(location))
+
+
+def _list_ordered(step: Step, *kinds: type) -> list[CopyId]:
+    return [each.body.copy for each in step.list_sent(orders.Order) if type(each.body) in kinds]
+
+
+def _check_orders(step: Step) -> None:
+    """ORDER-1: each new or freed copy is ordered at once, from the right node and in order."""
+    after, numbers = step.after, dict(step.before.numbers)
+    for send in [each for each in step.ready.send if type(each.message) is orders.Order]:
+        order = send.message
+        nodes = [
+            n
+            for n in after.nodes.values()
+            if (n.address, n.incarnation) == (send.target, order.incarnation)
+        ]
+        require(nodes and order.number == numbers.get(nodes[0].name, 0) + 1, "FENCE-1", f"{send}")
+        numbers[nodes[0].name] = order.number
+        copy = _find_copy(after, getattr(order.body, "copy", None))  # type: ignore[arg-type]
+        if copy and copy.role is INCOMING:
+            expected = _make_order(step, copy)
+            require(
+                expected in (None, (nodes[0].name, order.body)),
+                "ORDER-1",
+                f"{order} is not {expected}",
+            )
+        elif copy is None and isinstance(order.body, orders.Free | orders.FreeObject):
+            _check_id_was_issued(after, order.body.copy.revision)
+    created = _list_ordered(step, orders.Reserve, orders.Fetch, orders.Spill)
+    freed = _list_ordered(step, orders.Free, orders.FreeObject)
+    for old, new in step.iter_transitions():
+        roles = {copy.id: copy.role for copy in old.copies} if old else {}
+        for copy in [each for each in new.copies if each.role is not roles.get(each.id)]:
+            able = [n for n in after.nodes.values() if n.alive and copy.node in (n.name, *n.stores)]
+            if copy.role is FREEING and able:
+                require(copy.id in freed, "ORDER-1", f"no node is told to free {copy.id}")
+            elif copy.role is INCOMING and (expected := _make_order(step, copy)):
+                is_up = after.nodes[expected[0]].alive
+                require(copy.id in created or not is_up, "ORDER-1", f"{copy.id} is not ordered")
+
+
+def _make_order(step: Step, copy: Copy) -> tuple[Any, Any] | None:
+    """Return the node and the order that create a copy, or None if its source has gone."""
+    state = step.after
+    if copy.id not in state.group_of:
+        return None
+    group, left_ms = state.groups[state.group_of[copy.id]], max(1, copy.due - step.now)
+    if group.state is WRITING:
+        return copy.node, orders.Reserve(
+            copy.id, group.spec, copy.tier, state.sessions[group.writer].client
+        )
+    for source in state.copies[group.id]:
+        if source.role is AUTHORITATIVE and not source.absent:
+            data = copy.id, group.spec, group.manifest, source.id
+            if copy.store:
+                return source.node, orders.Spill(*data, copy.node, left_ms)
+            address: Any = "" if source.store else state.nodes[source.node].address
+            return copy.node, orders.Fetch(*data, source.node, address, Tier.DRAM, left_ms)
+    return None
+
+
+def _check_id_was_issued(state: DirectoryState, revision: int) -> None:
+    """ROLLBACK-1: an ID that this metadata never issued proves a rollback, not garbage."""
+    bounds = getattr(state.marks.get(SELF_KEY), "skipped", ())
+    is_skipped = any(a < revision <= b for a, b in zip(bounds[::2], bounds[1::2], strict=True))
+    require(revision <= state.meta.revision and not is_skipped, "ROLLBACK-1", "newer data is freed")
+
+
+def _check_registration(step: Step) -> None:
+    event, before, after, config = step.event, step.before, step.after, step.config
+    old, new, meta = before.nodes.get(event.node), after.nodes.get(event.node), after.meta
+    head, lease_ms = (meta.shard, meta.term, event.node, event.boot), config.node_lease_ms
+    told = [send.message for send in step.ready.send if send.target == event.address]
+    expected: list[Any] = []
+    if not 0 < len(event.node) <= config.name_chars_max or event.capacity < 0:
+        return
+    if event.cluster != before.cluster:
+        locations = event.node, *event.stores
+        marked = [name for name in locations if getattr(before.marks.get(name), "cluster", "")]
+        known = [name for node in before.nodes.values() for name in (node.name, *node.stores)]
+        used = [name for name in locations if name in known]
+        expected = [orders.OtherCluster(*head, before.cluster, tuple(marked), tuple(used))]
+    elif event.node in before.expiring_nodes or (old and old.boot == "forgotten"):
+        pass
+    elif old and old.boot not in ("", event.boot) and (old.alive or old.incarnation != event.over):
+        due = before.node_due.get(old.name, 0)
+        lease = (old.address, due - lease_ms, lease_ms, max(0, due - step.now)) if old.alive else ()
+        expected = [orders.NameTaken(*head, old.incarnation, *lease)]
+    else:
+        is_same = bool(old and old.alive)
+        require(new and new.alive and is_same == (old == new), "FENCE-1", "a wrong incarnation")
+        assert new is not None
+        names = "boot", "address", "capacity", "stores", "group_slots", "copies_max", "host"
+        is_right = all(getattr(new, name) == getattr(event, name) for name in names)
+        is_right &= is_same or after.links[new.name].tiers == event.tiers
+        require(is_right and not new.retired, "ORDER-1", f"{event} is recorded as {new}")
+        require(after.node_due[new.name] == step.now + lease_ms, "LEASE-2", "no new lease")
+        expected = [orders.Registered(*head, new.incarnation, lease_ms)]
+        peers = [
+            n for n in after.nodes.values() if n.alive and n is not new and old and not is_same
+        ]
+        gone = [orders.PeerGone(*head[:3], old.incarnation) for _ in peers if old]
+        require(step.list_sent(orders.PeerGone) == gone, "USE-1", "peers keep a node's guards")
+        has_disk = any(fill.tier > Tier.DRAM for fill in event.tiers)
+        for name in (event.node, *event.stores) if after.cluster else ():
+            is_marked = name in after.marks and (
+                after.marks[name].cluster or not (has_disk or name != event.node)
+            )
+            require(is_marked, "COPY-2", f"the folder of {name} is not on record")
+    require(told == expected, "ORDER-1", f"{event} gets {told} instead of {expected}")
+
+
+def _check_rejection(step: Step) -> None:
+    """FENCE-1: a node learns that it was replaced, or that it must register again."""
+    event, meta = step.event, step.after.meta
+    node, head = step.before.nodes.get(event.node), (meta.shard, meta.term, event.incarnation)
+    is_replaced = node and node.alive and event.incarnation < node.incarnation
+    notice = (
+        orders.FencedOff(*head, node.boot) if node and is_replaced else orders.RegisterAgain(*head)
+    )
+    address = getattr(event, "address", "") or (node and node.address)
+    sent = [
+        (send.target, send.message)
+        for send in step.ready.send
+        if type(send.message) is not orders.Order
+    ]
+    require(sent == [(address, notice)] * bool(address), "FENCE-1", f"{event} gets {sent}")
+
+
+def _check_heartbeat(step: Step) -> None:
+    event, before, after = step.event, step.before, step.after
+    seen = step.list_sent(orders.HeartbeatSeen)
+    if event.last:
+        require(not after.nodes[event.node].alive, "LEASE-2", "a last heartbeat ends no lease")
+        return
+    require(len(seen) == 1, "ANSWER-1", "a heartbeat gets no response")
+    old, link, ack = before.links.get(event.node, NodeLink()), after.links[event.node], seen[0]
+    is_renewed = after.node_due[event.node] == step.now + step.config.node_lease_ms
+    require(is_renewed and event.node not in after.node_leases, "LEASE-2", "no renewal")
+    names = "tiers", "stuck", "symptoms", "demands", "erased"
+    require(
+        all(getattr(link, n) == getattr(event, n) for n in names), "QUERY-2", f"{event} is ignored"
+    )
+    is_right = (ack.incarnation, ack.heard, set(map(repr, ack.limits))) == (
+        event.incarnation,
+        event.facts,
+        set(map(repr, after.tenants.values())),
+    )
+    require(is_right and bool(ack.shares) == bool(ack.limits), "ORDER-1", f"{event} gets {ack}")
+    is_needed = event.term != after.meta.term or not (old.ready or event.node in before.comparing)
+    is_behind = event.number < after.numbers.get(event.node, 0)
+    is_late = old.seen == event.number and old.seen_at + step.config.repair_ms <= step.now
+    require(ack.inventory == (is_needed or (is_behind and is_late)), "INV-1", f"{event} gets {ack}")
+    has_progressed = old.seen != link.seen or (is_behind and is_late and not is_needed)
+    is_timed = link.seen_at == (step.now if has_progressed else old.seen_at) or is_needed
+    require(
+        is_timed and link.seen == event.number * (event.term == after.meta.term), "INV-1", f"{link}"
+    )
+    erase = (
+        max(after.erasures.values(), default=0) if link.ready and not link.has_unknown_copies else 0
+    )
+    require(
+        ack.erase == erase, "PURGE-2", f"{event.node} is asked to erase {ack.erase}, not {erase}"
+    )
+    for copy, _ in event.reads:
+        if copy in after.group_of:
+            require(after.access[after.group_of[copy]][1] == step.now, "TTL-1", "a read is no use")
+
+
+def _check_fact(step: Step, fact: Any) -> None:
+    """ORDER-1: a node's report about its own copy takes effect at once."""
+    event, copy_id = step.event, getattr(fact, "copy", None)
+    old, new = (_find_copy(state, copy_id) for state in (step.before, step.after))  # type: ignore[arg-type]
+    is_done = isinstance(fact, reports.Sealed | reports.CopyDone)
+    if old is None:
+        is_garbage = is_done and not _is_adopting(step.before, event.node) and not copy_id.shard  # type: ignore[union-attr]
+        require(
+            not is_garbage or copy_id in _list_ordered(step, orders.Free),
+            "CAP-1",
+            f"{fact} is ignored",
+        )
+    elif old.node != event.node and not old.store:
+        return
+    elif is_done or type(fact) is reports.CopyFailed:
+        is_alone = len(event.facts) == 1 and old.role is INCOMING
+        is_right = not new or new.role is not INCOMING
+        is_right &= not is_alone or is_done == bool(new and new.role is not FREEING)
+        require(is_right, "ORDER-1", f"{fact} leaves {new}")
+    elif type(fact) is reports.CopyLost or (type(fact) is reports.Freed and old.role is FREEING):
+        require(new is None, "ORDER-1", f"{fact} leaves {new}")
+    elif (
+        new and fact == [each for each in event.facts if getattr(each, "copy", None) == new.id][-1]
+    ):
+        tier = step.after.hints.get(new.id, new.tier)
+        require(tier == getattr(fact, "tier", tier), "QUERY-2", f"{fact} leaves {tier}")
+
+
+def _check_inventory(step: Step) -> None:
+    """INV-1: once a whole inventory is compared, the records and the node agree or are repaired."""
+    event, before, after = step.event, step.before, step.after
+    if event.node in after.comparing or event.node in before.partial_inventories:
+        return
+    entries, is_adopting = (
+        {entry.copy: entry for entry in event.entries},
+        _is_adopting(before, event.node),
+    )
+    freed, is_this_term = _list_ordered(step, orders.Free), event.term == after.meta.term
+    is_complete = is_this_term and event.number >= before.numbers.get(event.node, 0)
+    for copy_id in before.copies_at.get(event.node, ()):
+        copy, entry = _find_copy(after, copy_id), entries.get(copy_id)
+        if copy and entry and entry.condition is Condition.VERIFIED:
+            tier = after.hints.get(copy_id, copy.tier)
+            was_coming = getattr(_find_copy(before, copy_id), "role", None) is INCOMING
+            is_right = (
+                copy.role is not INCOMING and not copy.absent and (tier is entry.tier or was_coming)
+            )
+            require(
+                copy_id in freed if copy.role is FREEING else is_right,
+                "INV-1",
+                f"{entry} leaves {copy}",
+            )
+        elif copy and not entry:
+            require(not is_complete or copy_id in freed, "INV-1", f"{copy} is missing, and stays")
+    for entry in event.entries:
+        is_known = entry.copy in before.group_of or entry.copy in after.group_of
+        is_skipped = (
+            entry.copy in before.freed_during_inventory.get(event.node, ()) or entry.copy.shard
+        )
+        if not (is_known or is_skipped or (is_adopting and _is_adopting(after, event.node))):
+            is_right = (entry.copy in freed) == (entry.condition is not Condition.FREEING)
+            require(
+                is_right and after.links[event.node].has_unknown_copies, "CAP-1", f"{entry} stays"
+            )
+    if is_this_term and not is_adopting:
+        require(after.links[event.node].ready, "LIVE-1", "an inventory leaves its node unready")
