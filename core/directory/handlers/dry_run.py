@@ -77,7 +77,7 @@ def handle_explain(ctx: StepContext, event: Explain, apply: ApplyCommand) -> Que
         refusal = response.refusal if isinstance(response, Refused) else None
     except _WouldSucceed:
         pass
-    return Explained(refusal, tuple(_explain_command(ctx, event.body)))
+    return Explained(refusal, tuple(_explain_command(dry_ctx, event.body)))
 
 
 def _explain_command(ctx: StepContext, body: Body) -> list[str]:
@@ -187,6 +187,7 @@ def _collect_command_inputs(ctx: StepContext, group: Group, body: Body) -> dict[
         )
     if isinstance(body, commands.Pin):
         overrides["policy"] = body.policy
+        overrides["readable"] = pinning.choose_readable_copy(ctx, group.id, body.near) is not None
     if isinstance(body, commands.Move):
         overrides["allow_pinned"] = body.allow_pinned
     if isinstance(body, commands.Move | commands.Evict):

@@ -75,9 +75,9 @@ def choose_replica_node(ctx: StepContext, group: Group) -> NodeName:
         () if owner is None else health.list_nodes_unable_to_reach_source(ctx.state, owner.node)
     )
     for copy in ctx.state.copies.get(group.id, NO_COPIES):
-        if health.can_load_copy(ctx.state, copy) and copy.role is Role.REPLICA:
-            return copy.node
-        if copy.role is Role.INCOMING and copy.node not in cut_off:
+        is_replica = copy.role is Role.REPLICA and health.can_load_copy(ctx.state, copy)
+        is_coming = copy.role is Role.INCOMING and copy.node not in cut_off
+        if (is_replica or is_coming) and not copy.store:
             return copy.node
     for name in sorted(
         capacity.list_candidate_nodes(ctx, group.spec.slots, NodeName("")), key=cut_off.__contains__

@@ -379,6 +379,8 @@ def test_dry_run_leaves_all_soft_state_unchanged() -> None:
     a = d.add("a")
     d.move_and_commit("a", STORE)
     d.add("q", N2, tenant="q")
+    for node in d.state.nodes:
+        d.fail(node, Part.STORE, STORE, unreadable=True)
     d.state.unreachable_stores[STORE] = NOW
     d.state.tenants = {name: TenantLimits(name, write_bytes_per_s=1) for name in "tu"}
     d.state.paced["u"] = 10**15
@@ -389,10 +391,30 @@ def test_dry_run_leaves_all_soft_state_unchanged() -> None:
     for body in (
         *map(commands.Create, specs),
         commands.Replicate(a, N3),
+        commands.Pin(a),
         commands.PinPrefix((UNKNOWN,), chain=True),
     ):
         dry_run.handle_explain(ctx, Explain(CLIENT, "q", d.session, body), apply_command)
     assert d.state == before
+
+
+def test_dry_run_explains_a_pin_in_an_unreadable_store() -> None:
+    d = StagedDirectory(stores=1)
+    a = d.add("a")
+    d.move_and_commit("a", STORE)
+    for node in d.state.nodes:
+        d.fail(node, Part.STORE, STORE, unreadable=True)
+    explained = d.send_request(Explain(CLIENT, "q", d.session, commands.Pin(a)))
+    assert explained.refusal.reason == "Unreadable"
+    assert "row REMOTE/PIN, check some_copy_readable: no -> Unreadable" in explained.steps
+
+
+def test_replica_without_a_target_goes_to_a_node_during_a_spill() -> None:
+    d = StagedDirectory(stores=1)
+    a = d.add("a")
+    d.execute(commands.Move(a, STORE))
+    d.execute(commands.Replicate(a, NodeName("")))
+    assert d.nodes_of("a", INCOMING) == [STORE, N2]
 
 
 def test_tenant_explains_only_in_its_own_session() -> None:
