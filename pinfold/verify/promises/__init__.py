@@ -1,12 +1,13 @@
 """Checks of the documented promises on one step (`specs/invariants.md`)."""
 
-from pinfold.verify.promises.directory import check_directory_step, observe
+from pinfold.verify.promises.directory import check_directory_step, check_dry_run, observe
 from pinfold.verify.promises.node import check_node_protocol
 from pinfold.verify.promises.peers import check_client_step, check_node_step
 
 __all__ = [
     "check_client_step",
     "check_directory_step",
+    "check_dry_run",
     "check_node_protocol",
     "check_node_step",
     "observe",

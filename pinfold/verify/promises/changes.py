@@ -18,6 +18,7 @@ from pinfold.core.ids import (
     Cause,
     Reason,
 )
+from pinfold.core.reports import Report
 from pinfold.verify.promises.step import Step, is_held, list_readable, require
 from pinfold.verify.reference.view import is_selected
 
@@ -183,6 +184,14 @@ def check_alarm(step: Step) -> None:
         node.draining > step.before.nodes.get(name, node).draining
         for name, node in state.nodes.items()
     )
+    for old, new in step.iter_transitions():
+        owners = [copy.id for copy in new.copies if copy.role is AUTHORITATIVE]
+        is_asked |= bool(old and old.group.cause is Cause.DRAIN and [old.group.target] == owners)
+    if type(step.event) is Report and state.nodes == step.before.nodes and step.ready.persist:
+        is_asked |= bool(step.before.prefetches or step.before.repairing)
+    for name, link in state.links.items() if type(step.event) is not Tick else ():
+        has_joined = link.ready and not step.before.links.get(name, link).ready
+        require(not (has_joined and state.futile_visits), "DRAIN-1", f"a drain ignores {name}")
     if is_asked or any(batched) or state.pressure or state.quota_pressure:
         deadlines.append(now)
     due = max(now, min(deadlines, default=state.alarm_at))

@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 
-from pinfold.core import answers, commands, orders
-from pinfold.core.ids import AUTHORITATIVE, EVICTED, EVICTING, INCOMING, NO_COPY, WRITING, Reason
+from pinfold.core import answers, commands, orders, reports
+from pinfold.core.ids import (
+    AUTHORITATIVE,
+    EVICTED,
+    EVICTING,
+    INCOMING,
+    MIGRATING_IN,
+    MIGRATING_OUT,
+    NO_COPY,
+    WRITING,
+    Reason,
+)
 from pinfold.verify.promises.step import Step, require
 
 CHECKED = (
     *("copies_adopted", "evictions", "garbage_objects", "holds_lost", "lapses", "moves_begun"),
     *("moves_committed", "names_taken", "nodes_forgotten", "purges", "registrations", "returns"),
-    *("sessions_ended", "authorities_lost"),
+    *("sessions_ended", "authorities_lost", "stale_reports", "other_clusters", "puts_deferred"),
 )
+NAME = re.compile(r"refused_[A-Z][a-z][A-Za-z]+|[a-z_]+")
 
 
 def check_counters(step: Step) -> None:
@@ -59,8 +71,19 @@ def check_counters(step: Step) -> None:
                 seen["purges"] += type(item) is answers.PurgeAccepted
                 if type(item) is answers.Refused and item.refusal.check != "batch_items":
                     seen[f"refused_{item.refusal.reason}"] += 1
+    event = step.event
+    if isinstance(event, reports.Heartbeat | reports.Inventory | reports.Report):
+        node = before.nodes.get(event.node)
+        seen["stale_reports"] = not (node and node.alive and node.incarnation == event.incarnation)
+    seen["other_clusters"] = bool(step.list_sent(orders.OtherCluster) and event.cluster)
     counted = Counter(after.counters)
     counted.subtract(before.counters)
+    require(
+        all(NAME.fullmatch(str(name)) for name in +counted), "QUERY-2", f"{+counted} is unknown"
+    )
+    if after.deferred.keys() - before.deferred or before.deferred:
+        seen["puts_deferred"] = max(not before.deferred, counted["puts_deferred"])
+    _check_lower_bounds(step, counted)
     counted["evictions"] += counted["evictions_asked"]
     if 0 < seen["evictions"] - counted["evictions"] <= seen["replaced"]:
         counted["evictions"] = seen["evictions"]  # a put has replaced an unreadable group
@@ -74,3 +97,40 @@ def check_counters(step: Step) -> None:
             "QUERY-2",
             f"{name} grows by {counted[name]}, not {seen[name]}",
         )
+
+
+def _check_lower_bounds(step: Step, counted: Counter[str]) -> None:
+    """Check the counters that other causes in the same step can raise too."""
+    before, after, seen = step.before, step.after, Counter[str]()
+    for fact in getattr(step.event, "facts", ()) if not counted["stale_reports"] else ():
+        key = getattr(fact, "copy", NO_COPY)
+        copies = [c for each in before.copies.values() for c in each if c.id == key]
+        seen["stale_facts"] += type(step.event) is reports.Report and key != NO_COPY and not copies
+        for copy in copies if len(step.event.facts) == 1 else ():
+            old, new = (each.hints.get(key, copy.tier) for each in (before, after))
+            seen["demotions" if new > old else "promotions"] += new != old and key in after.group_of
+            is_rotten = type(fact) is reports.CopyLost and fact.reason is Reason.CORRUPT
+            seen["copies_rotten"] += is_rotten and copy.role is not INCOMING
+    for old_record, record in step.iter_transitions():
+        if (
+            old_record
+            and old_record.group.state in (MIGRATING_OUT, MIGRATING_IN)
+            and record.group.target == NO_COPY
+        ):
+            owners = [copy.id for copy in record.copies if copy.role is AUTHORITATIVE]
+            seen["moves_aborted"] += (
+                old_record.group.target not in owners
+                and record.group.reason in (Reason.NONE, Reason.LOST)
+            )
+    body = getattr(step.event, "body", None)
+    is_answered = step.ready.reply and not any(name.startswith("refused_") for name in +counted)
+    if (
+        type(body) is commands.PinPrefix
+        and body.chain
+        and is_answered
+        and before.progress != after.progress
+    ):
+        seen["prefix_chunks"] += len(body.groups)
+    if type(body) is commands.Pin and counted["refused_UnknownGroup"]:
+        seen["pins_missed"] += 1
+    require(not seen - counted, "QUERY-2", f"{seen - counted} are not counted")

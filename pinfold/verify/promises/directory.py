@@ -6,18 +6,19 @@ from collections.abc import Container
 from typing import Any
 
 from pinfold.core import commands, orders
-from pinfold.core.answers import Answered, Refused, StatusReport
+from pinfold.core.answers import Answered, Explained, Refused, StatusReport
 from pinfold.core.directory import Directory, machine
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.handlers import queries, sessions
+from pinfold.core.directory.handlers import dry_run, queries, sessions
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState
 from pinfold.core.effects import Ready
 from pinfold.core.events import ForTenant, Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, NodeName, Peer, SessionId
-from pinfold.verify.promises import changes, counters, eviction, membership, responses
+from pinfold.verify.promises import admission, changes, counters, eviction, membership, responses
+from pinfold.verify.promises import queries as descriptions
 from pinfold.verify.promises.step import Step, check_types, require
-from pinfold.verify.reference import Reference, View, check_admission, check_call
+from pinfold.verify.reference import Reference, View, check_admission, check_call, check_explanation
 
 RECORDS = ("groups", "copies", "holds", "nodes", "purges", "tenants")
 SOFT_STATE = ("waiters", "access", "pressure", "quota_pressure", "paced", "tickets", "sought")
@@ -72,9 +73,11 @@ def check_directory_step(
         model.end_commands(answered)
         for order in [each.body for each in step.list_sent(orders.Order)]:
             if isinstance(order, orders.Free | orders.FreeObject) and order.copy not in damaged:
-                model.check_deletion(order.copy)
+                model.check_deletion(order.copy, type(order) is orders.FreeObject)
     responses.check_replies(step)
     changes.check_alarm(step)
+    is_new = answered and answered[0] not in before.answers.values()
+    admission.check_waiting_puts(step, answered[0].answer if is_new else None)
     if not after.halted:
         counters.check_counters(step)
     if isinstance(inner, commands.Query):
@@ -83,6 +86,18 @@ def check_directory_step(
         require(_are_equal(before, after, SOFT_STATE), "QUERY-1", "a dry run had effects")
     if type(inner) is Tick:
         eviction.check_tick(step)
+
+
+def check_dry_run(directory: Directory, model: Reference, query: commands.Explain) -> None:
+    """Check the verdict and the explanation that a directory would give now."""
+    state, config = directory.state, directory.config
+    ctx = StepContext(state, config, state.meta.clock_ms, revision=state.meta.revision)
+    answer = dry_run.handle_explain(ctx, query, machine.apply_command)
+    assert isinstance(answer, Explained)
+    check_explanation(model, "", query, answer)
+    descriptions.check_query(Step(config, state, state, query, "", Ready()), answer)
+    if answer.refusal:
+        responses.check_advice(Step(config, state, state, query.body, "", Ready()), answer.refusal)
 
 
 def _are_equal(left: object, right: object, tables: tuple[str, ...] = RECORDS) -> bool:
@@ -165,6 +180,8 @@ def _replay(step: Step, event: Any) -> list[Step]:
 def _compare_with_model(step: Step, model: Reference, is_overdue: bool) -> None:
     event, is_same = step.event, not step.ready.persist and step.before.hints == step.after.hints
     view = observe(step.config, step.after, model.view.groups if is_same else None)
+    if not is_same and not step.after.halted:
+        descriptions.check_view(step, view)
     if step.session:
         check_call(model, step.tenant, step.session, event, step.answer, view)
     elif isinstance(event, commands.Query | commands.SessionCall):
@@ -186,6 +203,7 @@ def _check_part(step: Step) -> None:
         if type(step.answer) is Refused and step.answer.refusal.reason != effective:
             require(_are_equal(step.before, step.after), "REFUSE-1", "a refusal changed a record")
         responses.check_response(step, step.answer)
+        admission.check_placement(step)
     elif hasattr(step.event, "incarnation") and not membership.is_current(step):
         require(_are_equal(step.before, step.after), "FENCE-1", "a stale report counts")
     if not step.after.halted:
@@ -193,3 +211,4 @@ def _check_part(step: Step) -> None:
     if step.ready.persist or step.before.meta.revision != step.after.meta.revision:
         changes.check_records(step)
         eviction.check_order(step)
+        admission.check_eviction_inputs(step)

@@ -8,6 +8,7 @@ from pinfold.core import orders, reports
 from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, NodeLink
 from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, WRITING, CopyId, Tier
 from pinfold.core.reports import Condition
+from pinfold.verify.promises import stores
 from pinfold.verify.promises.step import Step, require
 
 
@@ -23,6 +24,7 @@ def check_node_messages(step: Step) -> None:
         stamp = send.message.shard, getattr(send.message, "term", meta.term)
         require(stamp == (meta.shard, meta.term), "FENCE-1", f"{send} has another term")
     _check_orders(step)
+    _check_retirement(step)
     if type(event) is reports.Register:
         _check_registration(step)
     elif isinstance(event, reports.NodeReport) and not is_current(step):
@@ -111,6 +113,34 @@ def _check_id_was_issued(state: DirectoryState, revision: int) -> None:
     require(revision <= state.meta.revision and not is_skipped, "ROLLBACK-1", "newer data is freed")
 
 
+def _check_retirement(step: Step) -> None:
+    """PURGE-1: purges skip exactly the nodes that were drained while dead, or that died empty."""
+    before, after = step.before, step.after
+    for name, node in after.nodes.items():
+        old, link = before.nodes.get(name), before.links.get(name, NodeLink())
+        if old and old.alive and not node.alive:
+            is_known = link.ready and not link.has_unknown_copies and name not in before.comparing
+            is_empty = name not in before.copies_at
+            is_right = node.retired == (node.draining and is_known and is_empty) or bool(
+                before.restored and not node.retired
+            )
+            require(is_right, "PURGE-1", f"{node} is retired wrongly")
+            spills = [
+                c
+                for key in after.moves.get(name, ())
+                for c in after.copies[key]
+                if c.store and c.role is INCOMING
+            ]
+            require(
+                not spills and not after.links[name].ready, "MOVE-1", f"{name} is dead, but spills"
+            )
+        if not node.alive and name not in after.expiring_nodes:
+            copies = [_find_copy(after, key) for key in after.copies_at.get(name, ())]
+            require(
+                all(c and c.absent for c in copies), "COPY-2", f"{name} is dead, but has copies"
+            )
+
+
 def _check_registration(step: Step) -> None:
     event, before, after, config = step.event, step.before, step.after, step.config
     old, new, meta = before.nodes.get(event.node), after.nodes.get(event.node), after.meta
@@ -139,6 +169,8 @@ def _check_registration(step: Step) -> None:
         is_right = all(getattr(new, name) == getattr(event, name) for name in names)
         is_right &= is_same or after.links[new.name].tiers == event.tiers
         require(is_right and not new.retired, "ORDER-1", f"{event} is recorded as {new}")
+        is_over = after.used.get(new.name, 0) > new.capacity
+        require(is_over == (new.name in after.shrunk), "CAP-2", f"{new.name} is not shrunk")
         require(after.node_due[new.name] == step.now + lease_ms, "LEASE-2", "no new lease")
         expected = [orders.Registered(*head, new.incarnation, lease_ms)]
         peers = [
@@ -207,8 +239,22 @@ def _check_heartbeat(step: Step) -> None:
     require(
         ack.erase == erase, "PURGE-2", f"{event.node} is asked to erase {ack.erase}, not {erase}"
     )
-    for copy, _ in event.reads:
+    stale = [
+        peer
+        for peer in event.peers
+        if peer[0] in after.nodes and after.nodes[peer[0]].incarnation > peer[1]
+    ]
+    gone = [(each.node, each.incarnation) for each in step.list_sent(orders.PeerGone)]
+    require(gone == stale, "USE-1", f"{event.node} keeps the guards of {stale}")
+    failing = [s.subject for n in after.node_due for s in after.links[n].symptoms if s.unreadable]
+    suspects = tuple([name for name in after.nodes[event.node].stores if name in failing])
+    require(ack.suspects == suspects, "ORDER-1", f"{event.node} is not warned of {suspects}")
+    for copy, times in event.reads:
         if copy in after.group_of:
+            counts = [
+                each.access.get(after.group_of[copy], (0, 0, 0))[2] for each in (before, after)
+            ]
+            require(counts[1] >= counts[0] + times, "QUERY-2", "reads are not counted")
             require(after.access[after.group_of[copy]][1] == step.now, "TTL-1", "a read is no use")
 
 
@@ -217,6 +263,10 @@ def _check_fact(step: Step, fact: Any) -> None:
     event, copy_id = step.event, getattr(fact, "copy", None)
     old, new = (_find_copy(state, copy_id) for state in (step.before, step.after))  # type: ignore[arg-type]
     is_done = isinstance(fact, reports.Sealed | reports.CopyDone)
+    if len(event.facts) == 1 and type(fact) is reports.StoreScanned:
+        stores.check_listing(step, fact)
+    elif len(event.facts) == 1 and old and isinstance(fact, reports.CopyDone | reports.CopyFailed):
+        stores.check_transfer(step, fact, old)
     if old is None:
         is_garbage = is_done and not _is_adopting(step.before, event.node) and not copy_id.shard  # type: ignore[union-attr]
         require(

@@ -7,11 +7,14 @@ from typing import Any
 
 from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import Ready
-from pinfold.core.ids import NO_COPY, Reason, Tier
+from pinfold.core.ids import NO_COPY, Reason
 from pinfold.core.node import Node
-from pinfold.core.node.state import Copy, CopyJob, NodeState, Stage
+from pinfold.core.node.state import CopyJob, NodeState, OpKind
 from pinfold.core.reports import Condition
+from pinfold.verify.promises.node_link import check_link, check_notice, check_report
 from pinfold.verify.promises.node_requests import check_responses
+from pinfold.verify.promises.node_storage import check_storage
+from pinfold.verify.promises.node_tiers import check_tiers, find_tier
 from pinfold.verify.promises.step import check_types, require
 
 
@@ -19,6 +22,7 @@ def check_node_protocol(before: NodeState, node: Node, event: Any, ready: Ready,
     """Check the step of `node` from the state `before`, which happened at time `now`."""
     check_types(ready)
     check_responses(before, node, event, ready)
+    check_notice(before, node, event, now)
     if node.state.fenced:
         require(
             before.fenced or not isinstance(event, events.Tick | orders.Order), "FENCE-1", "fenced"
@@ -26,25 +30,20 @@ def check_node_protocol(before: NodeState, node: Node, event: Any, ready: Ready,
         return
     sent = [send.message for send in ready.send]
     facts = [fact for each in sent if type(each) is reports.Report for fact in each.facts]
-    _check_facts(before, node, event, facts)
+    _check_facts(before, node, event, facts, sent)
     for message in sent:
         if isinstance(message, reports.NodeReport):
-            _check_report(before, node, message)
-    _check_link(before, node, event, sent, now)
+            check_report(before, node, message, type(event) is events.Tick)
+    check_link(before, node, event, sent, now)
     _check_timers(before, node, event, ready, now)
     _check_fetches(before, node, event, sent, now)
-    _check_tiers(before, node, event, now)
+    check_tiers(before, node, event, now)
+    check_storage(before, node, event, ready, now)
 
 
-def _find_tier(copy: Copy | None) -> Tier | None:
-    """Return the fastest tier in which a copy can be read."""
-    places = copy.places if copy else ()
-    return min(
-        (each.instance.tier for each in places if each.stage is Stage.VERIFIED), default=None
-    )
-
-
-def _check_facts(before: NodeState, node: Node, event: Any, facts: list[Any]) -> None:
+def _check_facts(
+    before: NodeState, node: Node, event: Any, facts: list[Any], sent: list[Any]
+) -> None:
     """ORDER-1: a node reports each change that the directory must know, and nothing untrue."""
     after, link = node.state, node.state.links[0]
     order: Any = getattr(event, "body", None)
@@ -93,7 +92,7 @@ def _check_facts(before: NodeState, node: Node, event: Any, facts: list[Any]) ->
             expected.append(
                 reports.CopyLost(key, Reason.LOST if reason is Reason.FAILED else reason)
             )
-        elif (tier := _find_tier(new)) is not None and _find_tier(old) not in (None, tier):
+        elif (tier := find_tier(new)) is not None and find_tier(old) not in (None, tier):
             expected.append(reports.TierChanged(key, tier))
     for key, job in before.jobs.items():
         is_over = key not in after.jobs and not (is_free and order.copy == key)
@@ -102,13 +101,37 @@ def _check_facts(before: NodeState, node: Node, event: Any, facts: list[Any]) ->
             "ORDER-1",
             f"{job} ends unreported",
         )
+    listed = [
+        e.copy
+        for each in sent
+        if type(each) is reports.Inventory and not each.page
+        for e in each.entries
+    ]
+    expected += [
+        reports.CopyFailed(key, after.copies[key].failed)
+        for key in listed
+        if after.copies[key].failed
+    ]
+    if (
+        is_taken
+        and hasattr(order, "spec")
+        and (old := before.copies.get(order.copy))
+        and old.manifest
+    ):
+        if old.condition is Condition.VERIFIED:  # a repeated order is answered again
+            expected.append(
+                (reports.Sealed if old.writer else reports.CopyDone)(old.id, old.manifest)
+            )
     missing = [fact for fact in expected if fact not in facts and link.incarnation]
     require(not missing, "ORDER-1", f"the node does not report {missing}")
     for fact in facts:
         copy = after.copies.get(getattr(fact, "copy", NO_COPY))
         match fact:
             case reports.Sealed() | reports.CopyDone():
-                is_true = copy.manifest == fact.manifest if copy else fact.copy in before.jobs
+                is_asked = hasattr(event, "token") and copy and copy.manifest == fact.manifest
+                is_true = bool(fact in expected or is_asked) if copy else fact.copy in before.jobs
+            case reports.TierChanged():
+                is_true = not copy or any(each.instance.tier is fact.tier for each in copy.places)
             case reports.Freed():
                 is_true = copy is None
             case reports.CopyLost() | reports.CopyFailed():
@@ -131,144 +154,6 @@ def _check_facts(before: NodeState, node: Node, event: Any, facts: list[Any]) ->
     require(
         list(after.unacked_facts.values()) == kept, "ORDER-1", f"heartbeats would not repeat {kept}"
     )
-
-
-def _check_report(before: NodeState, node: Node, message: Any) -> None:
-    """ORDER-1: registrations, heartbeats and inventories describe the node as it is."""
-    state, config, link = node.state, node.config, node.state.links[0]
-    stamp = {
-        "node": config.name,
-        "boot": node.boot,
-        "incarnation": link.incarnation,
-        "term": link.term,
-    }
-    names = "address", "capacity", "stores", "group_slots", "copies_max", "host"
-    expected = stamp | {name: getattr(config, name) for name in names}
-    expected |= {"over": link.over, "cluster": link.cluster}
-    if type(message) is reports.Heartbeat:
-        expected |= {"number": link.number, "last": False}
-        repeated = [
-            fact
-            for fact in before.unacked_facts.values()
-            if state.unacked_facts.get(fact.copy) is fact
-        ]
-        require(
-            all(fact in message.facts for fact in repeated), "ORDER-1", "a report is not repeated"
-        )
-        shared = [before.shared_reads.get(copy, 0) for copy, _ in message.reads]
-        is_right = (
-            dict(message.reads).keys() >= before.reads.keys() - state.reads
-            or config.reads_told_max == 1
-        )
-        is_right &= (
-            not state.reads
-            and not state.shared_reads
-            and list(message.shared or [0] * len(shared)) == shared
-        )
-        require(is_right, "TTL-1", f"a heartbeat misreports the reads {before.reads}")
-        require(
-            len(message.stuck) >= min(1, len(state.release_retries)),
-            "QUERY-2",
-            "a failed release is not shown",
-        )
-    wrong = [name for name, value in expected.items() if getattr(message, name, value) != value]
-    require(not wrong, "ORDER-1", f"{message} has the wrong {wrong}")
-    for fill, room in zip(getattr(message, "tiers", ()), config.tiers, strict=False):
-        is_whole = fill.tier not in (*state.shortfall, *before.shortfall, *state.lost_tiers)
-        is_right = (fill.tier, fill.capacity, fill.quarantined) == (
-            room.tier,
-            room.slots,
-            state.slots[room.tier].quarantined,
-        )
-        is_right &= not (is_whole and fill.short) and (fill.short > 0) >= (
-            fill.tier in state.lost_tiers
-        )
-        is_right &= bool(room.header_slots or state.surplus or before.surplus) or not fill.overhead
-        require(is_right, "CAP-1", f"the node advertises {fill}")
-    if type(message) is reports.Inventory:
-        for entry in message.entries:
-            _check_entry(node, entry)
-        if message.parts == 1 and not message.page:
-            own = [key for key, copy in sorted(state.copies.items()) if not copy.store]
-            is_whole = [
-                entry.copy for entry in message.entries
-            ] == own and message.number == link.number
-            require(is_whole, "INV-1", f"an inventory does not list {own}")
-
-
-def _check_entry(node: Node, entry: reports.InventoryEntry) -> None:
-    copy = node.state.copies[entry.copy]
-    slots = sum(count for place in copy.places for _, count in place.slots)
-    is_right = (entry.condition, entry.slots) == (copy.condition, slots) and entry.spec in (
-        None,
-        copy.spec,
-    )
-    if copy.condition is Condition.VERIFIED:
-        is_right &= (entry.manifest, entry.tier) == (copy.manifest, _find_tier(copy))
-    require(is_right, "INV-1", f"{entry} does not describe {copy}")
-
-
-def _check_link(before: NodeState, node: Node, event: Any, sent: list[Any], now: int) -> None:
-    """TIME-1: a node registers, renews its lease and sends inventories when it should."""
-    config, old, link = node.config, before.links[0], node.state.links[0]
-    kinds = Counter(map(type, sent))
-    is_tick, is_new = (
-        type(event) is events.Tick,
-        (link.term, link.incarnation) != (old.term, old.incarnation),
-    )
-    if kinds[reports.Register]:
-        tries = 0 if not is_tick else old.register_tries
-        due = now + min(config.register_ms * 2 ** min(tries, 20), config.register_ms_max)
-        is_right = (link.register_at, link.register_tries) == (due, tries + 1)
-        require(
-            is_right and not link.registered,
-            "TIME-1",
-            "a registration is retried at the wrong time",
-        )
-    elif is_tick or old.registered:
-        require(link.registered or (is_tick and now < old.register_at), "TIME-1", "no registration")
-    if not link.registered:
-        require(
-            not kinds[reports.Heartbeat] + kinds[reports.Inventory] or type(event) is orders.Order,
-            "FENCE-1",
-            "unregistered",
-        )
-        return
-    has_changed = any(
-        pool.quarantined != before.slots[tier].quarantined
-        for tier, pool in node.state.slots.items()
-    )
-    has_changed |= (before.shortfall, before.lost_tiers) != (
-        node.state.shortfall,
-        node.state.lost_tiers,
-    )
-    is_due = (is_tick and old.heartbeat_at <= now) or has_changed
-    may_be_due = is_due or before.surplus or type(event) is events.QuarantineLifted
-    require(
-        is_due <= bool(kinds[reports.Heartbeat]) <= bool(may_be_due),
-        "TIME-1",
-        "a heartbeat is off schedule",
-    )
-    if kinds[reports.Heartbeat] or not old.registered:
-        require(
-            link.heartbeat_at == now + config.heartbeat_ms, "TIME-1", "a wrong heartbeat interval"
-        )
-    is_asked = type(event) is orders.HeartbeatSeen and event.inventory and not old.sending
-    is_asked = is_asked and (event.incarnation, event.term) == (link.incarnation, link.term)
-    is_asked = is_asked or (
-        type(getattr(event, "body", None)) is orders.Identify and link.number != old.number
-    )
-    is_due = is_new or not old.registered or is_asked or (is_tick and old.inventory_at <= now)
-    may_be_due = is_due or type(event) is events.InstanceFound
-    require(
-        bool(is_due) <= bool(kinds[reports.Inventory]) <= bool(may_be_due),
-        "TIME-1",
-        "an inventory is off schedule",
-    )
-    if kinds[reports.Inventory] and not link.sending:
-        require(
-            link.inventory_at == now + config.inventory_ms, "TIME-1", "a wrong inventory interval"
-        )
 
 
 def _check_timers(before: NodeState, node: Node, event: Any, ready: Ready, now: int) -> None:
@@ -386,109 +271,41 @@ def _check_fetches(before: NodeState, node: Node, event: Any, sent: list[Any], n
             f"{event} leaves {retry_at}",
         )
 
-
-def _check_tiers(before: NodeState, node: Node, event: Any, now: int) -> None:
-    """TIER-1: a copy goes to the tier that was asked for, and full tiers demote their coldest."""
-    state, config, order = node.state, node.config, getattr(event, "body", None)
-
-    def can_take(tier: Tier, copy: Any, pools: NodeState) -> bool:
-        is_allowed = tier is not Tier.DRAM or config.tenant in ("", copy.spec.key.tenant)
-        return (
-            is_allowed
-            and tier in pools.slots
-            and tier not in pools.lost_tiers
-            and copy.spec.slots <= pools.slots[tier].free_slots
-        )
-
-    copy: Copy | None
-    for copy in state.copies.values():
-        is_foreign = config.tenant not in ("", copy.spec.key.tenant)
-        require(
-            not is_foreign or all(p.instance.tier is not Tier.DRAM for p in copy.places),
-            "TENANT-1",
-            f"{copy.id} is in DRAM",
-        )
-    if (
-        isinstance(order, orders.Reserve | orders.Fetch)
-        and order.copy in state.copies.keys() - before.copies
-    ):
-        copy = state.copies[order.copy]
-        is_allowed = (
-            len(before.copies) < config.copies_max and order.spec.slots <= config.group_slots
-        )
-        if is_allowed and not before.admission_queue and can_take(order.tier, order, before):
+    if type(event) is requests.Blocks and state.ops.keys() - before.ops:
+        for old in jobs:
+            is_waiting = (
+                old.retry_at and not old.requested_mask and event.token in before.fetch_tokens
+            )
+            source = before.jobs[before.fetch_tokens[event.token]].source_address
+            is_idle = is_waiting and old.source_address == source and not in_flight[source]
+            require(not is_idle, "LIVE-1", f"{old} waits, although its source is idle")
+    if type(event) is events.PeerUnreachable:
+        for old in [each for each in before.jobs.values() if each.retry_at]:
+            limit = (
+                now + config.fetch_retry_ms if old.source_address == event.peer else old.retry_at
+            )
             require(
-                [p.instance.tier for p in copy.places] == [order.tier],
-                "TIER-1",
-                f"{order} is not placed",
+                state.jobs[old.copy].retry_at == min(old.retry_at, limit), "TIME-1", f"{old} waits"
             )
+    for is_peer, queue in enumerate(state.queued_jobs):
+        running = sum(bool(each.token) == is_peer for each in state.jobs.values())
+        is_right = running == config.jobs_max if queue else running <= config.jobs_max
+        require(is_right, "LIMIT-1", f"{running} jobs run, and {len(queue)} wait")
+    op = before.ops.get(getattr(event, "job", 0))
+    if (
+        type(event) is events.WorkFailed
+        and op
+        and op.copy in before.jobs
+        and op.kind is not OpKind.RELEASE
+    ):
+        reasons = [
+            f.reason
+            for m in sent
+            for f in getattr(m, "facts", ())
+            if type(f) is reports.CopyFailed and f.copy == op.copy
+        ]
         require(
-            copy.failed or copy.writer == getattr(order, "writer", ""),
+            event.reason in reasons or not state.links[0].incarnation,
             "ORDER-1",
-            f"{order} has another writer",
+            f"{event} is reported as {reasons}",
         )
-    is_held_back = (
-        state.flush_queue is not None or state.move_retry_at > now or before.move_retry_at > now
-    )
-    started = [
-        move for key, move in state.moves.items() if key not in before.moves and not move.exempt
-    ]
-    require(
-        not started or not (state.flush_queue is not None or before.move_retry_at > now),
-        "TIER-1",
-        f"{started} start too early",
-    )
-    for move in started:
-        room = next(each for each in config.tiers if each.tier is move.source)
-        has_demand = bool(
-            state.promotions or before.promotions or state.admission_queue or before.admission_queue
-        )
-        has_demand = has_demand or isinstance(
-            event, requests.Read | orders.Prefetch | events.BlocksLoaded | orders.Order
-        )
-        is_full = (
-            state.slots[move.source].used * 100
-            > min(room.low_percent, room.high_percent) * room.slots
-        )
-        require(
-            config.promote if move.target < move.source else is_full or has_demand,
-            "TIER-1",
-            f"{move} has no cause",
-        )
-    if state.moves or is_held_back or (state.copies == before.copies and state.ops == before.ops):
-        return
-    for index, room in enumerate(config.tiers[:-1]):
-        if state.slots[room.tier].used * 100 > room.high_percent * room.slots:
-            for copy in [
-                state.copies[key]
-                for key in state.lru[room.tier]
-                if (key, room.tier) not in state.guard_counts
-            ]:
-                has_room = any(
-                    can_take(each.tier, copy, state) and not each.header_slots
-                    for each in config.tiers[index + 1 :]
-                )
-                require(
-                    len(copy.places) > 1 or not has_room,
-                    "TIER-1",
-                    f"{room.tier.name} stays above its watermark",
-                )
-    if type(event) is requests.Read and not event.patient and 0 in event.blocks and config.promote:
-        copy, fastest = state.copies.get(event.copy), config.tiers[0]
-        if (
-            copy
-            and _find_tier(copy) is Tier.SSD != fastest.tier
-            and len(copy.places) == 1
-            and len(state.ops) > len(before.ops)
-        ):
-            fits = (
-                can_take(fastest.tier, copy, state)
-                and copy.spec.slots * 100 <= fastest.low_percent * fastest.slots
-            )
-            is_blocked = (
-                state.admission_queue
-                or state.split_reads
-                or copy.id in state.surplus
-                or any(g.stay for g in state.guards.values())
-            )
-            require(is_blocked or not fits, "TIER-1", f"a read does not promote {copy.id}")

@@ -90,6 +90,7 @@ def _check_admission(before: NodeState, node: Node, request: Any, answer: Any) -
                 and (guard.copy, guard.tier, guard.owner)
                 == (request.copy, answer.tier, request.owner)
             )
+            is_right &= bool(guard and guard.write is request.write)
             is_right &= bool(guard and (guard.guard in before.guards or guard.stay == request.stay))
         case requests.LetGo():
             is_right &= answer.guard not in state.guards
@@ -167,6 +168,8 @@ def _iter_causes(
             yield "ManifestMismatch", manifest != copy.manifest
         elif is_verified:
             is_resent = kind is requests.Write and copy.writer == request.client and not is_invalid
+            if is_resent and copy.checksums:
+                is_resent = request.checksums == tuple([copy.checksums[at] for at in blocks])
             yield "BadRequest", not is_resent or (not copy.checksums and "may")
         else:
             yield "BadRequest", is_invalid or (copy.writer != request.client and not copy.failed)

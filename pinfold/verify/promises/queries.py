@@ -9,10 +9,12 @@ from typing import Any
 
 from pinfold.core import answers, commands
 from pinfold.core.directory.state import DirectoryState, Group, NodeLink
+from pinfold.core.effects import GROUPS
+from pinfold.core.evolve import evolve
 from pinfold.core.ids import AUTHORITATIVE, NodeName, Peer, Tier
 from pinfold.core.reports import Part
 from pinfold.verify.promises.step import Step, require
-from pinfold.verify.reference.view import is_selected
+from pinfold.verify.reference.view import View, is_selected
 
 
 def check_query(step: Step, answer: Any) -> None:
@@ -26,6 +28,16 @@ def check_query(step: Step, answer: Any) -> None:
             _check_status(step, answer)
         case answers.Explained():
             _check_explanation(step, answer)
+
+
+def check_view(step: Step, view: View) -> None:
+    """Check the status and the changed groups' descriptions, whether or not anyone has asked."""
+    _check_status(evolve(step, tenant=""), view.status)
+    for key in {
+        key for table, key, record in step.ready.persist if table == GROUPS and record
+    } & view.groups.keys():
+        expected = _describe(step.after, step.after.groups[key], view.groups[key])
+        require(view.groups[key] == expected, "QUERY-2", f"{view.groups[key]} is not {expected}")
 
 
 def _describe(state: DirectoryState, group: Group, told: answers.Described) -> answers.Described:

@@ -7,9 +7,21 @@ from typing import Any
 from pinfold.core import answers, commands
 from pinfold.core.command_table import get_command_entry
 from pinfold.core.directory.state import DirectoryState, Waiter
-from pinfold.core.ids import EVICTED, EVICTING, FREEING, NO_COPY, RETIRING, GroupId, Reason
+from pinfold.core.errors import Refusal
+from pinfold.core.ids import EVICTED, EVICTING, FREEING, NO_COPY, RETIRING, GroupId, Reason, Tier
 from pinfold.verify.promises.queries import check_query
 from pinfold.verify.promises.step import Step, list_readable, require
+
+TRANSIENT = (
+    "NoSpace",
+    "NodeNotReady",
+    "Leaving",
+    "MoveTooSoon",
+    "MoveInProgress",
+    "Overloaded",
+    "NotSealed",
+)
+LASTING_CHECKS = "sessions_max", "client_sessions_max", "enough_nodes"
 
 
 def check_replies(step: Step) -> None:
@@ -74,10 +86,23 @@ def check_response(step: Step, answer: Any) -> None:
     require(type(answer) in possible, "ANSWER-1", "a response does not fit its request")
     revision = getattr(answer, "revision", after.meta.revision)
     require(revision == after.meta.revision, "LIN-1", f"{answer} is misdated")
+    if type(answer) is answers.Refused:
+        check_advice(step, answer.refusal)
     routes = getattr(answer, "routes", [answer.route] if hasattr(answer, "route") else [])
     used = [route.group for route in routes if getattr(body, "touch", getattr(body, "pin", True))]
     for group in [answer.group] if isinstance(answer, answers.Referred | answers.Created) else used:
         require(after.access.get(group, (0, 0))[1] == step.now, "TTL-1", "a use is not recorded")
+    for route in routes:
+        _check_route_choice(step, route)
+    if isinstance(answer, answers.SessionOpened | answers.KeptAlive) or step.session:
+        session = step.session or answer.session
+        is_renewed = after.session_due[session] == step.now + after.sessions[session].lease_ms
+        require(is_renewed or step.before.deferred, "LEASE-2", "a request renews no lease")
+    queued = {
+        key for key in after.prefetches if after.prefetches[key] != step.before.prefetches.get(key)
+    }
+    near = getattr(body, "near", getattr(body, "node", None))
+    require(all(node == near for _, node in queued), "ROUTE-2", f"{body} prefetches to {queued}")
     if routes and not used:
         require(after.access == step.before.access, "TTL-1", "a lookup counts as a use")
     if type(answer) is answers.Created:
@@ -87,6 +112,52 @@ def check_response(step: Step, answer: Any) -> None:
         is_full = len(after.waiters) >= step.config.waiters_max
         is_right = waiter and (waiter.group, waiter.copy) == (answer.group, answer.copy)
         require(is_right or is_full, "WAIT-1", "a put will not be notified")
+
+
+def check_advice(step: Step, refusal: Refusal) -> None:
+    """REFUSE-2: a refusal names what is in the way, and says when a retry can succeed."""
+    state, key = step.before, getattr(getattr(step.event, "spec", step.event), "group", None)
+    group, retry_ms = state.groups.get(key), step.config.retry_after_ms  # type: ignore[arg-type]
+    if group and refusal.reason == "MoveTooSoon":
+        retry_ms = max(1, group.move_after - step.now)
+    if refusal.reason in TRANSIENT and refusal.check not in LASTING_CHECKS:
+        is_paced = (
+            refusal.reason == "NoSpace" and refusal.retry_after_ms > 0 and bool(state.tenants)
+        )
+        require(
+            refusal.retry_after_ms == retry_ms or is_paced,
+            "REFUSE-2",
+            f"{refusal} needs {retry_ms} ms",
+        )
+    if group and refusal.reason in ("Pinned", "Referenced", "MoveInProgress"):
+        targets: list[Any] = (
+            [group.id] if refusal.reason == "Referenced" else [c.id for c in state.copies[group.id]]
+        )
+        holds = [
+            f"{hold.session}.{hold.sequence}."
+            for each in targets
+            for hold in state.holders.get(each, ())
+        ]
+        named = [str(group.target)] if refusal.reason == "MoveInProgress" else holds
+        require(
+            any(each in refusal.holder for each in named), "REFUSE-2", f"{refusal} omits {named}"
+        )
+
+
+def _check_route_choice(step: Step, route: answers.Route) -> None:
+    """ROUTE-2: a route prefers the caller's node, then any node, and lists the others in memory."""
+    state, body = step.after, step.event
+    nodes = {
+        copy.id: copy.node
+        for copy in list_readable(state, route.group)
+        if not copy.store and state.hints.get(copy.id, copy.tier) < Tier.SSD
+    }
+    near = getattr(body, "near", getattr(body, "node", ""))
+    if getattr(body, "copy", NO_COPY) == NO_COPY and nodes:
+        is_right = route.node == near if near in nodes.values() else route.address
+        require(is_right, "ROUTE-2", f"{route} is not the best for {near!r}")
+    listed = {route.copy, *[each.copy for each in route.replicas]}
+    require(nodes.keys() <= listed or not route.address, "ROUTE-2", f"{route} omits a replica")
 
 
 def check_tenant(step: Step, answer: Any) -> None:

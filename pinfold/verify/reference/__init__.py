@@ -9,8 +9,16 @@ directory. So a wrong record cannot excuse itself (specs/invariants.md).
 - `calls.py`: which calls must succeed, and which refusals the others may get.
 """
 
-from pinfold.verify.reference.calls import check_admission, check_call
+from pinfold.verify.reference.calls import check_admission, check_call, check_explanation
 from pinfold.verify.reference.model import Reference
 from pinfold.verify.reference.view import Stored, View, require
 
-__all__ = ["Reference", "Stored", "View", "check_admission", "check_call", "require"]
+__all__ = [
+    "Reference",
+    "Stored",
+    "View",
+    "check_admission",
+    "check_call",
+    "check_explanation",
+    "require",
+]

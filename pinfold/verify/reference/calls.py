@@ -35,6 +35,7 @@ from pinfold.core.ids import (
     shard_of_session,
 )
 from pinfold.core.limits import limits_of
+from pinfold.core.reports import Part
 from pinfold.verify.reference.model import AUTOMATIC, Reference
 from pinfold.verify.reference.view import View, is_selected, list_readable, require
 
@@ -45,6 +46,12 @@ Causes = Iterator[tuple[str, object]]
 
 def _may(condition: object) -> object:
     return MAY if condition else False
+
+
+def _rank_health(line: NodeLine) -> int:
+    """Rank a node by its worst symptom that affects all its copies. Higher is better."""
+    parts = [each.part for each in line.symptoms if not each.subject]
+    return 0 if Part.DISK in parts else 1 if Part.LATENCY in parts else 2
 
 
 class Call:
@@ -229,9 +236,20 @@ class Call:
         is_over = self.model.exceeds_quota(spec.key.tenant, spec.slots)
         yield "NoSpace", is_over and (is_certain or MAY)
 
-    @staticmethod
-    def _is_closed(line: NodeLine) -> object:
-        return not line.alive or line.draining or (MAY if line.symptoms else not line.ready)
+    def _is_closed(self, line: NodeLine) -> object:
+        """Return whether a node gets no new copies. A degraded one does if too few are better."""
+        if not line.alive or line.draining or not line.symptoms:
+            return not line.alive or line.draining or not line.ready
+        others = [
+            each
+            for each in self.view.status.nodes
+            if each.alive and not (each.store or each.draining)
+        ]
+        ranks = [_rank_health(each) for each in others]
+        if any(not each.ready for each in others):
+            return MAY  # the status does not show why a node is not ready
+        better = sum(rank > _rank_health(line) for rank in ranks)
+        return better > 0 and 2 * better >= len(ranks)
 
     def _iter_group_causes(self, group: Described) -> Causes:
         request, is_moving = self.request, group.state in MOVING
@@ -502,14 +520,26 @@ def check_admission(
         model.puts.setdefault((command.session, command.sequence), puts)
 
 
+def check_explanation(
+    model: Reference, tenant: str, query: commands.Explain, answer: answers.Explained
+) -> None:
+    """Check a dry run's verdict, and that its first failed precondition has a cause."""
+    if not query.session or query.session in model.holds.sessions:
+        call = Call(model, tenant, query.session, query.body)
+        call.check_refusal(answer.refusal)
+        failed = [line.rpartition("no -> ")[2] for line in answer.steps if "no -> " in line]
+        for reason in failed[:1] if not answer.refusal or answer.refusal.row else ():
+            if reason not in ("Exists", "Joined") and answer.refusal:
+                call.check_refusal(Refusal(reason))
+
+
 def check_call(
     model: Reference, tenant: str, session: SessionId, request: Any, answer: Any, view: View
 ) -> None:
     """Check the response to one command or query, and advance the model to the `view` after it."""
     call, refusal = Call(model, tenant, session, request), getattr(answer, "refusal", None)
     if type(answer) is answers.Explained:
-        if not request.session or request.session in model.holds.sessions:
-            Call(model, tenant, request.session, request.body).check_refusal(refusal)
+        check_explanation(model, tenant, request, answer)
         refusal = None
     call.check_refusal(refusal)
     if refusal is None:

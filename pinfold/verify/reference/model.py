@@ -479,15 +479,20 @@ class Reference:
         past = enumerate(self.history.get(group, ()))
         return max([(at, write) for at, (write, each) in past if each == content], default=(-1, 0))
 
-    def check_deletion(self, copy: CopyId) -> None:
-        """Check that the cluster may delete a copy's bytes."""
+    def check_deletion(self, copy: CopyId, is_object: bool) -> None:
+        """Check that the cluster may delete a copy's bytes from a node or a shared store."""
         shown = self.view.copies.get(copy)
         require(not shown or shown[0].role is FREEING, "MOVE-2", f"{copy} is deleted in use")
         if copy in self.awaited:
             spec, _, location = self.awaited[copy]
             group = self.view.groups.get(spec.group)
             is_there = group and any(each.node == location for each in group.copies)
-            require(is_there, "COPY-2", f"{copy} survived a restore, and is deleted")
+            is_store = location in [store.name for store in self.settings.stores]
+            require(
+                is_there or is_store != is_object,
+                "COPY-2",
+                f"{copy} survived a restore, and is deleted",
+            )
 
     def check_bytes(
         self,

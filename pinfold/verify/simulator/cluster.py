@@ -15,6 +15,7 @@ from pinfold.verify.promises import observe
 from pinfold.verify.reference import Reference
 from pinfold.verify.simulator.config import DIRECTORY, ClusterShape, make_directory_config
 from pinfold.verify.simulator.faulty_io import FaultCounts, SimStore, SimTier
+from pinfold.verify.simulator.probes import Prober
 from pinfold.verify.simulator.process import SimProcess
 from pinfold.verify.simulator.trace import Trace
 
@@ -53,6 +54,8 @@ class Cluster(VirtualTime):
         """The latest commit that is known to have succeeded."""
         self.committed: list[Commit] = []
         """The commits after `durable`, each of which may or may not survive a crash."""
+        self.prober = Prober(shape.seed) if shape.settings else None
+        """Only swarm runs look ahead."""
         self.checks: list[Callable[[], None]] = []
 
     @property

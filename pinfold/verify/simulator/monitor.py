@@ -9,7 +9,7 @@ from pinfold.core.client.state import audit_client_state
 from pinfold.core.directory import Directory
 from pinfold.core.directory.invariants import check_state_never_regresses
 from pinfold.core.directory.state import DirectoryState
-from pinfold.core.effects import Ready
+from pinfold.core.effects import GROUPS, Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Completion, Tick
 from pinfold.core.node.invariants import check_fencing_tokens_monotonic, check_node
@@ -62,6 +62,9 @@ class MonitoredMachine:
                 )
                 return ready
             self._check_active_directory(event, before, after)
+            for table, key, _ in ready.persist:
+                if world.prober and model and table == GROUPS and key in after.groups:
+                    world.prober.probe_group(machine, model, key)
         elif type(machine) is Client:
             if problems := audit_client_state(after, machine.config):
                 raise InvariantViolation("ANSWER-1", f"{process.address}: {'; '.join(problems)}")
@@ -71,6 +74,10 @@ class MonitoredMachine:
             check_fencing_tokens_monotonic(before, after)
             promises.check_node_step(before, after, event, ready)
             promises.check_node_protocol(before, machine, event, ready, now)
+            if world.prober:
+                world.prober.probe_node(
+                    machine, getattr(getattr(event, "body", event), "copy", None), now
+                )
             if sum(type(send.message) is Inventory for send in ready.send) > 2:
                 raise InvariantViolation("LIVE-1", "a node stalls reads to send its inventory")
         if ready.persist or isinstance(event, Completion):

@@ -38,7 +38,7 @@ def check_service(run: Run) -> None:
 
 def _check_puts(run: Run) -> None:
     """Check that puts succeed, since all that the cache holds can now be evicted."""
-    for spec in SPECS[GROUPS : GROUPS + 12 : 6]:
+    for spec in SPECS[12::12]:  # of the tenant that every node admits
         _insist(
             run,
             lambda spec=spec: run.add_new_content(PutGroup(spec, ())),

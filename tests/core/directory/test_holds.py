@@ -76,7 +76,8 @@ def test_simulator_detects_pin_on_wrong_copy() -> None:
     patcher.replace_function(original, pin_any_copy)
     try:
         detected = any(
-            simulate(seed, steps=100, profile="network").invariant == "HOLD-1" for seed in range(20)
+            simulate(seed, steps=100, profile="network").invariant == "REFUSE-2"
+            for seed in range(20)
         )
     finally:
         patcher.undo()

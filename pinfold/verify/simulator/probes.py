@@ -1,0 +1,181 @@
+"""Lookahead: what would happen if a request, a report or a fault arrived now.
+
+A random run rarely meets each event in each state. So when a group or a node's copy is in a
+situation that the run has not seen, these probes try the events that apply to it on a copy of the
+state machine, and check those steps. They do not affect the run.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from pinfold.core import commands, events, orders, reports, requests
+from pinfold.core.answers import Described
+from pinfold.core.directory import Directory
+from pinfold.core.directory.invariants import check_all, check_state_never_regresses
+from pinfold.core.errors import InvariantViolation
+from pinfold.core.ids import (
+    FREEING,
+    INCOMING,
+    NO_COPY,
+    GroupId,
+    MovePolicy,
+    NodeName,
+    Peer,
+    Reason,
+    SessionId,
+    Tier,
+)
+from pinfold.core.node import Node
+from pinfold.core.node.invariants import check_node
+from pinfold.core.node.state import Copy, OpKind
+from pinfold.verify import promises
+from pinfold.verify.reference import Reference, View
+
+PROBE = Peer("client/probe")
+SHARE = 5
+"""A run steps ahead from one in this many situations, and leaves the others to other seeds."""
+
+
+class Prober:
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+        self._seen: set[object] = set()
+
+    def _is_new(self, situation: object) -> bool:
+        is_new = situation not in self._seen
+        self._seen.add(situation)
+        return is_new
+
+    def _is_chosen(self, situation: object) -> bool:
+        return (zlib.crc32(repr(situation).encode()) + self._seed) % SHARE == 0
+
+    def probe_group(
+        self, directory: Directory, model: Reference, key: GroupId, depth: int = 0
+    ) -> None:
+        """Dry-run each command on a group, then let each of its copies fail or arrive."""
+        group = model.view.groups[key]
+        copies = sorted((c.role, c.absent, c.store, c.pins > 0) for c in group.copies)
+        situation = group.state, group.leaving, any(line.kind for line in group.holds), *copies
+        if not self._is_new(situation):
+            return
+        for body in _list_commands(group, [*model.view.locations, NodeName("")]):
+            promises.check_dry_run(
+                directory, model, commands.Explain(PROBE, "", SessionId(0), body)
+            )
+        if depth == 1 or (depth == 0 and self._is_chosen(situation)):
+            for event in _iter_reports(group, model.view):
+                after, later = directory.copy(), model.copy()
+                ready = after.step(event, directory.state.last_now or 0)
+                with _explained_by(event):
+                    check_all(after.state, after.config)
+                    check_state_never_regresses(directory.state, after.state)
+                    promises.check_directory_step(
+                        after.config,
+                        directory.state,
+                        after.state,
+                        event,
+                        ready,
+                        later,
+                        damaged=later.awaited.copy(),
+                    )
+                    if key in later.view.groups:
+                        self.probe_group(after, later, key, depth + 1)
+
+    def probe_node(self, node: Node, key: Any, now: int) -> None:
+        """Send each request about a copy, and let each storage operation on it fail."""
+        state = node.state
+        if copy := state.copies.get(key):
+            ops = [op for op in state.ops.values() if op.copy == key]
+            places = [(place.instance.tier, place.stage) for place in copy.places]
+            work = [(op.kind, op.tier, bool(op.client), op.low_priority) for op in ops[:2]]
+            flags = copy.failed, bool(copy.writer), bool(copy.pending_seal), key in state.jobs
+            situation = (
+                copy.condition,
+                state.fenced,
+                state.flush_queue is None,
+                *flags,
+                *places,
+                *work,
+            )
+            if self._is_new(situation) and self._is_chosen(situation):
+                reasons = Reason.FAILED, Reason.LOST, Reason.CORRUPT, Reason.NO_SPACE
+                failures = [
+                    events.WorkFailed(op.job, key, each)
+                    for op in ops[:2]
+                    for each in reasons
+                    if each is not Reason.NO_SPACE or op.kind in (OpKind.STORE, OpKind.CLONE)
+                ]
+                for event in [*failures, *_list_requests(node, copy)]:
+                    after = node.copy()
+                    ready = after.step(event, now)
+                    with _explained_by(event):
+                        check_node(after.state, after.config)
+                        promises.check_node_step(state, after.state, event, ready)
+                        promises.check_node_protocol(state, after, event, ready, now)
+
+
+@contextmanager
+def _explained_by(event: Any) -> Iterator[None]:
+    try:
+        yield
+    except InvariantViolation as error:
+        error.args = (f"{error}, if {event} came next",)
+        raise
+
+
+def _list_commands(group: Described, locations: list[NodeName]) -> list[Any]:
+    key, copies = group.spec.group, [copy.copy for copy in group.copies]
+    return [
+        commands.Create(group.spec),
+        commands.Ref(key),
+        commands.Evict(key),
+        commands.Evict(key, group.epoch + 1),
+        commands.CancelMove(key, group.move),
+        *[commands.Pin(key, NO_COPY, policy) for policy in MovePolicy],
+        *[commands.Pin(key, copy) for copy in copies],
+        *[commands.DropReplica(key, copy) for copy in copies],
+        *[commands.Replicate(key, target) for target in locations],
+        *[commands.Move(key, each, allow_pinned=at % 2 > 0) for at, each in enumerate(locations)],
+    ]
+
+
+def _iter_reports(group: Described, view: View) -> Iterator[Any]:
+    """Yield what the nodes could report about a group's copies, including their own exit."""
+    nodes = [line for line in view.status.nodes if line.alive and not line.store]
+    for copy in group.copies:
+        facts: list[Any] = [reports.CopyLost(copy.copy, Reason.CORRUPT)]
+        if copy.role is FREEING:
+            facts = [reports.Freed(copy.copy)]
+        elif copy.role is INCOMING:
+            facts = [reports.CopyFailed(copy.copy, each) for each in (Reason.FAILED, Reason.LOST)]
+            facts += [reports.CopyDone(copy.copy, group.manifest)] * bool(group.manifest)
+        elif not copy.store:
+            facts.append(
+                reports.TierChanged(copy.copy, Tier.DRAM if copy.tier > Tier.DRAM else Tier.SSD)
+            )
+        for line in [each for each in nodes if copy.store or each.node == copy.node][:1]:
+            yield from [reports.Report(line.node, line.incarnation, (each,)) for each in facts]
+            yield reports.Heartbeat(line.node, line.incarnation, view.term, 0, last=True)
+
+
+def _list_requests(node: Node, copy: Copy) -> list[Any]:
+    link, client, key = node.state.links[0], copy.writer or PROBE, copy.id
+    free: Any = orders.FreeObject(key, copy.store) if copy.store else orders.Free(key)
+    return [
+        *[requests.Read(client, "probe", key, blocks) for blocks in ((0,), (0, 0))],
+        *[requests.Write(each, "probe", key, (0,), (0,), ()) for each in (client, PROBE)],
+        *[requests.EndWrite(client, "probe", key, each) for each in (copy.manifest or b"?", b"!")],
+        requests.AbortWrite(client, "probe", key),
+        *[
+            requests.Acquire(client, "probe", "process:probe", key, write=each)
+            for each in (False, True)
+        ],
+        orders.Order(0, link.term, link.incarnation, link.number + 1, free),
+        events.WriterUncertain(key),
+        events.QuarantineLifted(key),
+        events.EndAsked(),
+    ]
