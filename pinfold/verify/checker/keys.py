@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from enum import EnumType, IntEnum
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final, cast, get_type_hints
 
 import attrs
@@ -86,7 +86,7 @@ ABSTRACTIONS: Final[dict[type, dict[str, View | None]]] = {
 """What a key contains instead of a field's exact value, to keep worlds finite and small."""
 
 _SCALARS: Final[frozenset[type]] = frozenset((int, str, bytes, bool, float, type(None)))
-_FLAT_TYPES: Final = (CopyId, HoldId, tuple[int, ...], tuple[str, ...], Runs)
+_PLAIN_TYPES: Final = (*_SCALARS, tuple[int, ...], tuple[str, ...], Runs)
 
 
 def _convert_items(items: Iterable[Any]) -> list[Any]:
@@ -98,33 +98,33 @@ def _convert_table(table: Mapping[Any, Any]) -> Key:
 
 
 def _make_object_converter(owner: type, *kinds: Kind) -> View:
-    """Return the function that makes the key of an attrs object from its fields of some kinds.
-
-    The function is compiled, because a loop over the fields would take twice as long.
-    """
+    """Return the function that makes the key of an attrs object from its fields of some kinds."""
     names, hints = list_fields(owner, *kinds), get_type_hints(owner)
     views: dict[str, View | None] = dict.fromkeys(list_fields(owner, Trait.LARGE), _ignore_order)
     views |= ABSTRACTIONS.get(owner, {})
     if Kind.INDEX in kinds:
         unused = set(list_fields(owner, Kind.INDEX)).difference(ABSTRACTIONS.get(owner, ()))
         views |= dict.fromkeys(unused, OMITTED)
-    parts = [repr(owner.__name__)]
-    for name in [name for name in names if views.get(name, True)]:
-        hint = None if name in views else plain.unwrap_newtype(hints[name])
-        if hint in _SCALARS:
-            parts.append(f"it.{name}")
-        elif hint in _FLAT_TYPES:
-            parts.append(f"tuple(it.{name})")
-        elif type(hint) is EnumType:
-            parts.append(f"it.{name}._value_")
-        else:
-            view = f"and (value := views[{name!r}](value))" if name in views else ""
-            parts.append(
-                f"converters[type(value)](value) if (value := it.{name}) {view} "
-                "else None if value is None else 0"
-            )
-    source = f"lambda it: ({', '.join(parts)},)"
-    return cast(View, eval(source, {"views": views, "converters": _converters}))  # noqa: S307
+    kept = [name for name in names if views.get(name, True)]
+    scalars = [
+        name + "._value_" * (type(hint) is EnumType)
+        for name in kept
+        if name not in views
+        if (hint := plain.unwrap_newtype(hints[name])) in _PLAIN_TYPES or type(hint) is EnumType
+    ]
+    others = [(n, views.get(n)) for n in kept if n not in scalars and f"{n}._value_" not in scalars]
+    read_scalars = attrgetter("__class__.__name__", *scalars)
+
+    def convert(it: Any) -> list[Any]:
+        key = [read_scalars(it)]
+        for name, view in others:
+            if (value := getattr(it, name)) and (view is None or (value := view(value))):
+                key.append(_converters[type(value)](value))
+            else:
+                key.append(None if value is None else 0)
+        return key
+
+    return convert if others else read_scalars
 
 
 class _Converters(dict[type, View]):

@@ -11,7 +11,6 @@ each verdict. World states are not hashed: each is stored exactly, as the IDs of
 
 from __future__ import annotations
 
-import marshal
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, cached_property, partial
 from hashlib import blake2b
@@ -29,16 +28,12 @@ def cached_method(method: Callable[Concatenate[Any, P], T]) -> cached_property[C
     return cached_property[Any](lambda self: cache(partial(method, self)))
 
 
-def compute_key_digest(key: Any) -> bytes:
+def compute_key_digest(key: object) -> bytes:
     """Return the 128-bit digest of a canonical key.
 
-    A key nests tuples and lists of int, str, bytes, bool and None.
+    A key nests tuples and lists of int, str, bytes, bool and None, whose `repr` is unambiguous.
     """
-    try:
-        data = marshal.dumps(key, 2)  # later versions depend on which objects are shared
-    except ValueError:  # the key contains an enum or a named tuple
-        data = repr(key).encode()
-    return blake2b(data, digest_size=16).digest()
+    return blake2b(repr(key).encode(), digest_size=16).digest()
 
 
 class PoolFull(WorldError):
