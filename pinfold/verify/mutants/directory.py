@@ -309,7 +309,7 @@ def inject_bug_speaks_before_the_commit(patcher: Patcher) -> None:
             return step
         *before, last = step.model.uncommitted
         held = (*before, Ready(last.persist))
-        next_model = directory_model.DirectoryModel(step.model.machine, step.model.tables, held)
+        next_model = evolve(step.model, uncommitted=held)
         return directory_model.DirectoryResult(next_model, (last,), step.persisted)
 
     patcher.replace_function(original, step_and_send_before_commit)
