@@ -135,7 +135,7 @@ def test_simulator_detects_older_content_that_wins_by_being_replicated(monkeypat
     plan = evolve(make_plan(0, steps=1, profile="memory"), actions=actions)
     assert_passed(run_plan(plan))
     monkeypatch.setattr(CopyId, "content_revision", property(lambda copy: copy.revision))
-    assert "freed in favor of older content" in "".join(format_failure(run_plan(plan)))
+    assert "survived a restore, and is deleted" in "".join(format_failure(run_plan(plan)))
 
 
 def test_simulator_undoes_wrong_disk_faults_before_final_checks() -> None:

@@ -165,6 +165,7 @@ def step_directory(
             ready,
             reference,
             is_overdue=bool(prepared),
+            protocol=participants.file.protocol_checks,
         )
     finally:
         adoption.IDENTIFY_PAGE_MAX = page_max  # type: ignore[misc]

@@ -43,6 +43,7 @@ from pinfold.verify.checker.storage_model import (
     read_block_checksums,
     remove_blocks,
 )
+from pinfold.verify.promises import check_node_protocol
 from pinfold.verify.reference import Stored
 
 ANY_TIME: Final = "free"
@@ -138,6 +139,8 @@ def step_node(
     after = machine.copy()
     ready = after.step(event, NOW)
     properties.check_node_step_invariants(machine, after, event, ready)
+    if participants.file.protocol_checks:
+        check_node_protocol(machine.state, after, event, ready, NOW)
     tier_data = apply_io_start(model.tier_data, ready.transfer)
     next_model = evolve(
         model,

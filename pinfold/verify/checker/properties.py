@@ -32,7 +32,7 @@ from pinfold.verify.checker.storage_model import (
     list_block_addresses,
     read_block_checksums,
 )
-from pinfold.verify.promises import check_node_protocol, check_node_step
+from pinfold.verify.promises import check_node_step
 
 UNCHANGED_BY_REFUSAL = ("groups", "copies", "holds", "sessions", "nodes")
 """The tables that a refused command must not change.
@@ -207,7 +207,6 @@ def check_node_step_invariants(before: Node, after: Node, event: Any, ready: Rea
         _check_node_has_space_for_reservations(before, event, ready)
     _check_verified_before_readable(before, after, event)
     check_node_step(before.state, after.state, event, ready)
-    check_node_protocol(before.state, after, event, ready, NOW)
 
 
 def _check_stale_orders_are_not_executed(

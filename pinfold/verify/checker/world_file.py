@@ -151,6 +151,11 @@ class WorldFile:
     """Whether messages and storage I/O finish in one fixed order (`scheduling.py`)."""
     fault_first: bool = False
     """Whether an ordered world injects its first possible fault at once, instead of anywhere."""
+    protocol_checks: bool = True
+    """Whether each step must follow the protocol between the directory and the nodes.
+
+    Without these checks, a counterexample ends at a bug's consequence, such as a deadlock.
+    """
     overrides: dict[str, Any] = Factory(dict[str, Any])
     properties: dict[str, tuple[str, ...]] = Factory(dict[str, tuple[str, ...]])
 
@@ -235,6 +240,7 @@ def _build_world(name: str, data: dict[str, Any]) -> WorldFile:
         quick_exit=_read_bool(name, data, "quick_exit", False),
         ordered=_read_bool(name, data, "ordered", False),
         fault_first=_read_bool(name, data, "fault_first", False),
+        protocol_checks=_read_bool(name, data, "protocol_checks", True),
         overrides=overrides,
         properties={scope: _read_strings(name, properties, scope) for scope in properties},
     )

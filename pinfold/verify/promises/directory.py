@@ -51,11 +51,13 @@ def check_directory_step(
     *,
     is_overdue: bool = False,
     damaged: Container[CopyId] = (),
+    protocol: bool = True,
 ) -> None:
     """Raise `InvariantViolation` if the step from `before` to `after` broke a promise.
 
     The `model` is compared with the step, and advanced. With `is_overdue`, a timer was fired
-    without advancing the clock. Faults have hit the copies in `damaged`.
+    without advancing the clock. Faults have hit the copies in `damaged`. `protocol` selects the
+    checks of the messages to and from nodes.
     """
     if before.halted:
         return
@@ -69,6 +71,8 @@ def check_directory_step(
         if model:
             _compare_with_model(part, model, is_overdue)
         _check_part(part)
+        if protocol and not part.after.halted:
+            membership.check_node_messages(part)
     if model:
         model.end_commands(answered)
         for order in [each.body for each in step.list_sent(orders.Order)]:
@@ -206,8 +210,6 @@ def _check_part(step: Step) -> None:
         admission.check_placement(step)
     elif hasattr(step.event, "incarnation") and not membership.is_current(step):
         require(_are_equal(step.before, step.after), "FENCE-1", "a stale report counts")
-    if not step.after.halted:
-        membership.check_node_messages(step)
     if step.ready.persist or step.before.meta.revision != step.after.meta.revision:
         changes.check_records(step)
         eviction.check_order(step)

@@ -41,6 +41,13 @@ from pinfold.verify.reference.view import View, is_selected, list_readable, requ
 
 MAY: Final = "may"
 MOVING: Final = (MIGRATING_OUT, MIGRATING_IN)
+PROTECTED: Final = {
+    "Forbidden": "TENANT-1",
+    "UnknownGroup": "TENANT-1",
+    "Pinned": "USE-1",
+    "Referenced": "HOLD-1",
+}
+"""The invariants that some refusals protect."""
 Causes = Iterator[tuple[str, object]]
 
 
@@ -71,12 +78,12 @@ class Call:
     def check_refusal(self, refusal: Refusal | None) -> None:
         causes = [(reason, cause) for reason, cause in self._iter_causes() if cause]
         if refusal is None:
-            certain = [reason for reason, cause in causes if cause is not MAY]
-            invariant = "TENANT-1" if {"Forbidden", "UnknownGroup"} & {*certain} else "REFUSE-2"
-            require(not certain, invariant, f"{self.request} succeeds despite {certain}")
+            for reason, cause in causes:
+                message = f"{type(self.request).__name__} succeeds, but must be refused as {reason}"
+                require(cause is MAY, PROTECTED.get(reason, "REFUSE-2"), message)
         else:
             allowed = [reason for reason, _ in causes]
-            message = f"{self.request} gets {refusal}, but only {allowed} apply"
+            message = f"{type(self.request).__name__} gets {refusal}, but only {allowed} apply"
             require(refusal.reason in allowed, "REFUSE-2", message)
 
     def _iter_causes(self) -> Causes:

@@ -63,9 +63,9 @@ class Prober:
         if not self._is_new(situation):
             return
         for body in _list_commands(group, [*model.view.locations, NodeName("")]):
-            promises.check_dry_run(
-                directory, model, commands.Explain(PROBE, "", SessionId(0), body)
-            )
+            with _explained_by(body):
+                query = commands.Explain(PROBE, "", SessionId(0), body)
+                promises.check_dry_run(directory, model, query)
         if depth == 1 or (depth == 0 and self._is_chosen(situation)):
             for event in _iter_reports(group, model.view):
                 after, later = directory.copy(), model.copy()
