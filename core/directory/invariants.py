@@ -554,7 +554,9 @@ def check_state_never_regresses(before: DirectoryState, after: DirectoryState) -
             _raise_violation("EPOCH-1", f"{name} decreased", after)
     for name, earlier_node in before.nodes.items():
         later_node = after.nodes.get(name)
-        if later_node is None and (earlier_node.alive or name in before.copies_at):
+        # The step that drops a retired node's last copy may also forget the node.
+        has_copies = name in (after if earlier_node.retired else before).copies_at
+        if later_node is None and (earlier_node.alive or has_copies):
             _raise_violation(
                 "EPOCH-1", f"{name} was forgotten while alive or holding copies", after
             )
