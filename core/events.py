@@ -184,6 +184,8 @@ class InstanceUnread:
 
     copy: CopyId
     tier: Tier
+    is_lost: bool = False
+    """True in a second event, once a retry has found the instance corrupt or missing."""
 
 
 LocalFact = (

@@ -183,7 +183,12 @@ def on_instance_unreadable(ctx: StepContext, event: events.InstanceUnread) -> No
     The node reports it as RESERVED, because the data may or may not be intact. The directory then
     treats it like an absent copy that may return, and frees it when it is no longer needed.
     """
-    if ctx.state.started or event.copy in ctx.state.copies:
+    copy = ctx.state.copies.get(event.copy)
+    if event.is_lost and copy and copy.spec == NO_SPEC and copy.condition is Condition.RESERVED:
+        # After a restore, every purge waits until the node has no unreadable copy.
+        freeing.start_freeing(ctx, copy, free_ordered=False)
+        ctx.inventories_due[event.copy.shard] = None
+    elif ctx.state.started or copy or event.is_lost:
         ctx.ignore_event()
     else:
         place = Place(Instance(event.copy, event.tier), (), Stage.FILLING)

@@ -100,7 +100,7 @@ class NodeLoop:
     `folders` maps the node's own name to its disk, and the name of each shared store to that store.
 
     `retry_unreadable` receives the copies that cannot be read at startup. Those that become
-    readable later arrive in `found`.
+    readable later arrive in `found`, and so does a `Damage` for each that is corrupt or missing.
     """
 
     def __init__(
@@ -112,7 +112,7 @@ class NodeLoop:
         log: Log,
         *,
         folders: Mapping[NodeName, FolderTier],
-        found: deque[Found],
+        found: deque[Found | Damage],
         retry_unreadable: Callable[[list[CopyId]], None],
         limits: Limits = Limits(),
         make_driver: Callable[..., Driver] = Driver,
@@ -212,15 +212,26 @@ class NodeLoop:
             unpublished=len(report.removed),
         )
 
+    def _report_retried_copies(self) -> None:
+        while self._found:
+            if isinstance(result := self._found[0], Found):
+                self.step(result.event(Tier.SSD, compared=False))
+            elif any(link.registered for link in self.machine.state.links.values()):
+                self._log_release(result)
+                self.step(events.InstanceUnread(result.copy, Tier.SSD, is_lost=True))
+            else:
+                return  # the disk may belong to another cluster
+            self._found.popleft()
+
+    def _log_release(self, damage: Damage) -> None:
+        self.log.warning(
+            "damaged copy released", copy=damage.copy, device=Tier.SSD.name, reason=damage.sentence
+        )
+
     def _release_damaged_copies(self) -> None:
         """Free the corrupt copies found at startup, which the directory treats as missing."""
         for damage in self._damaged:
-            self.log.warning(
-                "damaged copy released",
-                copy=damage.copy,
-                device=Tier.SSD.name,
-                reason=damage.sentence,
-            )
+            self._log_release(damage)
             try:
                 self._folders[self._name].release(Instance(damage.copy, Tier.SSD))
             except TierError as error:
@@ -321,8 +332,8 @@ class NodeLoop:
         messages = wire.poll(wait_ms, (self._storage_io.fileno(), *host.fds))
         host.on_readable(wire.ready_fds)
         self.stats.iteration_us = host.clock_us()
-        while self._found:
-            self.step(self._found.popleft().event(Tier.SSD, compared=False))
+        if self._found:
+            self._report_retried_copies()
         isolation, now = self._isolation, self.stats.iteration_us // 1_000
         for count, (source, message) in enumerate(messages, 1):
             if type(message) is requests.Read:

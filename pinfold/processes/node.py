@@ -24,6 +24,7 @@ from typing import Any
 
 from pinfold.backends.tier import (
     ByteTier,
+    Damage,
     FolderTier,
     Found,
     TierCorrupt,
@@ -232,7 +233,7 @@ class NodeProcess:
         self, host: ProcessHost, wire: ServerWire, bytework: ThreadedExecutor
     ) -> NodeLoop:
         machine = Node(self.settings.node_config(wire.address), self.boot)
-        found: deque[Found] = deque()
+        found: deque[Found | Damage] = deque()
         directory_wire: Any = LeaderWire(wire, self._addresses, clock_ms, self._on_new_leader)
         return NodeLoop(
             machine,
@@ -319,7 +320,7 @@ class NodeProcess:
         return store
 
     def _retry_unreadable_copies(
-        self, unreadable_copies: list[CopyId], recovered_copies: deque[Found]
+        self, unreadable_copies: list[CopyId], recovered_copies: deque[Found | Damage]
     ) -> None:
         """Retry reading each copy until it is readable or is known to be invalid or gone.
 
@@ -329,10 +330,14 @@ class NodeProcess:
         while unreadable_copies:
             time.sleep(READ_RETRY_S)
             for copy in tuple(unreadable_copies):
-                with suppress(TierIo):
-                    with suppress(TierCorrupt, TierLost, TierRefused):
+                try:
+                    with suppress(TierRefused):
                         recovered_copies.append(ssd.find(copy, verify_bytes=False))
-                    unreadable_copies.remove(copy)
+                except (TierCorrupt, TierLost) as error:
+                    recovered_copies.append(Damage(copy, str(error)))
+                except TierIo:
+                    continue
+                unreadable_copies.remove(copy)
 
     def _close_executor(self, executor: ThreadedExecutor) -> None:
         self._io_is_running = not executor.close()

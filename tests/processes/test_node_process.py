@@ -272,6 +272,31 @@ def test_file_unreadable_at_node_startup_is_retried(
         assert [found.copy for found in loop._found] == [sample.copy]
 
 
+@pytest.mark.parametrize("error", [TierCorrupt, TierLost])
+def test_unreadable_file_that_proves_damaged_is_freed_after_joining(tmp_path, monkeypatch, error):
+    """Otherwise it would block every purge after a restore."""
+
+    def find_damage(copy, **_):
+        raise error(f"{copy} is damaged")
+
+    monkeypatch.setattr(node, "READ_RETRY_S", 0.01)
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
+        join_cluster(loop, "c1")
+        put_sample(disk, make_sample(1))
+    with open_unregistered_node(tmp_path) as (loop, disk, _):
+        with monkeypatch.context() as patch:
+            patch.setattr(Files, "read", fail_read)
+            loop.start()
+            monkeypatch.setattr(disk, "find", find_damage)
+        wait_until(lambda: loop._found, "the file is read again")
+        loop._report_retried_copies()
+        assert [entry.condition for entry in loop.machine.inventory()] == [Condition.RESERVED]
+        join_cluster(loop, "c1", N1)
+        loop.step(orders.Registered(0, 1, N1, loop.machine.boot, 1, 3_000))
+        loop._report_retried_copies()
+        assert [entry.condition for entry in loop.machine.inventory()] == [Condition.FREEING]
+
+
 def fail_read(_: Files, name: str, *where: int) -> bytes:
     raise TierIo(f"reading {name}: the disk fails")
 

@@ -18,7 +18,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from pinfold.backends.base import StoreError, StoreFenced
-from pinfold.backends.tier import Found, TierError
+from pinfold.backends.tier import Damage, Found, TierError
 from pinfold.backends.tiers.executor import TierSet
 from pinfold.core.client import Client
 from pinfold.core.client.calls import Done, Failed
@@ -289,7 +289,7 @@ class World(Cluster):
             process.queue_output,
             lambda: max(self.store_ms, self.store_hung_until - self.now),
         )
-        found: deque[Found] = deque()
+        found: deque[Found | Damage] = deque()
         config = make_node_config(self.resized.get(name, self.shape), name, address)
         process.loop = NodeLoop(
             Node(self.shape.apply_settings("node", config), f"{name}-{boot}"),
@@ -310,8 +310,16 @@ class World(Cluster):
         process.loop._detector.eraser = SimEraser(list(process.tiers.values()), erase_later)
         process.run_iteration(process.loop.start)
 
-    def _rescan_copies(self, disk: SimTier, unread: list[CopyId], found: deque[Found]) -> None:
-        found.extend(each for each in disk.scan().found if each.copy in unread)
+    def _rescan_copies(
+        self, disk: SimTier, unread: list[CopyId], found: deque[Found | Damage]
+    ) -> None:
+        if disk.is_unmounted:
+            self.after(
+                RESCAN_DELAY_MS, partial(self._rescan_copies, disk, unread, found), surely=True
+            )
+        else:
+            intact = {each.copy: each for each in disk.scan().found}
+            found.extend(intact.get(copy) or Damage(copy, "missing") for copy in unread)
 
     def crash_node(self, address: str) -> None:
         self._remove_process(self.members[address])
