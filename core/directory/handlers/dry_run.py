@@ -76,7 +76,10 @@ def handle_explain(ctx: StepContext, event: Explain, apply: ApplyCommand) -> Que
         response = apply(dry_ctx, event.session, HoldId(event.session, applied + 1, 0), body)
         refusal = response.refusal if isinstance(response, Refused) else None
     except _WouldSucceed:
-        pass
+        # This refusal has an effect: it acknowledges the loss.
+        if isinstance(body, commands.Unpin | commands.Unref) and getattr(body, "parts", 1) == 1:
+            if body.hold in state.holds and state.holds[body.hold].lost:
+                refusal = Refusal("HoldLost", "", check="hold_live", holder=str(body.hold))
     return Explained(refusal, tuple(_explain_command(dry_ctx, event.body)))
 
 

@@ -92,6 +92,7 @@ def on_register(ctx: StepContext, event: Register) -> None:
     state.nodes[event.node] = record
     state.links[event.node] = NodeLink(0, ctx.now, False, event.tiers)
     state.numbers.pop(event.node, None)  # order numbers restart in each incarnation
+    state.idle.pop(event.node, None)
     ctx.persist.append((effects.NODES, event.node, record))
     ctx.increment_counter("registrations")
     if existing is not None:

@@ -68,9 +68,10 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
         return Refusal(
             "TooLarge", f"{body.copies} copies would fill the tenant's quota", check="quota"
         )
+    source = min(readable, key=lambda copy: copy.role).node
     avoid = (
         *[copy.node for copy in readable],
-        *health.list_nodes_unable_to_reach_source(state, readable[0].node),
+        *health.list_nodes_unable_to_reach_source(state, source),
     )
     available = len(readable) + len(
         [
@@ -84,7 +85,7 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
             f"only {available} nodes can hold a copy: ask for fewer copies, or see `pinfold status`"
         )
         return Refusal("NodeNotReady", detail, check="enough_nodes")
-    target = body.target or _choose_node_for_copy(ctx, group, readable[0].node)
+    target = body.target or _choose_node_for_copy(ctx, group, source)
     if not target:
         # Drop automatic replicas, so that their nodes can take the requested copies.
         if automatic and lasting and not any(copy.role is RETIRING for copy in copies):

@@ -94,6 +94,7 @@ def list_nodes_unable_to_reach_source(
             if does_node_report_component_failure(
                 state, name, Part.PEER, Part.STORE, subject=subject
             )
+            or (source not in state.nodes and source not in state.nodes[name].stores)
         ]
     )
 

@@ -330,7 +330,7 @@ def release_hold(
         return Refusal("BadRequest", f"{hold_id} is a {found.kind.name}", check="hold_kind")
     # The client forgets all `parts` holds after any other response, and would leak the live ones.
     parts_max = len(record.run) + ~record.id.ordinal - hold_id.ordinal if record else 1
-    if parts < 1 or (parts > parts_max and (record or not found.lost)):
+    if parts < 1 or (parts > parts_max and (record or _has_live_hold(ctx, hold_id, parts))):
         return Refusal("BadRequest", f"parts must be 1 to {parts_max}, got {parts}", check="parts")
     if record is not None or parts > 1:
         return _release_prefix_pins(ctx, session, owner, record, hold_id, parts)
@@ -340,6 +340,15 @@ def release_hold(
         return Refusal("HoldLost", "", check="hold_live", holder=str(hold_id))
     delete_hold(ctx, found)
     return Released(found.group, hold_id, ctx.revision)
+
+
+def _has_live_hold(ctx: StepContext, first: HoldId, parts: int) -> bool:
+    """Return whether a live hold or `PinPrefix` record starts within a range of hold IDs."""
+    return any(
+        (hold := ctx.state.holds.get(first._replace(ordinal=each))) and not hold.lost
+        for at in range(first.ordinal, first.ordinal + min(parts, ctx.config.locate_groups_max))
+        for each in (at, ~at)
+    )
 
 
 def _list_lost_pins(state: DirectoryState, owner: Owner, first: HoldId, parts: int) -> list[HoldId]:

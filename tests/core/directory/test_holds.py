@@ -336,3 +336,24 @@ def test_unpin_with_invalid_parts_is_refused(world: DirectoryHarness) -> None:
         assert world.expect_refusal(commands.Unpin(hold, parts), "BadRequest").check == "parts"
     assert list(world.state.pinned.values()) == [3]
     assert isinstance(world.execute(commands.Unpin(first, 2)), Released)
+
+
+@pytest.mark.parametrize("is_prefix", [False, True])
+def test_range_from_a_lost_pin_does_not_leak_the_next_item(world, is_prefix) -> None:
+    lost = world.put("A")
+    world.put("B")
+    second = (
+        commands.PinPrefix((group_id_of("B"),)) if is_prefix else commands.Pin(group_id_of("B"))
+    )
+    first, _ = world.execute(commands.Batch((commands.Pin(group_id_of("A")), second))).items
+    world.report_copy_lost(lost)
+    assert world.expect_refusal(commands.Unpin(first.hold, 2), "BadRequest").check == "parts"
+
+
+@pytest.mark.parametrize(("take", "release"), [("pin", commands.Unpin), ("ref", commands.Unref)])
+def test_dry_run_predicts_the_refusal_of_a_lost_hold(world, take, release) -> None:
+    copy = world.put("A")
+    body = release(getattr(world, take)("A"))
+    world.report_copy_lost(copy)
+    explained = world.run_query(commands.Explain(CLIENT, "q", world.session, body))
+    assert explained.refusal == world.expect_refusal(body, "HoldLost")

@@ -434,3 +434,15 @@ def test_node_leases_have_full_length_after_restart(world: DirectoryHarness) -> 
     assert all(node.alive for node in world.state.nodes.values())
     world.advance(1_000, alive=False)
     assert not any(node.alive for node in world.state.nodes.values())
+
+
+def test_brief_return_restarts_the_time_until_a_node_is_forgotten() -> None:
+    world = DirectoryHarness(node_forget_ms=5_000)
+    world.send_heartbeat(N1, last=True)
+    world.advance(4_500)
+    world.register(N1)
+    world.send_heartbeat(N1, last=True)
+    world.advance(4_500)
+    assert N1 in world.state.nodes
+    world.advance(3_000)
+    assert N1 not in world.state.nodes

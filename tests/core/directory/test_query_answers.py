@@ -417,6 +417,16 @@ def test_replica_without_a_target_goes_to_a_node_during_a_spill() -> None:
     assert d.nodes_of("a", INCOMING) == [STORE, N2]
 
 
+def test_promised_copy_goes_to_a_node_that_reaches_the_store() -> None:
+    d = StagedDirectory(N1, N2, N3, stores=1)
+    a = d.add("a", N3)
+    d.move_and_commit("a", STORE)
+    d.register(N1, stores=())
+    d.add("b", N2)
+    d.execute(commands.Replicate(a, NodeName(""), copies=2))
+    assert d.nodes_of("a", INCOMING) == [N2]
+
+
 def test_tenant_explains_only_in_its_own_session() -> None:
     d = StagedDirectory()
     own = Explain(CLIENT, "q", d.session, commands.Pin(d.add("a", tenant="u")))
