@@ -116,7 +116,7 @@ def _make_object_converter(owner: type, *kinds: Kind) -> View:
     read_scalars = attrgetter("__class__.__name__", *scalars)
 
     def convert(it: Any) -> list[Any]:
-        key = [read_scalars(it)]
+        key: list[Any] = [read_scalars(it)]
         for name, view in others:
             if (value := getattr(it, name)) and (view is None or (value := view(value))):
                 key.append(_converters[type(value)](value))

@@ -206,7 +206,7 @@ def check_node_step_invariants(before: Node, after: Node, event: Any, ready: Rea
         _check_stale_orders_are_not_executed(before, after, event, ready)
         _check_node_has_space_for_reservations(before, event, ready)
     _check_verified_before_readable(before, after, event)
-    check_node_step(before.state, after.state, event, ready)
+    check_node_step(before.state, after, event, ready)
 
 
 def _check_stale_orders_are_not_executed(

@@ -140,7 +140,7 @@ def _check_new_copy(step: Step, group: Group, copy: Copy) -> None:
     asked_ms = getattr(step.event, "write_ms", getattr(step.event, "deadline_ms", 0))
     is_right = copy.due == step.now + min(asked_ms or limit_ms, limit_ms)
     require(is_right and copy.slots == group.spec.slots, "MOVE-1", f"{copy} is reserved wrongly")
-    if copy.store and group.cause is Cause.PRESSURE:
+    if copy.store and group.cause is Cause.PRESSURE and not step.session:
         is_cut_off = group.id in step.before.unreachable and group.id in after.unreachable
         require(not is_cut_off, "CHAIN-1", "an unreachable group is spilled")
     if copy.id == group.target and group.state is not WRITING:

@@ -17,12 +17,14 @@ from pinfold.core.ids import (
     WRITING,
     Reason,
 )
+from pinfold.verify.promises.membership import is_current, is_malformed
 from pinfold.verify.promises.step import Step, require
 
 CHECKED = (
     *("copies_adopted", "evictions", "garbage_objects", "holds_lost", "lapses", "moves_begun"),
     *("moves_committed", "names_taken", "nodes_forgotten", "purges", "registrations", "returns"),
     *("sessions_ended", "authorities_lost", "stale_reports", "other_clusters", "puts_deferred"),
+    *("refused_registrations", "refused_heartbeats", "registrations_put_off"),
 )
 NAME = re.compile(r"refused_[A-Z][a-z][A-Za-z]+|[a-z_]+")
 
@@ -72,9 +74,12 @@ def check_counters(step: Step) -> None:
                 if type(item) is answers.Refused and item.refusal.check != "batch_items":
                     seen[f"refused_{item.refusal.reason}"] += 1
     event = step.event
-    if isinstance(event, reports.Heartbeat | reports.Inventory | reports.Report):
-        node = before.nodes.get(event.node)
-        seen["stale_reports"] = not (node and node.alive and node.incarnation == event.incarnation)
+    if is_malformed(step):
+        seen["refused_registrations" if hasattr(event, "boot") else "refused_heartbeats"] = 1
+    elif isinstance(event, reports.Heartbeat | reports.Inventory | reports.Report):
+        seen["stale_reports"] = not is_current(step)
+    elif type(event) is reports.Register:
+        seen["registrations_put_off"] = not step.ready.send
     seen["other_clusters"] = bool(step.list_sent(orders.OtherCluster) and event.cluster)
     counted = Counter(after.counters)
     counted.subtract(before.counters)
@@ -110,7 +115,9 @@ def _check_lower_bounds(step: Step, counted: Counter[str]) -> None:
             old, new = (each.hints.get(key, copy.tier) for each in (before, after))
             seen["demotions" if new > old else "promotions"] += new != old and key in after.group_of
             is_rotten = type(fact) is reports.CopyLost and fact.reason is Reason.CORRUPT
-            seen["copies_rotten"] += is_rotten and copy.role is not INCOMING
+            seen["copies_rotten"] += (
+                is_rotten and copy.role is not INCOMING and key not in after.group_of
+            )
     for old_record, record in step.iter_transitions():
         if (
             old_record
@@ -131,6 +138,13 @@ def _check_lower_bounds(step: Step, counted: Counter[str]) -> None:
         and before.progress != after.progress
     ):
         seen["prefix_chunks"] += len(body.groups)
-    if type(body) is commands.Pin and counted["refused_UnknownGroup"]:
-        seen["pins_missed"] += 1
+    if type(body) is commands.Pin:
+        seen["pins_missed"] += counted["refused_UnknownGroup"] + counted["refused_Unreadable"]
+        is_hit = is_answered or counted["refused_NotSealed"]
+        require(not (is_hit and counted["pins_missed"]), "QUERY-2", "a hit counts as a miss")
+    for fact in step.event.facts[:1] if type(step.event) is reports.Report else ():
+        if type(fact) is reports.StoreScanned and is_current(step):
+            seen["stale_scans"] += fact.number != getattr(before.scans.get(fact.store), "number", 0)
+        elif type(fact) is reports.CopyFailed and len(step.event.facts) == 1:
+            seen[f"moves_aborted_{fact.reason.name.lower()}"] = seen["moves_aborted"]
     require(not seen - counted, "QUERY-2", f"{seen - counted} are not counted")

@@ -5,16 +5,16 @@ from __future__ import annotations
 from pinfold.core import commands
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records.capacity import effective_capacity
-from pinfold.core.directory.state import Group
+from pinfold.core.directory.state import Group, NodeLink
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import EVICTED, EVICTING, LOCAL, REMOTE, NodeName, Reason
+from pinfold.core.ids import EVICTED, EVICTING, FREEING, LOCAL, REMOTE, REPLICA, NodeName, Reason
 from pinfold.verify.promises.step import Step, is_held, list_readable, require
 from pinfold.verify.reference.view import is_selected
 
 
 def check_order(step: Step) -> None:
     """EVICT-2: check each group that a step evicts for space against those that it spares."""
-    before, puts = step.before, step.list_puts()
+    before, puts, victims = step.before, step.list_puts(), list[Group]()
     for old in before.groups.values():
         if (
             step.after.groups.get(old.id, old).reason is Reason.EVICTED
@@ -25,6 +25,37 @@ def check_order(step: Step) -> None:
             and not any(copy.store for copy in before.copies[old.id])  # CHAIN-1
         ):
             _check_spared_groups(step, old, puts)
+            victims.append(old)
+    for node in sorted({copy.node for each in victims for copy in before.copies[each.id]}):
+        _check_amount(step, node, victims, puts)
+
+
+def _check_amount(
+    step: Step, node: NodeName, victims: list[Group], puts: list[commands.Spec]
+) -> None:
+    """EVICT-1: eviction for space stops once what stays on a node is below its low watermark."""
+    before, after, config = step.before, step.after, step.config
+    other_causes = config.quotas, before.tenants, before.prefetches, before.hot, after.hot
+    if (
+        any(other_causes)
+        or any((*before.under_replicated, before.repairing, before.shared_prefixes))
+        or len(before.groups) * 1000 >= config.high * config.groups_max
+        or () in before.pressure
+        or any(each.draining for each in before.nodes.values())
+        or any(len(before.copies[each.id]) > 1 for each in victims)
+        or after.links.get(node, NodeLink()).symptoms
+    ):
+        return
+    staying = sum(
+        copy.slots
+        for copies in after.copies.values()
+        for copy in copies
+        if copy.node == node and copy.role is not FREEING
+    )
+    demand = sum(each.slots for each in puts) + max(before.pressure.values(), default=0)
+    last = max(each.spec.slots for each in victims)
+    low = min(config.low, 850 if config.spill else 1000) * _find_capacity(step, node) // 1000
+    require(staying + demand + last > low, "EVICT-1", f"{node} evicts down to {staying} slots")
 
 
 def _find_capacity(step: Step, location: NodeName) -> int:
@@ -69,7 +100,9 @@ def check_tick(step: Step) -> None:
         require(state.alarm_at <= expiry, "TTL-1", "a group outlives its TTL")
         if step.before.groups.get(group.id) is not group:
             continue
-        for copy in list_readable(state, group.id):
+        readable = list_readable(state, group.id)
+        # The last readable replica stays while its owner is absent.
+        for copy in readable if [each.role for each in readable] != [REPLICA] else ():
             staying = state.used[copy.node] - state.leaving.get(copy.node, 0)
             is_over = copy.node in state.shrunk and staying > _find_capacity(step, copy.node)
             require(not is_over, "CAP-2", f"{copy.node} stays above its capacity")

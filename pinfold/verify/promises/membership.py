@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from attrs import astuple
+
 from pinfold.core import orders, reports
 from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, NodeLink
+from pinfold.core.evolve import evolve
 from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, WRITING, CopyId, Tier
 from pinfold.core.reports import Condition
 from pinfold.verify.promises import stores
@@ -18,6 +21,18 @@ def is_current(step: Step) -> bool:
     return node is not None and node.alive and node.incarnation == step.event.incarnation
 
 
+def is_malformed(step: Step) -> bool:
+    """Return whether a registration or heartbeat has a name or a count that is out of range."""
+    event, limit = step.event, step.config.name_chars_max
+    counts = [count for fill in getattr(event, "tiers", ()) for count in astuple(fill)]
+    if type(event) is reports.Register:
+        counts += [event.capacity, event.group_slots, event.copies_max]
+        is_store = event.node in [store.name for store in step.config.stores]
+        if is_store or not 0 < len(event.node) <= limit or len(event.host) > limit:
+            return True
+    return not all(0 <= count <= 2**40 for count in counts)
+
+
 def check_node_messages(step: Step) -> None:
     event, meta = step.event, step.after.meta
     for send in step.ready.send:
@@ -25,7 +40,10 @@ def check_node_messages(step: Step) -> None:
         require(stamp == (meta.shard, meta.term), "FENCE-1", f"{send} has another term")
     _check_orders(step)
     _check_retirement(step)
-    if type(event) is reports.Register:
+    if is_malformed(step):
+        is_ignored = not step.ready.send and step.before.links == step.after.links
+        require(is_ignored, "REFUSE-2", f"{event} is accepted")
+    elif type(event) is reports.Register:
         _check_registration(step)
     elif isinstance(event, reports.NodeReport) and not is_current(step):
         _check_rejection(step)
@@ -34,7 +52,7 @@ def check_node_messages(step: Step) -> None:
             _check_fact(step, fact)
         if type(event) is reports.Heartbeat:
             _check_heartbeat(step)
-        elif type(event) is reports.Inventory and event.parts == 1 and not event.page:
+        elif type(event) is reports.Inventory and not event.page:
             _check_inventory(step)
 
 
@@ -120,10 +138,12 @@ def _check_retirement(step: Step) -> None:
         old, link = before.nodes.get(name), before.links.get(name, NodeLink())
         if old and old.alive and not node.alive:
             is_known = link.ready and not link.has_unknown_copies and name not in before.comparing
-            is_empty = name not in before.copies_at
-            is_right = node.retired == (node.draining and is_known and is_empty) or bool(
-                before.restored and not node.retired
-            )
+            is_right = node.retired == (node.draining and is_known and name not in before.copies_at)
+            if getattr(step.event, "facts", ()):  # a last heartbeat's facts apply first
+                is_right = node.retired <= (
+                    node.draining and is_known and name not in after.copies_at
+                )
+            is_right |= bool(before.restored and not node.retired)
             require(is_right, "PURGE-1", f"{node} is retired wrongly")
             spills = [
                 c
@@ -147,8 +167,6 @@ def _check_registration(step: Step) -> None:
     head, lease_ms = (meta.shard, meta.term, event.node, event.boot), config.node_lease_ms
     told = [send.message for send in step.ready.send if send.target == event.address]
     expected: list[Any] = []
-    if not 0 < len(event.node) <= config.name_chars_max or event.capacity < 0:
-        return
     if event.cluster != before.cluster:
         locations = event.node, *event.stores
         marked = [name for name in locations if getattr(before.marks.get(name), "cluster", "")]
@@ -214,6 +232,17 @@ def _check_heartbeat(step: Step) -> None:
     old, link, ack = before.links.get(event.node, NodeLink()), after.links[event.node], seen[0]
     is_renewed = after.node_due[event.node] == step.now + step.config.node_lease_ms
     require(is_renewed and event.node not in after.node_leases, "LEASE-2", "no renewal")
+    withheld = [sum(f.quarantined + f.short + f.overhead for f in e.tiers) for e in (old, link)]
+    if withheld[0] != withheld[1]:
+        is_noticed = after.alarm_at <= step.now and not after.futile_visits
+        require(is_noticed, "CAP-2", f"the new capacity of {event.node} starts no work")
+    elif not (step.ready.persist or event.reads or before.read_rates or before.deferred):
+        require(after.alarm_at == before.alarm_at, "TIME-1", "a plain heartbeat asks for a tick")
+    for store, scan in before.scans.items():
+        is_running = store in event.listing and scan.node == event.node
+        later = step.now + max(step.config.scan_ms, step.config.node_lease_ms)
+        is_right = after.scans[store].due == (later if is_running else scan.due)
+        require(is_right, "TIME-1", f"{event} leaves {after.scans[store]}")
     names = "tiers", "stuck", "symptoms", "demands", "erased"
     require(
         all(getattr(link, n) == getattr(event, n) for n in names), "QUERY-2", f"{event} is ignored"
@@ -263,9 +292,15 @@ def _check_fact(step: Step, fact: Any) -> None:
     event, copy_id = step.event, getattr(fact, "copy", None)
     old, new = (_find_copy(state, copy_id) for state in (step.before, step.after))  # type: ignore[arg-type]
     is_done = isinstance(fact, reports.Sealed | reports.CopyDone)
+    is_own = old and old.node in (event.node, *step.before.nodes[event.node].stores)
     if len(event.facts) == 1 and type(fact) is reports.StoreScanned:
         stores.check_listing(step, fact)
-    elif len(event.facts) == 1 and old and isinstance(fact, reports.CopyDone | reports.CopyFailed):
+    elif (
+        len(event.facts) == 1
+        and old
+        and is_own
+        and isinstance(fact, reports.CopyDone | reports.CopyFailed)
+    ):
         stores.check_transfer(step, fact, old)
     if old is None:
         is_garbage = is_done and not _is_adopting(step.before, event.node) and not copy_id.shard  # type: ignore[union-attr]
@@ -274,10 +309,12 @@ def _check_fact(step: Step, fact: Any) -> None:
             "CAP-1",
             f"{fact} is ignored",
         )
-    elif old.node != event.node and not old.store:
-        return
+    elif not is_own or fact == reports.Sealed(old.id, b""):
+        require(new == old or len(event.facts) > 1, "FENCE-1", f"{fact} counts")
     elif is_done or type(fact) is reports.CopyFailed:
         is_alone = len(event.facts) == 1 and old.role is INCOMING
+        group = step.before.groups[step.before.group_of[old.id]]
+        is_done = is_done and (group.state is WRITING or fact.manifest == group.manifest)
         is_right = not new or new.role is not INCOMING
         is_right &= not is_alone or is_done == bool(new and new.role is not FREEING)
         require(is_right, "ORDER-1", f"{fact} leaves {new}")
@@ -293,8 +330,20 @@ def _check_fact(step: Step, fact: Any) -> None:
 def _check_inventory(step: Step) -> None:
     """INV-1: once a whole inventory is compared, the records and the node agree or are repaired."""
     event, before, after = step.event, step.before, step.after
-    if event.node in after.comparing or event.node in before.partial_inventories:
+    parts, earlier = {}, before.partial_inventories.get(event.node)
+    if earlier and (earlier.snapshot, earlier.term) == (event.snapshot, event.term):
+        parts = dict(earlier.parts)
+    elif earlier and earlier.snapshot > event.snapshot:
+        require(
+            after.partial_inventories == before.partial_inventories, "INV-1", "an old part counts"
+        )
         return
+    parts[event.part] = event.entries
+    is_partial = event.node in after.partial_inventories
+    require(is_partial == (len(parts) < event.parts), "INV-1", f"{event} is miscounted")
+    if is_partial or event.node in after.comparing:
+        return
+    event = evolve(event, entries=sum(parts.values(), ()))
     entries, is_adopting = (
         {entry.copy: entry for entry in event.entries},
         _is_adopting(before, event.node),
@@ -303,6 +352,8 @@ def _check_inventory(step: Step) -> None:
     is_complete = is_this_term and event.number >= before.numbers.get(event.node, 0)
     for copy_id in before.copies_at.get(event.node, ()):
         copy, entry = _find_copy(after, copy_id), entries.get(copy_id)
+        if not is_adopting:
+            _check_copy_in_inventory(step, copy_id, entry)
         if copy and entry and entry.condition is Condition.VERIFIED:
             tier = after.hints.get(copy_id, copy.tier)
             was_coming = getattr(_find_copy(before, copy_id), "role", None) is INCOMING
@@ -328,3 +379,32 @@ def _check_inventory(step: Step) -> None:
             )
     if is_this_term and not is_adopting:
         require(after.links[event.node].ready, "LIVE-1", "an inventory leaves its node unready")
+
+
+def _check_copy_in_inventory(step: Step, key: CopyId, entry: Any) -> None:
+    """INV-1: a copy is given up exactly if the inventory proves its loss. Orders are repeated."""
+    before, event = step.before, step.event
+    old, new, group = (
+        _find_copy(before, key),
+        _find_copy(step.after, key),
+        before.groups[before.group_of[key]],
+    )
+    if old is None or sum(copy.node == old.node for copy in before.copies[group.id]) > 1:
+        return
+    is_newer = event.term == before.meta.term and event.number >= before.ordered.get(key, 0)
+    is_gone = is_newer and (entry is None or entry.condition is Condition.FREEING)
+    if old.role is FREEING:
+        is_right = (new is None) == (is_newer and entry is None)
+        is_due = new is not None and (entry is None or entry.condition is not Condition.FREEING)
+        is_right &= (key in _list_ordered(step, orders.Free)) == is_due
+    else:
+        if (
+            entry
+            and entry.condition is Condition.VERIFIED
+            and key.content_revision >= group.created
+        ):
+            is_gone = group.state is not WRITING and entry.manifest != group.manifest
+        is_right = is_gone == (new is None or new.role is FREEING)
+        if new and new.role is INCOMING and entry is None and _make_order(step, new):
+            is_right &= key in _list_ordered(step, orders.Reserve, orders.Fetch)
+    require(is_right, "INV-1", f"{entry} turns {old} into {new}")

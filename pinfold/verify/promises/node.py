@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from pinfold.core import events, orders, reports, requests
+from pinfold.core import effects, events, orders, reports, requests
 from pinfold.core.effects import Ready
 from pinfold.core.ids import NO_COPY, Reason
 from pinfold.core.node import Node
@@ -13,6 +13,7 @@ from pinfold.core.node.state import CopyJob, NodeState, OpKind
 from pinfold.core.reports import Condition
 from pinfold.verify.promises.node_link import check_link, check_notice, check_report
 from pinfold.verify.promises.node_requests import check_responses
+from pinfold.verify.promises.node_results import check_results
 from pinfold.verify.promises.node_storage import check_storage
 from pinfold.verify.promises.node_tiers import check_tiers, find_tier
 from pinfold.verify.promises.step import check_types, require
@@ -31,8 +32,10 @@ def check_node_protocol(before: NodeState, node: Node, event: Any, ready: Ready,
     sent = [send.message for send in ready.send]
     facts = [fact for each in sent if type(each) is reports.Report for fact in each.facts]
     _check_facts(before, node, event, facts, sent)
+    check_results(before, node, event, ready, facts, now)
+    repeated = [each for each in sent if type(each) is reports.Heartbeat][1:]
     for message in sent:
-        if isinstance(message, reports.NodeReport):
+        if isinstance(message, reports.NodeReport) and message not in repeated:
             check_report(before, node, message, type(event) is events.Tick)
     check_link(before, node, event, sent, now)
     _check_timers(before, node, event, ready, now)
@@ -192,6 +195,7 @@ def _check_timers(before: NodeState, node: Node, event: Any, ready: Ready, now: 
                 "TIME-1",
                 "a scrub is skipped",
             )
+        _check_scrub(before, node, ready, now)
     for key, retry in state.release_retries.items():
         old = before.release_retries.get(key)
         if retry.at and retry != old:
@@ -214,6 +218,22 @@ def _check_timers(before: NodeState, node: Node, event: Any, ready: Ready, now: 
     ):
         is_right = state.jobs[order.copy].deadline == now + (order.deadline_ms or config.job_ms)
         require(is_right or order.copy in before.copies, "TIME-1", f"{order} gets another deadline")
+
+
+def _check_scrub(before: NodeState, node: Node, ready: Ready, now: int) -> None:
+    """BYTES-1: a scrub reads the queued files one at a time, whole, and at the configured pace."""
+    loads = [each for each in ready.transfer if type(each) is effects.LoadBlocks]
+    is_busy = any(op.kind is OpKind.LOAD and not op.client for op in before.ops.values())
+    if is_busy or before.scrub_read_at > now:
+        require(not loads, "TIME-1", "a scrub reads too fast")
+        return
+    for key, always in list(before.scrub_queue.items())[:1]:
+        copy = before.copies.get(key)
+        if copy and copy.condition is Condition.VERIFIED and (always or not copy.checksums):
+            started = [(each.instance.copy, len(each.blocks), each.unverified) for each in loads]
+            is_paced = node.state.scrub_read_at == now + node.config.read_back_ms
+            is_right = started == [(key, len(copy.spec.sizes), False)] and is_paced
+            require(is_right, "BYTES-1", f"a scrub of {key} starts {loads}")
 
 
 def _check_fetches(before: NodeState, node: Node, event: Any, sent: list[Any], now: int) -> None:
@@ -251,6 +271,8 @@ def _check_fetches(before: NodeState, node: Node, event: Any, sent: list[Any], n
             is_right &= (
                 job.retry_at == now + config.fetch_timeout_ms and message.copy == job.source_copy
             )
+            sizes = [state.copies[job.copy].spec.sizes[at] for at in message.blocks]
+            is_right &= len(sizes) == 1 or sum(sizes) <= config.fetch_bytes
             is_right &= 0 < job.tries <= config.fetch_tries_max
             largest = max(
                 sum(state.copies[job.copy].spec.sizes[: config.fetch_chunk]),

@@ -63,6 +63,10 @@ def check_report(before: NodeState, node: Node, message: Any, is_tick: bool) -> 
             "QUERY-2",
             f"{message.stuck} are not {lines}",
         )
+        ages = [link.heartbeat_at - config.heartbeat_ms - each.since for each in overdue]
+        for each, age in zip(overdue, ages, strict=True) if lines <= config.stuck_max else ():
+            is_named = any(f" {each.copy} " in n and f" {age} ms" in n for n in message.stuck)
+            require(is_named, "QUERY-2", f"{message.stuck} omit {each}")
         owners = {each.owner for each in state.guards.values() if each.owner.startswith("peer:")}
         require(
             {f"peer:{name}/{at}" for name, at in message.peers} == owners,
@@ -179,7 +183,8 @@ def check_link(before: NodeState, node: Node, event: Any, sent: list[Any], now: 
         type(getattr(event, "body", None)) is orders.Identify and link.number != old.number
     )
     is_asked = is_asked or (
-        type(event) is events.InstanceFound and before.copies != node.state.copies
+        isinstance(event, events.InstanceFound | events.InstanceUnread)
+        and before.copies != node.state.copies
     )
     is_due = is_new or not old.registered or is_asked or (is_tick and old.inventory_at <= now)
     may_be_due = is_due or type(event) is events.InstanceFound

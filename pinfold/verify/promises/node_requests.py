@@ -8,7 +8,7 @@ from typing import Any
 
 from pinfold.core import events, requests
 from pinfold.core.effects import Ready
-from pinfold.core.ids import NO_COPY, Reason
+from pinfold.core.ids import NO_COPY, Reason, manifest_hash
 from pinfold.core.node import Node
 from pinfold.core.node.state import Copy, NodeConfig, NodeState, OpKind
 from pinfold.core.reports import Condition
@@ -71,6 +71,9 @@ def _check_admission(before: NodeState, node: Node, request: Any, answer: Any) -
             node.state.copies == before.copies, "REFUSE-1", f"a refused {request} changes a copy"
         )
         return
+    if answer is None and request.copy in before.admission_queue:
+        causes.pop("BadRequest", None)  # a queued write is validated when it runs
+        causes.pop("TooLarge", None)
     certain = [reason for reason, cause in causes.items() if cause != "may"]
     require(not certain, "REFUSE-2", f"{request} is accepted despite {certain}")
     state, link = node.state, node.state.links[0]
@@ -120,6 +123,9 @@ def _check_admission(before: NodeState, node: Node, request: Any, answer: Any) -
                 len(state.guards) + len(state.ops),
                 len(state.jobs),
             )
+            named: list[Any] = [*state.guards.values(), *state.ops.values(), *state.jobs.values()]
+            lines = zip(named, (*answer.guards, *answer.jobs), strict=False)
+            is_right &= all(str(each.copy) in line for each, line in lines)
             is_right &= [fill.used for fill in answer.tiers] == [
                 pool.used for pool in state.slots.values()
             ]
@@ -198,8 +204,13 @@ def _iter_causes(
                     not is_whole
                     or any(g.write and g.copy == copy.id for g in state.guards.values()),
                 )
-                yield "ManifestMismatch", "may"
-        yield "TooLarge", len(blocks) > config.request_blocks_max
+                if is_whole and not (copy.mapped or stores):
+                    stored = manifest_hash(copy.spec.checksum, copy.spec.sizes, copy.checksums)
+                    yield "ManifestMismatch", stored != manifest
+        yield (
+            "TooLarge",
+            len(blocks) > config.request_blocks_max and (kind is requests.Read or not is_verified),
+        )
 
 
 def _check_late_response(before: NodeState, node: Node, event: Any, answer: Any) -> None:
@@ -254,6 +265,7 @@ def _check_late_response(before: NodeState, node: Node, event: Any, answer: Any)
         is_queued = copy.id in before.admission_queue and answer.refusal.reason in (
             "Overloaded",
             "BadRequest",
+            "TooLarge",
         )
         is_right = bool(causes.get(answer.refusal.reason)) or is_queued
     require(
@@ -278,7 +290,12 @@ def _check_read_counts(before: NodeState, node: Node, event: Any, ready: Ready) 
         reads = [(op.copy, int(0 in op.blocks))]
         order = [key for key in state.lru[op.tier] if key in before.lru[op.tier]]
         require(op.copy not in order[:-1], "TIER-1", "a read leaves its copy cold")
-    if not ready.send:
+    if type(event) is requests.HaveRead and len(reads) == 1:
+        ((key, count),) = reads
+        is_right = state.shared_reads.get(key) == before.shared_reads.get(key, 0) + count
+        require(is_right, "TTL-1", f"{event} is counted as {state.shared_reads}")
+    require(state.shared_reads.keys() <= state.reads.keys(), "TTL-1", "a read count leaks")
+    if not (ready.send or state.fenced):
         expected = dict(before.reads)
         for key, count in reads:
             expected[key] = expected.pop(key, 0) + count

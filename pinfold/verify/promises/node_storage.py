@@ -19,6 +19,13 @@ def check_storage(before: NodeState, node: Node, event: Any, ready: Ready, now: 
     _check_failures(before, node, event, now)
     is_over = node.state.flush_queue is None or node.state.ops or not node.state.flush_queue
     require(is_over, "FLUSH-1", "a flush waits, although nothing runs")
+    link = before.links[0]
+    is_retried = type(event) is events.EndAsked and before.flush_queue is None
+    if type(event) is events.Tick and link.registered and not link.sending:
+        is_retried = link.inventory_at <= now
+    if is_retried or not hasattr(event, "job"):
+        is_right = node.state.shortfall == ({} if is_retried else before.shortfall)
+        require(is_right, "CAP-1", f"{event} leaves {node.state.shortfall} withheld")
     _check_store_orders(before, node, event, ready)
 
 
@@ -39,8 +46,12 @@ def _check_startup_and_quarantine(before: NodeState, node: Node, event: Any) -> 
                     "COPY-2",
                     f"{event} leaves {new}",
                 )
-            elif before.started:
+            else:
                 require(new == old, "COPY-2", f"{event} comes too late, but counts")
+        case events.InstanceUnread(is_lost=True):
+            is_unread = old and old.spec == NO_SPEC
+            is_right = new and new.condition is Condition.FREEING if is_unread else new == old
+            require(is_right, "COPY-2", f"{event} leaves {new}")
         case events.InstanceUnread():
             require(bool(new) == bool(old or not before.started), "COPY-2", f"{event} leaves {new}")
         case events.WriterUncertain():
@@ -62,7 +73,7 @@ def _check_startup_and_quarantine(before: NodeState, node: Node, event: Any) -> 
             require(
                 added == sum(slots) * old.needs_quarantine, "USE-1", f"{old} is quarantined wrongly"
             )
-        case events.TierWithdrawn() if event.tier in state.slots:
+        case events.TierWithdrawn() if event.tier in state.slots.keys() - before.lost_tiers:
             require(
                 event.tier in state.lost_tiers and not state.lru[event.tier],
                 "COPY-2",
@@ -116,6 +127,8 @@ def _check_failures(before: NodeState, node: Node, event: Any, now: int) -> None
             require(
                 is_kept or is_over or op.copy in state.moves, "COPY-2", f"{event} drops its copy"
             )
+            is_stuck = is_over and op.copy in state.lru[op.tier]
+            require(not is_stuck, "COPY-2", f"{event} keeps an unreadable copy for too long")
         if reason is Reason.FAILED and op.client and op.copy in state.lru[op.tier]:
             require(
                 {op.copy, op.tier} <= state.unreadable_since.keys(),
@@ -125,17 +138,23 @@ def _check_failures(before: NodeState, node: Node, event: Any, now: int) -> None
         elif reason is None:
             require(op.tier not in state.unreadable_since, "QUERY-2", "a tier stays unreadable")
     old, new = (each.shortfall.get(op.tier, 0) for each in (before, state))
+    pool = before.slots[op.tier]
     if reason is Reason.NO_SPACE:
-        is_room = (
-            node.config.capacity > 2 * state.copies[op.copy].spec.slots
-            if op.copy in state.copies
-            else False
-        )
-        require(
-            new > 0 or not is_room or len(state.shortfall), "CAP-1", f"{event} leaves the capacity"
-        )
+        # The device holds what was written. The node keeps advertising space for one such copy.
+        config, (room,) = node.config, [t for t in node.config.tiers if t.tier is op.tier]
+        clones = [
+            o.copy for o in before.ops.values() if (o.kind, o.tier) == (OpKind.CLONE, op.tier)
+        ]
+        written = pool.used + pool.spare + room.header_slots * len(before.lru[op.tier])
+        written -= sum(before.copies[key].spec.slots for key in {op.copy, *clones})
+        limit = config.capacity - before.copies[op.copy].spec.slots
+        limit = limit * sum(each.slots for each in config.tiers) // max(1, config.capacity)
+        short = min(max(old, room.slots - written), limit + old - sum(before.shortfall.values()))
+    elif reason is None and op.kind in (OpKind.STORE, OpKind.CLONE):
+        short = min(old, pool.free_slots - pool.spare)
     else:
-        require(new <= old, "CAP-1", f"{event} reduces the capacity")
+        short = old
+    require(new == max(0, short), "CAP-1", f"{event} withholds {new} slots instead of {short}")
 
 
 def _check_store_orders(before: NodeState, node: Node, event: Any, ready: Ready) -> None:

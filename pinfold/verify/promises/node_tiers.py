@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from pinfold.core import events, orders, requests
-from pinfold.core.ids import Reason, Tier
+from pinfold.core.ids import SLOT_BYTES, Reason, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import Copy, NodeState, OpKind, Stage
 from pinfold.core.reports import Condition
@@ -47,7 +47,9 @@ def check_tiers(before: NodeState, node: Node, event: Any, now: int) -> None:
     ):
         copy = state.copies[order.copy]
         is_allowed = (
-            len(before.copies) < config.copies_max and order.spec.slots <= config.group_slots
+            len(before.copies) < config.copies_max
+            and order.spec.slots <= config.group_slots
+            and copy.failed is not Reason.FAILED
         )
         if is_allowed and not before.admission_queue and can_take(order.tier, order, before):
             require(
@@ -135,7 +137,15 @@ def _check_moves(before: NodeState, node: Node, event: Any, now: int) -> None:
         move for key, move in state.moves.items() if key not in before.moves and not move.exempt
     ]
     ordinary = [move for move in state.moves.values() if not move.exempt]
-    require(len(ordinary) <= config.local_moves_max, "TIER-1", "too many moves run")
+    is_bounded = sum(move.slots for move in ordinary[:-1]) * SLOT_BYTES < config.local_moves_bytes
+    require(is_bounded and len(ordinary) <= config.local_moves_max, "TIER-1", "too many moves run")
+    for room in [each for each in config.tiers if state.spares.get(each.tier)]:
+        pool, files = (
+            state.slots[room.tier],
+            len(state.lru[room.tier]) + len(state.spares[room.tier]),
+        )
+        taken = pool.spare + state.shortfall.get(room.tier, 0) + room.header_slots * files
+        require(taken <= pool.free_slots, "CAP-1", f"the spares do not fit in {room.tier.name}")
     for move in started if type(event) is not orders.Prefetch else ():
         order, copy = list(before.lru[move.source]), state.copies[move.copy]
         if (
@@ -210,4 +220,5 @@ def _check_moves(before: NodeState, node: Node, event: Any, now: int) -> None:
         for lru in state.lru.values():
             others = [key for key in lru if key in keys or key not in getattr(event, "copies", ())]
             is_cold = keys and keys[0] in others[:-1] and state.moves == before.moves
+            is_cold = is_cold and len(config.tiers) > 1
             require(not is_cold, "TIER-1", f"{event} leaves its copy cold")

@@ -8,13 +8,15 @@ from pinfold.core.answers import Pinned
 from pinfold.core.client.calls import GetGroup, PutDone
 from pinfold.core.effects import Ready
 from pinfold.core.ids import Tier
+from pinfold.core.node import Node
 from pinfold.core.node.state import NodeState
 from pinfold.core.orders import Order
 from pinfold.core.reports import Condition
 from pinfold.verify.promises.step import require
 
 
-def check_node_step(before: NodeState, after: NodeState, event: Any, ready: Ready) -> None:
+def check_node_step(before: NodeState, node: Node, event: Any, ready: Ready) -> None:
+    after = node.state
     if type(event) is Order:
         link = before.links[event.shard]
         is_new = (event.term, event.number) > (link.term, link.number)
@@ -36,6 +38,8 @@ def check_node_step(before: NodeState, after: NodeState, event: Any, ready: Read
         has_file = any(place.instance.tier >= Tier.SSD for place in copy.places)
         if is_due and not has_file and copy.id not in after.flush_queue:
             free = disk.free_slots - disk.spare - after.shortfall.get(Tier.SSD, 0)
+            files = len(after.lru[Tier.SSD]) + len(after.spares[Tier.SSD]) + len(after.moves)
+            free -= (files + 1) * node.config.tiers[-1].header_slots
             require(free < copy.spec.slots, "FLUSH-1", f"{copy.id} fits, but is not flushed")
 
 

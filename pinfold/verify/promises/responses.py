@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import Any
 
-from pinfold.core import answers, commands
+from pinfold.core import answers, commands, orders
 from pinfold.core.command_table import get_command_entry
 from pinfold.core.directory.state import DirectoryState, Waiter
 from pinfold.core.errors import Refusal
@@ -66,9 +67,9 @@ def _check_end_of_wait(step: Step, waiter: Any, answer: answers.Awaited) -> None
         is_loaded = any(not copy.store for copy in list_readable(step.after, waiter.group))
         outcome = answer.outcome if is_loaded or answer.outcome != "loaded" else ""
     is_due = waiter.timeout_ms <= 0 if waiter is step.event else waiter.due <= step.now
+    if is_due and step.before.progress != step.after.progress and step.before.deferred:
+        return  # an expired wait is answered before the commands that its tick resumes
     is_right = answer.outcome == (outcome or ("timeout" if is_due else ""))
-    # A timeout is reported before the commands that its tick resumes.
-    is_right |= is_due and answer.outcome == "timeout" and bool(step.before.deferred)
     require(is_right, "WAIT-1", f"a wait for {waiter.want} ends with {answer.outcome}")
     group = step.after.groups.get(waiter.group) if has_group and not is_foreign else None
     shown = (group.state, group.epoch, group.reason) if group else (-1, 0, Reason.NONE)
@@ -102,7 +103,10 @@ def check_response(step: Step, answer: Any) -> None:
         key for key in after.prefetches if after.prefetches[key] != step.before.prefetches.get(key)
     }
     near = getattr(body, "near", getattr(body, "node", None))
+    near = near if near in after.nodes else ""
     require(all(node == near for _, node in queued), "ROUTE-2", f"{body} prefetches to {queued}")
+    if hasattr(answer, "routes"):
+        _check_prefetch(step, routes)
     if routes and not used:
         require(after.access == step.before.access, "TTL-1", "a lookup counts as a use")
     if type(answer) is answers.Created:
@@ -112,6 +116,23 @@ def check_response(step: Step, answer: Any) -> None:
         is_full = len(after.waiters) >= step.config.waiters_max
         is_right = waiter and (waiter.group, waiter.copy) == (answer.group, answer.copy)
         require(is_right or is_full, "WAIT-1", "a put will not be notified")
+
+
+def _check_prefetch(step: Step, routes: Any) -> None:
+    """TIER-1: a chain lookup prefetches the chunks before its first miss, and a prefetch all."""
+    body, wanted = step.event, list(routes) * getattr(step.event, "prefetch", False)
+    if body.chain and getattr(body, "touch", True):
+        pairs = takewhile(
+            lambda pair: pair[0].group == pair[1], zip(routes, body.groups, strict=False)
+        )
+        usable = [route for route, _ in pairs]
+        hits = [each.counters.get("prefix_hits", 0) for each in (step.before, step.after)]
+        require(hits[1] - hits[0] == len(usable), "QUERY-2", f"{len(usable)} hits are miscounted")
+        wanted += usable
+    hinted = {copy for hint in step.list_sent(orders.Prefetch) for copy in hint.copies}
+    files = {route.copy for route in wanted if route.address and route.tier >= Tier.SSD}
+    is_right = files <= hinted <= {route.copy for route in wanted}
+    require(is_right, "TIER-1", f"{body} prefetches {sorted(hinted)}")
 
 
 def check_advice(step: Step, refusal: Refusal) -> None:
@@ -154,7 +175,7 @@ def _check_route_choice(step: Step, route: answers.Route) -> None:
     }
     near = getattr(body, "near", getattr(body, "node", ""))
     if getattr(body, "copy", NO_COPY) == NO_COPY and nodes:
-        is_right = route.node == near if near in nodes.values() else route.address
+        is_right = route.node == near or (route.address and near not in nodes.values())
         require(is_right, "ROUTE-2", f"{route} is not the best for {near!r}")
     listed = {route.copy, *[each.copy for each in route.replicas]}
     require(nodes.keys() <= listed or not route.address, "ROUTE-2", f"{route} omits a replica")

@@ -24,10 +24,15 @@ def check_listing(step: Step, fact: reports.StoreScanned) -> None:
             before.scans == after.scans and not step.ready.persist, "INV-1", "an old listing counts"
         )
         return
-    if fact.parts > 1 or fact.more or fact.page > 1:
+    parts = {each.part: each.objects for each in (*scan.received_parts, fact)}
+    if len(parts) < fact.parts:
+        is_kept = {each.part for each in after.scans[fact.store].received_parts} == {*parts}
+        require(is_kept and not sent, "INV-1", "a part of a listing counts as the whole")
         return
+    objects, earlier = sum(parts.values(), ()), scan.listing if fact.page > 1 else None
+    start: Any = earlier or scan
     unknown = [
-        key for key in fact.objects if key not in before.group_of and key.revision <= scan.revision
+        key for key in objects if key not in before.group_of and key.revision <= start.revision
     ]
     is_adopting = before.restored.get(SELF_KEY) not in (None, before.restored.get(fact.store))
     deleted = [
@@ -39,28 +44,38 @@ def check_listing(step: Step, fact: reports.StoreScanned) -> None:
     for key in unknown:
         is_kept = is_adopting and (key in sought or key in after.group_of)
         require(is_kept != (key in deleted), "INV-1", f"the unknown object {key} is mishandled")
-    is_clean = after.clean_scans.get(fact.store) == scan.revision
-    require(is_clean or unknown, "PURGE-2", "a clean listing is not noted")
+    is_clean = not unknown and (earlier is None or earlier.is_clean)
+    clean = before.clean_scans | ({fact.store: start.revision} if is_clean > fact.more else {})
+    require(after.clean_scans == clean, "PURGE-2", f"a listing with {unknown} is noted wrongly")
+    page, later = earlier.page if earlier else 1, after.scans[fact.store].listing
+    page = page if sought else page + 1 if fact.more else 1
+    is_right = (later.page, later.is_clean) == (page, is_clean) if later else page == 1
+    is_urgent = bool(sought or (fact.more and (is_adopting or before.purge_passes)))
+    is_right &= [each.page for each in sent if type(each) is orders.Scan] == [page] * is_urgent
+    require(is_right, "INV-1", f"a listing does not continue at page {page}")
     require(
-        not unknown or after.clean_scans == before.clean_scans,
-        "PURGE-2",
-        "a listing counts as clean",
+        not (fact.more and is_adopting) or after.restored == before.restored,
+        "COPY-2",
+        "adoption ends early",
     )
     for key, group in before.copies_at.get(fact.store, {}).items():
         (copy,) = [each for each in before.copies[group] if each.id == key]
-        is_missing = key not in fact.objects
+        is_missing = key not in objects and not fact.more
+        is_missing &= earlier is None or any(key in each for each in earlier.unseen)
         is_doubted = (
             is_missing
             and copy.role in (AUTHORITATIVE, REPLICA)
-            and before.groups[group].epoch <= scan.revision
+            and before.groups[group].epoch <= start.revision
         )
-        is_freed = is_missing and copy.role is FREEING and before.ordered.get(key, 0) <= scan.number
+        is_freed = (
+            is_missing and copy.role is FREEING and before.ordered.get(key, 0) <= start.number
+        )
         is_gone = is_freed or (is_doubted and key in scan.sought)
         is_right = (key not in after.group_of, key in sought) == (
             is_gone,
             is_doubted and not is_gone,
         )
-        require(is_right, "INV-1", f"a listing of {fact.objects} mishandles {copy}")
+        require(is_right, "INV-1", f"a listing of {objects} mishandles {copy}")
 
 
 def check_transfer(step: Step, fact: Any, copy: Copy) -> None:
@@ -91,6 +106,9 @@ def check_transfer(step: Step, fact: Any, copy: Copy) -> None:
     require(
         after.transfer_windows.get(node) == window, "LIMIT-1", f"{node} needs {window} transfers"
     )
+    if source.store and getattr(fact, "reason", None) is Reason.LOST:
+        is_expired = before.groups[before.group_of[copy.id]].epoch <= copy.id.revision
+        require(is_expired != (source.id in after.group_of), "REPL-2", f"{fact} leaves {source}")
     since = None if type(fact) is reports.CopyDone else before.unreadable_stores.get(store)
     if source.store and getattr(fact, "reason", None) is Reason.FAILED:
         since = step.now if since is None else since

@@ -177,7 +177,7 @@ class Call:
             taker, caller = holds.sessions.get(first.session), holds.sessions.get(self.session)
             was_own = taker and caller and taker.owner == caller.owner
             was_own = was_own and taker and 1 <= first.sequence <= taker.applied
-            yield "AlreadyDone", was_own or _may(siblings)
+            yield "AlreadyDone", was_own or _may(siblings or first[:2] in self.model.puts)
             yield "UnknownHold", not was_own or _may(siblings)
             yield "BadRequest", _may(siblings)
             return
@@ -187,6 +187,7 @@ class Call:
         is_beyond = first.ordinal + parts > granted[0].stop
         yield "BadRequest", is_beyond and (live or MAY)
         if not live:
+            yield "AlreadyDone", _may(parts < 1)
             is_news = any(self.session in hold.unaware for hold in named)
             yield "HoldLost", parts == 1 and is_news
             yield "AlreadyDone", (parts == 1 and not is_news) or _may(parts > 1)
@@ -213,7 +214,10 @@ class Call:
             yield "Leaving", group.leaving and group.state is not WRITING
         else:
             yield "TooManyRecords", self.view.status.groups >= settings.groups_max
-            yield "TooLarge", _may(spec.parent or key.root)  # a prompt that outgrows the cache
+            yield (
+                "TooLarge",
+                _may(spec.group in model.followers),
+            )  # a prompt that outgrows the cache
         if self.starts_write():
             nodes = [each for each in self.view.status.nodes if not each.store]
             nodes = [each for each in nodes if model.fits(each, spec.slots)]
@@ -318,8 +322,9 @@ class Call:
                 for line in self.view.status.nodes
                 if not line.store and self.model.fits(line, group.spec.slots)
                 if all(copy.node != line.node for copy in self.readable)
+                if self.model.can_fetch(line, group)
             ]
-            closed = [self._is_closed(line) for line in others]
+            closed = [self._is_closed(line) or _may(line.symptoms) for line in others]
             missing = request.copies - len(self.readable) if self.readable else 0
             is_short = sum(each is not True for each in closed) < missing
             yield "NodeNotReady", is_short or _may(closed.count(False) < missing)
@@ -369,6 +374,13 @@ class Call:
                 _may(any(name not in host.stores for name in stores for host in hosts)),
             )
 
+    def _find_cycle(self) -> list[GroupId]:
+        """Return a put's ancestors if they lead back to it, within the length of a lookup."""
+        key, path = self.request.spec.group, [self.request.spec.parent]
+        while key != path[-1] in self.view.groups and len(path) <= self.settings.locate_groups_max:
+            path.append(self.view.groups[path[-1]].spec.parent)
+        return path if path[-1] == key else []
+
     def list_usable(self) -> list[GroupId]:
         """Return the groups that a lookup or prefix pin must find (PREFIX-1)."""
         pins, keys = type(self.request) is commands.PinPrefix, self.request.groups
@@ -409,7 +421,9 @@ class Call:
             is_right = is_right and request.pin == bool(getattr(answer, "hold", request.pin))
         match answer:
             case answers.Created() if new and copy:
-                spec = request.spec if new.spec.parent else evolve(request.spec, parent=None)
+                cycle = self._find_cycle()
+                is_cut = cycle and (not new.spec.parent or all(map(view.is_live, cycle)))
+                spec = evolve(request.spec, parent=None) if is_cut else request.spec
                 where = copy.node, view.locations[copy.node].address, new.move, new.spec
                 is_right = is_right and where == (answer.node, answer.address, answer.copy, spec)
                 wish = self.view.locations.get(request.node)
@@ -484,15 +498,13 @@ class Call:
 
 def _check_route(model: Reference, route: answers.Route, view: View) -> None:
     group = view.groups.get(route.group)
-    readable = {
-        (copy.copy, copy.node, view.locations[copy.node].address, copy.tier)
-        for copy in list_readable(group)
-    }
+    readable = {(copy.copy, copy.node, copy.tier) for copy in list_readable(group)}
     copies: list[Any] = [route, *route.replicas]
-    named = [(each.copy, each.node, each.address, each.tier) for each in copies]
+    named = [(each.copy, each.node, each.tier) for each in copies]
     require(
         group
         and len(readable & {*named}) == len(named)
+        and all(view.locations.get(each.node, each).address == each.address for each in copies)
         and (route.manifest, route.epoch) == (model.entries[route.group].content, group.epoch)
         and (route.blocks, route.size_bytes) == (len(group.spec.sizes), group.spec.size_bytes)
         and (route.moving, route.loadable) == (group.state in MOVING, not route.address),
@@ -537,7 +549,7 @@ def check_explanation(
         failed = [line.rpartition("no -> ")[2] for line in answer.steps if "no -> " in line]
         for reason in failed[:1] if not answer.refusal or answer.refusal.row else ():
             if reason not in ("Exists", "Joined") and answer.refusal:
-                call.check_refusal(Refusal(reason))
+                call.check_refusal(Refusal(reason.replace("StaleReport", "StaleMove")))
 
 
 def check_call(

@@ -86,6 +86,8 @@ class Reference:
     view: View
     offers: dict[GroupId, dict[bytes, tuple[int, ...]]] = Factory(dict[GroupId, Any])
     """The checksums that callers have tried to put, by key and manifest. Copies share this."""
+    followers: set[GroupId] = Factory(set[GroupId])
+    """The keys that a lookup has named after the start of a prompt. Copies share this too."""
     holds: Holds = Factory(Holds)
     entries: dict[GroupId, Entry] = Factory(dict[GroupId, Entry])
     history: dict[GroupId, tuple[tuple[int, bytes], ...]] = Factory(dict[GroupId, Any])
@@ -140,6 +142,8 @@ class Reference:
         )
 
     def record(self, request: Any, answer: Any) -> None:
+        if getattr(request, "chain", False):
+            self.followers.update(request.groups[1:])
         match answer:
             case answers.Created():
                 self.entries[answer.group] = Entry(answer.copy.revision)
@@ -403,7 +407,7 @@ class Reference:
             require(
                 len(kept) >= owed
                 or any(each.store for each in kept.values())
-                or (kept and is_drained and not self.find_spare_node(old, view))
+                or (kept and is_drained and (new.leaving or not self.find_spare_node(old, view)))
                 or (kept and copy.store and copy.role is REPLICA and is_short),
                 "REPL-3",
                 f"{copy.copy} is dropped, but {owed} copies are owed",
@@ -561,6 +565,12 @@ class Reference:
             or (line.alive and name in self.hosts and medium in self.hosts[name].stores)
         )
 
+    def can_fetch(self, line: NodeLine, group: Described) -> bool:
+        """Return whether a node is configured to reach the source of a group's next copy."""
+        source = min(list_readable(group), key=lambda copy: copy.role, default=None)
+        host = self.hosts.get(line.node)
+        return not (source and source.store and host) or source.node in host.stores
+
     def fits(self, line: NodeLine, slots: int) -> bool:
         """Return whether a group would fit on an empty node."""
         host = self.hosts.get(line.node)
@@ -579,7 +589,7 @@ class Reference:
             is_healthy = line.ready and not (line.store or line.symptoms or line.draining)
             is_free = all(copy.node != line.node for copy in group.copies)
             if is_healthy and is_free and self.fits(line, group.spec.slots):
-                if not self.is_short(group.spec, line.node, view):
+                if self.can_fetch(line, group) and not self.is_short(group.spec, line.node, view):
                     return line
         return None
 

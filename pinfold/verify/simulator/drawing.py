@@ -69,10 +69,10 @@ INVALID_SPECS: Final[tuple[dict[str, Any], ...]] = (
 class Draw:
     """A source of random arguments for one client's call about group `number`."""
 
-    def __init__(self, run: Run, client: str, rng: Rng, number: int) -> None:
+    def __init__(self, run: Run, client: str, rng: Rng, number: int, state: Any = None) -> None:
         self.run, self.client, self.rng, self.number = run, client, rng, number
         spec, world = SPECS[number], run.world
-        state = world.directory and world.directory.state
+        state = state or (world.directory and world.directory.state)
         group = state.groups.get(spec.group) if state else None
         copies = [copy.id for copy in state.copies[spec.group]] if state and group else []
         nodes, held = world.shape.node_names, run.held[client].values()
@@ -162,7 +162,7 @@ def prompt(run: Run, client: int, kind: int, which: int) -> None:
     run.submit_call(name, calls.Ask(lookup), 1_000, load_and_store)
 
 
-def signal(run: Run, client: int, node: int, dice: int) -> None:
+def send_request_and_hint(run: Run, client: int, node: int, dice: int) -> None:
     """Send a node a random request from the engine, or give a client a hint from its transport."""
     rng, process = Rng(dice), select_node_process(run, node)
     copies = list(process.machine.state.copies.values()) if process else []

@@ -38,8 +38,10 @@ from pinfold.verify.simulator.config import (
     FOREIGN_COPY,
     NETWORK_FAULT_LEVELS,
     SIBLING_CLIENTS,
+    Rng,
 )
-from pinfold.verify.simulator.drawing import call, prompt, signal
+from pinfold.verify.simulator.directory_walk import DirectoryWalk
+from pinfold.verify.simulator.drawing import call, prompt, send_request_and_hint
 from pinfold.verify.simulator.faulty_io import SimTier
 from pinfold.verify.simulator.model import (
     BURST_CLIENT,
@@ -50,6 +52,7 @@ from pinfold.verify.simulator.model import (
     compute_manifest,
     make_group_blocks,
 )
+from pinfold.verify.simulator.node_walk import NodeWalk
 from pinfold.verify.simulator.process import SimProcess
 
 MESSAGES_LOST, MESSAGES_REPEATED, MESSAGES_OVERTAKEN, MESSAGES_CUT_OFF = (
@@ -550,6 +553,16 @@ def start_or_lift_copy_quarantine(run: Run, node: int, which: int) -> None:
     elif copies:
         run.count("writers uncertain")
         process.loop.step(WriterUncertain(copies[which % len(copies)]))
+
+
+def signal(run: Run, client: int, node: int, dice: int) -> None:
+    """Take random walks from the states of the directory and a node, then send unusual messages."""
+    directory, process = run.world.directory, select_node_process(run, node)
+    if directory and run.world.model.view.term == directory.state.meta.term:
+        DirectoryWalk(run, directory, Rng(dice)).run()
+    if process:
+        NodeWalk(process.machine, process.now_ms(), Rng(dice)).run()
+    send_request_and_hint(run, client, node, dice)
 
 
 def _select_tier(run: Run, node: int, tier: int) -> SimTier | None:

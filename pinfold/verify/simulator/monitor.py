@@ -72,12 +72,8 @@ class MonitoredMachine:
         else:
             check_node(after, machine.config)
             check_fencing_tokens_monotonic(before, after)
-            promises.check_node_step(before, after, event, ready)
+            promises.check_node_step(before, machine, event, ready)
             promises.check_node_protocol(before, machine, event, ready, now)
-            if world.prober:
-                world.prober.probe_node(
-                    machine, getattr(getattr(event, "body", event), "copy", None), now
-                )
             if sum(type(send.message) is Inventory for send in ready.send) > 2:
                 raise InvariantViolation("LIVE-1", "a node stalls reads to send its inventory")
         if ready.persist or isinstance(event, Completion):

@@ -1,8 +1,8 @@
 """Lookahead: what would happen if a request, a report or a fault arrived now.
 
-A random run rarely meets each event in each state. So when a group or a node's copy is in a
-situation that the run has not seen, these probes try the events that apply to it on a copy of the
-state machine, and check those steps. They do not affect the run.
+A random run rarely meets each event in each state. So when a group is in a situation that the run
+has not seen, these probes try the events that apply to it on a copy of the directory, and check
+those steps. They do not affect the run.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from pinfold.core import commands, events, orders, reports, requests
+from pinfold.core import commands, reports
 from pinfold.core.answers import Described
 from pinfold.core.directory import Directory
 from pinfold.core.directory.invariants import check_all, check_state_never_regresses
@@ -31,7 +31,6 @@ from pinfold.core.ids import (
 )
 from pinfold.core.node import Node
 from pinfold.core.node.invariants import check_node
-from pinfold.core.node.state import Copy, OpKind
 from pinfold.verify import promises
 from pinfold.verify.reference import Reference, View
 
@@ -63,67 +62,48 @@ class Prober:
         if not self._is_new(situation):
             return
         for body in _list_commands(group, [*model.view.locations, NodeName("")]):
-            with _explained_by(body):
+            with explained_by([body]):
                 query = commands.Explain(PROBE, "", SessionId(0), body)
                 promises.check_dry_run(directory, model, query)
         if depth == 1 or (depth == 0 and self._is_chosen(situation)):
             for event in _iter_reports(group, model.view):
-                after, later = directory.copy(), model.copy()
-                ready = after.step(event, directory.state.last_now or 0)
-                with _explained_by(event):
-                    check_all(after.state, after.config)
-                    check_state_never_regresses(directory.state, after.state)
-                    promises.check_directory_step(
-                        after.config,
-                        directory.state,
-                        after.state,
-                        event,
-                        ready,
-                        later,
-                        damaged=later.awaited.copy(),
-                    )
+                later = model.copy()
+                with explained_by([event]):
+                    after = step_directory(directory, later, event, directory.state.last_now or 0)
                     if key in later.view.groups:
                         self.probe_group(after, later, key, depth + 1)
 
-    def probe_node(self, node: Node, key: Any, now: int) -> None:
-        """Send each request about a copy, and let each storage operation on it fail."""
-        state = node.state
-        if copy := state.copies.get(key):
-            ops = [op for op in state.ops.values() if op.copy == key]
-            places = [(place.instance.tier, place.stage) for place in copy.places]
-            work = [(op.kind, op.tier, bool(op.client), op.low_priority) for op in ops[:2]]
-            flags = copy.failed, bool(copy.writer), bool(copy.pending_seal), key in state.jobs
-            situation = (
-                copy.condition,
-                state.fenced,
-                state.flush_queue is None,
-                *flags,
-                *places,
-                *work,
-            )
-            if self._is_new(situation) and self._is_chosen(situation):
-                reasons = Reason.FAILED, Reason.LOST, Reason.CORRUPT, Reason.NO_SPACE
-                failures = [
-                    events.WorkFailed(op.job, key, each)
-                    for op in ops[:2]
-                    for each in reasons
-                    if each is not Reason.NO_SPACE or op.kind in (OpKind.STORE, OpKind.CLONE)
-                ]
-                for event in [*failures, *_list_requests(node, copy)]:
-                    after = node.copy()
-                    ready = after.step(event, now)
-                    with _explained_by(event):
-                        check_node(after.state, after.config)
-                        promises.check_node_step(state, after.state, event, ready)
-                        promises.check_node_protocol(state, after, event, ready, now)
+
+def step_directory(directory: Directory, model: Reference, event: Any, now: int) -> Directory:
+    """Return a copy of the directory after one checked step, and advance the `model`."""
+    after = directory.copy()
+    ready = after.step(event, now)
+    check_all(after.state, after.config)
+    check_state_never_regresses(directory.state, after.state)
+    promises.check_directory_step(
+        after.config, directory.state, after.state, event, ready, model, damaged={*model.awaited}
+    )
+    return after
+
+
+def step_node(node: Node, event: Any, now: int) -> Node:
+    """Return a copy of the node after one checked step."""
+    after = node.copy()
+    ready = after.step(event, now)
+    check_node(after.state, after.config)
+    promises.check_node_step(node.state, after, event, ready)
+    promises.check_node_protocol(node.state, after, event, ready, now)
+    return after
 
 
 @contextmanager
-def _explained_by(event: Any) -> Iterator[None]:
+def explained_by(steps: list[Any]) -> Iterator[None]:
+    """Add to a violation the steps that led to it, which are not in the run's trace."""
     try:
         yield
     except InvariantViolation as error:
-        error.args = (f"{error}, if {event} came next",)
+        lines = "".join(f"\n  {step}"[:600] for step in steps)
+        error.args = (f"{error}\nif these events came next:{lines}",)
         raise
 
 
@@ -160,22 +140,3 @@ def _iter_reports(group: Described, view: View) -> Iterator[Any]:
         for line in [each for each in nodes if copy.store or each.node == copy.node][:1]:
             yield from [reports.Report(line.node, line.incarnation, (each,)) for each in facts]
             yield reports.Heartbeat(line.node, line.incarnation, view.term, 0, last=True)
-
-
-def _list_requests(node: Node, copy: Copy) -> list[Any]:
-    link, client, key = node.state.links[0], copy.writer or PROBE, copy.id
-    free: Any = orders.FreeObject(key, copy.store) if copy.store else orders.Free(key)
-    return [
-        *[requests.Read(client, "probe", key, blocks) for blocks in ((0,), (0, 0))],
-        *[requests.Write(each, "probe", key, (0,), (0,), ()) for each in (client, PROBE)],
-        *[requests.EndWrite(client, "probe", key, each) for each in (copy.manifest or b"?", b"!")],
-        requests.AbortWrite(client, "probe", key),
-        *[
-            requests.Acquire(client, "probe", "process:probe", key, write=each)
-            for each in (False, True)
-        ],
-        orders.Order(0, link.term, link.incarnation, link.number + 1, free),
-        events.WriterUncertain(key),
-        events.QuarantineLifted(key),
-        events.EndAsked(),
-    ]

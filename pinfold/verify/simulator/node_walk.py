@@ -1,0 +1,247 @@
+"""A random walk of a copy of one node, with events that its real peers and tiers rarely produce.
+
+Each step is checked like one of the run, which the walk does not affect.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from pinfold.core import events, orders, requests
+from pinfold.core.commands import Spec
+from pinfold.core.errors import Refusal
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier, manifest_hash
+from pinfold.core.node import Node
+from pinfold.core.node.state import NO_SPEC, Copy, OpKind
+from pinfold.core.reports import Condition, InventoryEntry
+from pinfold.verify.simulator.config import STORE, Rng
+from pinfold.verify.simulator.model import SPECS
+from pinfold.verify.simulator.probes import PROBE, explained_by, step_node
+
+STEPS: Final = 90
+PEER: Final = Peer("node/peer")
+OWNERS: Final = ("process:probe", "peer:n9/1")
+FAILURES: Final = (Reason.FAILED, Reason.FAILED, Reason.LOST, Reason.CORRUPT)
+LIMITS: Final = {
+    "local_moves_max": 1,
+    "local_moves_bytes": 8_192,
+    "fetch_bytes": 16,
+    "fetch_tries_max": 2,
+    "request_blocks_max": 2,
+    "guard_stuck_ms": 100,
+    "stuck_max": 2,
+    "scrub_ms": 300,
+}
+"""Settings that a walk from a new process may lower."""
+
+
+def _list_checksums(spec: Spec) -> tuple[int, ...]:
+    return tuple(range(1, len(spec.sizes) + 1))
+
+
+def _hash(spec: Spec) -> bytes:
+    return manifest_hash(spec.checksum, spec.sizes, _list_checksums(spec))
+
+
+class NodeWalk:
+    def __init__(self, node: Node, now: int, rng: Rng) -> None:
+        self.node, self.now, self.rng = node.copy(), now, rng
+        self.taken: list[Any] = []
+        self.orders: list[Any] = []
+
+    def run(self) -> None:
+        kinds = [self._complete] * 7 + [self._request] * 5 + [self._order] * 3
+        kinds += [self._answer_fetch, self._answer_fetch, self._tick, self._notify, self._disturb]
+        with explained_by(self.taken):
+            if self.rng.random_below(2):
+                self._restart()
+            while len(self.taken) < STEPS:
+                if event := self.rng.pick(kinds)():
+                    self._step(event)
+
+    def _step(self, event: Any) -> None:
+        self.taken.append(event)
+        self.node = step_node(self.node, event, self.now)
+
+    def _restart(self) -> None:
+        """Continue with a new process, which finds some files."""
+        config, rng = self.node.config, self.rng
+        limits: dict[str, Any] = {k: v for k, v in LIMITS.items() if not rng.random_below(3)}
+        headers = rng.mostly(0, 1)
+        tiers = [each if each.slab else evolve(each, header_slots=headers) for each in config.tiers]
+        self.node = Node(evolve(config, tiers=tuple(tiers), **limits), "walk")
+        for _ in range(rng.random_below(8) if self.node.state.spares else 0):
+            self._step(self._find_file())
+        self._step(events.Tick())
+        for _ in range(rng.mostly(0, 3)):
+            self._step(self._notify())
+        self._step(orders.Registered(0, 2, config.name, "walk", 5, 1_000))
+
+    def _make_copy(self) -> Copy:
+        """Return a copy that the node does not have."""
+        spec, key = self.rng.pick(SPECS[:8]), CopyId(0, 2**41 + len(self.taken), 0)
+        return Copy(key, spec, Condition.RESERVED, (), _hash(spec))
+
+    def _pick_copy(self) -> Copy:
+        copies = [each for each in self.node.state.copies.values() if each.spec != NO_SPEC]
+        copies += [
+            each for each in copies if each.writer and not (each.manifest or each.failed)
+        ] * 3
+        return self.rng.pick([*copies, *copies, self._make_copy()])
+
+    def _find_file(self) -> Any:
+        rng, copy = self.rng, self._make_copy()
+        key = rng.mostly(copy.id, *[k for k, v in self.node.state.copies.items() if not v.store])
+        key = rng.pick(
+            [
+                key,
+                *[
+                    k
+                    for k, v in self.node.state.copies.items()
+                    if v.spec == NO_SPEC and not v.store
+                ],
+            ]
+        )
+        checksums, is_compared = rng.pick(((), _list_checksums(copy.spec))), rng.pick((True, False))
+        found = events.InstanceFound(
+            key, copy.spec, copy.manifest, Tier.SSD, is_compared, checksums
+        )
+        return rng.pick((found, found, events.InstanceUnread(key, Tier.SSD, key != copy.id)))
+
+    def _tick(self) -> Any:
+        self.now += self.rng.pick((1, 30, 100, 200, 500, 2_000))
+        return events.Tick()
+
+    def _order(self) -> Any:
+        rng, state, link = self.rng, self.node.state, self.node.state.links[0]
+        new, old, store = self._make_copy(), self._pick_copy(), rng.mostly(STORE, NodeName("s9"))
+        tier, deadline_ms = rng.pick([Tier.DRAM, *state.slots]), rng.mostly(2_000, 0, 30)
+        data = new.id, new.spec, new.manifest, CopyId(0, 1, 0)
+        manifest = rng.mostly(old.manifest or b"?", b"?")
+        others = [
+            orders.FreeObject(old.id if old.store else new.id, old.store or store),
+            orders.Scan(
+                store, rng.pick(((), (old.id,))), rng.mostly(False, True), rng.pick((0, 2))
+            ),
+            orders.Identify((new.id, *[old.id] * (not old.store)), rng.pick((False, True))),
+        ]
+        bodies = [
+            *[orders.Reserve(new.id, new.spec, tier, PROBE)] * 2,
+            orders.Fetch(*data, NodeName("peer"), PEER, tier, deadline_ms),
+            orders.Fetch(*data, store, Peer(""), tier, deadline_ms),
+            orders.Spill(new.id, old.spec, manifest, old.id, store, deadline_ms),
+            orders.FreeObject(old.id, old.store) if old.store else orders.Free(old.id),
+            rng.pick(others),
+            *self.orders[-3:][:1],
+        ]
+        body: Any = rng.pick(bodies)
+        if isinstance(body, orders.Free | orders.FreeObject):  # a freed copy is never ordered again
+            self.orders = [each for each in self.orders if getattr(each, "copy", 0) != body.copy]
+        self.orders.append(body)
+        number = link.number + rng.mostly(1, 0, 2)
+        return orders.Order(0, link.term, link.incarnation, number, body)
+
+    def _request(self) -> Any:
+        rng, copy, guards = self.rng, self._pick_copy(), self.node.state.guards
+        whole, token = tuple(range(len(copy.spec.sizes))), f"walk{len(self.taken)}"
+        blocks = rng.mostly(
+            rng.pick((whole, whole, whole[:1], whole[-1:])), (), (-1,), (len(whole),)
+        )
+        checksums = rng.mostly(tuple([at + 1 for at in blocks]), (), (0,) * len(blocks))
+        head = rng.mostly(copy.writer or PROBE, PEER), token, copy.id
+        manifest, is_writing = rng.mostly(_hash(copy.spec), b"?"), not copy.manifest
+        data = rng.mostly((), (b"",) * len(blocks), (b"",) * 4)
+        write = requests.Write(*head, blocks, checksums, data, rng.mostly(manifest, b""))
+        read = requests.Read(*head, blocks, rng.mostly(False, True), rng.mostly(False, True))
+        guard = requests.Acquire(
+            *head[:2], rng.pick(OWNERS), copy.id, is_writing, rng.mostly(False, True)
+        )
+        end = requests.EndWrite(*head, manifest)
+        hint = orders.Prefetch(0, (copy.id, self._pick_copy().id))
+        usual: list[Any] = [write, write, end] if is_writing else [read, read, read, hint]
+        usual += [requests.Let(each.client, token, each.guard) for each in guards.values()][:2]
+        repeated = [each for each in self.taken[-3:] if isinstance(each, requests.NodeRequest)]
+        return rng.mostly(
+            rng.pick([*usual, guard]),
+            *(write, read, end, requests.AbortWrite(*head), *repeated),
+            requests.HaveRead(PROBE, ((copy.id, rng.pick((1, 2))),)),
+            requests.ListCopies(PROBE, token, rng.pick((NO_COPY, copy.id)), rng.random_below(5)),
+            requests.NodeStat(PROBE, token),
+        )
+
+    def _complete(self) -> Any:
+        """Return the result of a running storage operation."""
+        rng, state = self.rng, self.node.state
+        if not state.ops:
+            return None
+        op = rng.pick(list(state.ops.values()))
+        if op.kind is OpKind.LIST:
+            keys = tuple([CopyId(0, at, 0) for at in range(rng.random_below(5))])
+            found = [
+                InventoryEntry(k, Condition.VERIFIED, b"?", op.tier, 1, SPECS[0]) for k in keys
+            ]
+            page = rng.pick(((0, False), (2, True)))
+            return events.StoreListed(op.job, op.store, keys, tuple(found[1:]), *page)
+        if rng.mostly(False, True):
+            is_write = op.kind in (OpKind.STORE, OpKind.CLONE)
+            reason = rng.pick([*FAILURES, *[Reason.NO_SPACE] * 3 * is_write])
+            return events.WorkFailed(op.job, op.copy, reason)
+        copy = state.copies[op.copy]
+        manifest = rng.mostly((state.jobs.get(op.copy) or copy.pending_seal or copy).manifest, b"!")
+        checksums = copy.checksums or _list_checksums(copy.spec)
+        loaded = rng.mostly(tuple([checksums[at] for at in op.loaded]), (), (0,) * len(op.loaded))
+        return {
+            OpKind.STORE: events.BlocksStored(op.job, op.copy),
+            OpKind.VERIFY: events.InstanceVerified(op.job, op.copy, manifest),
+            OpKind.LOAD: events.BlocksLoaded(op.job, op.copy, loaded),
+            OpKind.CLONE: events.InstanceCloned(op.job, op.copy, manifest),
+            OpKind.RELEASE: events.InstanceReleased(op.job, op.copy),
+        }[op.kind]
+
+    def _answer_fetch(self) -> Any:
+        rng, state = self.rng, self.node.state
+        if not state.fetch_tokens:
+            return None
+        job = state.jobs[rng.pick(list(state.fetch_tokens.values()))]
+        spec, head = state.copies[job.copy].spec, (NodeName("peer"), job.token, job.source_copy)
+        asked = tuple([at for at in range(len(spec.sizes)) if job.requested_mask >> at & 1])
+        blocks = rng.mostly(rng.pick((asked, asked[-1:])), (0,), (9,))
+        checksums = rng.mostly(tuple([at + 1 for at in blocks]), (), (0,) * len(blocks))
+        reason = rng.pick(("Overloaded", "NotVerified", "TierFailed", "Corrupt", "StaleCopy"))
+        return rng.mostly(
+            requests.Blocks(*head, blocks, spec.sizes, spec.checksum, checksums, Tier.DRAM),
+            *[requests.NodeRefused(*head, Refusal(reason))] * 2,
+            events.PeerUnreachable(job.source_address),
+        )
+
+    def _notify(self) -> Any:
+        """Return a notice of the directory, which may be stale or for another process."""
+        rng, node, link = self.rng, self.node, self.node.state.links[0]
+        term, incarnation = (n + rng.mostly(0, -1, 1) for n in (link.term, link.incarnation))
+        head = 0, term, node.config.name, rng.mostly(node.boot, "other")
+        heard = tuple(node.state.unacked_facts.values())[:2]
+        notices: list[Any] = [
+            orders.NameTaken(*head, incarnation + 1, PEER, rng.pick((5, 15)), 10, 7),
+            orders.OtherCluster(*head, rng.mostly(link.cluster or "c", "other")),
+        ]
+        if link.incarnation:
+            notices += [
+                *[orders.Registered(*head, incarnation, 1_000)] * (1 if link.registered else 9),
+                *[orders.HeartbeatSeen(0, term, incarnation, rng.mostly(False, True), heard)] * 4,
+                orders.RegisterAgain(0, term, incarnation),
+                orders.FencedOff(0, term, incarnation, head[3]),
+            ]
+        return rng.pick(notices)
+
+    def _disturb(self) -> Any:
+        rng, state, copy = self.rng, self.node.state, self._pick_copy()
+        usual = [
+            events.ProcessExited(OWNERS[0]),
+            events.RegistrationWithdrawn(OWNERS[1]),
+            orders.PeerGone(0, 1, NodeName("n9"), rng.mostly(1, 2)),
+            events.WriterUncertain(copy.id),
+            events.QuarantineLifted(rng.pick([copy.id, *state.quarantine])),
+            state.spares and self._find_file(),
+        ]
+        return rng.mostly(rng.pick(usual), events.EndAsked(), events.TierWithdrawn(Tier.HBM))
