@@ -315,6 +315,8 @@ def release_hold(
     # If no pin of a range is live and its first has ended, only lost pins can be left.
     lost = _list_lost_pins(state, owner, hold_id, parts) if parts > 1 else []
     found = record or hold or (state.holds[lost[0]] if lost else None)
+    if parts > 1 and record is None:
+        found = _find_live_hold(ctx, hold_id, parts) or found
     if found is None:
         return _refuse_missing_hold(ctx, session, hold_id)
     if found.owner != owner:
@@ -324,14 +326,14 @@ def release_hold(
             check="own_hold",
             holder=str(hold_id),
         )
-    if found.deaf and session not in found.deaf:
-        return Refusal("AlreadyDone", "", check="hold_live", holder=str(hold_id))
     if found.kind is not kind and not found.lost:
         return Refusal("BadRequest", f"{hold_id} is a {found.kind.name}", check="hold_kind")
     # The client forgets all `parts` holds after any other response, and would leak the live ones.
     parts_max = len(record.run) + ~record.id.ordinal - hold_id.ordinal if record else 1
-    if parts < 1 or (parts > parts_max and (record or _has_live_hold(ctx, hold_id, parts))):
+    if parts < 1 or (parts > parts_max and (record or not found.lost)):
         return Refusal("BadRequest", f"parts must be 1 to {parts_max}, got {parts}", check="parts")
+    if found.deaf and session not in found.deaf:
+        return Refusal("AlreadyDone", "", check="hold_live", holder=str(hold_id))
     if record is not None or parts > 1:
         return _release_prefix_pins(ctx, session, owner, record, hold_id, parts)
     ctx.next_revision()
@@ -342,13 +344,13 @@ def release_hold(
     return Released(found.group, hold_id, ctx.revision)
 
 
-def _has_live_hold(ctx: StepContext, first: HoldId, parts: int) -> bool:
-    """Return whether a live hold or `PinPrefix` record starts within a range of hold IDs."""
-    return any(
-        (hold := ctx.state.holds.get(first._replace(ordinal=each))) and not hold.lost
-        for at in range(first.ordinal, first.ordinal + min(parts, ctx.config.locate_groups_max))
-        for each in (at, ~at)
+def _find_live_hold(ctx: StepContext, first: HoldId, parts: int) -> Hold | None:
+    """Return a live hold or `PinPrefix` record that starts within a range of hold IDs."""
+    ordinals = range(
+        max(0, first.ordinal), first.ordinal + min(parts, ctx.config.locate_groups_max)
     )
+    found = (ctx.state.holds.get(HoldId(*first[:2], n)) for at in ordinals for n in (at, ~at))
+    return next((hold for hold in found if hold and not hold.lost), None)
 
 
 def _list_lost_pins(state: DirectoryState, owner: Owner, first: HoldId, parts: int) -> list[HoldId]:

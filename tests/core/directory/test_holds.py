@@ -339,13 +339,16 @@ def test_unpin_with_invalid_parts_is_refused(world: DirectoryHarness) -> None:
 
 
 @pytest.mark.parametrize("is_prefix", [False, True])
-def test_range_from_a_lost_pin_does_not_leak_the_next_item(world, is_prefix) -> None:
+@pytest.mark.parametrize("is_released", [False, True])
+def test_range_from_an_ended_pin_does_not_leak_the_next_item(world, is_prefix, is_released) -> None:
     lost = world.put("A")
     world.put("B")
     second = (
         commands.PinPrefix((group_id_of("B"),)) if is_prefix else commands.Pin(group_id_of("B"))
     )
     first, _ = world.execute(commands.Batch((commands.Pin(group_id_of("A")), second))).items
+    if is_released:
+        world.execute(commands.Unpin(first.hold))
     world.report_copy_lost(lost)
     assert world.expect_refusal(commands.Unpin(first.hold, 2), "BadRequest").check == "parts"
 
