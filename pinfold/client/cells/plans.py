@@ -57,13 +57,15 @@ def make_failure(reason: str, detail: str) -> CallFailed:
     return CallFailed(Failed(Refusal(reason, detail), definite=True))
 
 
+def _list_items(body: Any) -> Sequence[Any]:
+    if isinstance(body, commands.Batch):
+        return body.items
+    return [body.body if isinstance(body, commands.Explain) else body]
+
+
 def plan_op_across_cells(router: Router, op: Any) -> Plan[CellOutcome]:
     body: Any = op.body if isinstance(op, Do) else op.query if isinstance(op, Ask) else op
-    items: Sequence[Any] = (
-        body.items
-        if isinstance(body, commands.Batch)
-        else [body.body if isinstance(body, commands.Explain) else body]
-    )
+    items = _list_items(body)
     named_cells = labels.strip_cell_name_from_ids(op)[1]
     routing, item_routings = _find_routing(body), set(map(_find_routing, items))
     if item_routings == {Routing.EVICTION} and routing is not Routing.DRY_RUN:

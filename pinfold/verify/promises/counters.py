@@ -80,7 +80,7 @@ def check_counters(step: Step) -> None:
         seen["stale_reports"] = not is_current(step)
     elif type(event) is reports.Register:
         seen["registrations_put_off"] = not step.ready.send
-    seen["other_clusters"] = bool(step.list_sent(orders.OtherCluster) and event.cluster)
+    seen["other_clusters"] = bool(step.list_sent(orders.OtherCluster) and step.event.cluster)
     counted = Counter(after.counters)
     counted.subtract(before.counters)
     require(

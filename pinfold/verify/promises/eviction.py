@@ -56,6 +56,10 @@ def _check_amount(
     last = max(each.spec.slots for each in victims)
     low = min(config.low, 850 if config.spill else 1000) * _find_capacity(step, node) // 1000
     require(staying + demand + last > low, "EVICT-1", f"{node} evicts down to {staying} slots")
+    stores = [s for s in config.stores if s.overflow and s.name in after.nodes[node].stores]
+    if config.spill and stores and not demand and before.used[node] <= _find_capacity(step, node):
+        here = [each for each in victims if before.copies[each.id][0].node == node]
+        require(all(each.spec.parent for each in here), "EVICT-1", f"{node} evicts, but can spill")
 
 
 def _find_capacity(step: Step, location: NodeName) -> int:

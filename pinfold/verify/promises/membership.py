@@ -54,6 +54,13 @@ def check_node_messages(step: Step) -> None:
             _check_heartbeat(step)
         elif type(event) is reports.Inventory and not event.page:
             _check_inventory(step)
+        elif type(event) is reports.Inventory:
+            link = step.before.links.get(event.node, NodeLink())
+            is_asked = (event.term, event.number) == (meta.term, link.identify_numbers[1])
+            sent = [each.body for each in step.list_sent(orders.Order)]
+            pages = [orders.Identify(page, len(link.pages) > 1) for page in link.pages[:is_asked]]
+            is_right = [each for each in sent if type(each) is orders.Identify] == pages
+            require(is_right, "COPY-2", f"an adoption continues with {sent}")
 
 
 def _find_copy(state: DirectoryState, copy_id: CopyId) -> Copy | None:
@@ -177,7 +184,9 @@ def _check_registration(step: Step) -> None:
         pass
     elif old and old.boot not in ("", event.boot) and (old.alive or old.incarnation != event.over):
         due = before.node_due.get(old.name, 0)
-        lease = (old.address, due - lease_ms, lease_ms, max(0, due - step.now)) if old.alive else ()
+        lease: Any = (
+            (old.address, due - lease_ms, lease_ms, max(0, due - step.now)) if old.alive else ()
+        )
         expected = [orders.NameTaken(*head, old.incarnation, *lease)]
     else:
         is_same = bool(old and old.alive)
@@ -186,6 +195,7 @@ def _check_registration(step: Step) -> None:
         names = "boot", "address", "capacity", "stores", "group_slots", "copies_max", "host"
         is_right = all(getattr(new, name) == getattr(event, name) for name in names)
         is_right &= is_same or after.links[new.name].tiers == event.tiers
+        is_right &= is_same or after.numbers.get(new.name, 0) == 0
         require(is_right and not new.retired, "ORDER-1", f"{event} is recorded as {new}")
         is_over = after.used.get(new.name, 0) > new.capacity
         require(is_over == (new.name in after.shrunk), "CAP-2", f"{new.name} is not shrunk")
@@ -314,7 +324,9 @@ def _check_fact(step: Step, fact: Any) -> None:
     elif is_done or type(fact) is reports.CopyFailed:
         is_alone = len(event.facts) == 1 and old.role is INCOMING
         group = step.before.groups[step.before.group_of[old.id]]
-        is_done = is_done and (group.state is WRITING or fact.manifest == group.manifest)
+        is_done = is_done and (
+            group.state is WRITING or getattr(fact, "manifest", b"") == group.manifest
+        )
         is_right = not new or new.role is not INCOMING
         is_right &= not is_alone or is_done == bool(new and new.role is not FREEING)
         require(is_right, "ORDER-1", f"{fact} leaves {new}")

@@ -177,8 +177,12 @@ def check_link(before: NodeState, node: Node, event: Any, sent: list[Any], now: 
         require(
             link.heartbeat_at == now + config.heartbeat_ms, "TIME-1", "a wrong heartbeat interval"
         )
-    is_asked = type(event) is orders.HeartbeatSeen and event.inventory and not old.sending
-    is_asked = is_asked and (event.incarnation, event.term) == (link.incarnation, link.term)
+    is_asked = (
+        type(event) is orders.HeartbeatSeen
+        and event.inventory
+        and not old.sending
+        and (event.incarnation, event.term) == (link.incarnation, link.term)
+    )
     is_asked = is_asked or (
         type(getattr(event, "body", None)) is orders.Identify and link.number != old.number
     )

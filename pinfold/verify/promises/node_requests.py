@@ -117,17 +117,21 @@ def _check_admission(before: NodeState, node: Node, request: Any, answer: Any) -
                 link.incarnation,
                 link.term,
                 link.number,
-                len(state.copies),
+                len(before.copies),
             )
             is_right &= (len(answer.guards), len(answer.jobs)) == (
-                len(state.guards) + len(state.ops),
-                len(state.jobs),
+                len(before.guards) + len(before.ops),
+                len(before.jobs),
             )
-            named: list[Any] = [*state.guards.values(), *state.ops.values(), *state.jobs.values()]
+            named: list[Any] = [
+                *before.guards.values(),
+                *before.ops.values(),
+                *before.jobs.values(),
+            ]
             lines = zip(named, (*answer.guards, *answer.jobs), strict=False)
             is_right &= all(str(each.copy) in line for each, line in lines)
             is_right &= [fill.used for fill in answer.tiers] == [
-                pool.used for pool in state.slots.values()
+                pool.used for pool in before.slots.values()
             ]
     require(is_right, "ANSWER-1", f"{request} gets the wrong response {answer}")
 
@@ -219,7 +223,8 @@ def _check_late_response(before: NodeState, node: Node, event: Any, answer: Any)
     require(copy, "ANSWER-1", f"{answer} names another copy")
     assert copy is not None
     later = node.state.copies.get(copy.id)
-    if type(answer) is requests.Blocks and op:
+    if type(answer) is requests.Blocks:
+        assert op is not None
         found = dict(zip(op.loaded, event.checksums, strict=True))
         is_right = (answer.copy, answer.blocks, answer.tier, answer.checksum) == (
             op.copy,

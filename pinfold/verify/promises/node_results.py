@@ -23,6 +23,9 @@ def check_results(
         _check_started_io(before, event, ready)
     elif getattr(event, "job", 0) in before.ops:
         _check_verdict(before, node.state, event, ready)
+    for key, reason in node.state.failed_spills.items():
+        is_known = key in before.failed_spills or reports.CopyFailed(key, reason) in facts
+        require(is_known, "ORDER-1", f"the failure of {key} is not reported")
     for fact in facts:
         if type(fact) is reports.CopyFailed:
             is_right = _has_cause(before, node, event, fact, now)
@@ -40,9 +43,6 @@ def _check_order(before: NodeState, node: Node, order: Any, ready: Ready, facts:
         elif not old and _find_obstacle(before, node, order):
             is_started = order.copy in state.jobs or (new and new.places)
             require(not is_started, "ORDER-1", f"{order} cannot succeed, but starts")
-    for key, reason in state.failed_spills.items():
-        is_known = key in before.failed_spills or reports.CopyFailed(key, reason) in facts
-        require(is_known, "ORDER-1", f"the failure of {key} is not reported")
     if type(order) is orders.Identify:
         sent = [each.message for each in ready.send if type(each.message) is reports.Inventory]
         for entry in [entry for each in sent for entry in each.entries]:
@@ -127,7 +127,11 @@ def _check_started_io(before: NodeState, event: Any, ready: Ready) -> None:
             if type(each) is effects.StoreBlocks and each.instance.copy == job.copy
             for pair in zip(each.blocks, each.checksums, strict=True)
         ]
-        require(stored == fresh, "BYTES-1", f"{event} stores {stored}")
+        data = [b for each in ready.transfer for b in getattr(each, "data", ())]
+        sent = [event.data[event.blocks.index(at)] for at, _ in fresh if event.data]
+        require(
+            stored == fresh and data[: len(sent)] == sent, "BYTES-1", f"{event} stores {stored}"
+        )
 
 
 def _check_verdict(before: NodeState, after: NodeState, event: Any, ready: Ready) -> None:

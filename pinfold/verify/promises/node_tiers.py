@@ -190,7 +190,7 @@ def _check_moves(before: NodeState, node: Node, event: Any, now: int) -> None:
         elif (
             copy.condition is Condition.VERIFIED
             and state.flush_queue is None
-            and event.manifest == copy.manifest
+            and getattr(event, "manifest", b"") == copy.manifest
         ):
             is_locked = any(each.stay and each.copy == op.copy for each in state.guards.values())
             is_moved = stages[op.tier] is Stage.VERIFIED or op.copy in [
@@ -211,10 +211,10 @@ def _check_moves(before: NodeState, node: Node, event: Any, now: int) -> None:
                 "TIER-1",
                 f"{copy} keeps two instances",
             )
-    if type(event) in (orders.Prefetch, requests.HaveRead):
+    if isinstance(event, orders.Prefetch | requests.HaveRead):
         keys = (
             event.copies[:1]
-            if type(event) is orders.Prefetch
+            if isinstance(event, orders.Prefetch)
             else [key for key, _ in event.reads][-1:]
         )
         for lru in state.lru.values():

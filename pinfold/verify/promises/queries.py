@@ -33,11 +33,25 @@ def check_query(step: Step, answer: Any) -> None:
 def check_view(step: Step, view: View) -> None:
     """Check the status and the changed groups' descriptions, whether or not anyone has asked."""
     _check_status(evolve(step, tenant=""), view.status)
+    if not step.after.chain_checks:
+        _check_unreachable_count(view)
     for key in {
         key for table, key, record in step.ready.persist if table == GROUPS and record
     } & view.groups.keys():
         expected = _describe(step.after, step.after.groups[key], view.groups[key])
         require(view.groups[key] == expected, "QUERY-2", f"{view.groups[key]} is not {expected}")
+
+
+def _check_unreachable_count(view: View) -> None:
+    """CHAIN-1: the status counts the chunks behind a gap. Those behind a cycle may count too."""
+    parents = {key: each.spec.parent for key, each in view.groups.items() if view.is_live(key)}
+    ends = list(parents.values())
+    for _ in parents:
+        ends = [parents.get(key, key) for key in ends if key]
+    gaps, shown = sum(key not in parents for key in ends), view.status.unreachable_chunks
+    require(
+        gaps <= shown <= len(ends), "CHAIN-1", f"{shown} chunks count as unreachable, not {gaps}"
+    )
 
 
 def _describe(state: DirectoryState, group: Group, told: answers.Described) -> answers.Described:

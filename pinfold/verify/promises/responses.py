@@ -44,6 +44,12 @@ def check_replies(step: Step) -> None:
             check_query(step, answer)
         if type(answer) is answers.Awaited:
             _check_end_of_wait(step, event if is_own else step.before.waiters.get(key), answer)
+    if type(event) is commands.Command and (
+        stored := step.before.answers.get((event.session, event.sequence))
+    ):
+        is_foreign = step.before.sessions[event.session].client != event.client
+        is_repeated = [each.message for each in step.ready.reply] == [stored]
+        require(is_repeated != is_foreign, "ONCE-1", "a duplicate command gets another response")
     if isinstance(event, commands.Query | commands.SessionCall):
         key = event.client, event.token
         require(key in told or key in step.after.waiters, "ANSWER-1", "a query gets no response")
@@ -87,16 +93,17 @@ def check_response(step: Step, answer: Any) -> None:
     require(type(answer) in possible, "ANSWER-1", "a response does not fit its request")
     revision = getattr(answer, "revision", after.meta.revision)
     require(revision == after.meta.revision, "LIN-1", f"{answer} is misdated")
-    if type(answer) is answers.Refused:
-        check_advice(step, answer.refusal)
     routes = getattr(answer, "routes", [answer.route] if hasattr(answer, "route") else [])
     used = [route.group for route in routes if getattr(body, "touch", getattr(body, "pin", True))]
     for group in [answer.group] if isinstance(answer, answers.Referred | answers.Created) else used:
         require(after.access.get(group, (0, 0))[1] == step.now, "TTL-1", "a use is not recorded")
     for route in routes:
         _check_route_choice(step, route)
-    if isinstance(answer, answers.SessionOpened | answers.KeptAlive) or step.session:
-        session = step.session or answer.session
+    if (
+        session := answer.session
+        if isinstance(answer, answers.SessionOpened | answers.KeptAlive)
+        else step.session
+    ):
         is_renewed = after.session_due[session] == step.now + after.sessions[session].lease_ms
         require(is_renewed or step.before.deferred, "LEASE-2", "a request renews no lease")
     queued = {
@@ -109,6 +116,8 @@ def check_response(step: Step, answer: Any) -> None:
         _check_prefetch(step, routes)
     if routes and not used:
         require(after.access == step.before.access, "TTL-1", "a lookup counts as a use")
+    if type(answer) is answers.Refused:
+        check_advice(step, answer.refusal)
     if type(answer) is answers.Created:
         _check_write_rate(step, body.spec)
     if isinstance(answer, answers.Created | answers.Joined) and body.promise:

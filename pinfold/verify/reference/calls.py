@@ -132,6 +132,10 @@ class Call:
             case commands.Explain():
                 is_own = self.model.holds.find_session(request.client, request.session)
                 yield "Forbidden", self.tenant and request.session and not is_own
+            case commands.KeepAlive() | commands.CloseSession() if shard_of_session(
+                request.session
+            ):
+                yield "WrongShard", True
             case commands.KeepAlive():
                 yield (
                     "SessionEnded",
@@ -187,7 +191,6 @@ class Call:
         is_beyond = first.ordinal + parts > granted[0].stop
         yield "BadRequest", is_beyond and (live or MAY)
         if not live:
-            yield "AlreadyDone", _may(parts < 1)
             is_news = any(self.session in hold.unaware for hold in named)
             yield "HoldLost", parts == 1 and is_news
             yield "AlreadyDone", (parts == 1 and not is_news) or _may(parts > 1)
@@ -245,7 +248,7 @@ class Call:
         # Usage is recounted in the background after a change of limits.
         is_certain &= not self.model.limits
         is_over = self.model.exceeds_quota(spec.key.tenant, spec.slots)
-        yield "NoSpace", is_over and (is_certain or MAY)
+        yield "NoSpace", _may(slots and self.model.forgetting) or (is_over and (is_certain or MAY))
 
     def _is_closed(self, line: NodeLine) -> object:
         """Return whether a node gets no new copies. A degraded one does if too few are better."""
@@ -352,6 +355,10 @@ class Call:
             is_bare = all(copy.role is AUTHORITATIVE for copy in group.copies)
             for reason in "NodeNotReady", "NoSpace", "AlreadyThere":
                 yield reason, _may(not (spare and is_bare))
+            if not (self.request.copies or any(each.symptoms for each in self.view.status.nodes)):
+                extra = [c for c in group.copies if c.role in (INCOMING, REPLICA) and not c.store]
+                lines = [self.view.locations.get(c.node) for c in extra if not c.absent]
+                yield "AlreadyThere", any(e and self.model.can_fetch(e, group) for e in lines)
             # The least full node by capacity may still lack space.
             yield "NoSpace", _may(not self.request.copies)
         elif line is None:
@@ -369,10 +376,8 @@ class Call:
             ends = [target, *[copy.node for copy in group.copies if copy.role is AUTHORITATIVE]]
             stores = [name for name in ends if self._is_store(name)]
             hosts = [self.model.hosts[name] for name in ends if name in self.model.hosts]
-            yield (
-                "UnknownNode",
-                _may(any(name not in host.stores for name in stores for host in hosts)),
-            )
+            is_cut_off = any(name not in host.stores for name in stores for host in hosts)
+            yield "UnknownNode", is_cut_off and (MAY if takes_over else True)
 
     def _find_cycle(self) -> list[GroupId]:
         """Return a put's ancestors if they lead back to it, within the length of a lookup."""
@@ -402,8 +407,9 @@ class Call:
         routes = getattr(answer, "routes", [answer.route] if hasattr(answer, "route") else [])
         for route in routes:
             _check_route(self.model, route, view)
+        found = [route.group for route in routes]
         if hasattr(answer, "routes"):
-            found, usable = [route.group for route in routes], self.list_usable()
+            usable = self.list_usable()
             require(found == usable, "PREFIX-1", f"{len(found)} are found, {len(usable)} usable")
         if hasattr(answer, "group") and not isinstance(answer, answers.Released | answers.Awaited):
             require(
@@ -415,7 +421,7 @@ class Call:
         copy, _ = view.copies.get(
             getattr(answer, "copy", getattr(answer, "move", NO_COPY)), (None, 0)
         )
-        if type(request) is commands.Create:
+        if type(self.request) is commands.Create:
             expected = answers.Created if self.starts_write() else answers.Joined
             is_right = is_right and type(answer) is (answers.Exists if self.readable else expected)
             is_right = is_right and request.pin == bool(getattr(answer, "hold", request.pin))
@@ -504,7 +510,7 @@ def _check_route(model: Reference, route: answers.Route, view: View) -> None:
     require(
         group
         and len(readable & {*named}) == len(named)
-        and all(view.locations.get(each.node, each).address == each.address for each in copies)
+        and all((view.locations.get(each.node) or each).address == each.address for each in copies)
         and (route.manifest, route.epoch) == (model.entries[route.group].content, group.epoch)
         and (route.blocks, route.size_bytes) == (len(group.spec.sizes), group.spec.size_bytes)
         and (route.moving, route.loadable) == (group.state in MOVING, not route.address),
@@ -557,7 +563,7 @@ def check_call(
 ) -> None:
     """Check the response to one command or query, and advance the model to the `view` after it."""
     call, refusal = Call(model, tenant, session, request), getattr(answer, "refusal", None)
-    if type(answer) is answers.Explained:
+    if type(request) is commands.Explain and hasattr(answer, "steps"):
         check_explanation(model, tenant, request, answer)
         refusal = None
     call.check_refusal(refusal)

@@ -76,7 +76,11 @@ class Holds:
             require(key not in self.holds and key.session == session, "HOLD-1", f"{key} is reused")
             owner = self.sessions[session].owner
             self.holds[key] = Hold(owner, group, copy, request.request, granted)
-        reason = answer.refusal.reason if type(answer) is answers.Refused else ""
+        reason = (
+            answer.refusal.reason
+            if getattr(answer, "refusal", None) and not hasattr(answer, "steps")
+            else ""
+        )
         if type(answer) is answers.Released or reason == "HoldLost":
             named = self.list_named(session, request)
             if not reason:

@@ -100,6 +100,8 @@ class Reference:
     """The copies that were readable before a restore, with their spec, write and location."""
     lost: tuple[tuple[NodeName, CopyId, bytes], ...] = ()
     """The copies that the last report gave up although their location is in service."""
+    forgetting: int = 0
+    """The ticks for which a forgotten node may still count, although the status omits it."""
     refused_slots: int = 0
     """The slots that were refused for lack of space since the last tick."""
     puts: dict[tuple[int, int], tuple[Spec, ...]] = Factory(dict[tuple[int, int], Any])
@@ -163,6 +165,7 @@ class Reference:
                 self._apply_purge(purge)
             case answers.DrainAccepted() if request.forget:
                 self.hosts.pop(answer.node, None)
+                self.forgetting += 2 + 2 * answer.copies
                 self.stop_awaiting_node(answer.node)
             case answers.DrainAccepted() if answer.node in self.hosts:
                 is_dead = not self._is_alive(answer.node)
@@ -185,7 +188,7 @@ class Reference:
 
     def tick(self) -> None:
         """Note that the directory has run its background work."""
-        self.refused_slots = 0
+        self.refused_slots, self.forgetting = 0, max(0, self.forgetting - 1)
         self.purges = {name: each._replace(has_begun=True) for name, each in self.purges.items()}
 
     def end_commands(self, responses: Iterable[answers.Answered]) -> None:
@@ -558,11 +561,15 @@ class Reference:
     def can_load(self, copy: CopyLine) -> bool:
         """Return whether some node can read the medium that a readable copy is on."""
         medium = copy.node if copy.store else ""
-        return copy.tier < Tier.SSD or any(
-            not any(each.unreadable and each.subject == medium for each in line.symptoms)
-            for name, line in self.view.locations.items()
-            if name == copy.node != medium
-            or (line.alive and name in self.hosts and medium in self.hosts[name].stores)
+        return (
+            copy.tier < Tier.SSD
+            or copy.node not in self.view.locations
+            or any(
+                not any(each.unreadable and each.subject == medium for each in line.symptoms)
+                for name, line in self.view.locations.items()
+                if name == copy.node != medium
+                or (line.alive and name in self.hosts and medium in self.hosts[name].stores)
+            )
         )
 
     def can_fetch(self, line: NodeLine, group: Described) -> bool:
@@ -638,5 +645,6 @@ class Reference:
                 for each in (line, self.view.locations.get(location))
             )
             or self.view.status.groups * 1000 >= settings.high * settings.groups_max
+            or bool(self.forgetting and self.find_quota(spec.key.tenant)[0])
             or self.exceeds_quota(spec.key.tenant, demand + background, demand + 1, settings.high)
         )

@@ -27,6 +27,7 @@ from pinfold.core.ids import (
     SessionId,
     Tier,
     manifest_hash,
+    session_id,
 )
 from pinfold.core.reports import Condition, Part
 from pinfold.verify.simulator.config import STORE, Rng
@@ -77,8 +78,13 @@ class DirectoryWalk:
         draw.values |= {
             "client": [PROBE],
             "token": [f"walk{len(self.taken)}"],
+            "groups": [*draw.values["groups"], *[list(state.groups)[-3:]] * 3],
             "session": [0, session],
-            "hold": [*own, *self.model.holds.holds, HoldId(session, rng.random_below(3), 0)],
+            "hold": [
+                *own,
+                *self.model.holds.holds,
+                HoldId(rng.mostly(session, session_id(1, 1)), rng.random_below(3), 0),
+            ],
             "Await.node": [*state.nodes, *state.purges, "n9"],
             "target": [*state.nodes, STORE, ""],
         }
@@ -109,9 +115,9 @@ class DirectoryWalk:
 
     def _command(self) -> None:
         session = self._pick_session()
-        self._send(
-            session, self._draw(self.rng.pick((*BODIES, *USUAL * 3, commands.Batch)), session)
-        )
+        kinds = [self.rng.pick((*BODIES, *USUAL * 3)) for _ in range(self.rng.mostly(1, 3))]
+        items = tuple([self._draw(kind, session) for kind in kinds])
+        self._send(session, commands.Batch(items) if items[1:] else items[0])
 
     def _put(self) -> None:
         rng = self.rng
@@ -140,7 +146,7 @@ class DirectoryWalk:
             rng.mostly(True, False),
         )
         is_known = any(opening.token == each.token for each in self.state.sessions.values())
-        head = rng.mostly(session.client, PROBE), token, number
+        head = rng.mostly(session.client, PROBE), token, rng.mostly(number, session_id(1, 1))
         others = commands.KeepAlive(*head), commands.CloseSession(*head, rng.pick((False, True)))
         self._step(rng.pick([*others, *[opening] * (0 if is_known else 3)]))
 
@@ -189,7 +195,12 @@ class DirectoryWalk:
             subject = {Part.STORE: STORE, Part.PEER: peer.address}.get(part, "")
             is_unreadable = part in (Part.DISK, Part.STORE) and rng.pick((False, True))
             heartbeat = reports.Heartbeat(
-                *(node.name, node.incarnation, state.meta.term, state.numbers.get(node.name, 0)),
+                *(
+                    node.name,
+                    node.incarnation,
+                    state.meta.term,
+                    max(0, state.numbers.get(node.name, 0) - rng.mostly(0, 1)),
+                ),
                 tiers=(reports.TierFill(Tier.DRAM, node.capacity, 0, rng.mostly(0, 1, -1)),),
                 peers=((peer.name, peer.incarnation - rng.random_below(2)),),
                 last=rng.mostly(False, True),

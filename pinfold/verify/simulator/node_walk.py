@@ -15,6 +15,8 @@ from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier, mani
 from pinfold.core.node import Node
 from pinfold.core.node.state import NO_SPEC, Copy, OpKind
 from pinfold.core.reports import Condition, InventoryEntry
+from pinfold.verify.constants import replace_constants
+from pinfold.verify.reference import require
 from pinfold.verify.simulator.config import STORE, Rng
 from pinfold.verify.simulator.model import SPECS
 from pinfold.verify.simulator.probes import PROBE, explained_by, step_node
@@ -34,6 +36,7 @@ LIMITS: Final = {
     "scrub_ms": 300,
 }
 """Settings that a walk from a new process may lower."""
+CONSTANTS: Final = {"node.allocator.PAGE_SLOTS": 2, "node.freeing.SPEC_CHARS_MAX": 600}
 
 
 def _list_checksums(spec: Spec) -> tuple[int, ...]:
@@ -53,8 +56,9 @@ class NodeWalk:
     def run(self) -> None:
         kinds = [self._complete] * 7 + [self._request] * 5 + [self._order] * 3
         kinds += [self._answer_fetch, self._answer_fetch, self._tick, self._notify, self._disturb]
-        with explained_by(self.taken):
-            if self.rng.random_below(2):
+        is_new = self.rng.random_below(2)
+        with explained_by(self.taken), replace_constants(CONSTANTS if is_new else {}):
+            if is_new:
                 self._restart()
             while len(self.taken) < STEPS:
                 if event := self.rng.pick(kinds)():
@@ -191,13 +195,30 @@ class NodeWalk:
         manifest = rng.mostly((state.jobs.get(op.copy) or copy.pending_seal or copy).manifest, b"!")
         checksums = copy.checksums or _list_checksums(copy.spec)
         loaded = rng.mostly(tuple([checksums[at] for at in op.loaded]), (), (0,) * len(op.loaded))
-        return {
+        results: dict[OpKind, Any] = {
             OpKind.STORE: events.BlocksStored(op.job, op.copy),
             OpKind.VERIFY: events.InstanceVerified(op.job, op.copy, manifest),
             OpKind.LOAD: events.BlocksLoaded(op.job, op.copy, loaded),
             OpKind.CLONE: events.InstanceCloned(op.job, op.copy, manifest),
             OpKind.RELEASE: events.InstanceReleased(op.job, op.copy),
-        }[op.kind]
+        }
+        self._check_ignored(
+            rng.pick(
+                [
+                    *[v for k, v in results.items() if k is not op.kind],
+                    evolve(results[op.kind], copy=NO_COPY),
+                    events.WorkFailed(op.job, NO_COPY, Reason.LOST),
+                    events.WorkFailed(0, op.copy, Reason.LOST),
+                ]
+            )
+        )
+        return results[op.kind]
+
+    def _check_ignored(self, result: Any) -> None:
+        """FENCE-1: a result that fits no running operation has no effect."""
+        after = self.node.copy()
+        after.step(result, self.now)
+        require(after.state == self.node.state, "FENCE-1", f"{result} has an effect")
 
     def _answer_fetch(self) -> Any:
         rng, state = self.rng, self.node.state

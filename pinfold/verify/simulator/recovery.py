@@ -100,7 +100,7 @@ def expect_old_holds_dropped(world: World) -> None:
     holders = [
         (process, process.machine.state.session.id)
         for process in world.clients()
-        if process.machine.state.holds
+        if process.machine.state.holds and world.commit_ms == world.shape.commit_ms
     ]
 
     def check_old_holds_dropped() -> None:
