@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import sys
+import warnings
 from importlib import import_module
 
 from tests.mutants.edits import ROOT
@@ -92,6 +93,7 @@ def _run_world(name: str, states_max: int) -> tuple[str, str]:
 
 
 def _run_proof(function: str) -> tuple[str, str]:
+    warnings.simplefilter("ignore")  # CrossHair's, which pytest's settings would raise
     from proofs.obligations import all_contracts
     from proofs.run import analyze_contract
 

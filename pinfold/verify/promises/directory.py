@@ -71,6 +71,7 @@ def check_directory_step(
         if model:
             _compare_with_model(part, model, is_overdue)
         _check_part(part)
+        membership.check_freed_ids(part)
         if protocol and not part.after.halted:
             membership.check_node_messages(part)
     if model:
@@ -134,15 +135,24 @@ def _split_at_commands(step: Step, event: Any, answered: list[Answered]) -> list
         elif len(items.items) <= step.config.batch_items:
             pairs = zip(items.items, getattr(each.answer, "items", ()), strict=False)
             expected += [(each.session, _without_node(item), answer) for item, answer in pairs]
-            require(
-                len(items.items) == len(getattr(each.answer, "items", "?" * 999)), "BATCH-1", ""
-            )
+            _check_batch_ids(items, each)
         else:
             is_refused = type(each.answer) is Refused and each.answer.refusal.reason == "TooLarge"
             require(is_refused, "BATCH-1", "an oversized batch is not refused")
     alone = [(p.session, _without_node(p.event), p.answer) for p in parts if p.session]
     require(alone == expected, "BATCH-1", "a batch differs from its single commands")
     return parts
+
+
+def _check_batch_ids(batch: commands.Batch, response: Answered) -> None:
+    """BATCH-1: each item gets one response, and hold ordinals count up across the batch."""
+    told, ordinal = getattr(response.answer, "items", ()), 0
+    require(len(told) == len(batch.items), "BATCH-1", f"a batch gets {response.answer}")
+    for item, answer in zip(batch.items, told, strict=False):
+        hold = None if hasattr(item, "hold") else getattr(answer, "hold", None)
+        is_right = hold in (None, (response.session, response.sequence, ordinal))
+        require(is_right, "BATCH-1", f"item {ordinal} of a batch gets the hold {hold}")
+        ordinal += len(item.groups) if isinstance(item, commands.PinPrefix) else 1
 
 
 def _without_node(body: Any) -> Any:

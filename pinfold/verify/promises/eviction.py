@@ -38,6 +38,7 @@ def _check_amount(
     other_causes = config.quotas, before.tenants, before.prefetches, before.hot, after.hot
     if (
         any(other_causes)
+        or step.event is None  # the put that evicts between two commands is not known
         or any((*before.under_replicated, before.repairing, before.shared_prefixes))
         or len(before.groups) * 1000 >= config.high * config.groups_max
         or () in before.pressure

@@ -96,8 +96,6 @@ def _check_orders(step: Step) -> None:
                 "ORDER-1",
                 f"{order} is not {expected}",
             )
-        elif copy is None and isinstance(order.body, orders.Free | orders.FreeObject):
-            _check_id_was_issued(after, order.body.copy.revision)
     created = _list_ordered(step, orders.Reserve, orders.Fetch, orders.Spill)
     freed = _list_ordered(step, orders.Free, orders.FreeObject)
     for old, new in step.iter_transitions():
@@ -131,11 +129,16 @@ def _make_order(step: Step, copy: Copy) -> tuple[Any, Any] | None:
     return None
 
 
-def _check_id_was_issued(state: DirectoryState, revision: int) -> None:
+def check_freed_ids(step: Step) -> None:
     """ROLLBACK-1: an ID that this metadata never issued proves a rollback, not garbage."""
+    state = step.after
     bounds = getattr(state.marks.get(SELF_KEY), "skipped", ())
-    is_skipped = any(a < revision <= b for a, b in zip(bounds[::2], bounds[1::2], strict=True))
-    require(revision <= state.meta.revision and not is_skipped, "ROLLBACK-1", "newer data is freed")
+    for key in _list_ordered(step, orders.Free, orders.FreeObject):
+        ranges = zip(bounds[::2], bounds[1::2], strict=True)
+        is_newer = key.revision > state.meta.revision or any(
+            a < key.revision <= b for a, b in ranges
+        )
+        require(key in state.group_of or not is_newer, "ROLLBACK-1", "newer data is freed")
 
 
 def _check_retirement(step: Step) -> None:
