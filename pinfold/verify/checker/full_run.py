@@ -24,6 +24,7 @@ from attrs import asdict, define, fields_dict
 
 from pinfold.core.errors import WorldError
 from pinfold.verify.checker.check import TOPICS, WorldResult, check_world, format_budgets
+from pinfold.verify.checker.generated_worlds import list_generated_names
 from pinfold.verify.checker.world_file import WorldFile
 from pinfold.verify.workers import make_worker_pool
 
@@ -240,6 +241,7 @@ def format_results_section(results: Sequence[WorldResult], jobs: int) -> list[st
         *[
             _format_table_row(result)
             for result in sorted(results, key=lambda result: -result.states)
+            if result.outcome != "FINE" or result.world not in list_generated_names()
         ],
         "",
         "Behavior observed in reached states:",

@@ -17,6 +17,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, NodeName, Peer, SessionId
 from pinfold.verify.promises import admission, changes, counters, eviction, membership, responses
 from pinfold.verify.promises import queries as descriptions
+from pinfold.verify.promises.node_orders import check_freed_ids
 from pinfold.verify.promises.step import Step, check_types, require
 from pinfold.verify.reference import Reference, View, check_admission, check_call, check_explanation
 
@@ -71,7 +72,7 @@ def check_directory_step(
         if model:
             _compare_with_model(part, model, is_overdue)
         _check_part(part)
-        membership.check_freed_ids(part)
+        check_freed_ids(part)
         if protocol and not part.after.halted:
             membership.check_node_messages(part)
     if model:

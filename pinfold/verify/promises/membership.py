@@ -1,4 +1,4 @@
-"""The directory's side of the protocol with nodes: notices, orders and the effect of reports."""
+"""The directory's side of the protocol with nodes: notices, and the effect of reports."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Any
 from attrs import astuple
 
 from pinfold.core import orders, reports
-from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, NodeLink
-from pinfold.core.evolve import evolve
-from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, WRITING, CopyId, Tier
-from pinfold.core.reports import Condition
+from pinfold.core.directory.state import NodeLink
+from pinfold.core.ids import FREEING, INCOMING, WRITING, Tier
 from pinfold.verify.promises import stores
+from pinfold.verify.promises.inventories import check_inventory, is_awaited
+from pinfold.verify.promises.node_orders import check_orders, find_copy, list_ordered
 from pinfold.verify.promises.step import Step, require
 
 
@@ -38,7 +38,7 @@ def check_node_messages(step: Step) -> None:
     for send in step.ready.send:
         stamp = send.message.shard, getattr(send.message, "term", meta.term)
         require(stamp == (meta.shard, meta.term), "FENCE-1", f"{send} has another term")
-    _check_orders(step)
+    check_orders(step)
     _check_retirement(step)
     if is_malformed(step):
         is_ignored = not step.ready.send and step.before.links == step.after.links
@@ -53,7 +53,7 @@ def check_node_messages(step: Step) -> None:
         if type(event) is reports.Heartbeat:
             _check_heartbeat(step)
         elif type(event) is reports.Inventory and not event.page:
-            _check_inventory(step)
+            check_inventory(step)
         elif type(event) is reports.Inventory:
             link = step.before.links.get(event.node, NodeLink())
             is_asked = (event.term, event.number) == (meta.term, link.identify_numbers[1])
@@ -61,84 +61,6 @@ def check_node_messages(step: Step) -> None:
             pages = [orders.Identify(page, len(link.pages) > 1) for page in link.pages[:is_asked]]
             is_right = [each for each in sent if type(each) is orders.Identify] == pages
             require(is_right, "COPY-2", f"an adoption continues with {sent}")
-
-
-def _find_copy(state: DirectoryState, copy_id: CopyId) -> Copy | None:
-    copies = state.copies.get(state.group_of.get(copy_id), ())  # type: ignore[arg-type]
-    return next((copy for copy in copies if copy.id == copy_id), None)
-
-
-def _is_adopting(state: DirectoryState, location: Any) -> bool:
-    return state.restored.get(SELF_KEY) not in (None, state.restored.get(location))
-
-
-def _list_ordered(step: Step, *kinds: type) -> list[CopyId]:
-    return [each.body.copy for each in step.list_sent(orders.Order) if type(each.body) in kinds]
-
-
-def _check_orders(step: Step) -> None:
-    """ORDER-1: each new or freed copy is ordered at once, from the right node and in order."""
-    after, numbers = step.after, dict(step.before.numbers)
-    for send in [each for each in step.ready.send if type(each.message) is orders.Order]:
-        order = send.message
-        nodes = [
-            n
-            for n in after.nodes.values()
-            if (n.address, n.incarnation) == (send.target, order.incarnation)
-        ]
-        require(nodes and order.number == numbers.get(nodes[0].name, 0) + 1, "FENCE-1", f"{send}")
-        numbers[nodes[0].name] = order.number
-        copy = _find_copy(after, getattr(order.body, "copy", None))  # type: ignore[arg-type]
-        if copy and copy.role is INCOMING:
-            expected = _make_order(step, copy)
-            require(
-                expected in (None, (nodes[0].name, order.body)),
-                "ORDER-1",
-                f"{order} is not {expected}",
-            )
-    created = _list_ordered(step, orders.Reserve, orders.Fetch, orders.Spill)
-    freed = _list_ordered(step, orders.Free, orders.FreeObject)
-    for old, new in step.iter_transitions():
-        roles = {copy.id: copy.role for copy in old.copies} if old else {}
-        for copy in [each for each in new.copies if each.role is not roles.get(each.id)]:
-            able = [n for n in after.nodes.values() if n.alive and copy.node in (n.name, *n.stores)]
-            if copy.role is FREEING and able:
-                require(copy.id in freed, "ORDER-1", f"no node is told to free {copy.id}")
-            elif copy.role is INCOMING and (expected := _make_order(step, copy)):
-                is_up = after.nodes[expected[0]].alive
-                require(copy.id in created or not is_up, "ORDER-1", f"{copy.id} is not ordered")
-
-
-def _make_order(step: Step, copy: Copy) -> tuple[Any, Any] | None:
-    """Return the node and the order that create a copy, or None if its source has gone."""
-    state = step.after
-    if copy.id not in state.group_of:
-        return None
-    group, left_ms = state.groups[state.group_of[copy.id]], max(1, copy.due - step.now)
-    if group.state is WRITING:
-        return copy.node, orders.Reserve(
-            copy.id, group.spec, copy.tier, state.sessions[group.writer].client
-        )
-    for source in state.copies[group.id]:
-        if source.role is AUTHORITATIVE and not source.absent:
-            data = copy.id, group.spec, group.manifest, source.id
-            if copy.store:
-                return source.node, orders.Spill(*data, copy.node, left_ms)
-            address: Any = "" if source.store else state.nodes[source.node].address
-            return copy.node, orders.Fetch(*data, source.node, address, Tier.DRAM, left_ms)
-    return None
-
-
-def check_freed_ids(step: Step) -> None:
-    """ROLLBACK-1: an ID that this metadata never issued proves a rollback, not garbage."""
-    state = step.after
-    bounds = getattr(state.marks.get(SELF_KEY), "skipped", ())
-    for key in _list_ordered(step, orders.Free, orders.FreeObject):
-        ranges = zip(bounds[::2], bounds[1::2], strict=True)
-        is_newer = key.revision > state.meta.revision or any(
-            a < key.revision <= b for a, b in ranges
-        )
-        require(key in state.group_of or not is_newer, "ROLLBACK-1", "newer data is freed")
 
 
 def _check_retirement(step: Step) -> None:
@@ -165,7 +87,7 @@ def _check_retirement(step: Step) -> None:
                 not spills and not after.links[name].ready, "MOVE-1", f"{name} is dead, but spills"
             )
         if not node.alive and name not in after.expiring_nodes:
-            copies = [_find_copy(after, key) for key in after.copies_at.get(name, ())]
+            copies = [find_copy(after, key) for key in after.copies_at.get(name, ())]
             require(
                 all(c and c.absent for c in copies), "COPY-2", f"{name} is dead, but has copies"
             )
@@ -303,7 +225,7 @@ def _check_heartbeat(step: Step) -> None:
 def _check_fact(step: Step, fact: Any) -> None:
     """ORDER-1: a node's report about its own copy takes effect at once."""
     event, copy_id = step.event, getattr(fact, "copy", None)
-    old, new = (_find_copy(state, copy_id) for state in (step.before, step.after))  # type: ignore[arg-type]
+    old, new = (find_copy(state, copy_id) for state in (step.before, step.after))  # type: ignore[arg-type]
     is_done = isinstance(fact, reports.Sealed | reports.CopyDone)
     is_own = old and old.node in (event.node, *step.before.nodes[event.node].stores)
     if len(event.facts) == 1 and type(fact) is reports.StoreScanned:
@@ -316,9 +238,9 @@ def _check_fact(step: Step, fact: Any) -> None:
     ):
         stores.check_transfer(step, fact, old)
     if old is None:
-        is_garbage = is_done and not _is_adopting(step.before, event.node) and not copy_id.shard  # type: ignore[union-attr]
+        is_garbage = is_done and not is_awaited(step.before, event.node) and not copy_id.shard  # type: ignore[union-attr]
         require(
-            not is_garbage or copy_id in _list_ordered(step, orders.Free),
+            not is_garbage or copy_id in list_ordered(step, orders.Free),
             "CAP-1",
             f"{fact} is ignored",
         )
@@ -340,86 +262,3 @@ def _check_fact(step: Step, fact: Any) -> None:
     ):
         tier = step.after.hints.get(new.id, new.tier)
         require(tier == getattr(fact, "tier", tier), "QUERY-2", f"{fact} leaves {tier}")
-
-
-def _check_inventory(step: Step) -> None:
-    """INV-1: once a whole inventory is compared, the records and the node agree or are repaired."""
-    event, before, after = step.event, step.before, step.after
-    parts, earlier = {}, before.partial_inventories.get(event.node)
-    if earlier and (earlier.snapshot, earlier.term) == (event.snapshot, event.term):
-        parts = dict(earlier.parts)
-    elif earlier and earlier.snapshot > event.snapshot:
-        require(
-            after.partial_inventories == before.partial_inventories, "INV-1", "an old part counts"
-        )
-        return
-    parts[event.part] = event.entries
-    is_partial = event.node in after.partial_inventories
-    require(is_partial == (len(parts) < event.parts), "INV-1", f"{event} is miscounted")
-    if is_partial or event.node in after.comparing:
-        return
-    event = evolve(event, entries=sum(parts.values(), ()))
-    entries, is_adopting = (
-        {entry.copy: entry for entry in event.entries},
-        _is_adopting(before, event.node),
-    )
-    freed, is_this_term = _list_ordered(step, orders.Free), event.term == after.meta.term
-    is_complete = is_this_term and event.number >= before.numbers.get(event.node, 0)
-    for copy_id in before.copies_at.get(event.node, ()):
-        copy, entry = _find_copy(after, copy_id), entries.get(copy_id)
-        if not is_adopting:
-            _check_copy_in_inventory(step, copy_id, entry)
-        if copy and entry and entry.condition is Condition.VERIFIED:
-            tier = after.hints.get(copy_id, copy.tier)
-            was_coming = getattr(_find_copy(before, copy_id), "role", None) is INCOMING
-            is_right = (
-                copy.role is not INCOMING and not copy.absent and (tier is entry.tier or was_coming)
-            )
-            require(
-                copy_id in freed if copy.role is FREEING else is_right,
-                "INV-1",
-                f"{entry} leaves {copy}",
-            )
-        elif copy and not entry:
-            require(not is_complete or copy_id in freed, "INV-1", f"{copy} is missing, and stays")
-    for entry in event.entries:
-        is_known = entry.copy in before.group_of or entry.copy in after.group_of
-        is_skipped = (
-            entry.copy in before.freed_during_inventory.get(event.node, ()) or entry.copy.shard
-        )
-        if not (is_known or is_skipped or (is_adopting and _is_adopting(after, event.node))):
-            is_right = (entry.copy in freed) == (entry.condition is not Condition.FREEING)
-            require(
-                is_right and after.links[event.node].has_unknown_copies, "CAP-1", f"{entry} stays"
-            )
-    if is_this_term and not is_adopting:
-        require(after.links[event.node].ready, "LIVE-1", "an inventory leaves its node unready")
-
-
-def _check_copy_in_inventory(step: Step, key: CopyId, entry: Any) -> None:
-    """INV-1: a copy is given up exactly if the inventory proves its loss. Orders are repeated."""
-    before, event = step.before, step.event
-    old, new, group = (
-        _find_copy(before, key),
-        _find_copy(step.after, key),
-        before.groups[before.group_of[key]],
-    )
-    if old is None or sum(copy.node == old.node for copy in before.copies[group.id]) > 1:
-        return
-    is_newer = event.term == before.meta.term and event.number >= before.ordered.get(key, 0)
-    is_gone = is_newer and (entry is None or entry.condition is Condition.FREEING)
-    if old.role is FREEING:
-        is_right = (new is None) == (is_newer and entry is None)
-        is_due = new is not None and (entry is None or entry.condition is not Condition.FREEING)
-        is_right &= (key in _list_ordered(step, orders.Free)) == is_due
-    else:
-        if (
-            entry
-            and entry.condition is Condition.VERIFIED
-            and key.content_revision >= group.created
-        ):
-            is_gone = group.state is not WRITING and entry.manifest != group.manifest
-        is_right = is_gone == (new is None or new.role is FREEING)
-        if new and new.role is INCOMING and entry is None and _make_order(step, new):
-            is_right &= key in _list_ordered(step, orders.Reserve, orders.Fetch)
-    require(is_right, "INV-1", f"{entry} turns {old} into {new}")
