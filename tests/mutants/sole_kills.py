@@ -27,7 +27,9 @@ def make_sources_without_check(invariant: str) -> dict[str, str]:
         def visit_Raise(self, node: Any) -> ast.AST:
             if not ast.unparse(node).startswith("raise InvariantViolation("):
                 return node
-            is_other = ast.Compare(ast.Attribute(node.exc, "invariant"), [ast.NotEq()], [ast.Constant(invariant)])
+            is_other = ast.Compare(
+                ast.Attribute(node.exc, "invariant"), [ast.NotEq()], [ast.Constant(invariant)]
+            )
             return ast.If(is_other, [node], [])
 
     return {

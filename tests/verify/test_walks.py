@@ -1,0 +1,31 @@
+"""The swarm's walks on copies of the directory and of a node."""
+
+import pytest
+
+from pinfold.core.directory.handlers import sessions
+from pinfold.core.node import io
+from pinfold.verify.simulator import simulate
+from pinfold.verify.simulator.directory_walk import DirectoryWalk
+from pinfold.verify.simulator.node_walk import NodeWalk
+
+
+def run_swarm():
+    return simulate(0, profile="swarm", steps=200)
+
+
+def test_walks_do_not_affect_the_run(monkeypatch):
+    walked = run_swarm()
+    for walk in (DirectoryWalk, NodeWalk):
+        monkeypatch.setattr(walk, "run", lambda _: None)
+    assert (walked.verdict, walked.digest) == ("fine", run_swarm().digest)
+
+
+@pytest.mark.parametrize(
+    ("walk", "module", "check"),
+    [(DirectoryWalk, sessions, "_check_open_session"), (NodeWalk, io, "_find_end_write_refusal")],
+)
+def test_walk_finds_a_missing_check_that_the_run_does_not(monkeypatch, walk, module, check):
+    monkeypatch.setattr(module, check, lambda *_: None)
+    assert "if these events came next" in run_swarm().what
+    monkeypatch.setattr(walk, "run", lambda _: None)
+    assert run_swarm().verdict == "fine"
