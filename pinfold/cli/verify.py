@@ -95,7 +95,7 @@ def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str |
     "worlds",
     multiple=True,
     metavar="NAME",
-    help="A bounded configuration from specs/worlds, or a .toml file. Repeatable.",
+    help="A world from specs/worlds, a generated FIRST-SECOND-FAULT, or a .toml file. Repeatable.",
 )
 @click.option("--all", "every", is_flag=True, help="Check all fast configurations.")
 @click.option("--deep", is_flag=True, help="With --all: include the deep configurations.")

@@ -26,6 +26,6 @@ def test_walks_do_not_affect_the_run(monkeypatch):
 )
 def test_walk_finds_a_missing_check_that_the_run_does_not(monkeypatch, walk, module, check):
     monkeypatch.setattr(module, check, lambda *_: None)
-    assert "if these events came next" in run_swarm().what
+    assert "if these events came next, at the last one" in run_swarm().what
     monkeypatch.setattr(walk, "run", lambda _: None)
     assert run_swarm().verdict == "fine"

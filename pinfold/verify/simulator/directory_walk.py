@@ -54,7 +54,7 @@ class DirectoryWalk:
         kinds = [self._command, self._report] * 5 + [self._put, self._tick] * 2
         kinds += [self._query, self._manage_session, self._beat, self._rejoin, self._list_store]
         kinds += [self.rng.pick(kinds)] * 4
-        with explained_by(self.taken):
+        with explained_by(self.taken, self.source.world.trace.describe):
             while len(self.taken) < STEPS and not self.state.halted:
                 self.rng.pick(kinds)()
 

@@ -18,8 +18,9 @@ from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.verify.constants import replace_constants
 from pinfold.verify.reference import require
 from pinfold.verify.simulator.config import STORE, Rng
-from pinfold.verify.simulator.model import SPECS
+from pinfold.verify.simulator.model import GROUP_NUMBERS, SPECS
 from pinfold.verify.simulator.probes import PROBE, explained_by, step_node
+from pinfold.verify.simulator.trace import Trace
 
 STEPS: Final = 90
 PEER: Final = Peer("node/peer")
@@ -57,7 +58,10 @@ class NodeWalk:
         kinds = [self._complete] * 7 + [self._request] * 5 + [self._order] * 3
         kinds += [self._answer_fetch, self._answer_fetch, self._tick, self._notify, self._disturb]
         is_new = self.rng.random_below(2)
-        with explained_by(self.taken), replace_constants(CONSTANTS if is_new else {}):
+        with (
+            explained_by(self.taken, Trace(GROUP_NUMBERS).describe),
+            replace_constants(CONSTANTS if is_new else {}),
+        ):
             if is_new:
                 self._restart()
             while len(self.taken) < STEPS:

@@ -8,7 +8,7 @@ those steps. They do not affect the run.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -97,13 +97,13 @@ def step_node(node: Node, event: Any, now: int) -> Node:
 
 
 @contextmanager
-def explained_by(steps: list[Any]) -> Iterator[None]:
+def explained_by(steps: list[Any], describe: Callable[[Any], str] = str) -> Iterator[None]:
     """Add to a violation the steps that led to it, which are not in the run's trace."""
     try:
         yield
     except InvariantViolation as error:
-        lines = "".join(f"\n  {step}"[:600] for step in steps)
-        error.args = (f"{error}\nif these events came next:{lines}",)
+        lines = "".join(f"\n  {describe(step)}"[:600] for step in steps)
+        error.args = (f"{error}\nif these events came next, at the last one:{lines}",)
         raise
 
 

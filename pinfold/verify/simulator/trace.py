@@ -60,13 +60,16 @@ class Trace:
         self.notable_lines: deque[str] = deque(maxlen=400)
         """The latest lines, without periodic events that produced no output."""
 
+    def describe(self, event: Any) -> str:
+        return formatting.format_message(self._names, event)
+
     def record_event(self, now: int, process: str, event: Any, ready: Ready | None = None) -> None:
         """Record a process's event and outputs, or a cluster action if `ready` is None."""
         document: dict[str, Any] = {"n": self.count + 1, "at": now, "who": process}
         if ready is None:
             document["event"] = str(event)
         else:
-            document["event"] = formatting.format_message(self._names, event)
+            document["event"] = self.describe(event)
             document["out"] = [*self._format_outputs(ready)]
             document["sum"] = blake2b(f"{event!r}{ready!r}".encode(), digest_size=8).hexdigest()
         line = json.dumps(document, separators=(",", ":"))
