@@ -84,7 +84,7 @@ def index_group(state: DirectoryState, group: Group) -> None:
 def unindex_group(state: DirectoryState, group: Group) -> None:
     """Remove a group from the indexes by request ID and block ID."""
     remove_nested_item(state.by_request, group.spec.request, group.id)
-    for block in group.spec.block_ids:
+    for block in dict.fromkeys(group.spec.block_ids):  # two blocks may have the same ID
         kept = tuple([group_id for group_id in state.by_block[block] if group_id != group.id])
         if kept:
             state.by_block[block] = kept

@@ -43,7 +43,17 @@ from pinfold.core.ids import (
 from pinfold.core.limits import TenantLimits
 from pinfold.core.reports import Part, Symptom, TierFill
 from tests.support.bare_directory import NOW
-from tests.support.directory_harness import BLOCK, CLIENT, MANIFEST, N1, N2, N3, STORE
+from tests.support.directory_harness import (
+    BLOCK,
+    CLIENT,
+    MANIFEST,
+    N1,
+    N2,
+    N3,
+    STORE,
+    DirectoryHarness,
+    make_spec,
+)
 from tests.support.staged_directory import StagedDirectory, sized_spec, summarize
 
 UNKNOWN = GroupId(b"u" * 16)
@@ -443,3 +453,18 @@ def test_tenant_explains_only_in_its_own_session() -> None:
         ("Forbidden", "own_session", 0),
         d.state.meta.revision,
     )
+
+
+@pytest.mark.parametrize("is_written_again", [False, True])
+def test_group_with_a_repeated_block_id_is_listed_once_and_can_end(is_written_again) -> None:
+    d = DirectoryHarness()
+    spec = evolve(make_spec("a", 2), block_ids=("b", "b"))
+    copy = d.execute(commands.Create(spec, pin=False)).copy
+    d.report_write_verified(copy)
+    assert len(d.run_query(ListGroups(CLIENT, "q", block="b")).groups) == 1
+    d.execute(commands.Evict(spec.group))
+    if is_written_again:
+        d.execute(commands.Create(spec))
+    d.report_freed(copy)
+    d.tick()
+    assert len(d.run_query(ListGroups(CLIENT, "q", block="b")).groups) == is_written_again
