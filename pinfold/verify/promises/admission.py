@@ -6,9 +6,13 @@ from collections import Counter
 from typing import Any
 
 from pinfold.core import answers, commands
+from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.records.capacity import effective_capacity
 from pinfold.core.directory.state import DirectoryState, Node
-from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, LOCAL, WRITING, NodeName
-from pinfold.verify.promises.step import Step, is_held, require
+from pinfold.core.events import Tick
+from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, LOCAL, WRITING, NodeName, Tier
+from pinfold.core.reports import Report
+from pinfold.verify.promises.step import Step, is_held, list_readable, require
 
 
 def _list_open_nodes(state: DirectoryState, slots: int) -> list[Node]:
@@ -70,6 +74,7 @@ def check_waiting_puts(step: Step, answer: Any) -> None:
     before, after, body = step.before, step.after, getattr(step.event, "body", None)
     parents = Counter([parent for each in after.deferred.values() for parent in each.parents])
     require(after.extending == parents, "EVICT-2", "a waiting put's parent is not protected")
+    _check_ends_of_waits(step)
     if (
         type(step.event) is not commands.Command
         or type(body) is not commands.Create
@@ -77,6 +82,11 @@ def check_waiting_puts(step: Step, answer: Any) -> None:
     ):
         return
     spec, waiting = body.spec, after.deferred.get(step.event.session)
+    if any(before.hints.get(c.id, c.tier) < Tier.SSD for c in list_readable(before, spec.group)):
+        is_same = before.copies == after.copies and before.claimed == after.claimed
+        require(is_same, "EVICT-1", "a put of a cached group makes space")
+    elif type(answer) is answers.Refused and answer.refusal.reason in ("BadRequest", "Forbidden"):
+        require(before.copies == after.copies, "REFUSE-1", "an invalid put makes space")
     if waiting and step.event.session not in before.deferred:
         is_right = waiting.parents == (spec.parent,) * (spec.parent in before.groups)
         is_right &= [slots for _, slots in waiting.claims] == [
@@ -105,6 +115,28 @@ def check_waiting_puts(step: Step, answer: Any) -> None:
             )
 
 
+def _check_ends_of_waits(step: Step) -> None:
+    """CAP-2: a put waits only while its node frees space, and later puts avoid a slow node."""
+    before, after = step.before, step.after
+
+    def is_awaited(state: DirectoryState, node: NodeName, slots: int) -> bool:
+        limit = effective_capacity(StepContext(state, step.config, 0), node)
+        return node in state.freeing and state.used[node] + slots > limit
+
+    if len(before.deferred) != 1 or not isinstance(step.event, Tick | Report):
+        return
+    ((session, wait),) = before.deferred.items()
+    if after.deferred.get(session) == wait:
+        is_right = wait.due > step.now and any(is_awaited(after, *each) for each in wait.claims)
+        require(is_right and session in after.sessions, "CAP-2", "a put waits for nothing")
+    elif session in after.sessions and type(wait.commands[0].body) is not commands.Cancel:
+        for node, slots in wait.claims:
+            is_same = before.copies_at.get(node, {}).keys() <= after.copies_at.get(node, {}).keys()
+            if is_same and is_awaited(before, node, slots) and after.nodes[node].alive:
+                is_right = wait.due <= step.now and node in after.slow_to_free
+                require(is_right, "CAP-2", f"a put stops waiting for {node}")
+
+
 def _count_unevictable_slots(state: DirectoryState, node: NodeName, spec: commands.Spec) -> int:
     return sum(
         copy.slots
@@ -131,6 +163,11 @@ def check_eviction_inputs(step: Step) -> None:
         )
     )
     require(after.offloaded == offloaded, "EVICT-2", "a spilled child protects its parent")
+    objects = {
+        c.id for each in after.copies.values() for c in each if c.store and c.role is FREEING
+    }
+    pending = {key for each in after.unfreed.values() for key in each}
+    require(objects == pending, "ORDER-1", "the deletion of an object would not be repeated")
     abandoned = Counter[NodeName]()
     for old, new in step.iter_transitions():
         coming = [copy.id for copy in old.copies if copy.role is INCOMING] if old else []

@@ -40,6 +40,9 @@ def check_records(step: Step) -> None:
                 _check_changed_copy(step, new.group, old.group, earlier[copy.id], copy)
             elif copy.role is INCOMING:
                 _check_new_copy(step, new.group, copy)
+            elif old is None and new.group.spec.ttl_ms:
+                used_at = after.access.get(new.group.id, (0, 0))[1]
+                require(used_at == step.now, "TTL-1", "an adopted group's TTL starts in the past")
     for copy_id in sorted(before.group_of.keys() - after.group_of):
         group = before.groups[before.group_of[copy_id]]
         _check_removed_copy(step, group, *[c for c in before.copies[group.id] if c.id == copy_id])
@@ -96,7 +99,8 @@ def _check_changed_copy(step: Step, group: Group, earlier: Group, old: Copy, new
         require(new.due == due, "REPL-2", "a wrong absence limit")
     elif new.role is RETIRING and old.role is AUTHORITATIVE and group.reason is Reason.NONE:
         is_replaced = earlier.manifest != group.manifest
-        grace_ms = min(1, config.grace_ms) if earlier.cause is Cause.PRESSURE else config.grace_ms
+        is_spill = earlier.cause is Cause.PRESSURE and earlier.target != NO_COPY
+        grace_ms = min(1, config.grace_ms) if is_spill else config.grace_ms
         is_right = new.due == now + grace_ms or (is_replaced and new.due <= now + config.grace_ms)
         require(is_right, "MOVE-2", f"{new.id} gets the wrong grace period")
     elif new.role is FREEING and old.role is RETIRING and group.reason is Reason.NONE:

@@ -20,11 +20,17 @@ from pinfold.core.ids import (
 from pinfold.verify.promises.membership import is_current, is_malformed
 from pinfold.verify.promises.step import Step, require
 
+MALFORMED: dict[type, str] = {
+    reports.Register: "refused_registrations",
+    reports.Heartbeat: "refused_heartbeats",
+    reports.Inventory: "bad_inventories",
+}
 CHECKED = (
     *("copies_adopted", "evictions", "garbage_objects", "holds_lost", "lapses", "moves_begun"),
     *("moves_committed", "names_taken", "nodes_forgotten", "purges", "registrations", "returns"),
     *("sessions_ended", "authorities_lost", "stale_reports", "other_clusters", "puts_deferred"),
-    *("refused_registrations", "refused_heartbeats", "registrations_put_off"),
+    *MALFORMED.values(),
+    "registrations_put_off",
 )
 NAME = re.compile(r"refused_[A-Z][a-z][A-Za-z]+|[a-z_]+")
 
@@ -75,7 +81,7 @@ def check_counters(step: Step) -> None:
                     seen[f"refused_{item.refusal.reason}"] += 1
     event = step.event
     if is_malformed(step):
-        seen["refused_registrations" if hasattr(event, "boot") else "refused_heartbeats"] = 1
+        seen[MALFORMED[type(event)]] = 1
     elif isinstance(event, reports.Heartbeat | reports.Inventory | reports.Report):
         seen["stale_reports"] = not is_current(step)
     elif type(event) is reports.Register:

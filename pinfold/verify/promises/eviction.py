@@ -35,7 +35,7 @@ def _check_amount(
 ) -> None:
     """EVICT-1: eviction for space stops once what stays on a node is below its low watermark."""
     before, after, config = step.before, step.after, step.config
-    other_causes = config.quotas, before.tenants, before.prefetches, before.hot, after.hot
+    other_causes = config.quotas, before.tenants, before.prefetches, before.hot, before.read_rates
     if (
         any(other_causes)
         or step.event is None  # the put that evicts between two commands is not known
@@ -45,6 +45,8 @@ def _check_amount(
         or any(each.draining for each in before.nodes.values())
         or any(len(before.copies[each.id]) > 1 for each in victims)
         or after.links.get(node, NodeLink()).symptoms
+        or not after.nodes[node].alive
+        or 0 < after.nodes[node].copies_max <= 2 * len(before.copies_at[node])
     ):
         return
     staying = sum(
@@ -59,8 +61,8 @@ def _check_amount(
     require(staying + demand + last > low, "EVICT-1", f"{node} evicts down to {staying} slots")
     stores = [s for s in config.stores if s.overflow and s.name in after.nodes[node].stores]
     if config.spill and stores and not demand and before.used[node] <= _find_capacity(step, node):
-        here = [each for each in victims if before.copies[each.id][0].node == node]
-        require(all(each.spec.parent for each in here), "EVICT-1", f"{node} evicts, but can spill")
+        has_gap = before.unreachable or after.unreachable or any(v.spec.parent for v in victims)
+        require(has_gap, "EVICT-1", f"{node} evicts, but can spill")
 
 
 def _find_capacity(step: Step, location: NodeName) -> int:

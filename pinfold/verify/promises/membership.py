@@ -22,7 +22,7 @@ def is_current(step: Step) -> bool:
 
 
 def is_malformed(step: Step) -> bool:
-    """Return whether a registration or heartbeat has a name or a count that is out of range."""
+    """Return whether a node's message has a name or a count that is out of range."""
     event, limit = step.event, step.config.name_chars_max
     counts = [count for fill in getattr(event, "tiers", ()) for count in astuple(fill)]
     if type(event) is reports.Register:
@@ -30,6 +30,8 @@ def is_malformed(step: Step) -> bool:
         is_store = event.node in [store.name for store in step.config.stores]
         if is_store or not 0 < len(event.node) <= limit or len(event.host) > limit:
             return True
+    if type(event) is reports.Inventory and is_current(step):
+        return not 0 <= event.part < event.parts <= step.config.inventory_parts_max
     return not all(0 <= count <= 2**40 for count in counts)
 
 
@@ -115,7 +117,11 @@ def _check_registration(step: Step) -> None:
         expected = [orders.NameTaken(*head, old.incarnation, *lease)]
     else:
         is_same = bool(old and old.alive)
-        require(new and new.alive and is_same == (old == new), "FENCE-1", "a wrong incarnation")
+        require(
+            new and new.alive and is_same == bool(old and old.incarnation == new.incarnation),
+            "FENCE-1",
+            "a wrong incarnation",
+        )
         assert new is not None
         names = "boot", "address", "capacity", "stores", "group_slots", "copies_max", "host"
         is_right = all(getattr(new, name) == getattr(event, name) for name in names)

@@ -11,6 +11,7 @@ from pinfold.core.ids import NO_COPY, Reason
 from pinfold.core.node import Node
 from pinfold.core.node.state import CopyJob, NodeState, OpKind
 from pinfold.core.reports import Condition
+from pinfold.verify.promises.node_caching import check_caching
 from pinfold.verify.promises.node_link import check_link, check_notice, check_report
 from pinfold.verify.promises.node_requests import check_responses
 from pinfold.verify.promises.node_results import check_results
@@ -41,6 +42,7 @@ def check_node_protocol(before: NodeState, node: Node, event: Any, ready: Ready,
     _check_timers(before, node, event, ready, now)
     _check_fetches(before, node, event, sent, now)
     check_tiers(before, node, event, now)
+    check_caching(before, node, event, now)
     check_storage(before, node, event, ready, now)
 
 
@@ -284,6 +286,7 @@ def _check_fetches(before: NodeState, node: Node, event: Any, sent: list[Any], n
         type(event) is requests.NodeRefused
         and (old := before.jobs.get(before.fetch_tokens.get(event.token, NO_COPY)))
         and old.retry_at
+        and event.copy == old.source_copy
     ):
         is_transient = event.refusal.reason in ("Overloaded", "NotVerified", "TierFailed")
         retry_at = getattr(state.jobs.get(old.copy), "retry_at", None)

@@ -7,7 +7,7 @@ from typing import Any
 from pinfold.core import effects, events, orders, reports, requests
 from pinfold.core.effects import Ready
 from pinfold.core.ids import NO_COPY, Reason, manifest_hash
-from pinfold.core.node import Node
+from pinfold.core.node import Node, registration
 from pinfold.core.node.state import NodeState, OpKind
 from pinfold.core.reports import Condition
 from pinfold.verify.promises.node_tiers import find_tier
@@ -45,9 +45,13 @@ def _check_order(before: NodeState, node: Node, order: Any, ready: Ready, facts:
             require(not is_started, "ORDER-1", f"{order} cannot succeed, but starts")
     if type(order) is orders.Identify:
         sent = [each.message for each in ready.send if type(each.message) is reports.Inventory]
-        for entry in [entry for each in sent for entry in each.entries]:
-            is_asked = entry.copy in order.copies and entry.condition is Condition.VERIFIED
-            require(bool(entry.spec) == is_asked, "INV-1", f"{order} gets {entry}")
+        for message in sent:
+            chars_left = registration.SPEC_CHARS_MAX  # type: ignore[attr-defined]
+            for entry in message.entries:
+                is_asked = entry.copy in order.copies and entry.condition is Condition.VERIFIED
+                is_right = bool(entry.spec) == (is_asked and chars_left > 0)
+                require(is_right, "INV-1", f"{order} gets {entry}")
+                chars_left -= len(repr(entry.spec)) if entry.spec else 0
         pages = [[entry.copy for entry in each.entries] for each in sent if each.page]
         known = [key for key in order.copies if key in state.copies]
         require(pages == [known] * order.page, "INV-1", f"{order} gets {sent}")

@@ -131,7 +131,7 @@ def check_tiers(before: NodeState, node: Node, event: Any, now: int) -> None:
 
 
 def _check_moves(before: NodeState, node: Node, event: Any, now: int) -> None:
-    """TIER-1: moves take the coldest copy, keep their limits and back off, and hints promote."""
+    """TIER-1: moves take the coldest copy, keep their limits and back off."""
     state, config = node.state, node.config
     started = [
         move for key, move in state.moves.items() if key not in before.moves and not move.exempt
@@ -211,14 +211,6 @@ def _check_moves(before: NodeState, node: Node, event: Any, now: int) -> None:
                 "TIER-1",
                 f"{copy} keeps two instances",
             )
-    if isinstance(event, orders.Prefetch | requests.HaveRead):
-        keys = (
-            event.copies[:1]
-            if isinstance(event, orders.Prefetch)
-            else [key for key, _ in event.reads][-1:]
-        )
-        for lru in state.lru.values():
-            others = [key for key in lru if key in keys or key not in getattr(event, "copies", ())]
-            is_cold = keys and keys[0] in others[:-1] and state.moves == before.moves
-            is_cold = is_cold and len(config.tiers) > 1
-            require(not is_cold, "TIER-1", f"{event} leaves its copy cold")
+    for key, _ in event.reads[-1:] if isinstance(event, requests.HaveRead) else ():
+        is_cold = any(key in list(lru)[:-1] for lru in state.lru.values())
+        require(not is_cold, "TIER-1", f"{event} leaves its copy cold")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from pinfold.core.answers import Pinned
-from pinfold.core.client.calls import GetGroup, PutDone
+from pinfold.core.client.calls import GetGroup, GotGroup, PutDone
 from pinfold.core.effects import Ready
 from pinfold.core.ids import Tier
 from pinfold.core.node import Node
@@ -43,6 +43,13 @@ def check_node_step(before: NodeState, node: Node, event: Any, ready: Ready) -> 
             require(free < copy.spec.slots, "FLUSH-1", f"{copy.id} fits, but is not flushed")
 
 
+def _list_released(ready: Ready) -> list[Any]:
+    bodies = [getattr(send.message, "body", None) for send in ready.send]
+    return [
+        getattr(item, "hold", None) for body in bodies for item in getattr(body, "items", [body])
+    ]
+
+
 def check_client_step(before: Any, after: Any, event: Any, ready: Ready) -> None:
     """`before` and `after` are of type `ClientState`."""
     command = before.numbers.get(getattr(event, "sequence", None))
@@ -65,8 +72,12 @@ def check_client_step(before: Any, after: Any, event: Any, ready: Ready) -> None
         if getattr(each, "enough", False):
             confirmed.append((item.owner, getattr(item.body, "copies", 0)))
     for reply in ready.reply:
-        call = before.calls.get(reply.target)
-        if type(getattr(reply.message, "value", None)) is PutDone and call and call.op.copies > 1:
+        call, result = before.calls.get(reply.target), getattr(reply.message, "value", None)
+        if isinstance(result, PutDone | GotGroup | Pinned) and result.hold:
+            require(
+                result.hold not in _list_released(ready), "HOLD-3", "a caller gets a released pin"
+            )
+        if type(result) is PutDone and call and call.op.copies > 1:
             require((call.call, call.op.copies) in confirmed, "REPL-3", "a put returns too early")
     request = before.exchanges.get(getattr(event, "token", None))
     if request and getattr(getattr(event, "refusal", None), "reason", "") == "StaleCopy":

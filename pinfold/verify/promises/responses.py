@@ -71,6 +71,9 @@ def _check_end_of_wait(step: Step, waiter: Any, answer: answers.Awaited) -> None
     outcome = "gone" if is_foreign and has_group else _find_outcome(step.after, waiter)
     if waiter.want == "loaded" and not outcome:
         is_loaded = any(not copy.store for copy in list_readable(step.after, waiter.group))
+        is_loaded &= not any(
+            c.store and c.node == waiter.node for c in step.after.copies[waiter.group]
+        )
         outcome = answer.outcome if is_loaded or answer.outcome != "loaded" else ""
     is_due = waiter.timeout_ms <= 0 if waiter is step.event else waiter.due <= step.now
     if is_due and step.before.progress != step.after.progress and step.before.deferred:
@@ -118,6 +121,9 @@ def check_response(step: Step, answer: Any) -> None:
         require(after.access == step.before.access, "TTL-1", "a lookup counts as a use")
     if type(answer) is answers.Refused:
         check_advice(step, answer.refusal)
+    if type(answer) is answers.PurgeAccepted:
+        purge = after.purges[answer.purge]
+        require(not (purge.last or purge.gone), "PURGE-2", "a repeated purge spares newer data")
     if type(answer) is answers.Created:
         _check_write_rate(step, body.spec)
     if isinstance(answer, answers.Created | answers.Joined) and body.promise:

@@ -202,7 +202,10 @@ class Call:
         details = key.root + spec.sequence + spec.checksum + key.layout.dtype + key.layout.order
         yield "TooLarge", not 1 <= count <= settings.group_blocks_max or max(spec.sizes) > 2**26
         yield "TooLarge", max(len(names), len(details) + len(key.layout.shape)) > limit
-        yield "TooLarge", _may(sum(map(len, spec.block_ids)) > limit)
+        yield (
+            "TooLarge",
+            sum(map(len, spec.block_ids)) > max(limit, settings.name_chars_max * count),
+        )
         yield "BadRequest", count != key.blocks or len(spec.block_ids) not in (0, count)
         yield "BadRequest", min(spec.sizes, default=1) < 1 or spec.group != group_id(key)
         yield "Forbidden", self.tenant not in ("", key.tenant)
@@ -225,6 +228,9 @@ class Call:
             nodes = [each for each in self.view.status.nodes if not each.store]
             nodes = [each for each in nodes if model.fits(each, spec.slots)]
             yield "TooLarge", _may(not nodes)
+            if not (nodes or model.forgetting) and model.hosts.keys() & self.view.locations:
+                yield "TooLarge", True  # and not a refusal that invites a retry
+                return
             roomy = [self._is_closed(each) for each in nodes if model.has_room(each, spec.slots)]
             yield "NoSpace", all(each is True for each in roomy) or _may(all(roomy))
             is_paced = limits_of(model.limits, key.tenant).write_bytes_per_s
@@ -355,9 +361,10 @@ class Call:
             is_bare = all(copy.role is AUTHORITATIVE for copy in group.copies)
             for reason in "NodeNotReady", "NoSpace", "AlreadyThere":
                 yield reason, _may(not (spare and is_bare))
+            extra = [c for c in group.copies if c.role in (INCOMING, REPLICA) and not c.store]
+            lines = [self.view.locations.get(c.node) for c in extra if not c.absent]
+            yield "TooLarge", _may(any(e and not self.model.fits(e, slots) for e in lines))
             if not (self.request.copies or any(each.symptoms for each in self.view.status.nodes)):
-                extra = [c for c in group.copies if c.role in (INCOMING, REPLICA) and not c.store]
-                lines = [self.view.locations.get(c.node) for c in extra if not c.absent]
                 yield "AlreadyThere", any(e and self.model.can_fetch(e, group) for e in lines)
             # The least full node by capacity may still lack space.
             yield "NoSpace", _may(not self.request.copies)

@@ -35,7 +35,7 @@ from pinfold.verify.simulator.drawing import BODIES, QUERIES, Draw
 from pinfold.verify.simulator.model import CLIENTS, GROUP_NUMBERS, SPECS, Run
 from pinfold.verify.simulator.probes import PROBE, explained_by, step_directory
 
-STEPS: Final = 70
+STEPS: Final = 90
 GARBAGE: Final = CopyId(0, 0, 7)
 """A copy that has no record, and whose ID does not prove a rollback."""
 USUAL: Final = (commands.Pin, commands.PinPrefix, commands.Unpin, commands.Move, commands.Replicate)
@@ -48,6 +48,7 @@ class DirectoryWalk:
         self.model.offers = {key: dict(each) for key, each in self.model.offers.items()}
         self.model.followers = set(self.model.followers)
         self.now = directory.state.last_now or 0
+        self.favorites = [rng.pick((*BODIES, *USUAL, commands.Drain)) for _ in range(3)]
         self.taken: list[Any] = []
 
     def run(self) -> None:
@@ -55,6 +56,9 @@ class DirectoryWalk:
         kinds += [self._query, self._manage_session, self._beat, self._rejoin, self._list_store]
         kinds += [self.rng.pick(kinds)] * 4
         with explained_by(self.taken, self.source.world.trace.describe):
+            if self.rng.random_below(2):
+                self._shrink_nodes()
+                kinds += [self._put] * 3
             while len(self.taken) < STEPS and not self.state.halted:
                 self.rng.pick(kinds)()
 
@@ -115,7 +119,10 @@ class DirectoryWalk:
 
     def _command(self) -> None:
         session = self._pick_session()
-        kinds = [self.rng.pick((*BODIES, *USUAL * 3)) for _ in range(self.rng.mostly(1, 3))]
+        kinds = [
+            self.rng.pick((*BODIES, *USUAL * 2, *self.favorites * 5))
+            for _ in range(self.rng.mostly(1, 3))
+        ]
         items = tuple([self._draw(kind, session) for kind in kinds])
         self._send(session, commands.Batch(items) if items[1:] else items[0])
 
@@ -126,11 +133,22 @@ class DirectoryWalk:
             commands.Create(spec, node, pin=rng.mostly(False, True), wait=rng.mostly(True, False))
             for spec in SPECS[rng.random_below(18) :][: rng.pick((1, 1, 3))]
         ]
+        if not rng.random_below(8):
+            spec, limit = puts[0].spec, self.directory.config.key_chars_max + rng.random_below(2)
+            ids = ("x" * limit, *[""] * (len(spec.sizes) - 1))
+            wrong = (
+                evolve(spec, block_ids=ids),
+                evolve(spec, checksum="sum"),
+                evolve(spec, parent=spec.group),
+            )
+            puts[0].spec = rng.pick(wrong)
         self._send(self._pick_session(), commands.Batch(tuple(puts)) if puts[1:] else puts[0])
 
     def _query(self) -> None:
         query = self._draw(self.rng.pick((*QUERIES, commands.Await)), self._pick_session())
-        self._step(self.rng.mostly(query, ForTenant("t", query)))
+        self._step(query)
+        for tenant in "tu":
+            self._step(ForTenant(tenant, evolve(query, token=query.token + tenant)))
 
     def _manage_session(self) -> None:
         rng, config, number = self.rng, self.directory.config, self._pick_session()
@@ -210,6 +228,18 @@ class DirectoryWalk:
             )
             self._step(heartbeat)
 
+    def _shrink_nodes(self) -> None:
+        """Let each live node repeat its registration with little free space, and a new address."""
+        rng, state = self.rng, self.state
+        for node in [each for each in state.nodes.values() if each.alive]:
+            capacity = max(2, state.used.get(node.name, 0) + rng.random_below(3))
+            register = reports.Register(
+                *(node.name, node.boot, rng.mostly(node.address, f"{node.address}b"), capacity),
+                *((), node.stores, rng.mostly(node.group_slots, 0, 1), 0, state.cluster),
+                *(node.copies_max, node.host),
+            )
+            self._step(register)
+
     def _rejoin(self) -> None:
         """Register a node if it is dead or new, and send its inventory, with a few differences."""
         rng, new = self.rng, Node(NodeName("n4"), Peer("node/n4"), "walk", 0, 4, (), alive=False)
@@ -239,6 +269,13 @@ class DirectoryWalk:
         number = max(0, state.numbers.get(node.name, 0) - rng.mostly(0, 1))
         head = node.name, state.nodes.get(node.name, node).incarnation, state.meta.term, number
         parts = rng.pick(([entries], [entries[:2], entries[2:]]))
+        if not rng.random_below(12):
+            limit = self.directory.config.inventory_parts_max
+            self._step(
+                reports.Inventory(
+                    *head, 0, *rng.pick(((0, 0), (1, 1), (-1, 1), (0, limit + 1))), ()
+                )
+            )
         snapshot = 10**6 + len(self.taken)
         for at, part in [*enumerate(parts)][:: rng.pick((1, -1))]:
             self._step(reports.Inventory(*head, snapshot, at, len(parts), tuple(part)))

@@ -22,7 +22,7 @@ from pinfold.verify.simulator.model import GROUP_NUMBERS, SPECS
 from pinfold.verify.simulator.probes import PROBE, explained_by, step_node
 from pinfold.verify.simulator.trace import Trace
 
-STEPS: Final = 90
+STEPS: Final = 140
 PEER: Final = Peer("node/peer")
 OWNERS: Final = ("process:probe", "peer:n9/1")
 FAILURES: Final = (Reason.FAILED, Reason.FAILED, Reason.LOST, Reason.CORRUPT)
@@ -37,7 +37,11 @@ LIMITS: Final = {
     "scrub_ms": 300,
 }
 """Settings that a walk from a new process may lower."""
-CONSTANTS: Final = {"node.allocator.PAGE_SLOTS": 2, "node.freeing.SPEC_CHARS_MAX": 600}
+CONSTANTS: Final = {
+    "node.allocator.PAGE_SLOTS": 2,
+    "node.freeing.SPEC_CHARS_MAX": 600,
+    "node.registration.SPEC_CHARS_MAX": 300,
+}
 
 
 def _list_checksums(spec: Spec) -> tuple[int, ...]:
@@ -57,6 +61,7 @@ class NodeWalk:
     def run(self) -> None:
         kinds = [self._complete] * 7 + [self._request] * 5 + [self._order] * 3
         kinds += [self._answer_fetch, self._answer_fetch, self._tick, self._notify, self._disturb]
+        kinds += self.rng.pick(([], [self._complete] * 14 + [self._put] * 4 + [self._read] * 10))
         is_new = self.rng.random_below(2)
         with (
             explained_by(self.taken, Trace(GROUP_NUMBERS).describe),
@@ -78,7 +83,12 @@ class NodeWalk:
         limits: dict[str, Any] = {k: v for k, v in LIMITS.items() if not rng.random_below(3)}
         headers = rng.mostly(0, 1)
         tiers = [each if each.slab else evolve(each, header_slots=headers) for each in config.tiers]
+        if rng.random_below(2):
+            tiers = [evolve(each, slots=6 if each.slab else 12) for each in tiers]
+        limits["group_slots"] = rng.mostly(3, 2)
         self.node = Node(evolve(config, tiers=tuple(tiers), **limits), "walk")
+        is_kept = all(getattr(self.node.config, name) == value for name, value in limits.items())
+        require(is_kept, "LIMIT-1", f"a node does not keep the settings {limits}")
         for _ in range(rng.random_below(8) if self.node.state.spares else 0):
             self._step(self._find_file())
         self._step(events.Tick())
@@ -132,7 +142,10 @@ class NodeWalk:
             orders.Scan(
                 store, rng.pick(((), (old.id,))), rng.mostly(False, True), rng.pick((0, 2))
             ),
-            orders.Identify((new.id, *[old.id] * (not old.store)), rng.pick((False, True))),
+            orders.Identify(
+                (new.id, *[k for k, v in state.copies.items() if not v.store][1:]),
+                rng.pick((False, True)),
+            ),
         ]
         bodies = [
             *[orders.Reserve(new.id, new.spec, tier, PROBE)] * 2,
@@ -177,6 +190,24 @@ class NodeWalk:
             requests.ListCopies(PROBE, token, rng.pick((NO_COPY, copy.id)), rng.random_below(5)),
             requests.NodeStat(PROBE, token),
         )
+
+    def _put(self) -> Any:
+        """Reserve a copy, and return the write of all its blocks."""
+        copy, link = self._make_copy(), self.node.state.links[0]
+        order = orders.Reserve(copy.id, copy.spec, self.node.config.tiers[0].tier, PROBE)
+        self._step(orders.Order(0, link.term, link.incarnation, link.number + 1, order))
+        blocks, checksums = tuple(range(len(copy.spec.sizes))), _list_checksums(copy.spec)
+        return requests.Write(PROBE, str(copy.id), copy.id, blocks, checksums, (), copy.manifest)
+
+    def _read(self) -> Any:
+        """Return a read of one block or a prefetch, preferably of files."""
+        rng, state = self.rng, self.node.state
+        if not (keys := [*state.lru.get(Tier.SSD, ()), *state.spares.get(Tier.SSD, ())]):
+            return None
+        key = rng.pick(keys)
+        block = rng.pick((0, rng.random_below(len(state.copies[key].spec.sizes))))
+        read = requests.Read(PROBE, f"walk{len(self.taken)}", key, (block,))
+        return rng.mostly(read, orders.Prefetch(0, tuple(keys[::-1])))
 
     def _complete(self) -> Any:
         """Return the result of a running storage operation."""
@@ -229,7 +260,10 @@ class NodeWalk:
         if not state.fetch_tokens:
             return None
         job = state.jobs[rng.pick(list(state.fetch_tokens.values()))]
-        spec, head = state.copies[job.copy].spec, (NodeName("peer"), job.token, job.source_copy)
+        spec, head = (
+            state.copies[job.copy].spec,
+            (NodeName("peer"), job.token, rng.mostly(job.source_copy, NO_COPY)),
+        )
         asked = tuple([at for at in range(len(spec.sizes)) if job.requested_mask >> at & 1])
         blocks = rng.mostly(rng.pick((asked, asked[-1:])), (0,), (9,))
         checksums = rng.mostly(tuple([at + 1 for at in blocks]), (), (0,) * len(blocks))
