@@ -57,7 +57,7 @@ def _check_demotions(
     before: NodeState, node: Node, event: Any, room: TierRoom, demoted: list[LocalMove], now: int
 ) -> None:
     """Check that demotion continues to the low watermark, and no further without a demand."""
-    state, low = node.state, room.low_percent * room.slots
+    state, low = node.state, min(room.low_percent, room.high_percent) * room.slots
     leaving = sum(move.slots for move in state.moves.values() if move.source is room.tier)
     staying = state.slots[room.tier].used - leaving
     has_demand = isinstance(event, requests.Read | orders.Prefetch | events.BlocksLoaded)

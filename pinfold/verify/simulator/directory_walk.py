@@ -234,9 +234,15 @@ class DirectoryWalk:
         for node in [each for each in state.nodes.values() if each.alive]:
             capacity = max(2, state.used.get(node.name, 0) + rng.random_below(3))
             register = reports.Register(
-                *(node.name, node.boot, rng.mostly(node.address, f"{node.address}b"), capacity),
-                *((), node.stores, rng.mostly(node.group_slots, 0, 1), 0, state.cluster),
-                *(node.copies_max, node.host),
+                node.name,
+                node.boot,
+                rng.mostly(node.address, f"{node.address}b"),
+                capacity,
+                stores=node.stores,
+                group_slots=rng.mostly(node.group_slots, 0, 1),
+                cluster=state.cluster,
+                copies_max=node.copies_max,
+                host=node.host,
             )
             self._step(register)
 
