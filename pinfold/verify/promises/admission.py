@@ -85,8 +85,14 @@ def check_waiting_puts(step: Step, answer: Any) -> None:
     if any(before.hints.get(c.id, c.tier) < Tier.SSD for c in list_readable(before, spec.group)):
         is_same = before.copies == after.copies and before.claimed == after.claimed
         require(is_same, "EVICT-1", "a put of a cached group makes space")
-    elif type(answer) is answers.Refused and answer.refusal.reason in ("BadRequest", "Forbidden"):
-        require(before.copies == after.copies, "REFUSE-1", "an invalid put makes space")
+    elif type(answer) is answers.Refused and answer.refusal.reason in (
+        "BadRequest",
+        "Forbidden",
+        "TooLarge",
+        "LayoutMismatch",
+    ):
+        is_late = answer.refusal.check == "chain_fits"  # it depends on the next victim
+        require(is_late or before.copies == after.copies, "REFUSE-1", "an invalid put makes space")
     if waiting and step.event.session not in before.deferred:
         is_right = waiting.parents == (spec.parent,) * (spec.parent in before.groups)
         is_right &= [slots for _, slots in waiting.claims] == [

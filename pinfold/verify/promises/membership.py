@@ -224,7 +224,8 @@ def _check_heartbeat(step: Step) -> None:
             counts = [
                 each.access.get(after.group_of[copy], (0, 0, 0))[2] for each in (before, after)
             ]
-            require(counts[1] >= counts[0] + times, "QUERY-2", "reads are not counted")
+            is_rated = event.node in after.read_rates or not times
+            require(is_rated and counts[1] >= counts[0] + times, "QUERY-2", "reads are not counted")
             require(after.access[after.group_of[copy]][1] == step.now, "TTL-1", "a read is no use")
 
 

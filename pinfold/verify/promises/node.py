@@ -281,6 +281,10 @@ def _check_fetches(before: NodeState, node: Node, event: Any, sent: list[Any], n
                 config.fetches_bytes_max,
             )
             is_right &= in_flight[job.source_address] <= largest
+            copy = state.copies[job.copy]
+            covered = copy.stored_mask | job.storing_mask | job.requested_mask
+            left = sum(size for at, size in enumerate(copy.spec.sizes) if not covered >> at & 1)
+            is_right &= not left or in_flight[job.source_address] + left > config.fetches_bytes_max
         require(is_right, "LIMIT-1", f"{job} sends {message}")
     if (
         type(event) is requests.NodeRefused
@@ -297,6 +301,9 @@ def _check_fetches(before: NodeState, node: Node, event: Any, sent: list[Any], n
         )
 
     if type(event) is requests.Blocks and state.ops.keys() - before.ops:
+        if job := state.jobs.get(before.fetch_tokens.get(event.token, NO_COPY)):
+            asks = any(getattr(each, "token", "") == job.token for each in sent)
+            require(job.tries == asks, "LIVE-1", f"{job} makes progress, but counts its old tries")
         for old in jobs:
             is_waiting = (
                 old.retry_at and not old.requested_mask and event.token in before.fetch_tokens

@@ -17,6 +17,12 @@ def check_caching(before: NodeState, node: Node, event: Any, now: int) -> None:
     if len(state.slots) == 1:
         return
     started = [move for key, move in state.moves.items() if move != before.moves.get(key)]
+    for key in state.moves:
+        is_running = key in state.copies and len(state.copies[key].places) > 1
+        require(is_running, "TIER-1", f"the finished move of {key} counts toward the limits")
+    for key in state.promotions.keys() - before.promotions:
+        is_faster = state.promotions[key][0] < (find_tier(before.copies[key]) or 0)
+        require(is_faster and key not in state.surplus, "TIER-1", f"{key} is promoted in vain")
     for room in node.config.tiers[:-1] if state.flush_queue is None else ():
         if demoted := [m for m in started if m.source is room.tier < m.target and not m.exempt]:
             _check_demotions(before, node, event, room, demoted, now)
@@ -77,6 +83,12 @@ def _check_demotions(
 def _check_spares(before: NodeState, node: Node, started: list[LocalMove]) -> None:
     """Check that a flush displaces no spare, and a demotion none of a copy that could use it."""
     state, writes = node.state, [move for move in started if move.target is Tier.SSD]
+    is_new = writes and all(
+        not _has_file(before.copies.get(m.copy, state.copies[m.copy])) for m in writes
+    )
+    if is_new and not (before.admission_queue or state.copies.keys() - before.copies):
+        headers = node.config.tiers[-1].header_slots * (len(state.lru[Tier.SSD]) + 1)
+        require(headers <= state.slots[Tier.SSD].free_slots, "CAP-1", f"{writes} overfill the disk")
     is_only_cause = before.shortfall == state.shortfall and not before.surplus
     is_only_cause &= all(key in before.copies for key in state.copies)
     is_only_cause &= not (before.admission_queue or node.config.tiers[-1].header_slots)

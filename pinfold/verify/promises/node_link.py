@@ -197,7 +197,9 @@ def check_link(before: NodeState, node: Node, event: Any, sent: list[Any], now: 
         "TIME-1",
         "an inventory is off schedule",
     )
-    if kinds[reports.Inventory] and not link.sending:
+    if link.sending and kinds[reports.Inventory]:
+        require(now < link.inventory_at < now + 100, "TIME-1", "an inventory stalls between parts")
+    elif kinds[reports.Inventory]:
         require(
             link.inventory_at == now + config.inventory_ms, "TIME-1", "a wrong inventory interval"
         )

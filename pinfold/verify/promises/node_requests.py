@@ -94,6 +94,7 @@ def _check_admission(before: NodeState, node: Node, request: Any, answer: Any) -
                 == (request.copy, answer.tier, request.owner)
             )
             is_right &= bool(guard and guard.write is request.write)
+            is_right &= state.copies[answer.copy].mapped >= request.write
             is_right &= bool(guard and (guard.guard in before.guards or guard.stay == request.stay))
         case requests.LetGo():
             is_right &= answer.guard not in state.guards

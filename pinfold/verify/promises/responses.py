@@ -121,6 +121,13 @@ def check_response(step: Step, answer: Any) -> None:
         require(after.access == step.before.access, "TTL-1", "a lookup counts as a use")
     if type(answer) is answers.Refused:
         check_advice(step, answer.refusal)
+    if type(answer) is answers.PrefixPinned:
+        old, new = (each.counters.get("pins_missed", 0) for each in (step.before, after))
+        is_cut = (
+            after.holding.get(after.sessions[step.session].owner) == step.config.session_holds_max
+        )
+        missed = 0 if is_cut else len(body.groups) - len(routes)
+        require(new - old == missed, "QUERY-2", f"{missed} misses are counted as {new - old}")
     if type(answer) is answers.PurgeAccepted:
         purge = after.purges[answer.purge]
         require(not (purge.last or purge.gone), "PURGE-2", "a repeated purge spares newer data")

@@ -36,6 +36,8 @@ from pinfold.verify.simulator.model import CLIENTS, GROUP_NUMBERS, SPECS, Run
 from pinfold.verify.simulator.probes import PROBE, explained_by, step_directory
 
 STEPS: Final = 90
+SETTINGS: Final = {"move_ms": 3_000, "unreadable_limit_ms": 0, "backoff_ms": 0, "repair_ms": 50}
+"""Settings with which a short walk reaches slow transfers, lost objects, retries and repairs."""
 GARBAGE: Final = CopyId(0, 0, 7)
 """A copy that has no record, and whose ID does not prove a rollback."""
 USUAL: Final = (commands.Pin, commands.PinPrefix, commands.Unpin, commands.Move, commands.Replicate)
@@ -43,8 +45,11 @@ USUAL: Final = (commands.Pin, commands.PinPrefix, commands.Unpin, commands.Move,
 
 class DirectoryWalk:
     def __init__(self, run: Run, directory: Directory, rng: Rng) -> None:
-        self.source, self.directory, self.rng = run, directory, rng
+        settings: dict[str, Any] = {k: v for k, v in SETTINGS.items() if rng.random_below(2)}
+        self.directory = Directory(evolve(directory.config, **settings), directory.state)
+        self.source, self.rng = run, rng
         self.state, self.model = directory.state, run.world.model.copy()
+        self.model.settings = self.directory.config
         self.model.offers = {key: dict(each) for key, each in self.model.offers.items()}
         self.model.followers = set(self.model.followers)
         self.now = directory.state.last_now or 0
@@ -90,7 +95,7 @@ class DirectoryWalk:
                 HoldId(rng.mostly(session, session_id(1, 1)), rng.random_below(3), 0),
             ],
             "Await.node": [*state.nodes, *state.purges, "n9"],
-            "target": [*state.nodes, STORE, ""],
+            "target": [*state.nodes, STORE, STORE, ""],
         }
         request = draw.build(kind)
         texts = [each.name for each in fields(kind) if each.type in ("str", "NodeName")]
