@@ -13,7 +13,7 @@ from typing import Final
 
 from pinfold.core.commands import Batch, Cancel, Command, Create
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.handlers import creation
+from pinfold.core.directory.handlers import creation, validation
 from pinfold.core.directory.policy import eviction, placement, tenants
 from pinfold.core.directory.records import capacity, health, migration, quotas
 from pinfold.core.directory.records.indexes import add_count
@@ -90,6 +90,8 @@ def _choose_node_and_evict_for_put(
     ):
         return placement.NO_NODE
     if spec.group in planned or creation.check_create(ctx, session, item) is not None:
+        return placement.NO_NODE
+    if validation.check_text_lengths(ctx.config, item):
         return placement.NO_NODE
     if ctx.state.tenants and tenants.check_write_rate_limit(ctx, item):
         return placement.NO_NODE

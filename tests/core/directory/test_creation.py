@@ -425,3 +425,12 @@ def test_block_sizes_round_up_to_whole_slots() -> None:
             commands.Create(make_group_spec_with_overrides(str(sizes), sizes=sizes))
         )
         assert world.get_copy(created.copy).slots == slots
+
+
+def test_waiting_put_with_overlong_text_evicts_nothing() -> None:
+    world = DirectoryHarness()
+    world.register(N1, capacity=1)
+    copy = world.put("A")
+    put = commands.Create(make_spec("B"), N1, request="x" * 9_000, wait=True)
+    world.expect_refusal(put, "TooLarge")
+    assert world.role_of(copy) is Role.AUTHORITATIVE
