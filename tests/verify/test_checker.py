@@ -287,10 +287,9 @@ def test_lost_message_is_a_deadlock_if_nothing_resends_it() -> None:
     assert any("lost" in line for line in result.transcript)
 
 
-def test_livelock_mutant_is_reported_with_its_cycle(monkeypatch) -> None:
-    # This check would report the mutant earlier, as a safety violation.
-    monkeypatch.setattr("pinfold.verify.promises.membership._check_inventory", id)
-    result = check_world(parse_world("small", MOVE), mutant="orders_are_not_repeated")
+def test_livelock_mutant_is_reported_with_its_cycle() -> None:
+    world = parse_world("small", f"protocol_checks = false\n{MOVE}")
+    result = check_world(world, mutant="orders_are_not_repeated")
     assert result.outcome == "LIVENESS"
     assert result.code == 13
     assert any("forever" in line for line in result.transcript)

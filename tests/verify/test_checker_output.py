@@ -119,9 +119,7 @@ def test_deadlock_trace_ends_in_stuck_state() -> None:
     assert "breaks" not in result.itf["#meta"]
 
 
-def test_liveness_trace_marks_start_of_cycle(monkeypatch) -> None:
-    # This check would report the mutant earlier, as a safety violation.
-    monkeypatch.setattr("pinfold.verify.promises.membership._check_inventory", id)
+def test_liveness_trace_marks_start_of_cycle() -> None:
     result = find_counterexample("lost_messages", "orders_are_not_repeated")
     check_itf_trace(result.itf)
     assert list_trace_actions(result.itf)[1 : result.steps + 1] == list_scenario_steps(result)

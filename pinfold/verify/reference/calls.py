@@ -430,7 +430,9 @@ class Call:
         )
         if type(self.request) is commands.Create:
             expected = answers.Created if self.starts_write() else answers.Joined
-            is_right = is_right and type(answer) is (answers.Exists if self.readable else expected)
+            kind = answers.Exists if self.readable else expected
+            message = f"a put gets {type(answer).__name__} instead of {kind.__name__}"
+            require(kind.__name__ == type(answer).__name__, "ANSWER-1", message)
             is_right = is_right and request.pin == bool(getattr(answer, "hold", request.pin))
         match answer:
             case answers.Created() if new and copy:
