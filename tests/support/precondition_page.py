@@ -85,7 +85,10 @@ def run_model_checker_on_config(world: str) -> SearchResult:
 
 
 def find_worlds_failing_preconditions() -> dict[str, list[str]]:
-    """Map each precondition to the worlds tagged "fast" in which it fails, smallest first."""
+    """Map each precondition to the worlds tagged "fast" in which it fails, smallest first.
+
+    Generated worlds come last, because a learner cannot read their files.
+    """
     found: dict[str, list[tuple[int, str]]] = {
         check: [] for check in refusal_reason_by_precondition()
     }
@@ -94,7 +97,7 @@ def find_worlds_failing_preconditions() -> dict[str, list[str]]:
             with record_coverage() as coverage:
                 states = run_model_checker_on_config(world).states
             for check in {refused.partition(": ")[2] for refused in coverage.refused}:
-                found[check].append((states, world))
+                found[check].append((states + STATES_MAX * ("-" in world), world))
     return {check: [world for _, world in sorted(worlds)] for check, worlds in found.items()}
 
 

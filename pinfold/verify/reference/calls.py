@@ -429,10 +429,8 @@ class Call:
             getattr(answer, "copy", getattr(answer, "move", NO_COPY)), (None, 0)
         )
         if type(self.request) is commands.Create:
-            expected = answers.Created if self.starts_write() else answers.Joined
-            kind = answers.Exists if self.readable else expected
-            message = f"a put gets {type(answer).__name__} instead of {kind.__name__}"
-            require(kind.__name__ == type(answer).__name__, "ANSWER-1", message)
+            kind = "Exists" if self.readable else "Created" if self.starts_write() else "Joined"
+            require(type(answer).__name__ == kind, "ANSWER-1", f"a put is not answered as {kind}")
             is_right = is_right and request.pin == bool(getattr(answer, "hold", request.pin))
         match answer:
             case answers.Created() if new and copy:
