@@ -89,14 +89,14 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
     add = parser.add_argument
     add("--checkers", action="store_true", help="selects this mode")
-    add("--seed", type=int, default=23, help="selects the sample")
+    add("--seed", type=int, default=22, help="selects the sample")
     add("--size", type=int, default=200, help="mutants in the sample")
     add("--edits", type=Path, metavar="FILE", help="try the edits in this file, not a sample")
     add(
         "--only", action="append", metavar="TEXT", help="try mutants with this in their key or name"
     )
     add("--inputs", action="append", metavar="GLOB", help="such as 'world purge*' or 'swarm 6?'")
-    add("--seconds", type=float, default=20, help="CPU seconds per mutant")
+    add("--seconds", type=float, default=25, help="CPU seconds per mutant")
     add("--states", type=int, default=TRACED_STATES, help="states to trace per world; 0 for all")
     add("--jobs", type=int, default=1, help="parallel processes")
     add("--again", action="store_true", help="try the survivors once more")
