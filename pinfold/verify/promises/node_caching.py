@@ -22,7 +22,7 @@ def check_caching(before: NodeState, node: Node, event: Any, now: int) -> None:
         require(is_running, "TIER-1", f"the finished move of {key} counts toward the limits")
     for key in state.promotions.keys() - before.promotions:
         is_faster = state.promotions[key][0] < (find_tier(before.copies[key]) or 0)
-        require(is_faster and key not in state.surplus, "TIER-1", f"{key} is promoted in vain")
+        require(is_faster and key not in state.surplus, "TIER-1", f"{key} cannot be promoted")
     for room in node.config.tiers[:-1] if state.flush_queue is None else ():
         if demoted := [m for m in started if m.source is room.tier < m.target and not m.exempt]:
             _check_demotions(before, node, event, room, demoted, now)
