@@ -4,6 +4,8 @@ Each carries the revision at which it was true, so that histories can be checked
 
 `Answered` completes a command and is replayed unchanged for a duplicate. `Told` completes a query
 or session call. Either may contain `Refused`.
+
+If a response's `group` is a chunk inside a run, its `run` is the group on which the request acted.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from attrs import define
 from pinfold.core.commands import Spec
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import (
+    NO_RUN,
     Cause,
     CopyId,
     GroupId,
@@ -64,6 +67,10 @@ class Route:
     """Other copies that can serve the read."""
     loadable: bool = added_field(False)
     """True for a shared store if the directory supports `Await loaded`."""
+    run: GroupId = added_field(NO_RUN)
+    """If `group` is a chunk inside a run, the run's ID. The copy and the epoch are the run's."""
+    first_block: int = added_field(0)
+    """The index of the group's first block in the copy."""
 
     @property
     def cell(self) -> str:
@@ -71,6 +78,15 @@ class Route:
         cells.
         """
         return self.copy.cell
+
+
+@define
+class HeadCopy:
+    """A request to the client to store the first chunks of `run` again, as the run `spec`."""
+
+    run: GroupId
+    spec: Spec
+    copies: int
 
 
 @define
@@ -96,6 +112,7 @@ class Joined:
     group: GroupId
     copy: CopyId
     revision: int
+    run: GroupId = added_field(NO_RUN)
 
 
 @define
@@ -134,6 +151,7 @@ class PrefixPinned:
     hold: HoldId
     revision: int
     others: tuple[tuple[GroupId, str], ...] = ()
+    head: HeadCopy | None = added_field(None)
 
     @property
     def holds(self) -> tuple[HoldId, ...]:
@@ -148,6 +166,7 @@ class Referred:
     group: GroupId
     hold: HoldId
     revision: int
+    run: GroupId = added_field(NO_RUN)
 
 
 @define
@@ -171,6 +190,7 @@ class MoveAccepted:
     epoch: int
     done: bool
     revision: int
+    run: GroupId = added_field(NO_RUN)
 
 
 @define
@@ -181,6 +201,7 @@ class MoveCancelled:
     move: CopyId
     epoch: int
     revision: int
+    run: GroupId = added_field(NO_RUN)
 
 
 @define
@@ -192,6 +213,7 @@ class ReplicaAccepted:
     revision: int
     enough: bool = added_field(False)
     """True if the requested number of copies is already readable, so no replica was started."""
+    run: GroupId = added_field(NO_RUN)
 
 
 @define
@@ -201,6 +223,7 @@ class ReplicaDropped:
     group: GroupId
     copy: CopyId
     revision: int
+    run: GroupId = added_field(NO_RUN)
 
 
 @define
@@ -211,6 +234,7 @@ class EvictAccepted:
     waiting: bool
     epoch: int
     revision: int
+    run: GroupId = added_field(NO_RUN)
 
 
 @define
@@ -366,6 +390,7 @@ class Located:
 
     routes: tuple[Route, ...]
     missing: tuple[Missing, ...]
+    head: HeadCopy | None = added_field(None)
 
 
 @define
@@ -382,6 +407,7 @@ class Awaited:
     reason: Reason
     waiting_for: str = added_field("")
     """If waiting for a purge timed out, a description of what still blocks the purge."""
+    run: GroupId = added_field(NO_RUN)
 
 
 @define
@@ -448,6 +474,8 @@ class GroupLine:
     model: str
     prefix: str
     model_revision: str = added_field("")
+    chunks: int = added_field(1)
+    """The number of chunks, if the group is a run. `prefix` is that of the first."""
 
 
 @define
@@ -547,10 +575,12 @@ class StatusReport:
     hottest: tuple[HotChain, ...] = added_field(())
     """Up to ten chains with the most read traffic in the last few seconds."""
     unreachable_chunks: int = added_field(0)
-    """Cached groups that follow a missing group in their chain, so that no prefix hit uses them."""
+    """Cached chunks that follow a missing chunk in their chain, so that no prefix hit uses them."""
     under_replicated: int = added_field(0)
     """The number of groups with fewer readable copies than their put requested."""
     purges: tuple[PendingPurge, ...] = added_field(())
+    runs: int = added_field(0)
+    """How many of the groups are runs."""
 
 
 @define

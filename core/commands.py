@@ -14,6 +14,7 @@ from pinfold.core.ids import (
     NO_COPY,
     SLOT_BYTES,
     Cause,
+    ChunkName,
     CopyId,
     GroupId,
     HoldId,
@@ -48,6 +49,15 @@ class Spec(StoredRecord):
     recompute_cost: int = 0
     ttl_ms: int = 0
     checksum: str = "crc32"
+    members: tuple[GroupId, ...] = added_field(())
+    """For a run, the IDs of its chunks in order. `key` is then that of the first chunk."""
+    manifests: bytes = added_field(b"")
+    """For a run, the manifest hashes of its chunks, concatenated."""
+
+    @property
+    def chunks(self) -> tuple[GroupId, ...]:
+        """The IDs of the chunks that the group stores."""
+        return self.members or (self.group,)
 
     @property
     def size_bytes(self) -> int:
@@ -93,6 +103,12 @@ class Create:
     """Nodes that the writer cannot reach, or only slowly. They are chosen only if no other has
     space.
     """
+    names: tuple[ChunkName, ...] = added_field(())
+    """For a run, the names from which the directory derives `Spec.members` again."""
+    copies: int = added_field(1)
+    """For a run, the number of copies that will be requested, which limits its size."""
+    head_of: GroupId | None = added_field(None)
+    """The run whose first chunks this run repeats (see `HeadCopy`). It replaces `names`."""
 
 
 @define
@@ -233,6 +249,16 @@ class Drain:
 
 
 @define
+class DrainRuns:
+    """Stop storing runs for this term and evict a batch of them (`on`), or store them again.
+
+    Returns `DrainAccepted`. Repeat the command until its `copies`, the runs that are left, is 0.
+    """
+
+    on: bool = True
+
+
+@define
 class Purge:
     """Evict all groups of `tenant`, or only those of `model`. Returns `PurgeAccepted`.
 
@@ -286,6 +312,7 @@ Body = (
     | Evict
     | ReleaseRequest
     | Drain
+    | DrainRuns
     | Purge
     | SetLimits
     | Cancel
@@ -316,6 +343,8 @@ class Command:
     low: int
     body: Body | Batch
     trace: str = ""
+    knows_runs: bool = added_field(False)
+    """Whether the client can read a chunk inside a run (`Route.first_block`)."""
 
 
 @define
@@ -378,6 +407,8 @@ class Locate:
     """If true, start loading every group found into memory. With `chain`, the chunks before the
     first miss are always prefetched.
     """
+    knows_runs: bool = added_field(False)
+    """As in `Command`. The client state machine sets it."""
 
 
 @define

@@ -98,6 +98,9 @@ REFUSALS: Final[dict[str, ReasonInfo]] = {
         True, _NEVER, 2, "the group exists with a different key, block sizes or checksum algorithm"
     ),
     "ManifestMismatch": ReasonInfo(True, _NEVER, 1, "the data does not match the manifest"),
+    "SplitRun": ReasonInfo(
+        True, _NEVER, 1, "the chunks cannot form one run; the client stores shorter ones"
+    ),
     # Capacity, node availability and the metadata store
     "NoSpace": ReasonInfo(True, _AFTER, 1, "no free capacity; eviction has started"),
     "UnknownNode": ReasonInfo(True, _NEVER, 6, "no such node or store is registered"),

@@ -33,7 +33,7 @@ GroupId = NewType("GroupId", bytes)
 """A group's 16-byte ID, computed by `group_id`. The first two bytes select the shard, and are the
 same for all groups of a chain.
 """
-
+NO_RUN: Final = GroupId(b"")
 
 PURPOSE_BITS: Final = 8
 
@@ -333,6 +333,20 @@ def group_id(key: Key) -> GroupId:
     integers is unambiguous and the same in every Python version and locale. Fields shared by a
     chain are hashed once.
     """
+    return _hash_group_fields(_hash_model_fields(key), key.prefix, key.blocks, key.tokens, key.root)
+
+
+ChunkName = tuple[str, tuple[int, int], str]
+"""The `prefix`, `tokens` and `root` of a key: the fields in which the chunks of a run differ."""
+
+
+def chunk_ids(key: Key, names: Iterable[ChunkName]) -> tuple[GroupId, ...]:
+    """Return the IDs of the keys that equal `key`, except for these names."""
+    shared, blocks = _hash_model_fields(key), key.blocks
+    return tuple([_hash_group_fields(shared, name[0], blocks, *name[1:]) for name in names])
+
+
+def _hash_model_fields(key: Key) -> blake2b:
     layout = key.layout
     shared_hash = _hash_fields_common_to_model_keys(
         key.tenant,
@@ -351,7 +365,7 @@ def group_id(key: Key) -> GroupId:
                 "ascii"
             )
         )
-    return _hash_group_fields(shared_hash, key.prefix, key.blocks, key.tokens, key.root)
+    return shared_hash
 
 
 @lru_cache(maxsize=1_024)

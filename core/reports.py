@@ -180,6 +180,8 @@ class Inventory:
     """True if only the copies named by an `Identify` are listed. Other copies may still exist."""
     erased: int = added_field(-1)
     """As in `Heartbeat`, which may arrive later."""
+    run_slots: int = added_field(0)
+    """The size of the largest new run that the node takes, or 0 if it cannot store runs."""
 
 
 @define

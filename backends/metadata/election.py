@@ -40,6 +40,8 @@ class Election:
         self.leading = False
         self.lags_ms: dict[str, int] = {}
         """The replication lag that each live standby reports, by name."""
+        self.has_older_standby = False
+        """Whether a standby predates runs. A later one writes its lag with a plus sign."""
         self._etcd, self._lease_s = etcd, lease_s
         self._value = f"{round(1_000 * lease_s)} {os.urandom(12).hex()} {name} {address}".encode()
         self.condition = etcd.make_value_condition(LEADER, self._value)
@@ -63,6 +65,10 @@ class Election:
             for key, each in view.items()
             if key.startswith(STANDBYS)
         } | ({self.leader: address} if self.leader else {})
+        self.has_older_standby = any(
+            key.startswith(STANDBYS) and not each.value.startswith(b"+")
+            for key, each in view.items()
+        )
         return view
 
     def step(self, *, candidate: bool, lag_ms: int | None = None) -> None:
@@ -117,7 +123,7 @@ class Election:
             self._valid_lease = (0, 0.0)
             etcd.run_transaction([unchanged], [etcd.make_delete(LEADER)], timeout_s)
         elif is_due and lag_ms is not None:
-            report = f"{lag_ms} {self._address}".encode()
+            report = f"+{lag_ms} {self._address}".encode()
             etcd.run_transaction([], [etcd.make_put(standby_key, report)], timeout_s)
             self._last_write_s = now
         self._first_seen = seen

@@ -13,7 +13,8 @@ written last and cleared first. A reader that sees the same stamp before and aft
 therefore read no later data. Python has no memory barriers, so the reader also follows a chain of
 checksums: the first row's binds the stamp and the group to the manifest, the manifest covers the
 rows, and the rows cover the data. A hash index maps each group to its first row. A group that does
-not fit in the index (about one in a million) is read by message, as from another host.
+not fit in the index (about one in a million) is read by message, as from another host. Each chunk
+of a run is published like a group of its own.
 
 Only the node's mapping is writable, so a bug in a reader cannot corrupt the data. Another process
 of the same user could still deliberately reopen the memory for writing. This module uses only the
@@ -35,7 +36,8 @@ from attrs import define
 from pinfold.backends.checksums import CHECKSUM_NAMES
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
-from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, NodeName, Runs, manifest_hash
+from pinfold.core.ids import NO_RUN, SLOT_BYTES, CopyId, GroupId, NodeName, Runs, manifest_hash
+from pinfold.core.runs import get_chunk_manifest
 from pinfold.core.split_tables import split_if_large
 
 _MAGIC: Final = b"pinslab2"
@@ -49,6 +51,12 @@ algorithm; group ID; manifest hash.
 """
 _BINDING: Final = struct.Struct("<I")
 """Follows the instance fields: their CRC-32 with the lowest bit set, or 0 from an older node."""
+_RUN_FIELDS: Final = struct.Struct("<16sI")
+"""Follows the binding: the ID of a chunk's run and the chunk's first block in it, or zeros.
+
+The binding covers these fields unless they are zeros, so an older reader skips such a chunk.
+"""
+_NO_RUN: Final = bytes(_RUN_FIELDS.size)
 _PIECE_FIELDS: Final = struct.Struct("<4Q")
 """The fields that describe one contiguous byte range of a block, stored in each table row.
 
@@ -84,6 +92,8 @@ class SlabEntry:
     checksum: str
     checksums: tuple[int, ...]
     blocks: tuple[Pieces, ...]
+    run: GroupId = NO_RUN
+    first_block: int = 0
 
 
 class Slab:
@@ -110,7 +120,7 @@ class Slab:
         self._next_stamp = 1
         self._used_rows = 0
         self._free_rows: list[int] = []
-        self._instance_rows: dict[tuple[CopyId, Runs], tuple[GroupId, list[int]]] = {}
+        self._instance_rows: dict[tuple[CopyId, Runs], list[tuple[GroupId, list[int]]]] = {}
 
     def publish_instance(
         self,
@@ -132,6 +142,22 @@ class Slab:
             or spec.checksum not in CHECKSUM_NAMES
         ):
             return
+        published, count = [], len(blocks) // len(spec.chunks)
+        algorithm = CHECKSUM_NAMES.index(spec.checksum)
+        for position, chunk in enumerate(spec.chunks):
+            part = slice(position * count, (position + 1) * count)
+            rows = self._write_rows(blocks[part], checksums[part])
+            content = get_chunk_manifest(spec, position) or manifest
+            head = _INSTANCE_FIELDS.pack(
+                self._next_stamp, *instance.copy, len(rows), algorithm, chunk, content
+            )
+            run = _RUN_FIELDS.pack(spec.group, part.start) if spec.members else _NO_RUN
+            self._publish_row(rows[0], chunk, head + _BINDING.pack(_bind(head, run)) + run)
+            published.append((chunk, rows))
+        self._instance_rows = split_if_large(self._instance_rows)
+        self._instance_rows[instance.copy, instance.slots] = published
+
+    def _write_rows(self, blocks: Sequence[Pieces], checksums: Sequence[int]) -> list[int]:
         piece_fields = [
             (start, end - start, _BLOCK_CONTINUES if continues else checksum)
             for pieces, checksum in zip(blocks, checksums, strict=True)
@@ -142,32 +168,25 @@ class Slab:
         rows = [self._allocate_metadata_row() for _ in piece_fields]
         for row, next_row, piece in zip(rows, [*rows[1:], 0], piece_fields, strict=True):
             _PIECE_FIELDS.pack_into(self._rows, row * _ROW_BYTES + _PIECE_OFFSET, *piece, next_row)
-        first = rows[0]
-        algorithm = CHECKSUM_NAMES.index(spec.checksum)
-        head = _INSTANCE_FIELDS.pack(
-            self._next_stamp, *instance.copy, len(rows), algorithm, spec.group, manifest
-        )
-        head += _BINDING.pack(zlib.crc32(head) | 1)
+        return rows
+
+    def _publish_row(self, first: int, group: GroupId, head: bytes) -> None:
         self._rows[first * _ROW_BYTES + 8 : first * _ROW_BYTES + len(head)] = head[8:]
         self._stamps[first * _ROW_BYTES // 8] = self._next_stamp
         self._next_stamp += 1
-        self._instance_rows = split_if_large(self._instance_rows)
-        self._instance_rows[instance.copy, instance.slots] = spec.group, rows
-        for position in self._hash_probe_positions(spec.group):
+        for position in self._hash_probe_positions(group):
             if not self._index[position]:
                 self._index[position] = first + 1
                 return
 
     def unpublish_instance(self, instance: Instance) -> None:
         """Hide an instance from readers, and invalidate the entries that they already hold."""
-        group, rows = self._instance_rows.pop((instance.copy, instance.slots), (GroupId(b""), []))
-        if not rows:
-            return
-        self._stamps[rows[0] * _ROW_BYTES // 8] = 0
-        self._free_rows += rows
-        for position in self._hash_probe_positions(group):
-            if self._index[position] == rows[0] + 1:
-                self._index[position] = 0
+        for group, rows in self._instance_rows.pop((instance.copy, instance.slots), ()):
+            self._stamps[rows[0] * _ROW_BYTES // 8] = 0
+            self._free_rows += rows
+            for position in self._hash_probe_positions(group):
+                if self._index[position] == rows[0] + 1:
+                    self._index[position] = 0
 
     def _allocate_metadata_row(self) -> int:
         if self._free_rows:
@@ -197,7 +216,8 @@ class Slab:
         if not stamp or stored_group != group:
             return None
         (binding,) = _BINDING.unpack_from(head, _INSTANCE_FIELDS.size)
-        if binding not in (0, zlib.crc32(head[: _INSTANCE_FIELDS.size]) | 1):
+        run = head[-_RUN_FIELDS.size :]
+        if binding not in (0, _bind(head[: _INSTANCE_FIELDS.size], run)):
             return None
         blocks: list[Pieces] = []
         checksums: list[int] = []
@@ -229,11 +249,16 @@ class Slab:
             CHECKSUM_NAMES[algorithm],
             tuple(checksums),
             tuple(blocks),
+            *(() if run == _NO_RUN else _RUN_FIELDS.unpack(run)),
         )
 
     def _hash_probe_positions(self, group: GroupId) -> range:
         start = int.from_bytes(group[-8:], "little") & self._mask
         return range(start, start + _PROBES)
+
+
+def _bind(instance_fields: bytes, run: bytes) -> int:
+    return zlib.crc32(instance_fields if run == _NO_RUN else instance_fields + run) | 1
 
 
 def _compute_section_offsets(slots: int, size: int) -> tuple[int, int, int]:

@@ -16,7 +16,7 @@ from pinfold.core.client.sequencing import (
     may_call_take_effect,
     unqueue_commands,
 )
-from pinfold.core.client.state import CallRecord
+from pinfold.core.client.state import BACKGROUND, CallRecord
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, State, why_unreadable
 
@@ -60,9 +60,24 @@ def finish_call(ctx: StepContext, record: CallRecord, outcome: Done | Failed) ->
         del ctx.state.replicating[record.call]
         for call in islice(ctx.state.replicating, REPLICATING_MAX - 1, REPLICATING_MAX):
             ctx.completions.append(rpc.Completion(call, "admitted", None))
+    if record.is_internal:
+        for call in record.riders:
+            ctx.state.calls[call].carrier = BACKGROUND
+            ctx.completions.append(rpc.Completion(call, "run", outcome, message=record.op))
+        return
     ctx.reply(record.call, outcome)
     if isinstance(outcome, Failed):
         ctx.count_event(f"failed.{outcome.refusal.reason}")
+
+
+def take_riders(ctx: StepContext, carrier: CallRecord) -> list[CallRecord]:
+    """Abandon an internal call, and return the calls that waited for it, which must be resumed."""
+    riders = [ctx.state.calls[call] for call in carrier.riders]
+    for rider in riders:
+        rider.carrier, rider.unsure = BACKGROUND, rider.unsure or may_call_take_effect(ctx, carrier)
+    carrier.riders = ()
+    finish_call(ctx, carrier, Failed(Refusal("Cancelled"), definite=False))
+    return riders
 
 
 def fail_call(
@@ -113,6 +128,9 @@ def cancel_call(ctx: StepContext, call: CallId) -> None:
     record = ctx.state.calls.get(call)
     if record is None:
         return  # the call has already been answered
+    if record.carrier:  # the run uses this call's buffers, so the other puts go on without it
+        for rider in take_riders(ctx, ctx.state.calls[record.carrier]):
+            pause_call(ctx, rider)
     if may_call_take_effect(ctx, record):
         refusal = Refusal(
             "DeadlineReached",

@@ -80,6 +80,8 @@ class PutGroup:
     """A group whose node is preferred for this one (see `Create.beside`)."""
     copies: int = 1
     """The put completes when this many copies are readable, each on a different node."""
+    run: int = 1
+    """Up to this many puts of one `Calls`, each the parent of the next, are stored as one group."""
 
 
 @define

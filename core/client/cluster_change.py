@@ -25,6 +25,8 @@ def on_cluster_replaced(ctx: StepContext) -> None:
     No message that contains an old ID may reach the new cluster.
     """
     state = ctx.state
+    for record in [record for record in state.calls.values() if record.riders]:
+        call_lifecycle.take_riders(ctx, record)
     for record in list(state.calls.values()):
         call_lifecycle.fail_call(ctx, record, CLUSTER_REPLACED, definite=False)
     session.end_session(ctx, CLUSTER_REPLACED)

@@ -116,6 +116,8 @@ def find_usable_cached_route(ctx: StepContext, op: GetGroup) -> answers.Route | 
     cached = ctx.state.routes.get(op.group)
     if cached is None or needs_pin(op) or not cached.route.address:
         return None
+    if cached.route.run and ctx.state.left.get(cached.route.run, 0) > cached.revision:
+        return None  # this client has since moved or evicted another chunk of the run
     near = _get_preferred_node(ctx, op)
     return cached.route if near in (cached.near, cached.route.node) else None
 
@@ -174,6 +176,11 @@ def start_read(ctx: StepContext, record: CallRecord, route: answers.Route) -> No
     ):
         route = replica_choice.choose_copy(ctx, route)
     record = ctx.update_call(record, step="read", route=route, cursor=0, parts=(), sleep_until=0)
+    if route.run and not all(0 <= block < route.blocks for block in requested_blocks(record)):
+        # The node would return a block of another chunk.
+        detail = "block indexes must be distinct and in range"
+        fail_call(ctx, record, Refusal("BadRequest", detail, check="blocks_in_range"))
+        return
     send_read_requests(ctx, record)
 
 
@@ -196,6 +203,8 @@ def send_read_requests(ctx: StepContext, record: CallRecord) -> None:
             return
         chunk = blocks[record.cursor : record.cursor + blocks_per_request]
         ctx.update_call(record, cursor=record.cursor + len(chunk))
+        if route.first_block:
+            chunk = tuple([route.first_block + block for block in chunk])
         message = requests.Read(config.client, ctx.new_token(), route.copy, chunk)
         if not rpc.send_request(
             ctx,

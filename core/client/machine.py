@@ -25,6 +25,7 @@ from pinfold.core.client import (
     put,
     routes,
     rpc,
+    runs,
     sequencing,
     session,
     simple_calls,
@@ -98,8 +99,7 @@ class Client:
         elif isinstance(event, Call):
             on_call(ctx, event)
         elif isinstance(event, Calls):
-            for call in event.calls:
-                on_call(ctx, call)
+            _on_calls(ctx, event)
         elif isinstance(event, SendApart):
             sequencing.on_unsendable_batch(ctx, event)
         elif isinstance(event, CancelCall):
@@ -149,8 +149,15 @@ class Client:
         )
 
 
-def on_call(ctx: StepContext, event: Call) -> None:
-    """Start a call, or refuse it if admission fails.
+def _on_calls(ctx: StepContext, event: Calls) -> None:
+    run_puts: list[CallRecord] = []
+    for call in event.calls:
+        on_call(ctx, call, run_puts)
+    runs.start_puts(ctx, run_puts)
+
+
+def on_call(ctx: StepContext, event: Call, run_puts: list[CallRecord] | None = None) -> None:
+    """Start a call, or refuse it if admission fails. Leave a put for a run in `run_puts`.
 
     Raises ValueError if the call ID is in use, because the two responses would be ambiguous.
     """
@@ -175,7 +182,10 @@ def on_call(ctx: StepContext, event: Call) -> None:
     elif isinstance(event.op, BeginGroup):
         put.queue_create_command(ctx, record)
     elif isinstance(event.op, PutGroup):
-        put.start_put(ctx, record)
+        if event.op.run > 1 and run_puts is not None and runs.may_join_run(event.op):
+            run_puts.append(record)
+        else:
+            put.start_put(ctx, record)
     elif isinstance(event.op, WriteBlocks):
         put.write_blocks(ctx, record)
     else:
@@ -263,14 +273,23 @@ def deliver_completions(ctx: StepContext) -> None:
 
 
 def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
-    if isinstance(record.op, (PutGroup, BeginGroup)):
-        put.on_completion(ctx, record, completion)
+    answer = completion.answer
+    if completion.slot == "run":
+        runs.on_carrier_ended(ctx, record, completion)
+    elif isinstance(record.op, (PutGroup, BeginGroup)):
+        is_refused_run = (
+            record.riders and record.step == "create" and type(answer) is answers.Refused
+        )
+        if not (is_refused_run and runs.try_split(ctx, record, answer.refusal)):
+            put.on_completion(ctx, record, completion)
     elif isinstance(record.op, (GetGroup, ReadRoute)):
         get.on_completion(ctx, record, completion)
     elif isinstance(record.op, WriteBlocks):
         put.on_write_blocks_completion(ctx, record, completion)
     else:
         simple_calls.on_completion(ctx, record, completion)
+        if isinstance(answer, answers.Located | answers.PrefixPinned) and answer.head:
+            runs.start_head_copy(ctx, answer.head)
 
 
 def fall_back_to_preferred_node(ctx: StepContext) -> None:
@@ -404,7 +423,7 @@ def fire_due_timers(ctx: StepContext) -> None:
     state, now = ctx.state, ctx.now
     for call in [call for call, record in state.calls.items() if record.deadline <= now]:
         record = state.calls.get(call)
-        if record is not None:
+        if record is not None and record.step != "run":  # its carrier has the same deadline
             expire_call(ctx, record)
             if isinstance(record.op, CloseSessionOp):
                 simple_calls.abandon_closing_session(ctx)

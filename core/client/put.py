@@ -106,6 +106,10 @@ def queue_create_command(ctx: StepContext, record: CallRecord) -> None:
         beside=op.beside if isinstance(op, PutGroup) else None,
         unreachable=slow + (_list_unreachable_nodes(ctx) if ctx.state.breakers else ()),
     )
+    if record.is_internal:
+        keys = [_get_put_operation(ctx.state.calls[call]).spec.key for call in record.riders]
+        body.names = tuple([(key.prefix, key.tokens, key.root) for key in keys])
+        body.copies, body.head_of = _get_put_operation(record).copies, record.head_of
     queue_command(ctx, record.call, "create", body)
 
 
@@ -368,7 +372,7 @@ def _complete_put(
     if op.keep_pin:
         hold = record.hold
         record = ctx.update_call(record, hold=None)
-    done = PutDone(op.spec.group, copy, hold, created)
+    done = PutDone(op.spec.group, copy, hold, created or record.has_created)
     (redundancy.start_replication if op.copies > 1 else finish_call)(
         ctx, record, Done(done, completion.term, completion.revision)
     )

@@ -99,6 +99,7 @@ def count_read_and_refresh_route_if_due(ctx: StepContext, cached: CachedRoute) -
             prefix=False,
             touch=False,
             near=config.near,
+            knows_runs=True,
         )
         state.refreshing, state.refresh_at = {}, 0
         rpc.send_request(ctx, BACKGROUND, "refresh", DIRECTORY, lookup)

@@ -35,6 +35,8 @@ def cache_route(
         return
     _insert_lru(ctx, ctx.state.routes, route.group, CachedRoute(route, near, term, revision))
     ctx.state.left.pop(route.group, None)
+    if route.run and ctx.state.left.get(route.run, 0) <= revision:
+        ctx.state.left.pop(route.run, None)
 
 
 def _insert_lru(
@@ -110,9 +112,11 @@ def update_route_cache(
         answer,
         answers.MoveAccepted | answers.ReplicaAccepted | answers.EvictAccepted | answers.Created,
     ):
-        forget_route(ctx, answer.group)
-        if isinstance(answer, answers.MoveAccepted | answers.EvictAccepted):
-            _insert_lru(ctx, ctx.state.left, answer.group, answer.revision)
+        run = getattr(answer, "run", None)
+        for group in (answer.group, run) if run else (answer.group,):
+            forget_route(ctx, group)
+            if isinstance(answer, answers.MoveAccepted | answers.EvictAccepted):
+                _insert_lru(ctx, ctx.state.left, group, answer.revision)
     elif isinstance(answer, answers.ReplicaDropped):
         forget_route(ctx, answer.group, answer.copy)
 
@@ -139,7 +143,13 @@ def send_lookups(ctx: StepContext) -> None:
             sharers = tuple(waiting[start : start + size])
             groups = tuple(dict.fromkeys([group for _, group in sharers]))
             message = commands.Locate(
-                ctx.config.client, ctx.new_token(), groups, prefix=False, touch=False, near=near
+                ctx.config.client,
+                ctx.new_token(),
+                groups,
+                prefix=False,
+                touch=False,
+                near=near,
+                knows_runs=True,
             )
             for call, _ in sharers:
                 ctx.update_call(ctx.state.calls[call], sought=message.token)

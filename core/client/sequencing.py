@@ -152,6 +152,7 @@ def _send_command(ctx: StepContext, pending: PendingCommand) -> None:
         pending.sequence,
         state.lowest_unanswered_sequence,
         body,
+        knows_runs=True,
     )
     ctx.send(DIRECTORY, message)
 

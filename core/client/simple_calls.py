@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import rpc, sequencing
-from pinfold.core.client.call_lifecycle import extract_refusal, fail_call, finish_call
+from pinfold.core.client.call_lifecycle import cancel_call, extract_refusal, fail_call, finish_call
 from pinfold.core.client.calls import Ask, AskNode, CloseSessionOp, Do, Done
 from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
 from pinfold.core.client.session import SESSION_CLOSED, abandon_session, end_session
@@ -67,6 +67,8 @@ def _send_query(ctx: StepContext, record: CallRecord, query: commands.Query) -> 
         rpc.send_request(ctx, record.call, "await", DIRECTORY, query, extra_ms=query.timeout_ms)
         return
     query = evolve(query, client=config.client, token=ctx.new_token())
+    if isinstance(query, commands.Locate):
+        query.knows_runs = True
     if isinstance(query, commands.Explain) and query.session == 0:
         query = evolve(query, session=ctx.state.session.id)
     rpc.send_request(ctx, record.call, "ask", DIRECTORY, query)
@@ -84,6 +86,8 @@ def _compute_long_poll_deadline(ctx: StepContext, record: CallRecord, query: com
 
 
 def _close_session(ctx: StepContext, record: CallRecord) -> None:
+    for call in [call for call, each in ctx.state.calls.items() if each.head_of]:
+        cancel_call(ctx, call)  # it would open another session
     session = ctx.state.session
     if session.phase is not SessionPhase.OPEN:
         # A session that is still opening has no holds, and will end when its lease expires.

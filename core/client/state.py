@@ -367,6 +367,15 @@ class CallRecord(UpdatedInPlace):
     """The result that a put will return once its additional replicas are readable, or None."""
     write_began: int | None = None
     """When the write started, if it is timed to measure the node's bandwidth. Otherwise None."""
+    carrier: CallId = BACKGROUND
+    """The internal call that this call waits for (see `runs.py`), or ""."""
+    riders: tuple[CallId, ...] = ()
+    """The calls that wait for this one."""
+    is_internal: bool = False
+    head_of: GroupId | None = None
+    """For the copy of a run's head, that run."""
+    has_created: bool = False
+    """Whether the put has stored its chunk in a run, and only lacks its pin."""
 
 
 @define
@@ -448,6 +457,8 @@ class ClientState:
     ended.
     """
     slow_nodes: tuple[NodeName, ...] = soft(())
+    run_limit: tuple[tuple[Any, ...], int, int] = soft(((), 0, 0))
+    """For which puts the directory has last limited the runs, to which length, and until when."""
 
     def copy(self) -> ClientState:
         """Return an independent state."""
@@ -492,6 +503,7 @@ def audit_client_state(state: ClientState, config: ClientConfig) -> tuple[str, .
             or record.sought
             or record.stalled
             or record.sleep_until
+            or (record.carrier in state.calls and call in state.calls[record.carrier].riders)
         ):
             violations.append(
                 f"call {call} is stuck in step {record.step}: no event will resume it"
@@ -525,7 +537,11 @@ def audit_client_state(state: ClientState, config: ClientConfig) -> tuple[str, .
         if exchange.owner != BACKGROUND and token not in state.calls[exchange.owner].tokens
     ]
     for name, size, limit in (
-        ("calls", len(state.calls), config.calls_max + config.holds_max),
+        (
+            "calls",
+            sum([not each.is_internal for each in state.calls.values()]),
+            config.calls_max + config.holds_max,
+        ),
         ("routes", len(state.routes), config.routes_max),
         ("abandoned groups", len(state.left), config.routes_max),
         ("breakers", len(state.breakers), config.peers_max),

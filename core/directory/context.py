@@ -37,6 +37,8 @@ class StepContext:
 
     The end of the step checks their per-record invariants and responds to their waiters.
     """
+    touched_chunks: list[GroupId] = field(factory=list, init=False)
+    """The members of the runs among them."""
     emptied: list[NodeName] = field(factory=list, init=False)
     """The names of nodes and stores that lost their last copy in this step, and the IDs of purges
     that completed. The end of the step responds to the clients that wait for them.
@@ -44,6 +46,8 @@ class StepContext:
     revision: int = 0
     tenant: str = ""
     """The only tenant whose groups the caller may see, or "" if the caller may see all."""
+    knows_runs: bool = True
+    """Whether the caller can read a chunk inside a run."""
 
     def find_group_visible_to_tenant(self, group_id: GroupId) -> Group | None:
         """Return a group's record, or None if it is unknown or belongs to another tenant."""

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from pinfold.core.answers import Refused
 from pinfold.core.directory.policy.ranking import compute_eviction_index_entries
+from pinfold.core.directory.records import overlap
 from pinfold.core.directory.records.chains import follows_gap
 from pinfold.core.directory.records.holds import iter_holds_in_record
 from pinfold.core.directory.records.indexes import (
@@ -412,6 +413,7 @@ def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
         ("ordered", state.ordered, group_of),
         ("hints", state.hints, group_of),
         ("access", state.access, state.groups),
+        ("partial_hits", state.partial_hits, state.groups),
         ("idle", state.idle, {**state.nodes, **state.marks}),
         ("links", state.links, state.nodes),
         ("numbers", state.numbers, state.nodes),
@@ -525,7 +527,25 @@ def check_unreachable_groups(state: DirectoryState, config: DirectoryConfig) -> 
                 _raise_violation("CHAIN-1", "reachability is miscounted", state, group_id)
 
 
+def check_runs(state: DirectoryState, config: DirectoryConfig) -> None:
+    """RUN-1, DUR-1: groups agree on each chunk's bytes, and the index of runs is complete."""
+    runs = [group.spec for group in state.groups.values() if group.spec.members]
+    for spec in runs:
+        if is_live_group(state.groups[spec.group]) and overlap.list_conflicts(state, spec, b""):
+            _raise_violation("RUN-1", "a chunk has two contents", state, spec.group)
+    listed = {(chunk, spec.group) for spec in runs for chunk in spec.members}
+    copies = sum([(len(spec.members) - 1) * len(state.copies[spec.group]) for spec in runs])
+    if (listed, len(runs), len(listed) - len(runs), copies) != (
+        _flatten_to_pairs(state.runs_of),
+        state.run_count,
+        state.extra_chunks,
+        state.extra_chunk_copies,
+    ):
+        _raise_violation("DUR-1", "the index of runs differs from the records", state)
+
+
 GLOBAL_CHECKS: Final = (
+    check_runs,
     check_unreachable_groups,
     check_space_accounting,
     check_hold_counts,

@@ -24,12 +24,14 @@ from pinfold.core.directory import invariants, timers
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import (
     admission,
+    chunks,
     creation,
     dry_run,
     membership,
     pinning,
     purging,
     queries,
+    runs,
     sessions,
     validation,
 )
@@ -39,6 +41,7 @@ from pinfold.core.directory.records import (
     holds,
     indexes,
     leases,
+    members,
     migration,
     quotas,
     replicas,
@@ -112,7 +115,10 @@ class Directory:
             group_copies = copies[group_id] = record.copies
             spec = group.spec
             group.id = spec.group = group_id  # Use the same ID object everywhere, to save memory
-            if spec.request or spec.block_ids:
+            if spec.members:
+                state.extra_chunk_copies += len(group_copies) * (len(spec.members) - 1)
+                spec.sizes = spec.sizes[: spec.key.blocks] * len(spec.members)  # likewise
+            if spec.request or spec.block_ids or spec.members:
                 indexes.index_group(state, group)
             if spec.parent is not None or spec.priority or group.wanted_copies > 1:
                 indexes.update_group_counts(state, group, group_copies, 1)
@@ -182,7 +188,7 @@ class Directory:
         balancing.rebuild_hot_groups(state)
         ranking.rebuild_ranks(state, self.config)
         for parent in state.children:
-            if chains.is_missing(state, parent):
+            if chains.is_missing(state, members.find_chain_group(state, parent)):
                 chains.queue_children(state, parent)
         state.expiring_nodes = membership.find_expiring_nodes(state)
         state.orphaned_owners = holds.find_ended_sessions_with_holds(state)
@@ -321,6 +327,7 @@ def _on_command(ctx: StepContext, command: Command, *, may_wait: bool = True) ->
             )
         ctx.reply.append(Reply(command.client, admitted))
         return
+    ctx.knows_runs = command.knows_runs
     placed = admission.place_or_defer_puts(ctx, command) if may_wait else command
     if placed is None:
         return
@@ -338,11 +345,15 @@ def _on_command(ctx: StepContext, command: Command, *, may_wait: bool = True) ->
 
 def apply_command(ctx: StepContext, session: SessionId, hold: HoldId, body: Body) -> ItemAnswer:
     """Apply one command body and return its response. A refusal changes nothing."""
-    response = validation.check_text_lengths(ctx.config, body) or (
-        _COMMAND_HANDLERS[type(body)](ctx, session, hold, body)
-        if type(body) in (_TENANT_COMMANDS if ctx.tenant else _ADMIN_COMMANDS)
-        else _refuse_sender(ctx, body)
-    )
+    response: ItemAnswer | Refusal
+    if refusal := validation.check_text_lengths(ctx.config, body):
+        response = refusal
+    elif type(body) not in (_TENANT_COMMANDS if ctx.tenant else _ADMIN_COMMANDS):
+        response = _refuse_sender(ctx, body)
+    elif ctx.state.run_count and getattr(body, "group", None) in ctx.state.runs_of:
+        response = chunks.apply_to_run(ctx, session, hold, body, _COMMAND_HANDLERS[type(body)])
+    else:
+        response = _COMMAND_HANDLERS[type(body)](ctx, session, hold, body)
     if isinstance(response, Refusal):
         ctx.increment_counter(f"refused_{response.reason}")
         return Refused(response, ctx.revision)
@@ -358,9 +369,7 @@ def _refuse_sender(ctx: StepContext, body: Body) -> Refusal:
 
 _TENANT_COMMANDS: Final = list_permitted_requests(Sender.TENANT)
 _ADMIN_COMMANDS: Final = list_permitted_requests(Sender.ADMIN)
-_COMMAND_HANDLERS: Final[
-    dict[type, Callable[[StepContext, SessionId, HoldId, Any], ItemAnswer | Refusal]]
-] = {
+_COMMAND_HANDLERS: Final[dict[type, chunks.Handler]] = {
     commands.Create: creation.handle_create,
     commands.Pin: pinning.handle_pin,
     commands.PinPrefix: pinning.handle_pin_prefix,
@@ -380,6 +389,7 @@ _COMMAND_HANDLERS: Final[
         ctx, session, body.request
     ),
     commands.Drain: lambda ctx, session, hold, body: membership.handle_drain(ctx, body),
+    commands.DrainRuns: lambda ctx, session, hold, body: runs.handle_drain_runs(ctx, body),
     commands.Purge: lambda ctx, session, hold, body: purging.handle_purge(ctx, body),
     commands.SetLimits: lambda ctx, session, hold, body: tenants.handle_set_limits(ctx, body),
     commands.Cancel: lambda ctx, session, hold, body: CommandCancelled(ctx.revision),

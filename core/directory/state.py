@@ -339,6 +339,20 @@ class DeferredCommands:
 
 
 @define
+class PartialHits:
+    """The hits on a run since its last chunk was used (see `heads.py`).
+
+    None went beyond `length` chunks. `access` and `since` are the run's statistics and the logical
+    clock before the first. The head is not copied again before the time `repeat_at`.
+    """
+
+    length: int
+    access: AccessStats
+    since: int
+    repeat_at: int = 0
+
+
+@define
 class NodeReadRates:
     """A node's read load at time `at`, and the read rates of its hottest groups.
 
@@ -429,6 +443,8 @@ class NodeLink:
     demands: tuple[tuple[str, int, int], ...] = ()
     erased: int = -1
     """The node's last `Heartbeat.erased`."""
+    run_slots: int = 0
+    """The node's last `Inventory.run_slots`."""
 
 
 @define
@@ -540,7 +556,7 @@ class DirectoryState:
     charged: dict[GroupId, tuple[int, int]] = index(dict, Trait.LARGE, Trait.CUSTOM_CHECK)
     """The slots and the number of copies that each group counts against its tenant's quota."""
     children: dict[GroupId, int] = index(dict, Trait.LARGE)
-    """Per group, the number of its children (groups that have it as parent) that are not
+    """Per chunk, the number of its children (groups that have it as parent) that are not
     evicted.
     """
     first_child: dict[GroupId, GroupId] = index(dict, Trait.LARGE, Trait.CUSTOM_CHECK)
@@ -549,7 +565,7 @@ class DirectoryState:
     )
     """Together, the IDs of those children. Most groups have one, which needs no inner dict."""
     offloaded: dict[GroupId, int] = index(dict, Trait.LARGE)
-    """Per group, the number of its children in a shared store or on an unreachable node."""
+    """Per chunk, the number of its children in a shared store or on an unreachable node."""
     last_used: dict[GroupId, int] = durable(dict, Trait.LARGE, Trait.IN_GROUP_RECORD)
     """Per group, the revision of its last access as saved in `GroupRecord.used`, if that is
     nonzero.
@@ -562,6 +578,13 @@ class DirectoryState:
     """Slots of FREEING copies, per location."""
     by_request: dict[str, dict[GroupId, None]] = index(dict, Trait.LARGE)
     by_block: dict[str, tuple[GroupId, ...]] = index(dict, Trait.LARGE)
+    runs_of: dict[GroupId, tuple[GroupId, ...]] = index(dict, Trait.LARGE)
+    """Per chunk, the recorded runs that contain it, sorted."""
+    run_count: int = index(0)
+    extra_chunks: int = index(0)
+    """How many more chunks than records there are."""
+    extra_chunk_copies: int = index(0)
+    """The same, with each record counted once per copy."""
     pinned: dict[CopyId, int] = index(dict, Trait.LARGE)
     """The number of live pins on each copy. An unpinned copy has no entry."""
     referred: dict[GroupId, int] = index(dict, Trait.LARGE)
@@ -659,6 +682,11 @@ class DirectoryState:
     """
     unsaved: dict[GroupId, int] = soft(dict)
     """Groups whose last use is not yet persisted, with the revision of that use."""
+    partial_hits: dict[GroupId, PartialHits] = soft(dict, Trait.LARGE)
+    has_older_standby: bool = soft(False)
+    """Set by the host while a standby could not read a run's record."""
+    draining_runs: GroupId | None = soft(None)
+    """The last group that `DrainRuns` has examined, or None unless runs are being drained."""
     reuse: ReuseModel = soft(ReuseModel)
     eviction_order: dict[Scope, list[list[Rank]]] = index(dict, Trait.CUSTOM_CHECK)
     """The evictable copies in eviction order, for each node, store or tenant and for TTL expiry.
@@ -698,6 +726,7 @@ class DirectoryState:
     transfer_windows: dict[NodeName, int] = soft(dict)
     """Per node, the number of loads, and of spills, that shared stores can finish in time."""
     unreachable: dict[GroupId, None] = soft(dict, Trait.LARGE)
+    unreachable_chunks: int = soft(0)
     chain_checks: dict[GroupId, bool] = soft(dict)
     """Groups whose parent has changed (see `chains.py`). True: evict the group if it is spilled."""
     deferred: dict[SessionId, DeferredCommands] = soft(dict)
@@ -762,7 +791,9 @@ class DirectoryState:
     alarm_at: int = soft(0)
     """The directory time at which the next `Tick` is needed."""
     placed: int = soft(0)
-    """The number of groups stored so far: the logical clock of eviction and placement."""
+    """The number of chunks stored so far: the logical clock of eviction and placement."""
+    placed_with_others: int = soft(0)
+    """How many of those chunks followed another in its run, and so needed no placement."""
     expiring_nodes: dict[NodeName, CopyId] = soft(dict)
     """Nodes whose lease has expired, with the last of their copies that was made absent or removed.
     Each `Tick` processes one batch.
@@ -787,6 +818,10 @@ class DirectoryState:
         """The cluster ID, or "" if no data is kept in folders (tests and embedded clusters)."""
         mark = self.marks.get(SELF_KEY)
         return "" if mark is None else mark.cluster
+
+    @property
+    def may_add_runs(self) -> bool:
+        return self.draining_runs is None and not self.has_older_standby
 
     def copy(self) -> DirectoryState:
         """Return an independent state that shares the records but not the tables."""

@@ -334,6 +334,7 @@ def _build_next_inventory_parts(ctx: StepContext, link: DirectoryLink) -> list[I
         first = Inventory(
             config.name, link.incarnation, link.term, link.number, link.snapshot + 1, 0, count, ()
         )
+        first.run_slots = config.run_slots
         sending = PartialInventory(first, get_id_range(state, link.shard), ctx.specs_requested)
     message, ids, ctx.specs_requested = sending.message, sending.remaining, sending.specs_requested
     parts = []

@@ -37,6 +37,7 @@ from pinfold.core.node.allocator import SlotPool, make_slot_pool
 from pinfold.core.orders import Fetch, Reserve, Spill
 from pinfold.core.reports import Condition, Inventory, Lasting, TierFill
 from pinfold.core.requests import Write
+from pinfold.core.runs import RUNS_IN_MEMORY
 from pinfold.core.sorted_ids import iter_ids_greater_than
 from pinfold.core.state_fields import copy_state, index, soft
 
@@ -183,10 +184,19 @@ class NodeConfig:
     """No further move between local tiers starts while this many bytes are moving."""
     block_bytes: int = 0
     """Deprecated and ignored: a node accepts blocks of any size."""
+    runs_in_memory: int = RUNS_IN_MEMORY
+    """A run takes at most 1/N of the node's memory. 0 takes no runs, like an older node."""
 
     def __attrs_post_init__(self) -> None:
         if not self.group_slots and self.tiers:
             object.__setattr__(self, "group_slots", choose_group_slots(self.tiers))
+
+    @property
+    def run_slots(self) -> int:
+        """The size of the largest new run. It must fit into DRAM, or else into every tier."""
+        tiers = [each for each in self.tiers if each.tier is Tier.DRAM] or self.tiers
+        memory = min([each.slots for each in tiers], default=0)
+        return self.runs_in_memory and max(1, min(self.group_slots, memory // self.runs_in_memory))
 
     @property
     def capacity(self) -> int:

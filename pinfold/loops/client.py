@@ -240,13 +240,13 @@ class ClientLoop:
             with suppress(ConnectionEnded):
                 self.submit(op, closing=True)
 
-    def record_local_read(self, node: Peer, copy: CopyId) -> None:
+    def record_local_read(self, node: Peer, copy: CopyId, count: int = 1) -> None:
         """Count a shared-memory read of a copy, to be reported to its node later."""
         with self._lock:
             is_first = not self._read_counts
             reads = self._read_counts.setdefault(node, {})
             if copy in reads or len(reads) < REPORTED_COPIES_MAX:
-                reads[copy] = reads.get(copy, 0) + 1
+                reads[copy] = reads.get(copy, 0) + count
             if is_first:
                 self._report_reads_ms = self._clock_ms() + READ_REPORT_MS
         if is_first:
@@ -470,7 +470,10 @@ class ClientLoop:
                 self._wire.send(target, traced)
                 return
             exchange = self.machine.state.exchanges.get(message.token)
-            if exchange is None or exchange.owner not in self._futures:
+            if exchange is None:
+                return
+            if exchange.owner not in self._futures:
+                self._send_for_internal_call(exchange.owner, target, traced)
                 return
             if is_read and self._reads is not None:
                 self._reads.send(exchange.owner, target, traced)
@@ -495,6 +498,22 @@ class ClientLoop:
                     )
                     self._inbox.append(CancelCall(call))
 
+    def _send_for_internal_call(self, call: Any, target: str, message: Any) -> None:
+        """Send a read or write of a run or a head copy, unless one of its callers is gone."""
+        calls = self.machine.state.calls
+        if call not in calls or not calls[call].is_internal:
+            return
+        riders = calls[call].riders
+        if type(message) is Read or not riders:  # a head copy uses no caller's buffers
+            self._wire.send(target, message)
+            return
+        blocks = calls[call].op.spec.key.blocks  # type: ignore[union-attr]
+        lenders = riders[message.blocks[0] // blocks : message.blocks[-1] // blocks + 1]
+        if all(lender in self._futures for lender in lenders):
+            self._zero_copy_wire.send_zero_copy_write(target, message)
+            for lender in lenders:
+                self._borrowed_writes.setdefault(lender, []).append((target, message.token))
+
     def _reclaim_buffers(self, *calls: Any, result: Any = None) -> None:
         """Stop the transport from using the buffers of calls that are about to end."""
         for call in calls:
@@ -507,9 +526,14 @@ class ClientLoop:
         """Return the calls that wait for the response to a query or command."""
         state = self.machine.state
         if isinstance(message, Command) and message.sequence in state.numbers:
-            return [item.owner for item in state.numbers[message.sequence].items]
-        exchange = state.exchanges.get(getattr(message, "token", ""))
-        return [] if exchange is None else [exchange.owner, *[call for call, _ in exchange.sharers]]
+            calls = [item.owner for item in state.numbers[message.sequence].items]
+        elif exchange := state.exchanges.get(getattr(message, "token", "")):
+            calls = [exchange.owner, *[call for call, _ in exchange.sharers]]
+        else:
+            return []
+        return calls + [
+            each for call in calls if call in state.calls for each in state.calls[call].riders
+        ]
 
     def _attach_trace(self, message: Any) -> Any:
         """Return a request with trace context attached, if a traced call is waiting for it.

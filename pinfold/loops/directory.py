@@ -148,6 +148,7 @@ class DirectoryLoop:
         self.log = log
         self.stats = DirectoryStats()
         self.extra_counters: Callable[[], dict[str, int]] = dict
+        self.has_older_standby: Callable[[], bool] = bool
         self._config = config
         self._identity = identity
         self._host = host
@@ -403,6 +404,7 @@ class DirectoryLoop:
                 problem.kind, "refused a message", peer=problem.peer, detail=problem.detail
             )
         now = self.now()
+        self.machine.state.has_older_standby = self.has_older_standby()
         renewals, self._renewals = self._renewals, []
         for source, message, _ in renewals:
             self._on_message(source, message, now)

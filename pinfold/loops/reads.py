@@ -41,10 +41,12 @@ class _ReadCall:
     """Where each block starts in a single buffer, as far as the earlier blocks' sizes are known."""
     verified: dict[int, Any] = field(factory=dict)
     """The blocks that matched their checksums, by `id`."""
+    first_block: int = 0
+    """`Route.first_block` of the current attempt."""
 
     def find_target(self, copy: CopyId, first: int, sizes: Sequence[int]) -> memoryview | None:
         """Return the caller's memory for consecutive blocks, or None unless it is one range."""
-        size = sum(sizes)
+        size, first = sum(sizes), first - self.first_block
         target: memoryview
         if len(self.buffers) == 1:
             start = self.offsets.get((copy, first)) if first else 0
@@ -82,6 +84,8 @@ class ReadReceiver:
         for token in list(call.requests):
             if token.partition(TRACE_SEPARATOR)[0] not in state.exchanges:
                 self._forget_request(token)
+        route = state.calls[call_id].route
+        call.first_block = route.first_block if route else 0
         self._calls_by_token[read.token] = call
         self._wire.send(
             *call.requests.setdefault(read.token, (node, evolve(read, unverified=True)))

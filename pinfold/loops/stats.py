@@ -262,7 +262,7 @@ class DirectoryStats(Stats):
             "away": unreachable,
             "unsettled": len(state.unsettled),
             "under_replicated": sum(map(len, state.under_replicated)),
-            "unreachable_chunks": len(state.unreachable),
+            "unreachable_chunks": state.unreachable_chunks,
         }
         values |= {"groups": len(state.groups), "sessions": len(state.sessions)}
         values["misses"] = values.get("misses", 0) + state.counters.get("pins_missed", 0)

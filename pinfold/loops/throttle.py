@@ -15,6 +15,7 @@ from typing import Any, Final
 from attrs import define, field
 
 from pinfold.core import commands
+from pinfold.core.directory.records import members
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer
@@ -181,7 +182,11 @@ def infer_tenant(state: DirectoryState, message: Any) -> str:
         for spec in (
             [item.spec]
             if type(item) is commands.Create
-            else [state.groups[group_id].spec for group_id in ids if group_id in state.groups]
+            else [
+                state.groups[group_id].spec
+                for chunk in ids
+                for group_id in members.list_groups_with_chunk(state, chunk)
+            ]
         ):
             if limits_of(state.tenants, spec.key.tenant).requests_per_s:
                 return spec.key.tenant

@@ -69,8 +69,10 @@ class BatchWindows:
             if now >= batch.deadline:
                 expired += batch.waiting
                 batch.waiting.clear()
-            while batch.waiting and batch.running_weight < WINDOW_BYTES:
+            in_run = 0  # only puts that start together form a run, so one may exceed the limit
+            while batch.waiting and batch.running_weight < (3 if in_run else 1) * WINDOW_BYTES:
                 call, op = batch.waiting.popitem(last=False)
+                in_run = (in_run + 1) % getattr(op, "run", 1)
                 self._running[call] = batch, _count_in_flight_bytes_of_call(op)
                 batch.running_weight += _count_in_flight_bytes_of_call(op)
                 started.append(Call(call, op, batch.deadline - now))

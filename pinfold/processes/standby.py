@@ -241,6 +241,7 @@ class ElectedDirectory:
                     lambda: starting_revision_for_time(time.time_ns()),
                 ),
             )
+            loop.has_older_standby = lambda: self._election.has_older_standby
             loop.stats.tracer, loop.extra_counters = make_tracer(), self._collect_etcd_stats
             if allowlist is None and is_reachable_from_other_hosts(directory_settings.bind):
                 self.log.warning(NO_AUTH_WARNING, peer=directory_settings.bind)

@@ -538,6 +538,7 @@ PROCESS_FIELDS: Final = frozenset(
         "directories",
         "tiers",
         "group_slots",
+        "runs_in_memory",
         "block_bytes",
         "owners",
         "tenant",

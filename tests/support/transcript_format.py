@@ -21,6 +21,7 @@ from pinfold.core.ids import NO_COPY, CopyId, GroupId, HoldId
 from tests.support.node_harness import make_spec, manifest_of
 
 OMITTED_FIELDS = {
+    "run_slots",
     "client",
     "token",
     "shard",

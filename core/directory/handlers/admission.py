@@ -15,8 +15,8 @@ from pinfold.core.commands import Batch, Cancel, Command, Create
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import creation, validation
 from pinfold.core.directory.policy import eviction, placement, tenants
-from pinfold.core.directory.records import capacity, health, migration, quotas
-from pinfold.core.directory.records.indexes import add_count
+from pinfold.core.directory.records import capacity, health, members, migration, quotas
+from pinfold.core.directory.records.indexes import add_count, mark_chunk_unranked
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DeferredCommands
 from pinfold.core.evolve import evolve
@@ -47,7 +47,7 @@ def place_or_defer_puts(ctx: StepContext, command: Command) -> Command | None:
         [
             put.spec.parent
             for put in puts.values()
-            if put.spec.parent and put.spec.parent in state.groups
+            if put.spec.parent and members.list_groups_with_chunk(state, put.spec.parent)
         ]
     )
     _adjust_parent_eviction_protection(ctx, parents, 1)
@@ -83,13 +83,16 @@ def _choose_node_and_evict_for_put(
     Return "" if the `Create` will not reserve space.
     """
     spec = item.spec
+    if creation.resolve_put(ctx, spec) != spec.group:
+        return placement.NO_NODE
     existing = ctx.state.groups.get(spec.group)
     replaces = existing is not None and not creation.would_start_write(ctx, session, existing)
     if replaces and any(
         health.can_load_copy(ctx.state, copy) for copy in ctx.state.copies[spec.group]
     ):
         return placement.NO_NODE
-    if spec.group in planned or creation.check_create(ctx, session, item) is not None:
+    last = spec.members[-1] if spec.members else spec.group
+    if last in planned or creation.check_create(ctx, session, item) is not None:
         return placement.NO_NODE
     if validation.check_text_lengths(ctx.config, item):
         return placement.NO_NODE
@@ -97,7 +100,7 @@ def _choose_node_and_evict_for_put(
         return placement.NO_NODE
     slots, tenant, predecessor = spec.slots, spec.key.tenant, spec.parent or item.beside
     home = planned.get(predecessor) or placement.find_predecessor_node(ctx, predecessor)
-    avoid = (item.avoid, *item.unreachable)
+    avoid = (item.avoid, *item.unreachable, *members.list_nodes_too_old_for(ctx.state, spec))
     node = placement.choose_node(
         ctx,
         slots,
@@ -121,7 +124,7 @@ def _choose_node_and_evict_for_put(
         booked[tenant] = booked_slots + slots, records + 1
     if node:
         eviction.evict_to_fit(ctx, node, slots)
-        planned[spec.group] = node
+        planned[last] = node
     return node
 
 
@@ -197,4 +200,4 @@ def _adjust_parent_eviction_protection(
     """
     for parent in parents:
         add_count(ctx.state.extending, parent, delta)
-        ctx.state.unranked[parent] = None
+        mark_chunk_unranked(ctx.state, parent)

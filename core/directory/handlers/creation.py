@@ -10,9 +10,9 @@ from typing import Final
 from pinfold.core.answers import Created, Exists, ItemAnswer, Joined
 from pinfold.core.commands import Create, Spec
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.handlers import pinning, purging, queries
-from pinfold.core.directory.policy import eviction, placement, tenants, usage
-from pinfold.core.directory.records import capacity, holds, migration
+from pinfold.core.directory.handlers import pinning, purging, queries, runs
+from pinfold.core.directory.policy import eviction, heads, placement, tenants, usage
+from pinfold.core.directory.records import capacity, holds, members, migration
 from pinfold.core.directory.records.indexes import index_group, insert_sorted, unindex_group
 from pinfold.core.directory.records.ledger import (
     check_transition,
@@ -27,8 +27,10 @@ from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import (
     INCOMING,
+    NO_RUN,
     WRITING,
     CopyId,
+    GroupId,
     HoldId,
     HoldKind,
     NodeName,
@@ -57,7 +59,7 @@ def handle_create(
     if spec.parent is not None and _would_be_own_ancestor(ctx, spec):
         spec = evolve(spec, parent=None)
         body = evolve(body, spec=spec)
-    group = ctx.state.groups.get(spec.group) or Group(spec.group, spec)
+    group = ctx.state.groups.get(resolve_put(ctx, spec)) or Group(spec.group, spec)
     facts = Facts(ctx.revision + 1, ctx.now)
     facts.writer = session
     if group.created:
@@ -76,8 +78,8 @@ def handle_create(
             else:
                 pin_refusal = check_transition(ctx, group, On.PIN, copy, facts)
             return pin_refusal or Exists(
-                group.id,
-                pinning.build_read_route(ctx, group, copy),
+                spec.group,
+                pinning.route_to_chunk(ctx, pinning.build_read_route(ctx, group, copy), spec.group),
                 hold if body.pin else None,
                 ctx.revision,
             )
@@ -88,7 +90,19 @@ def handle_create(
         copy = find_copy(ctx.state.copies[group.id], group.target)
         if copy is not None and copy.node == body.avoid:
             migration.abort_incoming_copy(ctx, group, copy.id, Reason.CANCELLED)
-    return Joined(group.id, group.target, ctx.revision)
+    return Joined(
+        spec.group, group.target, ctx.revision, NO_RUN if group.id == spec.group else group.id
+    )
+
+
+def resolve_put(ctx: StepContext, spec: Spec) -> GroupId:
+    """Return the run in which a put finds its chunk, or else the put's own group.
+
+    An older client could not read the chunk there, so it stores the chunk again.
+    """
+    if spec.group in ctx.state.runs_of and ctx.knows_runs:
+        return runs.find_existing_group(ctx.state, spec.group) or spec.group
+    return spec.group
 
 
 def check_create(ctx: StepContext, session: SessionId, body: Create) -> Refusal | None:
@@ -115,7 +129,9 @@ def check_create(ctx: StepContext, session: SessionId, body: Create) -> Refusal 
         )
     if body.node and body.node not in ctx.state.nodes:
         return Refusal("UnknownNode", f"{body.node!r}", check="known_node")
-    group = ctx.state.groups.get(spec.group)
+    if spec.members and (refusal := runs.check_run(ctx, body)):
+        return refusal
+    group = ctx.state.groups.get(resolve_put(ctx, spec))
     if group is None:
         meta = ctx.state.meta
         if shard_of(spec.group, meta.shards) != meta.shard:
@@ -136,11 +152,10 @@ def check_create(ctx: StepContext, session: SessionId, body: Create) -> Refusal 
                 f"limit of {ctx.config.groups_max} groups reached",
                 check="groups_max",
             )
-    elif (group.spec.key, group.spec.sizes, group.spec.checksum) != (
-        spec.key,
+    elif (group.spec.sizes[: len(spec.sizes)], group.spec.checksum) != (
         spec.sizes,
         spec.checksum,
-    ):
+    ) or (group.id == spec.group and group.spec.key != spec.key):
         return Refusal("LayoutMismatch", check="same_key", row=f"{group.state.name}/CREATE")
     return None
 
@@ -165,12 +180,14 @@ def _would_be_own_ancestor(ctx: StepContext, spec: Spec) -> bool:
     Eviction starts at the end of a chain. A cycle has no end, so its groups would always be evicted
     last.
     """
-    state, ancestor = ctx.state, spec.parent
-    for _ in range(ctx.config.locate_groups_max if spec.group in state.children else 0):
-        if ancestor is None or ancestor == spec.group or ancestor not in state.groups:
+    state, ancestor, own = ctx.state, spec.parent, spec.chunks
+    has_children = any(map(state.children.__contains__, own))
+    for _ in range(ctx.config.locate_groups_max if has_children else 0):
+        group = state.groups.get(members.find_chain_group(state, ancestor)) if ancestor else None
+        if group is None or ancestor in own:
             break
-        ancestor = state.groups[ancestor].spec.parent
-    return ancestor == spec.group
+        ancestor = group.spec.parent
+    return ancestor in own
 
 
 def _register_write_waiter(
@@ -200,7 +217,7 @@ def check_spec(config: DirectoryConfig, spec: Spec) -> Refusal | None:
             check="group_blocks_max",
         )
     key = spec.key
-    if count != key.blocks or (spec.block_ids and len(spec.block_ids) != count):
+    if count != key.blocks * (len(spec.members) or 1) or len(spec.block_ids) not in (0, count):
         return Refusal(
             "BadRequest",
             "key, sizes and block ids disagree about the number of blocks",
@@ -230,7 +247,11 @@ def check_spec(config: DirectoryConfig, spec: Spec) -> Refusal | None:
                 f"a block may have at most {BLOCK_BYTES_MAX} bytes, got {size}",
                 check="block_bytes",
             )
-    if spec.group != group_id(key):
+    if spec.members:
+        has_right_id = spec.members[0] == group_id(key) and runs.is_well_formed(spec)
+    else:
+        has_right_id = spec.group == group_id(key) and not spec.manifests
+    if not has_right_id:
         return Refusal("BadRequest", "the group ID does not match the key", check="group_id")
     return None
 
@@ -272,14 +293,16 @@ def _reserve_copy(
         state.tickets.pop((spec.key.tenant, spec.group), None)
     if (
         spec.parent is not None
-        and len(state.copies.get(spec.parent, ())) == 1
         and placement.is_shared_prefix(state, spec.parent)
+        and len(state.copies.get(members.find_chain_group(state, spec.parent), ())) == 1
     ):
         state.shared_prefixes[spec.parent] = None
         ctx.request_tick(ctx.now)
     if body.pin:
         holds.take_hold(ctx, hold, HOLDKIND_PIN, group.id, copy.id, body.request)
     usage.record_new_group(ctx, group.id)
+    if spec.members and body.head_of is not None:
+        heads.pass_hits_to_head(state, body.head_of, group.id)
     _register_write_waiter(ctx, session, body, copy.id, copy.due)
     address = node.address if node is not None else Peer("")
     return Created(
@@ -312,12 +335,13 @@ def _choose_write_node(ctx: StepContext, body: Create, slots: int) -> NodeName:
         if body.node
         else placement.find_predecessor_node(ctx, body.spec.parent or body.beside)
     )
+    too_old = members.list_nodes_too_old_for(ctx.state, body.spec)
     node = placement.choose_node(
         ctx,
         slots,
         preferred=body.node,
         home=home,
         host=body.host,
-        avoid=(body.avoid, *body.unreachable),
+        avoid=(body.avoid, *body.unreachable, *too_old),
     )
-    return node or placement.choose_node(ctx, slots, preferred=body.node)
+    return node or placement.choose_node(ctx, slots, preferred=body.node, avoid=too_old)

@@ -8,7 +8,7 @@ from pinfold.core import commands
 from pinfold.core.answers import Explained, ItemAnswer, QueryAnswer, Refused
 from pinfold.core.commands import Body, Explain
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.handlers import pinning
+from pinfold.core.directory.handlers import chunks, creation, pinning
 from pinfold.core.directory.handlers.sessions import find_client_session
 from pinfold.core.directory.policy import placement
 from pinfold.core.directory.records import capacity, migration, replicas, table
@@ -86,11 +86,12 @@ def handle_explain(ctx: StepContext, event: Explain, apply: ApplyCommand) -> Que
 def _explain_command(ctx: StepContext, body: Body) -> list[str]:
     """Describe the group's record and the result of each precondition, one per line."""
     event = _EVENTS.get(type(body))
-    group_id = (
-        body.spec.group if isinstance(body, commands.Create) else getattr(body, "group", None)
-    )
-    if event is None or group_id is None:
+    if event is None:
         return []
+    if isinstance(body, commands.Create):
+        group_id = creation.resolve_put(ctx, body.spec)
+    else:
+        group_id = chunks.resolve_command(ctx, body)
     group = ctx.find_group_visible_to_tenant(group_id)
     if group is None:
         return ["there is no record of this group"]

@@ -10,7 +10,7 @@ from pinfold.core.answers import DrainAccepted, ItemAnswer
 from pinfold.core.commands import Drain
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import pinning, purging
-from pinfold.core.directory.policy import read_rates, tenants
+from pinfold.core.directory.policy import heads, read_rates, tenants
 from pinfold.core.directory.records import capacity, health, leases, migration
 from pinfold.core.directory.records.indexes import list_copies_after
 from pinfold.core.directory.records.ledger import (
@@ -267,7 +267,10 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
             )
     for copy, times in event.reads:
         group_id = state.group_of.get(copy)
-        if group_id is not None:
+        # The report does not say which chunks were read, and late reads of a head would count.
+        if group_id is not None and not (
+            state.run_count and heads.has_copied_head(state, group_id)
+        ):
             pinning.record_group_use(ctx, group_id, times=times)
     if event.reads or node.name in state.read_rates:
         read_rates.update_read_rates(ctx, event)

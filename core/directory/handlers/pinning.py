@@ -8,13 +8,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from pinfold.core.answers import ItemAnswer, Pinned, PrefixPinned, Referred, Replica, Route
-from pinfold.core.commands import Pin, PinPrefix, Ref
+from pinfold.core.answers import (
+    HeadCopy,
+    ItemAnswer,
+    Pinned,
+    PrefixPinned,
+    Referred,
+    Replica,
+    Route,
+)
+from pinfold.core.commands import Locate, Pin, PinPrefix, Ref
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import prefetch, read_rates
 from pinfold.core.directory.policy.usage import record_chain_use
 from pinfold.core.directory.policy.usage import record_group_use as record_group_use
-from pinfold.core.directory.records import health, holds, indexes
+from pinfold.core.directory.records import health, holds, indexes, members
 from pinfold.core.directory.records.ledger import (
     NO_COPIES,
     check_transition,
@@ -41,6 +49,7 @@ from pinfold.core.ids import (
     Tier,
 )
 from pinfold.core.prng import splitmix64
+from pinfold.core.runs import narrow_route
 
 HOLDKIND_PIN = HoldKind.PIN
 ON_PIN = On.PIN
@@ -199,14 +208,16 @@ def handle_pin_prefix(
         return holds.refuse_too_many_holds(ctx, session)
     routes: list[Route] = []
     skipped: list[tuple[GroupId, str]] = []
-    for group_id, cached in zip(body.groups, iter_loadable_routes(ctx, body.groups), strict=True):
+    groups = resolve_chunks(ctx, body.groups)
+    cached_routes = iter_loadable_routes(ctx, groups)
+    for chunk, group_id, cached in zip(body.groups, groups, cached_routes, strict=True):
         found = cached or _find_pinnable_route(ctx, group_id, body.near)
         if type(found) is Route and len(routes) < holds_left:
-            routes.append(found)
+            routes.append(found if group_id is chunk else route_to_chunk(ctx, found, chunk))
         elif body.prefix:
             break
         else:
-            skipped.append((group_id, found if type(found) is str else "TooManyHolds"))
+            skipped.append((chunk, found if type(found) is str else "TooManyHolds"))
     if len(routes) < holds_left:
         ctx.increment_counter("pins_missed", len(body.groups) - len(routes))
     if routes:
@@ -214,31 +225,43 @@ def handle_pin_prefix(
         holds.take_prefix_pins(
             ctx, first_hold, tuple([found.copy for found in routes]), body.request
         )
-    update_access_stats_and_prefetch(ctx, body.groups, routes, body.near, chain=body.chain)
-    return PrefixPinned(tuple(routes), first_hold, ctx.revision, tuple(skipped))
+    head = update_access_stats_and_prefetch(ctx, body, groups, routes)
+    return PrefixPinned(tuple(routes), first_hold, ctx.revision, tuple(skipped), head)
+
+
+def resolve_chunks(ctx: StepContext, chunks: tuple[GroupId, ...]) -> tuple[GroupId, ...]:
+    """Return the group from which the caller would read each chunk."""
+    state, runs_of = ctx.state, ctx.state.runs_of
+    if not (state.run_count and ctx.knows_runs):
+        return chunks
+    return tuple([members.resolve_chunk(state, c) if c in runs_of else c for c in chunks])
+
+
+def route_to_chunk(ctx: StepContext, route: Route, chunk: GroupId) -> Route:
+    """Return the route to a chunk, given the route to a group that contains it."""
+    if route.group == chunk:
+        return route
+    return narrow_route(route, ctx.state.groups[route.group].spec, chunk)
 
 
 def update_access_stats_and_prefetch(
-    ctx: StepContext,
-    groups: tuple[GroupId, ...],
-    routes: list[Route],
-    near: NodeName,
-    *,
-    chain: bool,
-) -> None:
+    ctx: StepContext, lookup: Locate | PinPrefix, groups: tuple[GroupId, ...], routes: list[Route]
+) -> HeadCopy | None:
     """Update the access statistics of the groups that a lookup found.
 
-    For a chain lookup, also prefetch the chunks before the first miss.
+    For a chain lookup, also prefetch the chunks before the first miss, and return the head of a
+    run that the client should copy, if any.
     """
-    if chain:
-        usable = next(
-            (index for index, found in enumerate(routes) if found.group != groups[index]),
-            len(routes),
-        )
-        record_chain_use(ctx, groups, usable)
-        prefetch.request_prefetch(ctx, routes[:usable], near)
-    else:
-        record_group_use(ctx, *[found.group for found in routes])
+    if not lookup.chain:
+        record_group_use(ctx, *[found.group for found in routes if not found.run])
+        if ctx.state.run_count:
+            record_group_use(ctx, *{found.run: None for found in routes if found.run})
+        return None
+    chunks = lookup.groups
+    usable = next((at for at, found in enumerate(routes) if found.group != chunks[at]), len(routes))
+    head = record_chain_use(ctx, chunks, usable, groups)
+    prefetch.request_prefetch(ctx, routes[:usable], lookup.near)
+    return head
 
 
 def _find_pinnable_route(ctx: StepContext, group_id: GroupId, near: NodeName) -> Route | str:

@@ -24,7 +24,7 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership, pinning, purging, validation
 from pinfold.core.directory.handlers.sessions import send_response
 from pinfold.core.directory.policy import prefetch, read_rates
-from pinfold.core.directory.records import capacity, health, table
+from pinfold.core.directory.records import capacity, health, members, table
 from pinfold.core.directory.records.holds import find_hold, make_hold_summary
 from pinfold.core.directory.records.indexes import iter_ids_greater_than, remove_nested_item
 from pinfold.core.directory.records.ledger import NO_COPIES, find_authoritative_copy, find_copy
@@ -52,9 +52,10 @@ def handle_locate(ctx: StepContext, event: Locate) -> QueryAnswer:
         )
     routes: list[Route] = []
     missing: list[Missing] = []
-    for group_id, route in zip(
-        event.groups, pinning.iter_loadable_routes(ctx, event.groups), strict=True
-    ):
+    ctx.knows_runs = event.knows_runs
+    groups = pinning.resolve_chunks(ctx, event.groups)
+    cached_routes = pinning.iter_loadable_routes(ctx, groups)
+    for chunk, group_id, route in zip(event.groups, groups, cached_routes, strict=True):
         group = ctx.find_group_visible_to_tenant(group_id) if route is None else None
         copy = (
             pinning.choose_readable_copy(ctx, group_id, event.near) if group is not None else None
@@ -62,27 +63,26 @@ def handle_locate(ctx: StepContext, event: Locate) -> QueryAnswer:
         if group is not None and copy is not None:
             route = pinning.build_read_route(ctx, group, copy)  # noqa: PLW2901
         if route is not None:
-            routes.append(route)
+            routes.append(route if group_id is chunk else pinning.route_to_chunk(ctx, route, chunk))
             continue
         missing.append(
-            Missing(group_id, -1, Reason.NONE)
+            Missing(chunk, -1, Reason.NONE)
             if group is None
-            else Missing(group_id, int(group.state), group.reason)
+            else Missing(chunk, int(group.state), group.reason)
         )
         if event.prefix:
             break
+    head = None
     if event.touch:
-        pinning.update_access_stats_and_prefetch(
-            ctx, event.groups, routes, event.near, chain=event.chain
-        )
+        head = pinning.update_access_stats_and_prefetch(ctx, event, groups, routes)
     if event.prefetch:
         prefetch.request_prefetch(ctx, routes, event.near)
-    return Located(tuple(routes), tuple(missing))
+    return Located(tuple(routes), tuple(missing), head)
 
 
 def handle_describe(ctx: StepContext, event: Describe) -> QueryAnswer:
     state = ctx.state
-    group = ctx.find_group_visible_to_tenant(event.group)
+    group = ctx.find_group_visible_to_tenant(members.resolve_chunk(state, event.group))
     if group is None:
         return Refused(Refusal("UnknownGroup", check="known"), ctx.revision)
     copies = state.copies.get(group.id, NO_COPIES)
@@ -208,6 +208,7 @@ def _make_group_summary(ctx: StepContext, group: Group) -> GroupLine:
         key.model,
         key.prefix,
         key.model_revision,
+        len(group.spec.chunks),
     )
 
 
@@ -228,7 +229,8 @@ def handle_status(ctx: StepContext, event: Status) -> QueryAnswer:
         ctx.now,
         state.meta.store_id,
         counters,
-        unreachable_chunks=len(state.unreachable),
+        unreachable_chunks=state.unreachable_chunks,
+        runs=state.run_count,
         under_replicated=sum(map(len, state.under_replicated)),
         purges=purging.list_pending_purges(ctx),
         hottest=read_rates.list_hottest_chains(ctx),
@@ -326,9 +328,10 @@ def handle_await(ctx: StepContext, event: Await) -> None:
     if refusal is not None:
         send_response(ctx, event.client, event.token, Refused(refusal, ctx.revision))
         return
+    group_id = members.resolve_chunk(state, event.group, event.copy)
     if (
         event.want not in NODE_FIELD_CONDITIONS
-        and ctx.find_group_visible_to_tenant(event.group) is None
+        and ctx.find_group_visible_to_tenant(group_id) is None
     ):
         send_response(
             ctx, event.client, event.token, Awaited(event.group, "gone", -1, 0, Reason.NONE)
@@ -337,7 +340,7 @@ def handle_await(ctx: StepContext, event: Await) -> None:
     due = ctx.now + min(max(0, event.timeout_ms), config.wait_ms_max)
     waiter = Waiter(event.client, event.token, event.want, event.group, event.copy, event.node, due)
     if event.want == "loaded":
-        prefetch.request_load(ctx, event.group, event.node)
+        prefetch.request_load(ctx, group_id, event.node)
     outcome = _evaluate_wait(ctx, waiter)
     if outcome or event.timeout_ms <= 0:
         _respond_to_waiter(ctx, waiter, outcome or "timeout")
@@ -377,6 +380,10 @@ def _remove_waiter(state: DirectoryState, key: tuple[str, str]) -> None:
         )
 
 
+def _find_awaited_group(state: DirectoryState, waiter: Waiter) -> Group | None:
+    return state.groups.get(members.resolve_chunk(state, waiter.group, waiter.copy))
+
+
 def _evaluate_wait(ctx: StepContext, waiter: Waiter) -> str:
     """Return the outcome of a wait, or "" while it must continue."""
     state = ctx.state
@@ -384,7 +391,7 @@ def _evaluate_wait(ctx: StepContext, waiter: Waiter) -> str:
         return "" if waiter.node in state.nodes and state.copies_at.get(waiter.node) else "drained"
     if waiter.want == "purged":
         return "" if waiter.node in state.purge_passes else "purged"
-    group = state.groups.get(waiter.group)
+    group = _find_awaited_group(state, waiter)
     if group is None:
         return "gone"
     if waiter.want == "loaded":
@@ -416,7 +423,7 @@ def _evaluate_wait_for_copy(copy: Copy | None) -> str:
 
 def _respond_to_waiter(ctx: StepContext, waiter: Waiter, outcome: str) -> None:
     # `handle_await` has checked the group's tenant only if the wait is for a group.
-    group = None if waiter.want in NODE_FIELD_CONDITIONS else ctx.state.groups.get(waiter.group)
+    group = None if waiter.want in NODE_FIELD_CONDITIONS else _find_awaited_group(ctx.state, waiter)
     if group is None:
         blocker = (
             purging.describe_purge_blocker(ctx.state)
@@ -425,7 +432,9 @@ def _respond_to_waiter(ctx: StepContext, waiter: Waiter, outcome: str) -> None:
         )
         response = Awaited(waiter.group, outcome, -1, 0, Reason.NONE, blocker)
     else:
-        response = Awaited(group.id, outcome, int(group.state), group.epoch, group.reason)
+        response = Awaited(waiter.group, outcome, int(group.state), group.epoch, group.reason)
+        if group.id != waiter.group:
+            response.run = group.id
     send_response(ctx, waiter.client, waiter.token, response)
 
 
@@ -433,6 +442,9 @@ def notify_waiters(ctx: StepContext) -> None:
     """Respond to the waiters whose group, drain or purge reached its outcome in this step."""
     state = ctx.state
     subjects: list[GroupId | NodeName] = [*ctx.touched, *ctx.emptied]
+    if ctx.touched_chunks:
+        awaited = filter(state.waiters_on.__contains__, ctx.touched_chunks)
+        subjects = list(dict.fromkeys([*subjects, *awaited]))
     for key in [key for subject in subjects for key in state.waiters_on.get(subject, ())]:
         waiter = state.waiters[key]
         outcome = _evaluate_wait(ctx, waiter)

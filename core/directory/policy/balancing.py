@@ -13,7 +13,7 @@ from pinfold.core.commands import DropReplica, Replicate
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement, read_rates
 from pinfold.core.directory.policy.read_rates import SERVED
-from pinfold.core.directory.records import capacity, health, migration, quotas, replicas
+from pinfold.core.directory.records import capacity, health, members, migration, quotas, replicas
 from pinfold.core.directory.records.indexes import add_count, needs_all_replicas
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import Copy, DirectoryState, HotGroup
@@ -254,7 +254,10 @@ def _start_transfer(ctx: StepContext, group_id: GroupId, target: NodeName, task:
         state.copies[group_id][0].slots,
         task == REPLICATE and group_id not in state.hot and len(state.hot) >= GROUPS_MAX,
     )
-    if is_full or placement.choose_node(ctx, slots, preferred=target, evicting=True) != target:
+    too_old = members.list_nodes_too_old_for(state, state.groups[group_id].spec)
+    if is_full or target != placement.choose_node(
+        ctx, slots, preferred=target, avoid=too_old, evicting=True
+    ):
         return True
     eviction.evict_to_fit(ctx, target, slots)
     if not capacity.has_capacity(ctx, target, slots) or (

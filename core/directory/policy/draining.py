@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement, ranking, redundancy
-from pinfold.core.directory.records import capacity, health, migration
+from pinfold.core.directory.records import capacity, health, members, migration
 from pinfold.core.directory.records.indexes import list_copies_after, needs_all_replicas
 from pinfold.core.directory.records.ledger import (
     find_copy,
@@ -88,13 +88,14 @@ def _is_any_node_recovering(ctx: StepContext) -> bool:
 
 
 def _find_drain_targets(
-    ctx: StepContext, node: Node, slots: int, home: NodeName = placement.NO_NODE
+    ctx: StepContext, node: Node, group: Group, home: NodeName = placement.NO_NODE
 ) -> tuple[NodeName, list[NodeName]]:
     """Return the node ("" for none) and the shared stores that can receive a drained group.
 
     If the draining node cannot reach any target, the unreachable targets are returned. The drain
     then keeps retrying during a network partition, instead of evicting the data.
     """
+    slots, too_old = group.spec.slots, members.list_nodes_too_old_for(ctx.state, group.spec)
     stores = capacity.stores_with_capacity(ctx, node, slots)
     working = [
         store for store in stores if not health.is_store_failing(ctx.state, node.name, store)
@@ -103,13 +104,13 @@ def _find_drain_targets(
         ctx,
         slots,
         home=home,
-        avoid=health.list_nodes_unable_to_reach_source(ctx.state, node.name),
+        avoid=too_old + health.list_nodes_unable_to_reach_source(ctx.state, node.name),
         evicting=True,
     )
     return (
         (target, working)
         if target or working
-        else (placement.choose_node(ctx, slots, home=home, evicting=True), stores)
+        else (placement.choose_node(ctx, slots, home=home, avoid=too_old, evicting=True), stores)
     )
 
 
@@ -120,7 +121,7 @@ def _evict_instead_of_moving(ctx: StepContext, group: Group, node: Node) -> bool
     whether a copy was evicted.
     """
     slots = group.spec.slots
-    target, stores = _find_drain_targets(ctx, node, slots)
+    target, stores = _find_drain_targets(ctx, node, group)
     if not target or capacity.slots_above_watermark(ctx, target, slots) <= 0 or stores:
         return False
     source_rank, target_rank = (
@@ -143,7 +144,7 @@ def _move_or_evict_group(ctx: StepContext, group: Group, node: Node) -> bool:
     """
     slots, parent = group.spec.slots, group.spec.parent
     target, targets = _find_drain_targets(
-        ctx, node, slots, placement.find_predecessor_node(ctx, parent)
+        ctx, node, group, placement.find_predecessor_node(ctx, parent)
     )
     if target and not targets and not group.leaving and group.move_after <= ctx.now:
         eviction.evict_to_fit(ctx, target, slots)

@@ -261,9 +261,10 @@ def _drop_victim(ctx: StepContext, rank: Rank, location: NodeName) -> int:
 
     def precedes_spill(entry: Rank) -> bool:
         group = state.groups[entry[-1]]
-        return group.id in state.offloaded and not _find_replica_at_location(ctx, group, location)
+        is_followed = chains.has_offloaded_child(state, group.id)
+        return is_followed and not _find_replica_at_location(ctx, group, location)
 
-    if rank[-1] in state.offloaded and capacity.can_spill(ctx, location):
+    if chains.has_offloaded_child(state, rank[-1]) and capacity.can_spill(ctx, location):
         ranking.refresh_ranks(ctx)
         entries = chain.from_iterable(state.eviction_order.get(location, ()))
         tails = [each for each in islice(entries, ctx.config.housekeeping_items) if each[0] == TAIL]
@@ -277,11 +278,12 @@ def would_chunk_evict_its_prompt_prefix(ctx: StepContext, spec: Spec) -> bool:
     This is the case when the prompt's chain alone fills the cache or the tenant's quota.
     """
     state, config = ctx.state, ctx.config
-    if spec.group not in state.announced:
+    last = spec.members[-1] if spec.members else spec.group
+    if last not in state.announced:
         return False
-    touch, _, position, *_ = state.announced[spec.group]
+    touch, _, position, *_ = state.announced[last]
     slots, tenant = spec.slots, spec.key.tenant
-    length = (position + 1) * slots * 1000 if position else 0
+    length = (position + 1) * slots * 1000 // len(spec.chunks) if position else 0
     if (
         0 < quotas.quota_of(config, tenant, state.tenants) * config.high < length
         and tenant in state.tenant_slots
@@ -354,7 +356,7 @@ def _evict_whole_group(ctx: StepContext, group: Group) -> bool:
         return False
     ctx.increment_counter("evictions")
     if ctx.config.spill:
-        chains.queue_children(ctx.state, group.id, evict=True)
+        chains.queue_children(ctx.state, *group.spec.chunks, evict=True)
     return True
 
 

@@ -15,7 +15,7 @@ from typing import Final
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import policies, ranking
 from pinfold.core.directory.policy.policies import AFFINITY, END_OF_TIME, PLACEMENTS, CandidateNode
-from pinfold.core.directory.records import capacity
+from pinfold.core.directory.records import capacity, chains, members
 from pinfold.core.directory.state import NEVER_USED, DirectoryState
 from pinfold.core.ids import AUTHORITATIVE, GroupId, NodeName
 from pinfold.core.prng import splitmix64
@@ -47,8 +47,10 @@ def find_predecessor_node(ctx: StepContext, predecessor: GroupId | None) -> Node
     ends a shared prefix, so that its continuations spread over the cluster.
     """
     state = ctx.state
-    group = None if predecessor is None else state.groups.get(predecessor)
-    if group is None or (ctx.config.placement == AFFINITY and is_shared_prefix(state, group.id)):
+    if predecessor is None:
+        return NO_NODE
+    group = state.groups.get(members.find_chain_group(state, predecessor))
+    if group is None or (ctx.config.placement == AFFINITY and is_shared_prefix(state, predecessor)):
         return NO_NODE
     copies = state.copies[group.id]
     owners = [copy for copy in copies if copy.id == group.target] or [
@@ -88,7 +90,7 @@ def choose_node(
             if name not in avoid and _can_place_on_node(ctx, name, slots, evicting)
         ]
 
-    number, names = state.placed + planned, list(state.nodes)
+    number, names = state.placed - state.placed_with_others + planned, list(state.nodes)
     if len(names) > SAMPLE_SIZE and config.placement == AFFINITY:
         on_host = (
             [name for name, node in state.nodes.items() if node.host == host]
@@ -136,7 +138,7 @@ def _is_nearly_as_good_as_best_node(
     """Return whether placing a copy on `view` costs about as little as placing it on `best`."""
     if not view.full or not best.full:
         return not view.full
-    age = len(state.groups)
+    age = members.count_chunks(state)
     return (
         view.victim < END_OF_TIME
         and view.victim <= max(best.victim, state.placed - age) + age // slack
@@ -165,10 +167,12 @@ def _make_node_view(ctx: StepContext, name: NodeName, slots: int, home: NodeName
     high, low = capacity.watermarks_of(ctx, name)
     full = (used + slots) * 1000 > (high if name == home else low) * limit
     rank = ranking.peek_next_victim(ctx, name) if full else None
-    if rank is not None and rank[-1] in state.offloaded and capacity.can_spill(ctx, name):
+    if rank and chains.has_offloaded_child(state, rank[-1]) and capacity.can_spill(ctx, name):
         # Chains that wait for a slow store are not what a new copy would evict.
         ranks = islice(state.eviction_order[name][0], ctx.config.housekeeping_items)
-        rank = next((each for each in ranks if each[-1] not in state.offloaded), rank)
+        rank = next(
+            (each for each in ranks if not chains.has_offloaded_child(state, each[-1])), rank
+        )
     victim = (
         state.access.get(rank[-1], NEVER_USED)[3]
         if rank is not None and rank[0] == ranking.TAIL

@@ -13,7 +13,7 @@ from pinfold.core.answers import Route
 from pinfold.core.commands import Replicate
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement
-from pinfold.core.directory.records import capacity, health, quotas, replicas
+from pinfold.core.directory.records import capacity, chains, health, members, quotas, replicas
 from pinfold.core.directory.records.indexes import remove_nested_item, set_nested_item
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.effects import Send
@@ -33,19 +33,19 @@ def request_prefetch(ctx: StepContext, routes: Sequence[Route], near: NodeName) 
     a node.
     """
     state = ctx.state
-    slow = [route for route in routes if route.tier >= Tier.SSD]
+    slow = {route.run or route.group: route for route in routes if route.tier >= Tier.SSD}
     if not slow:
         return
-    for name in dict.fromkeys([route.node for route in slow if route.address]):
-        copies = tuple([route.copy for route in routes if route.node == name])
+    for name in dict.fromkeys([route.node for route in slow.values() if route.address]):
+        copies = tuple({route.copy: None for route in routes if route.node == name})
         ctx.send.append(Send(state.nodes[name].address, Prefetch(state.meta.shard, copies)))
     # Limit the total size, so that a long chain does not evict its own start.
     budget = max([node.capacity for node in state.nodes.values()], default=0)
     key = True, near if near in state.nodes else placement.NO_NODE
-    for route in slow:
+    for group_id, route in slow.items():
         if not route.address and budget > 0 and len(state.prefetches.get(key, ())) < QUEUE_MAX:
-            budget -= 2 * state.groups[route.group].spec.slots
-            set_nested_item(state.prefetches, key, route.group, None)
+            budget -= 2 * state.groups[group_id].spec.slots
+            set_nested_item(state.prefetches, key, group_id, None)
             ctx.request_tick(ctx.now)
 
 
@@ -95,16 +95,18 @@ def advance_prefetches(ctx: StepContext) -> None:
         state.unranked[group_id] = None
     for key, queue in sorted(state.prefetches.items()):
         for group_id in list(islice(queue, 4 * IN_FLIGHT_MAX)):
-            is_wanted = key[0] or group_id in state.waiters_on
+            chunks = state.groups[group_id].spec.members if group_id in state.groups else ()
+            is_awaited = any(each in state.waiters_on for each in (group_id, *chunks))
             if (
-                is_wanted
+                (key[0] or is_awaited)
                 and _needs_load(state, group_id)
                 and not _start_load(ctx, group_id, key[1], len(queue))
             ):
                 break
             remove_nested_item(state.prefetches, key, group_id)
-            if group_id in state.waiters_on:
+            if is_awaited:
                 ctx.touched[group_id] = None
+                ctx.touched_chunks += chunks
 
 
 def _start_load(ctx: StepContext, group_id: GroupId, near: NodeName, queued: int) -> bool:
@@ -115,6 +117,7 @@ def _start_load(ctx: StepContext, group_id: GroupId, near: NodeName, queued: int
     state = ctx.state
     spec, copies = state.groups[group_id].spec, state.copies[group_id]
     slots, store = spec.slots, next(copy.node for copy in copies if copy.role is Role.AUTHORITATIVE)
+    too_old = members.list_nodes_too_old_for(state, spec)
     room = {
         name: min(
             capacity.get_transfer_window(state, name, IN_FLIGHT_MAX),
@@ -123,12 +126,14 @@ def _start_load(ctx: StepContext, group_id: GroupId, near: NodeName, queued: int
         - state.loading.get(name, 0) // slots
         for name, node in state.nodes.items()
         if store in node.stores
+        and name not in too_old
         and store not in health.list_unreadable_media(state, name)
         and capacity.can_accept_copies(ctx, name)
     }
     if room.get(near, 1) <= 0:
         return False
-    parent_copies = state.copies.get(spec.parent, ()) if spec.parent else ()
+    parent = chains.find_parent_group(state, spec)
+    parent_copies = state.copies.get(parent, ()) if parent else ()
     home = next((copy.node for copy in parent_copies if not copy.store), placement.NO_NODE)
     avoid = tuple([name for name in state.nodes if room.get(name, 0) <= 0])
     target = placement.choose_node(

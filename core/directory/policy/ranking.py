@@ -19,7 +19,7 @@ from typing import Final
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import policies
 from pinfold.core.directory.policy.policies import ADAPTIVE, END_OF_TIME, POLICIES, Candidate
-from pinfold.core.directory.records import quotas
+from pinfold.core.directory.records import members, quotas
 from pinfold.core.directory.records.indexes import (
     add_count,
     insert_sorted,
@@ -136,13 +136,9 @@ def compute_eviction_index_entries(
         is_essential = copy.role is AUTHORITATIVE or (is_replica and is_promised)
         if not is_essential or not is_evictable(state, group, copies):
             continue
-        extended = state.children.get(group_id, 0) > (
-            0 if copy.store or copy.absent else state.offloaded.get(group_id, 0)
-        )
-        extended = extended or group_id in state.extending
         rank = (
             (EXTENDED, -group.created, copy.slots, group_id)
-            if extended
+            if _is_extended(state, group, copy)
             else _compute_leaf_eviction_rank(state, config, group, copy.slots)
         )
         if not copy.absent:
@@ -157,6 +153,17 @@ def compute_eviction_index_entries(
                 ),
             )
     return entries
+
+
+def _is_extended(state: DirectoryState, group: Group, copy: Copy) -> bool:
+    """Return whether a copy is needed by a child of its group, or by a put that will add one."""
+    for chunk in group.spec.members or (group.id,):
+        if chunk in state.children or chunk in state.extending:
+            offloaded = 0 if copy.store or copy.absent else state.offloaded.get(chunk, 0)
+            is_needed = state.children.get(chunk, 0) > offloaded or chunk in state.extending
+            if is_needed and members.find_chain_group(state, chunk) == group.id:
+                return True
+    return False
 
 
 def refresh_ranks(ctx: StepContext) -> None:

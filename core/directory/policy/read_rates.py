@@ -13,6 +13,7 @@ from typing import Final
 
 from pinfold.core.answers import HotChain
 from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.records import chains
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DirectoryState, NodeReadRates
 from pinfold.core.ids import SLOT_BYTES, GroupId
@@ -92,7 +93,7 @@ def find_hot_chains(
     }
     successor: dict[GroupId, GroupId] = {}
     for group, group_rate in rates.items():
-        parent = state.groups[group].spec.parent
+        parent = chains.find_parent_group(state, state.groups[group].spec)
         if parent and parent in rates and 2 * rates[parent] <= 3 * group_rate:
             successor[parent] = group
     followers, result = set(successor.values()), []

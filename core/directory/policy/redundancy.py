@@ -13,7 +13,7 @@ from pinfold.core.answers import ItemAnswer, ReplicaAccepted
 from pinfold.core.commands import DropReplica, Replicate
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import balancing, eviction, placement, ranking
-from pinfold.core.directory.records import capacity, health, quotas, replicas
+from pinfold.core.directory.records import capacity, chains, health, members, quotas, replicas
 from pinfold.core.directory.records.indexes import iter_ids_greater_than
 from pinfold.core.directory.records.ledger import (
     find_copy,
@@ -72,6 +72,7 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
     avoid = (
         *[copy.node for copy in readable],
         *health.list_nodes_unable_to_reach_source(state, source),
+        *members.list_nodes_too_old_for(state, group.spec),
     )
     available = len(readable) + len(
         [
@@ -122,10 +123,11 @@ def _choose_node_for_copy(ctx: StepContext, group: Group, source: NodeName) -> N
     avoid = (
         *[copy.node for copy in state.copies[group.id] if copy.role is not FREEING],
         *health.list_nodes_unable_to_reach_source(state, source),
+        *members.list_nodes_too_old_for(state, group.spec),
     )
     hosts = [state.nodes[copy.node].host for copy in _list_staying_copies(ctx, group)]
     same_host = tuple([node.name for node in state.nodes.values() if node.host in hosts])
-    parent_copies = state.copies.get(group.spec.parent or group.id, ())
+    parent_copies = state.copies.get(chains.find_parent_group(state, group.spec) or group.id, ())
     home = next((copy.node for copy in parent_copies if copy.node not in avoid), placement.NO_NODE)
     return placement.choose_node(
         ctx, slots, home=home, avoid=avoid + same_host, evicting=True

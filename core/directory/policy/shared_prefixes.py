@@ -10,7 +10,7 @@ from typing import Final
 from pinfold.core.commands import Replicate
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement, usage
-from pinfold.core.directory.records import capacity, health, replicas
+from pinfold.core.directory.records import capacity, chains, health, members, replicas
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import LOCAL, GroupId
 
@@ -34,8 +34,8 @@ def replicate_shared_prefix(ctx: StepContext) -> None:
     if not state.shared_prefixes:
         return
     last, _ = state.shared_prefixes.popitem()
-    budget = usage.capacity_in_groups(ctx) // BUDGET_DIVISOR - (
-        len(state.group_of) - len(state.groups)
+    budget = usage.capacity_in_chunks(ctx) // BUDGET_DIVISOR - (
+        len(state.group_of) + state.extra_chunk_copies - members.count_chunks(state)
     )
     unreplicated = [
         group_id
@@ -43,9 +43,11 @@ def replicate_shared_prefix(ctx: StepContext) -> None:
         if len(state.copies[group_id]) == 1 and state.groups[group_id].state is LOCAL
     ]
     target = placement.NO_NODE
-    for group_id in unreplicated[:COPIES_PER_TICK] if len(unreplicated) <= budget else ():
+    fits = sum([len(state.groups[group_id].spec.chunks) for group_id in unreplicated]) <= budget
+    for group_id in unreplicated[:COPIES_PER_TICK] if fits else ():
         owner = state.copies[group_id][0]
         avoid = (owner.node, *health.list_nodes_unable_to_reach_source(state, owner.node))
+        avoid += members.list_nodes_too_old_for(state, state.groups[group_id].spec)
         target = placement.choose_node(ctx, owner.slots, home=target, avoid=avoid, evicting=True)
         if not target or owner.absent:
             return
@@ -57,7 +59,7 @@ def replicate_shared_prefix(ctx: StepContext) -> None:
             return
         usage.record_group_use(ctx, group_id, times=0)
         ctx.increment_counter("head_replicas")
-    if COPIES_PER_TICK < len(unreplicated) <= budget:
+    if fits and len(unreplicated) > COPIES_PER_TICK:
         state.shared_prefixes[last] = None
 
 
@@ -66,10 +68,11 @@ def _collect_widely_shared_prefix(ctx: StepContext, last: GroupId) -> list[Group
     state = ctx.state
     longest = min(ctx.config.locate_groups_max, CHUNKS_PER_CHILD * state.children.get(last, 0))
     chain: list[GroupId] = []
-    group_id: GroupId | None = last
+    group_id: GroupId | None = members.find_chain_group(state, last)
     while group_id is not None and group_id in state.groups:
-        if len(chain) >= longest:
+        longest -= len(state.groups[group_id].spec.chunks)
+        if longest < 0:
             return []
         chain.append(group_id)
-        group_id = state.groups[group_id].spec.parent
+        group_id = chains.find_parent_group(state, state.groups[group_id].spec)
     return chain[::-1]

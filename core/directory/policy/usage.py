@@ -8,12 +8,16 @@ chain's last group stores the revision of its last use. That value is saved at m
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice
+from itertools import accumulate, compress, islice
 from typing import Final
 
 from pinfold.core import effects
+from pinfold.core.answers import HeadCopy
 from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.policy import heads
 from pinfold.core.directory.policy.policies import ADAPTIVE
+from pinfold.core.directory.records import members
+from pinfold.core.directory.records.quotas import is_live_group
 from pinfold.core.directory.state import NEVER_USED, DirectoryState, build_group_record
 from pinfold.core.ids import GroupId
 from pinfold.core.split_tables import link_if_large
@@ -41,8 +45,9 @@ def _update_access_stats(
     state = ctx.state
     clock = state.placed
     _, _, count, value, bonus, requests = state.access.get(group, NEVER_USED)
-    if group not in state.children:
-        period = max(SAVE_TICKS_MIN, 1 << (len(state.groups) // SAVES_PER_TURNOVER).bit_length())
+    if (state.groups[group].spec.chunks[-1] if state.run_count else group) not in state.children:
+        cached = len(state.groups) + state.extra_chunks
+        period = max(SAVE_TICKS_MIN, 1 << (cached // SAVES_PER_TURNOVER).bit_length())
         if (value - bonus) // period != clock // period:
             state.unsaved[group] = ctx.revision
             ctx.request_tick(ctx.now + ctx.config.repair_ms)
@@ -58,43 +63,61 @@ def record_new_group(ctx: StepContext, group: GroupId) -> None:
     evicted in order with the rest of its chain.
     """
     state = ctx.state
-    state.placed += 1
+    chunks, access = state.groups[group].spec.chunks, None
+    state.placed += len(chunks)
+    state.placed_with_others += len(chunks) - 1
     state.touches += 1
-    access = state.announced.pop(group, None)
+    for chunk in chunks:
+        access = state.announced.pop(chunk, access)
     if access is None or ctx.now - access[1] > ANNOUNCED_MS:
         access = (state.touches, 0, 0, state.placed, 0, 0)
     state.access[group] = (access[0], ctx.now, 1, access[3], access[4], access[5])
     state.unranked[group] = None
 
 
-def record_chain_use(ctx: StepContext, chain: Sequence[GroupId], usable: int) -> None:
+def record_chain_use(
+    ctx: StepContext, chain: Sequence[GroupId], usable: int, groups: Sequence[GroupId]
+) -> HeadCopy | None:
     """Record one request for a chain, of which the first `usable` chunks are readable.
 
-    Earlier chunks count as more recently used than later ones.
+    `groups` has the group of each chunk. Earlier chunks count as more recently used than later
+    ones. Return the head of a run that the client should copy, or None.
     """
     state = ctx.state
     ctx.increment_counter("prefix_chunks", len(chain))
     ctx.increment_counter("prefix_hits", usable)
     if ctx.tenant:
-        chain = [
-            group
-            for group in chain
-            if group not in state.groups or state.groups[group].spec.key.tenant == ctx.tenant
+        own = [
+            group not in state.groups or state.groups[group].spec.key.tenant == ctx.tenant
+            for group in groups
         ]
+        chain, groups = list(compress(chain, own)), list(compress(groups, own))
     access, announced = state.access, state.announced
-    stats = [access.get(group) or announced.get(group, NEVER_USED) for group in chain]
+    stats = [access.get(group) or announced.get(group, NEVER_USED) for group in groups]
     is_retry = bool(chain) and chain[-1] in announced and ctx.now - stats[-1][1] <= ANNOUNCED_MS
     if ctx.config.eviction == ADAPTIVE and not is_retry:
-        state.reuse.advance_observation_period(state.placed, capacity_in_groups(ctx))
+        state.reuse.advance_observation_period(state.placed, capacity_in_chunks(ctx))
         learned = state.reuse.observe_request(chain, [entry[5] for entry in stats])
     else:
         learned = [entry[4:] for entry in stats]
     state.touches += len(chain)
-    for position, (group, (bonus, requests)) in enumerate(zip(chain, learned, strict=True)):
-        if group in state.groups:
+    head = None
+    for position, (group, (bonus, requests)) in enumerate(zip(groups, learned, strict=True)):
+        chunk, record = chain[position], state.groups.get(group)
+        if record is not None and group != chunk:
+            goes_on = position + 1 < len(chain)
+            if not is_live_group(record):
+                record = None  # the chunk will be stored in another run
+            elif goes_on and groups[position + 1] == group:
+                continue  # a run gets the statistics of the last chunk that was requested
+            elif chunk == record.spec.members[-1]:
+                state.partial_hits.pop(group, None)
+            elif position < usable:
+                head = head or heads.track_partial_hit(ctx, record, chunk, branches=goes_on)
+        if record is not None:
             _update_access_stats(ctx, group, state.touches - position, 1, (bonus, requests))
         else:
-            announced[group] = (
+            announced[chunk] = (
                 state.touches - position,
                 ctx.now,
                 position,
@@ -104,10 +127,11 @@ def record_chain_use(ctx: StepContext, chain: Sequence[GroupId], usable: int) ->
             )
     while len(announced) > ANNOUNCED_MAX:
         announced.popitem(last=False)
+    return head
 
 
-def capacity_in_groups(ctx: StepContext) -> int:
-    """Return how many groups of the current mean size the cluster can hold."""
+def capacity_in_chunks(ctx: StepContext) -> int:
+    """Return how many chunks of the current mean size the cluster can hold."""
     state, config = ctx.state, ctx.config
     slots = sum(
         [node.capacity for node in state.nodes.values() if node.alive and not node.draining]
@@ -120,7 +144,9 @@ def capacity_in_groups(ctx: StepContext) -> int:
             if store.overflow and config.spill
         ]
     )
-    return min(config.groups_max, slots * len(state.group_of) // max(1, sum(state.used.values())))
+    copies = len(state.group_of) + state.extra_chunk_copies
+    limit = config.groups_max + config.groups_max * state.extra_chunks // max(1, len(state.groups))
+    return min(limit, slots * copies // max(1, sum(state.used.values())))
 
 
 def persist_last_access_times(ctx: StepContext) -> None:
@@ -142,7 +168,9 @@ def rebuild_access_stats(state: DirectoryState) -> None:
     groups = sorted(
         state.groups.values(), key=lambda group: max(group.created, saved.get(group.id, 0))
     )
+    numbers = accumulate([len(group.spec.members) or 1 for group in groups])
     state.access = {
-        group.id: (number, now, 0, number, 0, 0) for number, group in enumerate(groups, 1)
+        group.id: (number, now, 0, number, 0, 0)
+        for number, group in zip(numbers, groups, strict=True)
     }
-    state.touches = state.placed = state.reuse.period_began = len(groups)
+    state.touches = state.placed = state.reuse.period_began = members.count_chunks(state)

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from pinfold.core.answers import Route
 from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.records import members
 from pinfold.core.directory.records.table import READABLE
 from pinfold.core.directory.records.transitions import NULL_COPY, can_be_promoted, is_readable
 from pinfold.core.directory.state import Copy, DirectoryState, Group, PendingWork
@@ -70,7 +71,9 @@ def remove_nested_item(table: dict[Any, dict[Any, Any]], key: Any, item: Any) ->
 
 
 def index_group(state: DirectoryState, group: Group) -> None:
-    """Index a new or recreated group by its request ID and block IDs."""
+    """Index a new or recreated group by its chunks, request ID and block IDs."""
+    if group.spec.members:
+        members.index_run(state, group.spec)
     if group.spec.request:
         state.by_request.setdefault(group.spec.request, {})[group.id] = None
     for block in group.spec.block_ids:
@@ -82,7 +85,9 @@ def index_group(state: DirectoryState, group: Group) -> None:
 
 
 def unindex_group(state: DirectoryState, group: Group) -> None:
-    """Remove a group from the indexes by request ID and block ID."""
+    """Remove a group from the indexes by chunk, request ID and block ID."""
+    if group.spec.members:
+        members.unindex_run(state, group.spec)
     remove_nested_item(state.by_request, group.spec.request, group.id)
     for block in dict.fromkeys(group.spec.block_ids):  # two blocks may have the same ID
         kept = tuple([group_id for group_id in state.by_block[block] if group_id != group.id])
@@ -114,7 +119,14 @@ def update_group_counts(
             remove_nested_item(state.other_children, parent, group.id)
         if is_group_in_shared_store_or_unreachable(group, copies):
             add_count(state.offloaded, parent, delta)
-        state.unranked[parent] = None
+        mark_chunk_unranked(state, parent)
+
+
+def mark_chunk_unranked(state: DirectoryState, chunk: GroupId) -> None:
+    """Note that the eviction order of the groups that contain a chunk is out of date."""
+    state.unranked[chunk] = None
+    for run in state.runs_of.get(chunk, ()):
+        state.unranked[run] = None
 
 
 def count_spare_copies(group: Group, copies: tuple[Copy, ...]) -> int:

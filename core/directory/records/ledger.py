@@ -12,7 +12,7 @@ from typing import Any
 
 from pinfold.core import effects, orders
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.records import capacity, chains, health, quotas, table
+from pinfold.core.directory.records import capacity, chains, health, members, quotas, table
 from pinfold.core.directory.records.holds import mark_hold_lost
 from pinfold.core.directory.records.indexes import (
     add_count,
@@ -277,7 +277,10 @@ def _replace_record(
         ctx.request_tick(ctx.now + after.spec.ttl_ms)
     state.groups[group_id] = after
     state.copies[group_id] = new_copies
-    if (after.spec.parent or group_id in state.children or group_id in state.unreachable) and (
+    if after.spec.members or group_id in state.runs_of:
+        _update_run_indexes(ctx, after, len(new_copies) - len(before))
+    is_linked = after.spec.parent or after.spec.members or group_id in state.children
+    if (is_linked or group_id in state.unreachable) and (
         previous is None
         or previous.spec is not after.spec
         or quotas.is_live_group(previous) is not quotas.is_live_group(after)
@@ -299,6 +302,18 @@ def _replace_record(
     schedule_group_background_work(ctx, group_id)
     if group_id not in state.unsettled:
         cache_route(state, after, new_copies)
+
+
+def _update_run_indexes(ctx: StepContext, group: Group, added_copies: int) -> None:
+    """Count a changed group's chunks. Their children may now depend on another group."""
+    state, chunks = ctx.state, group.spec.chunks
+    ctx.touched_chunks += group.spec.members
+    state.extra_chunk_copies += added_copies * (len(chunks) - 1)
+    if others := members.list_overlapping_groups(state, group.spec):
+        state.unranked.update(dict.fromkeys(others))
+        chains.queue_children(state, *chunks)
+        if state.chain_checks:
+            ctx.request_tick(ctx.now)
 
 
 def _count_stuck_slots(
@@ -408,6 +423,7 @@ def delete_group_record(ctx: StepContext, group: Group) -> Refusal | None:
         state.last_used,
         state.unknown_record_fields,
         state.shared_prefixes,
+        state.partial_hits,
     ):
         soft.pop(group.id, None)
     unindex_group(state, group)
@@ -486,7 +502,8 @@ def send_store_scan_order(
 def choose_node_to_maintain_store(state: DirectoryState, store: NodeName) -> NodeName:
     """Return the node that scans and garbage-collects a shared store, or "" if there is none.
 
-    The steward is the first live node by name that reaches the store, preferring healthy nodes.
+    The steward is the first live node by name that reaches the store, preferring healthy nodes,
+    and then those that can read the header of a run.
     """
     alive = [node.name for node in state.nodes.values() if node.alive and store in node.stores]
     healthy = [
@@ -497,4 +514,5 @@ def choose_node_to_maintain_store(state: DirectoryState, store: NodeName) -> Nod
             or health.does_node_report_component_failure(state, name, Part.INBOUND)
         )
     ]
-    return min(healthy or alive) if alive else NodeName("")
+    current = [name for name in healthy if name in state.links and state.links[name].run_slots]
+    return min((current if state.run_count else ()) or healthy or alive) if alive else NodeName("")

@@ -12,9 +12,9 @@ from pinfold.core.answers import (
     MoveAccepted,
     MoveCancelled,
 )
-from pinfold.core.commands import CancelMove, Evict, Move
+from pinfold.core.commands import CancelMove, Evict, Move, Spec
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.records import capacity, health
+from pinfold.core.directory.records import capacity, health, members
 from pinfold.core.directory.records.ledger import (
     NO_COPIES,
     find_authoritative_copy,
@@ -87,7 +87,7 @@ def begin_move(
 
     If the target already has the data, the move commits immediately.
     """
-    is_store = check_target(ctx, target, group.spec.slots)
+    is_store = check_target(ctx, target, group.spec)
     if isinstance(is_store, Refusal):
         return is_store
     existing = list_current_copies_at_target(ctx, group, target)
@@ -122,7 +122,7 @@ def begin_move(
     return refusal
 
 
-def check_target(ctx: StepContext, target: NodeName, slots: int) -> bool | Refusal:
+def check_target(ctx: StepContext, target: NodeName, spec: Spec) -> bool | Refusal:
     """Refuse a target that cannot receive the copy, or else return whether it is a shared store."""
     if capacity.is_shared_store(ctx, target):
         return True
@@ -155,7 +155,9 @@ def check_target(ctx: StepContext, target: NodeName, slots: int) -> bool | Refus
             check="usable",
             retry_after_ms=ctx.config.retry_after_ms,
         )
-    return capacity.check_group_size(ctx, slots, target) or False
+    if target in members.list_nodes_too_old_for(ctx.state, spec):
+        return Refusal("NodeNotReady", f"{target} cannot store runs: upgrade it", check="runs")
+    return capacity.check_group_size(ctx, spec.slots, target) or False
 
 
 def list_current_copies_at_target(ctx: StepContext, group: Group, target: NodeName) -> list[Copy]:

@@ -9,7 +9,7 @@ from pinfold.core.answers import (
 )
 from pinfold.core.commands import DropReplica, Replicate
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.records import capacity, health
+from pinfold.core.directory.records import capacity, health, members
 from pinfold.core.directory.records.ledger import (
     NO_COPIES,
     find_authoritative_copy,
@@ -41,7 +41,7 @@ def begin_replication(ctx: StepContext, body: Replicate, ordinal: int = 0) -> It
     if owner is not None and owner.node in ctx.state.unreachable_stores:
         ctx.state.sought[group.id] = None
     target = body.target or choose_replica_node(ctx, group)
-    is_store = check_target(ctx, target, group.spec.slots)
+    is_store = check_target(ctx, target, group.spec)
     if isinstance(is_store, Refusal):
         return is_store
     refusal = check_store_reachable(ctx, group, target)
@@ -79,11 +79,13 @@ def choose_replica_node(ctx: StepContext, group: Group) -> NodeName:
         is_coming = copy.role is Role.INCOMING and copy.node not in cut_off
         if (is_replica or is_coming) and not copy.store:
             return copy.node
+    too_old = members.list_nodes_too_old_for(ctx.state, group.spec)
     for name in sorted(
         capacity.list_candidate_nodes(ctx, group.spec.slots, NodeName("")), key=cut_off.__contains__
     ):
         if (
-            not list_current_copies_at_target(ctx, group, name)
+            name not in too_old
+            and not list_current_copies_at_target(ctx, group, name)
             and check_store_reachable(ctx, group, name) is None
         ):
             return name

@@ -16,7 +16,7 @@ from pinfold.core import effects, orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import creation, purging
 from pinfold.core.directory.policy import usage
-from pinfold.core.directory.records import capacity, migration, replicas
+from pinfold.core.directory.records import capacity, migration, overlap, replicas
 from pinfold.core.directory.records.ledger import NO_COPIES, gather_transition_inputs
 from pinfold.core.directory.records.table import MOVING, READABLE, On
 from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, Group, NodeLink
@@ -180,7 +180,7 @@ def _adopt_copy(ctx: StepContext, location: NodeName, store: bool, entry: Invent
     """Add a complete copy to its group's record, and return whether it was adopted.
 
     A copy is rejected if it is invalid or purged, or if the record has newer content or the same
-    content at that location.
+    content at that location. It also is if another group keeps other bytes for one of its chunks.
     """
     state, spec = ctx.state, entry.spec
     assert spec is not None
@@ -191,6 +191,11 @@ def _adopt_copy(ctx: StepContext, location: NodeName, store: bool, entry: Invent
     ):
         return False
     if purging.is_copy_purged(state, spec, entry.copy.revision):
+        return False
+    conflicts = overlap.list_conflicts(state, spec, entry.manifest)
+    if (spec.members and not state.may_add_runs) or not overlap.can_replace(
+        ctx, conflicts, entry.copy
+    ):
         return False
     group = state.groups.get(spec.group) or Group(spec.group, spec)
     role = (
@@ -219,6 +224,7 @@ def _adopt_copy(ctx: StepContext, location: NodeName, store: bool, entry: Invent
         is not None
     ):
         return False
+    overlap.remove_groups(ctx, conflicts)
     replicas.raise_wanted_copies(ctx, state.groups[group.id], entry.copy.purpose)
     if spec.ttl_ms and group.id not in state.access:
         usage.record_group_use(ctx, group.id, times=0)  # its TTL would otherwise count from time 0

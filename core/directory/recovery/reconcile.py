@@ -12,7 +12,7 @@ from pinfold.core import orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership
 from pinfold.core.directory.policy import redundancy
-from pinfold.core.directory.records import capacity, migration
+from pinfold.core.directory.records import capacity, migration, overlap
 from pinfold.core.directory.records.indexes import (
     does_inventory_entry_match_record,
     list_copies_after,
@@ -201,6 +201,11 @@ def _on_write_verified(
             f"{copy.id} was sealed without a manifest hash",
             check="manifest_given",
         )
+    if ctx.state.run_count and group.state is WRITING and group.target == copy.id:
+        conflicts = overlap.list_conflicts(ctx.state, group.spec, manifest)
+        if not overlap.can_replace(ctx, conflicts, copy.id):
+            return migration.abort_incoming_copy(ctx, group, copy.id, Reason.FAILED)
+        overlap.remove_groups(ctx, conflicts)
     facts = Facts(ctx.revision + 1, ctx.now)
     facts.manifest = manifest
     return try_transition(ctx, group, ON_SEALED, copy, facts)
@@ -276,7 +281,10 @@ def on_inventory(ctx: StepContext, event: Inventory) -> None:
         event.term, event.number, current, ordered_parts
     )
     state.links[node.name] = evolve(
-        state.links.get(node.name) or NodeLink(), has_unknown_copies=False, erased=event.erased
+        state.links.get(node.name) or NodeLink(),
+        has_unknown_copies=False,
+        erased=event.erased,
+        run_slots=event.run_slots,
     )
     compare_inventory_batch(ctx, node.name)
 

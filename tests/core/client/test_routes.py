@@ -126,7 +126,12 @@ def test_lookups_are_batched_by_preferred_node() -> None:
     ctx.state.calls["e"].step = "read"
     routes.send_lookups(ctx)
     assert list_sends(ctx) == [
-        (DIRECTORY, commands.Locate(CLIENT, f"boot.{number}", tuple(groups), False, False, near))
+        (
+            DIRECTORY,
+            commands.Locate(
+                CLIENT, f"boot.{number}", tuple(groups), False, False, near, knows_runs=True
+            ),
+        )
         for number, groups, near in ((1, "13", "x"), (2, "5", "x"), (3, "6", "y"))
     ]
     sought = [record.sought for record in ctx.state.calls.values()]

@@ -57,7 +57,7 @@ def refused(reason, **fields):
 
 
 def sent_command(body, sequence=1, low=1):
-    return DIRECTORY, Command(CLIENT, SESSION, sequence, low, body)
+    return DIRECTORY, Command(CLIENT, SESSION, sequence, low, body, knows_runs=True)
 
 
 @pytest.mark.parametrize(

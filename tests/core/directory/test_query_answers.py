@@ -186,7 +186,7 @@ def test_status_reports_every_node_store_and_total() -> None:
     d.change_node(N3, boot=membership.FORGOTTEN)
     state, ctx = d.state, d.context()
     del state.links[N2]
-    state.counters, state.unreachable = {"z": 1, "y": 2}, {UNKNOWN: None}
+    state.counters, state.unreachable_chunks = {"z": 1, "y": 2}, 1
     state.tenants = {name: TenantLimits(name, 1) for name in "ut*"}
     first, second = [(name, Peer(f"node/{name}"), d.incarnation_of(name)) for name in (N1, N2)]
     symptoms = (Symptom(Part.INBOUND, "", "fails"),)

@@ -67,7 +67,7 @@ def test_new_group_inherits_a_lookup_of_the_last_minute(age_ms, expected):
     state = ctx.state
     if age_ms:
         state.announced[B] = (8, NOW - age_ms, 5, 30, 6, 7)
-    usage.record_new_group(ctx, B)
+    usage.record_new_group(ctx, add_group(ctx, "B"))
     assert state.access[B] == expected
     assert (state.touches, state.placed, state.announced, state.unranked) == (11, 21, {}, {B: None})
 
@@ -76,7 +76,7 @@ def test_chain_lookup_ranks_earlier_chunks_as_more_recent():
     ctx = make_used_context()
     state = ctx.state
     state.reuse.bonus = {(False, 2, 1): 30, (True, 2, 1): -6}
-    usage.record_chain_use(ctx, [A, B, C], 1)
+    usage.record_chain_use(ctx, [A, B, C], 1, [A, B, C])
     assert state.access == {A: (13, NOW, 4, 50, 30, 3)}
     assert state.announced == {B: (12, NOW, 1, 14, -6, 1), C: (11, NOW, 2, 14, -6, 1)}
     assert (state.touches, state.counters) == (13, {"prefix_chunks": 3, "prefix_hits": 1})
@@ -84,7 +84,7 @@ def test_chain_lookup_ranks_earlier_chunks_as_more_recent():
 
 def test_stored_chunk_ranks_by_its_position_in_the_chain():
     ctx = make_used_context()
-    usage.record_chain_use(ctx, [B, A], 0)
+    usage.record_chain_use(ctx, [B, A], 0, [B, A])
     assert (ctx.state.announced[B][0], ctx.state.access[A][0]) == (12, 11)
 
 
@@ -96,7 +96,7 @@ def test_retried_lookup_does_not_train_the_model(policy, age_ms, is_learned):
     ctx = make_used_context(eviction=policy)
     state = ctx.state
     state.placed, state.announced[C] = 64, (8, NOW - age_ms, 5, 30, 6, 1)
-    usage.record_chain_use(ctx, [A, B, C], 1)
+    usage.record_chain_use(ctx, [A, B, C], 1, [A, B, C])
     assert state.reuse.period == is_learned
     assert [state.access[A][4:], state.announced[B][4:], state.announced[C][4:]] == (
         [(0, 3), (0, 2), (0, 2)] if is_learned else [(4, 2), (0, 0), (6, 1)]
@@ -108,7 +108,7 @@ def test_lookup_does_not_touch_the_groups_of_another_tenant():
     ctx.tenant = "u"
     add_group(ctx, "B", tenant="u")
     for chain in ([A], [A, B, C]):
-        usage.record_chain_use(ctx, chain, 0)
+        usage.record_chain_use(ctx, chain, 0, chain)
     assert ctx.state.access == {A: (7, 100, 3, 9, 4, 2), B: (12, NOW, 1, 20, 0, 1)}
     assert list(ctx.state.announced) == [C]
 
@@ -116,7 +116,7 @@ def test_lookup_does_not_touch_the_groups_of_another_tenant():
 def test_directory_remembers_the_last_65536_missed_chunks():
     ctx = make_context()
     announced = ctx.state.announced = OrderedDict.fromkeys(range(65_536))
-    usage.record_chain_use(ctx, [A, B], 0)
+    usage.record_chain_use(ctx, [A, B], 0, [A, B])
     assert (len(announced), next(iter(announced)), next(reversed(announced))) == (65_536, 2, B)
 
 
@@ -139,7 +139,7 @@ def test_capacity_counts_serving_nodes_and_spilled_data(config, used, expected):
     add_node(ctx, N3, draining=True)
     add_group(ctx, "A", N1, STORE)
     ctx.state.used = used
-    assert usage.capacity_in_groups(ctx) == expected
+    assert usage.capacity_in_chunks(ctx) == expected
 
 
 def test_last_uses_are_persisted_in_batches():

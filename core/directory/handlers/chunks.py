@@ -1,0 +1,74 @@
+"""Commands that name a chunk inside a run. They act on the whole run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from pinfold.core.answers import EvictAccepted, ItemAnswer, Pinned
+from pinfold.core.commands import Evict, Pin
+from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.records import members, migration, overlap
+from pinfold.core.directory.records.quotas import is_live_group
+from pinfold.core.errors import Refusal
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import NO_COPY, WRITING, GroupId, HoldId, SessionId
+from pinfold.core.runs import narrow_route
+
+Handler = Callable[[StepContext, SessionId, HoldId, Any], ItemAnswer | Refusal]
+
+
+def resolve_command(ctx: StepContext, body: Any) -> GroupId:
+    """Return the group on which a command with a `group` field acts.
+
+    An older client cannot read part of a run, so its pins do not find one.
+    """
+    chunk: GroupId = body.group
+    if type(body) is Pin and not ctx.knows_runs:
+        return chunk
+    return members.resolve_chunk(
+        ctx.state, chunk, getattr(body, "copy", getattr(body, "move", NO_COPY))
+    )
+
+
+def apply_to_run(
+    ctx: StepContext, session: SessionId, hold: HoldId, body: Any, handler: Handler
+) -> ItemAnswer | Refusal:
+    """Apply a command to the group that contains its chunk. The response names the chunk."""
+    run = resolve_command(ctx, body)
+    response: Any
+    if type(body) is Evict:
+        response = _evict_everywhere(ctx, body, run)
+    else:
+        response = handler(ctx, session, hold, evolve(body, group=run))
+    if isinstance(response, Refusal):
+        return response
+    if type(response) is Pinned and run != body.group:
+        response.route = narrow_route(response.route, ctx.state.groups[run].spec, body.group)
+    elif run != body.group:
+        response.run = run
+    named: ItemAnswer = evolve(response, group=body.group)
+    return named
+
+
+def _evict_everywhere(ctx: StepContext, body: Evict, main: GroupId) -> ItemAnswer | Refusal:
+    """Evict every group that contains a chunk, or none (RUN-2). `main` has the expected epoch."""
+    state = ctx.state
+    if ctx.find_group_visible_to_tenant(main) is None:
+        return Refusal("UnknownGroup", check="known")
+    groups = [state.groups[each] for each in members.list_groups_with_chunk(state, body.group)]
+    others = [group for group in groups if group.id != main and is_live_group(group)]
+    for group in () if body.wait else others:
+        # A write beside the main group, such as a head copy, is aborted instead.
+        if group.state is not WRITING and (refusal := overlap.check_eviction(ctx, group)):
+            return refusal
+    response = migration.handle_evict(ctx, evolve(body, group=main))
+    if isinstance(response, EvictAccepted):
+        for group in others:
+            if group.state is WRITING:
+                overlap.remove_groups(ctx, [group])
+            else:
+                migration.handle_evict(ctx, Evict(group.id, wait=body.wait))
+            response.waiting |= is_live_group(state.groups[group.id])
+        response.revision = ctx.revision
+    return response

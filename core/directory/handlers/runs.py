@@ -1,0 +1,131 @@
+"""Decides whether a run may be stored, and removes all runs before a downgrade.
+
+A run that is refused with `SplitRun` is not a failure: the client stores shorter ones.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any, Final
+
+from pinfold.core import effects, runs
+from pinfold.core.answers import BatchAnswer, DrainAccepted, Exists, Pinned, PrefixPinned, Route
+from pinfold.core.commands import Create, DrainRuns, Evict, Spec
+from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.records import capacity, members, migration, quotas
+from pinfold.core.directory.records.indexes import iter_ids_greater_than
+from pinfold.core.directory.state import DirectoryState
+from pinfold.core.errors import Refusal
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import NO_RUN, SLOT_BYTES, WRITING, GroupId, NodeName, chunk_ids, shard_of
+from pinfold.core.limits import limits_of
+
+QUOTA_DIVISOR: Final = 4
+"""A run takes at most 1/N of its tenant's quota, so that storing one does not evict all others."""
+DRAIN_BATCHES: Final = 4
+
+
+def is_well_formed(spec: Spec) -> bool:
+    """Return whether a run's ID, block sizes and manifests agree with its distinct members."""
+    count = len(spec.members)
+    return (
+        len(dict.fromkeys(spec.members)) == count
+        and len(spec.manifests) == count * runs.MANIFEST_BYTES
+        and spec.sizes == spec.sizes[: spec.key.blocks] * count
+        and spec.group == runs.compute_run_id(spec.members, spec.manifests)
+    )
+
+
+def find_existing_group(state: DirectoryState, chunk: GroupId) -> GroupId | None:
+    """Return the group that makes a put of a chunk needless: it is loadable or being written."""
+    groups = members.list_groups_with_chunk(state, chunk)
+    if any(members.can_load_group(state, group) for group in groups):
+        return members.resolve_chunk(state, chunk)
+    return next((group for group in groups if state.groups[group].state is WRITING), None)
+
+
+def check_run(ctx: StepContext, body: Create) -> Refusal | None:
+    """Refuse a run whose chunks are not its key's, that is too long, or that repeats a chunk."""
+    state, spec = ctx.state, body.spec
+    if body.head_of is not None:
+        if not _is_head_of_staying_run(state, spec, body.head_of):
+            return Refusal("Unreadable", "the run to copy is gone", check="head_of")
+    elif spec.members != chunk_ids(spec.key, body.names):
+        return Refusal("BadRequest", "the chunk IDs do not match the key", check="group_id")
+    longest = _compute_longest_run(ctx, body)
+    if len(spec.members) > longest:
+        return Refusal("SplitRun", check=runs.TOO_LONG, holder=str(longest))
+    if body.head_of is None and members.list_overlapping_groups(state, spec):
+        found = [find_existing_group(state, chunk) for chunk in spec.members]
+        if any(group not in (None, spec.group) for group in found):
+            digits = "".join(["0" if group is None else "1" for group in found])
+            return Refusal("SplitRun", check=runs.OVERLAPS, holder=digits)
+    return None
+
+
+def _is_head_of_staying_run(state: DirectoryState, spec: Spec, run_id: GroupId) -> bool:
+    """Return whether copying these chunks cannot undo an eviction or a purge."""
+    run = state.groups.get(run_id)
+    return (
+        run is not None
+        and len(spec.members) < len(run.spec.members)
+        and spec == runs.make_head_spec(run.spec, len(spec.members))
+        and not run.leaving
+        and members.can_load_group(state, run_id)
+    )
+
+
+def _compute_longest_run(ctx: StepContext, body: Create) -> int:
+    """Return how many of these chunks fit into one run, or 0 if no run may be stored."""
+    state, config, spec = ctx.state, ctx.config, body.spec
+    tenant, meta = spec.key.tenant, state.meta
+    if not state.may_add_runs or (
+        meta.shards > 1 and any(shard_of(each, meta.shards) != meta.shard for each in spec.members)
+    ):
+        return 0
+    if body.copies <= 1 and capacity.can_accept_copies(ctx, body.node):
+        nodes = [body.node]
+    else:
+        nodes = [name for name in state.links if capacity.can_accept_copies(ctx, name)]
+    limits = [spec.slots, *[state.links[name].run_slots for name in nodes]]
+    if quota := quotas.quota_of(config, tenant, state.tenants):
+        limits.append(quota * config.high // 1000 // max(QUOTA_DIVISOR, body.copies))
+    if rate := limits_of(state.tenants, tenant).write_bytes_per_s:
+        limits.append(rate // SLOT_BYTES)  # a burst of at most one second
+    return min(limits) * len(spec.members) // spec.slots
+
+
+def handle_drain_runs(ctx: StepContext, body: DrainRuns) -> DrainAccepted:
+    """Evict the runs among the next batch of groups, and return how many runs are still recorded.
+
+    Once none is, no record needs a newer format than that of release 0.4.
+    """
+    state = ctx.state
+    ctx.next_revision()
+    after, state.draining_runs = state.draining_runs or GroupId(b""), None
+    if body.on:
+        groups = iter_ids_greater_than(state.sorted_groups, after)
+        batch = list(islice(groups, DRAIN_BATCHES * ctx.config.housekeeping_items))
+        state.draining_runs = batch[-1] if batch else GroupId(b"")
+        for group_id in batch:
+            if state.groups[group_id].spec.members:
+                migration.handle_evict(ctx, Evict(group_id, wait=True))
+        for key, stored in () if state.run_count else list(state.answers.items()):
+            if (answer := _without_runs(stored.answer)) != stored.answer:
+                state.answers[key] = evolve(stored, answer=answer)
+                ctx.persist.append((effects.ANSWERS, key, state.answers[key]))
+    return DrainAccepted(NodeName(""), state.run_count, ctx.revision)
+
+
+def _without_runs(value: Any) -> Any:
+    """Remove the fields about runs from a stored response. Its routes lead to freed copies."""
+    match value:
+        case Route():
+            return evolve(value, run=NO_RUN, first_block=0)
+        case Pinned() | Exists():
+            return evolve(value, route=_without_runs(value.route))
+        case PrefixPinned():
+            return evolve(value, routes=tuple(map(_without_runs, value.routes)), head=None)
+        case BatchAnswer():
+            return evolve(value, items=tuple(map(_without_runs, value.items)))
+    return evolve(value, run=NO_RUN) if hasattr(value, "run") else value

@@ -1,0 +1,73 @@
+"""Keeps the hits on a run's first chunks (its head) from keeping its unused tail in the cache.
+
+A run is evicted as a whole. So the directory asks a client that hits only the head to store the
+head again as a shorter run. Lookups prefer that one, and the old run gets back the place in the
+eviction order that it had before those hits.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pinfold.core.answers import HeadCopy
+from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.records import members
+from pinfold.core.directory.state import NEVER_USED, SELF_KEY, DirectoryState, Group, PartialHits
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import GroupId
+from pinfold.core.runs import make_head_spec
+
+REPEAT_MS: Final = 2_000
+"""The least time between two requests to copy the same run's head."""
+
+
+def is_short_head(length: int, run_length: int) -> bool:
+    return 2 * length <= run_length
+
+
+def is_tail_stale(stored_since: int, cached: int) -> bool:
+    return 2 * stored_since > cached
+
+
+def track_partial_hit(
+    ctx: StepContext, run: Group, last: GroupId, *, branches: bool
+) -> HeadCopy | None:
+    """Note that a prompt's hits in a run end with the chunk `last`, before they are counted.
+
+    Return the head if it should be copied now: the prompt `branches` off in the run's first half,
+    or the tail has been unused while half of the cache was replaced.
+    """
+    state, chunks = ctx.state, run.spec.members
+    length, hits = chunks.index(last) + 1, state.partial_hits.get(run.id)
+    is_short = branches and is_short_head(length, len(chunks))
+    if hits is None or (is_short and length < hits.length):
+        hits = PartialHits(length, state.access.get(run.id, NEVER_USED), state.placed)
+    state.partial_hits[run.id] = hits = evolve(hits, length=max(length, hits.length))
+    is_stale = is_tail_stale(state.placed - hits.since, members.count_chunks(state))
+    if not (is_short or is_stale) or ctx.now < hits.repeat_at or not _may_copy(ctx, run):
+        return None
+    state.partial_hits[run.id] = evolve(hits, repeat_at=ctx.now + REPEAT_MS)
+    return HeadCopy(run.id, make_head_spec(run.spec, hits.length), run.wanted_copies)
+
+
+def _may_copy(ctx: StepContext, run: Group) -> bool:
+    # The copy would count as new content, and win over any that a node reports late in a restore.
+    state = ctx.state
+    restore = state.restored.get(SELF_KEY)
+    is_adopted = restore is not None and run.created <= restore.revision
+    is_early = is_adopted and ctx.now - state.started_at < ctx.config.absent_limit_ms
+    return state.may_add_runs and not run.leaving and not is_early
+
+
+def pass_hits_to_head(state: DirectoryState, run: GroupId, head: GroupId) -> None:
+    """Give a new head its run's statistics, and the run those from before the partial hits."""
+    if hits := state.partial_hits.pop(run, None):
+        state.access[head] = current = state.access.get(run, NEVER_USED)
+        # The time of the last use stays, because a TTL counts from it.
+        state.access[run] = (hits.access[0], current[1], current[2], *hits.access[3:])
+        state.unranked[run] = None
+
+
+def has_copied_head(state: DirectoryState, group_id: GroupId) -> bool:
+    chunks = state.groups[group_id].spec.members
+    return bool(chunks) and members.find_chain_group(state, chunks[0]) != group_id
