@@ -19,7 +19,7 @@ The same seed and calls give identical results.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from attrs import define, field
@@ -249,16 +249,25 @@ class EmbeddedCluster(VirtualTime):
 
     def call(self, client: str, op: Any, timeout_ms: int = 10_000) -> calls.Done | calls.Failed:
         """Run one call to completion, advancing virtual time only as needed."""
-        member = self.members[client]
-        call_id = self.steps
-        self._step_state_machine(member, calls.Call(call_id, op, timeout_ms))
+        return self.call_all(client, [op], timeout_ms)[0]
+
+    def call_all(
+        self, client: str, ops: Sequence[Any], timeout_ms: int = 10_000
+    ) -> list[calls.Done | calls.Failed]:
+        """Start several calls together, and return their results in order."""
+        member, call_id = self.members[client], self.steps
+        batch = [
+            calls.Call(f"{call_id}.{at}" if at else call_id, op, timeout_ms)
+            for at, op in enumerate(ops)
+        ]
+        self._step_state_machine(member, batch[0] if len(batch) == 1 else calls.Calls(tuple(batch)))
         while True:
             self.settle()
-            for index, (target, message) in enumerate(member.replies):
-                if target == call_id:
-                    del member.replies[index]
-                    assert isinstance(message, calls.Done | calls.Failed)
-                    return message
+            replies = dict(member.replies)
+            if all(each.call in replies for each in batch):
+                results = [replies.pop(each.call) for each in batch]
+                member.replies[:] = [each for each in member.replies if each[0] in replies]
+                return results
             next_ms = self.next_ms()
             if next_ms is None:
                 raise WorldError(

@@ -308,7 +308,8 @@ class _LocalWire(_InMemoryTransport):
 
     def _get_checksum_algorithm(self, group: GroupId) -> str:
         """Return a stored group's checksum algorithm, or "". May be called from any thread."""
-        record = self._directory.machine.state.groups.get(group)
+        state = self._directory.machine.state
+        record = state.groups.get(state.runs_of.get(group, (group,))[0])
         return "" if record is None else record.spec.checksum
 
     def _make_dram_tier(self, slots: int) -> ByteTier:

@@ -351,6 +351,8 @@ def _format_record(group: GroupId, record: answers.Described) -> list[str]:
         ),
         f"used     {record.access_count} times",
     ]
+    if record.spec.members:
+        lines.insert(1, f"run      {record.spec.group.hex()}, {len(record.spec.members)} chunks")
     for copy in record.copies:
         absent = " absent" if copy.absent else ""
         lines.append(
@@ -411,7 +413,7 @@ def format_group_line(line: answers.GroupLine) -> str:
     details = (
         f"{line.size_bytes:>10} B  epoch {line.epoch}  {holds}  {line.tenant} {line.model} "
         f"{line.model_revision}"
-    ).rstrip()
+    ).rstrip() + (f"  run of {line.chunks}" if line.chunks > 1 else "")
     return f"{line.group.hex()}  {line.state.name:13}  {location:16}  {details}"
 
 

@@ -1,4 +1,4 @@
-"""Placement commands: `move`, `evict`, `replicate` and `drain`.
+"""Placement commands: `move`, `evict`, `replicate`, `drain` and `drain-runs`.
 
 Each command can wait for its operation to complete.
 """
@@ -43,6 +43,7 @@ DEADLINE_OPTION = click.option(
 )
 
 PROGRESS_MS = 10_000
+DRAIN_PAUSE_S = 0.01
 POLL_MS = 100
 """The polling interval, used because the directory sends no event when a replica is complete."""
 
@@ -188,6 +189,11 @@ def run_evict_command(
     )
 
 
+def _compute_wait_deadline_ms(cli: CliContext, conn: CliConnection) -> int:
+    has_flag = cli.config.origins["client.timeout"] == "--timeout"
+    return clock_ms() + conn.config.timeout_ms if has_flag else sys.maxsize
+
+
 def _wait_with_progress(
     cli: CliContext,
     conn: CliConnection,
@@ -200,11 +206,7 @@ def _wait_with_progress(
     configuration limits only each individual call.
     """
     step_ms = min(conn.config.timeout_ms, PROGRESS_MS)
-    deadline_ms = (
-        clock_ms() + conn.config.timeout_ms
-        if cli.config.origins["client.timeout"] == "--timeout"
-        else sys.maxsize
-    )
+    deadline_ms = _compute_wait_deadline_ms(cli, conn)
     while True:
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)
@@ -383,4 +385,33 @@ def _request_drain(
             time.sleep(POLL_MS / 1_000)
 
 
-COMMANDS = (run_move_command, run_evict_command, run_replicate_command, run_drain_command)
+@click.command("drain-runs")
+@click.option("--off", is_flag=True, help="Store runs again.")
+@pass_cli
+def run_drain_runs_command(cli: CliContext, off: bool) -> None:
+    """Evict all runs, before a downgrade to 0.4.
+
+    Single chunks stay. Clients store only single chunks until the directory restarts or fails over.
+    Waits for the holds on runs to end; only --timeout limits the wait.
+    """
+    with CliConnection(cli) as conn:
+        deadline_ms, report_ms = _compute_wait_deadline_ms(cli, conn), clock_ms() + PROGRESS_MS
+        while (left := conn.send_command(commands.DrainRuns(not off)).copies) and not off:
+            message = f"{left} runs are left; held ones are evicted after their release"
+            if clock_ms() >= deadline_ms:
+                raise make_refusal("Pinned", message)
+            if clock_ms() >= report_ms:
+                cli.print_progress(message)
+                report_ms += PROGRESS_MS
+            time.sleep(DRAIN_PAUSE_S)
+    outcome = "stored again" if off else "drained"
+    cli.print_result({"outcome": outcome, "runs": left}, lambda: [f"runs {outcome}"])
+
+
+COMMANDS = (
+    run_move_command,
+    run_evict_command,
+    run_replicate_command,
+    run_drain_command,
+    run_drain_runs_command,
+)

@@ -28,7 +28,7 @@ MODULES: Final = {
     "serve": ("up", "directory", "node"),
     "data": ("put", "get", "stat", "ls", "locate"),
     "holds": ("pin", "unpin", "ref", "unref"),
-    "moves": ("move", "evict", "replicate", "drain"),
+    "moves": ("move", "evict", "replicate", "drain", "drain-runs"),
     "status": ("status", "top", "watch", "explain"),
     "doctor": ("doctor", "config"),
     "backups": ("backup", "restore", "move-metadata"),

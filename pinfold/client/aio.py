@@ -302,6 +302,7 @@ class AsyncConnection(ConnectionBase):
         recompute_cost: int = 0,
         parents: Sequence[Group | None] | None = None,
         copies: int = 1,
+        run: int = 1,
         timeout_ms: int = 0,
     ) -> list[PutDone | CallFailed]:
         prepare = partial(
@@ -316,6 +317,7 @@ class AsyncConnection(ConnectionBase):
             priority=priority,
             recompute_cost=recompute_cost,
             copies=copies,
+            run=run,
             device=self._loop.device,
         )
         return await self._run_requests(await _run_in_thread(prepare), timeout_ms)

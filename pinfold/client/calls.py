@@ -130,12 +130,15 @@ def make_put_request(
     ttl_ms: int = 0,
     checksum: str = "",
     copies: int = 1,
+    run: int = 1,
     device: LocalDevice | None = None,
 ) -> Request[PutDone]:
     if not isinstance(key, Key):
         raise TypeError(f"a put requires a `pinfold.Key`, got {key!r}")
     if not 1 <= index(copies) <= COPIES_MAX:
         raise ValueError(f"copies must be 1 to {COPIES_MAX}, got {copies}")
+    if index(run) < 1:
+        raise ValueError(f"run must be at least 1, got {run}")
     group = group_id(key)
     checksum = checksum or choose_checksum(device, group, tier)
     data, sums = prepare_payload(device, blocks, key.layout, checksum)
@@ -155,10 +158,9 @@ def make_put_request(
         ttl_ms,
         checksum,
     )
-    return Request(
-        PutGroup(spec, sums, data, NodeName(node), tier, request, keep_pin, copies=index(copies)),
-        _make_result_type_check(PutDone),
-    )
+    op = PutGroup(spec, sums, data, NodeName(node), tier, request, keep_pin)
+    op.copies, op.run = index(copies), index(run)
+    return Request(op, _make_result_type_check(PutDone))
 
 
 def make_get_request(

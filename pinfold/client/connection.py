@@ -605,12 +605,13 @@ class Connection(ConnectionBase):
         recompute_cost: int = 0,
         parents: Sequence[Group | None] | None = None,
         copies: int = 1,
+        run: int = 1,
         timeout_ms: int = 0,
     ) -> list[PutDone | CallFailed]:
         """Batched `put_cache`. Returns a result or a `CallFailed` for each `(key, blocks)` pair.
 
         Results are in input order. The batch is placed on one node if possible. `parents` gives
-        each group's predecessor in its chain.
+        each group's predecessor in its chain. For `run`, see `store_chain`.
         """
         requests = chains.make_put_requests(
             groups,
@@ -623,6 +624,7 @@ class Connection(ConnectionBase):
             priority=priority,
             recompute_cost=recompute_cost,
             copies=copies,
+            run=run,
             device=self._loop.device,
         )
         return self._run_requests(requests, timeout_ms)
@@ -687,15 +689,20 @@ class Connection(ConnectionBase):
         chunks: Sequence[Sequence[Any]],
         *,
         start: int = 0,
+        run: int = 1,
         timeout_ms: int = 0,
         **options: Any,
     ) -> list[PutDone | CallFailed]:
         """Store `chunks` under the keys from `chain[start]` on, each linked to the key before it.
 
         A chunk is a list of blocks. Options and results are those of `put_many`.
+
+        Up to `run` consecutive chunks of equal size are stored as one group, which costs the
+        cluster much less; 16 is a good value. Every call still finds each chunk by its key, but
+        holds, moves and evictions act on the whole run.
         """
         groups, parents = chains.assign_keys_and_parents(chain, chunks, start)
-        return self.put_many(groups, parents=parents, timeout_ms=timeout_ms, **options)
+        return self.put_many(groups, parents=parents, run=run, timeout_ms=timeout_ms, **options)
 
     def get_many(
         self, groups: Iterable[Group], *, near: str = "", timeout_ms: int = 0

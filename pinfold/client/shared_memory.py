@@ -107,14 +107,19 @@ class LocalReader:
         for address, slab in shared.reader_cache:
             if op.near in ("", slab.node):
                 entry = slab.find_entry(op.group)
-                if entry is not None and routes.is_copy_current(
-                    self._loop.machine.state, op.group, entry.copy
-                ):
+                if entry is not None and self._is_current(entry):
                     got = _read_slab_entry(slab, address, entry, op, read_blocks)
                     if got is not None:
-                        self._loop.record_local_read(address, entry.copy)
+                        # Like the node, count the reads of a run by those of its first chunk.
+                        self._loop.record_local_read(address, entry.copy, not entry.first_block)
                         return got, partial(slab.is_still_valid, entry)
         return None
+
+    def _is_current(self, entry: SlabEntry) -> bool:
+        state = self._loop.machine.state
+        return routes.is_copy_current(state, entry.group, entry.copy) and (
+            not entry.run or routes.is_copy_current(state, entry.run, entry.copy)
+        )
 
 
 def _open_shared_memory_slabs(shared: Mapping[str, mmap]) -> tuple[tuple[Peer, Slab], ...]:
@@ -178,4 +183,5 @@ def _read_slab_entry(
     route = Route(
         op.group, entry.copy, slab.node, address, Tier.DRAM, 0, entry.manifest, count, size
     )
+    route.run, route.first_block = entry.run, entry.first_block
     return GotGroup(op.group, route, blocks, entry.checksum, expected, Tier.DRAM, None, data)

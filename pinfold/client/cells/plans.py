@@ -292,7 +292,9 @@ def _plan_lookup(
         () if body.prefix else tuple((group, absent.get(group, "Unreachable")) for group in missing)
     )
     return Done(
-        merging.MultiCellPins(found, listed[0] if listed else HoldId(0, 0, 0), 0, reasons, listed)
+        merging.MultiCellPins(
+            found, listed[0] if listed else HoldId(0, 0, 0), 0, reasons, listed=listed
+        )
     )
 
 
@@ -432,6 +434,9 @@ def _plan_broadcast_op(router: Router, op: Any, body: Any) -> Plan[CellOutcome]:
             )
     if routing is Routing.LISTING:
         return Done(merging.merge_listing_pages(list(values.values()), body.limit))
+    if isinstance(body, commands.DrainRuns):
+        left = sum(value.copies for value in values.values())
+        return Done(evolve(values[cells[0].name], copies=left))
     if isinstance(op, CloseSessionOp):
         return Done(
             evolve(

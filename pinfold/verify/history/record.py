@@ -275,6 +275,8 @@ def _apply_response(op: Op, answer: Any) -> list[Op]:
         if not answer.refusal.info.definite:
             return [evolve(op, returned=None, outcome="unknown", term=0, revision=0)]
         return [evolve(op, outcome="refused", reason=answer.refusal.reason)]
+    if run := getattr(answer, "run", None):  # epochs and copies belong to the chunk's run
+        op = evolve(op, group=run.hex())
     if isinstance(answer, answers.CommandCancelled):
         return [op if op.op == "cancel" else evolve(op, outcome="cancelled")]
     if isinstance(answer, answers.PrefixPinned):
@@ -296,6 +298,7 @@ def _apply_response(op: Op, answer: Any) -> list[Op]:
     if isinstance(answer, answers.Described):
         owner = next((line for line in answer.copies if line.role is Role.AUTHORITATIVE), None)
         location = "" if owner is None else f"{owner.copy} at {owner.node}"
+        op = evolve(op, group=answer.spec.group.hex())
         return [evolve(op, epoch=answer.epoch, manifest=answer.manifest.hex(), owner=location)]
     if isinstance(answer, requests.Blocks):
         return [evolve(op, copy=str(answer.copy), content=_block_checksums(answer))]
@@ -323,10 +326,10 @@ def _split_prefix_pin_into_pin_ops(op: Op, answer: answers.PrefixPinned) -> list
 def _copy_route_fields_to_op(op: Op, route: answers.Route) -> Op:
     return evolve(
         op,
-        group=bytes(route.group).hex(),
+        group=bytes(route.run or route.group).hex(),
         epoch=route.epoch,
         copy=str(route.copy),
-        manifest=route.manifest.hex(),
+        manifest="" if route.run else route.manifest.hex(),
     )
 
 
