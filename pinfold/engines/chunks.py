@@ -24,6 +24,7 @@ from pinfold.client.calls import to_group_id
 from pinfold.core.answers import Refused, Route
 from pinfold.core.commands import Evict
 from pinfold.core.ids import GroupId, Key, Tier, group_id
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.core.selection import MODEL_LABEL
 from pinfold.engines.outage import KnownChunks
 from pinfold.loops.client import CallFailed
@@ -276,13 +277,13 @@ class Chunks:
     def store(self, chunks: Iterable[tuple[Key, Sequence[Any]]]) -> list[bool]:
         """Store chunks, and return which are in the cache now.
 
-        The buffers must not change during the call.
+        Linked chunks are stored in runs. The buffers must not change during the call.
         """
         with self._measure_time("store"):
             groups = [(key, split_buffers_into_blocks(key, buffers)) for key, buffers in chunks]
             parents = [self._parents.get(group_id(key)) for key, _ in groups]
             results = self._cache.put_many(
-                groups, parents=parents, tier=self._tier, request=self._label
+                groups, parents=parents, tier=self._tier, request=self._label, run=RECOMMENDED_RUN
             )
         self._health.note(results)
         outcomes = [
@@ -336,7 +337,7 @@ class Chunks:
         return [not isinstance(each, CallFailed) for each in results]
 
     def evict(self, groups: Sequence[GroupId]) -> list[bool]:
-        """Evict chunks, and return which are gone. Pinned chunks stay."""
+        """Evict chunks with their runs, and return which are gone. Pinned runs stay."""
         gone = list[bool]()
         self._known.update(groups, [False] * len(groups))
         for first in range(0, len(groups), EVICT_AT_ONCE):

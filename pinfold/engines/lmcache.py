@@ -201,9 +201,12 @@ class PinfoldL2Adapter(L2AdapterInterface):
             for chunk, layout in zip(chunks, chunk_layouts, strict=True)
         ]
         self._chunks.begin(request)
-        found = self._chunks.find(
-            keys, size_bytes, request, chain=len({chunk.object_group_id for chunk in chunks}) == 1
-        )
+        is_chain = len({chunk.object_group_id for chunk in chunks}) == 1
+        found = self._chunks.find(keys, size_bytes, request, chain=is_chain)
+        # The ranks' chunks alternate in a lookup, but each rank stores its own runs.
+        variants = {key.model_revision for key in keys}
+        for variant in variants if is_chain and len(variants) > 1 else ():
+            self._chunks.link([key for key in keys if key.model_revision == variant])
         if any(found):
             with self._lock:
                 self._remaining_locks[request] = sum(found)

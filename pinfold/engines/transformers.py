@@ -33,6 +33,7 @@ from pinfold.client.keys import chain_keys
 from pinfold.client.loop import CallFailed
 from pinfold.core.errors import PinfoldError
 from pinfold.core.ids import GroupId, Key, Layout, Tier
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.engines.identity import (
     LOCAL,
     Identity,
@@ -363,7 +364,11 @@ class PrefixCache:
         )
         try:
             for result in self._cache.store_chain(
-                chain, self._split_into_chunks(layers)[start : len(chain)], start=start, tier=tier
+                chain,
+                self._split_into_chunks(layers)[start : len(chain)],
+                start=start,
+                tier=tier,
+                run=RECOMMENDED_RUN,
             ):
                 # ManifestMismatch only means that another writer stored the chunk first.
                 if isinstance(result, CallFailed) and result.refusal.reason != "ManifestMismatch":

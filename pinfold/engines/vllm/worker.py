@@ -14,6 +14,7 @@ from attrs import define, field
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 
 from pinfold.core.ids import Key, group_id
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.engines.paged import BlockCopier, Piece, TransferWindow, find_round_trip_copy_error
 from pinfold.engines.vllm.catalog import Options, take_transfer_stats_as_vllm_metrics
 from pinfold.engines.vllm.manager import IDLE_WAIT_S, Transfer
@@ -75,6 +76,8 @@ class TransferWorker(OffloadingWorker):
         row_bytes, is_cuda = self._uploader.row_bytes, self._uploader.is_cuda
         rows = spec.count_chunks_in_staging_buffer(row_bytes)
         self._batch_rows = max(1, BATCH_BYTES // row_bytes)
+        run_rows = RECOMMENDED_RUN * parts
+        self._store_rows = max(1, self._batch_rows // run_rows) * run_rows
         # Stores get most rows, because a store without a row keeps the engine's blocks busy.
         load_rows = max(1, min(rows // 4, options.threads * self._batch_rows))
         make_window = partial(TransferWindow, pinned=is_cuda, device=self._uploader.device)
@@ -177,7 +180,10 @@ class TransferWorker(OffloadingWorker):
             job.blocks_done.set()
 
     def _store(self, job: Job, chunks: list[tuple[Key, Piece]]) -> bool:
-        """Copy the chunks that the cluster lacks into the window, and start sending them."""
+        """Copy the chunks that the cluster lacks into the window, and start sending them.
+
+        Whole runs are sent together if the window has enough free rows, and otherwise shorter ones.
+        """
         if not self._is_writer:
             return True
         if any(len(piece.block_ids) != self._blocks_per_chunk for _, piece in chunks):
@@ -192,18 +198,16 @@ class TransferWorker(OffloadingWorker):
             self._chunks.count_outcomes(["existed"] * sum(present))
             chunks = [chunk for chunk, found in zip(chunks, present, strict=True) if not found]
         while present is not None and chunks:
-            rows = self._store_window.take(min(len(chunks), self._batch_rows), is_cancelled)
-            batch = chunks[: len(rows)]
-            is_copied = False
+            rows = self._store_window.take(min(len(chunks), self._store_rows), is_cancelled)
+            batch, copied = chunks[: len(rows)], 0
             try:
-                is_copied = self._copy_batch(job, batch, rows, self._downloader.copy_blocks_to_host)
+                copied = self._copy_batch(job, batch, rows, self._downloader.copy_blocks_to_host)
             finally:
-                if not is_copied:
-                    self._store_window.release(rows)
-            if not is_copied:
+                self._store_window.release(rows[copied:])
+            if not copied:
                 break
+            batch, rows, chunks = batch[:copied], rows[:copied], chunks[copied:]
             job.steps.append(self._chunks.submit(self._send_batch_to_cluster, batch, rows))
-            chunks = chunks[len(rows) :]
         self._chunks.count_outcomes(["dropped"] * len(chunks))
         return not chunks
 
@@ -249,7 +253,8 @@ class TransferWorker(OffloadingWorker):
                     if time.monotonic() > deadline_s - 0.1:
                         self._stalled_until_s = deadline_s + LOAD_TIMEOUT_MS / 1_000
                     return False
-                if not self._copy_batch(job, batch, rows, self._uploader.copy_blocks_from_host):
+                copied = self._copy_batch(job, batch, rows, self._uploader.copy_blocks_from_host)
+                if not rows or copied < len(rows):
                     return False
             finally:
                 self._load_window.release(rows)
@@ -267,15 +272,15 @@ class TransferWorker(OffloadingWorker):
         batch: Sequence[tuple[Key, Piece]],
         rows: Sequence[Any],
         copy: Callable[[Piece, Any, Any], None],
-    ) -> bool:
-        """Copy between blocks and rows. Return False if there are no rows or the job is dropped."""
-        for (_, piece), row in zip(batch, rows, strict=True):
+    ) -> int:
+        """Copy between blocks and rows until the job is dropped, and return the rows copied."""
+        for copied, ((_, piece), row) in enumerate(zip(batch, rows, strict=True)):
             with job.block_lock:
                 if job.is_dropped:
-                    return False
+                    return copied
                 copy(piece, row, job.after)
             job.size_bytes += self._uploader.chunk_bytes[piece.group]
-        return bool(rows)
+        return len(rows)
 
     def wait_briefly_for_load(self) -> None:
         """Leave the GIL to the running loads, in a step that has nothing to compute."""
