@@ -9,7 +9,7 @@ import click
 from attrs import asdict
 
 from pinfold.cli.common import SIZE, CliContext, pass_cli
-from pinfold.cli.workloads import MODELS, check_report_folder
+from pinfold.cli.workloads import MODELS, RUN_OPTION, check_report_folder
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
 from pinfold.settings.units import format_rounded_size
 from pinfold.workloads.plan import make_capacity_plan, make_chunk_chain
@@ -55,6 +55,7 @@ POSITIVE: Final = click.IntRange(1, 2**40)
     metavar="N",
     help=f"Tokens per chunk: {CHUNK_TOKENS}, rounded up to whole blocks.",
 )
+@RUN_OPTION
 @click.option("--requests", type=POSITIVE, metavar="N", help="Read only the first N requests.")
 @click.option(
     "--report",
@@ -72,6 +73,7 @@ def run_plan_command(
     policy: tuple[str, ...],
     block_tokens: int | None,
     chunk_tokens: int | None,
+    run: int,
     requests: int | None,
     report: Path | None,
 ) -> None:
@@ -107,7 +109,7 @@ def run_plan_command(
             trace, 0, f"no prompt fills a chunk of {chunk} tokens: lower --chunk-tokens"
         )
     result = make_capacity_plan(
-        chains, chunk, token_bytes, policy or (ADAPTIVE, "lru", "lfu"), capacity
+        chains, chunk, token_bytes, policy or (ADAPTIVE, "lru", "lfu"), capacity, run
     )
     table = [" ".join(f"{cell:>10}" for cell in row) for row in result.format_table()]
     cli.print_result(asdict(result), lambda: [*result.format_summary(), "", *table])

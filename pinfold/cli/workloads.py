@@ -14,6 +14,7 @@ import click
 from pinfold.cli.common import CliContext, F, pass_cli
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
 from pinfold.core.directory.state import DirectoryConfig
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.settings.units import format_rounded_size, parse_size_bytes
 
 if TYPE_CHECKING:
@@ -33,6 +34,14 @@ CLIENTS_OPTION = click.option(
     default=3,
     show_default=True,
     help="Number of client processes.",
+)
+RUN_OPTION = click.option(
+    "--run",
+    type=click.IntRange(1, 4_096),
+    default=RECOMMENDED_RUN,
+    show_default=True,
+    metavar="N",
+    help="Store up to N consecutive chunks as one group, as the engine adapters do.",
 )
 KEEP_OPTION = click.option("--keep", is_flag=True, help="Keep the cluster's data folder.")
 REPORT_OPTION = click.option(
@@ -77,10 +86,10 @@ def _on_model_option(context: click.Context, _: click.Parameter, model: str | No
 
 
 def _add_workload_options(command: F) -> F:
-    command = REPORT_OPTION(command)
+    command = RUN_OPTION(REPORT_OPTION(command))
     for flag, kind, default, metavar, text in (
         ("--block-bytes", click.IntRange(1, 1 << 26), 4_096, "N", "Block size."),
-        ("--group-blocks", click.IntRange(1, 256), 4, "N", "Consecutive blocks in a group."),
+        ("--group-blocks", click.IntRange(1, 256), 4, "N", "Consecutive blocks in a chunk."),
         (
             "--requests",
             click.IntRange(1, 1_000_000),
@@ -223,6 +232,8 @@ def _build_repro_command(options: WorkloadOptions, *extra_args: str) -> list[str
         command += ["--requests", str(options.requests)]
     for name in ("clients", "group_blocks", "block_bytes"):
         command += ["--" + name.replace("_", "-"), str(getattr(options, name))]
+    if options.run != RECOMMENDED_RUN:
+        command += ["--run", str(options.run)]
     return [*command, *extra_args]
 
 
@@ -324,6 +335,7 @@ def _replay_embedded(capacity: str | None, with_bytes: bool, values: dict[str, A
         defaults.low,
         with_bytes=with_bytes,
         block_bytes=block_bytes,
+        run=values["run"],
     )
     last_decile = -1
 

@@ -14,7 +14,7 @@ from itertools import cycle
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from attrs import define, evolve, field
+from attrs import define, field
 
 from pinfold.core.answers import Described
 from pinfold.core.client.calls import Do, GetGroup, Op, PutDone, PutGroup
@@ -24,7 +24,7 @@ from pinfold.core.ids import GroupId, NodeName, Role
 from pinfold.metrics import DIRECTORY
 from pinfold.workloads import generator
 from pinfold.workloads.calls import Caller, CallResult
-from pinfold.workloads.client import ReplayingClient, WorkerOptions, split_batches
+from pinfold.workloads.client import CHAIN_CHUNKS, ReplayingClient, WorkerOptions, split_batches
 from pinfold.workloads.demo import NODES, STORE
 from pinfold.workloads.faults import RECOVER_S
 
@@ -127,7 +127,7 @@ class OpenLoopLoad(ReplayingClient):
 
     def fill_cache(self, groups: int) -> None:
         for batch in split_batches(range(groups)):
-            self._call_all_and_record("put", [self._make_put() for _ in batch])
+            self._call_all_and_record("put", self._make_puts(len(batch)))
 
     def run(self, seconds: float, *, unscored_s: float = 0) -> list[ScoredCall]:
         """Apply the load for a warm-up of `unscored_s`, then for `seconds`.
@@ -167,7 +167,7 @@ class OpenLoopLoad(ReplayingClient):
             return GetGroup(self._rng.choose(self.held[node]).group)
         if step == "sample":  # a recent group, which may have been moved, spilled or evicted
             return GetGroup(self._rng.choose(self._recent))
-        return self._make_put(node if step == "move" else "")
+        return self._make_puts(1, node if step == "move" else "")[0]
 
     def _record_result(self, op: Op, outcome: CallResult) -> None:
         self.tally.requests += 1
@@ -180,10 +180,14 @@ class OpenLoopLoad(ReplayingClient):
                 op.group, self.options.group_blocks, outcome
             )
 
-    def _make_put(self, node: str = "", *, pin: bool = False) -> PutGroup:
-        put = self._make_put_of_new_group("", keep_pin=pin)
-        self._recent.append(put.spec.group)
-        return evolve(put, node=NodeName(node))
+    def _make_puts(self, count: int, node: str = "", *, pin: bool = False) -> list[PutGroup]:
+        puts = [
+            put
+            for chain in split_batches(range(count), CHAIN_CHUNKS)
+            for put in self._make_puts_of_new_chain(len(chain), node=node, keep_pin=pin)
+        ]
+        self._recent.extend([put.spec.group for put in puts])
+        return puts
 
     def replace_oldest_pinned_groups(self) -> None:
         """Release each node's oldest pinned groups, and pin new ones until the node has enough."""
@@ -195,7 +199,7 @@ class OpenLoopLoad(ReplayingClient):
                 if time.monotonic() > deadline:
                     raise WorldError(f"{node} accepts no groups although no fault is active")
                 outcomes = self._call_all_and_record(
-                    "put", [self._make_put(node, pin=True) for _ in range(RENEWED_GROUPS)]
+                    "put", self._make_puts(RENEWED_GROUPS, node, pin=True)
                 )
                 done = [outcome.value for outcome in outcomes if isinstance(outcome.value, PutDone)]
                 placed = [

@@ -5,11 +5,15 @@ It uses the directory's own policies and reuse model, without records, nodes or 
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from bisect import insort
+from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from heapq import heappop, heappush
 
+from attrs import define, evolve
+
+from pinfold.core.directory.policy.heads import is_short_head, is_tail_stale
 from pinfold.core.directory.policy.policies import (
     ADAPTIVE,
     END_OF_TIME,
@@ -21,6 +25,7 @@ from pinfold.core.directory.policy.policies import (
 from pinfold.core.directory.policy.reuse_model import ReuseModel
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.ids import GroupId
+from pinfold.core.runs import RUNS_IN_MEMORY
 
 
 def make_group_ids(chain: Iterable[Hashable]) -> list[GroupId]:
@@ -42,59 +47,111 @@ def simulate_ideal_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> I
             order.popitem(last=False)
 
 
+@define(eq=False)
+class _Run:
+    chunks: Sequence[GroupId]
+    stats: Candidate
+    hits: tuple[int, Candidate, int] | None = None
+    """The length, earlier statistics and start of its partial hits, as in `PartialHits`."""
+    entry: int = 0
+    """The number of its current entry among the leaves."""
+
+
+class _Cache:
+    """The runs of one cache, and their eviction order."""
+
+    def __init__(self, policy: str) -> None:
+        self.score, self.weights = POLICIES[policy], Weights()
+        self.runs_of: dict[GroupId, list[_Run]] = {}
+        """The runs that contain each chunk, shortest first."""
+        self.children: dict[GroupId | None, int] = {}
+        self.leaves: list[tuple[Score, int, int, _Run]] = []  # a heap with outdated entries
+        self.size = self.clock = self.entries = 0
+
+    def add_run(self, chunks: Sequence[GroupId], parent: GroupId | None, now: int) -> _Run:
+        run = _Run(chunks, Candidate(chunks[0], len(chunks), 0, created=now, parent=parent))
+        for chunk in chunks:
+            insort(self.runs_of.setdefault(chunk, []), run, key=lambda each: len(each.chunks))
+        self.children[parent] = self.children.get(parent, 0) + 1
+        self.size, self.clock = self.size + len(chunks), self.clock + len(chunks)
+        return run
+
+    def hit_run(self, run: _Run, last: GroupId, now: int, *, branches: bool) -> _Run:
+        """Return the run that gets a hit ending in `last`: this one, or a new copy of its head."""
+        length, hits, run.hits = run.chunks.index(last) + 1, run.hits, None
+        if length == len(run.chunks):
+            return run
+        is_short = branches and is_short_head(length, len(run.chunks))
+        if hits is None or (is_short and length < hits[0]):
+            hits = length, evolve(run.stats), self.clock
+        length = max(length, hits[0])
+        if not (is_short or is_tail_stale(self.clock - hits[2], self.size)):
+            run.hits = length, hits[1], hits[2]
+            return run
+        head, run.stats = self.add_run(run.chunks[:length], run.stats.parent, now), hits[1]
+        self.queue_if_leaf(run)
+        return head
+
+    def is_leaf(self, run: _Run) -> bool:
+        return not any(c in self.children and self.runs_of[c][0] is run for c in run.chunks)
+
+    def queue_if_leaf(self, run: _Run) -> None:
+        run.entry = self.entries = self.entries + 1
+        if self.is_leaf(run):
+            score = self.score(run.stats, END_OF_TIME, self.weights)
+            heappush(self.leaves, (score, run.stats.last_touch, run.entry, run))
+
+    def evict_to(self, limit: int) -> None:
+        while self.size > limit and self.leaves:
+            *_, entry, run = heappop(self.leaves)
+            if entry != run.entry or not self.is_leaf(run):
+                continue
+            self.size, parent = self.size - len(run.chunks), run.stats.parent
+            for chunk in run.chunks:
+                self.runs_of[chunk].remove(run)
+                if not self.runs_of[chunk]:
+                    del self.runs_of[chunk]
+            self.children[parent] -= 1
+            if not self.children[parent]:
+                del self.children[parent]
+                if parent is not None and parent in self.runs_of:
+                    self.queue_if_leaf(self.runs_of[parent][0])
+
+
 def simulate_prefix_hit_lengths(
-    chains: Iterable[Sequence[GroupId]], capacity: int, policy: str = ADAPTIVE
+    chains: Iterable[Sequence[GroupId]], capacity: int, policy: str = ADAPTIVE, run: int = 1
 ) -> Iterator[int]:
     """Yield each request's usable prefix length in a cache of `capacity` chunks.
 
-    The cache uses the default watermarks.
+    The cache uses the default watermarks, and stores up to `run` chunks as one group.
     """
-    high, low = (
-        capacity * watermark // 1000
-        for watermark in (DirectoryConfig().high, DirectoryConfig().low)
-    )
-    score, weights, model = POLICIES[policy], Weights(), ReuseModel()
-    cached: dict[GroupId, Candidate] = {}
-    children: Counter[GroupId | None] = Counter()
-    leaves: list[tuple[Score, int, GroupId]] = []  # a heap; outdated entries are skipped
-    clock = touches = 0
-
-    def queue_for_eviction_if_leaf(group: GroupId | None) -> None:
-        if group is not None and group in cached and not children[group]:
-            heappush(
-                leaves,
-                (score(cached[group], END_OF_TIME, weights), cached[group].last_touch, group),
-            )
-
+    config, run = DirectoryConfig(), max(1, min(run, capacity // RUNS_IN_MEMORY))
+    high, low = capacity * config.high // 1000, capacity * config.low // 1000
+    cache, model, touches = _Cache(policy), ReuseModel(), 0
     for now, chain in enumerate(chains):
-        counts = [cached[group].accesses if group in cached else 0 for group in chain]
+        found = [runs[0] if runs else None for runs in map(cache.runs_of.get, chain)]
+        counts = [each.stats.accesses if each else 0 for each in found]
         yield counts.index(0) if 0 in counts else len(chain)
-        model.advance_observation_period(clock, capacity)
+        model.advance_observation_period(cache.clock, capacity)
         values = (
             model.observe_request(chain, counts)
             if policy == ADAPTIVE
             else [(0, count + 1) for count in counts]
         )
-        touches += len(chain)
-        parent = None
-        for index, (group, (bonus, count)) in enumerate(zip(chain, values, strict=True)):
-            if group not in cached:
-                cached[group] = Candidate(group, 1, 0, created=now, parent=parent)
-                children[parent] += 1
-            candidate, parent = cached[group], group
-            candidate.last_touch, candidate.last_access_ms, candidate.accesses, candidate.value = (
-                touches - index,
-                now,
-                count,
-                clock + bonus,
-            )
-        clock += counts.count(0)
-        queue_for_eviction_if_leaf(parent)
-        limit = low if len(cached) > high else high
-        while len(cached) > limit:
-            _, touch, group = heappop(leaves)
-            if group in cached and cached[group].last_touch == touch and not children[group]:
-                del children[group]
-                parent = cached.pop(group).parent
-                children[parent] -= 1
-                queue_for_eviction_if_leaf(parent)
+        touches, clock, start, used = touches + len(chain), cache.clock, 0, []
+        for end, hit in enumerate(found, 1):
+            goes_on = end < len(chain)
+            if goes_on and found[end] is hit and (hit or end - start < run):
+                continue
+            if hit:
+                used.append(cache.hit_run(hit, chain[end - 1], now, branches=goes_on))
+            else:
+                used.append(
+                    cache.add_run(chain[start:end], chain[start - 1] if start else None, now)
+                )
+            stats, (bonus, count), start = used[-1].stats, values[end - 1], end
+            stats.last_touch, stats.last_access_ms = touches - end + 1, now
+            stats.accesses, stats.value = count, clock + bonus
+        for each in used:
+            cache.queue_if_leaf(each)
+        cache.evict_to(low if cache.size > high else high)

@@ -36,6 +36,8 @@ from pinfold.workloads.workers import load_requests, read_parent_messages, send_
 T = TypeVar("T")
 CALL_MS: Final = 8_000
 READ_MS: Final = 5_000
+CHAIN_CHUNKS: Final = 3
+"""The length of the chains that the soak tests store beside the trace's."""
 PUTS_IN_FLIGHT_MAX: Final = 32
 """The most puts of one request that are in flight at once."""
 
@@ -84,6 +86,7 @@ class WorkerOptions:
     block_bytes: int
     soak: bool = False
     history: str = ""
+    run: int = 1
 
     def make_caller(self) -> Caller:
         return Caller(
@@ -199,7 +202,8 @@ class ReplayingClient:
         written: list[GroupId] = []
         for batch in split_batches(missing):
             outcomes = self._call_all_and_record(
-                "put", generator.make_puts(batch, request=request_id, keep_pin=True)
+                "put",
+                generator.make_puts(batch, request=request_id, keep_pin=True, run=self.options.run),
             )
             written += [
                 outcome.value.group for outcome in outcomes if isinstance(outcome.value, PutDone)
@@ -208,11 +212,11 @@ class ReplayingClient:
                 break
         return written
 
-    def _make_put_of_new_group(self, request_id: str, *, keep_pin: bool) -> PutGroup:
+    def _make_puts_of_new_chain(self, length: int, **options: Any) -> list[PutGroup]:
         blocks = self.options.group_blocks
-        request = TraceRequest(0, 0, 0, tuple(islice(self._unused_hash_ids, blocks)))
+        request = TraceRequest(0, 0, 0, tuple(islice(self._unused_hash_ids, length * blocks)))
         groups = generator.make_groups(request, blocks, self.template)
-        return generator.make_puts(groups, request=request_id, keep_pin=keep_pin)[0]
+        return generator.make_puts(groups, run=self.options.run, **options)
 
     def _describe_groups(self, groups: Iterable[GroupId]) -> list[CallResult]:
         queries = [Ask(Describe(Peer(""), "", group)) for group in groups]

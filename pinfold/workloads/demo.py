@@ -30,6 +30,7 @@ from attrs import asdict, define
 from pinfold.core.directory.policy.policies import ADAPTIVE
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import SLOT_BYTES, GroupId, slots_of
+from pinfold.core.runs import RECOMMENDED_RUN, RUNS_IN_MEMORY
 from pinfold.metrics import DIRECTORY
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.units import format_size
@@ -79,6 +80,7 @@ class WorkloadOptions:
     faults: bool = True
     keep: bool = False
     minutes: float = 0.0
+    run: int = RECOMMENDED_RUN
 
 
 @define(frozen=True)
@@ -113,10 +115,12 @@ def allocated_block_bytes(block_bytes: int) -> int:
 def make_settings(options: WorkloadOptions, capacities: TierCapacities) -> dict[str, str]:
     """Return the cluster's settings, with short leases so that recovery takes seconds."""
     size = allocated_block_bytes(options.block_bytes)
+    run = max(1, min(options.run, capacities.dram // RUNS_IN_MEMORY // options.group_blocks))
+    extra_reserve = (run - 1) * options.group_blocks
     return {
-        "node.dram": format_size(capacities.dram * size),
+        "node.dram": format_size((capacities.dram + extra_reserve) * size),
         "node.ssd": format_size(capacities.ssd * size),
-        "node.group": format_size(options.group_blocks * size),
+        "node.group": format_size(run * options.group_blocks * size),
         "node.heartbeat": "300ms",
         "node.inventory": "2s",
         "directory.node_lease": "1500ms",
@@ -271,6 +275,7 @@ class WorkloadRun:
             len(self.requests),
             options.group_blocks,
             options.block_bytes,
+            run=options.run,
         )
 
     def _start_client(self, pool: WorkerPool, cluster: LocalCluster, index: int) -> None:

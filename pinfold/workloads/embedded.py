@@ -52,6 +52,7 @@ class EmbeddedOptions:
     block_bytes: int = 4096
     through_codec: bool = False
     check_every: int = 0
+    run: int = 1
 
 
 class EmbeddedRun:
@@ -85,7 +86,7 @@ class EmbeddedRun:
         self.cluster = EmbeddedCluster(
             EmbeddedConfig(
                 tiers=((Tier.DRAM, slots * block_slots),),
-                group_slots=options.group_blocks * block_slots,
+                group_slots=options.run * options.group_blocks * block_slots,
                 directory=directory,
                 heartbeat_ms=1_000,
                 inventory_ms=1_000_000,
@@ -127,9 +128,10 @@ class EmbeddedRun:
         for route in prefix:
             tally.record_hit(route)
             self._read_group(route)
-        for offset, group in enumerate(chain[len(prefix) :]):
-            if not self._put_group(group, name):
-                self.skipped += len(chain) - len(prefix) - offset
+        for start in range(len(prefix), len(chain), self.options.run):
+            stored = self._put_groups(chain[start : start + self.options.run], name)
+            if not all(stored):
+                self.skipped += len(chain) - start - sum(stored)
                 break
         self._call_and_record_latency("unpin", Do(ReleaseRequest(name)))
 
@@ -146,21 +148,29 @@ class EmbeddedRun:
             else:
                 self.report.tally.wrong_bytes += self.options.block_bytes
 
-    def _put_group(self, group: generator.PromptGroup, request_id: str) -> bool:
-        [put] = generator.make_puts(
-            [group], with_bytes=self.options.with_bytes, request=request_id, keep_pin=True
+    def _put_groups(self, groups: list[generator.PromptGroup], request_id: str) -> list[bool]:
+        options = self.options
+        puts = generator.make_puts(
+            groups,
+            with_bytes=options.with_bytes,
+            request=request_id,
+            keep_pin=True,
+            run=options.run,
         )
-        return isinstance(self._call_and_record_latency("put", put, PUT_TIMEOUT_MS), PutDone)
+        started = perf_counter_ns()
+        outcomes = self.cluster.call_all(CLIENT, puts, PUT_TIMEOUT_MS)
+        return [isinstance(self._record("put", each, started), PutDone) for each in outcomes]
 
     def _call_and_record_latency(self, operation: str, op: Any, timeout_ms: int = 60_000) -> Any:
         """Make one call, and return its value or its refusal. Refusals are counted."""
         started = perf_counter_ns()
-        outcome = self.cluster.call(CLIENT, op, timeout_ms)
+        return self._record(operation, self.cluster.call(CLIENT, op, timeout_ms), started)
+
+    def _record(self, operation: str, outcome: Done | Failed, started: int) -> Any:
         self.report.tally.record(operation, perf_counter_ns() - started)
         if isinstance(outcome, Failed):
             self.report.tally.record_refusal(outcome.refusal.reason)
             return outcome.refusal
-        assert isinstance(outcome, Done)
         return outcome.value
 
     def _record_progress_sample(self) -> None:

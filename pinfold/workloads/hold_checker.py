@@ -23,7 +23,13 @@ from pinfold.core.commands import Ref, ReleaseRequest, Unref
 from pinfold.core.ids import GroupId, HoldId, NodeName, State
 from pinfold.workloads import generator
 from pinfold.workloads.calls import Caller, CallResult
-from pinfold.workloads.client import READ_MS, ReplayingClient, WorkerOptions, split_batches
+from pinfold.workloads.client import (
+    CHAIN_CHUNKS,
+    READ_MS,
+    ReplayingClient,
+    WorkerOptions,
+    split_batches,
+)
 from pinfold.workloads.workers import read_parent_messages, send_to_parent
 
 PUTS_PER_REQUEST: Final = 16
@@ -67,7 +73,11 @@ class HoldChecker(ReplayingClient):
     def put_and_hold_new_groups(self, count: int) -> int:
         """Put `count` new groups, reread some older ones, and return the acknowledged put count."""
         puts = [
-            self._make_put_of_new_group(NEW_GROUPS_REQUEST, keep_pin=True) for _ in range(count)
+            put
+            for chain in split_batches(range(count), CHAIN_CHUNKS)
+            for put in self._make_puts_of_new_chain(
+                len(chain), request=NEW_GROUPS_REQUEST, keep_pin=True
+            )
         ]
         outcomes = self._call_all_and_record("put", puts)
         acknowledged = [

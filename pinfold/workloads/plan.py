@@ -13,6 +13,7 @@ from typing import Final
 from attrs import frozen
 
 from pinfold.core.ids import SLOT_BYTES, GroupId, slots_of
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.settings.units import format_rounded_size
 from pinfold.workloads import plot
 from pinfold.workloads.cache_model import (
@@ -113,13 +114,20 @@ def make_chunk_chain(request: TraceRequest, chunk_tokens: int) -> list[GroupId]:
 
 
 def _simulate_hit_rates_at_capacity(
-    chains: Sequence[Sequence[GroupId]], chunk_bytes: int, policies: Sequence[str], size: int
+    chains: Sequence[Sequence[GroupId]],
+    chunk_bytes: int,
+    policies: Sequence[str],
+    run: int,
+    size: int,
 ) -> CapacityResult:
     count, chunks = size // chunk_bytes, sum(map(len, chains))
     return CapacityResult(
         size,
         count,
-        {name: sum(simulate_prefix_hit_lengths(chains, count, name)) / chunks for name in policies},
+        {
+            name: sum(simulate_prefix_hit_lengths(chains, count, name, run)) / chunks
+            for name in policies
+        },
     )
 
 
@@ -129,6 +137,7 @@ def make_capacity_plan(
     token_bytes: int,
     policies: Sequence[str],
     capacities: Sequence[int],
+    run: int = RECOMMENDED_RUN,
 ) -> CapacityPlan:
     """Model the hit rate of each policy at each capacity in bytes.
 
@@ -144,7 +153,7 @@ def make_capacity_plan(
             largest >> shift for shift in range(DEFAULT_ROWS) if largest >> shift >= chunk_bytes
         ]
     sizes = sorted(set(capacities))
-    model_capacity = partial(_simulate_hit_rates_at_capacity, chains, chunk_bytes, policies)
+    model_capacity = partial(_simulate_hit_rates_at_capacity, chains, chunk_bytes, policies, run)
     if chunks < PARALLEL_CHUNKS:
         rows = list(map(model_capacity, sizes))
     else:

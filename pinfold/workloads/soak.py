@@ -136,8 +136,9 @@ def find_groups_at_risk(
     if sum(on_disk.values()) + len(on_disk) < FULL_DISK_FRACTION * disk_slots:
         return set()
     return {
-        name
+        chunk
         for name, group in state.groups.items()
+        for chunk in group.spec.chunks
         if not any(is_surviving_copy(group, copy) for copy in state.copies[name])
     }
 
