@@ -4,23 +4,32 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from itertools import count
-from math import ceil
 from statistics import median
 
 import pinfold
 from benchmarks.engine_load import read_cpu_us
-from benchmarks.measure import RunSize, SectionResult, Table
+from benchmarks.measure import RunSize, SectionResult, Table, log_progress
+from benchmarks.sharded_engine import start_engine_on_full_cache
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cells import LocalCells
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 CONVERSATION_REQUESTS, NEW_CHUNKS, CONVERSATIONS = 3, 16, 20
 """Requests per conversation, new chunks per request, and conversations per round."""
 CHUNK = [bytes(4_096)]
-REQUESTS_PER_GPU_S = 2_800 / 256 / NEW_CHUNKS
-CPU_BUDGET_US, CLIENT_CELLS_MAX = 600_000, 8
-"""The CPU time in microseconds that a directory may use per second, and the most cells that one
-client connects to.
-"""
+TOKENS_PER_GPU_S, TURN_TOKENS, STEP_TOKENS = 2_800, 4_096, 2_048
+CPU_BUDGET_US = 600_000
+"""The CPU time that a directory may use per second."""
+TOKEN_BYTES = {"8B": 128 << 10, "70B": 320 << 10}
+ENGINES = (
+    ("8B", 1, 256),
+    ("8B", 2, 256),
+    ("8B", 8, 256),
+    ("8B", 8, 64),
+    ("70B", 4, 256),
+    ("70B", 8, 256),
+)
+"""The model, the shards and the tokens per chunk."""
 PREFIXES = map(str, count())
 
 
@@ -44,26 +53,34 @@ def serve_conversations(engines: list[pinfold.Connection]) -> None:
                 full_chain[: (request + 1) * NEW_CHUNKS],
             )
             hits = len(cache.load_prefix(chain[: cache.find_prefix(chain, request="r")]))
-            stored = cache.store_chain(chain, [CHUNK] * (len(chain) - hits), start=hits)
+            stored = cache.store_chain(
+                chain, [CHUNK] * (len(chain) - hits), start=hits, run=RECOMMENDED_RUN
+            )
             cache.release_request("r")
             assert hits == request * NEW_CHUNKS
             assert all(isinstance(each, pinfold.PutDone) for each in stored)
 
 
-def estimate_cells_needed(gpus: int, request_us: float, probe_us: float) -> tuple[str, ...]:
-    """Return a table row with the fewest cells that serve `gpus` within the CPU budget."""
-    rate = gpus * REQUESTS_PER_GPU_S
-    loads = (
-        (cells, rate / cells * (request_us + (min(cells, CLIENT_CELLS_MAX) - 1) * probe_us))
-        for cells in count(ceil(gpus / 96))
-    )
-    cells, load_us = next(each for each in loads if each[1] <= CPU_BUDGET_US)
+def measure_engine(model: str, shards: int, tokens: int) -> tuple[str, ...]:
+    """Return a table row for conversations of two turns, each with `TURN_TOKENS` new tokens."""
+    shard_bytes, new = TOKEN_BYTES[model] * tokens // shards, TURN_TOKENS // tokens
+    log_progress(f"  {model}, {shards} shards, {tokens} tokens")
+    with start_engine_on_full_cache(shards, shard_bytes) as engine:
+        costs_us = []
+        for chains in [engine.make_prompt(2 * new) for _ in range(5)]:
+            first = engine.measure_request_us(
+                [each[:new] for each in chains], STEP_TOKENS // tokens
+            )
+            costs_us.append(first + engine.measure_request_us(chains, STEP_TOKENS // tokens, new))
+    token_us = median(costs_us) / 2 / TURN_TOKENS
+    gpus = CPU_BUDGET_US / token_us / TOKENS_PER_GPU_S
     return (
-        f"{gpus:,}",
-        f"{rate * NEW_CHUNKS:,.0f}",
-        str(cells),
-        str(ceil(gpus / cells)),
-        f"{load_us / 1e6:.0%}",
+        model,
+        str(shards),
+        str(tokens),
+        f"{shard_bytes / 2**20:g}",
+        f"{token_us:.2f}",
+        f"{gpus:.0f}",
     )
 
 
@@ -121,12 +138,9 @@ def run(size: RunSize) -> SectionResult:
     result.tables.append(
         Table("Measured directory CPU, medians of interleaved rounds", ("Work", "CPU"), rows)
     )
-    head = ("GPUs", "Puts/s", "Cells", "GPUs per cell", "Directory core in use")
-    result.tables.append(
-        Table(
-            "Model, not a measurement",
-            head,
-            [estimate_cells_needed(gpus, single, probe_us) for gpus in (64, 1_000, 10_000)],
-        )
+    head = ("Model", "Shards", "Tokens per chunk", "MiB per shard", "µs per new token", "GPUs")
+    title = (
+        "Directory CPU for the vLLM adapter's calls, and the GPUs that one directory would serve"
     )
+    result.tables.append(Table(title, head, [measure_engine(*each) for each in ENGINES]))
     return result

@@ -50,7 +50,8 @@ class EngineCluster(EmbeddedCluster):
 
     def node_config(self, name: str) -> NodeConfig:
         tiers = (TierRoom(Tier.DRAM, self.capacities[name]),)
-        return evolve(super().node_config(name), tiers=tiers, host=name, **self.node_settings)
+        settings = {"tiers": tiers, "host": name, "group_slots": 64} | self.node_settings
+        return evolve(super().node_config(name), **settings)
 
     def serve_request(
         self, chain: Chain, *, tenant: str = "tenant", step: int = 256, **options: Any

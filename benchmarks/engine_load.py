@@ -27,6 +27,7 @@ from attrs import define, evolve
 import pinfold
 from benchmarks import peers
 from benchmarks.bytes_rate import RemoteClientWire
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.buffers import buffer_address, configure_malloc_to_reuse_frames
 
@@ -49,6 +50,7 @@ class Workload:
 
     size: int
     capacity: int = 1_024 * MIB
+    run: int = RECOMMENDED_RUN
 
     @property
     def chain_length(self) -> int:
@@ -90,6 +92,8 @@ class PinfoldClient:
     background.
     """
 
+    run = 1
+
     def __init__(self, system: str, address: str, memory: memoryview) -> None:
         self.cache = pinfold.connect(address, make_wire=RemoteClientWire if system == TCP else None)
         self.background, self.request = ThreadPoolExecutor(1), 0
@@ -105,7 +109,9 @@ class PinfoldClient:
 
     def store(self, start: int, buffers: Buffers) -> list[str]:
         """Store the chunks from `start` on, and return the outcome of each."""
-        results = self.cache.store_chain(self.keys, [[buffer] for buffer in buffers], start=start)
+        results = self.cache.store_chain(
+            self.keys, [[buffer] for buffer in buffers], start=start, run=self.run
+        )
         return [
             "lost" if isinstance(each, Exception) else "stored" if each.created else "existed"
             for each in results
@@ -337,6 +343,7 @@ def _run_engine(
     content, length = bytes(buffers[0][STAMP_BYTES:-STAMP_BYTES]), workload.chain_length
     windows = cycle([buffers[index : index + length] for index in range(0, len(buffers), length)])
     cache = CLIENTS[system](system, address, memory)
+    cache.run = workload.run
     for phase in iter(pipe.recv, None):
         counts, started = Counter[str](), time.monotonic()
         while time.monotonic() < phase.deadline:

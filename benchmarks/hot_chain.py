@@ -11,6 +11,7 @@ from time import monotonic
 
 import pinfold
 from benchmarks.measure import RunSize, SectionResult, Table
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 CHUNK, CHUNKS, WARM_UP_S, MEASURE_S = bytes(2 << 20), 8, 8, 4
@@ -45,7 +46,12 @@ def measure_busiest_node_share(read: Reader) -> float:
     served = Counter[str]()
     with LocalCluster(OPTIONS) as cluster, pinfold.connect(cluster.endpoint) as cache:
         for chain in chains:
-            cache.store_chain(chain, [[CHUNK]] * CHUNKS, node="n1" if chain is chains[-1] else "")
+            cache.store_chain(
+                chain,
+                [[CHUNK]] * CHUNKS,
+                node="n1" if chain is chains[-1] else "",
+                run=RECOMMENDED_RUN,
+            )
         assert dict(cache.status().counters)["evictions"] > 0
         assert {group.route.node for group in read(cache, chains[-1])} == {"n1"}
         warm_up_end = monotonic() + WARM_UP_S

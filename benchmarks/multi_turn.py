@@ -34,9 +34,10 @@ CONCURRENCY = 8
 FIRST_TOKENS, TURN_TOKENS, ANSWER_TOKENS = 600, 280, 8
 DEVICE_BLOCKS = 512
 """Blocks of 32 tokens: the 8 running requests fit, but not the 40 conversations."""
-HOST_BYTES = 160 << 20
-"""Host memory per engine: vLLM's pool, or a node's DRAM together with the workers' windows."""
+CACHE_BYTES = 96 << 20
+"""The size of all of vLLM's pools, or of all nodes. The conversations need 120 MiB."""
 WINDOW_BYTES = 16 << 20
+"""A worker's transfer windows, which cache nothing."""
 
 
 class TimedScheduler(Scheduler):
@@ -90,7 +91,7 @@ def measure_cached_tokens_and_scheduler_cpu(
         times = Path(folder, "times")
         times.mkdir()
         os.environ["SCHEDULER_TIMES"] = str(times)
-        settings = {"node.dram": f"{HOST_BYTES - WINDOW_BYTES}B", "node.ssd": "0B"}
+        settings = {"node.dram": f"{CACHE_BYTES // engines}B", "node.ssd": "0B"}
         nodes = tuple(f"n{number}" for number in range(engines))
         with LocalCluster(
             ClusterOptions(nodes, Path(folder, "cluster"), settings, stores=())
@@ -103,7 +104,7 @@ def measure_cached_tokens_and_scheduler_cpu(
                     "kv_connector": "OffloadingConnector",
                     "kv_role": "kv_both",
                     "kv_connector_extra_config": extra
-                    | {"cpu_bytes_to_use": HOST_BYTES, "blocks_per_chunk": 8},
+                    | {"cpu_bytes_to_use": CACHE_BYTES // engines, "blocks_per_chunk": 8},
                 }
             flags = [
                 f"--kv-transfer-config={json.dumps(transfer)}",

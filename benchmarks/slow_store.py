@@ -28,6 +28,7 @@ import pinfold
 from benchmarks import show
 from benchmarks.engine_load import KIB, MIB, get_process_context
 from benchmarks.measure import RunSize, SectionResult, Table, log_progress
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.testing import ChaosCluster, ClusterOptions
 
 READERS, CHUNK_BYTES, NODE_CHUNKS, STORE = 8, 2 * MIB, 128, "cold"
@@ -57,7 +58,7 @@ def make_chunk(size: int) -> list[bytes]:
 def store_chain(engine: pinfold.Connection, chain: Chain, start: int = 0, size: int = 0) -> int:
     """Store the chunks from `start` on, and return how many puts failed."""
     chunks = [make_chunk(size or CHUNK_BYTES)] * (len(chain) - start)
-    results = engine.store_chain(chain, chunks, start=start)
+    results = engine.store_chain(chain, chunks, start=start, run=RECOMMENDED_RUN)
     failures = [result for result in results if isinstance(result, pinfold.CallFailed)]
     if failures:
         log_progress(f"  a put failed: {failures[0]}")

@@ -34,6 +34,7 @@ from benchmarks.engine_load import (
     write_stamps,
 )
 from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 CHAIN_CHUNKS, DRAM_CHUNKS, SSD_CHUNKS = 4, 16, 112
@@ -58,7 +59,9 @@ class Transfer:
 def store_chain(cache: pinfold.Connection, chunks: range, buffers: Buffers) -> int:
     for chunk, buffer in zip(chunks, buffers, strict=True):
         write_stamps(buffer, chunk)
-    results = cache.store_chain([make_key(str(each)) for each in chunks], [[b] for b in buffers])
+    results = cache.store_chain(
+        [make_key(str(each)) for each in chunks], [[b] for b in buffers], run=RECOMMENDED_RUN
+    )
     return sum(isinstance(each, pinfold.PutDone) for each in results)
 
 

@@ -1,6 +1,6 @@
 """Usable prefix hits of a full cache, against an exact LRU and under faults.
 
-The cache has default settings. A run takes about ten minutes.
+The cache has default settings. This takes about four minutes.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from benchmarks.engine_cluster import ENGINE, EngineCluster
 from benchmarks.measure import RunSize, SectionResult, Table, log_progress
 from pinfold.core.client.calls import Do
 from pinfold.core.commands import Drain
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.workloads.cache_model import (
     make_group_ids,
     simulate_ideal_lru,
@@ -34,7 +35,8 @@ def measure_hit_rate(
     chains: workloads.Chains, capacity: int, shares: Sequence[int] = (1,)
 ) -> float:
     cluster = build_cluster(capacity, shares)
-    rate = sum(map(cluster.serve_request, chains)) / sum(map(len, chains))
+    hits = sum(cluster.serve_request(chain, run=RECOMMENDED_RUN) for chain in chains)
+    rate = hits / sum(map(len, chains))
     assert cluster.failed_stores == 0
     log_progress(f"  {capacity} blocks in shares {shares}: {rate:.2%}")
     return rate
@@ -48,7 +50,7 @@ def measure_blocks_surviving_faults(chains: workloads.Chains) -> tuple[float, fl
     """
     cluster = build_cluster(5_000, (1, 1, 1, 1))
     for chain in chains:
-        cluster.serve_request(chain)
+        cluster.serve_request(chain, run=RECOMMENDED_RUN)
 
     def count_usable_blocks(selected: workloads.Chains, lost: str = "") -> int:
         return len(
@@ -66,7 +68,7 @@ def measure_blocks_surviving_faults(chains: workloads.Chains) -> tuple[float, fl
     )
     hot = [chain for chain in chains if cluster.usable_prefix_length(chain) == len(chain)][::5]
     for chain in hot * 3:
-        cluster.serve_request(chain)
+        cluster.serve_request(chain, run=RECOMMENDED_RUN)
     before = count_usable_blocks(hot)
     cluster.call(ENGINE, Do(Drain("n0")))
     cluster.advance(10_000)
@@ -80,7 +82,8 @@ def measure_blocks_surviving_faults(chains: workloads.Chains) -> tuple[float, fl
 def compare_with_lru(name: str, chains: workloads.Chains) -> tuple[str, ...]:
     ids = list(map(make_group_ids, chains))
     ratios = [
-        sum(simulate_prefix_hit_lengths(ids, size)) / sum(simulate_ideal_lru(ids, size))
+        sum(simulate_prefix_hit_lengths(ids, size, run=RECOMMENDED_RUN))
+        / sum(simulate_ideal_lru(ids, size))
         for size in CAPACITIES
     ]
     return name, *(f"{ratio:.2f}" for ratio in ratios)
@@ -88,7 +91,7 @@ def compare_with_lru(name: str, chains: workloads.Chains) -> tuple[str, ...]:
 
 def run(_size: RunSize) -> SectionResult:
     result = SectionResult(
-        "Default settings, no shared store. Capacity is in blocks of 512 tokens, after the reserve."
+        "Runs of 16, no shared store. Capacity is in blocks of 512 tokens, after the reserve."
     )
     try:
         conversation, synthetic = (
