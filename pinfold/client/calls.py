@@ -137,8 +137,8 @@ def make_put_request(
         raise TypeError(f"a put requires a `pinfold.Key`, got {key!r}")
     if not 1 <= index(copies) <= COPIES_MAX:
         raise ValueError(f"copies must be 1 to {COPIES_MAX}, got {copies}")
-    if index(run) < 1:
-        raise ValueError(f"run must be at least 1, got {run}")
+    if not hasattr(run, "__index__") or run < 1:
+        raise ValueError(f"run must be a whole number of at least 1, got {run!r}")
     group = group_id(key)
     checksum = checksum or choose_checksum(device, group, tier)
     data, sums = prepare_payload(device, blocks, key.layout, checksum)
