@@ -1,53 +1,31 @@
 """Handovers between directories of this version and of release 5e679a6, on a real etcd."""
 
-import subprocess
-from pathlib import Path
-
 import pytest
 
 from benchmarks.failover import BLOCK, await_standby, make_cache_key, run_cli
 from pinfold.processes.cluster import ClusterOptions
-from pinfold.testing import ChaosCluster
+from tests.compatibility.mixed import MixedCluster, extract_release
 from tests.support.etcd_server import NEEDS_ETCD
 
 pytestmark = [*NEEDS_ETCD, pytest.mark.slow]
 VALUES = {"node.dram": "16MiB", "node.ssd": "0", "etcd.lease": "2s"}
 
 
-class MixedCluster(ChaosCluster):
-    """The `old` processes run the release, and the `unaware` nodes are given one address."""
-
-    def __init__(self, tree, nodes, old, unaware):
-        super().__init__(
-            ClusterOptions(
-                nodes, values=VALUES, stores=(), keys=True, directories=2, etcd_members=1
-            )
-        )
-        self.tree, self.old, self.unaware = tree, old, unaware
-
-    def environment(self, name):
-        return super().environment(name) | ({"PYTHONPATH": self.tree} if name in self.old else {})
-
-    def _build_base_command(self, member):
-        flags = ["--set", f"node.standbys={self.directory.endpoint}"]
-        return super()._build_base_command(member) + flags * (member.name in self.unaware)
+def make_cluster(tree, nodes, old, unaware):
+    options = ClusterOptions(
+        nodes, values=VALUES, stores=(), keys=True, directories=2, etcd_members=1
+    )
+    return MixedCluster(options, tree, old, unaware)
 
 
 @pytest.fixture(name="release", scope="module")
 def release_fixture(tmp_path_factory):
-    command, tree = ["git", "archive", "5e679a6"], tmp_path_factory.mktemp("release")
-    archive = subprocess.run(
-        command, cwd=Path(__file__).parents[2], capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip("release 5e679a6 is not in this checkout's git history")
-    subprocess.run(["tar", "-xC", tree], input=archive.stdout, check=True)
-    return str(tree)
+    return extract_release("5e679a6", tmp_path_factory.mktemp("release"))
 
 
 def test_old_standby_takes_over_from_new_leader_and_back(release):
     """The new node and the client are given only the first directory's address."""
-    with MixedCluster(release, ("new", "old"), {"directory2", "old"}, {"new"}) as cluster:
+    with make_cluster(release, ("new", "old"), {"directory2", "old"}, {"new"}) as cluster:
         await_standby(cluster)
         cache, keys = cluster.connect(endpoints=[cluster.directory.endpoint], timeout_ms=30_000), []
         for leader in ("directory", "directory2", "directory"):
@@ -66,7 +44,7 @@ def test_old_standby_takes_over_from_new_leader_and_back(release):
 
 
 def test_leader_that_old_nodes_do_not_know_hands_back(release):
-    with MixedCluster(release, ("old",), {"old"}, {"old"}) as cluster:
+    with make_cluster(release, ("old",), {"old"}, {"old"}) as cluster:
         await_standby(cluster)
         assert (
             "old is too old to learn" in run_cli("--config", cluster.config_file, "doctor").stdout

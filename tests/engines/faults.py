@@ -13,6 +13,21 @@ class WorkerFaults:
         if self.rank == rank:
             Chunks.load = lambda self, chunks, timeout_ms=0: [False for _ in chunks]
 
+    def drop_stores_after(self, count):
+        """Take each store's blocks back after `count` chunks, as a step that needs them does."""
+        from pinfold.engines.vllm.worker import TransferWorker
+
+        copy_batch = TransferWorker._copy_batch
+
+        def copy_and_drop(worker, job, batch, rows, copy):
+            def copy_row(piece, row, after):
+                copy(piece, row, after)
+                job.is_dropped = row is rows[:count][-1]
+
+            return copy_batch(worker, job, batch, rows, copy_row)
+
+        TransferWorker._copy_batch = copy_and_drop
+
 
 def call_workers(engine, method, *args):
     return engine.llm.collective_rpc(method, args=args)

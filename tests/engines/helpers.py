@@ -94,6 +94,12 @@ def read_command_from_docs(page: str, endpoint: str) -> list[str]:
     return shlex.split(command.replace("\\\n", "").replace("tcp://HOST:7400", endpoint))
 
 
+def list_run_lengths(cache, **selection):
+    """Return the number of chunks in each readable group."""
+    lines = cache.list_groups(**selection).groups
+    return sorted(line.chunks for line in lines if line.state.name == "LOCAL")
+
+
 def make_model(folder, seed=7, family="Llama", **overrides):
     """Save a model with random weights, by default of two layers, and return its folder."""
     import torch

@@ -60,7 +60,8 @@ def check_engines_share_cache(
         assert results == [(CACHED_TOKENS, tokens) for _, tokens in batch]
 
     def count_readable_groups() -> int:
-        groups = [each.group for each in cache.list_groups().groups]
+        specs = [cache.describe(each.group).spec for each in cache.list_groups().groups]
+        groups = list({chunk for spec in specs for chunk in spec.chunks})
         return len(cache.locate(groups, prefix=False, touch=False).routes) if groups else 0
 
     def wait_for_chunks() -> None:

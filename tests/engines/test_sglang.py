@@ -20,7 +20,13 @@ from typing import Any
 import pytest
 
 from pinfold import connect
-from tests.engines.helpers import make_lora, make_model, read_command_from_docs, require_engine
+from tests.engines.helpers import (
+    list_run_lengths,
+    make_lora,
+    make_model,
+    read_command_from_docs,
+    require_engine,
+)
 
 pytestmark = require_engine("sglang")
 ABSENT = {"gguf", "sgl_kernel", "torchvision"}
@@ -239,8 +245,7 @@ def test_second_sglang_server_loads_equal_bytes(storage_factory, empty_tenant_op
     )
     with connect(empty_tenant_options["endpoint"]) as client:
         assert (
-            len(client.list_groups(tenant=empty_tenant_options["tenant"], model="alias").groups)
-            == 6
+            sum(list_run_lengths(client, tenant=empty_tenant_options["tenant"], model="alias")) == 6
         )
 
 

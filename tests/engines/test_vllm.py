@@ -99,9 +99,7 @@ def test_prefill_decode_handoff_gives_same_tokens_despite_crash(cluster, model):
         )
         with connect(cluster.endpoint) as cache:
             specs = [cache.describe(line.group).spec for line in cache.list_groups().groups]
-        assert len({spec.parent for spec in specs} & {spec.group for spec in specs}) == 2, (
-            "the three chunks form a chain"
-        )
+        assert [len(spec.chunks) for spec in specs] == [3], "the three chunks form a run"
         ticket = first.ask(make_prompt(6), **PREFILL)["params"]
         first.kill()
         started = time.monotonic()

@@ -8,7 +8,7 @@ import pytest
 from pinfold import connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import make_prompt, start_engine
-from tests.engines.helpers import SLOW, make_lora, make_model, require_engine
+from tests.engines.helpers import SLOW, list_run_lengths, make_lora, make_model, require_engine
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("vllm")
@@ -125,7 +125,7 @@ def engine_pair_runner(tmp_path_factory):
         if str(first_options) not in tenants:
             assert run_engine(tenant, **first_options) == 0
             tenants[str(first_options)] = tenant
-        assert len(cache.list_groups(tenant=tenant, model=str(folder / "model")).groups) >= 2
+        assert sum(list_run_lengths(cache, tenant=tenant, model=str(folder / "model"))) >= 2
         return run_engine(tenant, **first_options | changed_options)
 
     with (
@@ -181,5 +181,5 @@ def test_lora_replaced_under_running_engine_is_not_cached(cluster, model, tmp_pa
         llm.ask(PROMPT, adapter)
         make_lora(adapter, 2)
         assert llm.check(make_prompt(6), lora=adapter) == 0
-        assert cache.status().groups == 2
+        assert list_run_lengths(cache) == [2]
         assert llm.read_log().count("not caching requests with the LoRA adapter") == 1

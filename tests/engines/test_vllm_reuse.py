@@ -14,6 +14,7 @@ from tests.engines.helpers import (
     EMBEDDINGS,
     IMAGES,
     SLOW,
+    list_run_lengths,
     make_image_model,
     make_model,
     make_tier_config,
@@ -56,7 +57,7 @@ def test_images_are_shared_only_if_hashed_by_content(cluster, image_model, extra
         llm.ask(show("red", uuid="photo-1"))
         llm.ask(make_prompt(1))
     with connect(cluster.endpoint) as cache:
-        assert len(cache.list_groups().groups) == 2 + (not is_counted)
+        assert sum(list_run_lengths(cache)) == 2 + (not is_counted)
     with start_engine(image_model, cluster.endpoint, extra, **IMAGES | flags) as llm:
         blue, named = llm.ask(show("blue")), llm.ask(show("blue", uuid="photo-1"))
         assert (blue["cached"], named["cached"]) == (0, 0)

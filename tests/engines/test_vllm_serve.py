@@ -11,6 +11,7 @@ from tests.engines.forked import make_prompt
 from tests.engines.helpers import (
     ROOT,
     SLOW,
+    list_run_lengths,
     request_completion,
     require_engine,
     run_router,
@@ -38,10 +39,7 @@ def test_two_vllm_servers_share_prompt_and_hand_off_prefill(cluster):
     ):
         first = request_completion(one, MODEL, text, 16)
         wait_until(
-            lambda: (
-                [group.state.name for group in cache.list_groups(model=MODEL).groups]
-                == ["LOCAL"] * 2
-            ),
+            lambda: list_run_lengths(cache, model=MODEL) == [2],
             "the prompt is stored",
         )
         second = request_completion(other, MODEL, text, 16)

@@ -7,7 +7,13 @@ import pytest
 
 from pinfold import connect
 from tests.engines.forked import make_prompt, start_engine
-from tests.engines.helpers import SLOW, make_engine_config, make_model, require_engine
+from tests.engines.helpers import (
+    SLOW,
+    list_run_lengths,
+    make_engine_config,
+    make_model,
+    require_engine,
+)
 from tests.engines.patches import swap_two_shards
 from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS, MODELS
 
@@ -41,7 +47,7 @@ def test_one_and_two_ranks_share_all_whole_chunks(cluster, tmp_path, family, hea
             assert loaded["tokens"] == computed["tokens"]
             assert loaded["logprobs"] == pytest.approx(computed["logprobs"], abs=0.002)
         if family != "window":  # which has two KV cache groups and smaller chunks
-            assert len(cache.list_groups().groups) == 2 * 2 * shards
+            assert sum(list_run_lengths(cache)) == 2 * 2 * shards
         ticket = two.ask(make_prompt(2), **PREFILL)["params"]
         assert one.check(make_prompt(2), params=ticket) == 512
         assert "ignoring a hand-off" not in one.read_log()

@@ -6,7 +6,7 @@ import pytest
 
 from pinfold import connect
 from tests.engines.forked import make_prompt, start_engine
-from tests.engines.helpers import SLOW, make_model, require_engine
+from tests.engines.helpers import SLOW, list_run_lengths, make_model, require_engine
 from tests.engines.probes import change_one_weight, reset_prefix_cache_twice
 from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS
 from tests.support.processes import wait_until
@@ -87,7 +87,7 @@ def test_replicated_kv_is_stored_once(cluster, tmp_path, family, shards):
     options = LAYOUTS["tensor parallel"] | (ENGINE_OPTIONS["mla"] if shards == 1 else {})
     store_prompts(model, cluster.endpoint, [make_prompt(1)], **options)
     with connect(cluster.endpoint) as cache:
-        assert len(cache.list_groups().groups) == 2 * shards
+        assert sum(list_run_lengths(cache)) == 2 * shards
 
 
 @SLOW
@@ -125,7 +125,7 @@ def test_slow_directory_loses_no_write_that_fits_staging_buffer(cluster, model):
         finally:
             cluster.resume("directory")
         with connect(cluster.endpoint) as cache:
-            wait_until(lambda: len(cache.list_groups().groups) >= 4, "the first prompt is stored")
+            wait_until(lambda: sum(list_run_lengths(cache)) >= 4, "the first prompt is stored")
         assert llm.check(make_prompt(1)) == 512
 
 

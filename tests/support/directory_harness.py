@@ -108,6 +108,8 @@ class DirectoryHarness:
         self.boots: dict[NodeName, str] = {}
         self.snapshots = self.tokens = self.restores = 0
         self.cluster = ""
+        self.run_slots: dict[NodeName, int] = {}
+        self.knows_runs = False
         self.directory = Directory(self.config, Directory.blank("hand", shard, shards))
         self._start_term()
         self.session = self.open_session()
@@ -271,7 +273,9 @@ class DirectoryHarness:
         """Build a session's next command without sending it."""
         session = self.session if session is None else session
         sequence = sequence or self.sequences.get(session, 0) + 1
-        return commands.Command(CLIENT, session, sequence, low or sequence, body)
+        return commands.Command(
+            CLIENT, session, sequence, low or sequence, body, knows_runs=self.knows_runs
+        )
 
     def send_command(self, command: commands.Command) -> Answered:
         """Send a command and return its single response. Check REFUSE-1 if it is refused."""
@@ -374,6 +378,7 @@ class DirectoryHarness:
                 0,
                 1,
                 tuple(self.expected_inventory(name) if entries is None else entries),
+                run_slots=self.run_slots.get(name, 0),
             )
         )
 

@@ -368,7 +368,7 @@ def test_every_directory_invariant_has_test_case_that_violates_it() -> None:
     """
     raised = {case[0] for case in (*CORRUPTIONS.values(), *REGRESSIONS.values())}
     raised.add("REPL-2")  # by test_broken_promise_violates_invariant
-    raised.add("RUN-1")  # by test_runs.py::test_two_contents_of_a_chunk_violate_an_invariant
+    raised.add("RUN-1")  # by test_two_contents_of_a_chunk_violate_an_invariant
     directory_checks = {
         name: [check for check in listed.checks if check.__module__ == invariants.__name__]
         for name, listed in INVARIANTS.items()

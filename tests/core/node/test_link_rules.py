@@ -312,7 +312,7 @@ def test_inventory_pauses_after_two_parts():
     for copy in (C1, C2, C3, C4, C5):
         add_copy(ctx, copy)
     handle(ctx, orders.Identify((C2,)))
-    first = evolve(INVENTORY, number=6, snapshot=7, parts=3)
+    first = evolve(INVENTORY, number=6, snapshot=7, parts=3, run_slots=2)
     assert flush(ctx) == [
         evolve(first, entries=(make_entry(C1), make_entry(C2, SPEC))),
         evolve(first, part=1, entries=(make_entry(C3), make_entry(C4))),
@@ -336,7 +336,9 @@ def test_identify_page_describes_verified_copies_up_to_the_size_limit(
         make_entry(C2, SPEC),
         make_entry(C3, second_spec),
     )
-    page = Send(DIRECTORY, evolve(INVENTORY, number=6, snapshot=0, entries=entries, page=True))
+    page = Send(
+        DIRECTORY, evolve(INVENTORY, number=6, snapshot=0, entries=entries, page=True, run_slots=0)
+    )
     order = orders.Identify((C1, C5, C2, C3), page=True)
     check_link_change(ctx, order, [page], number=6, inventory_at=NOW + 70, sending=None)
     assert ctx.inventories_due == {}

@@ -1,0 +1,33 @@
+"""Clusters in which some processes run an earlier release."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from pinfold.testing import ChaosCluster
+
+
+class MixedCluster(ChaosCluster):
+    """The `old` processes run the release in `tree`, and `unaware` nodes are given one address."""
+
+    def __init__(self, options, tree, old, unaware=()):
+        super().__init__(options)
+        self.tree, self.old, self.unaware = tree, old, unaware
+
+    def environment(self, name):
+        return super().environment(name) | ({"PYTHONPATH": self.tree} if name in self.old else {})
+
+    def _build_base_command(self, member):
+        flags = ["--set", f"node.standbys={self.directory.endpoint}"]
+        return super()._build_base_command(member) + flags * (member.name in self.unaware)
+
+
+def extract_release(commit, tree):
+    archive = subprocess.run(
+        ["git", "archive", commit], cwd=Path(__file__).parents[2], capture_output=True, check=False
+    )
+    if archive.returncode:
+        pytest.skip(f"release {commit} is not in this checkout's git history")
+    subprocess.run(["tar", "-xC", tree], input=archive.stdout, check=True)
+    return str(tree)

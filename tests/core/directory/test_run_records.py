@@ -1,0 +1,208 @@
+"""The directory's rules for runs: validation, overlap, heads, older peers and restores."""
+
+import pytest
+
+from pinfold.core import answers, commands, runs
+from pinfold.core.directory import invariants
+from pinfold.core.errors import InvariantViolation
+from pinfold.core.events import ForTenant
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import CopyId, State
+from tests.support.directory_harness import (
+    CLIENT,
+    MANIFEST,
+    N1,
+    N2,
+    OTHER_MANIFEST,
+    DirectoryHarness,
+    group_id_of,
+    make_inventory_entry,
+    make_spec,
+)
+
+A, B, C, D = map(group_id_of, "ABCD")
+
+
+def make_create(names, content=MANIFEST, **more):
+    first, chunks = make_spec(names[0], block_ids=()), tuple(map(group_id_of, names))
+    spec = runs.make_run_spec(first, chunks, content * len(names))
+    keys = tuple((name, first.key.tokens, "") for name in names)
+    return commands.Create(spec, **{"node": N1, "pin": False, "names": keys} | more)
+
+
+def put_run(world, names, **more):
+    created = world.execute(make_create(names, **more))
+    world.report_write_verified(created.copy)
+    return created
+
+
+def locate(world, names, **more):
+    groups, options = tuple(map(group_id_of, names)), {"prefix": False, "knows_runs": True} | more
+    return world.send_request(commands.Locate(CLIENT, "t", groups, **options))
+
+
+def find(world, names="ABCD"):
+    """Return the content of each chunk that a lookup finds."""
+    return {route.group: route.manifest for route in locate(world, names).routes}
+
+
+def ask_for_head(world):
+    head = locate(world, "ABX", chain=True).head
+    return commands.Create(head.spec, N1, pin=False, head_of=head.run)
+
+
+@pytest.fixture
+def world():
+    harness = DirectoryHarness(N1, N2)
+    harness.knows_runs, harness.run_slots = True, {N1: 6, N2: 6}
+    harness.send_inventory(N1)
+    harness.send_inventory(N2)
+    return harness
+
+
+def make_forgeries():
+    good, other = make_create("ABC"), make_create("ABD")
+    yield evolve(good, names=other.names)
+    yield evolve(good, names=())
+    yield make_create("ABB")
+    yield make_create("ABC", content=b"short")
+    for change in (
+        {"group": other.spec.group},
+        {"sizes": (1, 2, 3)},
+        {"sizes": good.spec.sizes[:2]},
+        {"key": evolve(good.spec.key, tenant="other")},
+    ):
+        yield evolve(good, spec=evolve(good.spec, **change))
+    yield commands.Create(make_spec("A", manifests=MANIFEST))
+
+
+@pytest.mark.parametrize("create", list(make_forgeries()))
+def test_run_cannot_claim_chunks_of_other_keys(world, create):
+    world.expect_refusal(create, "BadRequest")
+
+
+@pytest.mark.parametrize("kind", [commands.Pin, commands.Ref, commands.Evict])
+def test_chunk_in_a_run_is_unknown_to_other_tenants(world, kind):
+    put_run(world, "ABC")
+    [reply] = world.step(ForTenant("other", world.next_command(kind(B)))).reply
+    assert reply.message.answer.refusal.reason == "UnknownGroup"
+    query = commands.Locate(CLIENT, "t", (B,), knows_runs=True)
+    assert not world.step(ForTenant("other", query)).reply[0].message.answer.routes
+
+
+def test_refusal_says_how_to_split(world):
+    assert world.expect_refusal(make_create("ABCDEFG"), "SplitRun").holder == "6"
+    put_run(world, "BC")
+    world.create("E")
+    assert world.expect_refusal(make_create("ABCDE"), "SplitRun").holder == "01101"
+
+
+def test_put_joins_the_write_of_a_run(world):
+    run = world.execute(make_create("ABC"))
+    joined = world.execute(commands.Create(make_spec("B")))
+    assert (type(joined), joined.group, joined.copy) == (answers.Joined, B, run.copy)
+
+
+def test_restart_finds_each_chunk(world):
+    put_run(world, "ABC")
+    world.restart()
+    assert [route.first_block for route in locate(world, "CAD").routes] == [2, 0]
+
+
+@pytest.mark.parametrize("stage", ["asked", "begun", "sealed"])
+def test_head_copy_does_not_undo_an_eviction(world, stage):
+    put_run(world, "ABCD")
+    create = ask_for_head(world)
+    head = stage != "asked" and world.execute(create)
+    if stage == "sealed":
+        world.report_write_verified(head.copy)
+    world.execute(commands.Evict(B))
+    if stage == "asked":
+        world.expect_refusal(create, "Unreadable")
+    else:
+        world.report_write_verified(head.copy)
+    assert not find(world)
+
+
+def test_eviction_of_a_chunk_in_two_groups_is_atomic(world):
+    put_run(world, "ABCD")
+    world.report_write_verified(world.execute(ask_for_head(world)).copy)
+    hold = world.pin("D")
+    world.expect_refusal(commands.Evict(A), "Pinned")
+    assert world.execute(commands.Evict(A, wait=True)).waiting
+    world.execute(commands.Unpin(hold))
+    world.tick()
+    assert not find(world)
+
+
+def test_older_client_misses_a_chunk_reads_its_own_put_and_evicts_both(world):
+    put_run(world, "ABC")
+    world.knows_runs = False
+    assert not locate(world, "AB", knows_runs=False).routes
+    world.expect_refusal(commands.Pin(B), "UnknownGroup")
+    own = world.put("B")
+    assert locate(world, "B", knows_runs=False).routes[0].copy == own
+    assert len(find(world)) == 3
+    world.execute(commands.Evict(B))
+    assert not find(world)
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_other_bytes_of_an_older_client_replace_only_an_unheld_run(world, is_held):
+    put_run(world, "ABC")
+    if is_held:
+        world.ref("A")
+    world.knows_runs = False
+    world.put("B", manifest=OTHER_MANIFEST)
+    assert find(world) == (dict.fromkeys((A, B, C), MANIFEST) if is_held else {B: OTHER_MANIFEST})
+
+
+def test_two_contents_of_a_chunk_violate_an_invariant(world):
+    put_run(world, "ABC")
+    world.knows_runs = False
+    world.put("B")
+    world.state.groups[B].manifest = OTHER_MANIFEST
+    with pytest.raises(InvariantViolation, match="RUN-1"):
+        invariants.check_runs(world.state, world.config)
+
+
+def test_run_never_reaches_an_older_node(world):
+    del world.run_slots[N2]
+    world.send_inventory(N2)
+    for more in {"node": ""}, {"node": N2}, {"copies": 2}:
+        assert world.expect_refusal(make_create("AB", **more), "SplitRun").holder == "0"
+    put_run(world, "AB")
+    for body in commands.Move(B, N2), commands.Replicate(B, N2), commands.Replicate(B, ""):
+        world.expect_refusal(body, "NodeNotReady")
+    world.execute(commands.Drain(N1))
+    world.advance(5_000)
+    assert N2 not in world.state.copies_at
+
+
+def test_drain_evicts_only_runs_and_refuses_new_ones(world):
+    run = put_run(world, "AB")
+    world.put("C")
+    hold = world.pin("A")
+    assert world.execute(commands.DrainRuns()).copies == 1
+    world.expect_refusal(make_create("DE"), "SplitRun")
+    world.execute(commands.Unpin(hold))
+    world.tick()
+    world.report_freed(run.copy)
+    world.tick()
+    assert (world.execute(commands.DrainRuns()).copies, list(find(world))) == (0, [C])
+    world.execute(commands.DrainRuns(on=False))
+    assert world.state.groups[put_run(world, "DE").group].state is State.LOCAL
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(
+    ("newer", "expected"), [(MANIFEST, (A, B, C, D)), (OTHER_MANIFEST, (B, C, D))]
+)
+def test_restore_keeps_overlapping_runs_only_if_they_agree(world, order, newer, expected):
+    world.restore({})
+    found = [(N1, 100, make_create("ABC")), (N2, 200, make_create("BCD", newer))]
+    for node, revision, create in found[::order]:
+        entry = make_inventory_entry(CopyId(0, revision, 0), slots=3)
+        world.register(node, ready=False)
+        world.send_inventory(node, [evolve(entry, spec=create.spec)])
+    assert find(world) == dict.fromkeys(expected, newer)
