@@ -137,7 +137,8 @@ def check_response(step: Step, answer: Any) -> None:
         waiter = after.waiters.get((after.sessions[step.session].client, body.promise))
         is_full = len(after.waiters) >= step.config.waiters_max
         is_right = waiter and (waiter.group, waiter.copy) == (answer.group, answer.copy)
-        require(is_right or is_full, "WAIT-1", "a put will not be notified")
+        is_told = any(getattr(r.message, "token", "") == body.promise for r in step.ready.reply)
+        require(is_right or is_full or is_told, "WAIT-1", "a put will not be notified")
 
 
 def _check_prefetch(step: Step, routes: Any) -> None:
