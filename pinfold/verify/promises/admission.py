@@ -7,10 +7,25 @@ from typing import Any
 
 from pinfold.core import answers, commands
 from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.policy.placement import is_shared_prefix
 from pinfold.core.directory.records.capacity import effective_capacity
+from pinfold.core.directory.records.quotas import exceeds_quota
 from pinfold.core.directory.state import DirectoryState, Node
 from pinfold.core.events import Tick
-from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, LOCAL, WRITING, NodeName, Tier
+from pinfold.core.ids import (
+    AUTHORITATIVE,
+    FREEING,
+    INCOMING,
+    LOCAL,
+    NO_COPY,
+    REMOTE,
+    REPLICA,
+    RETIRING,
+    WRITING,
+    Cause,
+    NodeName,
+    Tier,
+)
 from pinfold.core.reports import Report
 from pinfold.verify.promises.step import Step, is_held, list_readable, require
 
@@ -29,6 +44,10 @@ def _list_open_nodes(state: DirectoryState, slots: int) -> list[Node]:
     ]
 
 
+def _rate_fill(state: DirectoryState, node: NodeName) -> int:
+    return state.used.get(node, 0) * 1000 // max(1, state.nodes[node].capacity)
+
+
 def check_placement(step: Step) -> None:
     """CAP-2: a put avoids the nodes that its caller cannot reach, and a refusal starts eviction."""
     body, answer, before, after = step.event, step.answer, step.before, step.after
@@ -41,10 +60,19 @@ def check_placement(step: Step) -> None:
         ]
         require(answer.node not in shunned or not roomy, "CAP-2", f"{body} goes to {answer.node}")
     if type(answer) is answers.Created:
+        _check_locality(step)
+        parent = after.groups[answer.group].spec.parent
+        if parent and parent not in before.shared_prefixes:
+            is_shared = len(after.copies.get(parent, ())) == 1 and is_shared_prefix(after, parent)
+            require(
+                is_shared == (parent in after.shared_prefixes), "HOT-1", "a shared prefix is missed"
+            )
         has_ticket = (body.spec.key.tenant, answer.group) in after.tickets
         require(
             after.last_placed == answer.node and not has_ticket, "LIMIT-1", "a put is not noted"
         )
+    if type(answer) is answers.ReplicaAccepted and not (body.target or body.copies):
+        _check_replica_node(step)
     if type(answer) is answers.Joined:
         group = before.groups[answer.group]
         nodes = [copy.node for copy in before.copies[group.id] if copy.id == group.target]
@@ -61,12 +89,58 @@ def check_placement(step: Step) -> None:
             wanted = wanted if type(body) is commands.Create else [body.target] * bool(body.target)
             requests = [slots for nodes, slots in after.pressure.items() if {*wanted} <= {*nodes}]
             asked = max(requests, default=0) if wanted else spec.slots
+            for names in (
+                after.pressure.keys() - before.pressure if type(body) is commands.Create else ()
+            ):
+                order = [(name != body.node, _rate_fill(before, name)) for name in names]
+                require(order == sorted(order), "CAP-2", f"eviction tries {names} in this order")
         is_paced = answer.refusal.check not in ("quota", "has_room")
         require(is_paced or asked >= spec.slots, "CAP-2", f"{answer} starts no eviction")
     for name in "pressure", "quota_pressure":
         old, new = getattr(before, name), getattr(after, name)
         is_kept = all(new.get(key, -1) >= slots for key, slots in old.items() if key)
         require(is_kept, "CAP-2", f"a command lowers the {name} from {old} to {new}")
+
+
+def _check_locality(step: Step) -> None:
+    """CHAIN-1: while there is space, a chunk joins its predecessor, or else its writer's host."""
+    body, state, config = step.event, step.before, step.config
+    if body.node or config.placement != "affinity" or state.claimed:
+        return
+    roomy = [
+        node.name
+        for node in _list_open_nodes(state, body.spec.slots)
+        if node.name not in (body.avoid, *body.unreachable)
+        if (state.used.get(node.name, 0) + body.spec.slots) * 1000
+        <= min(config.low, 850) * node.capacity
+    ]
+    previous = state.groups.get(body.spec.parent or body.beside)
+    if previous is None:
+        is_near = any(state.nodes[name].host == body.host != "" for name in roomy)
+        require(
+            not is_near or state.nodes[step.answer.node].host == body.host,
+            "CHAIN-1",
+            "a put leaves its host",
+        )
+    elif previous.id not in state.children and step.after.groups[body.spec.group].spec == body.spec:
+        homes = [copy.node for copy in state.copies[previous.id]]
+        if previous.state in (WRITING, LOCAL) and len(homes) == 1 and homes[0] in roomy:
+            require(step.answer.node == homes[0], "CHAIN-1", "a chunk leaves its chain's node")
+
+
+def _check_replica_node(step: Step) -> None:
+    """CAP-2: a replica without a target goes to the least full node that can fetch it."""
+    state, copies = step.before, step.after.copies[step.event.group]
+    source = next(copy.node for copy in copies if copy.role is AUTHORITATIVE)
+    subject = state.nodes[source].address if source in state.nodes else source
+    is_cut_off = any(each.subject == subject for each in state.links[copies[-1].node].symptoms)
+    for node in _list_open_nodes(state, copies[-1].slots):
+        if all(c.node != node.name and (not c.store or c.node in node.stores) for c in copies):
+            is_right = (
+                _rate_fill(state, copies[-1].node) <= _rate_fill(state, node.name)
+                and not is_cut_off
+            )
+            require(is_right, "CAP-2", f"a replica passes over the emptier {node.name}")
 
 
 def check_waiting_puts(step: Step, answer: Any) -> None:
@@ -93,6 +167,8 @@ def check_waiting_puts(step: Step, answer: Any) -> None:
     ):
         is_late = answer.refusal.check == "chain_fits"  # it depends on the next victim
         require(is_late or before.copies == after.copies, "REFUSE-1", "an invalid put makes space")
+    if not before.deferred and spec.group not in before.groups:
+        _check_eviction_for_put(step, spec, answer)
     if waiting and step.event.session not in before.deferred:
         is_right = waiting.parents == (spec.parent,) * (spec.parent in before.groups)
         is_right &= [slots for _, slots in waiting.claims] == [
@@ -121,6 +197,68 @@ def check_waiting_puts(step: Step, answer: Any) -> None:
             )
 
 
+def _check_eviction_for_put(step: Step, spec: commands.Spec, answer: Any) -> None:
+    """EVICT-1, QUOTA-1: a put evicts what it needs, and beyond that at most its own size."""
+    before, after, tenant = step.before, step.after, spec.key.tenant
+    if quota := step.find_quota(tenant):
+        if type(answer) is answers.Refused and (answer.refusal.reason, answer.refusal.check) == (
+            "NoSpace",
+            "quota",
+        ):
+            own = [
+                g
+                for g in before.groups.values()
+                if g.spec.key.tenant == tenant and (not g.reason or is_held(before, g.id))
+            ]
+            is_plain = all(
+                g.state is LOCAL
+                and not is_held(before, g.id)
+                and len(list_readable(before, g.id)) == len(before.copies[g.id]) == 1
+                for g in own
+            )
+            is_plain &= not (
+                before.recounting is not None
+                or step.event.body.avoid
+                or step.event.body.unreachable
+            )
+            is_over = exceeds_quota(before, step.config, tenant, 0, 0)
+            require(
+                is_over or not is_plain, "QUOTA-1", f"a put does not evict within {quota} slots"
+            )
+        evicted = [g for g in before.groups.values() if after.groups[g.id].reason != g.reason]
+        has_room = all(
+            before.used.get(name, 0) + spec.slots
+            <= step.config.high
+            * effective_capacity(StepContext(before, step.config, 0), name, spec.slots)
+            // 1000
+            for name in before.nodes
+        )
+        if evicted and has_room:
+            is_short = exceeds_quota(before, step.config, tenant, spec.slots, 1)
+            is_short |= exceeds_quota(before, step.config, tenant, 0, 0, step.config.high)
+            require(is_short, "EVICT-1", "a put that fits its quota evicts")
+        return
+    victims = [
+        before.copies[g.id] for g in before.groups.values() if after.groups[g.id].reason != g.reason
+    ]
+    if victims and all(len(each) == 1 for each in victims):
+        node, sizes = victims[0][0].node, [each[0].slots for each in victims]
+        limit = effective_capacity(StepContext(before, step.config, 0), node, spec.slots)
+        staying = sum(
+            c.slots
+            for each in before.copies.values()
+            for c in each
+            if c.node == node and c.role is not FREEING
+        )
+        staying += spec.slots + before.stuck_freeing.get(node, 0) * bool(
+            before.links[node].symptoms
+        )
+        needed = max(staying - limit, min(spec.slots, staying - step.config.high * limit // 1000))
+        require(
+            sum(sizes) - max(sizes) < needed, "EVICT-1", f"a put evicts {sizes} for {needed} slots"
+        )
+
+
 def _check_ends_of_waits(step: Step) -> None:
     """CAP-2: a put waits only while its node frees space, and later puts avoid a slow node."""
     before, after = step.before, step.after
@@ -129,6 +267,12 @@ def _check_ends_of_waits(step: Step) -> None:
         limit = effective_capacity(StepContext(state, step.config, 0), node)
         return node in state.freeing and state.used[node] + slots > limit
 
+    if isinstance(step.event, Tick | Report):
+        is_late = any(wait.due <= step.now for wait in after.deferred.values())
+        require(not is_late, "CAP-2", "a put waits beyond its limit")
+        for wait in list(after.deferred.values())[-1:] if before.deferred == after.deferred else ():
+            is_right = any(is_awaited(after, *each) for each in wait.claims)
+            require(is_right, "CAP-2", "a put waits behind another session")
     if len(before.deferred) != 1 or not isinstance(step.event, Tick | Report):
         return
     ((session, wait),) = before.deferred.items()
@@ -174,9 +318,16 @@ def check_eviction_inputs(step: Step) -> None:
     }
     pending = {key for each in after.unfreed.values() for key in each}
     require(objects == pending, "ORDER-1", "the deletion of an object would not be repeated")
+    _check_pending_space(after)
     abandoned = Counter[NodeName]()
     for old, new in step.iter_transitions():
         coming = [copy.id for copy in old.copies if copy.role is INCOMING] if old else []
+        if (
+            old
+            and old.group.state is REMOTE
+            and any(c.id in coming and c.role is REPLICA for c in new.copies)
+        ):
+            require(after.fresh.get(new.group.id) == step.now, "EVICT-2", "a load is not protected")
         for copy in new.copies:
             if (
                 copy.role is FREEING
@@ -192,3 +343,24 @@ def check_eviction_inputs(step: Step) -> None:
     for name in before.stuck_freeing.keys() | after.stuck_freeing:
         is_bounded = after.stuck_freeing.get(name, 0) <= after.freeing.get(name, 0)
         require(is_bounded, "CAP-2", "freed slots count as stuck")
+
+
+def _check_pending_space(state: DirectoryState) -> None:
+    """CAP-2: eviction and loads count on exactly the space that is about to be freed or filled."""
+    leaving, loading = dict[str, int](), dict[str, int]()
+    for key, group in state.groups.items():
+        is_spilling = group.cause is Cause.PRESSURE and group.source != NO_COPY
+        for copy in state.copies[key]:
+            goes = copy.role is FREEING or copy.id == group.source
+            goes |= copy.role is REPLICA and is_spilling and group.wanted_copies > 1
+            if copy.role is RETIRING:
+                is_intact = not group.reason and copy.id.content_revision >= group.created
+                is_needed = copy.id in state.pinned or (is_intact and not list_readable(state, key))
+                goes = copy.absent or not is_needed
+            if goes:
+                leaving[copy.node] = leaving.get(copy.node, 0) + copy.slots
+            elif copy.role is INCOMING and group.state is REMOTE:
+                loading[copy.node] = loading.get(copy.node, 0) + copy.slots
+    require(
+        (state.leaving, state.loading) == (leaving, loading), "CAP-2", "pending space is miscounted"
+    )

@@ -17,6 +17,7 @@ from pinfold.core.ids import (
     WRITING,
     Cause,
     Reason,
+    Tier,
 )
 from pinfold.core.reports import Report
 from pinfold.verify.promises.step import Step, is_held, list_readable, require
@@ -36,6 +37,11 @@ def check_records(step: Step) -> None:
         if old:
             _check_transition(step, old, new)
         for copy in new.copies:
+            if copy.id not in earlier or earlier[copy.id].absent > copy.absent:
+                incarnation = 0 if copy.store else after.nodes[copy.node].incarnation
+                require(
+                    copy.incarnation == incarnation, "FENCE-1", "a copy has another incarnation"
+                )
             if old and copy.id in earlier:
                 _check_changed_copy(step, new.group, old.group, earlier[copy.id], copy)
             elif copy.role is INCOMING:
@@ -43,9 +49,12 @@ def check_records(step: Step) -> None:
             elif old is None and new.group.spec.ttl_ms:
                 used_at = after.access.get(new.group.id, (0, 0))[1]
                 require(used_at == step.now, "TTL-1", "an adopted group's TTL starts in the past")
+                require(not after.access[new.group.id][2], "QUERY-2", "adoption counts as a read")
     for copy_id in sorted(before.group_of.keys() - after.group_of):
         group = before.groups[before.group_of[copy_id]]
         _check_removed_copy(step, group, *[c for c in before.copies[group.id] if c.id == copy_id])
+    for hold in after.holds.values():
+        require({*hold.run} != {NO_COPY}, "HOLD-3", "a released prefix pin stays on record")
     for purge in after.purges.values():
         for group in after.groups.values() if purge.last else ():
             for copy in after.copies[group.id] if is_selected(group.spec, purge) else ():
@@ -66,6 +75,7 @@ def _check_transition(step: Step, before: GroupRecord, after: GroupRecord) -> No
     require((new.epoch > old.epoch) == is_decision, "EPOCH-1", "an epoch is not one decision")
     was_live, is_live = (each.state not in (EVICTING, EVICTED) for each in (old, new))
     require(is_live == (new.reason is Reason.NONE), "ANSWER-1", f"a group has reason {new.reason}")
+    require((new.state is EVICTED) != bool(after.copies), "ANSWER-1", "a group outlasts its copies")
     if not is_live:
         is_write = new.reason is Reason.WRITE_ENDED
         is_right = is_write == (old.state is WRITING) if was_live else new.reason is old.reason
@@ -144,10 +154,17 @@ def _check_new_copy(step: Step, group: Group, copy: Copy) -> None:
     asked_ms = getattr(step.event, "write_ms", getattr(step.event, "deadline_ms", 0))
     is_right = copy.due == step.now + min(asked_ms or limit_ms, limit_ms)
     require(is_right and copy.slots == group.spec.slots, "MOVE-1", f"{copy} is reserved wrongly")
+    tier = Tier.REMOTE_SSD if copy.store else min(getattr(step.event, "tier", Tier.DRAM), Tier.SSD)
+    require(copy.tier is tier, "TIER-1", "a copy is reserved in another tier")
     if copy.store and group.cause is Cause.PRESSURE and not step.session:
         is_cut_off = group.id in step.before.unreachable and group.id in after.unreachable
         require(not is_cut_off, "CHAIN-1", "an unreachable group is spilled")
-    if copy.id == group.target and group.state is not WRITING:
+    # A move adds to its tenant's usage only if a pin keeps an old copy.
+    keeps_copy = any(
+        c.id in after.pinned and c.role in (AUTHORITATIVE, RETIRING) for c in after.copies[group.id]
+    )
+    is_move = copy.id == group.target and group.state is not WRITING
+    if is_move and not (step.session and keeps_copy):
         return
     # A replica and a pinned retiring copy each count. A move's target takes its source's place.
     charged = [
@@ -159,7 +176,9 @@ def _check_new_copy(step: Step, group: Group, copy: Copy) -> None:
     ]
     quota = step.find_quota(tenant)
     if quota and step.before.recounting is None:
-        used = sum(each.slots for owner, each in charged if owner == tenant)
+        used = sum(each.slots for owner, each in charged if owner == tenant) + is_move * copy.slots
+        if step.session and not is_move and used * 1000 > quota * config.high:
+            require(tenant in after.quota_pressure, "QUOTA-1", f"{tenant} starts no eviction")
         require(used <= quota, "QUOTA-1", f"a new copy takes {tenant} to {used} of {quota} slots")
     if copy.id.purpose == 1:
         used = sum(

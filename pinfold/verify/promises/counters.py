@@ -87,10 +87,15 @@ def check_counters(step: Step) -> None:
     elif type(event) is reports.Register:
         seen["registrations_put_off"] = not step.ready.send
     seen["other_clusters"] = bool(step.list_sent(orders.OtherCluster) and step.event.cluster)
-    counted = Counter(after.counters)
-    counted.subtract(before.counters)
+    counted = Counter[str]()
+    if after.counters != before.counters:
+        counted.update(after.counters)
+        counted.subtract(before.counters)
     require(
-        all(NAME.fullmatch(str(name)) for name in +counted), "QUERY-2", f"{+counted} is unknown"
+        all(NAME.fullmatch(str(name)) for name in +counted),
+        "QUERY-2",
+        "{} has an unknown name",
+        counted,
     )
     if after.deferred.keys() - before.deferred or before.deferred:
         seen["puts_deferred"] = max(not before.deferred, counted["puts_deferred"])
@@ -103,11 +108,8 @@ def check_counters(step: Step) -> None:
         name for name in {*counted, *seen} if name.startswith("refused_") and not name.islower()
     ]
     for name in (*CHECKED, *refusals) if type(step.event) is not commands.Explain else ():
-        require(
-            counted[name] == seen[name],
-            "QUERY-2",
-            f"{name} grows by {counted[name]}, not {seen[name]}",
-        )
+        growth, count = counted.get(name, 0), seen.get(name, 0)
+        require(growth == count, "QUERY-2", "{} grows by {}, not {}", name, growth, count)
 
 
 def _check_lower_bounds(step: Step, counted: Counter[str]) -> None:
@@ -136,6 +138,7 @@ def _check_lower_bounds(step: Step, counted: Counter[str]) -> None:
                 and record.group.reason in (Reason.NONE, Reason.LOST)
             )
     body = getattr(step.event, "body", None)
+    _check_causes(step, counted, seen["moves_aborted"])
     is_answered = step.ready.reply and not any(name.startswith("refused_") for name in +counted)
     if (
         type(body) is commands.PinPrefix
@@ -153,4 +156,30 @@ def _check_lower_bounds(step: Step, counted: Counter[str]) -> None:
             seen["stale_scans"] += fact.number != getattr(before.scans.get(fact.store), "number", 0)
         elif type(fact) is reports.CopyFailed and len(step.event.facts) == 1:
             seen[f"moves_aborted_{fact.reason.name.lower()}"] = seen["moves_aborted"]
-    require(not seen - counted, "QUERY-2", f"{seen - counted} are not counted")
+    require(not seen - counted, "QUERY-2", "{} are counted as {}", seen, counted)
+
+
+def _check_causes(step: Step, counted: Counter[str], aborted: int) -> None:
+    """Check that aborts, evictions and stale reports are counted under their own cause."""
+    event, body = step.event, getattr(step.event, "body", None)
+    if step.before.deferred:
+        return
+    expected = {"moves_aborted_none": 0}
+    if not step.after.restored:
+        expected["moves_aborted"] = aborted
+    if isinstance(body, commands.CancelMove | commands.Pin):
+        expected["moves_aborted_cancelled"] = aborted
+    elif type(body) is commands.Evict:
+        expected["evictions"] = 0
+    elif type(event) is reports.Heartbeat and event.last and not event.facts:
+        expected["moves_aborted_node_lost"] = aborted
+    elif type(event) is reports.Report and len(event.facts) == 1 and is_current(step):
+        (fact,) = event.facts
+        if isinstance(fact, reports.Sealed | reports.CopyFailed | reports.CopyLost | reports.Freed):
+            expected["stale_facts"] = not step.ready.persist
+        if getattr(fact, "reason", None) is not Reason.CORRUPT:
+            expected["copies_rotten"] = 0
+        if step.before.hints == step.after.hints:
+            expected |= {"promotions": 0, "demotions": 0}
+    for name, count in expected.items():
+        require(counted[name] == count, "QUERY-2", f"{name} grows by {counted[name]}, not {count}")

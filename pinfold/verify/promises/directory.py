@@ -15,7 +15,15 @@ from pinfold.core.effects import Ready
 from pinfold.core.events import ForTenant, Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, NodeName, Peer, SessionId
-from pinfold.verify.promises import admission, changes, counters, eviction, membership, responses
+from pinfold.verify.promises import (
+    admission,
+    changes,
+    counters,
+    effort,
+    eviction,
+    membership,
+    responses,
+)
 from pinfold.verify.promises import queries as descriptions
 from pinfold.verify.promises.node_orders import check_freed_ids
 from pinfold.verify.promises.step import Step, check_types, require
@@ -82,6 +90,7 @@ def check_directory_step(
                 model.check_deletion(order.copy, type(order) is orders.FreeObject)
     responses.check_replies(step)
     changes.check_alarm(step)
+    effort.check_effort(step)
     is_new = answered and answered[0] not in before.answers.values()
     admission.check_waiting_puts(step, answered[0].answer if is_new else None)
     if not after.halted:

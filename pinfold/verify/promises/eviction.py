@@ -57,16 +57,22 @@ def _check_amount(
     )
     demand = sum(each.slots for each in puts) + max(before.pressure.values(), default=0)
     last = max(each.spec.slots for each in victims)
-    low = min(config.low, 850 if config.spill else 1000) * _find_capacity(step, node) // 1000
+    low = min(config.low, 850 if config.spill else 1000) * find_capacity(step, node) // 1000
     require(staying + demand + last > low, "EVICT-1", f"{node} evicts down to {staying} slots")
     stores = [s for s in config.stores if s.overflow and s.name in after.nodes[node].stores]
-    if config.spill and stores and not demand and before.used[node] <= _find_capacity(step, node):
+    if config.spill and stores and not demand and before.used[node] <= find_capacity(step, node):
         has_gap = before.unreachable or after.unreachable or any(v.spec.parent for v in victims)
         require(has_gap, "EVICT-1", f"{node} evicts, but can spill")
 
 
-def _find_capacity(step: Step, location: NodeName) -> int:
+def find_capacity(step: Step, location: NodeName) -> int:
     return effective_capacity(StepContext(step.after, step.config, 0), location)
+
+
+def find_high_watermarks(step: Step, name: NodeName) -> list[int]:
+    """Return the high watermarks that may apply to a node. Spilling starts at 90% at the latest."""
+    config, node = step.config, step.after.nodes.get(name)
+    return [config.high, min(config.high, 900)] if config.spill and node else [config.high]
 
 
 def _find_expiry(step: Step, group: Group) -> float:
@@ -111,7 +117,7 @@ def check_tick(step: Step) -> None:
         # The last readable replica stays while its owner is absent.
         for copy in readable if [each.role for each in readable] != [REPLICA] else ():
             staying = state.used[copy.node] - state.leaving.get(copy.node, 0)
-            is_over = copy.node in state.shrunk and staying > _find_capacity(step, copy.node)
+            is_over = copy.node in state.shrunk and staying > find_capacity(step, copy.node)
             require(not is_over, "CAP-2", f"{copy.node} stays above its capacity")
         tenant = group.spec.key.tenant
         is_over = 0 < step.find_quota(tenant) < state.tenant_slots.get(tenant, 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 from attrs import astuple
@@ -39,7 +40,7 @@ def check_node_messages(step: Step) -> None:
     event, meta = step.event, step.after.meta
     for send in step.ready.send:
         stamp = send.message.shard, getattr(send.message, "term", meta.term)
-        require(stamp == (meta.shard, meta.term), "FENCE-1", f"{send} has another term")
+        require(stamp == (meta.shard, meta.term), "FENCE-1", "{} has another term", send)
     check_orders(step)
     _check_retirement(step)
     if is_malformed(step):
@@ -131,6 +132,12 @@ def _check_registration(step: Step) -> None:
         is_over = after.used.get(new.name, 0) > new.capacity
         require(is_over == (new.name in after.shrunk), "CAP-2", f"{new.name} is not shrunk")
         require(after.node_due[new.name] == step.now + lease_ms, "LEASE-2", "no new lease")
+        require(new.name not in after.idle, "PURGE-1", "an old outage counts toward forgetting")
+        for table, key, record in step.ready.persist:
+            is_new = (
+                getattr(before, table).get(key) != record if table in ("nodes", "marks") else True
+            )
+            require(is_new, "DUR-1", "a repeated registration writes a record")
         expected = [orders.Registered(*head, new.incarnation, lease_ms)]
         peers = [
             n for n in after.nodes.values() if n.alive and n is not new and old and not is_same
@@ -183,7 +190,7 @@ def _check_heartbeat(step: Step) -> None:
         is_running = store in event.listing and scan.node == event.node
         later = step.now + max(step.config.scan_ms, step.config.node_lease_ms)
         is_right = after.scans[store].due == (later if is_running else scan.due)
-        require(is_right, "TIME-1", f"{event} leaves {after.scans[store]}")
+        require(is_right, "TIME-1", "{} leaves {}", event, after.scans[store])
     names = "tiers", "stuck", "symptoms", "demands", "erased"
     require(
         all(getattr(link, n) == getattr(event, n) for n in names), "QUERY-2", f"{event} is ignored"
@@ -193,11 +200,13 @@ def _check_heartbeat(step: Step) -> None:
         event.facts,
         set(map(repr, after.tenants.values())),
     )
-    require(is_right and bool(ack.shares) == bool(ack.limits), "ORDER-1", f"{event} gets {ack}")
+    require(is_right and bool(ack.shares) == bool(ack.limits), "ORDER-1", "{} gets {}", event, ack)
     is_needed = event.term != after.meta.term or not (old.ready or event.node in before.comparing)
     is_behind = event.number < after.numbers.get(event.node, 0)
     is_late = old.seen == event.number and old.seen_at + step.config.repair_ms <= step.now
-    require(ack.inventory == (is_needed or (is_behind and is_late)), "INV-1", f"{event} gets {ack}")
+    require(
+        ack.inventory == (is_needed or (is_behind and is_late)), "INV-1", "{} gets {}", event, ack
+    )
     has_progressed = old.seen != link.seen or (is_behind and is_late and not is_needed)
     is_timed = link.seen_at == (step.now if has_progressed else old.seen_at) or is_needed
     require(
@@ -219,6 +228,11 @@ def _check_heartbeat(step: Step) -> None:
     failing = [s.subject for n in after.node_due for s in after.links[n].symptoms if s.unreadable]
     suspects = tuple([name for name in after.nodes[event.node].stores if name in failing])
     require(ack.suspects == suspects, "ORDER-1", f"{event.node} is not warned of {suspects}")
+    throttled = Counter(before.throttled)
+    for tenant, _, count in event.demands:
+        throttled[tenant if tenant in after.tenants else "*"] += count
+    is_right = all(after.throttled.get(name, 0) == throttled[name] for name in after.tenants)
+    require(is_right or before.deferred, "QUERY-2", "throttled reads are miscounted")
     for copy, times in event.reads:
         if copy in after.group_of:
             counts = [

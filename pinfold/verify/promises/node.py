@@ -12,7 +12,9 @@ from pinfold.core.node import Node
 from pinfold.core.node.state import CopyJob, NodeState, OpKind
 from pinfold.core.reports import Condition
 from pinfold.verify.promises.node_caching import check_caching
+from pinfold.verify.promises.node_io import check_io
 from pinfold.verify.promises.node_link import check_link, check_notice, check_report
+from pinfold.verify.promises.node_passes import check_passes
 from pinfold.verify.promises.node_requests import check_responses
 from pinfold.verify.promises.node_results import check_results
 from pinfold.verify.promises.node_storage import check_storage
@@ -24,15 +26,18 @@ def check_node_protocol(before: NodeState, node: Node, event: Any, ready: Ready,
     """Check the step of `node` from the state `before`, which happened at time `now`."""
     check_types(ready)
     check_responses(before, node, event, ready)
+    check_io(before, node.state, event, ready)
     check_notice(before, node, event, now)
     if node.state.fenced:
         require(
             before.fenced or not isinstance(event, events.Tick | orders.Order), "FENCE-1", "fenced"
         )
+        require(not ready.send and ready.alarm is None, "FENCE-1", "a fenced node stays active")
         return
     sent = [send.message for send in ready.send]
     facts = [fact for each in sent if type(each) is reports.Report for fact in each.facts]
     _check_facts(before, node, event, facts, sent)
+    _check_repeated_facts(before, node, event, facts)
     check_results(before, node, event, ready, facts, now)
     repeated = [each for each in sent if type(each) is reports.Heartbeat][1:]
     for message in sent:
@@ -41,6 +46,7 @@ def check_node_protocol(before: NodeState, node: Node, event: Any, ready: Ready,
     check_link(before, node, event, sent, now)
     _check_timers(before, node, event, ready, now)
     _check_fetches(before, node, event, sent, now)
+    check_passes(before, node, event, sent, now)
     check_tiers(before, node, event, now)
     check_caching(before, node, event, now)
     check_storage(before, node, event, ready, now)
@@ -94,6 +100,8 @@ def _check_facts(
                 event, events.WorkFailed | events.BlocksLoaded | events.TierWithdrawn
             )
             require(is_damage, "COPY-2", f"{key} is dropped without an order or damage")
+            has_spare = any(key in spares for spares in before.spares.values())
+            require(not has_spare, "COPY-2", f"{key} is lost, although it has a file")
             expected.append(
                 reports.CopyLost(key, Reason.LOST if reason is Reason.FAILED else reason)
             )
@@ -145,7 +153,11 @@ def _check_facts(
                 )
             case _:
                 is_true = True
-        require(is_true, "ORDER-1", f"the node reports {fact}, but has {copy}")
+        require(is_true, "ORDER-1", "the node reports {}, but has {}", fact, copy)
+
+
+def _check_repeated_facts(before: NodeState, node: Node, event: Any, facts: list[Any]) -> None:
+    after, link = node.state, node.state.links[0]
     unacked = dict(before.unacked_facts)
     if type(event) is orders.HeartbeatSeen and (event.incarnation, True) == (
         link.incarnation,
@@ -157,7 +169,10 @@ def _check_facts(
         unacked[fact.copy] = fact
     kept = list(unacked.values())[-node.config.unheard_max :]
     require(
-        list(after.unacked_facts.values()) == kept, "ORDER-1", f"heartbeats would not repeat {kept}"
+        list(after.unacked_facts.values()) == kept,
+        "ORDER-1",
+        "heartbeats would not repeat {}",
+        kept,
     )
 
 
@@ -198,6 +213,16 @@ def _check_timers(before: NodeState, node: Node, event: Any, ready: Ready, now: 
                 "a scrub is skipped",
             )
         _check_scrub(before, node, ready, now)
+        releases = [(op.copy, op.tier) for op in state.ops.values() if op.kind is OpKind.RELEASE]
+        for instance, retry in before.release_retries.items():
+            require(
+                (instance in releases) == (retry.at <= now), "TIME-1", "a release is off schedule"
+            )
+        for job in before.jobs.values():
+            if job.requested_mask and now < min(job.retry_at, job.deadline):
+                require(state.jobs.get(job.copy) == job, "TIME-1", "a fetch is retried early")
+            elif job.retry_at and job.copy in state.jobs:
+                require(state.jobs[job.copy].retry_at > now, "TIME-1", "a fetch is not retried")
     for key, retry in state.release_retries.items():
         old = before.release_retries.get(key)
         if retry.at and retry != old:
@@ -311,6 +336,14 @@ def _check_fetches(before: NodeState, node: Node, event: Any, sent: list[Any], n
             source = before.jobs[before.fetch_tokens[event.token]].source_address
             is_idle = is_waiting and old.source_address == source and not in_flight[source]
             require(not is_idle, "LIVE-1", f"{old} waits, although its source is idle")
+    for key, ended in before.jobs.items():
+        if key not in state.jobs and getattr(state.copies.get(key), "failed", None):
+            is_waiting = any(j.retry_at and j.source_address == ended.source_address for j in jobs)
+            require(
+                not is_waiting or in_flight[ended.source_address],
+                "LIVE-1",
+                "a failed fetch blocks others",
+            )
     if type(event) is events.PeerUnreachable:
         for old in [each for each in before.jobs.values() if each.retry_at]:
             limit = (

@@ -74,7 +74,7 @@ def check_report(before: NodeState, node: Node, message: Any, is_tick: bool) -> 
             "a peer is omitted",
         )
     wrong = [name for name, value in expected.items() if getattr(message, name, value) != value]
-    require(not wrong, "ORDER-1", f"{message} has the wrong {wrong}")
+    require(not wrong, "ORDER-1", "{} has the wrong {}", message, wrong)
     total = sum(room.slots for room in config.tiers)
     for fill, room in zip(getattr(message, "tiers", ()), config.tiers, strict=False):
         pool, is_lost = state.slots[room.tier], room.tier in state.lost_tiers
@@ -248,4 +248,4 @@ def check_notice(before: NodeState, node: Node, event: Any, now: int) -> None:
                     "holder_alive_ms": event.heard_ms + event.lease_ms,
                 }
     wrong = [name for name, value in expected.items() if getattr(link, name) != value]
-    require(not wrong and node.state.fenced == is_fenced, "FENCE-1", f"{event} leaves {link}")
+    require(not wrong and node.state.fenced == is_fenced, "FENCE-1", "{} leaves {}", event, link)

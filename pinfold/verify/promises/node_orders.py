@@ -6,7 +6,9 @@ from typing import Any
 
 from pinfold.core import orders
 from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState
-from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, WRITING, CopyId, Tier
+from pinfold.core.events import Tick
+from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, WRITING, CopyId, NodeName, Tier
+from pinfold.core.reports import Part
 from pinfold.verify.promises.step import Step, require
 
 
@@ -31,6 +33,8 @@ def check_orders(step: Step) -> None:
         ]
         require(nodes and order.number == numbers.get(nodes[0].name, 0) + 1, "FENCE-1", f"{send}")
         numbers[nodes[0].name] = order.number
+        if type(order.body) is orders.Scan:
+            _check_scan(step, nodes[0].name, order.body)
         copy = find_copy(after, getattr(order.body, "copy", None))  # type: ignore[arg-type]
         if copy and copy.role is INCOMING:
             expected = make_order(step, copy)
@@ -50,6 +54,23 @@ def check_orders(step: Step) -> None:
             elif copy.role is INCOMING and (expected := make_order(step, copy)):
                 is_up = after.nodes[expected[0]].alive
                 require(copy.id in created or not is_up, "ORDER-1", f"{copy.id} is not ordered")
+
+
+def _check_scan(step: Step, steward: NodeName, scan: orders.Scan) -> None:
+    """ORDER-1: a healthy node lists a store, and fences older writers only after a restore."""
+    state = step.after
+    is_adopting = state.restored.get(SELF_KEY) not in (None, state.restored.get(scan.store))
+    require(scan.adopting == is_adopting, "ORDER-1", "a listing misstates a restore")
+    healthy = [
+        name
+        for name, node in state.nodes.items()
+        if node.alive and scan.store in node.stores
+        if not any(
+            s.subject == scan.store or s.part is Part.INBOUND for s in state.links[name].symptoms
+        )
+    ]
+    if type(step.event) is Tick and healthy:
+        require(steward == min(healthy), "ORDER-1", f"{steward} is not the steward")
 
 
 def make_order(step: Step, copy: Copy) -> tuple[Any, Any] | None:

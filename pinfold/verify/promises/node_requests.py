@@ -50,7 +50,7 @@ def check_responses(before: NodeState, node: Node, event: Any, ready: Ready) -> 
     is_right = remaining == pending + Counter([own] * is_request) or (
         own in pending and remaining == pending
     )
-    require(is_right, "ANSWER-1", f"{event} leaves {remaining} of the requests {pending}")
+    require(is_right, "ANSWER-1", "{} leaves {} of the requests {}", event, remaining, pending)
     if is_request and remaining != pending:
         answers = [each.message for each in ready.reply if (each.target, each.message.token) == own]
         _check_admission(before, node, event, answers[-1] if answers else None)
@@ -274,10 +274,22 @@ def _check_late_response(before: NodeState, node: Node, event: Any, answer: Any)
             "TooLarge",
         )
         is_right = bool(causes.get(answer.refusal.reason)) or is_queued
+        if (
+            failure
+            and op
+            and (op.token == answer.token or op.kind is OpKind.VERIFY)
+            and not node.state.fenced
+        ):
+            is_right &= answer.refusal.detail == event.detail
+            is_right &= bool(answer.refusal.retry_after_ms) == (
+                is_load and answer.refusal.reason == "TierFailed"
+            )
     require(
         is_right,
         "REFUSE-2" if type(answer) is requests.NodeRefused else "ANSWER-1",
-        f"{event} leads to {answer}",
+        "{} leads to {}",
+        event,
+        answer,
     )
 
 

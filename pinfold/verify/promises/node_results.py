@@ -115,7 +115,7 @@ def _check_started_io(before: NodeState, event: Any, ready: Ready) -> None:
             copy = before.copies[event.copy]
             blocks = event.blocks if copy.checksums else tuple(range(len(copy.spec.sizes)))
             is_right = (load.blocks, load.unverified) == (blocks, event.unverified)
-            require(is_right and load.instance.tier is find_tier(copy), "BYTES-1", f"{load}")
+            require(is_right and load.instance.tier is find_tier(copy), "BYTES-1", "{}", load)
     elif job := before.jobs.get(before.fetch_tokens.get(event.token, NO_COPY)):
         copy, count = before.copies[job.copy], len(event.blocks)
         is_valid = len({*event.blocks} & {*range(len(copy.spec.sizes))}) == count
@@ -147,7 +147,7 @@ def _check_verdict(before: NodeState, after: NodeState, event: Any, ready: Ready
     if hasattr(event, "manifest") and (expected := job or old.pending_seal):
         is_done = new is None or new.condition is Condition.VERIFIED
         is_right = is_done == (event.manifest == expected.manifest) and op.copy not in after.jobs
-        require(is_right, "COPY-1", f"{event} leaves {new}")
+        require(is_right, "COPY-1", "{} leaves {}", event, new)
     elif type(event) is events.InstanceCloned and event.manifest != old.manifest:
         require(op.copy not in after.lru.get(op.tier, ()), "COPY-1", f"{event} is readable")
     elif type(event) is events.BlocksLoaded:
@@ -162,12 +162,12 @@ def _check_verdict(before: NodeState, after: NodeState, event: Any, ready: Ready
         is_right &= (
             bool(not new or new.checksums) if is_intact else op.copy not in after.lru[op.tier]
         )
-        require(is_right, "BYTES-1", f"{event} leaves {new}")
+        require(is_right, "BYTES-1", "{} leaves {}", event, new)
     elif op.kind is OpKind.STORE and op.client and new and not (old.failed or old.condition):
         mask = sum(1 << at for at in op.blocks)
         is_stored = type(event) is events.BlocksStored
         is_right = new.stored_mask == (old.stored_mask | mask) ^ (0 if is_stored else mask)
-        require(is_right, "COPY-1", f"{event} leaves {new}")
+        require(is_right, "COPY-1", "{} leaves {}", event, new)
     elif op.kind is OpKind.RELEASE:
         is_gone = getattr(event, "reason", Reason.LOST) is Reason.LOST
         is_retried = (op.copy, op.tier) in after.release_retries

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 from pinfold.core import effects, events, orders, reports, requests
 from pinfold.core.effects import Ready
 from pinfold.core.ids import Reason
-from pinfold.core.node import Node
-from pinfold.core.node.state import NO_SPEC, NodeState, OpKind
+from pinfold.core.node import Node, freeing
+from pinfold.core.node.state import NO_SPEC, NodeState, OpKind, Stage
 from pinfold.core.reports import Condition
 from pinfold.verify.promises.step import require
 
@@ -16,6 +17,8 @@ from pinfold.verify.promises.step import require
 def check_storage(before: NodeState, node: Node, event: Any, ready: Ready, now: int) -> None:
     _check_startup_and_quarantine(before, node, event)
     _check_guards(before, node, event)
+    if node.state.copies != before.copies or node.state.ops != before.ops:
+        _check_instances(before, node)
     _check_failures(before, node, event, now)
     is_over = node.state.flush_queue is None or node.state.ops or not node.state.flush_queue
     require(is_over, "FLUSH-1", "a flush waits, although nothing runs")
@@ -25,7 +28,7 @@ def check_storage(before: NodeState, node: Node, event: Any, ready: Ready, now: 
         is_retried = link.inventory_at <= now
     if is_retried or not hasattr(event, "job"):
         is_right = node.state.shortfall == ({} if is_retried else before.shortfall)
-        require(is_right, "CAP-1", f"{event} leaves {node.state.shortfall} withheld")
+        require(is_right, "CAP-1", "{} leaves {} withheld", event, node.state.shortfall)
     _check_store_orders(before, node, event, ready)
 
 
@@ -48,6 +51,10 @@ def _check_startup_and_quarantine(before: NodeState, node: Node, event: Any) -> 
                 )
             else:
                 require(new == old, "COPY-2", f"{event} comes too late, but counts")
+        case events.InstanceFound() if old and event.tier in state.slots and not before.started:
+            stages = [p.stage for p in state.copies[event.copy].places if p not in old.places]
+            is_right = stages == [Stage.RELEASING] and new and new.places[:-1] == old.places
+            require(is_right, "CAP-1", f"{event} is a duplicate, but is not released")
         case events.InstanceUnread(is_lost=True):
             is_unread = old and old.spec == NO_SPEC
             is_right = new and new.condition is Condition.FREEING if is_unread else new == old
@@ -71,7 +78,10 @@ def _check_startup_and_quarantine(before: NodeState, node: Node, event: Any) -> 
                 for tier in state.slots
             )
             require(
-                added == sum(slots) * old.needs_quarantine, "USE-1", f"{old} is quarantined wrongly"
+                added == sum(slots) * old.needs_quarantine,
+                "USE-1",
+                "{} is quarantined wrongly",
+                old,
             )
         case events.TierWithdrawn() if event.tier in state.slots.keys() - before.lost_tiers:
             require(
@@ -79,6 +89,23 @@ def _check_startup_and_quarantine(before: NodeState, node: Node, event: Any) -> 
                 "COPY-2",
                 f"{event} is ignored",
             )
+
+
+def _check_instances(before: NodeState, node: Node) -> None:
+    """CAP-1: unused data is released at once, and adjacent slots are addressed as one range."""
+    state = node.state
+    for key, copy in state.copies.items():
+        for place in copy.places:
+            is_kept = (
+                place.stage is not Stage.RETIRING
+                or (key, place.instance.tier) in state.guard_counts
+            )
+            require(is_kept, "CAP-1", "an unused instance is not released")
+            for first, second in pairwise(place.slots):
+                require(sum(first) < second[0], "CAP-1", "an instance is fragmented without need")
+    for key in before.copies.keys() - state.copies:
+        is_left = key in state.unreadable_since or key in state.recent_reads
+        require(not is_left, "CAP-1", "a freed copy keeps using memory")
 
 
 def _check_guards(before: NodeState, node: Node, event: Any) -> None:
@@ -113,7 +140,7 @@ def _check_failures(before: NodeState, node: Node, event: Any, now: int) -> None
         is_same = all(
             (each.blocks, each.low_priority) == (op.blocks, op.low_priority) for each in retries
         )
-        require(is_same, "BYTES-1", f"{op} is retried as {retries}")
+        require(is_same, "BYTES-1", "{} is retried as {}", op, retries)
         is_bad = reason in (Reason.LOST, Reason.CORRUPT)
         require(
             not is_bad or op.copy not in state.lru[op.tier],
@@ -137,6 +164,10 @@ def _check_failures(before: NodeState, node: Node, event: Any, now: int) -> None
             )
         elif reason is None:
             require(op.tier not in state.unreadable_since, "QUERY-2", "a tier stays unreadable")
+        if reason is None and op.copy in state.lru[op.tier]:
+            require(op.copy not in state.unreadable_since, "COPY-2", "a read ends no outage")
+    elif reason is None and op.kind in (OpKind.VERIFY, OpKind.CLONE):
+        require(op.tier not in state.unreadable_since, "COPY-2", "a verified write ends no outage")
     old, new = (each.shortfall.get(op.tier, 0) for each in (before, state))
     pool = before.slots[op.tier]
     if reason is Reason.NO_SPACE:
@@ -206,6 +237,10 @@ def _check_store_orders(before: NodeState, node: Node, event: Any, ready: Ready)
             (op.store, term, number, at, len(facts), event.page, event.more)
             for at in range(len(facts))
         ]
+        for fact in facts:
+            chars = sum(len(repr(entry.spec)) for entry in fact.found[:-1])
+            is_right &= chars < freeing.SPEC_CHARS_MAX  # type: ignore[attr-defined]
+            is_right &= len(fact.objects) <= freeing.SCAN_REPORT_OBJECTS_MAX
         listed = (
             [key for f in facts for key in f.objects],
             [entry for f in facts for entry in f.found],

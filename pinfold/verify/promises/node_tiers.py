@@ -39,7 +39,8 @@ def check_tiers(before: NodeState, node: Node, event: Any, now: int) -> None:
         require(
             not is_foreign or all(p.instance.tier is not Tier.DRAM for p in copy.places),
             "TENANT-1",
-            f"{copy.id} is in DRAM",
+            "{} is in DRAM",
+            copy.id,
         )
     if (
         isinstance(order, orders.Reserve | orders.Fetch)
@@ -63,6 +64,14 @@ def check_tiers(before: NodeState, node: Node, event: Any, now: int) -> None:
             f"{order} has another writer",
         )
     _check_moves(before, node, event, now)
+    for guard in state.guards.values():
+        if guard.stay and type(event) is events.InstanceCloned:
+            tiers = [find_tier(each.copies[guard.copy]) for each in (before, state)]
+            require(
+                tiers[0] is not guard.tier or tiers[1] is guard.tier,
+                "TIER-1",
+                "a locked copy moves",
+            )
     is_held_back = (
         state.flush_queue is not None or state.move_retry_at > now or before.move_retry_at > now
     )
@@ -173,6 +182,20 @@ def _check_moves(before: NodeState, node: Node, event: Any, now: int) -> None:
     ):
         copy = state.copies[op.copy]
         stages = {place.instance.tier: place.stage for place in copy.places}
+        require(stages[op.tier] is not Stage.FILLING, "CAP-1", "a finished move keeps its space")
+        is_promoted = stages[op.tier] is Stage.VERIFIED and move_.source in state.spares
+        if is_promoted and op.copy in before.lru[move_.source] and not before.admission_queue:
+            pool, room = state.slots[move_.source], config.tiers[-1]
+            is_tight = (
+                state.shortfall
+                or room.header_slots
+                or pool.spare + copy.spec.slots > pool.free_slots
+            )
+            require(
+                is_tight or stages[move_.source] is Stage.SPARE,
+                "TIER-1",
+                "a promotion deletes a file",
+            )
         if (
             type(event) is events.WorkFailed
             and before.copies[op.copy].condition is Condition.VERIFIED

@@ -39,7 +39,7 @@ def check_view(step: Step, view: View) -> None:
         key for table, key, record in step.ready.persist if table == GROUPS and record
     } & view.groups.keys():
         expected = _describe(step.after, step.after.groups[key], view.groups[key])
-        require(view.groups[key] == expected, "QUERY-2", f"{view.groups[key]} is not {expected}")
+        require(view.groups[key] == expected, "QUERY-2", "{} is not {}", view.groups[key], expected)
 
 
 def _check_unreachable_count(view: View) -> None:
@@ -163,7 +163,7 @@ def _check_status(step: Step, answer: answers.StatusReport) -> None:
         )
         for e in answer.nodes
     ]
-    require(shown == lines, "QUERY-2", f"the status shows {shown} instead of {lines}")
+    require(shown == lines, "QUERY-2", "the status shows {} instead of {}", shown, lines)
     limits = [
         each
         for name, each in sorted(state.tenants.items())
@@ -179,7 +179,8 @@ def _check_status(step: Step, answer: answers.StatusReport) -> None:
         and (answer.unreachable_chunks, len(answer.purges))
         == (len(state.unreachable), len(purges)),
         "QUERY-2",
-        f"{answer} has wrong totals",
+        "{} has wrong totals",
+        answer,
     )
     dead = [name for name, node in state.nodes.items() if not (node.alive or node.retired)]
     for blocker in [each.waiting_for for each in answer.purges]:
@@ -199,7 +200,7 @@ def _check_explanation(step: Step, answer: answers.Explained) -> None:
     body, refusal = step.event.body, answer.refusal
     key = getattr(getattr(body, "spec", body), "group", None)
     group = None if step.is_foreign(key) else step.after.groups.get(key)  # type: ignore[arg-type]
-    require(bool(answer.steps) == bool(key), "QUERY-2", f"{body} is explained by {answer.steps}")
+    require(bool(answer.steps) == bool(key), "QUERY-2", "{} is explained by {}", body, answer.steps)
     if group is None:
         require(len(answer.steps) <= 1, "QUERY-2", "an unknown group is described")
         return

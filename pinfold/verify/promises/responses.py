@@ -9,7 +9,18 @@ from pinfold.core import answers, commands, orders
 from pinfold.core.command_table import get_command_entry
 from pinfold.core.directory.state import DirectoryState, Waiter
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import EVICTED, EVICTING, FREEING, NO_COPY, RETIRING, GroupId, Reason, Tier
+from pinfold.core.ids import (
+    EVICTED,
+    EVICTING,
+    FREEING,
+    NO_COPY,
+    REMOTE,
+    RETIRING,
+    GroupId,
+    Reason,
+    Tier,
+)
+from pinfold.verify.promises import refusals
 from pinfold.verify.promises.queries import check_query
 from pinfold.verify.promises.step import Step, list_readable, require
 
@@ -53,6 +64,8 @@ def check_replies(step: Step) -> None:
     if isinstance(event, commands.Query | commands.SessionCall):
         key = event.client, event.token
         require(key in told or key in step.after.waiters, "ANSWER-1", "a query gets no response")
+        if type(event) is commands.Await:
+            refusals.check_waiter_limit(step, told.get(key))
         if key not in told:
             due = step.now + min(getattr(event, "timeout_ms", 0), step.config.wait_ms_max)
             require(step.now < step.after.waiters[key].due == due, "WAIT-1", "a wrong timeout")
@@ -75,6 +88,19 @@ def _check_end_of_wait(step: Step, waiter: Any, answer: answers.Awaited) -> None
             c.store and c.node == waiter.node for c in step.after.copies[waiter.group]
         )
         outcome = answer.outcome if is_loaded or answer.outcome != "loaded" else ""
+        if answer.outcome == "failed" and waiter is step.event:
+            state, readable = step.after, list_readable(step.after, waiter.group)
+            is_healthy = all(
+                node.alive and node.stores and not state.links[name].symptoms
+                for name, node in state.nodes.items()
+            )
+            can_load = (
+                state.nodes
+                and is_healthy
+                and readable
+                and not any(c.store and c.node == waiter.node for c in state.copies[waiter.group])
+            )
+            require(not can_load, "WAIT-1", "a load fails without an attempt")
     is_due = waiter.timeout_ms <= 0 if waiter is step.event else waiter.due <= step.now
     if is_due and step.before.progress != step.after.progress and step.before.deferred:
         return  # an expired wait is answered before the commands that its tick resumes
@@ -95,7 +121,7 @@ def check_response(step: Step, answer: Any) -> None:
     possible = (*get_command_entry(body).responses, answers.Refused, answers.CommandCancelled)
     require(type(answer) in possible, "ANSWER-1", "a response does not fit its request")
     revision = getattr(answer, "revision", after.meta.revision)
-    require(revision == after.meta.revision, "LIN-1", f"{answer} is misdated")
+    require(revision == after.meta.revision, "LIN-1", "{} is misdated", answer)
     routes = getattr(answer, "routes", [answer.route] if hasattr(answer, "route") else [])
     used = [route.group for route in routes if getattr(body, "touch", getattr(body, "pin", True))]
     for group in [answer.group] if isinstance(answer, answers.Referred | answers.Created) else used:
@@ -114,14 +140,24 @@ def check_response(step: Step, answer: Any) -> None:
     }
     near = getattr(body, "near", getattr(body, "node", None))
     near = near if near in after.nodes else ""
-    require(all(node == near for _, node in queued), "ROUTE-2", f"{body} prefetches to {queued}")
+    require(all(node == near for _, node in queued), "ROUTE-2", "{} prefetches to {}", body, queued)
     if hasattr(answer, "routes"):
         _check_prefetch(step, routes)
+    if type(step.event) is commands.Pin and type(answer) is answers.Refused:
+        places = {copy.node for copy in list_readable(after, body.group)}
+        if (
+            places
+            and places <= after.unreachable_stores.keys()
+            and answer.refusal.reason == "Unreadable"
+            and after.groups[body.group].state is REMOTE
+        ):
+            require(body.group in after.sought, "REPL-2", "a demand for a lost store is not noted")
     if routes and not used:
         require(after.access == step.before.access, "TTL-1", "a lookup counts as a use")
     if type(answer) is answers.Refused:
         check_advice(step, answer.refusal)
     if type(answer) is answers.PrefixPinned:
+        refusals.check_skipped_groups(step, answer)
         old, new = (each.counters.get("pins_missed", 0) for each in (step.before, after))
         is_cut = (
             after.holding.get(after.sessions[step.session].owner) == step.config.session_holds_max
@@ -139,6 +175,10 @@ def check_response(step: Step, answer: Any) -> None:
         is_right = waiter and (waiter.group, waiter.copy) == (answer.group, answer.copy)
         is_told = any(getattr(r.message, "token", "") == body.promise for r in step.ready.reply)
         require(is_right or is_full or is_told, "WAIT-1", "a put will not be notified")
+        due = step.now + min(body.write_ms or step.config.write_ms, step.config.write_ms)
+        require(
+            is_full or not waiter or waiter.due >= due, "WAIT-1", "a notification expires early"
+        )
 
 
 def _check_prefetch(step: Step, routes: Any) -> None:
@@ -160,6 +200,7 @@ def _check_prefetch(step: Step, routes: Any) -> None:
 
 def check_advice(step: Step, refusal: Refusal) -> None:
     """REFUSE-2: a refusal names what is in the way, and says when a retry can succeed."""
+    refusals.check_details(step, refusal)
     state, key = step.before, getattr(getattr(step.event, "spec", step.event), "group", None)
     group, retry_ms = state.groups.get(key), step.config.retry_after_ms  # type: ignore[arg-type]
     if group and refusal.reason == "MoveTooSoon":
@@ -200,6 +241,18 @@ def _check_route_choice(step: Step, route: answers.Route) -> None:
     if getattr(body, "copy", NO_COPY) == NO_COPY and nodes:
         is_right = route.node == near or (route.address and near not in nodes.values())
         require(is_right, "ROUTE-2", f"{route} is not the best for {near!r}")
+    is_quiet = not any(route.group in each.rates for each in state.read_rates.values())
+    is_healthy = not any(link.symptoms for link in state.links.values())
+    if is_quiet and is_healthy and route.address:
+        copies = [copy for copy in list_readable(state, route.group) if not copy.store]
+        best = min(copies, key=lambda copy: (copy.node != near, copy.role, copy.id))
+        is_named = getattr(body, "copy", NO_COPY) != NO_COPY
+        require(is_named or route.copy == best.id, "ROUTE-2", "a route passes over the owner")
+        # A replica on SSD is only a fallback, and only for a group with promised copies.
+        files = {c.id for c in copies if c.id not in (route.copy, *nodes)}
+        files = files if state.groups[route.group].wanted_copies > 1 else set()
+        fallbacks = {each.copy for each in route.replicas if each.is_fallback}
+        require(fallbacks == files, "ROUTE-2", "a route has the wrong fallbacks")
     listed = {route.copy, *[each.copy for each in route.replicas]}
     require(nodes.keys() <= listed or not route.address, "ROUTE-2", f"{route} omits a replica")
 

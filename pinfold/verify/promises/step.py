@@ -13,7 +13,12 @@ from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import AUTHORITATIVE, REPLICA, GroupId
 from pinfold.core.plain import PlainError, pack, unpack
-from pinfold.verify.reference import require as require
+
+
+def require(condition: object, invariant: str, message: str, *values: object) -> None:
+    """Raise unless `condition` holds. Only then do the `values` fill each `{}` of the message."""
+    if not condition:
+        raise InvariantViolation(invariant, message.format(*values) if values else message)
 
 
 @define
@@ -87,7 +92,22 @@ def is_held(state: DirectoryState, group: GroupId) -> bool:
 def check_types(ready: Ready) -> None:
     """WIRE-1: every field of a message or storage operation has its declared type."""
     messages = [each.message for each in ready.send] + [each.message for each in ready.reply]
-    for value in (*messages, *ready.transfer):
+    _check_encodable([*messages, *ready.transfer])
+
+
+def check_record_types(ready: Ready) -> None:
+    """WIRE-1: the same holds for every stored record."""
+    _check_encodable(
+        [
+            record
+            for table, _, record in ready.persist
+            if record and table not in (effects.META, effects.ANSWERS)
+        ]
+    )
+
+
+def _check_encodable(values: list[Any]) -> None:
+    for value in values:
         try:
             unpack(type(value), pack(value))
         except (PlainError, TypeError, AttributeError, ValueError, KeyError) as error:
