@@ -13,16 +13,23 @@ from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier, manifest_hash
 from pinfold.core.node import Node
-from pinfold.core.node.state import NO_SPEC, Copy, OpKind
+from pinfold.core.node.machine import earliest_timer_deadline
+from pinfold.core.node.state import NO_SPEC, Copy, NodeConfig, OpKind, TierRoom
 from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.verify.constants import replace_constants
 from pinfold.verify.reference import require
 from pinfold.verify.simulator.config import STORE, Rng
 from pinfold.verify.simulator.model import GROUP_NUMBERS, SPECS
+from pinfold.verify.simulator.node_probes import (
+    check_capacity,
+    check_exit,
+    check_ignored,
+    list_stale_events,
+)
 from pinfold.verify.simulator.probes import PROBE, explained_by, step_node
 from pinfold.verify.simulator.trace import Trace
 
-STEPS: Final = 140
+STEPS: Final = 120
 PEER: Final = Peer("node/peer")
 OWNERS: Final = ("process:probe", "peer:n9/1")
 FAILURES: Final = (Reason.FAILED, Reason.FAILED, Reason.LOST, Reason.CORRUPT)
@@ -35,11 +42,17 @@ LIMITS: Final = {
     "guard_stuck_ms": 100,
     "stuck_max": 2,
     "scrub_ms": 300,
+    "inventory_part": 1,
+    "inventory_ms": 300,
+    "unreadable_limit_ms": 30,
+    "jobs_max": 1,
+    "writes_max": 2,
+    "fetches_bytes_max": 32,
 }
 """Settings that a walk from a new process may lower."""
 CONSTANTS: Final = {
     "node.allocator.PAGE_SLOTS": 2,
-    "node.freeing.SPEC_CHARS_MAX": 600,
+    "node.freeing.SPEC_CHARS_MAX": 500,
     "node.registration.SPEC_CHARS_MAX": 300,
 }
 
@@ -57,12 +70,17 @@ class NodeWalk:
         self.node, self.now, self.rng = node.copy(), now, rng
         self.taken: list[Any] = []
         self.orders: list[Any] = []
+        self.is_calm = not rng.random_below(4)
+        """Whether the walk only puts and reads, with few faults, so that the tiers fill up."""
 
     def run(self) -> None:
         kinds = [self._complete] * 7 + [self._request] * 5 + [self._order] * 3
         kinds += [self._answer_fetch, self._answer_fetch, self._tick, self._notify, self._disturb]
         kinds += self.rng.pick(([], [self._complete] * 14 + [self._put] * 4 + [self._read] * 10))
-        is_new = self.rng.random_below(2)
+        kinds += [self._interrupt]
+        if self.is_calm:
+            kinds = [self._complete] * 12 + [self._read] * 6 + [self._put, self._put, self._request]
+        is_new = self.is_calm or self.rng.random_below(2)
         with (
             explained_by(self.taken, Trace(GROUP_NUMBERS).describe),
             replace_constants(CONSTANTS if is_new else {}),
@@ -72,29 +90,73 @@ class NodeWalk:
             while len(self.taken) < STEPS:
                 if event := self.rng.pick(kinds)():
                     self._step(event)
+            self._stop()
+
+    def _stop(self) -> None:
+        """Shut the node down or replace it, while its storage operations complete."""
+        for key in self.node.state.quarantine:
+            self._step(events.QuarantineLifted(key))
+        link = self.node.state.links[0]
+        fence = orders.FencedOff(0, link.term, link.incarnation, "other")
+        self._step(self.rng.pick((events.EndAsked(), events.EndAsked(), fence)))
+        for _ in range(8):
+            if event := self._complete():
+                self._step(event)
+        self._step(self._request())
+        self._step(self.rng.pick((self._order, self._tick, self._notify))())
+        check_exit(self.node, self.now)
 
     def _step(self, event: Any) -> None:
         self.taken.append(event)
-        self.node = step_node(self.node, event, self.now)
+        before, self.node = self.node, step_node(self.node, event, self.now)
+        state = self.node.state
+        if state.move_retry_at > self.now and len(state.moves) < len(before.state.moves):
+            check_ignored(self.node, list_stale_events(self.node), state.move_retry_at)
+        if state.fenced > before.state.fenced and len(self.taken) < STEPS:
+            self.node = before
+            self.taken.append("the last event is undone")
 
     def _restart(self) -> None:
         """Continue with a new process, which finds some files."""
         config, rng = self.node.config, self.rng
+        if self.is_calm or not rng.random_below(6):  # the default settings
+            rooms = TierRoom(Tier.HBM, 3), TierRoom(Tier.DRAM, 5), TierRoom(Tier.SSD, 9, slab=False)
+            config = NodeConfig(
+                config.name,
+                config.address,
+                config.directories,
+                rooms[rng.mostly(1, 0) :],
+                config.stores,
+            )
         limits: dict[str, Any] = {k: v for k, v in LIMITS.items() if not rng.random_below(3)}
         headers = rng.mostly(0, 1)
         tiers = [each if each.slab else evolve(each, header_slots=headers) for each in config.tiers]
         if rng.random_below(2):
-            tiers = [evolve(each, slots=6 if each.slab else 12) for each in tiers]
+            tiers = [
+                evolve(each, slots=6 if each.slab else rng.pick((5, 12, 12))) for each in tiers
+            ]
         limits["group_slots"] = rng.mostly(3, 2)
         self.node = Node(evolve(config, tiers=tuple(tiers), **limits), "walk")
         is_kept = all(getattr(self.node.config, name) == value for name, value in limits.items())
         require(is_kept, "LIMIT-1", f"a node does not keep the settings {limits}")
-        for _ in range(rng.random_below(8) if self.node.state.spares else 0):
+        check_capacity(self.node.config, rng.pick((1, 50, 10**6)))
+        for _ in range(rng.pick((0, 4, 7, 10)) if self.node.state.spares else 0):
             self._step(self._find_file())
+        for key in list(self.node.state.lru.get(Tier.SSD, ()))[: rng.mostly(0, not config.tenant)]:
+            copy = self.node.state.copies[key]
+            self._step(events.InstanceFound(key, copy.spec, copy.manifest, Tier.DRAM))
+            for op in self.node.state.ops.values():
+                self._step(events.InstanceReleased(op.job, op.copy))
         self._step(events.Tick())
+        for heard_ms in rng.pick(((), (5, 14, 15), (0, 1, 11))):
+            self._step(orders.NameTaken(0, 1, config.name, "walk", 1, PEER, heard_ms, 10, 7))
         for _ in range(rng.mostly(0, 3)):
             self._step(self._notify())
         self._step(orders.Registered(0, 2, config.name, "walk", 5, 1_000))
+
+    def _rarely(self, usual: Any, *faults: Any) -> Any:
+        result = self.rng.mostly(usual, *faults)
+        return self.rng.mostly(usual, result) if self.is_calm else result
 
     def _make_copy(self) -> Copy:
         """Return a copy that the node does not have."""
@@ -128,7 +190,8 @@ class NodeWalk:
         return rng.pick((found, found, events.InstanceUnread(key, Tier.SSD, key != copy.id)))
 
     def _tick(self) -> Any:
-        self.now += self.rng.pick((1, 30, 100, 200, 500, 2_000))
+        due = max(self.now, earliest_timer_deadline(self.node.state) or 0)
+        self.now += self.rng.pick((1, 30, 100, 200, 500, 2_000, *[due - self.now] * 3))
         return events.Tick()
 
     def _order(self) -> Any:
@@ -136,7 +199,8 @@ class NodeWalk:
         new, old, store = self._make_copy(), self._pick_copy(), rng.mostly(STORE, NodeName("s9"))
         tier, deadline_ms = rng.pick([Tier.DRAM, *state.slots]), rng.mostly(2_000, 0, 30)
         data = new.id, new.spec, new.manifest, CopyId(0, 1, 0)
-        manifest = rng.mostly(old.manifest or b"?", b"?")
+        source = rng.pick([old, *[each for each in state.copies.values() if each.manifest]])
+        manifest = rng.mostly(source.manifest or b"?", b"?")
         others = [
             orders.FreeObject(old.id if old.store else new.id, old.store or store),
             orders.Scan(
@@ -151,7 +215,7 @@ class NodeWalk:
             *[orders.Reserve(new.id, new.spec, tier, PROBE)] * 2,
             orders.Fetch(*data, NodeName("peer"), PEER, tier, deadline_ms),
             orders.Fetch(*data, store, Peer(""), tier, deadline_ms),
-            orders.Spill(new.id, old.spec, manifest, old.id, store, deadline_ms),
+            orders.Spill(new.id, source.spec, manifest, source.id, store, deadline_ms),
             orders.FreeObject(old.id, old.store) if old.store else orders.Free(old.id),
             rng.pick(others),
             *self.orders[-3:][:1],
@@ -180,7 +244,11 @@ class NodeWalk:
         )
         end = requests.EndWrite(*head, manifest)
         hint = orders.Prefetch(0, (copy.id, self._pick_copy().id))
-        usual: list[Any] = [write, write, end] if is_writing else [read, read, read, hint]
+        usual: list[Any] = (
+            [write, write, end]
+            if is_writing
+            else [read, read, read, hint, evolve(write, manifest=b"")]
+        )
         usual += [requests.Let(each.client, token, each.guard) for each in guards.values()][:2]
         repeated = [each for each in self.taken[-3:] if isinstance(each, requests.NodeRequest)]
         return rng.mostly(
@@ -189,6 +257,26 @@ class NodeWalk:
             requests.HaveRead(PROBE, ((copy.id, rng.pick((1, 2))),)),
             requests.ListCopies(PROBE, token, rng.pick((NO_COPY, copy.id)), rng.random_below(5)),
             requests.NodeStat(PROBE, token),
+        )
+
+    def _interrupt(self) -> Any:
+        """Free a copy, or abort its write, while a storage operation uses it."""
+        state, link = self.node.state, self.node.state.links[0]
+        keys = [
+            key
+            for op in state.ops.values()
+            for key, _ in op.guarded * (4 if op.kind is OpKind.VERIFY else 1)
+        ]
+        if not (keys := [*keys, *state.admission_queue, *list(state.surplus)[:1]]):
+            return None
+        copy = state.copies[self.rng.pick(keys)]
+        if not self.rng.random_below(4):
+            self._step(events.WriterUncertain(copy.id))
+        self.orders = [each for each in self.orders if getattr(each, "copy", 0) != copy.id]
+        body = orders.FreeObject(copy.id, copy.store) if copy.store else orders.Free(copy.id)
+        abort = requests.AbortWrite(copy.writer or PROBE, f"walk{len(self.taken)}", copy.id)
+        return self.rng.mostly(
+            orders.Order(0, link.term, link.incarnation, link.number + 1, body), abort
         )
 
     def _put(self) -> Any:
@@ -207,7 +295,13 @@ class NodeWalk:
         key = rng.pick(keys)
         block = rng.pick((0, rng.random_below(len(state.copies[key].spec.sizes))))
         read = requests.Read(PROBE, f"walk{len(self.taken)}", key, (block,))
-        return rng.mostly(read, orders.Prefetch(0, tuple(keys[::-1])))
+        lock = requests.Acquire(
+            PROBE, read.token, OWNERS[0], rng.pick([*state.moves] or keys), False, True
+        )
+        hint = orders.Prefetch(0, tuple(keys[::-1]))
+        return rng.mostly(
+            read, hint, hint, events.ProcessExited(OWNERS[0]) if state.guards else lock
+        )
 
     def _complete(self) -> Any:
         """Return the result of a running storage operation."""
@@ -216,44 +310,39 @@ class NodeWalk:
             return None
         op = rng.pick(list(state.ops.values()))
         if op.kind is OpKind.LIST:
-            keys = tuple([CopyId(0, at, 0) for at in range(rng.random_below(5))])
+            keys = tuple([CopyId(0, at, 0) for at in range(rng.random_below(7))])
             found = [
                 InventoryEntry(k, Condition.VERIFIED, b"?", op.tier, 1, SPECS[0]) for k in keys
             ]
             page = rng.pick(((0, False), (2, True)))
             return events.StoreListed(op.job, op.store, keys, tuple(found[1:]), *page)
-        if rng.mostly(False, True):
+        if self._rarely(False, True):
             is_write = op.kind in (OpKind.STORE, OpKind.CLONE)
             reason = rng.pick([*FAILURES, *[Reason.NO_SPACE] * 3 * is_write])
-            return events.WorkFailed(op.job, op.copy, reason)
+            return events.WorkFailed(op.job, op.copy, reason, "injected")
         copy = state.copies[op.copy]
-        manifest = rng.mostly((state.jobs.get(op.copy) or copy.pending_seal or copy).manifest, b"!")
+        manifest = self._rarely(
+            (state.jobs.get(op.copy) or copy.pending_seal or copy).manifest, b"!"
+        )
         checksums = copy.checksums or _list_checksums(copy.spec)
-        loaded = rng.mostly(tuple([checksums[at] for at in op.loaded]), (), (0,) * len(op.loaded))
+        loaded = self._rarely(tuple([checksums[at] for at in op.loaded]), (), (0,) * len(op.loaded))
         results: dict[OpKind, Any] = {
             OpKind.STORE: events.BlocksStored(op.job, op.copy),
             OpKind.VERIFY: events.InstanceVerified(op.job, op.copy, manifest),
-            OpKind.LOAD: events.BlocksLoaded(op.job, op.copy, loaded),
+            OpKind.LOAD: events.BlocksLoaded(
+                op.job, op.copy, loaded, tuple([bytes([at]) for at in op.loaded])
+            ),
             OpKind.CLONE: events.InstanceCloned(op.job, op.copy, manifest),
             OpKind.RELEASE: events.InstanceReleased(op.job, op.copy),
         }
-        self._check_ignored(
-            rng.pick(
-                [
-                    *[v for k, v in results.items() if k is not op.kind],
-                    evolve(results[op.kind], copy=NO_COPY),
-                    events.WorkFailed(op.job, NO_COPY, Reason.LOST),
-                    events.WorkFailed(0, op.copy, Reason.LOST),
-                ]
-            )
-        )
+        unrelated = [
+            *[v for k, v in results.items() if k is not op.kind],
+            evolve(results[op.kind], copy=NO_COPY),
+            events.WorkFailed(op.job, NO_COPY, Reason.LOST),
+            events.WorkFailed(0, op.copy, Reason.LOST),
+        ]
+        check_ignored(self.node, [rng.pick(unrelated)], self.now)
         return results[op.kind]
-
-    def _check_ignored(self, result: Any) -> None:
-        """FENCE-1: a result that fits no running operation has no effect."""
-        after = self.node.copy()
-        after.step(result, self.now)
-        require(after.state == self.node.state, "FENCE-1", f"{result} has an effect")
 
     def _answer_fetch(self) -> Any:
         rng, state = self.rng, self.node.state
@@ -269,7 +358,15 @@ class NodeWalk:
         checksums = rng.mostly(tuple([at + 1 for at in blocks]), (), (0,) * len(blocks))
         reason = rng.pick(("Overloaded", "NotVerified", "TierFailed", "Corrupt", "StaleCopy"))
         return rng.mostly(
-            requests.Blocks(*head, blocks, spec.sizes, spec.checksum, checksums, Tier.DRAM),
+            requests.Blocks(
+                *head,
+                blocks,
+                spec.sizes,
+                spec.checksum,
+                checksums,
+                Tier.DRAM,
+                tuple([bytes([at]) for at in blocks]),
+            ),
             *[requests.NodeRefused(*head, Refusal(reason))] * 2,
             events.PeerUnreachable(job.source_address),
         )

@@ -16,6 +16,7 @@ from pinfold.core import commands, reports
 from pinfold.core.answers import Described
 from pinfold.core.directory import Directory
 from pinfold.core.directory.invariants import check_all, check_state_never_regresses
+from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import (
     FREEING,
@@ -69,21 +70,31 @@ class Prober:
             for event in _iter_reports(group, model.view):
                 later = model.copy()
                 with explained_by([event]):
-                    after = step_directory(directory, later, event, directory.state.last_now or 0)
+                    after, _ = step_directory(
+                        directory, later, event, directory.state.last_now or 0
+                    )
                     if key in later.view.groups:
                         self.probe_group(after, later, key, depth + 1)
 
 
-def step_directory(directory: Directory, model: Reference, event: Any, now: int) -> Directory:
-    """Return a copy of the directory after one checked step, and advance the `model`."""
+def step_directory(
+    directory: Directory, model: Reference | None, event: Any, now: int
+) -> tuple[Directory, Ready]:
+    """Return a copy of the directory after one checked step, and its effects. Advance `model`."""
     after = directory.copy()
     ready = after.step(event, now)
     check_all(after.state, after.config)
     check_state_never_regresses(directory.state, after.state)
     promises.check_directory_step(
-        after.config, directory.state, after.state, event, ready, model, damaged={*model.awaited}
+        after.config,
+        directory.state,
+        after.state,
+        event,
+        ready,
+        model,
+        damaged={*model.awaited} if model else (),
     )
-    return after
+    return after, ready
 
 
 def step_node(node: Node, event: Any, now: int) -> Node:
@@ -102,7 +113,8 @@ def explained_by(steps: list[Any], describe: Callable[[Any], str] = str) -> Iter
     try:
         yield
     except InvariantViolation as error:
-        lines = "".join(f"\n  {describe(step)}"[:600] for step in steps)
+        texts = [step if isinstance(step, str) else describe(step) for step in steps]
+        lines = "".join(f"\n  {text}"[:600] for text in texts)
         error.args = (f"{error}\nif these events came next, at the last one:{lines}",)
         raise
 

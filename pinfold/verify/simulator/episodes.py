@@ -1,0 +1,289 @@
+"""Short random sequences of related events, which independent choices would rarely form."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from pinfold.core import answers, commands, reports
+from pinfold.core.directory import Directory
+from pinfold.core.events import Tick
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import (
+    FREEING,
+    INCOMING,
+    SLOT_BYTES,
+    WRITING,
+    GroupId,
+    MovePolicy,
+    NodeName,
+    Reason,
+    SessionId,
+    Tier,
+    group_id,
+)
+from pinfold.core.reports import Condition
+from pinfold.verify.promises.step import list_readable
+from pinfold.verify.reference import require
+from pinfold.verify.simulator.config import STORE
+from pinfold.verify.simulator.model import SPECS
+from pinfold.verify.simulator.probes import PROBE
+from pinfold.verify.simulator.walker import Walker
+
+
+def _finish(walk: Walker, key: GroupId, failure: Reason = Reason.NONE) -> None:
+    """Report the end of a group's writes, transfers and deletions."""
+    for copy in walk.state.copies.get(key, ()):
+        group = walk.state.groups[key]
+        if copy.role is FREEING:
+            walk.report(copy.node, reports.Freed(copy.id))
+        elif copy.role is INCOMING and failure:
+            walk.report(copy.node, reports.CopyFailed(copy.id, failure))
+        elif copy.role is INCOMING:
+            done = reports.Sealed if group.state is WRITING else reports.CopyDone
+            walk.report(copy.node, done(copy.id, walk.find_manifest(group)))
+
+
+def _pick_readable(walk: Walker) -> GroupId:
+    """Return a readable group if possible, after a put if there are few."""
+    keys = [
+        k for k, v in walk.state.groups.items() if list_readable(walk.state, k) and not v.leaving
+    ]
+    if len(keys) > 1:
+        return walk.rng.pick(keys)
+    spec = walk.rng.pick(SPECS[:12])
+    walk.send(walk.pick_session(), commands.Create(spec, pin=False))
+    _finish(walk, spec.group)
+    return spec.group if list_readable(walk.state, spec.group) or not keys else keys[0]
+
+
+def _pick_target(walk: Walker, key: GroupId) -> NodeName:
+    used = [copy.node for copy in walk.state.copies.get(key, ())]
+    return walk.rng.pick([n.name for n in walk.list_live_nodes() if n.name not in used] or [STORE])
+
+
+def _send_inventory(walk: Walker, name: NodeName) -> None:
+    entries = [
+        reports.InventoryEntry(c.id, Condition.VERIFIED, walk.find_manifest(g), c.tier, c.slots)
+        for g, c in sorted(walk.list_copies(name), key=lambda each: each[1].id)
+        if c.role is not FREEING
+    ]
+    head = walk.stamp(walk.state.nodes[name])
+    walk.step(reports.Inventory(*head, 10**6 + len(walk.taken), 0, 1, tuple(entries)))
+
+
+def _pass_time(walk: Walker, duration_ms: int) -> None:
+    for node in walk.list_live_nodes():
+        walk.step(reports.Heartbeat(*walk.stamp(node)))
+    walk.now += duration_ms
+    walk.step(Tick())
+
+
+def _answer_scan(walk: Walker, missing: GroupId | None = None) -> None:
+    if (scan := walk.state.scans.get(STORE)) and scan.node:
+        objects = tuple([copy.id for group, copy in walk.list_copies(STORE) if group.id != missing])
+        walk.report(
+            scan.node, reports.StoreScanned(STORE, walk.state.meta.term, scan.number, objects)
+        )
+
+
+def share_prefix_pins(walk: Walker) -> None:
+    """Pin prefixes under a shared session name, lose copies, and release ranges of the pins."""
+    rng, keys = walk.rng, tuple([_pick_readable(walk) for _ in range(3)])
+    for _ in range(2 - len(walk.state.named.get("pins", ()))):
+        walk.step(commands.OpenSession(PROBE, walk.token, "pins", join=True))
+    sessions = list(walk.state.named.get("pins", ())) or [walk.pick_session()]
+    others: list[Any] = [commands.Pin(keys[0]), commands.Ref(keys[1]), commands.PinPrefix(keys[1:])]
+    items = rng.pick(others), commands.PinPrefix(keys, "r", prefix=False), rng.pick(others)
+    answer = walk.send(sessions[0], commands.Batch(items[rng.random_below(2) :]))
+    holds = [each.hold for each in getattr(answer, "items", ()) if hasattr(each, "hold")]
+    for _ in range(5 if holds else 0):
+        for copy in list_readable(walk.state, rng.pick(keys)) if not rng.random_below(3) else ():
+            walk.report(copy.node, reports.CopyLost(copy.id, Reason.LOST))
+        releases = [
+            commands.Unpin(
+                holds[0]._replace(ordinal=rng.random_below(6)), rng.pick((1, 1, 2, 3, 4))
+            )
+            for _ in range(6)
+        ]
+        releases += [commands.Unpin(holds[0]._replace(ordinal=at), 2) for at in range(5)]
+        for release in releases:
+            release.parts = release.parts if _is_defined(walk, sessions[0], release) else 1
+            walk.dry_run(rng.pick(sessions), release)
+        walk.send(rng.pick(sessions), releases[0])
+    _check_response_limits(walk, sessions[0], keys[0])
+    for session in sessions:
+        walk.step(rng.pick((commands.KeepAlive, commands.CloseSession))(PROBE, walk.token, session))
+
+
+def _check_response_limits(walk: Walker, number: SessionId, key: GroupId) -> None:
+    """LIMIT-1: a response lists no more holds than the settings allow."""
+    directory = Directory(evolve(walk.config, holds_told_max=1, lost_told_max=1), walk.state.copy())
+    session = walk.state.sessions[number]
+    for query in (
+        commands.OpenSession(session.client, session.token),
+        commands.KeepAlive(session.client, "", number),
+        commands.Describe(PROBE, "", key),
+    ):
+        answer = directory.step(query, walk.now).reply[0].message.answer
+        listed = getattr(answer, "holds", getattr(answer, "lost", ()))
+        require(len(listed) <= 1, "LIMIT-1", f"{query} lists {len(listed)} holds")
+
+
+def _is_defined(walk: Walker, session: SessionId, release: commands.Unpin) -> bool:
+    """Return False for a range that reaches the lost holds of another item of its batch."""
+    named = walk.model.holds.list_named(session, release) if walk.model else {}
+    return all(release.hold.ordinal in hold.granted for hold in named.values() if hold.unaware)
+
+
+def load_from_store(walk: Walker) -> None:
+    """Move a group to the shared store, and load it while it may be held or the store may fail."""
+    if not walk.config.stores:
+        disturb_move(walk)
+        return
+    rng, key, session = walk.rng, _pick_readable(walk), walk.pick_session()
+    walk.send(
+        session, commands.Move(key, STORE, True, deadline_ms=rng.pick((0, 500, 1_000, 2_000)))
+    )
+    _finish(walk, key)
+    for last in range(2 if any(copy.store for copy in list_readable(walk.state, key)) else 0):
+        near = rng.mostly(_pick_target(walk, key), STORE, "")
+        holds = commands.Pin(key, near=near), commands.Ref(key), commands.Move(key, near, True)
+        walk.send(session, rng.pick((*holds, commands.Replicate(key, near))))
+        walk.step(commands.Await(PROBE, walk.token, "loaded", key, node=near, timeout_ms=500))
+        walk.step(Tick())
+        _finish(
+            walk,
+            key,
+            rng.pick((Reason.NONE, Reason.LOST, *[Reason.NONE if last else Reason.FAILED] * 2)),
+        )
+    if rng.random_below(2):
+        walk.send(session, rng.pick((commands.Evict(key), commands.Ref(key))))
+        _pass_time(walk, walk.config.scan_ms)
+        for _ in range(2):
+            _answer_scan(walk, key)
+
+
+def disturb_move(walk: Walker) -> None:
+    """Move a group that may have a replica, while its copies fail, leave and return."""
+    rng, key, session = walk.rng, _pick_readable(walk), walk.pick_session()
+    if rng.mostly(True, False):
+        walk.send(session, commands.Replicate(key, NodeName(""), copies=rng.pick((0, 2))))
+        _finish(walk, key)
+    walk.send(session, commands.Move(key, _pick_target(walk, key), True))
+    for copy in [each for each in walk.state.copies.get(key, ()) if rng.random_below(3)]:
+        node, fault = walk.state.nodes.get(copy.node), rng.random_below(3)
+        if node and fault == 0:
+            walk.step(reports.Heartbeat(*walk.stamp(node), last=True))
+            walk.send(
+                session, rng.pick((commands.Pin(key), commands.Create(walk.state.groups[key].spec)))
+            )
+            head = node.name, node.boot, node.address, node.capacity, (), node.stores
+            walk.step(reports.Register(*head, cluster=walk.state.cluster))
+            _send_inventory(walk, node.name)
+        elif node and fault == 1:
+            walk.report(copy.node, reports.TierChanged(copy.id, Tier.SSD))
+            walk.step(commands.Locate(PROBE, walk.token, (key,)))
+            symptom = reports.Symptom(reports.Part.DISK, "", "", rng.mostly(True, False))
+            walk.step(reports.Heartbeat(*walk.stamp(node), symptoms=(symptom,)))
+            put = commands.Create(walk.state.groups[key].spec, wait=True)
+            walk.dry_run(session, commands.Pin(key))
+            walk.send(session, rng.pick((commands.Pin(key), commands.PinPrefix((key,)), put)))
+        else:
+            walk.report(copy.node, reports.CopyLost(copy.id, Reason.LOST))
+    if group := walk.state.groups.get(key):
+        cancels = (
+            commands.CancelMove(key, group.target),
+            commands.Pin(key, policy=MovePolicy.CANCEL),
+        )
+        walk.send(
+            session, rng.pick((*cancels, commands.Ref(key), commands.Replicate(key, NodeName(""))))
+        )
+    _finish(walk, key, rng.pick((Reason.NONE, Reason.FAILED)))
+
+
+def purge_held_group(walk: Walker) -> None:
+    """Run the passes of a purge while a pin keeps one of its groups."""
+    key, session = _pick_readable(walk), walk.pick_session()
+    if type(walk.send(session, commands.Pin(key))) is answers.Pinned:
+        name = walk.state.groups[key].spec.key
+        walk.send(session, commands.Purge(name.tenant, name.model, name.model_revision))
+        for _ in range(3):
+            _pass_time(walk, walk.config.repair_ms)
+            walk.step(Tick())
+            _answer_scan(walk)
+
+
+def put_under_pressure(walk: Walker) -> None:
+    """Put a chain near its tenant's quota, or on a full node whose store may be failing."""
+    rng, session, key = walk.rng, walk.pick_session(), _pick_readable(walk)
+    if rng.random_below(2):
+        slots = sum(c.slots for g, c in walk.list_copies() if g.spec.key.tenant == "t")
+        quota = max(3, slots + rng.random_below(3)) * SLOT_BYTES
+        walk.send(session, commands.SetLimits("t", quota_bytes=quota, records=rng.pick((3, 50))))
+        for _ in range(2):
+            walk.step(Tick())
+    else:
+        walk.send(session, commands.Move(key, STORE))
+        for node in walk.list_live_nodes():
+            free = max(0, node.capacity - max(3, walk.state.used.get(node.name, 0)))
+            symptoms = (reports.Symptom(reports.Part.STORE, STORE, ""),) * rng.random_below(2)
+            tiers = (reports.TierFill(Tier.DRAM, node.capacity, 0, free),)
+            walk.step(reports.Heartbeat(*walk.stamp(node), tiers, symptoms=symptoms))
+    if not rng.random_below(3):
+        walk.send(session, commands.Pin(key))
+        walk.send(session, commands.Move(key, _pick_target(walk, key), True))
+    chain = SPECS[rng.pick((0, 12, 24)) :][:5]
+    walk.step(commands.Locate(PROBE, walk.token, tuple([each.group for each in chain]), chain=True))
+    for spec in chain:
+        walk.send(walk.pick_session(), commands.Create(spec, pin=False, wait=True))
+        _finish(walk, spec.group)
+
+
+def reach_limits(walk: Walker) -> None:
+    """Make requests that are exactly at a documented limit, or just beyond it."""
+    config, session, key = walk.config, walk.pick_session(), evolve(SPECS[6].key, prefix="limits")
+    spec, chars = commands.Spec(group_id(key), key, (1,)), config.key_chars_max
+    names = key.tenant + key.model + key.model_revision + key.prefix
+    details = key.root + spec.checksum + key.layout.dtype + key.layout.order
+    for extra in 0, 1:
+        wide = evolve(key, blocks=config.group_blocks_max + extra)
+        for each in (
+            evolve(spec, request="x" * (chars - len(names) + extra)),
+            evolve(spec, sequence="x" * (chars - len(details) - len(key.layout.shape) + extra)),
+            evolve(spec, block_ids=("x" * (chars + extra),)),
+            evolve(spec, sizes=(1 - extra,)),
+            evolve(spec, sizes=(2**26 + extra,)),
+            evolve(spec, block_ids=("a",) * (1 + extra)),
+            evolve(spec, group=SPECS[0].group if extra else spec.group),
+            commands.Spec(group_id(wide), wide, (1,) * wide.blocks),
+        ):
+            walk.dry_run(session, commands.Create(each))
+        walk.dry_run(session, commands.Purge("t", "m", "x" * (chars - 2 + extra)))
+        limit = walk.rng.pick((config.list_max + extra, 1 - extra))
+        walk.step(commands.ListGroups(PROBE, walk.token, limit=limit))
+    group = _pick_readable(walk)
+    for _ in range(
+        config.waiters_max + 1 - len(walk.state.waiters) if config.waiters_max < 9 else 0
+    ):
+        if len(walk.state.waiters) + 2 >= config.waiters_max:
+            walk.step(commands.Await(PROBE, walk.token, "loaded", group))
+        walk.step(commands.Await(PROBE, walk.token, "gone", group, timeout_ms=1))
+
+
+def restart_during_cleanup(walk: Walker) -> None:
+    """Restart the directory just after a session and perhaps a node have ended."""
+    number, nodes = walk.pick_session(), walk.list_live_nodes()
+    walk.step(commands.CloseSession(walk.state.sessions[number].client, walk.token, number))
+    if nodes[1:] and walk.rng.mostly(True, False):
+        node = max(nodes, key=lambda each: len(walk.list_copies(each.name)))
+        walk.step(reports.Heartbeat(*walk.stamp(node), last=True))
+    walk.restart()
+    walk.step(Tick())
+    for node in walk.list_live_nodes():
+        _send_inventory(walk, node.name)
+
+
+EPISODES: Final = (
+    *(share_prefix_pins, load_from_store, disturb_move, put_under_pressure) * 2,
+    *(purge_held_group, reach_limits, restart_during_cleanup),
+)
