@@ -528,10 +528,12 @@ def check_unreachable_groups(state: DirectoryState, config: DirectoryConfig) -> 
 
 
 def check_runs(state: DirectoryState, config: DirectoryConfig) -> None:
-    """RUN-1, DUR-1: groups agree on each chunk's bytes, and the index of runs is complete."""
+    """RUN-1, DUR-1: sealed groups agree on each chunk, and the index of runs is complete."""
     runs = [group.spec for group in state.groups.values() if group.spec.members]
     for spec in runs:
-        if is_live_group(state.groups[spec.group]) and overlap.list_conflicts(state, spec, b""):
+        groups = [state.groups[spec.group], *overlap.list_conflicts(state, spec, b"")]
+        sealed = [is_live_group(each) and each.state is not State.WRITING for each in groups]
+        if sealed[0] and any(sealed[1:]):
             _raise_violation("RUN-1", "a chunk has two contents", state, spec.group)
     listed = {(chunk, spec.group) for spec in runs for chunk in spec.members}
     copies = sum([(len(spec.members) - 1) * len(state.copies[spec.group]) for spec in runs])

@@ -267,10 +267,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
             )
     for copy, times in event.reads:
         group_id = state.group_of.get(copy)
-        # The report does not say which chunks were read, and late reads of a head would count.
-        if group_id is not None and not (
-            state.run_count and heads.has_copied_head(state, group_id)
-        ):
+        if group_id is not None and not (state.run_count and heads.absorb_read(ctx, group_id)):
             pinning.record_group_use(ctx, group_id, times=times)
     if event.reads or node.name in state.read_rates:
         read_rates.update_read_rates(ctx, event)

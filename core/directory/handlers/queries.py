@@ -81,10 +81,14 @@ def handle_locate(ctx: StepContext, event: Locate) -> QueryAnswer:
 
 
 def handle_describe(ctx: StepContext, event: Describe) -> QueryAnswer:
-    state = ctx.state
-    group = ctx.find_group_visible_to_tenant(members.resolve_chunk(state, event.group))
+    group = ctx.find_group_visible_to_tenant(members.resolve_chunk(ctx.state, event.group))
     if group is None:
         return Refused(Refusal("UnknownGroup", check="known"), ctx.revision)
+    return describe_group(ctx, group)
+
+
+def describe_group(ctx: StepContext, group: Group) -> Described:
+    state = ctx.state
     copies = state.copies.get(group.id, NO_COPIES)
     targets: list[CopyId | GroupId] = [*[copy.id for copy in copies], group.id]
     holds = chain.from_iterable(ctx.list_hold_ids(target) for target in targets)

@@ -62,12 +62,21 @@ def _may_copy(ctx: StepContext, run: Group) -> bool:
 def pass_hits_to_head(state: DirectoryState, run: GroupId, head: GroupId) -> None:
     """Give a new head its run's statistics, and the run those from before the partial hits."""
     if hits := state.partial_hits.pop(run, None):
-        state.access[head] = current = state.access.get(run, NEVER_USED)
-        # The time of the last use stays, because a TTL counts from it.
+        current = state.access.get(run, NEVER_USED)
+        # Each keeps the time of its last use, because a TTL counts from it.
+        state.access[head] = (current[0], state.access[head][1], *current[2:])
         state.access[run] = (hits.access[0], current[1], current[2], *hits.access[3:])
         state.unranked[run] = None
 
 
-def has_copied_head(state: DirectoryState, group_id: GroupId) -> bool:
-    chunks = state.groups[group_id].spec.members
-    return bool(chunks) and members.find_chain_group(state, chunks[0]) != group_id
+def absorb_read(ctx: StepContext, group_id: GroupId) -> bool:
+    """If a run's head was copied, let a node's report of reads renew only its TTL, and return True.
+
+    The report does not say which chunks were read, so late reads of the head would keep the tail.
+    """
+    state, chunks = ctx.state, ctx.state.groups[group_id].spec.members
+    if not chunks or members.find_chain_group(state, chunks[0]) == group_id:
+        return False
+    stats = state.access.get(group_id, NEVER_USED)
+    state.access[group_id], state.unranked[group_id] = (stats[0], ctx.now, *stats[2:]), None
+    return True

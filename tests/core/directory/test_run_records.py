@@ -157,6 +157,15 @@ def test_other_bytes_of_an_older_client_replace_only_an_unheld_run(world, is_hel
     assert find(world) == (dict.fromkeys((A, B, C), MANIFEST) if is_held else {B: OTHER_MANIFEST})
 
 
+def test_run_on_a_lost_node_is_replaced_when_other_bytes_are_sealed(world):
+    old = put_run(world, "AB")
+    world.expire_node_lease(N1)
+    put_run(world, "BC", content=OTHER_MANIFEST, node=N2)
+    world.register(N1, ready=False)
+    world.send_inventory(N1, [make_inventory_entry(old.copy, slots=2)])
+    assert find(world) == dict.fromkeys((B, C), OTHER_MANIFEST)
+
+
 def test_two_contents_of_a_chunk_violate_an_invariant(world):
     put_run(world, "ABC")
     world.knows_runs = False
