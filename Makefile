@@ -145,6 +145,7 @@ check-full: $(STAMP)
 
 # Prove that every transition preserves every record-level invariant, for all sizes (specs/results.md).
 prove: $(STAMP)
+	$(BIN)/python -m proofs.runs
 	$(BIN)/python -m proofs.run $(PROVE_FLAGS)
 
 # Check the TLA+ model with TLC and compare it with the code (specs/tla.md). Needs Java; TLC comes from a pinned wheel.

@@ -25,6 +25,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from importlib import import_module
 from typing import Any, Final
 
 from attrs import asdict, define
@@ -72,13 +73,14 @@ class ContractResult:
 
 
 def analyze_contract(
-    contract: Contract, invariant: str = "", timeout_s: float = TIMEOUT_S
+    contract: Contract,
+    invariant: str = "",
+    timeout_s: float = TIMEOUT_S,
+    module: str = "proofs.contracts",
 ) -> ContractResult:
     """Run CrossHair on one contract, restricted to `invariant` unless that is ""."""
     from crosshair.core_and_libs import MessageType, analyze_function
     from crosshair.options import AnalysisKind, AnalysisOptionSet
-
-    from proofs import contracts as module
 
     stats: Counter[str] = Counter()
     options = AnalysisOptionSet(
@@ -91,7 +93,7 @@ def analyze_contract(
     properties.SELECTED_IDS[:] = [invariant] if invariant else []
     started = time.process_time()
     try:
-        checkables = analyze_function(getattr(module, contract.function), options)
+        checkables = analyze_function(getattr(import_module(module), contract.function), options)
         messages = [message for checkable in checkables for message in checkable.analyze()]
     finally:
         properties.SELECTED_IDS.clear()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import Any, Final
 
 from attrs import define
@@ -12,11 +13,12 @@ from pinfold.core.effects import Ready, Reply, Send
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId, Key, Layout, NodeName, Peer, group_id
 from pinfold.core.node.state import NodeConfig, TierRoom
+from pinfold.core.runs import make_head_spec, make_run_spec
 from pinfold.verify.checker.expressions import Expressions
 from pinfold.verify.checker.keys import make_message_key
 from pinfold.verify.checker.pool import Pool, compute_key_digest
 from pinfold.verify.checker.storage_model import compute_manifest
-from pinfold.verify.checker.world_file import BLOCK_BYTES, WorldFile
+from pinfold.verify.checker.world_file import BLOCK_BYTES, WorldFile, WorldFileError
 from pinfold.verify.reference import Reference
 
 NOW: Final = 1
@@ -80,6 +82,8 @@ class Participants:
         for index, spec in enumerate(self.specs):
             for writer in range(len(self.clients) + 1):
                 self.offer(spec, self.block_checksums(index, writer))
+        if file.runs:
+            self._declare_runs()
         self.node_index = {NodeName(name): index for index, name in enumerate(self.nodes)}
         self.messages: Pool[AddressedMessage] = Pool()
         stores = tuple(StoreSpec(NodeName(name), slots) for name, slots in file.stores)
@@ -90,6 +94,21 @@ class Participants:
             shipped if file.shipped else evolve(shipped, backoff_ms=0, high=1000, low=1000),
         )
         self.node_configs = [self._make_node_config(index) for index in range(len(self.nodes))]
+
+    def _declare_runs(self) -> None:
+        """Name each writer's run of a group and its child (`g+h@a`), and its head (`g@a`)."""
+        if self.stores:
+            raise WorldFileError(f"world {self.file.name}: runs cannot be combined with stores")
+        pairs = [(self.group_index[s.parent], at) for at, s in enumerate(self.specs) if s.parent]
+        for pair, (writer, name) in product(pairs, enumerate([*self.clients, "setup"])):
+            chunks = tuple([self.specs[at].group for at in pair])
+            manifests = b"".join([self.manifest_for(at, writer) for at in pair])
+            run = make_run_spec(self.specs[pair[0]], chunks, manifests)
+            for spec in run, make_head_spec(run, 1):
+                self.group_index[spec.group] = len(self.specs)
+                self.specs.append(spec)
+                names = [self.groups[at] for at in pair[: len(spec.members)]]
+                self.groups.append(f"{'+'.join(names)}@{name}")
 
     def _make_node_config(self, index: int) -> NodeConfig:
         declared = self.file.nodes[index]
@@ -109,7 +128,8 @@ class Participants:
             (DIRECTORY,),
             tiers,
             tuple(NodeName(name) for name in self.stores),
-            group_slots=max(group.blocks for group in self.file.groups),
+            group_slots=max(len(spec.sizes) for spec in self.specs),
+            runs_in_memory=int(self.file.runs),
             fetch_tries_max=self.file.fetch_tries,
         )
 

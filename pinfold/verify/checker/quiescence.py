@@ -38,7 +38,7 @@ def find_pending_work(
     if state.halted:
         return state.halted
     if participants.file.restored and not all(
-        spec.group in state.groups for spec in participants.specs
+        spec.group in state.groups for spec in participants.specs if not spec.members
     ):
         return "a group has no record although its data survived"
     reason = _find_pending_in_directory(state)

@@ -149,6 +149,8 @@ class WorldFile:
     """Whether a finished client exits first, and its session stays open if it owns nothing."""
     ordered: bool = False
     """Whether messages and storage I/O finish in one fixed order (`scheduling.py`)."""
+    runs: bool = False
+    """Whether nodes store runs, of up to two chunks. Such a world cannot have shared stores."""
     fault_first: bool = False
     """Whether an ordered world injects its first possible fault at once, instead of anywhere."""
     protocol_checks: bool = True
@@ -238,6 +240,7 @@ def _build_world(name: str, data: dict[str, Any]) -> WorldFile:
         background=_read_bool(name, data, "background", False),
         lossy=_read_bool(name, data, "lossy", False),
         quick_exit=_read_bool(name, data, "quick_exit", False),
+        runs=_read_bool(name, data, "runs", False),
         ordered=_read_bool(name, data, "ordered", False),
         fault_first=_read_bool(name, data, "fault_first", False),
         protocol_checks=_read_bool(name, data, "protocol_checks", True),

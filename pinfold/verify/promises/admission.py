@@ -9,6 +9,7 @@ from pinfold.core import answers, commands
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy.placement import is_shared_prefix
 from pinfold.core.directory.records.capacity import effective_capacity
+from pinfold.core.directory.records.members import find_chain_group
 from pinfold.core.directory.records.quotas import exceeds_quota
 from pinfold.core.directory.state import DirectoryState, Node
 from pinfold.core.events import Tick
@@ -30,8 +31,9 @@ from pinfold.core.reports import Report
 from pinfold.verify.promises.step import Step, is_held, list_readable, require
 
 
-def _list_open_nodes(state: DirectoryState, slots: int) -> list[Node]:
-    """Return the healthy nodes that accept a group of this size, whether or not they are full."""
+def _list_open_nodes(state: DirectoryState, spec: commands.Spec) -> list[Node]:
+    """Return the healthy nodes that accept a group, whether or not they are full."""
+    slots = spec.slots
     return [
         node
         for node in state.nodes.values()
@@ -39,6 +41,7 @@ def _list_open_nodes(state: DirectoryState, slots: int) -> list[Node]:
         and not node.draining
         and slots <= min(node.capacity, node.group_slots or slots)
         if (link := state.links[node.name]).ready and not link.symptoms
+        if link.run_slots or not spec.members
         if not any(fill.quarantined + fill.short + fill.overhead for fill in link.tiers)
         if 2 * len(state.copies_at.get(node.name, ())) < (node.copies_max or 10**9)
     ]
@@ -55,7 +58,7 @@ def check_placement(step: Step) -> None:
         slots, shunned = body.spec.slots, (body.avoid, *body.unreachable)
         roomy = [
             node.name
-            for node in _list_open_nodes(before, slots)
+            for node in _list_open_nodes(before, body.spec)
             if node.name not in shunned and before.used.get(node.name, 0) + slots <= node.capacity
         ]
         require(answer.node not in shunned or not roomy, "CAP-2", f"{body} goes to {answer.node}")
@@ -63,7 +66,9 @@ def check_placement(step: Step) -> None:
         _check_locality(step)
         parent = after.groups[answer.group].spec.parent
         if parent and parent not in before.shared_prefixes:
-            is_shared = len(after.copies.get(parent, ())) == 1 and is_shared_prefix(after, parent)
+            is_shared = len(
+                after.copies.get(find_chain_group(after, parent), ())
+            ) == 1 and is_shared_prefix(after, parent)
             require(
                 is_shared == (parent in after.shared_prefixes), "HOT-1", "a shared prefix is missed"
             )
@@ -85,7 +90,7 @@ def check_placement(step: Step) -> None:
         spec = getattr(body, "spec", None) or before.groups[body.group].spec
         asked = after.quota_pressure.get(spec.key.tenant, 0) * (answer.refusal.check == "quota")
         if answer.refusal.check == "has_room":
-            wanted = [node.name for node in _list_open_nodes(before, spec.slots)]
+            wanted = [node.name for node in _list_open_nodes(before, spec)]
             wanted = wanted if type(body) is commands.Create else [body.target] * bool(body.target)
             requests = [slots for nodes, slots in after.pressure.items() if {*wanted} <= {*nodes}]
             asked = max(requests, default=0) if wanted else spec.slots
@@ -109,12 +114,14 @@ def _check_locality(step: Step) -> None:
         return
     roomy = [
         node.name
-        for node in _list_open_nodes(state, body.spec.slots)
+        for node in _list_open_nodes(state, body.spec)
         if node.name not in (body.avoid, *body.unreachable)
         if (state.used.get(node.name, 0) + body.spec.slots) * 1000
         <= min(config.low, 850) * node.capacity
     ]
-    previous = state.groups.get(body.spec.parent or body.beside)
+    previous = state.groups.get(
+        find_chain_group(state, predecessor := body.spec.parent or body.beside)
+    )
     if previous is None:
         is_near = any(state.nodes[name].host == body.host != "" for name in roomy)
         require(
@@ -122,7 +129,7 @@ def _check_locality(step: Step) -> None:
             "CHAIN-1",
             "a put leaves its host",
         )
-    elif previous.id not in state.children and step.after.groups[body.spec.group].spec == body.spec:
+    elif predecessor not in state.children and step.after.groups[body.spec.group].spec == body.spec:
         homes = [copy.node for copy in state.copies[previous.id]]
         if previous.state in (WRITING, LOCAL) and len(homes) == 1 and homes[0] in roomy:
             require(step.answer.node == homes[0], "CHAIN-1", "a chunk leaves its chain's node")
@@ -134,7 +141,7 @@ def _check_replica_node(step: Step) -> None:
     source = next(copy.node for copy in copies if copy.role is AUTHORITATIVE)
     subject = state.nodes[source].address if source in state.nodes else source
     is_cut_off = any(each.subject == subject for each in state.links[copies[-1].node].symptoms)
-    for node in _list_open_nodes(state, copies[-1].slots):
+    for node in _list_open_nodes(state, state.groups[step.event.group].spec):
         if all(c.node != node.name and (not c.store or c.node in node.stores) for c in copies):
             is_right = (
                 _rate_fill(state, copies[-1].node) <= _rate_fill(state, node.name)
@@ -170,7 +177,9 @@ def check_waiting_puts(step: Step, answer: Any) -> None:
     if not before.deferred and spec.group not in before.groups:
         _check_eviction_for_put(step, spec, answer)
     if waiting and step.event.session not in before.deferred:
-        is_right = waiting.parents == (spec.parent,) * (spec.parent in before.groups)
+        is_right = waiting.parents == (spec.parent,) * (
+            spec.parent in {*before.groups, *before.runs_of}
+        )
         is_right &= [slots for _, slots in waiting.claims] == [
             spec.slots
         ] and waiting.due > step.now
@@ -180,7 +189,7 @@ def check_waiting_puts(step: Step, answer: Any) -> None:
         and answer.refusal.check == "has_room"
         and not before.deferred
     ):
-        for node in _list_open_nodes(before, spec.slots):
+        for node in _list_open_nodes(before, spec):
             is_excused = node.name in (
                 *before.slow_to_free,
                 *before.shrunk,

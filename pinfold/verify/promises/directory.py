@@ -15,6 +15,7 @@ from pinfold.core.effects import Ready
 from pinfold.core.events import ForTenant, Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, NodeName, Peer, SessionId
+from pinfold.core.reports import Inventory
 from pinfold.verify.promises import (
     admission,
     changes,
@@ -23,6 +24,7 @@ from pinfold.verify.promises import (
     eviction,
     membership,
     responses,
+    runs,
 )
 from pinfold.verify.promises import queries as descriptions
 from pinfold.verify.promises.node_orders import check_freed_ids
@@ -42,8 +44,7 @@ def observe(config: DirectoryConfig, state: DirectoryState, groups: Any = None) 
     status = queries.handle_status(ctx, commands.Status(OPERATOR, ""))
     assert isinstance(status, StatusReport)
     groups = groups or {
-        key: queries.handle_describe(ctx, commands.Describe(OPERATOR, "", key))
-        for key in state.groups
+        key: queries.describe_group(ctx, each) for key, each in state.groups.items()
     }
     return View(
         state.meta.term, status, groups, lambda *who: bool(sessions.find_client_session(ctx, *who))
@@ -73,6 +74,7 @@ def check_directory_step(
     check_types(ready)
     tenant, inner = (event.tenant, event.event) if type(event) is ForTenant else ("", event)
     step = Step(config, before, after, inner, tenant, ready)
+    step.knows_runs = getattr(inner, "knows_runs", True)
     answered = [reply.message for reply in ready.reply if type(reply.message) is Answered]
     if model and type(inner) is commands.Command:
         check_admission(model, inner, answered[0] if answered else None, step.now)
@@ -112,7 +114,8 @@ def check_dry_run(directory: Directory, model: Reference, query: commands.Explai
     check_explanation(model, "", query, answer)
     descriptions.check_query(Step(config, state, state, query, "", Ready()), answer)
     if answer.refusal:
-        responses.check_advice(Step(config, state, state, query.body, "", Ready()), answer.refusal)
+        step = runs.widen_step(Step(config, state, state, query.body, "", Ready()), None)
+        responses.check_advice(step, answer.refusal)
 
 
 def _are_equal(left: object, right: object, tables: tuple[str, ...] = RECORDS) -> bool:
@@ -183,6 +186,7 @@ def _replay(step: Step, event: Any) -> list[Step]:
         ready = Ready(tuple(ctx.persist[marks[0] :]), tuple(ctx.send[marks[1] :]))
         marks[:] = len(ctx.persist), len(ctx.send)
         last = Step(step.config, last.after, state, event, ctx.tenant, ready, session, answer)
+        last.knows_runs = ctx.knows_runs
         parts.append(last)
 
     def apply_and_cut(ctx: StepContext, session: SessionId, hold: HoldId, body: Any) -> Any:
@@ -207,7 +211,7 @@ def _compare_with_model(step: Step, model: Reference, is_overdue: bool) -> None:
     if not is_same and not step.after.halted:
         descriptions.check_view(step, view)
     if step.session:
-        check_call(model, step.tenant, step.session, event, step.answer, view)
+        check_call(model, step.tenant, step.session, event, step.answer, view, step.knows_runs)
     elif isinstance(event, commands.Query | commands.SessionCall):
         own = [each.message for each in step.ready.reply if each.target == event.client]
         answer = next((each.answer for each in own if each.token == event.token), None)
@@ -215,6 +219,9 @@ def _compare_with_model(step: Step, model: Reference, is_overdue: bool) -> None:
     else:
         if step.list_sent(orders.Registered):
             model.start_node(event, view.now)
+        elif type(event) is Inventory and (link := step.after.links.get(event.node)):
+            if link.run_slots == event.run_slots and event.node in model.hosts:  # it was accepted
+                model.note_release(event.node, has_runs=event.run_slots > 0)
         model.compare(view, is_overdue=is_overdue)
         if type(event) is Tick:
             model.tick()
@@ -227,7 +234,8 @@ def _check_part(step: Step) -> None:
         if type(step.answer) is Refused and step.answer.refusal.reason != effective:
             require(_are_equal(step.before, step.after), "REFUSE-1", "a refusal changed a record")
         responses.check_response(step, step.answer)
-        admission.check_placement(step)
+        runs.check_length(step)
+        admission.check_placement(runs.widen_step(step, step.answer))
     elif hasattr(step.event, "incarnation") and not membership.is_current(step):
         require(_are_equal(step.before, step.after), "FENCE-1", "a stale report counts")
     if step.ready.persist or step.before.meta.revision != step.after.meta.revision:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from pinfold.core import commands
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records.capacity import effective_capacity
+from pinfold.core.directory.records.members import find_chain_group
 from pinfold.core.directory.state import Group, NodeLink
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import EVICTED, EVICTING, FREEING, LOCAL, REMOTE, REPLICA, NodeName, Reason
 from pinfold.verify.promises.step import Step, is_held, list_readable, require
-from pinfold.verify.reference.view import is_selected
+from pinfold.verify.reference.view import is_conflict, is_selected
 
 
 def check_order(step: Step) -> None:
@@ -23,6 +24,7 @@ def check_order(step: Step) -> None:
             and not any(not p.last and is_selected(old.spec, p) for p in before.purges.values())
             and old.id not in [spec.group for spec in puts]  # a put replaces an unreadable group
             and not any(copy.store for copy in before.copies[old.id])  # CHAIN-1
+            and not any(is_conflict(old, each) for each in step.after.groups.values())  # RUN-1
         ):
             _check_spared_groups(step, old, puts)
             victims.append(old)
@@ -92,12 +94,13 @@ def _check_spared_groups(step: Step, victim: Group, puts: list[commands.Spec]) -
             spared is before.groups.get(spared.id)
             and spared.state is LOCAL
             and spared.spec.key.tenant == victim.spec.key.tenant
-            and spared.id not in parents
+            and parents.isdisjoint(spared.spec.chunks)
             and not is_held(before, spared.id)
             and [c.node for c in list_readable(after, spared.id)] == [c.node for c in copies]
             and len(after.copies[spared.id]) == 1
         ):
-            require(spared.spec.parent != victim.id, "EVICT-2", "a chain loses its head first")
+            parent = spared.spec.parent and find_chain_group(before, spared.spec.parent)
+            require(parent != victim.id, "EVICT-2", "a chain loses its head first")
             if step.config.eviction == "adaptive" and not before.offloaded:
                 is_lower = spared.spec.priority < victim.spec.priority
                 require(not is_lower, "EVICT-2", "a higher priority is evicted first")

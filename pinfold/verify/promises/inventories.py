@@ -81,6 +81,8 @@ def _check_copy_in_inventory(step: Step, key: CopyId, entry: Any) -> None:
     )
     if old is None or sum(copy.node == old.node for copy in before.copies[group.id]) > 1:
         return
+    if step.is_contested(group.id, entry.manifest if entry else group.manifest):
+        return
     is_newer = event.term == before.meta.term and event.number >= before.ordered.get(key, 0)
     is_gone = is_newer and (entry is None or entry.condition is Condition.FREEING)
     if old.role is FREEING:

@@ -8,6 +8,7 @@ from typing import Any
 from attrs import astuple
 
 from pinfold.core import orders, reports
+from pinfold.core.directory.records.members import find_chain_group
 from pinfold.core.directory.state import NodeLink
 from pinfold.core.ids import FREEING, INCOMING, WRITING, Tier
 from pinfold.verify.promises import stores
@@ -239,7 +240,10 @@ def _check_heartbeat(step: Step) -> None:
                 each.access.get(after.group_of[copy], (0, 0, 0))[2] for each in (before, after)
             ]
             is_rated = event.node in after.read_rates or not times
-            require(is_rated and counts[1] >= counts[0] + times, "QUERY-2", "reads are not counted")
+            spec = after.groups[after.group_of[copy]].spec
+            has_head = find_chain_group(after, spec.chunks[0]) != spec.group
+            uses = 0 if has_head else times
+            require(is_rated and counts[1] >= counts[0] + uses, "QUERY-2", "reads are not counted")
             require(after.access[after.group_of[copy]][1] == step.now, "TTL-1", "a read is no use")
 
 
@@ -273,6 +277,7 @@ def _check_fact(step: Step, fact: Any) -> None:
         is_done = is_done and (
             group.state is WRITING or getattr(fact, "manifest", b"") == group.manifest
         )
+        is_alone &= not step.is_contested(group.id, getattr(fact, "manifest", b""))
         is_right = not new or new.role is not INCOMING
         is_right &= not is_alone or is_done == bool(new and new.role is not FREEING)
         require(is_right, "ORDER-1", f"{fact} leaves {new}")

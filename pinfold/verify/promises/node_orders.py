@@ -69,7 +69,9 @@ def _check_scan(step: Step, steward: NodeName, scan: orders.Scan) -> None:
             s.subject == scan.store or s.part is Part.INBOUND for s in state.links[name].symptoms
         )
     ]
-    if type(step.event) is Tick and healthy:
+    current = [name for name in healthy if state.links[name].run_slots]
+    healthy = current if current and state.runs_of else healthy
+    if type(step.event) is Tick and healthy and bool(state.runs_of) == bool(step.before.runs_of):
         require(steward == min(healthy), "ORDER-1", f"{steward} is not the steward")
 
 

@@ -78,7 +78,11 @@ def check_client_step(before: Any, after: Any, event: Any, ready: Ready) -> None
                 result.hold not in _list_released(ready), "HOLD-3", "a caller gets a released pin"
             )
         if type(result) is PutDone and call and call.op.copies > 1:
-            require((call.call, call.op.copies) in confirmed, "REPL-3", "a put returns too early")
+            require(
+                (call.carrier or call.call, call.op.copies) in confirmed,
+                "REPL-3",
+                "a put returns too early",
+            )
     request = before.exchanges.get(getattr(event, "token", None))
     if request and getattr(getattr(event, "refusal", None), "reason", "") == "StaleCopy":
         old, new = before.calls.get(request.owner), after.calls.get(request.owner)

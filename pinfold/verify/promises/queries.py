@@ -8,11 +8,13 @@ from __future__ import annotations
 from typing import Any
 
 from pinfold.core import answers, commands
+from pinfold.core.directory.records.members import find_chain_group
 from pinfold.core.directory.state import DirectoryState, Group, NodeLink
 from pinfold.core.effects import GROUPS
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import AUTHORITATIVE, NodeName, Peer, Tier
 from pinfold.core.reports import Part
+from pinfold.verify.promises.runs import widen_step
 from pinfold.verify.promises.step import Step, require
 from pinfold.verify.reference.view import View, is_selected
 
@@ -20,7 +22,9 @@ from pinfold.verify.reference.view import View, is_selected
 def check_query(step: Step, answer: Any) -> None:
     match answer:
         case answers.Described():
-            expected = _describe(step.after, step.after.groups[step.event.group], answer)
+            expected = _describe(
+                step.after, step.after.groups[widen_step(step, None).event.group], answer
+            )
             require(answer == expected, "QUERY-2", f"{answer} instead of {expected}")
         case answers.Listed():
             _check_listing(step, answer)
@@ -34,7 +38,7 @@ def check_view(step: Step, view: View) -> None:
     """Check the status and the changed groups' descriptions, whether or not anyone has asked."""
     _check_status(evolve(step, tenant=""), view.status)
     if not step.after.chain_checks:
-        _check_unreachable_count(view)
+        _check_unreachable_count(step.after, view)
     for key in {
         key for table, key, record in step.ready.persist if table == GROUPS and record
     } & view.groups.keys():
@@ -42,10 +46,11 @@ def check_view(step: Step, view: View) -> None:
         require(view.groups[key] == expected, "QUERY-2", "{} is not {}", view.groups[key], expected)
 
 
-def _check_unreachable_count(view: View) -> None:
+def _check_unreachable_count(state: DirectoryState, view: View) -> None:
     """CHAIN-1: the status counts the chunks behind a gap. Those behind a cycle may count too."""
     parents = {key: each.spec.parent for key, each in view.groups.items() if view.is_live(key)}
-    ends = list(parents.values())
+    parents = {key: each and find_chain_group(state, each) for key, each in parents.items()}
+    ends = [each for key, each in parents.items() for _ in view.groups[key].spec.chunks]
     for _ in parents:
         ends = [parents.get(key, key) for key in ends if key]
     gaps, shown = sum(key not in parents for key in ends), view.status.unreachable_chunks
@@ -98,6 +103,7 @@ def _check_listing(step: Step, answer: answers.Listed) -> None:
                     sum(state.pinned.get(copy.id, 0) for copy in copies),
                     *(state.referred.get(key, 0), spec.size_bytes, len(spec.sizes)),
                     *(spec.key.tenant, spec.key.model, spec.key.prefix, spec.key.model_revision),
+                    len(spec.chunks),
                 )
             )
     page = tuple([line for line in lines if not answer.more or line.group <= answer.last])
@@ -177,7 +183,8 @@ def _check_status(step: Step, answer: answers.StatusReport) -> None:
         == (len(state.groups), step.now, state.meta.store_id)
         and (dict(answer.counters), list(answer.limits)) == (state.counters, limits)
         and (answer.unreachable_chunks, len(answer.purges))
-        == (len(state.unreachable), len(purges)),
+        == (sum(len(state.groups[key].spec.chunks) for key in state.unreachable), len(purges))
+        and answer.runs == sum(bool(group.spec.members) for group in state.groups.values()),
         "QUERY-2",
         "{} has wrong totals",
         answer,
@@ -197,7 +204,7 @@ def _check_status(step: Step, answer: answers.StatusReport) -> None:
 
 def _check_explanation(step: Step, answer: answers.Explained) -> None:
     """Check that the steps of a dry run lead to its verdict. The model checks the verdict."""
-    body, refusal = step.event.body, answer.refusal
+    body, refusal = widen_step(evolve(step, event=step.event.body), None).event, answer.refusal
     key = getattr(getattr(body, "spec", body), "group", None)
     group = None if step.is_foreign(key) else step.after.groups.get(key)  # type: ignore[arg-type]
     require(bool(answer.steps) == bool(key), "QUERY-2", "{} is explained by {}", body, answer.steps)
@@ -218,7 +225,12 @@ def _check_explanation(step: Step, answer: answers.Explained) -> None:
     failed = [each.rpartition(" ")[2] for each in checks if not each.endswith(": yes")]
     failed = [reason for reason in failed if reason not in ("Exists", "Joined")]
     if refusal and refusal.row and not isinstance(body, commands.CancelMove | commands.DropReplica):
-        require(refusal.reason in failed, "QUERY-2", f"{checks} do not explain {refusal}")
+        is_elsewhere = step.after.runs_of and refusal.reason in ("Pinned", "Referenced")
+        require(
+            refusal.reason in failed or is_elsewhere,
+            "QUERY-2",
+            f"{checks} do not explain {refusal}",
+        )
     # These commands can succeed by another transition than the one that is explained.
     is_diverted = getattr(body, "copies", 0) or (type(body) is commands.Evict and body.wait)
     is_diverted = (

@@ -26,7 +26,12 @@ def check_details(step: Step, refusal: Refusal) -> None:
     elif refusal.check == "has_room" and refusal.row:
         is_closed = "no node" in refusal.detail and type(body) is commands.Create
         words = [] if is_closed else [f" {spec.slots} slots"]
-    elif reason == "Unreadable" and group and type(body) is not commands.CancelMove:
+    elif (
+        reason == "Unreadable"
+        and group
+        and type(body) is not commands.CancelMove
+        and refusal.check != "head_of"
+    ):
         words = [group.reason.name if group.reason else "unreachable"]
     elif refusal.check == "usable" and node:
         link = state.links.get(node.name)
@@ -39,9 +44,10 @@ def check_details(step: Step, refusal: Refusal) -> None:
     is_right = type(refusal.detail) is str and all(word in refusal.detail for word in words)
     if reason in ("UnknownHold", "AlreadyDone", "HoldLost"):
         is_right &= refusal.holder == str(step.event.hold)
-    elif reason not in ("Pinned", "Referenced", "MoveInProgress", "WrongShard"):
+    elif reason not in ("Pinned", "Referenced", "MoveInProgress", "WrongShard", "SplitRun"):
         is_right &= not refusal.holder
-    if refusal.row and group:
+    # The eviction of a chunk can be refused for any group that contains it.
+    if refusal.row and group and not (state.runs_of and type(body) is commands.Evict):
         is_right &= refusal.row.startswith(f"{group.state.name}/")
         if refusal.check != "legal" and isinstance(body, commands.Move | commands.Replicate):
             is_right &= refusal.row.endswith(("/INCOMING", "/ADOPT"))

@@ -7,8 +7,10 @@ from typing import Any
 
 from pinfold.core import answers, commands, orders
 from pinfold.core.command_table import get_command_entry
+from pinfold.core.directory.records.members import resolve_chunk
 from pinfold.core.directory.state import DirectoryState, Waiter
 from pinfold.core.errors import Refusal
+from pinfold.core.evolve import evolve
 from pinfold.core.ids import (
     EVICTED,
     EVICTING,
@@ -20,7 +22,7 @@ from pinfold.core.ids import (
     Reason,
     Tier,
 )
-from pinfold.verify.promises import refusals
+from pinfold.verify.promises import refusals, runs
 from pinfold.verify.promises.queries import check_query
 from pinfold.verify.promises.step import Step, list_readable, require
 
@@ -33,7 +35,7 @@ TRANSIENT = (
     "Overloaded",
     "NotSealed",
 )
-LASTING_CHECKS = "sessions_max", "client_sessions_max", "enough_nodes"
+LASTING_CHECKS = "sessions_max", "client_sessions_max", "enough_nodes", "runs"
 
 
 def check_replies(step: Step) -> None:
@@ -79,7 +81,10 @@ def check_replies(step: Step) -> None:
 def _check_end_of_wait(step: Step, waiter: Any, answer: answers.Awaited) -> None:
     if waiter is None:  # a put's notification, which began and ended in this step
         return
-    is_foreign = waiter is step.event and step.is_foreign(waiter.group)
+    require(answer.group == waiter.group, "WAIT-1", "a wait ends with another group")
+    is_new = waiter is step.event
+    waiter = evolve(waiter, group=resolve_chunk(step.after, waiter.group, waiter.copy))
+    is_foreign = is_new and step.is_foreign(waiter.group)
     has_group = waiter.want not in ("drained", "purged")
     outcome = "gone" if is_foreign and has_group else _find_outcome(step.after, waiter)
     if waiter.want == "loaded" and not outcome:
@@ -88,7 +93,7 @@ def _check_end_of_wait(step: Step, waiter: Any, answer: answers.Awaited) -> None
             c.store and c.node == waiter.node for c in step.after.copies[waiter.group]
         )
         outcome = answer.outcome if is_loaded or answer.outcome != "loaded" else ""
-        if answer.outcome == "failed" and waiter is step.event:
+        if answer.outcome == "failed" and is_new:
             state, readable = step.after, list_readable(step.after, waiter.group)
             is_healthy = all(
                 node.alive and node.stores and not state.links[name].symptoms
@@ -101,7 +106,7 @@ def _check_end_of_wait(step: Step, waiter: Any, answer: answers.Awaited) -> None
                 and not any(c.store and c.node == waiter.node for c in state.copies[waiter.group])
             )
             require(not can_load, "WAIT-1", "a load fails without an attempt")
-    is_due = waiter.timeout_ms <= 0 if waiter is step.event else waiter.due <= step.now
+    is_due = waiter.timeout_ms <= 0 if is_new else waiter.due <= step.now
     if is_due and step.before.progress != step.after.progress and step.before.deferred:
         return  # an expired wait is answered before the commands that its tick resumes
     is_right = answer.outcome == (outcome or ("timeout" if is_due else ""))
@@ -112,10 +117,13 @@ def _check_end_of_wait(step: Step, waiter: Any, answer: answers.Awaited) -> None
     is_explained = bool(answer.waiting_for) == (
         (waiter.want, answer.outcome) == ("purged", "timeout")
     )
-    require(is_right and is_explained and answer.group == waiter.group, "WAIT-1", f"{answer}")
+    require(is_right and is_explained, "WAIT-1", f"{answer}")
 
 
 def check_response(step: Step, answer: Any) -> None:
+    runs.check_head_request(step, answer)
+    named, step = getattr(answer, "group", None), runs.widen_step(step, answer)
+    answer = step.answer
     check_tenant(step, answer)
     after, body = step.after, step.event
     possible = (*get_command_entry(body).responses, answers.Refused, answers.CommandCancelled)
@@ -172,7 +180,7 @@ def check_response(step: Step, answer: Any) -> None:
     if isinstance(answer, answers.Created | answers.Joined) and body.promise:
         waiter = after.waiters.get((after.sessions[step.session].client, body.promise))
         is_full = len(after.waiters) >= step.config.waiters_max
-        is_right = waiter and (waiter.group, waiter.copy) == (answer.group, answer.copy)
+        is_right = waiter and (waiter.group, waiter.copy) == (named, answer.copy)
         is_told = any(getattr(r.message, "token", "") == body.promise for r in step.ready.reply)
         require(is_right or is_full or is_told, "WAIT-1", "a put will not be notified")
         due = step.now + min(body.write_ms or step.config.write_ms, step.config.write_ms)
@@ -215,9 +223,11 @@ def check_advice(step: Step, refusal: Refusal) -> None:
             f"{refusal} needs {retry_ms} ms",
         )
     if group and refusal.reason in ("Pinned", "Referenced", "MoveInProgress"):
-        targets: list[Any] = (
-            [group.id] if refusal.reason == "Referenced" else [c.id for c in state.copies[group.id]]
-        )
+        targets: list[Any] = [
+            k for k, v in state.groups.items() if {*v.spec.chunks} & {*group.spec.chunks}
+        ]
+        if refusal.reason != "Referenced":
+            targets = [copy.id for key in targets for copy in state.copies[key]]
         holds = [
             f"{hold.session}.{hold.sequence}."
             for each in targets
@@ -278,7 +288,7 @@ def check_tenant(step: Step, answer: Any) -> None:
             is_scoped = answer.state < 0 or not step.is_foreign(answer.group)
         case _:
             is_scoped = not (
-                isinstance(body, commands.Drain | commands.SetLimits)
+                isinstance(body, commands.Drain | commands.DrainRuns | commands.SetLimits)
                 or owner != step.tenant
                 or step.is_foreign(getattr(subject, "group", GroupId(b"")))
             )
@@ -304,7 +314,7 @@ def _check_write_rate(step: Step, spec: commands.Spec) -> None:
 
 def _find_outcome(state: DirectoryState, waiter: Waiter | commands.Await) -> str:
     """Return how a wait must end in this state, or "" if it must go on."""
-    group, want = state.groups.get(waiter.group), waiter.want
+    group, want = state.groups.get(resolve_chunk(state, waiter.group, waiter.copy)), waiter.want
     if want == "drained":
         return "" if waiter.node in state.copies_at else want
     if want == "purged":

@@ -8,11 +8,14 @@ from typing import Any
 from attrs import define
 
 from pinfold.core import commands, effects
+from pinfold.core.directory.records.members import resolve_chunk
 from pinfold.core.directory.state import Copy, DirectoryConfig, DirectoryState, GroupRecord
 from pinfold.core.effects import Ready
 from pinfold.core.errors import InvariantViolation
+from pinfold.core.evolve import evolve
 from pinfold.core.ids import AUTHORITATIVE, REPLICA, GroupId
 from pinfold.core.plain import PlainError, pack, unpack
+from pinfold.verify.reference.view import is_conflict
 
 
 def require(condition: object, invariant: str, message: str, *values: object) -> None:
@@ -37,14 +40,23 @@ class Step:
     ready: Ready
     session: Any = None
     answer: Any = None
+    knows_runs: bool = True
 
     @property
     def now(self) -> int:
         return self.after.meta.clock_ms
 
     def is_foreign(self, group: GroupId) -> bool:
-        record = self.before.groups.get(group)
+        record = self.before.groups.get(resolve_chunk(self.before, group))
         return record is not None and self.tenant not in ("", record.spec.key.tenant)
+
+    def is_contested(self, group: GroupId, manifest: bytes) -> bool:
+        """Return whether another group has, or is getting, other bytes for one of its chunks."""
+        own = evolve(self.before.groups[group], manifest=manifest)
+        others = [*self.before.groups.values(), *self.after.groups.values()]
+        return any(
+            each.id != group and not each.reason and is_conflict(own, each) for each in others
+        )
 
     def find_quota(self, tenant: str) -> int:
         """Return a tenant's quota in slots, or 0 for none."""

@@ -6,6 +6,7 @@ directory. So a wrong record cannot excuse itself (specs/invariants.md).
 - `view.py`: what an operator can see, and what a location really stores.
 - `holds.py`: sessions, pins and refs.
 - `model.py`: per key, which contents may be read, what must stay, the copies owed and the purges.
+- `runs.py`: the group on which a call about a chunk acts.
 - `calls.py`: which calls must succeed, and which refusals the others may get.
 """
 

@@ -7,6 +7,7 @@ tell, and false if the reason does not apply. A refusal needs a cause, and a tru
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
@@ -31,11 +32,11 @@ from pinfold.core.ids import (
     MovePolicy,
     Reason,
     SessionId,
-    group_id,
     shard_of_session,
 )
 from pinfold.core.limits import limits_of
 from pinfold.core.reports import Part
+from pinfold.verify.reference import runs
 from pinfold.verify.reference.model import AUTOMATIC, Reference
 from pinfold.verify.reference.view import View, is_selected, list_readable, require
 
@@ -64,10 +65,27 @@ def _rank_health(line: NodeLine) -> int:
 class Call:
     """One command or query of a caller, and the model before it."""
 
-    def __init__(self, model: Reference, tenant: str, session: SessionId, request: Any) -> None:
+    def __init__(
+        self,
+        model: Reference,
+        tenant: str,
+        session: SessionId,
+        request: Any,
+        knows_runs: bool = True,
+    ) -> None:
         self.model, self.view, self.settings = model, model.view, model.settings
         self.tenant, self.session, self.request = tenant, session, request
-        self.group = self.find(getattr(getattr(request, "spec", request), "group", None))
+        self.named: Any = getattr(getattr(request, "spec", request), "group", None)
+        self.key = self.named
+        """The group that the call acts on, which is a run if the `named` chunk is in one."""
+        if self.view.runs:
+            self.request = runs.widen_request(
+                request, partial(runs.resolve_chunk, model), knows_runs
+            )
+            self.key = getattr(self.request, "group", self.named)
+            if type(request) is commands.Create and knows_runs:
+                self.key = runs.find_existing_group(model, self.named) or self.named
+        self.group = self.find(self.key)
         self.readable = list_readable(self.group)
         self.holds_left = self.settings.session_holds_max - len(model.holds.list_owned(session))
 
@@ -85,6 +103,12 @@ class Call:
             allowed = [reason for reason, _ in causes]
             message = f"{type(self.request).__name__} gets {refusal}, but only {allowed} apply"
             require(refusal.reason in allowed, "REFUSE-2", message)
+            if refusal.check == "run_overlap":
+                digits = "".join([str(int(bool(each))) for each in self._list_existing()])
+                require(refusal.holder == digits and "1" in digits, "REFUSE-2", f"not {digits}")
+
+    def _list_existing(self) -> list[GroupId | None]:
+        return [runs.find_existing_group(self.model, key) for key in self.request.spec.members]
 
     def _iter_causes(self) -> Causes:
         request, settings = self.request, self.settings
@@ -94,7 +118,7 @@ class Call:
         yield "TooLarge", len(getattr(request, "groups", ())) > settings.locate_groups_max
         if isinstance(request, commands.Pin | commands.PinPrefix | commands.Ref | commands.Create):
             yield "TooManyHolds", getattr(request, "pin", True) and self.holds_left <= 0
-        if isinstance(request, commands.Drain | commands.SetLimits):
+        if isinstance(request, commands.Drain | commands.DrainRuns | commands.SetLimits):
             yield "Forbidden", self.tenant
         if hasattr(request, "group") and type(request) is not commands.Await:
             yield "UnknownGroup", self.group is None
@@ -206,8 +230,16 @@ class Call:
             "TooLarge",
             sum(map(len, spec.block_ids)) > max(limit, settings.name_chars_max * count),
         )
-        yield "BadRequest", count != key.blocks or len(spec.block_ids) not in (0, count)
-        yield "BadRequest", min(spec.sizes, default=1) < 1 or spec.group != group_id(key)
+        yield (
+            "BadRequest",
+            count != key.blocks * len(spec.chunks) or len(spec.block_ids) not in (0, count),
+        )
+        yield "BadRequest", min(spec.sizes, default=1) < 1 or not runs.has_right_ids(request)
+        if spec.members:
+            is_head = request.head_of is not None
+            yield "Unreadable", is_head and not runs.is_head_of_staying_run(model, request)
+            overlaps = not is_head and {*self._list_existing()} - {None, spec.group}
+            yield "SplitRun", bool(overlaps) or model.is_draining_runs or MAY
         yield "Forbidden", self.tenant not in ("", key.tenant)
         for purge in model.purges.values():
             if purge.reached is None and is_selected(spec, purge):
@@ -216,13 +248,15 @@ class Call:
         yield "UnknownNode", request.node and (line.store if line else MAY)
         if group:
             stored = group.spec.key, group.spec.sizes, group.spec.checksum
+            if self.key != spec.group:
+                stored = key, stored[1][: key.blocks], stored[2]
             yield "LayoutMismatch", stored != (key, spec.sizes, spec.checksum)
             yield "Leaving", group.leaving and group.state is not WRITING
         else:
             yield "TooManyRecords", self.view.status.groups >= settings.groups_max
             yield (
                 "TooLarge",
-                _may(spec.group in model.followers),
+                _may(model.followers.intersection(spec.chunks)),
             )  # a prompt that outgrows the cache
         if self.starts_write():
             nodes = [each for each in self.view.status.nodes if not each.store]
@@ -231,7 +265,11 @@ class Call:
             if not (nodes or model.forgetting) and model.hosts.keys() & self.view.locations:
                 yield "TooLarge", True  # and not a refusal that invites a retry
                 return
-            roomy = [self._is_closed(each) for each in nodes if model.has_room(each, spec.slots)]
+            roomy = [
+                self._is_closed(each)
+                for each in nodes
+                if model.has_room(each, spec.slots) and model.can_store(each.node, spec)
+            ]
             yield "NoSpace", all(each is True for each in roomy) or _may(all(roomy))
             is_paced = limits_of(model.limits, key.tenant).write_bytes_per_s
             yield "RateLimited" if request.wait else "NoSpace", _may(is_paced)
@@ -274,8 +312,12 @@ class Call:
     def _iter_group_causes(self, group: Described) -> Causes:
         request, is_moving = self.request, group.state in MOVING
         is_live, is_written = self.view.is_live(group.spec.group), group.state is not WRITING
-        holds = self.model.holds.list_live(group.spec.group)
-        pinned = [hold.copy for hold in holds if hold.copy in [c.copy for c in self.readable]]
+        groups = (
+            self.view.list_containing(self.named) if type(request) is commands.Evict else [group]
+        )
+        holds = [hold for each in groups for hold in self.model.holds.list_live(each.spec.group)]
+        readable = [copy.copy for each in groups for copy in list_readable(each)]
+        pinned = [hold.copy for hold in holds if hold.copy in readable]
         refs = [hold for hold in holds if hold.copy == NO_COPY]
         is_stale = getattr(request, "expected_epoch", 0) not in (0, group.epoch)
         match request:
@@ -375,6 +417,7 @@ class Call:
             there = [c for c in group.copies if c.node == target and c.role is not FREEING]
             takes_over = [c for c in there if is_move and c.role >= REPLICA and not c.absent]
             yield "NodeNotReady", not line.store and self._is_closed(line)
+            yield "NodeNotReady", not self.model.can_store(target, group.spec)
             yield "TooLarge", not line.store and not self.model.fits(line, slots)
             is_there = any(c.role is not RETIRING and c not in takes_over for c in there)
             yield "AlreadyThere", (is_there and not takes_over) or _may(there)
@@ -388,10 +431,14 @@ class Call:
 
     def _find_cycle(self) -> list[GroupId]:
         """Return a put's ancestors if they lead back to it, within the length of a lookup."""
-        key, path = self.request.spec.group, [self.request.spec.parent]
-        while key != path[-1] in self.view.groups and len(path) <= self.settings.locate_groups_max:
-            path.append(self.view.groups[path[-1]].spec.parent)
-        return path if path[-1] == key else []
+        spec, path = self.request.spec, list[GroupId]()
+        parent = spec.parent
+        while parent not in spec.chunks and len(path) < self.settings.locate_groups_max:
+            path.append(runs.resolve_chunk(self.model, parent))
+            if path[-1] not in self.view.groups:
+                return []
+            parent = self.view.groups[path[-1]].spec.parent
+        return [*path, spec.group] if parent in spec.chunks else []
 
     def list_usable(self) -> list[GroupId]:
         """Return the groups that a lookup or prefix pin must find (PREFIX-1)."""
@@ -419,11 +466,7 @@ class Call:
             usable = self.list_usable()
             require(found == usable, "PREFIX-1", f"{len(found)} are found, {len(usable)} usable")
         if hasattr(answer, "group") and not isinstance(answer, answers.Released | answers.Awaited):
-            require(
-                new and new.spec.group == getattr(request, "spec", request).group,
-                "ANSWER-1",
-                "group",
-            )
+            require(new and new.spec.group == self.key, "ANSWER-1", "group")
         is_right: object = getattr(answer, "epoch", 0) in (0, new and new.epoch)
         copy, _ = view.copies.get(
             getattr(answer, "copy", getattr(answer, "move", NO_COPY)), (None, 0)
@@ -477,14 +520,8 @@ class Call:
             case answers.ReplicaDropped():
                 is_right = answer.copy == request.copy and copy and copy.role is RETIRING
             case answers.EvictAccepted():
-                is_right = answer.waiting == view.is_live(answer.group) == bool(new and new.leaving)
-                is_right = (
-                    is_right
-                    and old
-                    and new
-                    and answer.epoch == (old if answer.waiting else new).epoch
-                )
-            case answers.DrainAccepted():
+                is_right = old and new and answer.epoch == (old if new.leaving else new).epoch
+            case answers.DrainAccepted() if type(request) is commands.Drain:
                 is_right = (answer.node, answer.copies) == (
                     request.node,
                     len([*view.iter_copies_at(request.node)]),
@@ -566,14 +603,27 @@ def check_explanation(
 
 
 def check_call(
-    model: Reference, tenant: str, session: SessionId, request: Any, answer: Any, view: View
+    model: Reference,
+    tenant: str,
+    session: SessionId,
+    request: Any,
+    answer: Any,
+    view: View,
+    knows_runs: bool = True,
 ) -> None:
     """Check the response to one command or query, and advance the model to the `view` after it."""
-    call, refusal = Call(model, tenant, session, request), getattr(answer, "refusal", None)
+    call, refusal = (
+        Call(model, tenant, session, request, knows_runs),
+        getattr(answer, "refusal", None),
+    )
     if type(request) is commands.Explain and hasattr(answer, "steps"):
         check_explanation(model, tenant, request, answer)
         refusal = None
     call.check_refusal(refusal)
+    if getattr(request, "chain", False):
+        model.followers.update(request.groups[1:])
+    runs.record_evictions(model, request, answer, view)
+    answer, request = runs.widen_answer(answer, request, call.request, view.groups), call.request
     if refusal is None:
         call.check_success(answer, view)
     model.holds.record(tenant, session, request, answer, view)

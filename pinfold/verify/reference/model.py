@@ -33,7 +33,15 @@ from pinfold.core.ids import (
 )
 from pinfold.core.limits import TenantLimits, limits_of
 from pinfold.verify.reference.holds import Holds
-from pinfold.verify.reference.view import Stored, View, is_selected, list_readable, require
+from pinfold.verify.reference.view import (
+    Stored,
+    View,
+    is_conflict,
+    is_selected,
+    list_readable,
+    map_contents,
+    require,
+)
 
 AUTOMATIC = 1
 """The purpose in the ID of a replica that load balancing made."""
@@ -76,6 +84,7 @@ class Host(NamedTuple):
     seen_at: int
     is_draining: bool = False
     is_retired: bool = False
+    has_runs: bool = False
 
 
 @define
@@ -96,6 +105,7 @@ class Reference:
     hosts: dict[NodeName, Host] = Factory(dict[NodeName, Host])
     limits: dict[str, TenantLimits] = Factory(dict[str, TenantLimits])
     is_adopting: bool = False
+    is_draining_runs: bool = False
     awaited: dict[CopyId, tuple[Spec, int, NodeName]] = Factory(dict[CopyId, Any])
     """The copies that were readable before a restore, with their spec, write and location."""
     lost: tuple[tuple[NodeName, CopyId, bytes], ...] = ()
@@ -123,6 +133,7 @@ class Reference:
         ]
         rest = (
             self.is_adopting,
+            self.is_draining_runs,
             sorted(self.awaited),
             self.lost,
             self.refused_slots,
@@ -139,19 +150,21 @@ class Reference:
     def start_node(self, node: Any, now: int) -> None:
         """Note that a node with the settings in its `Register` message has joined."""
         is_draining = node.node in self.hosts and self.hosts[node.node].is_draining
+        has_runs = node.node in self.hosts and self.hosts[node.node].has_runs
         self.hosts[node.node] = Host(
-            node.group_slots, node.copies_max, node.stores, now, is_draining
+            node.group_slots, node.copies_max, node.stores, now, is_draining, False, has_runs
         )
 
+    def note_release(self, node: NodeName, *, has_runs: bool) -> None:
+        self.hosts[node] = self.hosts[node]._replace(has_runs=has_runs)
+
     def record(self, request: Any, answer: Any) -> None:
-        if getattr(request, "chain", False):
-            self.followers.update(request.groups[1:])
         match answer:
             case answers.Created():
                 self.entries[answer.group] = Entry(answer.copy.revision)
                 self._stop_awaiting(answer.group, inf)
-            case answers.EvictAccepted():
-                self._update(answer.group, is_unwanted=True)
+            case answers.DrainAccepted() if type(request) is commands.DrainRuns:
+                pass
             case answers.ReplicaAccepted(enough=True):
                 self._update(
                     answer.group, copies=max(self.entries[answer.group].copies, request.copies)
@@ -182,6 +195,10 @@ class Reference:
                 spec = getattr(request, "spec", None) or self.view.groups[request.group].spec
                 self.refused_slots += spec.slots
 
+    def expect_removal(self, groups: Iterable[GroupId]) -> None:
+        for group in groups:
+            self._update(group, is_unwanted=True)
+
     def touch(self, groups: Iterable[GroupId]) -> None:
         for group in groups:
             self._update(group, used_at=self.view.now)
@@ -208,7 +225,7 @@ class Reference:
         }
         self.entries = {key: each._replace(used_at=now) for key, each in self.entries.items()}
         self.hosts = {name: each._replace(seen_at=now) for name, each in self.hosts.items()}
-        self.refused_slots, self.puts = 0, {}
+        self.refused_slots, self.puts, self.is_draining_runs = 0, {}, False
         self.compare(view)
 
     def restore(self, backup: Reference | None, view: View, *, adopt: bool = True) -> None:
@@ -270,21 +287,40 @@ class Reference:
             if self.view.groups.get(key) != view.groups.get(key)
         ]
         victims = [
-            key
+            chunk
             for key in changed
             if self.view.is_live(key) and not view.is_live(key) and self._is_kept(key)
+            for chunk in self.view.groups[key].spec.chunks
         ]
         for key, group in self.view.groups.items() if victims and self.settings.spill else ():
             if group.spec.parent in victims and key in self.entries:
                 self._update(key, is_cut_off=True)
         for key in changed:
             self._compare_group(key, view, request, now)
-        for key in {**self.entries, **self.history}:
-            entry, past = self.entries.get(key, Entry(0)), self.history.get(key, ((0, b""),))
+        entries = self.entries | self._find_chunks_in_runs(view)
+        for key in {**entries, **self.history}:
+            entry, past = entries.get(key, Entry(0)), self.history.get(key, ((0, b""),))
             if past[-1][1] != entry.content:
                 self.history[key] = (*past, entry[:2])
         self._compare_status(view, now)
         self.view = view
+
+    def _find_chunks_in_runs(self, view: View) -> dict[GroupId, Entry]:
+        """Return the content of each chunk of a sealed run, which no group contradicts (RUN-1)."""
+        found: dict[GroupId, Entry] = {}
+        for key, run in view.runs.items():
+            entry = self.entries.get(key, Entry(0))
+            for chunk, content in map_contents(run).items() if entry.content else ():
+                other = found.get(chunk) or self.entries.get(chunk, Entry(0))
+                require(other.content in (b"", content), "RUN-1", "a chunk has two contents")
+                found[chunk] = other if other.content else Entry(entry.write, content)
+        return found
+
+    def _offer_run(self, run: Described) -> None:
+        """Derive a run's checksums from those that callers have put under its chunks' keys."""
+        parts = [self.offers.get(k, {}).get(v, ()) for k, v in map_contents(run).items()]
+        require(all(parts), "BYTES-1", "a run has content that no caller put under its chunks")
+        self.offer(run.spec, sum(parts, ()))
 
     def _is_kept(self, key: GroupId) -> bool:
         return bool(self.entries[key].content) and not self.entries[key].is_unwanted
@@ -316,6 +352,8 @@ class Reference:
             require(old.spec == new.spec, "LIN-1", "a group's description changes")
             self._check_dropped_copies(old, new, request, view)
         entry = self.entries[key]
+        if new.spec.members and key not in self.offers:
+            self._offer_run(new)
         is_offered = new.manifest in self.offers.get(key, ()) or new.state is WRITING
         require(is_offered, "BYTES-1", "a group has content that no caller put under its key")
         if new.leaving and not entry.is_unwanted:
@@ -349,6 +387,8 @@ class Reference:
         key, revision = group.spec.group, copy.copy.revision
         entry, is_found = self.entries[key], copy.role is not INCOMING
         require(self.is_adopting or not is_found, "COPY-1", f"{copy.copy} was never written")
+        is_known = is_found or self.can_store(copy.node, group.spec)
+        require(is_known, "RUN-3", f"{copy.node} gets a run, but predates runs")
         if is_found:  # a copy's ID is what is left of a promise after a restore
             self._update(key, copies=max(entry.copies, copy.copy.purpose))
         elif copy.copy.purpose != AUTOMATIC and entry.copies > 1:
@@ -371,7 +411,13 @@ class Reference:
         refs = [hold for hold in self.holds.list_live(spec.group) if hold.copy == NO_COPY]
         lost_refs = [line for line in old.holds if line.hold in self.holds.holds and line.kind]
         require(not refs and not lost_refs, "HOLD-1", "evicted under a ref")
-        if entry.is_unwanted:
+        is_outdated = any(
+            each.manifest and is_conflict(old, each) and copy.copy.revision > entry.write
+            for chunk in spec.chunks
+            for each in view.list_containing(chunk)
+            for copy in list_readable(each)
+        )
+        if entry.is_unwanted or is_outdated:
             return
         if new and new.reason is Reason.DRAINED:
             require(self._may_drain_evict(old, view), "DRAIN-1", "a drain evicts a group that fits")
@@ -495,8 +541,15 @@ class Reference:
             group = self.view.groups.get(spec.group)
             is_there = group and any(each.node == location for each in group.copies)
             is_store = location in [store.name for store in self.settings.stores]
+            is_overlapped = any(
+                each.spec.group != spec.group
+                for chunk in spec.chunks
+                for each in self.view.list_containing(chunk)
+                if not spec.members or is_conflict(Stored(copy, spec, b""), each)
+            )
+            is_unwanted = is_overlapped or (spec.members and self.is_draining_runs)
             require(
-                is_there or is_store != is_object,
+                is_there or is_store != is_object or is_unwanted,
                 "COPY-2",
                 f"{copy} survived a restore, and is deleted",
             )
@@ -572,11 +625,15 @@ class Reference:
             )
         )
 
+    def can_store(self, location: NodeName, spec: Spec) -> bool:
+        return not spec.members or location not in self.hosts or self.hosts[location].has_runs
+
     def can_fetch(self, line: NodeLine, group: Described) -> bool:
         """Return whether a node is configured to reach the source of a group's next copy."""
         source = min(list_readable(group), key=lambda copy: copy.role, default=None)
         host = self.hosts.get(line.node)
-        return not (source and source.store and host) or source.node in host.stores
+        is_reached = not (source and source.store and host) or source.node in host.stores
+        return is_reached and self.can_store(line.node, group.spec)
 
     def fits(self, line: NodeLine, slots: int) -> bool:
         """Return whether a group would fit on an empty node."""

@@ -52,6 +52,14 @@ class View:
     def copies(self) -> dict[CopyId, tuple[CopyLine, Described]]:
         return {each.copy: (each, group) for group in self.groups.values() for each in group.copies}
 
+    @cached_property
+    def runs(self) -> dict[GroupId, Described]:
+        return {key: group for key, group in self.groups.items() if group.spec.members}
+
+    def list_containing(self, chunk: GroupId) -> list[Described]:
+        runs = [run for run in self.runs.values() if chunk in run.spec.members]
+        return [self.groups[chunk], *runs] if chunk in self.groups else runs
+
     def iter_copies_at(self, location: str) -> Iterator[tuple[CopyLine, Described]]:
         return (each for each in self.copies.values() if each[0].node == location)
 
@@ -62,6 +70,19 @@ class View:
 def list_readable(group: Described | None) -> list[CopyLine]:
     copies = group.copies if group else ()
     return [copy for copy in copies if copy.role <= REPLICA and copy.role and not copy.absent]
+
+
+def map_contents(group: Any) -> dict[GroupId, bytes]:
+    """Return the manifest hash of each chunk of a group, which has a `spec` and a `manifest`."""
+    spec = group.spec
+    contents = {key: spec.manifests[16 * at :][:16] for at, key in enumerate(spec.members)}
+    return contents or ({spec.group: group.manifest} if group.manifest else {})
+
+
+def is_conflict(one: Any, other: Any) -> bool:
+    """Return whether two groups have different bytes for a chunk."""
+    contents = map_contents(other)
+    return any(contents.get(key, own) != own for key, own in map_contents(one).items())
 
 
 def is_selected(spec: Spec, selection: Any) -> bool:

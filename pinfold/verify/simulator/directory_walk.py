@@ -32,9 +32,11 @@ from pinfold.core.reports import Condition, Part
 from pinfold.verify.simulator.config import STORE, Rng
 from pinfold.verify.simulator.drawing import BODIES, QUERIES, Draw
 from pinfold.verify.simulator.episodes import EPISODES
-from pinfold.verify.simulator.model import CLIENTS, GROUP_NUMBERS, SPECS, Run
+from pinfold.verify.simulator.model import CLIENTS, SPECS, Run, list_chunk_numbers
 from pinfold.verify.simulator.probes import PROBE, explained_by
 from pinfold.verify.simulator.recovery_drill import RecoveryDrill
+from pinfold.verify.simulator.runs import overlap_runs
+from pinfold.verify.simulator.swarm import has_runs
 from pinfold.verify.simulator.walker import Walker
 
 STEPS: Final = 80
@@ -75,6 +77,8 @@ class DirectoryWalk(Walker):
         kinds += [self._query, self._manage_session, self._beat, self._rejoin, self._list_store]
         kinds += [self.rng.pick(kinds)] * 4
         with explained_by(self.taken, self.source.world.trace.describe):
+            for _ in range(2 * has_runs(self.source.world.shape.seed)):
+                overlap_runs(self)
             self.rng.pick(EPISODES)(self)
             if self.rng.random_below(2):
                 self._shrink_nodes()
@@ -100,7 +104,7 @@ class DirectoryWalk(Walker):
     def _draw(self, kind: Any, session: SessionId) -> Any:
         """Return a request, usually about a cached group, and sometimes with an overlong text."""
         rng, state = self.rng, self.state
-        cached = [GROUP_NUMBERS[key] for key in (*state.groups, *[*state.unsettled] * 3)]
+        cached = list_chunk_numbers(state, [*state.groups, *[*state.unsettled] * 3])
         draw = Draw(self.source, CLIENTS[0], rng, rng.pick([*cached, 0]), state)
         own = [*self.reference.holds.list_owned(session)] * 4
         draw.values |= {
@@ -165,6 +169,8 @@ class DirectoryWalk(Walker):
 
     def _query(self) -> None:
         query = self._draw(self.rng.pick((*QUERIES, commands.Await)), self.pick_session())
+        if type(query) is commands.Locate:
+            query.knows_runs = len(self.taken) % 4 > 0
         self.step(query)
         for tenant in "tu":
             self.step(ForTenant(tenant, evolve(query, token=query.token + tenant)))
@@ -304,7 +310,11 @@ class DirectoryWalk(Walker):
             )
         snapshot = 10**6 + len(self.taken)
         for at, part in [*enumerate(parts)][:: rng.pick((1, -1))]:
-            self.step(reports.Inventory(*head, snapshot, at, len(parts), tuple(part)))
+            self.step(
+                reports.Inventory(
+                    *head, snapshot, at, len(parts), tuple(part), run_slots=snapshot % 4
+                )
+            )
             if node.name in self.state.partial_inventories and not rng.random_below(3):
                 self.step(
                     reports.Inventory(*head, snapshot - rng.random_below(2), at, 2, tuple(part))

@@ -14,14 +14,24 @@ from pinfold.core import commands, requests
 from pinfold.core.answers import MoveAccepted
 from pinfold.core.client import calls
 from pinfold.core.directory.handlers.queries import AWAIT_CONDITIONS
+from pinfold.core.directory.records.members import resolve_chunk
 from pinfold.core.events import PeerReturned
 from pinfold.core.ids import NO_COPY, Cause, HoldId, MovePolicy, Tier
 from pinfold.core.limits import PRIORITIES
 from pinfold.verify.simulator.actions import POOLS, TIMEOUTS_MS, select_node_process
 from pinfold.verify.simulator.config import DIRECTORY, STORE, Rng
-from pinfold.verify.simulator.model import CLIENTS, ENGINE, GROUP_NUMBERS, SPECS, Run
+from pinfold.verify.simulator.model import (
+    CLIENTS,
+    ENGINE,
+    GROUP_NUMBERS,
+    SPECS,
+    Run,
+    list_chunk_numbers,
+)
 
-BODIES: Final = get_args(commands.Body)
+RUN_FIELDS: Final = ("run", "names", "head_of", "knows_runs", "Create.copies")
+"""These must agree with other fields and calls, so `runs.py` sets them. It also drains runs."""
+BODIES: Final = tuple([kind for kind in get_args(commands.Body) if kind is not commands.DrainRuns])
 CALLS: Final = (calls.PutGroup, calls.BeginGroup, calls.GetGroup, calls.ReadRoute)
 QUERIES: Final = get_args(commands.Query)
 OPERATIONS: Final = (*CALLS, *BODIES, commands.Batch, *QUERIES, calls.AskNode, calls.CloseSessionOp)
@@ -73,8 +83,8 @@ class Draw:
         self.run, self.client, self.rng, self.number = run, client, rng, number
         spec, world = SPECS[number], run.world
         state = state or (world.directory and world.directory.state)
-        group = state.groups.get(spec.group) if state else None
-        copies = [copy.id for copy in state.copies[spec.group]] if state and group else []
+        group = state.groups.get(resolve_chunk(state, spec.group)) if state else None
+        copies = [copy.id for copy in state.copies[group.id]] if state and group else []
         nodes, held = world.shape.node_names, run.held[client].values()
         chain = tuple(each.group for each in SPECS[number:][:6])
         self.values: dict[str, Any] = VALUES | {
@@ -101,6 +111,8 @@ class Draw:
     def build(self, kind: Any, **given: Any) -> Any:
         """Return an instance of `kind`. Half of its optional fields keep their defaults."""
         for field in fields(kind):
+            if field.name in RUN_FIELDS or f"{kind.__name__}.{field.name}" in RUN_FIELDS:
+                continue
             if field.name not in given and (field.default is NOTHING or self.rng.random_below(2)):
                 given[field.name] = self._draw_field(kind, field)
         return kind(**given)
@@ -197,7 +209,7 @@ def call(run: Run, client: int, operation: int, timeout: int, dice: int) -> None
         [state.group_of[each] for each in world.damaged if each in state.group_of] if state else []
     )
     groups = [*state.groups, *[*state.unsettled, *damaged] * 4] if state else []
-    cached = [GROUP_NUMBERS[group] for group in groups]
+    cached = list_chunk_numbers(state, groups) if state else []
     is_any = not cached or rng.random_below(6) < (4 if kind is calls.PutGroup else 1)
     first = rng.pick(range(world.shape.spread) if is_any else cached)
     was_paused, process.paused = process.paused, True

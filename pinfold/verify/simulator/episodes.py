@@ -30,7 +30,7 @@ from pinfold.verify.simulator.probes import PROBE
 from pinfold.verify.simulator.walker import Walker
 
 
-def _finish(walk: Walker, key: GroupId, failure: Reason = Reason.NONE) -> None:
+def finish_work(walk: Walker, key: GroupId, failure: Reason = Reason.NONE) -> None:
     """Report the end of a group's writes, transfers and deletions."""
     for copy in walk.state.copies.get(key, ()):
         group = walk.state.groups[key]
@@ -52,7 +52,7 @@ def _pick_readable(walk: Walker) -> GroupId:
         return walk.rng.pick(keys)
     spec = walk.rng.pick(SPECS[:12])
     walk.send(walk.pick_session(), commands.Create(spec, pin=False))
-    _finish(walk, spec.group)
+    finish_work(walk, spec.group)
     return spec.group if list_readable(walk.state, spec.group) or not keys else keys[0]
 
 
@@ -68,7 +68,7 @@ def _send_inventory(walk: Walker, name: NodeName) -> None:
         if c.role is not FREEING
     ]
     head = walk.stamp(walk.state.nodes[name])
-    walk.step(reports.Inventory(*head, 10**6 + len(walk.taken), 0, 1, tuple(entries)))
+    walk.step(reports.Inventory(*head, 10**6 + len(walk.taken), 0, 1, tuple(entries), run_slots=3))
 
 
 def _pass_time(walk: Walker, duration_ms: int) -> None:
@@ -144,14 +144,14 @@ def load_from_store(walk: Walker) -> None:
     walk.send(
         session, commands.Move(key, STORE, True, deadline_ms=rng.pick((0, 500, 1_000, 2_000)))
     )
-    _finish(walk, key)
+    finish_work(walk, key)
     for last in range(2 if any(copy.store for copy in list_readable(walk.state, key)) else 0):
         near = rng.mostly(_pick_target(walk, key), STORE, "")
         holds = commands.Pin(key, near=near), commands.Ref(key), commands.Move(key, near, True)
         walk.send(session, rng.pick((*holds, commands.Replicate(key, near))))
         walk.step(commands.Await(PROBE, walk.token, "loaded", key, node=near, timeout_ms=500))
         walk.step(Tick())
-        _finish(
+        finish_work(
             walk,
             key,
             rng.pick((Reason.NONE, Reason.LOST, *[Reason.NONE if last else Reason.FAILED] * 2)),
@@ -168,7 +168,7 @@ def disturb_move(walk: Walker) -> None:
     rng, key, session = walk.rng, _pick_readable(walk), walk.pick_session()
     if rng.mostly(True, False):
         walk.send(session, commands.Replicate(key, NodeName(""), copies=rng.pick((0, 2))))
-        _finish(walk, key)
+        finish_work(walk, key)
     walk.send(session, commands.Move(key, _pick_target(walk, key), True))
     for copy in [each for each in walk.state.copies.get(key, ()) if rng.random_below(3)]:
         node, fault = walk.state.nodes.get(copy.node), rng.random_below(3)
@@ -198,7 +198,7 @@ def disturb_move(walk: Walker) -> None:
         walk.send(
             session, rng.pick((*cancels, commands.Ref(key), commands.Replicate(key, NodeName(""))))
         )
-    _finish(walk, key, rng.pick((Reason.NONE, Reason.FAILED)))
+    finish_work(walk, key, rng.pick((Reason.NONE, Reason.FAILED)))
 
 
 def purge_held_group(walk: Walker) -> None:
@@ -236,7 +236,7 @@ def put_under_pressure(walk: Walker) -> None:
     walk.step(commands.Locate(PROBE, walk.token, tuple([each.group for each in chain]), chain=True))
     for spec in chain:
         walk.send(walk.pick_session(), commands.Create(spec, pin=False, wait=True))
-        _finish(walk, spec.group)
+        finish_work(walk, spec.group)
 
 
 def reach_limits(walk: Walker) -> None:

@@ -54,6 +54,7 @@ from pinfold.verify.simulator.model import (
 )
 from pinfold.verify.simulator.node_walk import NodeWalk
 from pinfold.verify.simulator.process import SimProcess
+from pinfold.verify.simulator.runs import branch, drain_runs, put_runs
 
 MESSAGES_LOST, MESSAGES_REPEATED, MESSAGES_OVERTAKEN, MESSAGES_CUT_OFF = (
     "messages lost",
@@ -669,5 +670,6 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
 
 _DRAWN: Final[tuple[Action, ...]] = call, prompt, signal
 ACTIONS: Final[dict[str, Action]] = {
-    action.__name__: action for action in (*CLIENT_ACTIONS, *_DRAWN, *FAULT_COUNTERS)
+    action.__name__: action
+    for action in (*CLIENT_ACTIONS, *_DRAWN, put_runs, branch, drain_runs, *FAULT_COUNTERS)
 }

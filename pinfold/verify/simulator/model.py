@@ -52,6 +52,7 @@ from pinfold.core.ids import (
 from pinfold.core.reports import Condition
 from pinfold.verify.history import HistoryVerdict
 from pinfold.verify.history.check import check_history
+from pinfold.verify.reference.view import map_contents
 from pinfold.verify.simulator.checks import make_violation
 from pinfold.verify.simulator.config import SIBLING_CLIENTS, STORE, ClusterShape
 from pinfold.verify.simulator.process import BorrowedBuffer, mark_buffers_reusable_by_caller
@@ -99,6 +100,10 @@ def make_group_spec(number: int) -> commands.Spec:
 
 SPECS = tuple(make_group_spec(number) for number in range(30))
 GROUP_NUMBERS = {spec.group: number for number, spec in enumerate(SPECS)}
+
+
+def list_chunk_numbers(state: DirectoryState, groups: list[GroupId]) -> list[int]:
+    return [GROUP_NUMBERS[chunk] for key in groups for chunk in state.groups[key].spec.chunks]
 
 
 def make_group_blocks(number: int, version: int) -> tuple[bytes, ...]:
@@ -305,15 +310,17 @@ class Run:
         if self.world.members[client].machine.config.routes_max < len(SPECS):
             return  # the client may have forgotten what it has seen
         for process in self.world.nodes():
-            for copy_id, copy in process.machine.state.copies.items():
-                group = copy.spec.group
+            copies = process.machine.state.copies.values()
+            chunks = [(each, *item) for each in copies for item in map_contents(each).items()]
+            for copy, group, content in chunks:
+                copy_id = copy.id
                 seen = self.newest_seen.get((client, incarnation, group))
                 if (
                     seen
                     and copy.condition is Condition.VERIFIED
                     and is_copy_current(state, group, copy_id)
                 ):
-                    at, write = self.world.model.find_last_write(group, copy.manifest)
+                    at, write = self.world.model.find_last_write(group, content)
                     # A repeated put has the manifest of older content until it is committed.
                     write = max(write, copy_id.revision if copy.writer else 0)
                     if 0 <= at < seen[0] and write < seen[1]:
@@ -344,10 +351,11 @@ class Run:
         op = PutGroup(SPECS[number], (), (), node, tier, self.make_shared_request_id(), keep)
         self.submit_call(client, self.add_new_content(evolve(op, copies=copies)), timeout_ms)
 
-    def add_new_content(self, op: PutGroup) -> PutGroup:
+    def add_new_content(self, op: PutGroup, version: int | None = None) -> PutGroup:
         number = GROUP_NUMBERS[op.spec.group]
         self.versions += 1
-        data = tuple([BorrowedBuffer(block) for block in make_group_blocks(number, self.versions)])
+        version = self.versions if version is None else version
+        data = tuple([BorrowedBuffer(block) for block in make_group_blocks(number, version)])
         self.world.model.offer(op.spec, compute_checksums(data))
         return evolve(op, checksums=compute_checksums(data), data=data)
 

@@ -60,6 +60,7 @@ class Prober:
         group = model.view.groups[key]
         copies = sorted((c.role, c.absent, c.store, c.pins > 0) for c in group.copies)
         situation = group.state, group.leaving, any(line.kind for line in group.holds), *copies
+        situation += ("run",) * bool(group.spec.members)
         if not self._is_new(situation):
             return
         for body in _list_commands(group, [*model.view.locations, NodeName("")]):
@@ -120,7 +121,7 @@ def explained_by(steps: list[Any], describe: Callable[[Any], str] = str) -> Iter
 
 
 def _list_commands(group: Described, locations: list[NodeName]) -> list[Any]:
-    key, copies = group.spec.group, [copy.copy for copy in group.copies]
+    key, copies = group.spec.chunks[-1], [copy.copy for copy in group.copies]
     return [
         commands.Create(group.spec),
         commands.Ref(key),

@@ -229,7 +229,7 @@ def _should_be_readable(directory: DirectoryState, run: Run, held: GrantedHold) 
     hold = {hold.id: hold for hold in iter_holds(directory)}.get(held.hold)
     if held.route is None or not held.route.address or hold is None or hold.lost:
         return False
-    copy = next(copy for copy in directory.copies[held.group] if copy.id == held.copy)
+    copy = next(copy for copy in directory.copies[hold.group] if copy.id == held.copy)
     return copy.role is not Role.INCOMING and not copy.absent and copy.id not in run.world.damaged
 
 

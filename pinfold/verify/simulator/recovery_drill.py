@@ -76,7 +76,9 @@ class RecoveryDrill(Walker):
         for group, copy in self.list_copies():
             if copy.node in self.files and copy.role in (AUTHORITATIVE, REPLICA):
                 write(copy.node, copy.id, group.spec, group.manifest)
-        specs = [rng.pick([SPECS[0], *[g.spec for g in self.state.groups.values()]]) for _ in NODES]
+        in_runs = self.state.runs_of
+        alone = [g.spec for g in self.state.groups.values() if g.spec.chunks[0] not in in_runs]
+        specs = [rng.pick([SPECS[0], *alone]) for _ in NODES]
         for at in range(1, 7):
             spec, new = rng.pick([*specs, evolve(SPECS[-1], ttl_ms=9_000)]), bytes([at])
             key = CopyId(0, self.state.meta.revision + at, rng.mostly(0, 2))

@@ -62,7 +62,7 @@ def _check_slow_and_hung_store(run: Run) -> None:
         lambda _: [
             spec.key.prefix
             for spec in chained
-            if spec.parent not in state.groups
+            if spec.parent not in {*state.groups, *state.runs_of}
             and spec.group in state.copies_at.get(STORE, {}).values()
             and state.groups[spec.group].spec.parent  # the directory cuts a cycle of parents
         ],

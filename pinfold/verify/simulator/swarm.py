@@ -100,6 +100,10 @@ SPLIT_TABLES: Final = {"directory.machine.SPLIT_INTERVAL_BITS": 2, "split_tables
 """Constants that only together split the tables of a small cluster."""
 
 
+def has_runs(seed: int) -> bool:
+    return seed % 4 == 3
+
+
 def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
     rng = Rng(shape.seed * 7919 + 2)
 

@@ -80,7 +80,7 @@ class Walker:
             self.step(commands.OpenSession(PROBE, self.token))
         return self.rng.pick(list(self.state.sessions)[-3:])
 
-    def send(self, session: SessionId, body: Any, ahead: int = 0) -> Any:
+    def send(self, session: SessionId, body: Any, ahead: int = 0, knows_runs: bool = True) -> Any:
         """Send a command `ahead` of the next sequence number. Return its response, if it ran."""
         state = self.state
         if session not in state.sessions:
@@ -89,6 +89,7 @@ class Walker:
         low = max([state.progress[session][0], *[each.sequence for each in waiting]]) + 1
         sequence = low if waiting else low + ahead
         command = commands.Command(state.sessions[session].client, session, sequence, low, body)
+        command.knows_runs = knows_runs
         tenant, slash, _ = state.sessions[session].name.partition("/")
         self.step(ForTenant(tenant, command) if slash else command)
         return getattr(self.state.answers.get((session, sequence)), "answer", None)
@@ -122,6 +123,8 @@ class Walker:
         """Return the manifest that a node would report. A write gets a content of its own."""
         if group.state is not WRITING or not self.model:
             return group.manifest
+        if group.spec.members:
+            return next(iter(self.model.offers[group.id]))
         spec, checksums = group.spec, (group.epoch % 2**32,) * len(group.spec.sizes)
         self.model.offer(spec, checksums)
         return manifest_hash(spec.checksum, spec.sizes, checksums)
