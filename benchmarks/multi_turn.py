@@ -34,8 +34,6 @@ CONCURRENCY = 8
 FIRST_TOKENS, TURN_TOKENS, ANSWER_TOKENS = 600, 280, 8
 DEVICE_BLOCKS = 512
 """Blocks of 32 tokens: the 8 running requests fit, but not the 40 conversations."""
-CACHE_BYTES = 96 << 20
-"""The size of all of vLLM's pools, or of all nodes. The conversations need 120 MiB."""
 WINDOW_BYTES = 16 << 20
 """A worker's transfer windows, which cache nothing."""
 
@@ -91,7 +89,8 @@ def measure_cached_tokens_and_scheduler_cpu(
         times = Path(folder, "times")
         times.mkdir()
         os.environ["SCHEDULER_TIMES"] = str(times)
-        settings = {"node.dram": f"{CACHE_BYTES // engines}B", "node.ssd": "0B"}
+        memory = (args.mib << 20) // engines
+        settings = {"node.dram": f"{memory}B", "node.ssd": "0B"}
         nodes = tuple(f"n{number}" for number in range(engines))
         with LocalCluster(
             ClusterOptions(nodes, Path(folder, "cluster"), settings, stores=())
@@ -104,7 +103,7 @@ def measure_cached_tokens_and_scheduler_cpu(
                     "kv_connector": "OffloadingConnector",
                     "kv_role": "kv_both",
                     "kv_connector_extra_config": extra
-                    | {"cpu_bytes_to_use": CACHE_BYTES // engines, "blocks_per_chunk": 8},
+                    | {"cpu_bytes_to_use": memory, "blocks_per_chunk": 8},
                 }
             flags = [
                 f"--kv-transfer-config={json.dumps(transfer)}",
@@ -125,6 +124,9 @@ def main() -> None:
     parser.add_argument("--conversations", type=int, default=40)
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--engines", type=int, nargs="+", default=[1, 2])
+    parser.add_argument(
+        "--mib", type=int, default=96, help="all pools, or all nodes; the conversations need 120"
+    )
     args = parser.parse_args()
     os.environ.update(ON_CPU, PYTHONPATH=PATHS, VLLM_LOGGING_LEVEL="WARNING")
     rows = []
