@@ -51,8 +51,9 @@ def cells():
 
 
 @pytest.fixture(scope="module", params=["local", "host", "tcp", "asyncio", "cells", "embed"])
-def cache(request, cells):
-    endpoint = cells.cells["c1"].endpoint
+def cache(request):
+    cells = request.param not in ("local", "embed") and request.getfixturevalue("cells")
+    endpoint = cells and cells.cells["c1"].endpoint
     with {
         "local": lambda: pinfold.LocalCache(dram="32MiB"),
         "host": lambda: pinfold.connect(endpoint),
