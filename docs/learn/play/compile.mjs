@@ -35,6 +35,7 @@ const unusedModules = [
   "_pyrepl/", "curses/", "dbm/", "doctest", "ftplib", "http/", "imaplib", "mailbox", "pdb", "pickletools", "poplib", "pydoc",
   "smtplib", "sqlite3/", "unittest/", "wsgiref/", "xml/", "xmlrpc/",
   "_pydatetime", "_pyio", "bdb", "html/", "logging/", "optparse", "plistlib", "socketserver", "tarfile", "urllib/request",
+  "_pydecimal", "configparser", "cProfile", "fileinput", "modulefinder", "profile", "pstats", "trace.", "wave", "zoneinfo/",
   "encodings/cp1", "encodings/cp7", "encodings/cp8", "encodings/iso", "encodings/koi", "encodings/mac",
 ];
 writeFileSync(fileUrl("python_stdlib.zip"), compileArchive(readBytes("python_stdlib.zip"), unusedModules, 2).toJs());
