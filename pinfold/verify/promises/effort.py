@@ -32,7 +32,7 @@ def _check_batches(step: Step) -> None:
             - (() if type(step.event) is Tick else before.orphaned_owners)
         )
         require(not is_stuck, "HOLD-2", "the holds of an ended session are not released")
-        for owner in ended.keys() - owners:
+        for owner in ended.keys() - owners - after.lost.keys():  # a loss replaces a prefix pin
             is_first = type(step.event) is Tick and owner not in before.orphaned_owners
             require(is_first or ended[owner] <= limit, "LIMIT-1", "a step releases too many holds")
     if before.nodes != after.nodes or before.expiring_nodes:
@@ -74,5 +74,6 @@ def _check_tick_request(step: Step) -> None:
             *(before.repairing, any(due <= step.now for due in after.timed)),
             any(group.cause.name == "DRAIN" for group in before.groups.values()),
             len(getattr(body, "facts", ())) > 1,
+            any(not new.copies for _, new in step.iter_transitions()),  # a put may reuse the record
         )
         require(any(work), "TIME-1", "the directory asks for a tick without work")

@@ -34,7 +34,11 @@ def check_details(step: Step, refusal: Refusal) -> None:
         if link and link.symptoms:
             cause = "degraded" if link.ready and not node.draining else ""
         words = [node.name, cause]
-    elif reason == "TooLarge" and refusal.check.endswith("_max"):
+    elif (
+        reason == "TooLarge"
+        and refusal.check.endswith("_max")
+        and "block_ids" not in refusal.detail
+    ):
         words = [f" {getattr(step.config, refusal.check)} "]
     is_right = type(refusal.detail) is str and all(word in refusal.detail for word in words)
     if reason in ("UnknownHold", "AlreadyDone", "HoldLost"):
