@@ -89,7 +89,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
     add = parser.add_argument
     add("--checkers", action="store_true", help="selects this mode")
-    add("--seed", type=int, default=22, help="selects the sample")
+    add("--seed", type=int, default=24, help="selects the sample")
     add("--size", type=int, default=200, help="mutants in the sample")
     add("--edits", type=Path, metavar="FILE", help="try the edits in this file, not a sample")
     add(
