@@ -3,7 +3,8 @@
 import pytest
 
 from pinfold.core.directory.handlers import sessions
-from pinfold.core.node import io
+from pinfold.core.directory.recovery import rollback
+from pinfold.core.node import io, registration
 from pinfold.verify.simulator import simulate
 from pinfold.verify.simulator.directory_walk import DirectoryWalk
 from pinfold.verify.simulator.node_walk import NodeWalk
@@ -22,7 +23,12 @@ def test_walks_do_not_affect_the_run(monkeypatch):
 
 @pytest.mark.parametrize(
     ("walk", "module", "check"),
-    [(DirectoryWalk, sessions, "_check_open_session"), (NodeWalk, io, "_find_end_write_refusal")],
+    [
+        (DirectoryWalk, sessions, "_check_open_session"),
+        (NodeWalk, io, "_find_end_write_refusal"),
+        (DirectoryWalk, rollback, "halt_if_node_is_ahead"),
+        (NodeWalk, registration, "send_final_heartbeats"),
+    ],
 )
 def test_walk_finds_a_missing_check_that_the_run_does_not(monkeypatch, walk, module, check):
     monkeypatch.setattr(module, check, lambda *_: None)
