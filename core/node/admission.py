@@ -44,7 +44,7 @@ def admit_queued_orders(ctx: StepContext) -> None:
         body = queued.order
         if queued.demand and not ctx.can_allocate(body.spec, body.tier):
             if not tiering.has_outgoing_move(state, body.tier):
-                tiering.rebalance_tiers(ctx)
+                tiering.rebalance_tiers(ctx, is_admitting=True)
             if tiering.has_outgoing_move(state, body.tier):
                 return
         tier = next(

@@ -63,10 +63,11 @@ PROMOTIONS_MAX = 4_096
 """Length of the promotion queue. Further requests are ignored."""
 
 
-def rebalance_tiers(ctx: StepContext) -> None:
+def rebalance_tiers(ctx: StepContext, *, is_admitting: bool = False) -> None:
     """Start the promotions, demotions and flushes that are due, and release displaced spares.
 
-    Called at the end of each step that changed the state.
+    Called at the end of each step that changed the state. With `is_admitting`, a flush keeps its
+    queue, because an order in this step may yet displace a spare and leave free space.
     """
     state = ctx.state
     for tier in state.spares:
@@ -75,6 +76,8 @@ def rebalance_tiers(ctx: StepContext) -> None:
         return
     if state.flush_queue is not None:
         _flush_to_disk(ctx, state.flush_queue)
+        if not is_admitting:
+            _end_stalled_flush(state, state.flush_queue)
         return
     if len(state.slots) == 1:
         return
@@ -217,6 +220,9 @@ def _flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
         else:
             skipped.append(copy.id)
     queue += reversed(skipped)
+
+
+def _end_stalled_flush(state: NodeState, queue: list[CopyId]) -> None:
     if not any(
         op.kind in (OpKind.CLONE, OpKind.RELEASE) or op.copy in state.moves
         for op in state.ops.values()
