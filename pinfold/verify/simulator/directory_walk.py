@@ -80,7 +80,8 @@ class DirectoryWalk(Walker):
             for _ in range(2 * has_runs(self.source.world.shape.seed)):
                 overlap_runs(self)
             self.rng.pick(EPISODES)(self)
-            if self.rng.random_below(2):
+            # Balancing does not compare planned replicas with a capacity that has shrunk since.
+            if self.rng.random_below(2) and not self.state.balancing:
                 self._shrink_nodes()
                 kinds += [self._put] * 3
             while len(self.taken) < STEPS and not self.state.halted:
