@@ -240,6 +240,13 @@ def _run_planned_tasks(ctx: StepContext) -> None:
         state.balancing.clear()
 
 
+def _exceeds_replica_limits(state: DirectoryState, group_id: GroupId, slots: int) -> bool:
+    """Check the budget again, because a node may have shrunk since the replica was planned."""
+    spent = sum([each.slots for key, each in state.hot.items() if key in state.groups])
+    budget = sum([node.capacity for node in state.nodes.values()]) // BUDGET_DIVISOR
+    return spent + slots > budget or (group_id not in state.hot and len(state.hot) >= GROUPS_MAX)
+
+
 def _start_transfer(ctx: StepContext, group_id: GroupId, target: NodeName, task: int) -> bool:
     """Start a planned move or replica, if it is still possible.
 
@@ -250,10 +257,8 @@ def _start_transfer(ctx: StepContext, group_id: GroupId, target: NodeName, task:
         map(is_readable, state.copies.get(group_id, ()))
     ) or migration.list_current_copies_at_target(ctx, state.groups[group_id], target):
         return True
-    slots, is_full = (
-        state.copies[group_id][0].slots,
-        task == REPLICATE and group_id not in state.hot and len(state.hot) >= GROUPS_MAX,
-    )
+    slots = state.copies[group_id][0].slots
+    is_full = task == REPLICATE and _exceeds_replica_limits(state, group_id, slots)
     too_old = members.list_nodes_too_old_for(state, state.groups[group_id].spec)
     if is_full or target != placement.choose_node(
         ctx, slots, preferred=target, avoid=too_old, evicting=True

@@ -80,8 +80,7 @@ class DirectoryWalk(Walker):
             for _ in range(2 * has_runs(self.source.world.shape.seed)):
                 overlap_runs(self)
             self.rng.pick(EPISODES)(self)
-            # Balancing does not compare planned replicas with a capacity that has shrunk since.
-            if self.rng.random_below(2) and not self.state.balancing:
+            if self.rng.random_below(2):
                 self._shrink_nodes()
                 kinds += [self._put] * 3
             while len(self.taken) < STEPS and not self.state.halted:

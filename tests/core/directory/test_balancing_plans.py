@@ -36,6 +36,16 @@ def add_automatic(d: StagedDirectory, name: str, *nodes: NodeName) -> None:
     d.state.hot[d.ids[name]] = HotGroup(8_000, NOW, 0)
 
 
+@pytest.mark.parametrize(("capacity", "copies"), [(15, 2), (14, 1)])
+def test_planned_replica_needs_a_tenth_of_the_current_capacity(capacity: int, copies: int) -> None:
+    d = StagedDirectory(N1, N2)
+    a = d.add("a", slots=3)
+    d.state.balancing[a, N2], d.state.balance_at = REPLICATE, NOW
+    d.state.nodes[N1].capacity = d.state.nodes[N2].capacity = capacity
+    plan(d)
+    assert len(d.state.copies[a]) == copies
+
+
 def test_restart_finds_the_size_of_automatic_replicas() -> None:
     d = StagedDirectory(N1, N2, N3, N4)
     a = d.add("a", N1, N2, slots=3)
