@@ -80,7 +80,12 @@ def handle_explain(ctx: StepContext, event: Explain, apply: ApplyCommand) -> Que
         if isinstance(body, commands.Unpin | commands.Unref) and getattr(body, "parts", 1) == 1:
             if body.hold in state.holds and state.holds[body.hold].lost:
                 refusal = Refusal("HoldLost", "", check="hold_live", holder=str(body.hold))
-    return Explained(refusal, tuple(_explain_command(dry_ctx, event.body)))
+    steps = _explain_command(dry_ctx, event.body)
+    # A layout is checked before the table, and an eviction also checks overlapping groups.
+    if refusal and refusal.reason in ("LayoutMismatch", "Pinned", "Referenced"):
+        if not any(step.endswith(refusal.reason) for step in steps):
+            steps.insert(1, f"row {refusal.row}, check {refusal.check}: no -> {refusal.reason}")
+    return Explained(refusal, tuple(steps))
 
 
 def _explain_command(ctx: StepContext, body: Body) -> list[str]:

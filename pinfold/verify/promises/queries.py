@@ -225,9 +225,8 @@ def _check_explanation(step: Step, answer: answers.Explained) -> None:
     failed = [each.rpartition(" ")[2] for each in checks if not each.endswith(": yes")]
     failed = [reason for reason in failed if reason not in ("Exists", "Joined")]
     if refusal and refusal.row and not isinstance(body, commands.CancelMove | commands.DropReplica):
-        is_elsewhere = step.after.runs_of and refusal.reason in ("Pinned", "Referenced")
         require(
-            refusal.reason in failed or is_elsewhere,
+            refusal.reason in failed,
             "QUERY-2",
             f"{checks} do not explain {refusal}",
         )

@@ -135,6 +135,17 @@ def test_eviction_of_a_chunk_in_two_groups_is_atomic(world):
     assert not find(world)
 
 
+def test_dry_run_names_the_check_that_fails_outside_the_transition(world):
+    put_run(world, "ABCD")
+    world.report_write_verified(world.execute(ask_for_head(world)).copy)
+    world.pin("D")
+    for body, check in (
+        (commands.Evict(A), "unpinned: no -> Pinned"),
+        (commands.Create(make_spec("A", checksum="sum")), "same_key: no -> LayoutMismatch"),
+    ):
+        assert world.send_request(commands.Explain(CLIENT, "t", 0, body)).steps[1].endswith(check)
+
+
 def test_older_client_misses_a_chunk_reads_its_own_put_and_evicts_both(world):
     put_run(world, "ABC")
     world.knows_runs = False
