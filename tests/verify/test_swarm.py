@@ -11,6 +11,7 @@ from attrs import fields, has
 
 from pinfold.core import commands
 from pinfold.core.client import calls
+from pinfold.core.directory import Directory
 from pinfold.verify.history.check import check_history
 from pinfold.verify.simulator import format_failure, simulate, swarm
 from pinfold.verify.simulator.config import ClusterShape, Rng
@@ -46,15 +47,21 @@ def iter_records(value: Any) -> Iterator[Any]:
             yield from iter_records(item)
 
 
-def test_every_field_of_every_command_is_drawn() -> None:
+def test_every_field_of_every_command_is_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each field must take two values, in the calls that the clients actually receive."""
-    run, rng, submitted = start_run(), Rng(1), []
+    run, rng, submitted, sent = start_run(), Rng(1), [], []
     world_call = run.world.call
     run.world.call = lambda *args: submitted.append(args[2]) or world_call(*args)
+    step = Directory.step
+    monkeypatch.setattr(Directory, "step", lambda *args: sent.append(args[1]) or step(*args))
     ACTIONS["evict"](run, 0, 4, 0)
     for number in (0, 4, 7, 8, 13, 14):  # streaming writes need responses
         Draw(run, CLIENTS[0], rng, number).submit(calls.BeginGroup, 1_000)
     run.world.advance(300)
+    for dice in range(12):  # the client makes the commands of runs, so look at what it sends
+        for name, number in ("put_runs", dice), ("branch", dice), ("drain_runs", int(dice < 11)):
+            ACTIONS[name](run, 0, number)
+            run.world.advance(100)
     run.submit_call = lambda _client, op, *_: submitted.append(op)
     for kind in OPERATIONS:
         for _ in range(60):
@@ -63,6 +70,10 @@ def test_every_field_of_every_command_is_drawn() -> None:
     for record in iter_records(tuple(submitted)):
         for field in fields(type(record)):
             values[type(record), field.name].add(repr(getattr(record, field.name)))
+    for record in iter_records(tuple(sent)):
+        for name in ("members", "manifests", "names", "head_of", "knows_runs", "copies"):
+            if type(record) in (commands.Spec, commands.Create, commands.Locate):
+                values[type(record), name].add(repr(getattr(record, name, None)))
     kinds = {*get_args(commands.Body | commands.Query | calls.Op), commands.Batch, commands.Spec}
     assert kinds <= {type(record) for record in iter_records(tuple(submitted))}
     constant = [
