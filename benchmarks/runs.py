@@ -49,9 +49,10 @@ def compare(old: Probe, new: Probe, rounds: int, *names: str) -> list[float]:
 
 
 def check_cpu(tree: Path, _runs: list[int]) -> Iterator[bool]:
-    old, new = (partial(run_probe, each, "measure_cpu") for each in (tree, ROOT))
-    steps, whole = compare(old, new, 3, "CPU ms, 8 chunks per step", "CPU ms, one call")
-    yield steps <= 0.45 and whole <= 0.3
+    for kib in 64, 4_096:
+        old, new = (partial(run_probe, each, "measure_cpu", kib) for each in (tree, ROOT))
+        steps, whole = compare(old, new, 3, f"{kib} KiB: CPU ms, 8 chunks per step", "one call")
+        yield steps <= 0.45 and whole <= 0.3
 
 
 def check_size(tree: Path, runs: list[int]) -> Iterator[bool]:

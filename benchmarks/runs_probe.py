@@ -32,9 +32,9 @@ def _make_options(run: int) -> dict[str, int]:
     return {"run": run} if run > 1 else {}
 
 
-def measure_cpu() -> list[float]:
+def measure_cpu(kib: int) -> list[float]:
     """Return the directory's CPU ms for a new prompt, stored 8 chunks per step and in one call."""
-    with start_engine_on_full_cache(8, 4 * MIB) as engine:
+    with start_engine_on_full_cache(8, kib << 10, 1_536 * kib << 10) as engine:
         return [
             median(engine.measure_request_us(engine.make_prompt(128), step) / 1e3 for _ in range(3))
             for step in (8, 128)

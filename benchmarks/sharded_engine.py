@@ -17,7 +17,6 @@ from pinfold.core.ids import Key, Layout, group_id
 from pinfold.engines.chunks import Chunks, count_chunk_blocks
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
-DRAM_BYTES = 6 << 30
 _PROMPTS = count()
 
 
@@ -71,13 +70,16 @@ class ShardedEngine:
     def _store(self, offered: slice, shard: int, chain: list[Key]) -> bool:
         worker, keys = self.workers[shard], chain[offered]
         worker.link(chain[max(0, offered.start - 1) : offered.stop])
-        present = zip(keys, worker.peek(list(map(group_id, keys))) or (), strict=True)
+        peek = getattr(worker, "peek_before_store", worker.peek)  # as that release's worker does
+        present = zip(keys, peek(list(map(group_id, keys))) or (), strict=True)
         return all(worker.store([(key, [self._buffers[shard]]) for key, hit in present if not hit]))
 
 
 @contextmanager
-def start_engine_on_full_cache(shards: int, shard_bytes: int) -> Iterator[ShardedEngine]:
-    settings = {"node.dram": f"{DRAM_BYTES}B", "node.ssd": "0B"}
+def start_engine_on_full_cache(
+    shards: int, shard_bytes: int, dram_bytes: int = 6 << 30
+) -> Iterator[ShardedEngine]:
+    settings = {"node.dram": f"{dram_bytes}B", "node.ssd": "0B"}
     with ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(ClusterOptions(("n1",), values=settings)))
         connections = [
@@ -85,6 +87,6 @@ def start_engine_on_full_cache(shards: int, shard_bytes: int) -> Iterator[Sharde
             for _ in range(1 + shards)
         ]
         engine = ShardedEngine(cluster, connections, shard_bytes)
-        for _ in range(DRAM_BYTES // engine.chunk_bytes // 32 + 1):
+        for _ in range(dram_bytes // engine.chunk_bytes // 32 + 1):
             engine.measure_request_us(engine.make_prompt(32), 8)
         yield engine

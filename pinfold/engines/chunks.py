@@ -102,6 +102,8 @@ class Chunks:
         self._threads = ThreadPoolExecutor(threads, "pinfold")
         self._load_threads = ThreadPoolExecutor(threads, "pinfold-load")
         self._lock = Lock()  # guards the attributes below
+        self._new_tails: dict[GroupId | None, None] = {}
+        """The last chunks of the chains that `peek_before_store` has found missing."""
         self._parents: OrderedDict[GroupId, GroupId] = OrderedDict()
         self._pinned_bytes: dict[str, int] = {}
         """The bytes pinned for each active request."""
@@ -224,6 +226,26 @@ class Chunks:
         self._known.update(groups, present)
         return present
 
+    def peek_before_store(self, groups: Sequence[GroupId]) -> list[bool] | None:
+        """Like `peek`, but assume that the chunks behind a missing one are missing too.
+
+        A prompt then needs one lookup instead of one per step. A wrong guess costs a needless copy,
+        and the store that notices it ends the guessing.
+        """
+        with self._lock:
+            parents = set(map(self._parents.get, groups))
+            is_new = parents.difference(groups) <= self._new_tails.keys()
+        is_new &= not self._known.is_directory_down
+        present = [False] * len(groups) if is_new else self.peek(groups)
+        with self._lock:
+            if len(self._new_tails) > PARENTS_MAX:
+                self._new_tails.clear()
+            for group, found in zip(groups, present or (), strict=False):
+                self._new_tails.pop(self._parents.get(group), None)
+                if not found:
+                    self._new_tails[group] = None
+        return present
+
     def _warm_up_connections(self, routes: Iterable[Route]) -> None:
         """Connect in advance to the nodes from which chunks will be loaded.
 
@@ -298,6 +320,9 @@ class Chunks:
         # chunk is equally valid.
         outcomes = ["existed" if outcome == "ManifestMismatch" else outcome for outcome in outcomes]
         self.count_outcomes(outcomes)
+        if any(outcome != "stored" for outcome in outcomes):
+            with self._lock:
+                self._new_tails.clear()
         return [outcome in ("stored", "existed") for outcome in outcomes]
 
     def store_missing(self, chunks: Sequence[tuple[Key, Sequence[Any]]]) -> list[bool]:
@@ -306,7 +331,9 @@ class Chunks:
         Unlike `store`, this makes one lookup first, to avoid reading and checksumming cached
         chunks.
         """
-        present = self.peek([group_id(key) for key, _ in chunks]) or [False] * len(chunks)
+        present = self.peek_before_store([group_id(key) for key, _ in chunks]) or [False] * len(
+            chunks
+        )
         self.count_outcomes(["existed"] * sum(present))
         stored = iter(
             self.store([chunk for chunk, found in zip(chunks, present, strict=True) if not found])

@@ -47,6 +47,18 @@ def test_chunk_above_64_mib_round_trips(make_engine):
     assert (target == data) is True
 
 
+def test_new_prompt_needs_one_lookup_until_a_store_finds_a_chunk(make_engine, cache, monkeypatch):
+    worker, locate, asked = make_engine(), cache.locate, []
+    monkeypatch.setattr(
+        cache, "locate", lambda ids, **more: asked.extend(ids) or locate(ids, **more)
+    )
+    make_engine().store(make_random_chunks(KEYS[2:]))
+    worker.link(KEYS)
+    assert all(worker.store_missing([chunk]) == [True] for chunk in make_random_chunks())
+    assert asked == [group_id(KEYS[0]), group_id(KEYS[3])]
+    assert (worker.take_counts(), cache.find_prefix(KEYS)) == ({"stored": 2, "existed": 2}, 4)
+
+
 def test_storing_a_chunk_again_with_other_bytes_succeeds(make_engine):
     assert make_engine(label="a").store(make_random_chunks(KEYS[::2])) == [True] * 2
     second = make_engine(label="b")

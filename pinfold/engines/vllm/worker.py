@@ -216,7 +216,9 @@ class TransferWorker(OffloadingWorker):
 
         Once the engine needs the blocks, copying them all is better than waiting for the answer.
         """
-        found = self._lookup_thread.submit(self._chunks.peek, [group_id(key) for key, _ in chunks])
+        found = self._lookup_thread.submit(
+            self._chunks.peek_before_store, [group_id(key) for key, _ in chunks]
+        )
         while not job.is_urgent:
             with suppress(TimeoutError):
                 return found.result(0.005)
