@@ -340,10 +340,12 @@ ChunkName = tuple[str, tuple[int, int], str]
 """The `prefix`, `tokens` and `root` of a key: the fields in which the chunks of a run differ."""
 
 
-def chunk_ids(key: Key, names: Iterable[ChunkName]) -> tuple[GroupId, ...]:
+@lru_cache(maxsize=32)  # a put that may wait for space is validated twice
+def chunk_ids(key: Key, names: tuple[ChunkName, ...]) -> tuple[GroupId, ...]:
     """Return the IDs of the keys that equal `key`, except for these names."""
     shared, blocks = _hash_model_fields(key), key.blocks
-    return tuple([_hash_group_fields(shared, name[0], blocks, *name[1:]) for name in names])
+    hash_fields = _hash_group_fields.__wrapped__
+    return tuple([hash_fields(shared, prefix, blocks, at, root) for prefix, at, root in names])
 
 
 def _hash_model_fields(key: Key) -> blake2b:

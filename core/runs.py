@@ -16,7 +16,7 @@ from pinfold.core.commands import Spec
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId
 
-RECOMMENDED_RUN: Final = 16
+RECOMMENDED_RUN: Final = 32
 """The run length that the engine adapters use (docs/performance.md)."""
 RUNS_IN_MEMORY: Final = 16
 """A run takes at most 1/N of a node's memory."""
@@ -25,6 +25,8 @@ TOO_LONG: Final = "run_length"
 """The check of a `SplitRun` refusal whose `holder` is the greatest length that would fit."""
 OVERLAPS: Final = "run_overlap"
 """The check of a `SplitRun` refusal whose `holder` has a digit per chunk: 1 if it is cached."""
+MIXED_REUSE: Final = "run_reuse"
+"""Likewise, with digits that alternate between 0 and 2 where the expected reuse changes."""
 
 
 def compute_run_id(members: Sequence[GroupId], manifests: bytes) -> GroupId:

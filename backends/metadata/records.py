@@ -117,10 +117,15 @@ class _TableCodec:
     def encode(self, record: Any) -> bytes:
         if self._kind is GroupRecord:
             record = _fold_wanted_copies(record)
+            if self.can_extend and record.group.spec.members:
+                return self._encode_extended(record)  # spares a run the failed attempt
         try:
             return self.header + self._encode(self.packer, record)
         except NewerFieldInUse:
-            return _encode_header(EXTENDED_FORMAT) + self._encode(_get_packer(self._kind), record)
+            return self._encode_extended(record)
+
+    def _encode_extended(self, record: Any) -> bytes:
+        return _encode_header(EXTENDED_FORMAT) + self._encode(_get_packer(self._kind), record)
 
 
 class RecordCodec:

@@ -109,7 +109,8 @@ def try_split(ctx: StepContext, record: CallRecord, refusal: Refusal) -> bool:
     if not is_crowded and reason not in ("SplitRun", "TooLarge", "BadRequest"):
         return False
     riders = take_riders(ctx, record)
-    if refusal.check == runs.OVERLAPS and len(refusal.holder) == count and "1" in refusal.holder:
+    has_digits = refusal.check in (runs.OVERLAPS, runs.MIXED_REUSE) and len(refusal.holder) == count
+    if has_digits and ("1" in refusal.holder or "02" in refusal.holder):
         for digit, part in groupby(zip(refusal.holder, riders, strict=True), itemgetter(0)):
             start_puts(ctx, [rider for _, rider in part], 1 if digit == "1" else count)
         return True

@@ -698,7 +698,7 @@ class Connection(ConnectionBase):
         A chunk is a list of blocks. Options and results are those of `put_many`.
 
         Up to `run` consecutive chunks of equal size are stored as one group, which costs the
-        cluster much less; 16 is a good value. Every call still finds each chunk by its key, but
+        cluster much less; 32 is a good value. Every call still finds each chunk by its key, but
         holds, moves and evictions act on the whole run.
         """
         groups, parents = chains.assign_keys_and_parents(chain, chunks, start)

@@ -141,17 +141,16 @@ def simulate_prefix_hit_lengths(
         touches, clock, start, used = touches + len(chain), cache.clock, 0, []
         for end, hit in enumerate(found, 1):
             goes_on = end < len(chain)
-            if goes_on and found[end] is hit and (hit or end - start < run):
-                continue
-            bonus, count = values[end - 1]
+            if goes_on and found[end] is hit:
+                if hit or (end - start < run and values[end][0] == values[start][0]):
+                    continue
             if hit:
                 used.append(cache.hit_run(hit, chain[end - 1], now, branches=goes_on))
             else:
-                bonus = sum([each for each, _ in values[start:end]]) // (end - start)
                 used.append(
                     cache.add_run(chain[start:end], chain[start - 1] if start else None, now)
                 )
-            stats, start = used[-1].stats, end
+            stats, (bonus, count), start = used[-1].stats, values[end - 1], end
             stats.last_touch, stats.last_access_ms = touches - end + 1, now
             stats.accesses, stats.value = count, clock + bonus
         for each in used:

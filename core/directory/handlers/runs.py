@@ -5,7 +5,7 @@ A run that is refused with `SplitRun` is not a failure: the client stores shorte
 
 from __future__ import annotations
 
-from itertools import islice
+from itertools import groupby, islice, takewhile
 from typing import Any, Final
 
 from pinfold.core import effects, runs
@@ -60,7 +60,21 @@ def check_run(ctx: StepContext, body: Create) -> Refusal | None:
         if any(group not in (None, spec.group) for group in found):
             digits = "".join(["0" if group is None else "1" for group in found])
             return Refusal("SplitRun", check=runs.OVERLAPS, holder=digits)
-    return None
+    return _check_equal_reuse(state, spec) if body.head_of is None else None
+
+
+def _check_equal_reuse(state: DirectoryState, spec: Spec) -> Refusal | None:
+    """Split a popular prefix from the new chunks behind it, which eviction keeps for less time."""
+    if not state.reuse.bonus:
+        return None
+    missed = takewhile(state.announced.__contains__, spec.members)
+    bonuses = [state.announced[chunk][4] for chunk in missed]
+    parts = [len(list(part)) for _, part in groupby(bonuses)]
+    if len(parts) < 2:
+        return None
+    digits = "".join(["02"[at % 2] * length for at, length in enumerate(parts)])
+    holder = digits.ljust(len(spec.members), digits[-1])
+    return Refusal("SplitRun", check=runs.MIXED_REUSE, holder=holder)
 
 
 def _is_head_of_staying_run(state: DirectoryState, spec: Spec, run_id: GroupId) -> bool:

@@ -60,22 +60,18 @@ def record_new_group(ctx: StepContext, group: GroupId) -> None:
     """Initialize the access statistics of a newly stored group.
 
     If a recent chain lookup missed the group, it gets the recency of that lookup, so that it is
-    evicted in order with the rest of its chain. A run gets the mean bonus of its chunks, because a
-    popular prefix may share a run with chunks that are requested only once.
+    evicted in order with the rest of its chain.
     """
     state = ctx.state
-    chunks = state.groups[group].spec.chunks
+    chunks, access = state.groups[group].spec.chunks, None
     state.placed += len(chunks)
     state.placed_with_others += len(chunks) - 1
     state.touches += 1
-    number, clock, bonuses, count, requests = state.touches, state.placed, 0, 0, 0
     for chunk in chunks:
-        missed = state.announced.pop(chunk, None)
-        if missed is not None and ctx.now - missed[1] <= ANNOUNCED_MS:
-            number, _, _, value, bonus, requests = missed
-            clock, bonuses, count = value - bonus, bonuses + bonus, count + 1
-    bonus = bonuses // (count or 1)
-    state.access[group] = (number, ctx.now, 1, clock + bonus, bonus, requests)
+        access = state.announced.pop(chunk, access)
+    if access is None or ctx.now - access[1] > ANNOUNCED_MS:
+        access = (state.touches, 0, 0, state.placed, 0, 0)
+    state.access[group] = (access[0], ctx.now, 1, access[3], access[4], access[5])
     state.unranked[group] = None
 
 

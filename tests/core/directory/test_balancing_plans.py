@@ -274,6 +274,7 @@ def test_transfer_evicts_at_a_full_target_and_waits() -> None:
     d = StagedDirectory(capacity=2)
     a = d.add("a")
     d.fill("xy", N2)
+    d.state.nodes[N1].capacity = 8  # a budget of one slot
     assert not balancing._start_transfer(d.context(), a, N2, REPLICATE)
     assert (d.evicted(), d.incoming()) == ("x", {})
 

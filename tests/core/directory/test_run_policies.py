@@ -5,7 +5,8 @@ from collections import Counter
 import pytest
 
 from benchmarks.engine_cluster import ENGINE, EngineCluster, make_cache_keys
-from pinfold.core.client.calls import Done, GetGroup
+from pinfold.core.client.calls import Ask, Done, GetGroup
+from pinfold.core.commands import Locate
 from pinfold.core.directory.state import StoreSpec
 from pinfold.core.ids import group_id
 
@@ -33,6 +34,17 @@ def test_partial_hits_keep_only_the_head(eviction, branches, shared):
         cluster.serve_request(make_prompt(("other", number)), run=16)
     assert read(cluster, first) == ["n1"] * shared + [None] * (16 - shared)
     cluster.check()
+
+
+def test_prefix_that_was_requested_before_outlives_the_new_chunks_behind_it():
+    cluster, document = EngineCluster({"n1": 320}), make_prompt("document", 5)
+    ids = tuple(map(group_id, make_cache_keys(document)))
+    cluster.call(ENGINE, Ask(Locate("", "", ids, chain=True)))
+    cluster.state.reuse.bonus = {(False, 1, 1): 10_000}  # as learned for chunks that return
+    cluster.serve_request(prompt := document + make_prompt("question", 3), run=16)
+    for number in range(30):
+        cluster.serve_request(make_prompt(number), run=16)
+    assert read(cluster, prompt) == ["n1"] * 5 + [None] * 3
 
 
 def test_chain_of_runs_is_evicted_from_its_end():
