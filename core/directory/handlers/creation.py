@@ -59,7 +59,8 @@ def handle_create(
     if spec.parent is not None and _would_be_own_ancestor(ctx, spec):
         spec = evolve(spec, parent=None)
         body = evolve(body, spec=spec)
-    group = ctx.state.groups.get(resolve_put(ctx, spec)) or Group(spec.group, spec)
+    key = resolve_put(ctx, spec) if ctx.state.run_count else spec.group
+    group = ctx.state.groups.get(key) or Group(spec.group, spec)
     facts = Facts(ctx.revision + 1, ctx.now)
     facts.writer = session
     if group.created:
@@ -131,7 +132,7 @@ def check_create(ctx: StepContext, session: SessionId, body: Create) -> Refusal 
         return Refusal("UnknownNode", f"{body.node!r}", check="known_node")
     if spec.members and (refusal := runs.check_run(ctx, body)):
         return refusal
-    group = ctx.state.groups.get(resolve_put(ctx, spec))
+    group = ctx.state.groups.get(resolve_put(ctx, spec) if ctx.state.run_count else spec.group)
     if group is None:
         meta = ctx.state.meta
         if shard_of(spec.group, meta.shards) != meta.shard:
@@ -140,7 +141,7 @@ def check_create(ctx: StepContext, session: SessionId, body: Create) -> Refusal 
                 f"the group belongs to shard {shard_of(spec.group, meta.shards)}",
                 check="own_shard",
             )
-        if eviction.would_chunk_evict_its_prompt_prefix(ctx, spec):
+        if ctx.state.announced and eviction.would_chunk_evict_its_prompt_prefix(ctx, spec):
             return Refusal(
                 "TooLarge",
                 "the prompt is longer than the cache or the quota; its start is kept",
@@ -330,12 +331,10 @@ def add_copy_with_spec(
 
 def _choose_write_node(ctx: StepContext, body: Create, slots: int) -> NodeName:
     """Choose a node that has space now. A node to avoid is chosen only if no other has space."""
-    home = (
-        placement.NO_NODE
-        if body.node
-        else placement.find_predecessor_node(ctx, body.spec.parent or body.beside)
-    )
-    too_old = members.list_nodes_too_old_for(ctx.state, body.spec)
+    spec, home = body.spec, placement.NO_NODE
+    if not body.node and (predecessor := spec.parent or body.beside):
+        home = placement.find_predecessor_node(ctx, predecessor)
+    too_old = members.list_nodes_too_old_for(ctx.state, spec) if spec.members else ()
     node = placement.choose_node(
         ctx,
         slots,

@@ -8,7 +8,6 @@ whose next eviction victim is the coldest.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
@@ -82,14 +81,6 @@ def choose_node(
     state, config = ctx.state, ctx.config
     if preferred and preferred not in avoid and _can_place_on_node(ctx, preferred, slots, evicting):
         return preferred
-
-    def filter_usable_nodes(names: Iterable[NodeName]) -> list[NodeName]:
-        return [
-            name
-            for name in names
-            if name not in avoid and _can_place_on_node(ctx, name, slots, evicting)
-        ]
-
     number, names = state.placed - state.placed_with_others + planned, list(state.nodes)
     if len(names) > SAMPLE_SIZE and config.placement == AFFINITY:
         on_host = (
@@ -107,7 +98,14 @@ def choose_node(
                 ]
             )
         )
-    names = filter_usable_nodes(names) or filter_usable_nodes(state.nodes)
+    for candidates in names, state.nodes:
+        names = [
+            name
+            for name in candidates
+            if name not in avoid and _can_place_on_node(ctx, name, slots, evicting)
+        ]
+        if names:
+            break
     if len(names) <= 1:
         return names[0] if names else NO_NODE
     views = [_make_node_view(ctx, name, slots, home) for name in sorted(names)]

@@ -63,12 +63,14 @@ def record_new_group(ctx: StepContext, group: GroupId) -> None:
     evicted in order with the rest of its chain.
     """
     state = ctx.state
-    chunks, access = state.groups[group].spec.chunks, None
-    state.placed += len(chunks)
-    state.placed_with_others += len(chunks) - 1
+    state.placed += 1
     state.touches += 1
-    for chunk in chunks:
-        access = state.announced.pop(chunk, access)
+    access = state.announced.pop(group, None)
+    if state.run_count and (chunks := state.groups[group].spec.members):
+        state.placed += len(chunks) - 1
+        state.placed_with_others += len(chunks) - 1
+        for chunk in chunks:
+            access = state.announced.pop(chunk, access)
     if access is None or ctx.now - access[1] > ANNOUNCED_MS:
         access = (state.touches, 0, 0, state.placed, 0, 0)
     state.access[group] = (access[0], ctx.now, 1, access[3], access[4], access[5])

@@ -277,7 +277,7 @@ def _replace_record(
         ctx.request_tick(ctx.now + after.spec.ttl_ms)
     state.groups[group_id] = after
     state.copies[group_id] = new_copies
-    if after.spec.members or group_id in state.runs_of:
+    if after.spec.members or (state.run_count and group_id in state.runs_of):
         _update_run_indexes(ctx, after, len(new_copies) - len(before))
     is_linked = after.spec.parent or after.spec.members or group_id in state.children
     if (is_linked or group_id in state.unreachable) and (
