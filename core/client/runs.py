@@ -54,8 +54,13 @@ def start_puts(ctx: StepContext, records: list[CallRecord], longest: int = 0) ->
     """Start puts, each in a run with its parent if that is among them and has the same options."""
     stretches: list[list[CallRecord]] = []
     by_last_chunk: dict[GroupId | None, list[CallRecord]] = {}
+    seen: dict[GroupId, None] = {}
     for record in records:
         op = _get_put(record)
+        if op.spec.group in seen:  # a run cannot contain a chunk twice
+            stretches.append([record])
+            continue
+        seen[op.spec.group] = None
         stretch = by_last_chunk.pop(op.spec.parent, None)
         if stretch is None or _get_shared_options(stretch[0]) != _get_shared_options(record):
             stretch = []

@@ -328,7 +328,9 @@ def _on_command(ctx: StepContext, command: Command, *, may_wait: bool = True) ->
         ctx.reply.append(Reply(command.client, admitted))
         return
     ctx.knows_runs = command.knows_runs
-    placed = admission.place_or_defer_puts(ctx, command) if may_wait else command
+    body = command.body
+    has_puts = type(body) is Batch or (type(body) is commands.Create and body.wait)
+    placed = admission.place_or_defer_puts(ctx, command) if may_wait and has_puts else command
     if placed is None:
         return
     body = placed.body

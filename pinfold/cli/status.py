@@ -463,6 +463,9 @@ def _sample_cluster(
             if not line.store:
                 names = ("alive", "ready", "draining", "incarnation", "address")
                 sample[line.node] = {name: getattr(line, name) for name in names}
+    for chunk in group_ids:  # a chunk inside a run is listed as that run
+        found = conn.send_query(commands.Locate(Peer(""), "", (chunk,), touch=False))
+        group_ids |= {route.run for route in found.routes}
     for group in islice(iter_groups(conn, 0, node=NodeName(node)), WATCHED_MAX):
         if not group_ids or group.group in group_ids:
             sample[group.group] = group

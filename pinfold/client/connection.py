@@ -611,7 +611,7 @@ class Connection(ConnectionBase):
         """Batched `put_cache`. Returns a result or a `CallFailed` for each `(key, blocks)` pair.
 
         Results are in input order. The batch is placed on one node if possible. `parents` gives
-        each group's predecessor in its chain. For `run`, see `store_chain`.
+        each group's predecessor in its chain. `run` needs `parents`; see `store_chain`.
         """
         requests = chains.make_put_requests(
             groups,

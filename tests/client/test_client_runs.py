@@ -198,6 +198,13 @@ def test_run_shrinks_to_fit(dram, settings, quota, expected):
         assert (list_run_lengths(cache, keys), load(cache, keys)) == (expected, 8)
 
 
+def test_repeated_keys_do_not_prevent_runs():
+    with pinfold.LocalCache("32MiB") as cache:
+        assert store(cache, make_chain(2) * 2) == [True, True, False, False]
+        store(cache, keys := make_chain(4))
+        assert list_run_lengths(cache, keys) == [4]
+
+
 def test_shorter_last_chunk_is_stored_alone():
     with pinfold.LocalCache("8MiB") as cache:
         cache.store_chain(keys := make_chain(3), [[b"ab"] * 2, [b"cd"] * 2, [b"e"] * 2], run=4)

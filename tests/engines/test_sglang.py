@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 from pinfold import connect
+from pinfold.core.ids import group_id
 from tests.engines.helpers import (
     list_run_lengths,
     make_lora,
@@ -310,9 +311,9 @@ def test_sglang_pages_are_chained_to_their_prefix(storage_factory, empty_tenant_
     assert storage.batch_set_v1(KEYS[2:4], torch.arange(2 * PAGE), info) == [True] * 2
     with connect(empty_tenant_options["endpoint"]) as client:
         records = [client.describe(storage._make_key(key)) for key in KEYS[:4]]
-        assert [each.spec.parent for each in records[1:]] == [
-            each.spec.group for each in records[:-1]
-        ]
+        ids = tuple(group_id(storage._make_key(key)) for key in KEYS[:4])
+        runs = [(each.spec.parent, each.spec.chunks) for each in records[::2]]
+        assert runs == [(None, ids[:2]), (ids[1], ids[2:])]
         assert storage.batch_exists(KEYS[2:], info) == 2
         assert client.describe(storage._make_key(KEYS[0])).access_count > records[0].access_count
 

@@ -8,6 +8,7 @@ from zlib import crc32
 import pytest
 
 from pinfold import connect
+from pinfold.core.ids import group_id
 from tests.engines.helpers import require_engine
 from tests.engines.sglang_host_pools import (
     make_compressed_pool,
@@ -278,9 +279,9 @@ def test_pool_that_needs_all_pages_is_a_used_chain(
             return [client.describe(rank.storage._make_key(key, "indexer")) for key in KEYS]
 
         before = describe_pages()
-        assert [each.spec.parent for each in before[1:]] == [
-            each.spec.group for each in before[:-1]
-        ]
+        ids = tuple(group_id(rank.storage._make_key(key, "indexer")) for key in KEYS)
+        runs = [(each.spec.parent, each.spec.chunks) for each in (before[0], before[4])]
+        assert runs == [(None, ids[:4]), (ids[3], ids[4:])]
         start = 4 * passes_prefix
         info = HiCacheStorageExtraInfo(prefix_keys=KEYS[:start])
         found = rank.storage.batch_exists_v2(KEYS[start:], rank.make_transfers(), info)

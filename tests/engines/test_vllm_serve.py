@@ -39,7 +39,7 @@ def test_two_vllm_servers_share_prompt_and_hand_off_prefill(cluster):
     ):
         first = request_completion(one, MODEL, text, 16)
         wait_until(
-            lambda: list_run_lengths(cache, model=MODEL) == [2],
+            lambda: sum(list_run_lengths(cache, model=MODEL)) == 2,
             "the prompt is stored",
         )
         second = request_completion(other, MODEL, text, 16)

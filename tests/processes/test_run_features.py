@@ -2,6 +2,7 @@
 
 import pytest
 
+from benchmarks.failover import run_cli
 from pinfold.core.ids import Tier
 from pinfold.processes.cluster import ClusterOptions
 from pinfold.testing import ChaosCluster
@@ -73,3 +74,10 @@ def test_runs_hit_while_the_directory_is_frozen(cluster):
     store(cache := cluster.connect(), keys := make_chain(8))
     cluster.pause("directory")
     assert load(cache, keys[:6]) == 6
+
+
+def test_watch_shows_the_run_of_a_chunk(cluster):
+    store(cache := cluster.connect(), keys := make_chain(4))
+    [route] = cache.locate_many(keys[2:3])
+    arguments = "watch", route.group.hex(), "--changes", 1, "--for", "20s"
+    assert route.run.hex() in run_cli("--config", cluster.config_file, *arguments).stdout

@@ -36,6 +36,8 @@ const unusedModules = [
   "smtplib", "sqlite3/", "unittest/", "wsgiref/", "xml/", "xmlrpc/",
   "_pydatetime", "_pyio", "bdb", "html/", "logging/", "optparse", "plistlib", "socketserver", "tarfile", "urllib/request",
   "_pydecimal", "configparser", "cProfile", "fileinput", "modulefinder", "profile", "pstats", "trace.", "wave", "zoneinfo/",
+  "_osx_support", "cmd.", "compileall", "difflib", "getopt", "mimetypes", "netrc", "pyclbr", "symtable", "tabnanny", "timeit", "tracemalloc",
+  "multiprocessing/managers", "email/_header_value_parser", "asyncio/windows",
   "encodings/cp1", "encodings/cp7", "encodings/cp8", "encodings/iso", "encodings/koi", "encodings/mac",
 ];
 writeFileSync(fileUrl("python_stdlib.zip"), compileArchive(readBytes("python_stdlib.zip"), unusedModules, 2).toJs());

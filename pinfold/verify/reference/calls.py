@@ -84,7 +84,7 @@ class Call:
             )
             self.key = getattr(self.request, "group", self.named)
             if type(request) is commands.Create and knows_runs:
-                self.key = runs.find_existing_group(model, self.named) or self.named
+                self.key = runs.find_existing_group(model, request.spec.group) or self.named
         self.group = self.find(self.key)
         self.readable = list_readable(self.group)
         self.holds_left = self.settings.session_holds_max - len(model.holds.list_owned(session))
