@@ -163,7 +163,7 @@ def run_vllm_server(args: argparse.Namespace, log: Path, endpoint: str = "") -> 
 
 
 def wait_until_chunks_stored(cache: pinfold.Connection, before: int) -> int:
-    """Wait until the number of chunks exceeds `before` and stops changing, and return it."""
+    """Wait until the number of groups exceeds `before` and stops changing, and return it."""
     previous, deadline = before, time.monotonic() + STORE_TIMEOUT_S
     while time.monotonic() < deadline:
         count = cache.status().groups
@@ -189,7 +189,7 @@ def complete_prompts(args: argparse.Namespace, folder: Path) -> dict[str, list[C
             for number in numbers:
                 samples["computed and stored"].append(engine.complete_prompt(number))
                 chunks = wait_until_chunks_stored(cache, chunks)
-                log_progress(f"{chunks} chunks in pinfold")
+                log_progress(f"{chunks} runs of chunks in pinfold")
         with run_vllm_server(args, folder / "load.log", cluster.endpoint) as engine:
             samples["pinfold"] = [engine.complete_prompt(number) for number in numbers]
     return samples

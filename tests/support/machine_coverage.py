@@ -42,6 +42,7 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
         "core/test_sharding",
         "core/directory/test_tenants",
         "core/directory/test_purge",
+        "core/directory/test_run_records",
     ),
     "node": (
         "core/node/test_node",
