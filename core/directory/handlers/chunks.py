@@ -43,10 +43,11 @@ def apply_to_run(
         response = handler(ctx, session, hold, evolve(body, group=run))
     if isinstance(response, Refusal):
         return response
-    if type(response) is Pinned and run != body.group:
-        response.route = narrow_route(response.route, ctx.state.groups[run].spec, body.group)
-    elif run != body.group:
-        response.run = run
+    if run != body.group:
+        if isinstance(response, Pinned):
+            response.route = narrow_route(response.route, ctx.state.groups[run].spec, body.group)
+        else:
+            response.run = run
     named: ItemAnswer = evolve(response, group=body.group)
     return named
 

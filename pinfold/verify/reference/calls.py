@@ -433,7 +433,7 @@ class Call:
         """Return a put's ancestors if they lead back to it, within the length of a lookup."""
         spec, path = self.request.spec, list[GroupId]()
         parent = spec.parent
-        while parent not in spec.chunks and len(path) < self.settings.locate_groups_max:
+        while parent and parent not in spec.chunks and len(path) < self.settings.locate_groups_max:
             path.append(runs.resolve_chunk(self.model, parent))
             if path[-1] not in self.view.groups:
                 return []
@@ -620,7 +620,7 @@ def check_call(
         check_explanation(model, tenant, request, answer)
         refusal = None
     call.check_refusal(refusal)
-    if getattr(request, "chain", False):
+    if isinstance(request, commands.Locate | commands.PinPrefix) and request.chain:
         model.followers.update(request.groups[1:])
     runs.record_evictions(model, request, answer, view)
     answer, request = runs.widen_answer(answer, request, call.request, view.groups), call.request
