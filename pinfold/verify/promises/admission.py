@@ -11,7 +11,7 @@ from pinfold.core.directory.policy.placement import is_shared_prefix
 from pinfold.core.directory.records.capacity import effective_capacity
 from pinfold.core.directory.records.members import find_chain_group
 from pinfold.core.directory.records.quotas import exceeds_quota
-from pinfold.core.directory.state import DirectoryState, Node
+from pinfold.core.directory.state import Copy, DirectoryState, Node
 from pinfold.core.events import Tick
 from pinfold.core.ids import (
     AUTHORITATIVE,
@@ -356,7 +356,7 @@ def check_eviction_inputs(step: Step) -> None:
 
 def _check_pending_space(state: DirectoryState) -> None:
     """CAP-2: eviction and loads count on exactly the space that is about to be freed or filled."""
-    leaving, loading = dict[str, int](), dict[str, int]()
+    leaving, loading, kept = dict[str, int](), dict[str, int](), list[Copy]()
     for key, group in state.groups.items():
         is_spilling = group.cause is Cause.PRESSURE and group.source != NO_COPY
         for copy in state.copies[key]:
@@ -366,10 +366,16 @@ def _check_pending_space(state: DirectoryState) -> None:
                 is_intact = not group.reason and copy.id.content_revision >= group.created
                 is_needed = copy.id in state.pinned or (is_intact and not list_readable(state, key))
                 goes = copy.absent or not is_needed
+                kept += [] if goes else [copy]
             if goes:
                 leaving[copy.node] = leaving.get(copy.node, 0) + copy.slots
             elif copy.role is INCOMING and group.state is REMOTE:
                 loading[copy.node] = loading.get(copy.node, 0) + copy.slots
+    for copy in kept:
+        is_spared = state.leaving.get(copy.node, 0) <= leaving.get(copy.node, 0)
+        if copy.id in state.pinned:
+            require(is_spared, "USE-1", "{} is pinned, but is going to be freed", copy.id)
+        require(is_spared, "MOVE-2", "the last intact copy is going to be freed")
     require(
         (state.leaving, state.loading) == (leaving, loading), "CAP-2", "pending space is miscounted"
     )

@@ -12,6 +12,8 @@ from pinfold.verify.promises.step import require
 
 def check_io(before: NodeState, after: NodeState, event: Any, ready: Ready) -> None:
     """BYTES-1, USE-1: a node waits for exactly the I/O that it starts, which its guards cover."""
+    is_awaited = all(each.job in after.ops for each in ready.transfer)
+    require(is_awaited, "USE-1", "a node can reuse slots before their I/O has ended")
     started = [job for job in after.ops if job not in before.ops]
     is_right = started == [each.job for each in ready.transfer]
     require(is_right, "LIVE-1", "a node waits for I/O that it has not started")
@@ -24,7 +26,9 @@ def check_io(before: NodeState, after: NodeState, event: Any, ready: Ready) -> N
         is_right = (target.copy, target.tier, target.place) == (op.copy, op.tier, copy.store)
         is_right &= target in [place.instance for place in copy.places]
         if not isinstance(io, effects.ReleaseInstance):
-            is_right &= io.spec == copy.spec and (op.copy, op.tier) in op.guarded
+            is_guarded = (op.copy, op.tier) in op.guarded
+            require(is_guarded, "USE-1", "{} can be freed during a {}", op.copy, op.kind.name)
+            is_right &= io.spec == copy.spec
         elif not copy.store:
             is_right &= io.term == 0
         if isinstance(io, effects.CloneInstance | effects.VerifyInstance):
