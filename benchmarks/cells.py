@@ -18,6 +18,8 @@ CONVERSATION_REQUESTS, NEW_CHUNKS, CONVERSATIONS = 3, 16, 20
 """Requests per conversation, new chunks per request, and conversations per round."""
 CHUNK = [bytes(4_096)]
 TOKENS_PER_GPU_S, TURN_TOKENS, STEP_TOKENS = 2_800, 4_096, 2_048
+CACHED_TURNS = 12
+"""The size of the cache. A much smaller one can evict a conversation between its turns."""
 CPU_BUDGET_US = 600_000
 """The CPU time that a directory may use per second."""
 TOKEN_BYTES = {"8B": 128 << 10, "70B": 320 << 10}
@@ -65,7 +67,8 @@ def measure_engine(model: str, shards: int, tokens: int) -> tuple[str, ...]:
     """Return a table row for conversations of two turns, each with `TURN_TOKENS` new tokens."""
     shard_bytes, new = TOKEN_BYTES[model] * tokens // shards, TURN_TOKENS // tokens
     log_progress(f"  {model}, {shards} shards, {tokens} tokens")
-    with start_engine_on_full_cache(shards, shard_bytes) as engine:
+    dram_bytes = CACHED_TURNS * TURN_TOKENS * TOKEN_BYTES[model]
+    with start_engine_on_full_cache(shards, shard_bytes, dram_bytes) as engine:
         costs_us = []
         for chains in [engine.make_prompt(2 * new) for _ in range(5)]:
             first = engine.measure_request_us(

@@ -13,6 +13,7 @@ from typing import Any, Final
 from pinfold.client import chains
 from pinfold.core.client.calls import Call, Calls, Done, Op
 from pinfold.core.client.state import ClientConfig
+from pinfold.core.directory.records.members import list_groups_with_chunk
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.evolve import evolve
@@ -88,10 +89,14 @@ class EngineCluster(EmbeddedCluster):
 
     def nodes_storing_chunks(self, chain: Chain, tenant: str = "tenant") -> list[set[str]]:
         """Return the nodes with a readable copy of each chunk, without counting an access."""
-        copies = [
-            self.state.copies.get(group_id(key), ()) for key in make_cache_keys(chain, tenant)
+        return [
+            {
+                copy.node
+                for group in list_groups_with_chunk(self.state, group_id(key))
+                for copy in filter(is_readable, self.state.copies[group])
+            }
+            for key in make_cache_keys(chain, tenant)
         ]
-        return [{copy.node for copy in each if is_readable(copy)} for each in copies]
 
     def usable_prefix_length(self, chain: Chain, lost_node: str = "") -> int:
         """Return the length of the readable prefix, assuming that the node `lost_node` is lost."""

@@ -4,6 +4,7 @@
 
 `make engines` builds the environment. The model is a tiny random one, because the results are
 counts of cached tokens and the scheduler's CPU time, which do not depend on its weights.
+Exits with 1 if pinfold's cached tokens are below `RATIO_MIN` of vLLM's.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from tests.engines.helpers import (
     run_vllm_servers,
 )
 
+RATIO_MIN = 0.97
 CONCURRENCY = 8
 FIRST_TOKENS, TURN_TOKENS, ANSWER_TOKENS = 600, 280, 8
 DEVICE_BLOCKS = 512
@@ -119,7 +121,7 @@ def measure_cached_tokens_and_scheduler_cpu(
     return cached, sum(map(float, cpu_s)) / sum(map(int, steps))
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--conversations", type=int, default=40)
     parser.add_argument("--turns", type=int, default=5)
@@ -129,7 +131,7 @@ def main() -> None:
     )
     args = parser.parse_args()
     os.environ.update(ON_CPU, PYTHONPATH=PATHS, VLLM_LOGGING_LEVEL="WARNING")
-    rows = []
+    rows, ratios = [], []
     with TemporaryDirectory() as folder:
         model = make_model(Path(folder, "model"))
         for engines in args.engines:
@@ -137,13 +139,15 @@ def main() -> None:
                 measure_cached_tokens_and_scheduler_cpu(system, engines, model, args)
                 for system in ("vLLM", "pinfold")
             )
+            ratios.append(ours / theirs)
             rows.append(
                 f"| {engines} | {ours:,} | {theirs:,} | {ours / theirs:.2f} | {our_s * 1e6:.0f} | "
                 f"{their_s * 1e6:.0f} | {our_s / their_s:.2f} |"
             )
     print("| Engines | Cached tokens | vLLM's | Ratio | Scheduler us per step | vLLM's | Ratio |")
     print("|---|---|---|---|---|---|---|", *rows, sep="\n")
+    return int(min(ratios) < RATIO_MIN)
 
 
 if __name__ == "__main__":
-    main()
+    raise SystemExit(main())

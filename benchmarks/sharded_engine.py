@@ -77,7 +77,7 @@ class ShardedEngine:
 
 @contextmanager
 def start_engine_on_full_cache(
-    shards: int, shard_bytes: int, dram_bytes: int = 6 << 30
+    shards: int, shard_bytes: int, dram_bytes: int
 ) -> Iterator[ShardedEngine]:
     settings = {"node.dram": f"{dram_bytes}B", "node.ssd": "0B"}
     with ExitStack() as stack:

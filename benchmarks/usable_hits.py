@@ -91,7 +91,8 @@ def compare_with_lru(name: str, chains: workloads.Chains) -> tuple[str, ...]:
 
 def run(_size: RunSize) -> SectionResult:
     result = SectionResult(
-        "Runs of 16, no shared store. Capacity is in blocks of 512 tokens, after the reserve."
+        f"Runs of {RECOMMENDED_RUN}, no shared store. "
+        "Capacity is in blocks of 512 tokens, after the reserve."
     )
     try:
         conversation, synthetic = (

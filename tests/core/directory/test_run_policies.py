@@ -54,7 +54,7 @@ def test_chain_of_runs_is_evicted_from_its_end():
         cluster.serve_request(make_prompt(number), run=16)
     found = list(map(bool, read(cluster, long)))
     assert found == sorted(found, reverse=True)
-    assert 0 < sum(found) < 160
+    assert 0 < sum(found) == cluster.usable_prefix_length(long) < 160
 
 
 def test_tenant_evicts_only_its_own_runs_to_stay_within_its_quota():
