@@ -352,7 +352,8 @@ def _format_record(group: GroupId, record: answers.Described) -> list[str]:
         f"used     {record.access_count} times",
     ]
     if record.spec.members:
-        lines.insert(1, f"run      {record.spec.group.hex()}, {len(record.spec.members)} chunks")
+        run = f"{record.spec.group.hex()}, {len(record.spec.members)} chunks"
+        lines.insert(1, f"run      {run}; the lines below describe the whole run")
     for copy in record.copies:
         absent = " absent" if copy.absent else ""
         lines.append(

@@ -331,9 +331,8 @@ class Chunks:
         Unlike `store`, this makes one lookup first, to avoid reading and checksumming cached
         chunks.
         """
-        present = self.peek_before_store([group_id(key) for key, _ in chunks]) or [False] * len(
-            chunks
-        )
+        groups = [group_id(key) for key, _ in chunks]
+        present = self.peek_before_store(groups) or [False] * len(groups)
         self.count_outcomes(["existed"] * sum(present))
         stored = iter(
             self.store([chunk for chunk, found in zip(chunks, present, strict=True) if not found])

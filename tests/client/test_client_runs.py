@@ -131,7 +131,9 @@ def test_each_put_keeps_its_own_pin(cache):
 
 def test_move_takes_the_whole_run(cache, chain):
     source = cache.locate_many(chain[:1])[0].node
-    if source == "local":
+    if source == "local":  # the only node
+        with pytest.raises(CallFailed, match="AlreadyThere"):
+            cache.move_cache(chain[2], source)
         return
     target = source[:-1] + str(3 - int(source[-1]))
     cache.await_settled(chain[1], cache.move_cache(chain[2], target).move)
