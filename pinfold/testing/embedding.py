@@ -176,6 +176,7 @@ class EmbeddingSuite:
         """Pin a group while every commit fails, and unpin it after a restart."""
         fail, failed = fault._get_flag("fail"), fault._get_flag("failed")
         failed.unlink(missing_ok=True)
+        await self._retry(client.status)  # or the fault may hit the commit of the previous call
         fail.touch()
         pin = asyncio.ensure_future(client.pin_cache(key, timeout_ms=self.timeout_ms))
         while not (failed.exists() or pin.done()):
