@@ -234,10 +234,12 @@ def _is_under_pressure(ctx: StepContext, tier_config: TierRoom) -> bool:
     """Update and return whether a tier must demote copies.
 
     Pressure starts above the high watermark and ends at the low one. Slots that are already moving
-    out do not count.
+    out do not count, unless an order is waiting and all those moves are blocked.
     """
     state = ctx.state
     leaving = sum([move.slots for move in state.moves.values() if move.source is tier_config.tier])
+    if state.admission_queue and not has_outgoing_move(state, tier_config.tier):
+        leaving = 0
     staying = (
         state.slots[tier_config.tier].used
         - leaving
