@@ -104,7 +104,7 @@ async def main(host):
         await cache.wait_for_nodes("w1", "w2")
         chain = chain_keys(range(256), ("model", "r1"), Layout("float32", (1 << 18,)), blocks=2)
         chunks = numpy.random.default_rng(0).random((len(chain), 2, 1 << 18), numpy.float32)
-        await cache.store_chain(chain, chunks, node="w1", run=32)
+        await cache.store_chain(chain, chunks, node="w1")
         print(f"stored {await cache.find_prefix(chain)} chunks of 2 MiB on w1")
 
         for key in chain[:3]:

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.failover import BLOCK, await_standby, make_cache_key, run_cli
-from tests.compatibility.test_standbys import MixedCluster, release_fixture  # noqa: F401
+from tests.compatibility.test_standbys import make_cluster, release_fixture  # noqa: F401
 from tests.support.etcd_server import NEEDS_ETCD
 
 pytestmark = [*NEEDS_ETCD, pytest.mark.slow]
@@ -11,7 +11,7 @@ pytestmark = [*NEEDS_ETCD, pytest.mark.slow]
 
 def test_copies_are_repaired_after_a_term_of_the_old_release(release):
     keys = [make_cache_key(number) for number in range(6)]
-    with MixedCluster(release, ("new", "old", "gone"), {"directory2", "old"}, set()) as cluster:
+    with make_cluster(release, ("new", "old", "gone"), {"directory2", "old"}, set()) as cluster:
         await_standby(cluster)
         cache = cluster.connect(timeout_ms=30_000)
 
