@@ -12,7 +12,7 @@ import sys
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from hashlib import sha256
 from itertools import pairwise
 from threading import Lock
@@ -26,6 +26,7 @@ from pinfold.core.commands import Evict
 from pinfold.core.ids import GroupId, Key, Tier, group_id
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.core.selection import MODEL_LABEL
+from pinfold.engines.data_path import log_data_path
 from pinfold.engines.outage import KnownChunks
 from pinfold.loops.client import CallFailed
 from pinfold.settings.cells import does_endpoint_list_name_cells, split_endpoints
@@ -379,17 +380,9 @@ class Chunks:
             ]
         return gone
 
-    def has_local_node(self) -> bool | None:
-        """Return whether a node shares its memory with this process, or None during an outage."""
-        try:
-            nodes = [node for node in self._cache.status(timeout_ms=LOOKUP_MS).nodes if node.alive]
-        except CallFailed:
-            return None
-        for node in nodes:
-            if not node.store and not self._cache._loop.shared_memory:
-                with suppress(CallFailed):  # the handshake passes the memory
-                    self._cache.stat(node.address, timeout_ms=LOOKUP_MS)
-        return bool(self._cache._loop.shared_memory) if nodes else None
+    def log_data_path(self, log: logging.Logger) -> None:
+        """Log how this engine reaches the nodes, as soon as one responds."""
+        log_data_path(self._cache, log)
 
     def count_outcomes(self, outcomes: Iterable[str]) -> None:
         """Count one chunk for each of `outcomes`."""

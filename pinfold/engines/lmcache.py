@@ -111,6 +111,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
             os.environ.get("PYTHONHASHSEED"),
         )
         self._chunks = Chunks(**options, log=log)
+        self._chunks.log_data_path(log)
         # Lookups have their own thread, so that they do not queue behind transfers.
         self._lookup_executor = ThreadPoolExecutor(1, "pinfold-lookup")
         self._job_ids = count()

@@ -92,6 +92,7 @@ class PinfoldStorage(HiCacheStorage):
         )
         self._label = self._identity_options["model"] or served or ""
         self._chunks = Chunks(**options, label=self._label, log=log)
+        self._chunks.log_data_path(log)
         self._buffers_per_page = 1
         self._pools: dict[str, tuple[str, int]] = {}
         """For each extra pool: the suffix of its page names, and the number of blocks per page."""

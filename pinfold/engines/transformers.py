@@ -34,6 +34,7 @@ from pinfold.client.loop import CallFailed
 from pinfold.core.errors import PinfoldError
 from pinfold.core.ids import GroupId, Key, Layout, Tier
 from pinfold.core.runs import RECOMMENDED_RUN
+from pinfold.engines.data_path import log_data_path
 from pinfold.engines.identity import (
     LOCAL,
     Identity,
@@ -144,6 +145,7 @@ class PrefixCache:
             "cache" if "cache" in inspect.signature(base.forward).parameters else "past_key_values"
         )
         self.refresh()
+        log_data_path(cache, LOG)
 
     if not TYPE_CHECKING:  # a type checker would accept every attribute name
 

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.processes import wait_until
+
 if not all(map(find_spec, ("torch", "transformers", "peft"))):
     pytest.skip("needs torch, transformers and peft: make transformers", allow_module_level=True)
 
@@ -289,3 +291,9 @@ def test_loaded_prompt_hits_while_the_directory_is_down():
         assert [count_hit_tokens(cached) for _ in range(2)] == [0, 128]
         cluster.kill("directory")
         assert [count_hit_tokens(cached) for _ in range(2)] == [128, 128]
+
+
+def test_adapter_logs_its_data_path(cache, caplog):
+    caplog.set_level("INFO", "pinfold.engines")
+    make_prefix_cache(make_tiny_model(), cache)
+    wait_until(lambda: "loads from it use" in caplog.text, "the path is logged")

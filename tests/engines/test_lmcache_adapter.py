@@ -301,3 +301,9 @@ def test_lmcache_jobs_fail_without_blocking_if_unreachable(
     ]
     isolated.close()
     assert isolated.pop_completed_store_tasks() == dict.fromkeys(task_ids, -1)
+
+
+def test_lmcache_logs_its_data_path(server, adapter, caplog, monkeypatch):
+    monkeypatch.setattr(adapter.log, "handlers", [caplog.handler])
+    server(revision="v1")
+    wait_until(lambda: "loads from it use shared memory" in caplog.text, "the path is logged")

@@ -28,6 +28,7 @@ from tests.engines.helpers import (
     read_command_from_docs,
     require_engine,
 )
+from tests.support.processes import wait_until
 
 pytestmark = require_engine("sglang")
 ABSENT = {"gguf", "sgl_kernel", "torchvision"}
@@ -399,3 +400,9 @@ def test_unreachable_cluster_gives_miss_and_one_warning(
     )
     assert caplog.text.count("is unreachable; prompts") == 1
     assert "untested" not in caplog.text
+
+
+def test_sglang_logs_its_data_path(storage_factory, caplog):
+    caplog.set_level("INFO", "pinfold.engines.sglang")
+    storage_factory()
+    wait_until(lambda: "loads from it use shared memory" in caplog.text, "the path is logged")

@@ -317,3 +317,12 @@ def test_connector_builds_identity_from_real_vllm_config(model, tmp_path, monkey
     ):
         with pytest.raises(ValueError, match=message):
             PinfoldConnector(bad, None, None)
+
+
+def test_vllm_tier_logs_its_data_path(tiering_manager_factory, caplog, monkeypatch):
+    from pinfold.engines.vllm.model import log
+
+    caplog.set_level("INFO", log.name)
+    monkeypatch.setattr(log, "handlers", [caplog.handler])
+    tiering_manager_factory()
+    wait_until(lambda: "loads from it use shared memory" in caplog.text, "the path is logged")

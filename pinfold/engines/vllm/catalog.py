@@ -180,6 +180,7 @@ class Catalog:
             revision_file=options.revision_file,
         )
         self._chunks = options.connect(path)
+        self._chunks.log_data_path(log)
         self._prompts: dict[str, Prompt] = {}
         self.token_counts = Counter[str]()
         # Lookups must not queue behind transfers.

@@ -8,7 +8,6 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from threading import Event, Thread
 from typing import Any, Final
 
 from attrs import define, field
@@ -24,11 +23,10 @@ from vllm.v1.kv_offload.base import (
 from pinfold.core.ids import group_id
 from pinfold.engines.paged import Piece
 from pinfold.engines.vllm.catalog import Catalog, KeyTemplate, Options
-from pinfold.engines.vllm.model import describe_kv_layout_for_identity, log
+from pinfold.engines.vllm.model import describe_kv_layout_for_identity
 
 LOOKUP_WAIT_S: Final = 1.5
 """The longest time that a request waits for a lookup, including its time in the queue."""
-RETRY_S: Final = 5.0
 IDLE_WAIT_S: Final = 0.002
 """How long a step without tokens waits for a lookup or a load.
 
@@ -94,23 +92,6 @@ class WorkerManager(Catalog, OffloadingManager):
         self._removed: set[bytes] = set()
         self.scheduler: Any = None
         """vLLM's `OffloadingConnectorScheduler`, which knows each request's blocks."""
-        self._closed = Event()
-        self._reporter = Thread(
-            target=self._log_whether_host_has_node, name="pinfold-host", daemon=True
-        )
-        self._reporter.start()
-
-    def _log_whether_host_has_node(self) -> None:
-        while (is_local := self._chunks.has_local_node()) is None:
-            if self._closed.wait(RETRY_S):
-                return
-        if is_local:
-            log.info("pinfold: a node runs on this host, so loads from it use shared memory")
-        else:
-            log.warning(
-                "pinfold: no node runs on this host, so every load crosses the network; run one "
-                "as the same user to cache KV in this host's memory"
-            )
 
     def on_new_request(self, req_context: Any) -> Any:
         """Ask vLLM to offer all of a request's chunks: the cluster may have lost old ones."""
@@ -250,6 +231,4 @@ class WorkerManager(Catalog, OffloadingManager):
             self.release_pins(request)
 
     def shutdown(self) -> None:
-        self._closed.set()
-        self._reporter.join()
         self._close()

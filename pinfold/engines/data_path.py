@@ -1,0 +1,124 @@
+"""The line in an engine's log that says how KV travels to and from the nodes, and why."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import struct
+from contextlib import suppress
+from threading import Thread
+from typing import Any, Final
+
+from attrs import define
+
+from pinfold.client.cells.loop import CellLoop
+from pinfold.client.connection import Connection
+from pinfold.core.answers import NodeLine
+from pinfold.core.ids import Tier
+from pinfold.loops.client import CallFailed, ConnectionEnded
+from pinfold.transport.keys import public_key_of
+
+PROBE_MS: Final = 1_000
+RETRY_S: Final = 5.0
+_CREDENTIALS: Final = struct.Struct("iII")
+
+
+@define(frozen=True)
+class DataPath:
+    """How this process reaches one node."""
+
+    description: str
+    is_local: bool = False
+    is_shared: bool = False
+
+
+def log_data_path(cache: Connection, log: logging.Logger) -> None:
+    """Log the data path once, from a thread that waits for a node or until `cache` is closed."""
+
+    def report() -> None:
+        with suppress(ConnectionEnded):
+            while (line := describe_data_path(cache)) is None:
+                cache._loop._thread.join(RETRY_S)
+            log.log(line[0], "pinfold: %s", line[1])
+
+    Thread(target=report, name="pinfold-path", daemon=True).start()
+
+
+def describe_data_path(cache: Connection) -> tuple[int, str] | None:
+    """Return a log level and a message, or None if no node responds."""
+    try:
+        nodes = cache.status(timeout_ms=PROBE_MS).nodes
+    except CallFailed:
+        return None
+    local = remote = None
+    for node in nodes:
+        if node.alive and not node.store and (path := _probe_node(cache, node)):
+            if not path.is_local:
+                remote = remote or path
+            elif local is None or path.is_shared:
+                local = path
+        if local and local.is_shared and remote:
+            break
+    if local:
+        message = f"a node runs on this host, and loads from it use {local.description}"
+        message += f". Loads from other hosts use {remote.description}" if remote else ""
+        return logging.INFO if local.is_shared else logging.WARNING, message
+    if remote:
+        return logging.WARNING, (
+            f"no node responds on this host, so every load uses {remote.description}. For shared "
+            "memory, run a node in this network namespace, as the same user"
+        )
+    return None
+
+
+def _probe_node(cache: Connection, node: NodeLine) -> DataPath | None:
+    """Connect to a node, and return the path that the handshake chose."""
+    try:
+        status = cache.stat(node.address, timeout_ms=PROBE_MS)
+    except CallFailed:
+        return None
+    loop, has_keys = cache._loop, bool(public_key_of(node.address))
+    loops = [c.loop for c in loop.router.cells.values()] if isinstance(loop, CellLoop) else [loop]
+    for each in loops:
+        wire: Any = each._wire
+        if node.address in each.shared_memory:
+            return DataPath("shared memory", is_local=True, is_shared=True)
+        if not hasattr(wire, "_links"):
+            return DataPath("this process's memory", is_local=True, is_shared=True)
+        if (entry := wire._links.get(node.address)) is None:
+            continue
+        pipe = entry[0].direct
+        if pipe is None or pipe.is_tcp:
+            return DataPath(_describe_tcp(has_keys, is_direct=pipe is not None))
+        with suppress(OSError):  # the I/O thread may have closed the socket
+            has_dram = any(fill.tier is Tier.DRAM for fill in status.tiers)
+            reason = _explain_unshared_memory(pipe.socket, has_keys, has_dram)
+            return DataPath(f"a plain Unix socket, because {node.node} {reason}", is_local=True)
+    return None
+
+
+def _describe_tcp(has_keys: bool, *, is_direct: bool) -> str:
+    if not has_keys:
+        return "a plain TCP socket, because the cluster has no access keys"
+    if is_direct:
+        return "a plain TCP socket, because keys.plain is set"
+    return (
+        "an encrypted TCP socket, because the cluster has access keys, and keys.plain is off or "
+        "its port is unreachable"
+    )
+
+
+def _explain_unshared_memory(unix: socket.socket, has_keys: bool, has_dram: bool) -> str:
+    credentials = unix.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    _, user, _ = _CREDENTIALS.unpack(credentials)
+    if not has_dram:
+        return "has no DRAM tier: set node.dram"
+    if user != os.geteuid():
+        return f"runs as user {user} and this engine as user {os.geteuid()}: use the same user"
+    if has_keys:
+        return (
+            "does not share its DRAM with this access key: set node.tenant to the key's tenant, "
+            "and leave node.share on"
+        )
+    return "does not share its DRAM: set node.share = true"
