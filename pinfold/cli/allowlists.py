@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from collections.abc import Callable, Iterable
@@ -9,6 +10,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
+import click
 from attrs import evolve
 
 from pinfold.cli.common import CliContext
@@ -16,6 +18,7 @@ from pinfold.core.errors import WorldError
 from pinfold.loops.roles import ADMIN, VERSION_COUNTER
 from pinfold.processes.site import is_on_this_host
 from pinfold.settings import Settings, etcd
+from pinfold.settings.dedicated import describe_excluded_tenants
 from pinfold.settings.keys import (
     allowlist_path,
     edit_allowlist,
@@ -25,7 +28,7 @@ from pinfold.settings.keys import (
     read_key,
 )
 from pinfold.settings.site import CELLS_NAME
-from pinfold.settings.sources import CONFIG_NAME, load
+from pinfold.settings.sources import CONFIG_NAME, ConfigError, load
 from pinfold.transport.keys import hash_roles
 
 CONFIRM_MS: Final = 2_000
@@ -52,6 +55,19 @@ def list_etcd_settings(cli: CliContext) -> dict[str, Settings]:
     cells = {name: cli.load_config(name).settings for name in cli.list_cells()}
     is_per_cell = len({each.etcd.prefix for each in cells.values()}) > 1
     return cells if is_per_cell else {"": settings}
+
+
+def warn_about_excluded_tenants(cli: CliContext, folder: Path | None, roles: Iterable[str]) -> None:
+    """Warn, even with --json, if `node.tenant` keeps a tenant of `roles` out of DRAM.
+
+    The configuration next to the keys in `folder` takes precedence over that of `cli`.
+    """
+    with suppress(ConfigError):  # a warning must not fail the command
+        file = folder / CONFIG_NAME if folder else None
+        config = load(file=file) if file and file.exists() else cli.config
+        if warning := describe_excluded_tenants(config.settings, roles):
+            as_json = json.dumps({"warning": warning})
+            click.echo(as_json if cli.as_json else f"pinfold: warning: {warning}", err=True)
 
 
 def publish_new_keys(cli: CliContext, files: Iterable[Path]) -> None:

@@ -18,6 +18,7 @@ from pinfold.cli.allowlists import (
     publish_new_keys,
     select_whole_site,
     update_allowlists,
+    warn_about_excluded_tenants,
 )
 from pinfold.cli.common import (
     ETCD_OPTION,
@@ -97,6 +98,7 @@ def run_keys_new_command(cli: CliContext, folder: Path, role: str, name: str) ->
     """
     file = make_key(folder, role, name)
     public = read_key(file).pair.public
+    warn_about_excluded_tenants(cli, folder, [role])
     if role != DIRECTORY and is_site_folder(folder):
         publish_new_keys(evolve(cli, file=str(folder / CONFIG_NAME), config=None), [file])
     document = {"file": str(file), "role": role, "key": public}
@@ -155,6 +157,9 @@ def run_keys_add_command(cli: CliContext, public: str, role: str) -> None:
             )
     except ValueError as error:
         raise KeyFileError(str(error)) from None
+    keys = cli.config.settings.keys
+    folder = allowlist_path(keys).parent if keys.list or keys.file else None
+    warn_about_excluded_tenants(cli, folder, [role])
     update_allowlists(cli, lambda roles: roles | {public: role})
     _print_roles(cli, {public: role})
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from pinfold.cli.allowlists import is_site_folder, publish_new_keys
+from pinfold.cli.allowlists import is_site_folder, publish_new_keys, warn_about_excluded_tenants
 from pinfold.cli.common import ETCD_OPTION, CliContext, pass_cli, setting_option
 from pinfold.cli.serve import STORE_OPTION
 from pinfold.loops.roles import ADMIN, ANY_NODE, parse_role
@@ -21,7 +21,15 @@ from pinfold.settings.cells import (
     parse_cell_endpoints,
     split_endpoints,
 )
-from pinfold.settings.keys import key_file_path, make_key, read_key, write_atomically
+from pinfold.settings.dedicated import list_tenants
+from pinfold.settings.keys import (
+    ALLOWLIST_NAME,
+    key_file_path,
+    make_key,
+    read_allowlist,
+    read_key,
+    write_atomically,
+)
 from pinfold.settings.site import (
     CELL,
     CELLS_NAME,
@@ -52,6 +60,8 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
 
     Writes pinfold.toml, the cell list (--endpoints) and the access keys to FOLDER. Run it again to
     add cells, nodes or tenants, to change settings, or to replace a key file that you removed.
+
+    A new site with one tenant dedicates the nodes' DRAM to it, so its engines use shared memory.
     """
     file = folder / CONFIG_NAME
     is_new = not file.exists()
@@ -86,6 +96,9 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
     elif any(len(set(map(strip_public_key, each))) > 1 for each in cells.values()):
         raise ConfigError("a cell with standbys needs etcd: pass --etcd URL,...")
     created = [make_key(folder, role) for role in roles if not key_file_path(folder, role).exists()]
+    allowed = read_allowlist(folder / ALLOWLIST_NAME).values()
+    if is_new and len(names := list_tenants(allowed)) == 1 and config.settings.node.share:
+        values.setdefault("node.tenant", names[0])
     public = read_key(key_file_path(folder, DIRECTORY)).pair.public
     for name, addresses in cells.items():
         # Keep a previous key until `keys remove`, because directories may still use it.
@@ -97,6 +110,7 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
         _collect_site_settings(load(file=file), str(file))
     ):
         write_atomically(file, format_toml(values))
+    warn_about_excluded_tenants(cli, folder, allowed)
     if not is_new and (added := [each for each in created if each.stem != DIRECTORY]):
         publish_new_keys(CliContext(file=str(file)), added)
     document = {"config": str(file), "cells": cells, "key": public, "created": created}

@@ -31,7 +31,12 @@ class Site:
         self.configure(
             f"--endpoints={','.join(endpoints)}",
             f"--nodes={','.join(f'{name[0]}/{name}' for name in self.nodes)}",
-            *("--tenants=chat", "--dram=1MiB", "--ssd=2MiB", "--store=cold=s3://cache/kv,1MiB"),
+            *(
+                "--tenants=chat,former",
+                "--dram=1MiB",
+                "--ssd=2MiB",
+                "--store=cold=s3://cache/kv,1MiB",
+            ),
             f"--etcd={etcd.urls[0]}",
             *(f"--set=etcd.{name}={file}" for name, file in etcd.options.items()),
         )
