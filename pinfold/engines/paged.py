@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext
-from threading import Condition, Lock
+from threading import Condition
 from typing import Any, Final, NamedTuple
 
+import numpy as np
 import torch
 
 from pinfold.backends.tensors import use_cuda_stream, warn_once_of_failed_pinning
@@ -15,6 +16,8 @@ from pinfold.transport.regions import shared_buffer
 
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations
 PAGE_BYTES: Final = 4_096
+RANGES_MAX: Final = 8_192
+"""The most address ranges in one batched copy. Some drivers crash on larger batches."""
 
 
 class Piece(NamedTuple):
@@ -36,6 +39,7 @@ class TransferWindow:
     """
 
     def __init__(self, rows: int, row_bytes: int, *, pinned: bool, device: Any = None) -> None:
+        self.rows = rows
         self._memory = torch.frombuffer(shared_buffer(rows * row_bytes), dtype=torch.int8)
         self._free = list(self._memory.view(rows, row_bytes))
         self._changed = Condition()
@@ -99,40 +103,26 @@ def stack_evenly_spaced_layers(layers: Sequence[Any]) -> list[Any]:
     return stacks
 
 
-class BlockCopier:
+class BlockCopier(ABC):
     """Copies chunks between KV blocks and rows of a `TransferWindow`, from any thread.
 
     `groups` has, for each KV cache group, its byte tensors of shape `(blocks, bytes)`. A chunk
     holds `blocks_per_chunk` blocks of the first tensor, then those of the second, and so on.
-
-    On a GPU, a copier has its own stream, and one row of device memory in which it gathers a chunk,
-    so that each chunk crosses the bus in one transfer.
     """
 
     def __init__(self, groups: Sequence[Sequence[Any]], blocks_per_chunk: int) -> None:
-        tensors = [tensor for group in groups for tensor in group]
-        self.device, self.is_cuda = tensors[0].device, tensors[0].is_cuda
-        self._blocks_per_chunk = blocks_per_chunk
-        # Index kernels copy element by element, so wide elements are several times faster.
-        is_aligned = not any(
-            (tensor.shape[1] | tensor.stride(0) | tensor.storage_offset()) % 8 for tensor in tensors
-        )
-        self._dtype = torch.int64 if is_aligned else torch.int8
-        self._groups = [
-            stack_evenly_spaced_layers([tensor.view(self._dtype) for tensor in group])
-            for group in groups
-        ]
+        first = next(tensor for group in groups for tensor in group)
+        self.device, self.is_cuda = first.device, first.is_cuda
+        self._groups, self._blocks_per_chunk = groups, blocks_per_chunk
         self.chunk_bytes = [
             blocks_per_chunk * sum(tensor.shape[1] for tensor in group) or PAGE_BYTES
             for group in groups
         ]
         """The size of each group's chunks. A pipeline stage without such layers stores zeros."""
         self.row_bytes = -(-max(self.chunk_bytes) // PAGE_BYTES) * PAGE_BYTES
-        self._lock = Lock()  # guards the device buffers
-        self._stream = _cuda.Stream(self.device) if self.is_cuda else None
-        if self.is_cuda:
-            self._gathered = torch.empty(self.row_bytes, dtype=torch.int8, device=self.device)
-            self._index = torch.empty(blocks_per_chunk, dtype=torch.int64, device=self.device)
+
+    def view_chunk(self, group: int, host_row: Any) -> memoryview:
+        return memoryview(host_row.numpy()).cast("B")[: self.chunk_bytes[group]]
 
     def record_cuda_event(self) -> Any:
         """Mark the work that the calling thread has queued. Call it in the engine's thread."""
@@ -142,53 +132,113 @@ class BlockCopier:
         event.record(_cuda.current_stream(self.device))
         return event
 
-    def copy_blocks_to_host(self, chunk_blocks: Piece, host_row: Any, after_event: Any) -> None:
-        """Copy blocks into `host_row`, once the work before the event `after` has written them."""
-        with self._open_copy_context(chunk_blocks, host_row, after_event) as (index, chunk):
-            if not self._groups[chunk_blocks.group]:
-                chunk.zero_()
-            for tensor, part in self._split_chunk_by_tensor(chunk_blocks, chunk):
-                torch.index_select(tensor, 1, index, out=part)
-            if self.is_cuda:
-                host_row[: len(chunk)].copy_(chunk, non_blocking=True)
+    def copy_blocks_to_host(self, piece: Piece, host_row: Any, after_event: Any) -> None:
+        """Copy blocks into `host_row`, once the work before `after_event` has written them."""
+        if self._groups[piece.group]:
+            self._download(piece, host_row, after_event)
+        else:
+            host_row.numpy()[:PAGE_BYTES] = 0
 
-    def copy_blocks_from_host(self, chunk_blocks: Piece, host_row: Any, after_event: Any) -> None:
-        """Copy `host_row` into blocks, once the work before the event `after` no longer uses
-        them.
-        """
-        with self._open_copy_context(chunk_blocks, host_row, after_event) as (index, chunk):
-            if self.is_cuda:
-                chunk.copy_(host_row[: len(chunk)], non_blocking=True)
-            for tensor, part in self._split_chunk_by_tensor(chunk_blocks, chunk):
-                tensor.index_copy_(1, index, part)
+    @abstractmethod
+    def _download(self, piece: Piece, host_row: Any, after_event: Any) -> None: ...
 
-    @contextmanager
-    def _open_copy_context(
-        self, chunk_blocks: Piece, host_row: Any, after_event: Any
-    ) -> Iterator[tuple[Any, Any]]:
-        """Yield the block IDs and the chunk as tensors on the device. Wait for the copy on exit."""
-        index, size = (
-            torch.tensor(chunk_blocks.block_ids, device="cpu"),
-            self.chunk_bytes[chunk_blocks.group],
-        )
-        with torch.inference_mode(), self._lock if self.is_cuda else nullcontext():
-            if self._stream is None:
-                yield index, host_row[:size]
-                return
-            with use_cuda_stream(self._stream):
-                self._stream.wait_event(after_event)
-                yield self._index[: len(index)].copy_(index), self._gathered[:size]
-                self._stream.synchronize()
+    @abstractmethod
+    def copy_blocks_from_host(self, batch: Sequence[tuple[Piece, Any]], after_event: Any) -> None:
+        """Copy each row into its blocks, once the work before `after_event` no longer uses them."""
 
-    def _split_chunk_by_tensor(self, chunk_blocks: Piece, chunk: Any) -> Iterator[tuple[Any, Any]]:
-        """Yield each stack of the piece's layers, with the piece's part of `chunk` for it."""
-        chunk, start = chunk.view(self._dtype), 0
-        blocks = slice(chunk_blocks.first, chunk_blocks.first + len(chunk_blocks.block_ids))
-        for stack in self._groups[chunk_blocks.group]:
+
+class CpuCopier(BlockCopier):
+    """Slices with NumPy, which unlike PyTorch releases the GIL only for the copy itself."""
+
+    def __init__(self, groups: Sequence[Sequence[Any]], blocks_per_chunk: int) -> None:
+        super().__init__(groups, blocks_per_chunk)
+        self._stacks = list(map(stack_evenly_spaced_layers, groups))
+
+    def _download(self, piece: Piece, host_row: Any, after_event: Any) -> None:
+        index = torch.from_numpy(np.array(piece.block_ids))
+        for stack, part in self._split_chunk_by_tensor(piece, host_row):
+            # NumPy would gather into a temporary array first.
+            torch.index_select(stack, 1, index, out=torch.from_numpy(part))
+
+    def copy_blocks_from_host(self, batch: Sequence[tuple[Piece, Any]], after_event: Any) -> None:
+        for piece, host_row in batch:
+            for stack, part in self._split_chunk_by_tensor(piece, host_row):
+                stack.numpy()[:, piece.block_ids] = part
+
+    def _split_chunk_by_tensor(self, piece: Piece, host_row: Any) -> Iterator[tuple[Any, Any]]:
+        """Yield each stack of the piece's layers, with the piece's part of the row for it."""
+        chunk, start = host_row.numpy(), 0
+        blocks = slice(piece.first, piece.first + len(piece.block_ids))
+        for stack in self._stacks[piece.group]:
             layers, _, width = stack.shape
             end = start + layers * self._blocks_per_chunk * width
-            yield stack, chunk[start:end].view(layers, -1, width)[:, blocks]
+            yield stack, chunk[start:end].reshape(layers, -1, width)[:, blocks]
             start = end
+
+
+class GpuCopier(BlockCopier):
+    """Copies on its own stream, without kernels or device memory.
+
+    `copy_ranges` is the engine's batched copy. It takes tensors of source addresses, target
+    addresses and sizes, and whether it may read the sources ahead of the stream's order.
+    """
+
+    def __init__(
+        self,
+        groups: Sequence[Sequence[Any]],
+        blocks_per_chunk: int,
+        copy_ranges: Callable[[Any, Any, Any, bool], None],
+    ) -> None:
+        super().__init__(groups, blocks_per_chunk)
+        self._copy_ranges, self._stream = copy_ranges, _cuda.Stream(self.device)
+        self._layers = [
+            np.array([(layer.data_ptr(), layer.stride(0), *layer.shape) for layer in group])
+            for group in groups
+        ]
+
+    def _download(self, piece: Piece, host_row: Any, after_event: Any) -> None:
+        device, host, sizes = self._list_ranges(piece.group, [(piece, host_row)])
+        self._copy_and_wait(device, host, sizes, after_event, is_source_ready=False)
+
+    def copy_blocks_from_host(self, batch: Sequence[tuple[Piece, Any]], after_event: Any) -> None:
+        for group in {piece.group for piece, _ in batch if self._groups[piece.group]}:
+            chunks = [(piece, row) for piece, row in batch if piece.group == group]
+            device, host, sizes = self._list_ranges(group, chunks)
+            self._copy_and_wait(host, device, sizes, after_event, is_source_ready=True)
+
+    def _list_ranges(self, group: int, chunks: Sequence[tuple[Piece, Any]]) -> tuple[Any, Any, Any]:
+        """Return the device address, host address and size of each block of each layer."""
+        starts, strides, lengths, widths = self._layers[group].T
+        blocks = [
+            (block_id, position, row.data_ptr())
+            for piece, row in chunks
+            for position, block_id in enumerate(piece.block_ids, piece.first)
+        ]
+        ids, positions, rows = np.array(blocks).T[:, :, None]
+        # Nothing checks an address later.
+        if ids.min() < 0 or ids.max() >= lengths.min() or positions.max() >= self._blocks_per_chunk:
+            pieces = [piece for piece, _ in chunks]
+            raise IndexError(f"a block is outside the KV cache or its chunk: {pieces}")
+        offsets = (widths.cumsum() - widths) * self._blocks_per_chunk
+        device, host = starts + ids * strides, rows + offsets + positions * widths
+        return device.ravel(), host.ravel(), np.tile(widths, len(blocks))
+
+    def _copy_and_wait(
+        self, sources: Any, targets: Any, sizes: Any, after_event: Any, *, is_source_ready: bool
+    ) -> None:
+        with use_cuda_stream(self._stream):
+            self._stream.wait_event(after_event)
+            try:
+                for first in range(0, len(sizes), RANGES_MAX):
+                    part = slice(first, first + RANGES_MAX)
+                    self._copy_ranges(
+                        torch.from_numpy(sources[part]),
+                        torch.from_numpy(targets[part]),
+                        torch.from_numpy(sizes[part]),
+                        is_source_ready,
+                    )
+            finally:
+                self._stream.synchronize()
 
 
 def find_round_trip_copy_error(

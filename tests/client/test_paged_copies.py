@@ -9,20 +9,21 @@ pytest.importorskip("torch", reason="needs torch: make torch")
 import torch
 
 from pinfold.engines.paged import (
-    BlockCopier,
+    CpuCopier,
+    GpuCopier,
     Piece,
     TransferWindow,
     find_round_trip_copy_error,
     stack_evenly_spaced_layers,
 )
-from tests.support.cuda_double import FakeGpu, make_gpu
+from tests.support.cuda_double import FakeGpu
 
 BLOCKS, PER_CHUNK = 12, 4
 
 
 @pytest.fixture(name="gpu")
 def gpu_fixture(monkeypatch):
-    return make_gpu(monkeypatch)
+    return FakeGpu(monkeypatch)
 
 
 def make_layers(device, widths=(64, 128)):
@@ -45,10 +46,10 @@ def test_partial_chunk_load_changes_only_its_target_blocks(widths):
     for layer in layers:
         layer.random_(100)
     expected = [layer.clone() for layer in layers]
-    copier = BlockCopier([[], layers], PER_CHUNK)
+    copier = CpuCopier([[], layers], PER_CHUNK)
     row = allocate_chunk_staging_buffer(copier)
     copier.copy_blocks_to_host(Piece(1, 0, [7, 2, 9, 4]), row, None)
-    copier.copy_blocks_from_host(Piece(1, 1, [11, 1]), row, None)
+    copier.copy_blocks_from_host([(Piece(1, 1, [11, 1]), row)], None)
     for layer, before in zip(layers, expected, strict=True):
         before[[11, 1]] = before[[2, 9]]
         assert torch.equal(layer, before)
@@ -64,29 +65,56 @@ def test_layers_of_one_allocation_are_copied_together(order, stack_sizes, is_int
     cache = memory.view(BLOCKS, 5, 64).transpose(0, 1) if is_interleaved else memory.view(5, -1, 64)
     layers, expected = [cache[layer] for layer in order], cache.clone()
     assert list(map(len, stack_evenly_spaced_layers(layers))) == stack_sizes
-    copier = BlockCopier([layers], PER_CHUNK)
+    copier = CpuCopier([layers], PER_CHUNK)
     row = allocate_chunk_staging_buffer(copier)
     copier.copy_blocks_to_host(Piece(0, 0, [7, 2, 9, 4]), row, None)
     chunk = torch.cat([layer[[7, 2, 9, 4]].flatten() for layer in layers])
     assert torch.equal(row[: len(chunk)], chunk)
-    copier.copy_blocks_from_host(Piece(0, 1, [11, 1]), row, None)
+    copier.copy_blocks_from_host([(Piece(0, 1, [11, 1]), row)], None)
     for layer in order:
         expected[layer, [11, 1]] = expected[layer, [2, 9]]
     assert torch.equal(cache, expected)
 
 
 def test_chunk_of_layerless_kv_group_is_zero_filled():
-    copier = BlockCopier([[], make_layers("cpu")], PER_CHUNK)
+    copier = CpuCopier([[], make_layers("cpu")], PER_CHUNK)
     row = allocate_chunk_staging_buffer(copier).fill_(7)
     copier.copy_blocks_to_host(Piece(0, 0, [1, 2, 3, 4]), row, None)
     assert not row[: copier.chunk_bytes[0]].any()
+
+
+def test_gpu_and_cpu_copy_the_same_bytes(gpu, monkeypatch):
+    monkeypatch.setattr("pinfold.engines.paged.RANGES_MAX", 3)
+    initial = torch.randint(100, (BLOCKS, 64), dtype=torch.int8)
+
+    def copy_out_and_in(device, kind, *args):
+        cache = make_layers(device, [64])[0].copy_(initial)
+        copier = kind([[cache[:, 40:45], cache[:, :32]], [], [cache[:, 48:]]], PER_CHUNK, *args)
+        rows = TransferWindow(3, copier.row_bytes, pinned=False).take(3, lambda: False)
+        after = copier.record_cuda_event()
+        for group, row in enumerate(rows):
+            copier.copy_blocks_to_host(Piece(group, 0, [7, 2, 9, 4]), row.fill_(1), after)
+        pieces = Piece(0, 1, [11, 1]), Piece(1, 0, [3]), Piece(2, 3, [0]), Piece(0, 0, [5])
+        copier.copy_blocks_from_host([(piece, rows[piece.group]) for piece in pieces], after)
+        return torch.cat([*rows, cache.cpu().flatten()])
+
+    on_gpu = copy_out_and_in("cuda:0", GpuCopier, gpu.copy_ranges)
+    assert torch.equal(on_gpu, copy_out_and_in("cpu", CpuCopier))
+
+
+def test_gpu_copy_refuses_blocks_outside_the_cache_or_the_chunk(gpu):
+    copier = GpuCopier([make_layers("cuda:0")], PER_CHUNK, lambda *_: pytest.fail("copied"))
+    row = allocate_chunk_staging_buffer(copier)
+    for piece in Piece(0, 0, [BLOCKS]), Piece(0, 0, [-1]), Piece(0, PER_CHUNK - 1, [1, 2]):
+        with pytest.raises(IndexError, match="outside"):
+            copier.copy_blocks_from_host([(piece, row)], copier.record_cuda_event())
 
 
 def test_download_waits_for_the_engines_stream(gpu):
     engine_stream = torch.cuda.Stream("cuda:1")
     with torch.cuda.stream(engine_stream):
         layers = make_layers("cuda:1")
-        copier = BlockCopier([layers], PER_CHUNK)
+        copier = GpuCopier([layers], PER_CHUNK, gpu.copy_ranges)
         gpu.delay()
         for layer in layers:
             layer.fill_(3)
@@ -98,13 +126,13 @@ def test_download_waits_for_the_engines_stream(gpu):
 
 def test_upload_waits_for_the_engines_earlier_gpu_writes(gpu):
     layers = make_layers("cuda:0")
-    copier = BlockCopier([layers], PER_CHUNK)
+    copier = GpuCopier([layers], PER_CHUNK, gpu.copy_ranges)
     gpu.delay()
     for layer in layers:
         layer.fill_(3)  # the previous owner of the blocks
     row = allocate_chunk_staging_buffer(copier).fill_(5)
     call_in_other_thread(
-        copier.copy_blocks_from_host, Piece(0, 0, [1, 2, 3, 4]), row, copier.record_cuda_event()
+        copier.copy_blocks_from_host, [(Piece(0, 0, [1, 2, 3, 4]), row)], copier.record_cuda_event()
     )
     row.fill_(9)  # the row is free again
     for layer in layers:
@@ -112,26 +140,26 @@ def test_upload_waits_for_the_engines_earlier_gpu_writes(gpu):
 
 
 def test_chunk_crosses_the_bus_once_from_pinned_memory(gpu):
-    copier = BlockCopier([make_layers("cuda:0")], PER_CHUNK)
+    copier = GpuCopier([make_layers("cuda:0")], PER_CHUNK, gpu.copy_ranges)
     copier.copy_blocks_to_host(
         Piece(0, 0, [1, 2, 3, 4]), allocate_chunk_staging_buffer(copier), copier.record_cuda_event()
     )
-    index_bytes = 8 * PER_CHUNK
-    assert (gpu.bus_bytes, gpu.pageable_bytes) == (copier.chunk_bytes[0] + index_bytes, index_bytes)
+    assert (gpu.bus_bytes, gpu.pageable_bytes) == (copier.chunk_bytes[0], 0)
 
 
 @pytest.mark.parametrize("is_device_current", [False, True])
 def test_copies_open_a_context_only_on_their_device(monkeypatch, is_device_current):
     gpu = FakeGpu(monkeypatch)
-    copier = BlockCopier([make_layers("cuda:1")], PER_CHUNK)
+    copier = GpuCopier([make_layers("cuda:1")], PER_CHUNK, gpu.copy_ranges)
     if is_device_current:
         with torch.cuda.device(1):
             window = TransferWindow(1, copier.row_bytes, pinned=True)
     else:
         window = TransferWindow(1, copier.row_bytes, pinned=True, device=copier.device)
     [row] = window.take(1, lambda: False)
-    for copy in (copier.copy_blocks_to_host, copier.copy_blocks_from_host):
-        call_in_other_thread(copy, Piece(0, 0, [1, 2, 3, 4]), row, copier.record_cuda_event())
+    piece, after = Piece(0, 0, [1, 2, 3, 4]), copier.record_cuda_event()
+    call_in_other_thread(copier.copy_blocks_to_host, piece, row, after)
+    call_in_other_thread(copier.copy_blocks_from_host, [(piece, row)], after)
     call_in_other_thread(window.close)
     assert gpu.contexts == {1}
 
@@ -140,7 +168,7 @@ def test_window_stays_pageable_if_pinning_fails(monkeypatch, caplog):
     gpu = FakeGpu(monkeypatch)
     gpu.can_pin = False
     layers = make_layers("cuda:0")
-    copier = BlockCopier([layers], PER_CHUNK)
+    copier = GpuCopier([layers], PER_CHUNK, gpu.copy_ranges)
     windows = [TransferWindow(1, copier.row_bytes, pinned=True) for _ in range(2)]
     for layer in layers:
         layer.fill_(3)  # a pending error would fail this kernel
@@ -176,13 +204,13 @@ def test_self_test_names_the_layer_that_is_copied_wrongly(select_views, wrong):
     layers = {"a": torch.rand(BLOCKS, 2, 8), "b": torch.rand(BLOCKS, 2, 16)}
     before = {name: layer.clone() for name, layer in layers.items()}
     views = select_views(*(layer.view(BLOCKS, -1).view(torch.int8) for layer in layers.values()))
-    copier = BlockCopier([views], PER_CHUNK)
+    copier = CpuCopier([views], PER_CHUNK)
     row = allocate_chunk_staging_buffer(copier)
     found = find_round_trip_copy_error(
         layers,
         PER_CHUNK,
         lambda blocks: copier.copy_blocks_to_host(Piece(0, 0, blocks), row, None),
-        lambda blocks: copier.copy_blocks_from_host(Piece(0, 0, blocks), row, None),
+        lambda blocks: copier.copy_blocks_from_host([(Piece(0, 0, blocks), row)], None),
     )
     assert found == wrong
     assert all(torch.equal(layers[name], before[name]) for name in layers)

@@ -3,7 +3,7 @@
 import os
 
 from pinfold.engines.chunks import Chunks
-from pinfold.engines.paged import BlockCopier
+from pinfold.engines.paged import CpuCopier
 
 
 class WorkerFaults:
@@ -17,16 +17,17 @@ class WorkerFaults:
         """Take each store's blocks back after `count` chunks, as a step that needs them does."""
         from pinfold.engines.vllm.worker import TransferWorker
 
-        copy_batch = TransferWorker._copy_batch
+        download_batch = TransferWorker._download_batch
 
-        def copy_and_drop(worker, job, batch, rows, copy):
+        def download_and_drop(worker, job, batch, rows):
             def copy_row(piece, row, after):
-                copy(piece, row, after)
+                CpuCopier.copy_blocks_to_host(worker._downloader, piece, row, after)
                 job.is_dropped = row is rows[:count][-1]
 
-            return copy_batch(worker, job, batch, rows, copy_row)
+            worker._downloader.copy_blocks_to_host = copy_row
+            return download_batch(worker, job, batch, rows)
 
-        TransferWorker._copy_batch = copy_and_drop
+        TransferWorker._download_batch = download_and_drop
 
 
 def call_workers(engine, method, *args):
@@ -34,5 +35,5 @@ def call_workers(engine, method, *args):
 
 
 if os.environ.get("PINFOLD_TEST_SKIP_LAST_TENSOR"):  # as if vLLM had misdescribed its KV cache
-    split_chunk = BlockCopier._split_chunk_by_tensor
-    BlockCopier._split_chunk_by_tensor = lambda *args: list(split_chunk(*args))[:-1]
+    split_chunk = CpuCopier._split_chunk_by_tensor
+    CpuCopier._split_chunk_by_tensor = lambda *args: list(split_chunk(*args))[:-1]

@@ -49,7 +49,7 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
     "lmcache": {"pinfold"},
     "lmdb": {"backends"},
     "msgspec": {"packing"},
-    "numpy": {"backends", "transport"},
+    "numpy": {"backends", "pinfold", "transport"},
     "obstore": {"backends"},
     "opentelemetry": {"pinfold"},
     "prometheus_client": {"pinfold"},

@@ -15,6 +15,7 @@ It does not model the caching allocator or timing. With PINFOLD_DEVICE=cuda, `ma
 real device instead.
 """
 
+import ctypes
 import os
 import threading
 from collections import deque
@@ -40,6 +41,7 @@ VIEWS = {
 METADATA = {
     "__get__",
     "__len__",
+    "data_ptr",
     "numel",
     "stride",
     "storage_offset",
@@ -51,7 +53,7 @@ METADATA = {
     "is_neg",
 }
 KERNELS = {"mul", "sum", "cat"}
-IN_PLACE = {"zero_", "fill_", "add_", "index_copy_", "index_select"}
+IN_PLACE = {"zero_", "fill_", "add_"}
 LOCK = threading.RLock()
 
 
@@ -253,6 +255,20 @@ class FakeGpu:
         stream.add(partial(to.copy_, origin.clone() if is_pageable and host is source else origin))
         if host is not None and (not non_blocking or (is_pageable and host is target)):
             stream.synchronize()
+
+    def copy_ranges(self, sources, targets, sizes, is_source_ready):
+        """Like `cuMemcpyBatchAsync` between the host and a device."""
+        for source, target, size in torch.stack([sources, targets, sizes], 1).tolist():
+            self.bus_bytes += size
+            self.pageable_bytes += size * (not any(map(self._is_pinned, (source, target))))
+            data = ctypes.string_at(source, size) if is_source_ready else source
+            self.current_stream().add(partial(ctypes.memmove, target, data, size))
+
+    def _is_pinned(self, address):
+        return any(
+            0 <= address - start < getattr(memory, "nbytes", memory)
+            for start, memory in self._pinned.items()
+        )
 
     def delay(self):
         """Do nothing, because the fake device already defers all queued work."""

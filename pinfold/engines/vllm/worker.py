@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import partial
-from threading import Event, Lock
 from typing import Any, Final
 
-from attrs import define, field
+from vllm._custom_ops import swap_blocks_batch
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 
-from pinfold.core.ids import Key, group_id
+from pinfold.core.ids import group_id
 from pinfold.core.runs import RECOMMENDED_RUN
-from pinfold.engines.paged import BlockCopier, Piece, TransferWindow, find_round_trip_copy_error
+from pinfold.engines.jobs import Job, Shard, pair_keys_with_rows
+from pinfold.engines.loads import LoadPipeline, count_useful_rows
+from pinfold.engines.paged import (
+    BlockCopier,
+    CpuCopier,
+    GpuCopier,
+    Piece,
+    TransferWindow,
+    find_round_trip_copy_error,
+)
 from pinfold.engines.vllm.catalog import Options, take_transfer_stats_as_vllm_metrics
 from pinfold.engines.vllm.manager import IDLE_WAIT_S, Transfer
 from pinfold.engines.vllm.model import log
@@ -24,31 +32,17 @@ from pinfold.settings.units import parse_duration_ms
 
 FLUSH_WAIT_S: Final = 0.2
 """How long a step waits for stores whose device blocks it needs. Then their rest is dropped."""
-BATCH_BYTES: Final = 64 * 2**20
-LOAD_TIMEOUT_MS: Final = 2_000
-"""The timeout for one batch of a load, unless the option `timeout` is set."""
+STORE_BATCH_BYTES: Final = 64 * 2**20
 UNSUPPORTED: Final = (
     "so cached prompts would get wrong tokens; this model, attention backend or vLLM version is "
     "not supported"
 )
 
 
-@define(eq=False)
-class Job:
-    transfer: Transfer
-    is_load: bool
-    after: Any
-    """The event behind the engine's last use of the blocks, or None on a CPU."""
-    started_s: float = field(factory=time.monotonic)
-    size_bytes: int = 0
-    is_urgent: bool = False
-    """An engine step is waiting for the blocks."""
-    is_dropped: bool = False
-    """The engine has taken its blocks back, so they must not be accessed any more."""
-    block_lock: Lock = field(factory=Lock)
-    blocks_done: Event = field(factory=Event)
-    steps: list[Future[Any]] = field(factory=list)
-    """The first copies blocks. For a store, it appends one for each batch that it sends."""
+def _make_copier(groups: Sequence[Sequence[Any]], blocks_per_chunk: int) -> BlockCopier:
+    if any(layer.is_cuda for layers in groups for layer in layers):
+        return GpuCopier(groups, blocks_per_chunk, swap_blocks_batch)
+    return CpuCopier(groups, blocks_per_chunk)
 
 
 class TransferWorker(OffloadingWorker):
@@ -71,24 +65,25 @@ class TransferWorker(OffloadingWorker):
         self._refs, self._parts = caches.group_data_refs, parts
         self._shard, self._is_writer = spec.shard, spec.is_writer
         self._blocks_per_chunk = spec.blocks_per_chunk
-        self._downloader = BlockCopier(groups, spec.blocks_per_chunk)
-        self._uploader = BlockCopier(groups, spec.blocks_per_chunk)
+        self._downloader = _make_copier(groups, spec.blocks_per_chunk)
+        self._uploader = _make_copier(groups, spec.blocks_per_chunk)
         row_bytes, is_cuda = self._uploader.row_bytes, self._uploader.is_cuda
         rows = spec.count_chunks_in_staging_buffer(row_bytes)
-        self._batch_rows = max(1, BATCH_BYTES // row_bytes)
         run_rows = RECOMMENDED_RUN * parts
-        self._store_rows = max(1, self._batch_rows // run_rows) * run_rows
+        self._store_rows = max(1, STORE_BATCH_BYTES // row_bytes // run_rows) * run_rows
         # Stores get most rows, because a store without a row keeps the engine's blocks busy.
-        load_rows = max(1, min(rows // 4, options.threads * self._batch_rows))
+        load_rows = max(1, min(rows // 4, count_useful_rows(row_bytes, options.threads)))
         make_window = partial(TransferWindow, pinned=is_cuda, device=self._uploader.device)
         self._load_window = make_window(load_rows, row_bytes)
         self._store_window = make_window(rows - load_rows, row_bytes)
         self._timeout_ms = 0 if options.timeout is None else parse_duration_ms(options.timeout)
         self._chunks = options.connect(path)
+        self._loads = LoadPipeline(
+            self._chunks, self._load_window, self._uploader, options.threads, self._timeout_ms
+        )
         self._store_thread = ThreadPoolExecutor(1, "pinfold-copy")
         self._lookup_thread = ThreadPoolExecutor(1, "pinfold-peek")
         self._jobs: dict[int, Job] = {}
-        self._stalled_until_s = 0.0
         self.failed_requests: set[str] = set()
         log.info(
             "pinfold: shard %d transfers through %d chunks of %d bytes", spec.shard, rows, row_bytes
@@ -142,44 +137,45 @@ class TransferWorker(OffloadingWorker):
         after = self._uploader.record_cuda_event()
         [row] = self._load_window.take(1, lambda: False)
         for shard, piece in self._split_into_shards(Piece(group, 0, block_ids)).items():
-            self._view_chunk(piece.group, row)[0][:] = memoryview(shards[shard].numpy()).cast("B")
-            self._chunks.submit_load(
-                self._uploader.copy_blocks_from_host, piece, row, after
+            self._uploader.view_chunk(piece.group, row)[:] = memoryview(shards[shard].numpy()).cast(
+                "B"
+            )
+            self._loads.upload_thread.submit(
+                self._uploader.copy_blocks_from_host, [(piece, row)], after
             ).result()
         self._load_window.release([row])
 
-    def _view_chunk(self, group: int, row: Any) -> list[memoryview]:
-        return [memoryview(row[: self._uploader.chunk_bytes[group]].numpy()).cast("B")]
-
     def submit_store(self, job_id: int, src_spec: Any, dst_spec: Any) -> bool:
-        job = self._jobs[job_id] = Job(dst_spec, False, self._downloader.record_cuda_event())
-        job.steps.insert(0, self._store_thread.submit(self._run_transfer_job, self._store, job))
+        job = self._jobs[job_id] = Job(
+            dst_spec.request, False, self._downloader.record_cuda_event()
+        )
+        job.steps.insert(0, self._store_thread.submit(self._run_store, job, dst_spec))
         return True
 
     def submit_load(self, job_id: int, src_spec: Any, dst_spec: Any, **newer: Any) -> bool:
-        job = self._jobs[job_id] = Job(src_spec, True, self._uploader.record_cuda_event())
-        job.steps.insert(0, self._chunks.submit_load(self._run_transfer_job, self._load, job))
+        job = self._jobs[job_id] = Job(src_spec.request, True, self._uploader.record_cuda_event())
+        job.steps.append(self._loads.start(job, self._make_shards(src_spec)))
         return True
 
-    def _run_transfer_job(
-        self, transfer: Callable[[Job, list[tuple[Key, Piece]]], bool], job: Job
-    ) -> bool:
+    def _make_shards(self, transfer: Transfer) -> Iterator[Shard]:
+        """Yield this worker's parts of the chunks, and link them to their predecessors."""
+        if (template := transfer.template) is None:
+            return
+        for chunk, piece in zip(transfer.chunks, transfer.pieces, strict=True):
+            for shard, part in self._split_into_shards(piece).items():
+                key = template.make_key(chunk, shard)
+                if parent := transfer.parents.get(chunk):
+                    self._chunks.link([template.make_key(parent, shard), key])
+                yield key, part
+
+    def _run_store(self, job: Job, transfer: Transfer) -> bool:
         try:
-            template = job.transfer.template
-            if template is None:
-                return False
-            shards = []
-            for chunk, piece in zip(job.transfer.chunks, job.transfer.pieces, strict=True):
-                for shard, part in self._split_into_shards(piece).items():
-                    key = template.make_key(chunk, shard)
-                    shards.append((key, part))
-                    if parent := job.transfer.parents.get(chunk):
-                        self._chunks.link([template.make_key(parent, shard), key])
-            return transfer(job, shards)
+            shards = list(self._make_shards(transfer))
+            return bool(shards) and self._store(job, shards)
         finally:
             job.blocks_done.set()
 
-    def _store(self, job: Job, chunks: list[tuple[Key, Piece]]) -> bool:
+    def _store(self, job: Job, chunks: list[Shard]) -> bool:
         """Copy the chunks that the cluster lacks into the window, and start sending them.
 
         Whole runs are sent together if the window has enough free rows, and otherwise shorter ones.
@@ -201,7 +197,7 @@ class TransferWorker(OffloadingWorker):
             rows = self._store_window.take(min(len(chunks), self._store_rows), is_cancelled)
             batch, copied = chunks[: len(rows)], 0
             try:
-                copied = self._copy_batch(job, batch, rows, self._downloader.copy_blocks_to_host)
+                copied = self._download_batch(job, batch, rows)
             finally:
                 self._store_window.release(rows[copied:])
             if not copied:
@@ -211,7 +207,7 @@ class TransferWorker(OffloadingWorker):
         self._chunks.count_outcomes(["dropped"] * len(chunks))
         return not chunks
 
-    def _find_cached_chunks(self, job: Job, chunks: list[tuple[Key, Piece]]) -> list[bool] | None:
+    def _find_cached_chunks(self, job: Job, chunks: list[Shard]) -> list[bool] | None:
         """Return which chunks need no store, or None during an outage.
 
         Once the engine needs the blocks, copying them all is better than waiting for the answer.
@@ -227,60 +223,19 @@ class TransferWorker(OffloadingWorker):
         found.cancel()
         return [False] * len(chunks)
 
-    def _send_batch_to_cluster(
-        self, batch: Sequence[tuple[Key, Piece]], rows: Sequence[Any]
-    ) -> bool:
+    def _send_batch_to_cluster(self, batch: Sequence[Shard], rows: Sequence[Any]) -> bool:
         try:
-            return all(self._chunks.store(self._pair_keys_with_staging_buffers(batch, rows)))
+            return all(self._chunks.store(pair_keys_with_rows(self._downloader, batch, rows)))
         finally:
             self._store_window.release(rows)
 
-    def _load(self, job: Job, chunks: list[tuple[Key, Piece]]) -> bool:
-        """Load all chunks into their blocks. Stop at the first failure: vLLM then uses none."""
-        timeout_ms = self._timeout_ms or LOAD_TIMEOUT_MS
-
-        def is_cancelled() -> bool:
-            return job.is_dropped or time.monotonic() < self._stalled_until_s
-
-        while chunks:
-            rows = self._load_window.take(min(len(chunks), self._batch_rows), is_cancelled)
-            batch, chunks = chunks[: len(rows)], chunks[len(rows) :]
-            deadline_s = time.monotonic() + timeout_ms / 1_000
-            try:
-                if not all(
-                    self._chunks.load(self._pair_keys_with_staging_buffers(batch, rows), timeout_ms)
-                ):
-                    # A node has stopped responding. Until its lease expires, lookups still find its
-                    # chunks, and each queued request would wait for a timeout of its own.
-                    if time.monotonic() > deadline_s - 0.1:
-                        self._stalled_until_s = deadline_s + LOAD_TIMEOUT_MS / 1_000
-                    return False
-                copied = self._copy_batch(job, batch, rows, self._uploader.copy_blocks_from_host)
-                if not rows or copied < len(rows):
-                    return False
-            finally:
-                self._load_window.release(rows)
-        return True
-
-    def _pair_keys_with_staging_buffers(
-        self, batch: Sequence[tuple[Key, Piece]], rows: Sequence[Any]
-    ) -> list[tuple[Key, list[memoryview]]]:
-        pairs = zip(batch, rows, strict=True)
-        return [(key, self._view_chunk(piece.group, row)) for (key, piece), row in pairs]
-
-    def _copy_batch(
-        self,
-        job: Job,
-        batch: Sequence[tuple[Key, Piece]],
-        rows: Sequence[Any],
-        copy: Callable[[Piece, Any, Any], None],
-    ) -> int:
-        """Copy between blocks and rows until the job is dropped, and return the rows copied."""
+    def _download_batch(self, job: Job, batch: Sequence[Shard], rows: Sequence[Any]) -> int:
+        """Copy blocks into rows until the job is dropped, and return the number of rows filled."""
         for copied, ((_, piece), row) in enumerate(zip(batch, rows, strict=True)):
             with job.block_lock:
                 if job.is_dropped:
                     return copied
-                copy(piece, row, job.after)
+                self._downloader.copy_blocks_to_host(piece, row, job.after)
             job.size_bytes += self._uploader.chunk_bytes[piece.group]
         return len(rows)
 
@@ -300,7 +255,7 @@ class TransferWorker(OffloadingWorker):
             if job.is_dropped or all(step.done() for step in job.steps):
                 del self._jobs[job_id]
                 if not self._has_succeeded(job) and job.is_load:
-                    self.failed_requests.add(job.transfer.request)
+                    self.failed_requests.add(job.request)
                 elapsed_s = time.monotonic() - job.started_s
                 results.append(TransferResult(job_id, True, job.size_bytes or None, elapsed_s))
         return results
@@ -336,6 +291,7 @@ class TransferWorker(OffloadingWorker):
         self.wait(set(self._jobs))
         self._store_thread.shutdown()
         self._lookup_thread.shutdown(cancel_futures=True)
+        self._loads.close()
         self._chunks.close()
         self._load_window.close()
         self._store_window.close()

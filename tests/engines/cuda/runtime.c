@@ -8,6 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 #define DEVICES 2
 #define DEVICE_BYTES (8ull << 30)
@@ -19,6 +20,7 @@
 int has_context[DEVICES];
 size_t peak_bytes;  // of device memory, on all devices together
 int fail_host_register, fail_host_alloc;
+long operations;  // copies, kernel launches and waits, outside the main thread
 
 // Contexts and errors
 
@@ -29,6 +31,13 @@ static __thread cudaError_t last_error;
 static cudaError_t open_context(void) { has_context[current_device] = 1; return cudaSuccess; }
 #define OPENS_CONTEXT(name) int name##_(void) __asm__(#name); \
                             int name##_(void) { return open_context(); }
+
+static cudaError_t count_operation(void) {
+  if (gettid() != getpid()) __sync_add_and_fetch(&operations, 1);
+  return open_context();
+}
+#define IS_OPERATION(name) int name##_(void) __asm__(#name); \
+                           int name##_(void) { return count_operation(); }
 
 cudaError_t cudaSetDevice(int device) { current_device = device; return open_context(); }
 cudaError_t cudaGetDevice(int *device) { *device = current_device; return 0; }
@@ -145,7 +154,15 @@ cudaError_t cudaPointerGetAttributes(struct cudaPointerAttributes *result, const
 cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, enum cudaMemcpyKind kind,
                             cudaStream_t stream) {
   memmove(to, from, size);
-  return open_context();
+  return count_operation();
+}
+static int copy_batch(char **to, char **from, size_t *sizes, size_t count) {
+  for (size_t i = 0; i < count; i++) memmove(to[i], from[i], sizes[i]);
+  return count_operation();
+}
+int cuGetProcAddress_v2(const char *name, void **function) {
+  *function = strcmp(name, "cuMemcpyBatchAsync") ? NULL : copy_batch;
+  return 0;
 }
 cudaError_t cudaMemsetAsync(void *start, int value, size_t size, cudaStream_t stream) {
   if (size < 16 << 20) memset(start, value, size);  // the pages of a KV cache stay untouched
@@ -165,11 +182,11 @@ MAKES_HANDLE(cudaStreamCreateWithPriority) MAKES_HANDLE(cudaStreamCreateWithFlag
 MAKES_HANDLE(cudaEventCreateWithFlags) MAKES_HANDLE(cublasCreate_v2) MAKES_HANDLE(cublasLtCreate)
 MAKES_HANDLE(ncclCommInitRank) MAKES_HANDLE(ncclCommInitRankConfig)
 
-OPENS_CONTEXT(cudaDeviceSynchronize) OPENS_CONTEXT(cudaStreamSynchronize)
-OPENS_CONTEXT(cudaStreamQuery) OPENS_CONTEXT(cudaStreamWaitEvent) OPENS_CONTEXT(cudaEventQuery)
+OPENS_CONTEXT(cudaStreamQuery) OPENS_CONTEXT(cudaEventQuery) OPENS_CONTEXT(cudaEventDestroy)
 OPENS_CONTEXT(cudaEventRecord) OPENS_CONTEXT(cudaEventRecordWithFlags)
-OPENS_CONTEXT(cudaEventSynchronize) OPENS_CONTEXT(cudaEventDestroy)
-OPENS_CONTEXT(cudaLaunchKernel) OPENS_CONTEXT(__cudaLaunchKernel) OPENS_CONTEXT(cudaLaunchKernelExC)
+IS_OPERATION(cudaDeviceSynchronize) IS_OPERATION(cudaStreamSynchronize)
+IS_OPERATION(cudaStreamWaitEvent) IS_OPERATION(cudaEventSynchronize)
+IS_OPERATION(cudaLaunchKernel) IS_OPERATION(__cudaLaunchKernel) IS_OPERATION(cudaLaunchKernelExC)
 
 cudaError_t cudaStreamIsCapturing(cudaStream_t stream, enum cudaStreamCaptureStatus *status) {
   *status = cudaStreamCaptureStatusNone;

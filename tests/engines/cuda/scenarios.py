@@ -56,10 +56,14 @@ def serve_prompt_twice(model, can_pin=True, **options):
     core = llm.llm_engine.engine_core.engine_core
     sampling = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, detokenize=False)
 
+    counter, operations = ctypes.c_long.in_dll(RUNTIME, "operations"), []
+
     def count_cached_tokens():
+        counter.value = 0
         [output] = llm.generate([{"prompt_token_ids": make_prompt(1)}], sampling, use_tqdm=False)
         while core.scheduler.has_requests():  # stores finish only during engine steps
             llm.llm_engine.step()
+        operations.append(counter.value)
         assert llm.reset_prefix_cache()
         return output.num_cached_tokens
 
@@ -70,6 +74,7 @@ def serve_prompt_twice(model, can_pin=True, **options):
         cached.append(count_cached_tokens())
     result = {
         "cached": cached,
+        "operations": {"store": operations[0], "load": operations[-1]},
         "blocks": core.vllm_config.cache_config.num_gpu_blocks,
         "peak_bytes": llm.collective_rpc(read_peak_device_bytes),
         "contexts": llm.collective_rpc(stop_connector_and_list_contexts),

@@ -46,9 +46,7 @@ MLA = {
     "q_lora_rank": None,
     "num_experts_per_tok": 2,
 }
-MIB = 2**20
-ALLOCATOR_SEGMENT_BYTES = 20 * MIB
-"""torch serves a request of 1 to 10 MiB from a segment of this size."""
+LLAMA_8B_KV = {"num_hidden_layers": 32, "num_attention_heads": 8, "num_key_value_heads": 8}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -64,17 +62,12 @@ def serve_prompt_twice(folder, shape, **options):
 
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize(
-    ("shape", "dtype", "chunk_mib"),
-    [
-        ({}, "auto", {1: 16, 2: 8}),
-        ({}, "fp8", {1: 8, 2: 4}),
-        (SLIDING, "auto", {1: 8, 2: 4}),
-        (MLA, "auto", {1: 1.125, 2: 1.125}),
-    ],
+    ("shape", "dtype"),
+    [({}, "auto"), ({}, "fp8"), (SLIDING, "auto"), (MLA, "auto")],
     ids=["dense", "fp8", "sliding_window", "mla"],
 )
-def test_each_rank_hits_with_one_context_and_two_chunks_of_device_memory(
-    tmp_path, empty_tenant_options, shape, dtype, chunk_mib, ranks
+def test_each_rank_hits_with_one_context_and_no_device_memory(
+    tmp_path, empty_tenant_options, shape, dtype, ranks
 ):
     """The reference is the same engine without pinfold, which fills vLLM's memory budget."""
     options = {"tensor_parallel_size": ranks, "kv_cache_dtype": dtype}
@@ -91,7 +84,17 @@ def test_each_rank_hits_with_one_context_and_two_chunks_of_device_memory(
     assert reference["cached"] == [0, 0]
     assert reference["blocks"] == result["blocks"]
     for peak, reference_peak in zip(result["peak_bytes"], reference["peak_bytes"], strict=True):
-        assert peak - reference_peak <= 2 * chunk_mib[ranks] * MIB + ALLOCATOR_SEGMENT_BYTES
+        assert peak <= reference_peak
+
+
+def test_chunk_takes_at_most_four_copies_launches_and_waits(tmp_path, cluster):
+    transfer = make_kv_transfer_config(cluster.endpoint)
+    result, log = serve_prompt_twice(tmp_path, LLAMA_8B_KV, kv_transfer_config=transfer)
+    assert f"chunks of {32 << 20} bytes" in log
+    assert result["cached"] == [0, 512]
+    per_chunk = {work: count / 2 for work, count in result["operations"].items()}
+    print("CUDA operations per chunk:", per_chunk)
+    assert all(1 <= count <= 4 for count in per_chunk.values())
 
 
 def test_engine_hits_with_one_warning_if_pinning_fails(tmp_path, empty_tenant_options):

@@ -1,0 +1,161 @@
+"""Loads into a paged KV cache: several threads fetch batches into a window, and one uploads."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from threading import Lock
+from time import monotonic
+from typing import Any, Final
+
+from attrs import define, field
+
+from pinfold.engines.chunks import Chunks
+from pinfold.engines.jobs import Job, Shard, pair_keys_with_rows
+from pinfold.engines.paged import BlockCopier, TransferWindow
+
+BATCH_BYTES_MIN: Final = 4 * 2**20
+"""A smaller batch is not worth a thread of its own."""
+BATCH_BYTES_MAX: Final = 32 * 2**20
+LOAD_TIMEOUT_MS: Final = 2_000
+"""The timeout for one batch, unless the option `timeout` is set."""
+
+
+def count_useful_rows(row_bytes: int, threads: int) -> int:
+    """Return the size of a window in which each thread fetches a batch while its last uploads."""
+    return 2 * threads * max(1, BATCH_BYTES_MAX // row_bytes)
+
+
+@define(eq=False)
+class _Load:
+    job: Job
+    batches: deque[list[Shard]] = field(factory=deque)
+    """Those that no thread has taken yet."""
+    result: Future[bool] = field(factory=Future)
+    tasks: int = 0
+    """The number of queued and running tasks. The last one sets `result`."""
+    has_failed: bool = False
+    error: Exception | None = None
+
+
+class LoadPipeline:
+    """Spreads each load over the `threads` load threads of `chunks`. Loads take turns by batch."""
+
+    def __init__(
+        self,
+        chunks: Chunks,
+        window: TransferWindow,
+        copier: BlockCopier,
+        threads: int,
+        timeout_ms: int,
+    ) -> None:
+        self._chunks, self._window, self._copier, self._threads = chunks, window, copier, threads
+        self._timeout_ms = timeout_ms or LOAD_TIMEOUT_MS
+        self.upload_thread = ThreadPoolExecutor(1, "pinfold-upload")
+        self._stalled_until_s = 0.0
+        self._lock = Lock()  # guards the running loads
+        self._running: set[_Load] = set()
+
+    def start(self, job: Job, shards: Iterable[Shard]) -> Future[bool]:
+        """Load all shards into their blocks, and stop at the first failure.
+
+        A load without shards fails. Once the result is set, no thread accesses the blocks.
+        """
+        load = _Load(job)
+        self._submit(self._chunks.submit_load, self._plan_batches, load, shards)
+        return load.result
+
+    def _submit(
+        self, submit: Callable[..., object], task: Callable[..., None], load: _Load, *args: Any
+    ) -> None:
+        with self._lock:
+            submit(self._run_task, task, load, *args)
+            self._running.add(load)
+            load.tasks += 1
+
+    def _run_task(self, task: Callable[..., None], load: _Load, *args: Any) -> None:
+        try:
+            task(load, *args)
+        except Exception as error:  # noqa: BLE001  # reported through the result
+            load.has_failed, load.error = True, error
+        with self._lock:
+            load.tasks -= 1
+            if load.tasks:
+                return
+            self._running.remove(load)
+        load.job.blocks_done.set()
+        if load.error is None:
+            load.result.set_result(not load.has_failed)
+        else:
+            load.result.set_exception(load.error)
+
+    def _plan_batches(self, load: _Load, shards: Iterable[Shard]) -> None:
+        shards = list(shards)
+        size = self._choose_batch_size(len(shards))
+        load.batches.extend(shards[n : n + size] for n in range(0, len(shards), size))
+        load.has_failed = not load.batches
+        for _ in range(min(self._threads, len(load.batches)) - 1):
+            self._submit(self._chunks.submit_load, self._fetch_next_batch, load)
+        self._fetch_next_batch(load)
+
+    def _choose_batch_size(self, shards: int) -> int:
+        """Give every thread a batch, and leave rows for the one that is uploading."""
+        row_bytes = self._copier.row_bytes
+        share = max(-(-shards // self._threads), BATCH_BYTES_MIN // row_bytes)
+        limit = min(BATCH_BYTES_MAX // row_bytes, self._window.rows // (self._threads + 1))
+        return max(1, min(share, limit))
+
+    def _fetch_next_batch(self, load: _Load) -> None:
+        def is_cancelled() -> bool:
+            return load.has_failed or load.job.is_dropped or monotonic() < self._stalled_until_s
+
+        try:
+            batch = load.batches.popleft()
+        except IndexError:  # other threads have taken the rest
+            return
+        rows = self._window.take(len(batch), is_cancelled)
+        if rest := batch[len(rows) :]:
+            load.batches.appendleft(rest)
+        batch, is_fetched = batch[: len(rows)], False
+        try:
+            is_fetched = bool(rows) and self._fetch(batch, rows)
+        finally:
+            if not is_fetched:
+                load.has_failed = True
+                self._window.release(rows)
+        if is_fetched:
+            self._submit(self.upload_thread.submit, self._upload, load, batch, rows)
+            if load.batches:  # behind the tasks of other loads
+                self._submit(self._chunks.submit_load, self._fetch_next_batch, load)
+
+    def _fetch(self, batch: Sequence[Shard], rows: Sequence[Any]) -> bool:
+        deadline_s = monotonic() + self._timeout_ms / 1_000
+        targets = pair_keys_with_rows(self._copier, batch, rows)
+        is_fetched = all(self._chunks.load(targets, self._timeout_ms))
+        # A node has stopped responding. Until its lease expires, lookups still find its chunks,
+        # and each queued request would wait for a timeout of its own.
+        if not is_fetched and monotonic() > deadline_s - 0.1:
+            self._stalled_until_s = deadline_s + LOAD_TIMEOUT_MS / 1_000
+        return is_fetched
+
+    def _upload(self, load: _Load, batch: Sequence[Shard], rows: Sequence[Any]) -> None:
+        job, pieces = load.job, [piece for _, piece in batch]
+        try:
+            with job.block_lock:
+                if job.is_dropped:
+                    load.has_failed = True
+                    return
+                self._copier.copy_blocks_from_host(list(zip(pieces, rows, strict=True)), job.after)
+            job.size_bytes += sum(self._copier.chunk_bytes[piece.group] for piece in pieces)
+        finally:
+            self._window.release(rows)
+
+    def close(self) -> None:
+        """Drop the running loads, and wait for their batches in flight."""
+        with self._lock:
+            running = list(self._running)
+        for load in running:
+            load.job.is_dropped = True
+        wait([load.result for load in running])
+        self.upload_thread.shutdown()

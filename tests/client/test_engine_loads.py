@@ -1,0 +1,132 @@
+"""The pipeline through which a vLLM worker loads: threads, overlap, fairness and failures."""
+
+from contextlib import ExitStack, closing
+from threading import Barrier, Event
+
+import pytest
+
+pytest.importorskip("torch", reason="needs torch: make torch")
+
+import torch
+
+from pinfold import Key, Layout
+from pinfold.engines import loads
+from pinfold.engines.chunks import Chunks
+from pinfold.engines.jobs import Job
+from pinfold.engines.paged import CpuCopier, Piece, TransferWindow
+from pinfold.local import LocalCache
+from tests.support.engine_cluster import make_engines_connect_to_cache
+from tests.support.processes import wait_until
+
+SIZE, STORED, WAIT_S = 4_096, 8, 30
+SHARDS = [(Key("t", "m", "r", Layout(), str(n), 1), Piece(0, 0, [n])) for n in range(STORED + 1)]
+"""Shard n is filled with n + 1, and belongs into block n. The last one is not stored."""
+
+
+class Worker:
+    def __init__(self, threads, rows):
+        self.layer = torch.zeros(len(SHARDS), SIZE, dtype=torch.int8)
+        self.chunks = Chunks("the-endpoint", threads=threads)
+        self.chunks.store([(SHARDS[n][0], [bytes([n + 1]) * SIZE]) for n in range(STORED)])
+        self.copier = CpuCopier([[self.layer]], 1)
+        self.window = TransferWindow(rows, SIZE, pinned=False)
+        self.pipeline = loads.LoadPipeline(self.chunks, self.window, self.copier, threads, 60_000)
+
+    def load(self, numbers):
+        self.job = Job("request", True, None)
+        return self.pipeline.start(self.job, [SHARDS[n] for n in numbers])
+
+    def list_loaded_blocks(self):
+        return [n for n, block in enumerate(self.layer) if (block == n + 1).all()]
+
+    def close(self):
+        self.pipeline.close()
+        self.chunks.close()
+        assert len(self.window._free) == self.window.rows
+
+
+@pytest.fixture
+def make_worker(monkeypatch):
+    monkeypatch.setattr(loads, "BATCH_BYTES_MIN", SIZE)
+    with LocalCache("16MiB") as cache, ExitStack() as stack:
+        make_engines_connect_to_cache(cache, monkeypatch)
+        yield lambda threads, rows: stack.enter_context(closing(Worker(threads, rows)))
+
+
+def call_before(owner, name, hook):
+    """Pass the first argument of each call of a method to `hook`."""
+    method = getattr(owner, name)
+    setattr(owner, name, lambda first, *args: (hook(first), method(first, *args))[1])
+
+
+def test_one_load_fetches_in_all_threads_at_once(make_worker):
+    worker, together = make_worker(threads=4, rows=64), Barrier(4)
+
+    def wait_for_other_threads(batch):
+        assert len(batch) == STORED // 4
+        together.wait(WAIT_S)
+
+    call_before(worker.chunks, "load", wait_for_other_threads)
+    assert worker.load(range(STORED)).result()
+    assert worker.list_loaded_blocks() == list(range(STORED))
+    assert worker.job.size_bytes == STORED * SIZE
+
+
+def test_next_batch_is_fetched_during_an_upload(make_worker):
+    worker, fetched = make_worker(threads=1, rows=2), []
+
+    def wait_for_second_fetch(batch):
+        assert len(batch) == 1
+        wait_until(lambda: len(fetched) == 2, "the second batch is fetched")
+
+    call_before(worker.chunks, "load", fetched.append)
+    call_before(worker.copier, "copy_blocks_from_host", wait_for_second_fetch)
+    assert worker.load([0, 1]).result()
+
+
+def test_load_is_complete_if_batches_get_too_few_rows(make_worker):
+    worker = make_worker(threads=2, rows=12)
+    taken = worker.window.take(11, lambda: False)
+    assert worker.load(range(STORED)).result()
+    worker.window.release(taken)
+    assert worker.list_loaded_blocks() == list(range(STORED))
+
+
+def test_short_load_overtakes_a_long_one(make_worker):
+    worker, order, queued = make_worker(threads=1, rows=2), [], Event()
+    worker.chunks.submit_load(queued.wait)
+    call_before(worker.chunks, "load", lambda batch: order.append(batch[0][0].prefix))
+    results = worker.load([0, 1, 2]), worker.load([7])
+    queued.set()
+    assert all(result.result() for result in results)
+    assert order == ["0", "7", "1", "2"]
+
+
+def test_failed_load_stops_fetching_and_ends_after_its_uploads(make_worker):
+    worker, may_upload = make_worker(threads=1, rows=3), Event()
+    worker.pipeline.upload_thread.submit(may_upload.wait)
+    result = worker.load([0, STORED, 1])
+    for _ in range(3):  # each lets one queued fetch end
+        worker.chunks.submit_load(int).result()
+    ended_early = result.done() or worker.job.blocks_done.is_set()
+    may_upload.set()
+    assert (ended_early, result.result(), worker.list_loaded_blocks()) == (False, False, [0])
+
+
+def test_dropped_load_writes_no_block(make_worker):
+    worker = make_worker(threads=1, rows=2)
+    call_before(worker.chunks, "load", lambda _: setattr(worker.job, "is_dropped", True))
+    assert (worker.load([0]).result(), worker.list_loaded_blocks()) == (False, [])
+
+
+def test_load_without_shards_fails(make_worker):
+    assert make_worker(threads=1, rows=2).load([]).result() is False
+
+
+@pytest.mark.parametrize(
+    ("part", "method"), [("chunks", "load"), ("copier", "copy_blocks_from_host")]
+)
+def test_exception_fails_the_load(make_worker, part, method):
+    worker = make_worker(threads=2, rows=2)
+    call_before(getattr(worker, part), method, lambda _: 1 / 0)
+    assert isinstance(worker.load(range(STORED)).exception(), ZeroDivisionError)
