@@ -15,6 +15,7 @@ from typing import Final
 from pinfold.backends.metadata.etcd_client import EtcdClient
 
 ALLOWED: Final = b"k/allowed"
+MERGED_FILES: Final = b"k/file/"
 Roles = dict[str, str]
 
 
@@ -47,7 +48,7 @@ class SharedAllowlist:
 
     def merge_file(self, directory: str, file: Roles) -> None:
         """Apply the edits made to one directory server's allowlist file since its last merge."""
-        etcd, key = self._etcd, f"k/file/{directory}/".encode()
+        etcd, key = self._etcd, MERGED_FILES + f"{directory}/".encode()
         stored = etcd.read_prefix_snapshot(key)[key]
 
         def apply_file_edits(roles: Roles) -> Roles:

@@ -38,8 +38,9 @@ DATA_NAME: Final = "data.mdb"
 READERS_NAME: Final = "lock.mdb"
 CLOSED_NAME: Final = "closed"
 CELL_NAME: Final = "cell"
+SITE_NAME: Final = "site"
 ALLOWED_NAMES: Final = frozenset(
-    (LOCK_NAME, DATA_NAME, READERS_NAME, CLOSED_NAME, CELL_NAME, "lost+found")
+    (LOCK_NAME, DATA_NAME, READERS_NAME, CLOSED_NAME, CELL_NAME, SITE_NAME, "lost+found")
 )
 """Names that may already exist in the folder of a new store.
 

@@ -13,6 +13,7 @@ from typing import Final
 import click
 from attrs import evolve
 
+from pinfold.backends.base import StoreForeign
 from pinfold.cli.common import CliContext
 from pinfold.core.errors import WorldError
 from pinfold.loops.roles import ADMIN, VERSION_COUNTER
@@ -28,6 +29,7 @@ from pinfold.settings.keys import (
     read_key,
 )
 from pinfold.settings.site import CELLS_NAME
+from pinfold.settings.site_identity import check_etcd_site
 from pinfold.settings.sources import CONFIG_NAME, ConfigError, load
 from pinfold.transport.keys import hash_roles
 
@@ -74,6 +76,8 @@ def publish_new_keys(cli: CliContext, files: Iterable[Path]) -> None:
     added = {key.pair.public: key.role for key in map(read_key, files)}
     try:
         update_allowlists(cli, lambda roles: roles | added)
+    except StoreForeign:
+        raise
     except WorldError as error:
         commands = [f"`pinfold keys add {key} --role {role}`" for key, role in added.items()]
         raise WorldError(f"{error}. The key files exist: use {', '.join(commands)}") from None
@@ -88,13 +92,17 @@ def update_allowlists(cli: CliContext, change: Callable[[Roles], Roles]) -> str:
     keys, targets = cli.config.settings.keys, list_etcd_settings(cli)
     is_site = bool(cli.config.settings.site.folder) or len(targets) > 1
     roles: Roles | None = None
+    failures = _check_site_owns_stores(targets) if is_site else {}
     if (keys.list or keys.file) and os.access(allowlist_path(keys), os.W_OK):
         roles = _update_file(allowlist_path(keys), change)
-    failures: dict[str, str] = {}
     in_etcd = False
     for cell, settings in targets.items():
+        if (cell or settings.site.cell) in failures:
+            continue
         try:
-            if (stored := _update_etcd(settings, change, roles if is_site else None)) is not None:
+            if (
+                stored := update_etcd_allowlist(settings, change, roles if is_site else None)
+            ) is not None:
                 in_etcd, roles = True, roles if len(targets) > 1 else stored
             elif is_site:
                 failures[cell] = "it has no allowlist in etcd yet"
@@ -115,6 +123,20 @@ def update_allowlists(cli: CliContext, change: Callable[[Roles], Roles]) -> str:
     return "in etcd" if in_etcd else str(allowlist_path(keys))
 
 
+def _check_site_owns_stores(targets: dict[str, Settings]) -> dict[str, str]:
+    """Raise StoreForeign before any cell is changed. Return the errors of unreachable stores."""
+    failures = {}
+    for cell, settings in targets.items():
+        try:
+            with closing(etcd.connect_etcd(settings)) as client:
+                check_etcd_site(settings, client)
+        except StoreForeign:
+            raise
+        except WorldError as error:
+            failures[cell or settings.site.cell] = str(error)
+    return failures
+
+
 def _update_file(file: Path, change: Callable[[Roles], Roles]) -> Roles:
     if change(roles := read_allowlist(file)) != roles:
         with edit_allowlist(file) as roles:
@@ -124,7 +146,7 @@ def _update_file(file: Path, change: Callable[[Roles], Roles]) -> Roles:
     return roles
 
 
-def _update_etcd(
+def update_etcd_allowlist(
     settings: Settings, change: Callable[[Roles], Roles], seed: Roles | None
 ) -> Roles | None:
     """Change the allowlist in etcd, and return it, or None if there is none.
@@ -135,6 +157,7 @@ def _update_etcd(
     from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 
     with closing(etcd.connect_etcd(settings)) as client:
+        check_etcd_site(settings, client, claim=bool(seed))
         shared = SharedAllowlist(client)
         shared.update(lambda roles: change(roles) if shared.revision else seed or roles)
         return shared.roles if shared.revision else None

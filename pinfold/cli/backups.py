@@ -33,6 +33,7 @@ from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import Outcome
 from pinfold.settings import Settings, etcd
 from pinfold.settings.files import copy_owner
+from pinfold.settings.site_identity import check_etcd_site, check_folder_site
 from pinfold.settings.sources import ConfigError
 
 if TYPE_CHECKING:
@@ -56,6 +57,8 @@ def open_lmdb_store(
     from pinfold.backends.metadata.lmdb import LmdbStore
 
     directory_settings = settings.directory
+    if folder == directory_settings.data:
+        check_folder_site(settings)
     return LmdbStore(
         folder,
         RECORD_TYPES,
@@ -152,7 +155,7 @@ def run_restore_command(
         if from_nodes
         else ""
     )
-    remote = _connect_etcd_unless_directory_runs(settings) if settings.etcd.endpoints else None
+    remote = connect_etcd_unless_directory_runs(settings) if settings.etcd.endpoints else None
     previous = remote and _back_up_etcd(settings, remote, required=not (source or from_nodes))
     backup_source = None if from_nodes else source or previous or data
     with (
@@ -227,7 +230,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
     store is refused.
     """
     settings = cli.cell_settings
-    data, remote = settings.directory.data, _connect_etcd_unless_directory_runs(settings)
+    data, remote = settings.directory.data, connect_etcd_unless_directory_runs(settings)
     occupied_message = (
         "the destination already holds a metadata store; use another "
         f"{'etcd.prefix' if to == 'etcd' else 'folder'}"
@@ -268,11 +271,12 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
     cli.print_result({"data": location}, lambda: [f"moved the metadata to {location}"])
 
 
-def _connect_etcd_unless_directory_runs(settings: Settings) -> EtcdClient:
+def connect_etcd_unless_directory_runs(settings: Settings) -> EtcdClient:
     """Connect to etcd. Raises StoreBusy if a leader or standby is using the store."""
     from pinfold.backends.metadata.election import is_store_in_use
 
     remote = etcd.connect_etcd(settings)
+    check_etcd_site(settings, remote)
     if is_store_in_use(remote, settings.etcd.lease_ms / 1_000):
         raise StoreBusy(
             f"a directory is using the store {remote.name}; stop the leader and all standbys first"
@@ -379,6 +383,7 @@ def _stage_new_store(settings: Settings, source: Path | None) -> Iterator[Path]:
     """
     from pinfold.backends.metadata.lmdb_folder import LOCK_NAME, lock_folder, prepare_folder
 
+    check_folder_site(settings)
     data = Path(os.path.realpath(settings.directory.data))
     is_new, staging = not data.exists(), data / ".restoring"
     shutil.rmtree(staging, ignore_errors=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import click
@@ -10,6 +11,13 @@ from pinfold.cli.calls import CliConnection
 from pinfold.cli.common import RATE, SIZE, CliContext, pass_cli, to_json_value
 from pinfold.core import answers, commands
 from pinfold.core.limits import PRIORITIES, TenantLimits
+from pinfold.processes.site_limits import (
+    merge_limits,
+    read_site_limits,
+    write_site_limits,
+)
+from pinfold.settings.keys import KeyFileError
+from pinfold.settings.sources import ConfigError
 from pinfold.settings.units import format_rounded_size
 
 COUNT = click.IntRange(0, 2**60)
@@ -54,6 +62,8 @@ def run_limits_command(cli: CliContext, /, tenant: str | None, clear: bool, **ch
         if is_change:
             conn.send_command(commands.SetLimits(tenant or "", **changes))
         report = conn.fetch_status()
+    if is_change and not cli.cell and (folder := cli.config.settings.site.folder):
+        _save_site_limits(cli, Path(folder), report)
     matching = [
         (cell, tenant_limits)
         for cell, tenant_limits in list_limits_by_cell(report)
@@ -69,6 +79,14 @@ def run_limits_command(cli: CliContext, /, tenant: str | None, clear: bool, **ch
     cli.print_result(
         document, lambda: [format_limits(*each) for each in matching] or ["no limits are set"]
     )
+
+
+def _save_site_limits(cli: CliContext, folder: Path, report: answers.StatusReport) -> None:
+    cells = [each.limits for each in getattr(report, "cells", {"": report}).values() if each]
+    try:
+        write_site_limits(folder, merge_limits(read_site_limits(folder), cells))
+    except (ConfigError, KeyFileError) as error:
+        cli.print_progress(f"the cells have the change, but the site's folder does not: {error}")
 
 
 def list_limits_by_cell(report: answers.StatusReport) -> list[tuple[str, TenantLimits]]:

@@ -227,18 +227,19 @@ def _wait_with_progress(
         step_ms = min(step_ms, remaining_ms)
 
 
+def wait_for_purge(cli: CliContext, conn: CliConnection, accepted: answers.PurgeAccepted) -> str:
+    query = commands.Await(conn.config.client, "", "purged", node=NodeName(accepted.purge))
+    return _wait_with_progress(
+        cli, conn, query, lambda last: f"the purge continues and waits for {last.waiting_for}"
+    )
+
+
 def _purge_tenant(cli: CliContext, tenant: str, model: str, revision: str, wait: bool) -> None:
     outcome = "evicting"
     with CliConnection(cli) as conn:
         accepted: answers.PurgeAccepted = conn.send_command(commands.Purge(tenant, model, revision))
-        query = commands.Await(conn.config.client, "", "purged", node=NodeName(accepted.purge))
         if wait:
-            outcome = _wait_with_progress(
-                cli,
-                conn,
-                query,
-                lambda last: f"the purge continues and waits for {last.waiting_for}",
-            )
+            outcome = wait_for_purge(cli, conn, accepted)
     document = {"tenant": tenant, "model": model, "revision": revision, "outcome": outcome}
     cli.print_result(document, lambda: [f"{tenant} {model}{revision and '@'}{revision} {outcome}"])
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -19,8 +19,10 @@ from pinfold.cli.common import (
     pass_cli,
     setting_option,
 )
+from pinfold.core.limits import TenantLimits
 from pinfold.processes.serving import ProcessHost, run_server
 from pinfold.processes.site import derive_directory_settings, derive_node_settings
+from pinfold.processes.site_limits import fetch_cell_limits, merge_limits, read_site_limits
 from pinfold.settings import Settings
 from pinfold.settings.cells import Cells
 from pinfold.settings.memory import describe_memory_overcommit
@@ -89,7 +91,22 @@ def run_directory_command(cli: CliContext, ready_file: str, parent_fd: int) -> i
     from pinfold.processes.directory import main
 
     log, settings = cli.make_logger("directory"), _load_settings(cli, derive_directory_settings)
-    return run_server(log, lambda: main(settings, log, ready_file=ready_file, parent_fd=parent_fd))
+
+    def fetch_limits() -> Iterable[TenantLimits]:
+        if not (settings.site.cell and settings.keys.file):
+            return ()
+        folder = Path(settings.site.folder or Path(settings.keys.file).expanduser().parent)
+        others = {
+            name: each for name, each in cli.list_cells().items() if name != settings.site.cell
+        }
+        return merge_limits(read_site_limits(folder), fetch_cell_limits(folder, others)).values()
+
+    return run_server(
+        log,
+        lambda: main(
+            settings, log, ready_file=ready_file, parent_fd=parent_fd, fetch_limits=fetch_limits
+        ),
+    )
 
 
 @click.command("node")

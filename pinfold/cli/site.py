@@ -12,6 +12,13 @@ from pinfold.cli.allowlists import is_site_folder, publish_new_keys, warn_about_
 from pinfold.cli.common import ETCD_OPTION, CliContext, pass_cli, setting_option
 from pinfold.cli.serve import STORE_OPTION
 from pinfold.loops.roles import ADMIN, ANY_NODE, parse_role
+from pinfold.processes.site_limits import (
+    LIMITS_NAME,
+    fetch_cell_limits,
+    merge_limits,
+    read_site_limits,
+    write_site_limits,
+)
 from pinfold.settings import etcd
 from pinfold.settings.cells import (
     Cells,
@@ -72,9 +79,10 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
             "a site is configured as a whole: omit --cell and --key, and list --nodes as CELL/NAME"
         )
     config = load(cli.flags, {}, cli.file if is_new else file, flag_names=cli.flag_names)
-    values = _collect_site_settings(config, "" if is_new else str(file))
+    values = collect_site_settings(config, "" if is_new else str(file))
     try:
         cells = {} if is_new else parse_cell_endpoints([f"@{folder / CELLS_NAME}"])
+        previous = dict(cells)
         if is_new or "client.endpoints" in cli.flags:
             cells |= _name_cells(config.settings.client.endpoints)
         entries = [*config.settings.site.nodes, *filter(None, split_endpoints(nodes))]
@@ -95,6 +103,8 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
         etcd.check_etcd_settings(load(flags, {}, cli.file if is_new else file).settings)
     elif any(len(set(map(strip_public_key, each))) > 1 for each in cells.values()):
         raise ConfigError("a cell with standbys needs etcd: pass --etcd URL,...")
+    if previous and cells.keys() - previous:
+        _save_limits(cli, folder, previous)
     created = [make_key(folder, role) for role in roles if not key_file_path(folder, role).exists()]
     allowed = read_allowlist(folder / ALLOWLIST_NAME).values()
     if is_new and len(names := list_tenants(allowed)) == 1 and config.settings.node.share:
@@ -107,7 +117,7 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
     write_atomically(folder / CELLS_NAME, format_cells(cells))
     write_atomically(folder / "directory.pub", public)
     if is_new or format_toml(values) != format_toml(
-        _collect_site_settings(load(file=file), str(file))
+        collect_site_settings(load(file=file), str(file))
     ):
         write_atomically(file, format_toml(values))
     warn_about_excluded_tenants(cli, folder, allowed)
@@ -117,12 +127,20 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
     cli.print_result(document, lambda: list(map(str, [file, folder / CELLS_NAME, *created])))
 
 
+def _save_limits(cli: CliContext, folder: Path, cells: Cells) -> None:
+    """Record the limits of the running cells, which a program may have changed, for a new cell."""
+    saved, current = read_site_limits(folder), fetch_cell_limits(folder, cells)
+    if not current:
+        cli.print_progress(f"no cell responds, so a new one gets the limits in {LIMITS_NAME}")
+    write_site_limits(folder, merge_limits(saved, current))
+
+
 def _name_cells(endpoints: Iterable[str]) -> Cells:
     is_named = does_endpoint_list_name_cells(endpoints)
     return parse_cell_endpoints(each if is_named else f"c1={each}" for each in endpoints)
 
 
-def _collect_site_settings(config: Config, site_file: str) -> dict[str, Any]:
+def collect_site_settings(config: Config, site_file: str) -> dict[str, Any]:
     """Return the settings to write. Paths that are not from `site_file` become one per cell."""
     values: dict[str, Any] = {
         SITE_ORIGIN: ".",

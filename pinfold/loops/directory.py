@@ -21,7 +21,7 @@ from the stored state, until the store is writable again.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, get_args
 
 from attrs import evolve, frozen
@@ -34,10 +34,10 @@ from pinfold.core.directory.context import CROSS_TENANT_COUNTER
 from pinfold.core.directory.policy.tenants import count_throttled_requests
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.driver import Driver, TermEnded
-from pinfold.core.effects import META, NODES, Ready, Reply
+from pinfold.core.effects import META, NODES, TENANTS, Ready, Reply
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer
-from pinfold.core.limits import limits_of
+from pinfold.core.limits import TenantLimits, limits_of
 from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import FORBIDDEN, NODE_MESSAGES, Roles
@@ -106,6 +106,8 @@ class ShardIdentity:
 
     See `Directory.start`.
     """
+    fetch_limits: Callable[[], Iterable[TenantLimits]] = tuple
+    """A function that returns the tenant limits with which a new store starts."""
 
 
 def is_exempt_from_shedding(message: Any) -> bool:
@@ -214,6 +216,8 @@ class DirectoryLoop:
             if tables.get(META)
             else Directory.blank(store.identity.store_id, identity.shard, identity.shards)
         )
+        self._first_limits = () if tables.get(META) else tuple(identity.fetch_limits())
+        state.tenants.update({each.tenant: each for each in self._first_limits})
         self.machine = Directory(self._config, state)
         self.stats.reset_for_term(state.holds.values(), self._host.clock_us())
         self.driver = self._make_driver(
@@ -245,6 +249,8 @@ class DirectoryLoop:
         previous = claimed - 1 if self._early_claim else claimed
         now, state = self.now(), self.machine.state
         started = self.machine.start(now, previous, self._identity.cluster, self._floor)
+        if limits := [(TENANTS, each.tenant, each) for each in self._first_limits]:
+            started = evolve(started, persist=(*started.persist, *limits))
         self.store.fence(state.meta.term)
         self._claimed_term = state.meta.term
         self.driver.hold(started)

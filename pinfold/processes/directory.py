@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -26,6 +26,7 @@ from pinfold.backends.metadata.cell_name import check_cell
 from pinfold.core.directory.recovery.restoration import is_restored_term, starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
+from pinfold.core.limits import TenantLimits
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import Roles
@@ -40,6 +41,7 @@ from pinfold.processes.serving import (
 from pinfold.settings import Settings, make_transport_limits
 from pinfold.settings.files import replace_text
 from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
+from pinfold.settings.site_identity import check_folder_site
 from pinfold.transport.keys import DIRECTORY, Allowlist, KeyPair
 from pinfold.transport.zmq import ServerWire
 
@@ -48,7 +50,8 @@ class DirectoryProcess:
     """A directory server that runs in this process.
 
     `open_store` and `make_wire` create its metadata store and its transport. Pass them to use a
-    custom store, or to inject failures in tests.
+    custom store, or to inject failures in tests. `fetch_limits` returns the tenant limits of a new
+    metadata store.
     """
 
     def __init__(
@@ -60,7 +63,9 @@ class DirectoryProcess:
         parent_fd: int = -1,
         open_store: Callable[[], MetadataStore] | None = None,
         make_wire: Callable[[str], Any] | None = None,
+        fetch_limits: Callable[[], Iterable[TenantLimits]] = tuple,
     ) -> None:
+        self._fetch_limits = fetch_limits
         self.settings = settings
         self.log = log
         self._ready_file = ready_file
@@ -116,6 +121,7 @@ class DirectoryProcess:
                     directory_settings.shards,
                     directory_settings.cluster or store.identity.store_id,
                     compute_lowest_usable_revision,
+                    self._fetch_limits,
                 ),
                 roles=None if self._allowlist is None else Roles(self._allowlist),
             )
@@ -154,6 +160,7 @@ class DirectoryProcess:
             except OSError as error:
                 raise StoreDenied(f"cannot tell which cell owns the store: {error}") from error
         check_cell(str(directory_settings.data), owner, cell or owner, "directory.data")
+        check_folder_site(self.settings)
         store = LmdbStore(
             directory_settings.data,
             RECORD_TYPES,
@@ -165,6 +172,7 @@ class DirectoryProcess:
             versions=FORMAT,
             journal=True,
         )
+        check_folder_site(self.settings, claim=True)
         if cell and not owner:
             with suppress(OSError):  # a directory with a full disk still serves queries
                 replace_text(cell_file, f"{cell}\n")
@@ -215,7 +223,14 @@ class DirectoryProcess:
         )
 
 
-def main(settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1) -> int:
+def main(
+    settings: Settings,
+    log: Log,
+    *,
+    ready_file: str = "",
+    parent_fd: int = -1,
+    fetch_limits: Callable[[], Iterable[TenantLimits]] = tuple,
+) -> int:
     """Run a directory until it stops, and return the exit code."""
     log = log.bind(shard=settings.directory.shard)
     if settings.directory.shards > 1:
@@ -225,5 +240,9 @@ def main(settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int =
     if settings.etcd.endpoints:
         from pinfold.processes.standby import ElectedDirectory
 
-        return ElectedDirectory(settings, log, ready_file=ready_file, parent_fd=parent_fd).run()
-    return DirectoryProcess(settings, log, ready_file=ready_file, parent_fd=parent_fd).run()
+        return ElectedDirectory(
+            settings, log, ready_file=ready_file, parent_fd=parent_fd, fetch_limits=fetch_limits
+        ).run()
+    return DirectoryProcess(
+        settings, log, ready_file=ready_file, parent_fd=parent_fd, fetch_limits=fetch_limits
+    ).run()

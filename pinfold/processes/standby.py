@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import gc
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from threading import Event, Thread
 from typing import Final
@@ -34,6 +34,7 @@ from pinfold.core.directory.recovery.restoration import is_restored_term, starti
 from pinfold.core.driver import TermEnded
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import NodeName, Peer
+from pinfold.core.limits import TenantLimits
 from pinfold.loops import POLL_MS_MAX
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import Log
@@ -71,9 +72,15 @@ class ElectedDirectory:
     """
 
     def __init__(
-        self, settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1
+        self,
+        settings: Settings,
+        log: Log,
+        *,
+        ready_file: str = "",
+        parent_fd: int = -1,
+        fetch_limits: Callable[[], Iterable[TenantLimits]] = tuple,
     ) -> None:
-        self.settings, self.log = settings, log
+        self.settings, self.log, self._fetch_limits = settings, log, fetch_limits
         self._ready_file, self._host = ready_file, ProcessHost(parent_fd)
         if settings.directory.bind.endswith(":0"):
             raise ConfigError("a directory on etcd needs a fixed port: pass --bind tcp://HOST:PORT")
@@ -239,6 +246,7 @@ class ElectedDirectory:
                     directory_settings.shards,
                     cluster,
                     lambda: starting_revision_for_time(time.time_ns()),
+                    self._fetch_limits,
                 ),
             )
             loop.has_older_standby = lambda: self._election.has_older_standby
@@ -391,7 +399,8 @@ class ElectedDirectory:
 
     def _sync_allowlist(self) -> None:
         """Refresh the allowlist from etcd, and merge in any changes to the local file."""
-        if self._allowlist_file is not None:
+        # Until the store has been opened, the allowlist may be another site's or cell's.
+        if self._allowlist_file is not None and (self._has_keys or self._store is not None):
             self._allowlist.read()
             if (
                 self._allowlist_file.file.exists()

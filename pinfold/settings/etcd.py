@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.settings.schema import Settings
+from pinfold.settings.site_identity import check_etcd_site
 from pinfold.settings.sources import ConfigError
 
 if TYPE_CHECKING:
@@ -71,15 +72,17 @@ def connect_etcd(settings: Settings) -> EtcdClient:
 def open_etcd_store(settings: Settings, etcd: EtcdClient, **options: Any) -> EtcdStore:
     """Open the directory's metadata store in etcd, passing `options` to `EtcdStore`.
 
-    Raises StoreForeign for another cell's store.
+    Raises StoreForeign for the store of another site or cell.
     """
     from pinfold.backends.metadata import cell_name
     from pinfold.backends.metadata.etcd import EtcdStore
 
     directory_settings, cell = settings.directory, settings.site.cell
+    check_etcd_site(settings, etcd)
     if election := options.get("election"):
         listed = [each.partition("://")[2].partition("#")[0] for each in settings.client.endpoints]
         cell_name.claim_etcd_store(etcd, cell, [election.name, *listed])
+        check_etcd_site(settings, etcd, claim=True)
     elif cell:
         cell_name.check_cell(etcd.name, cell_name.read_etcd_owner(etcd), cell, "etcd.prefix")
     return EtcdStore(
@@ -101,6 +104,7 @@ def read_etcd_allowlist(settings: Settings) -> SharedAllowlist | None:
         return None
     from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 
-    shared_allowlist = SharedAllowlist(connect_etcd(settings))
+    check_etcd_site(settings, etcd := connect_etcd(settings))
+    shared_allowlist = SharedAllowlist(etcd)
     shared_allowlist.read()
     return shared_allowlist if shared_allowlist.revision else None

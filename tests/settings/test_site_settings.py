@@ -10,6 +10,7 @@ from pinfold.cli.common import CliContext
 from pinfold.cli.serve import _load_settings
 from pinfold.loops.logs import make_log
 from pinfold.processes.directory import DirectoryProcess
+from pinfold.processes.probe import find_free_port
 from pinfold.processes.site import derive_directory_settings, derive_node_settings
 from pinfold.settings.keys import read_allowlist, read_key
 from pinfold.settings.sources import ConfigError, load
@@ -87,6 +88,13 @@ def test_site_without_node_names_shares_one_key(tmp_path, cli):
 
 
 def test_second_run_changes_only_what_it_names(site, cli):
+    # Adding a cell queries the others, so keep off the default ports.
+    cli(
+        "site",
+        str(site),
+        "--endpoints",
+        f"a=127.0.0.1:{find_free_port()},b=127.0.0.1:{find_free_port()}",
+    )
     before = read_files(site)
     cli("site", str(site))
     assert read_files(site) == before

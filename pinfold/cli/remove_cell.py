@@ -1,0 +1,191 @@
+"""`pinfold remove-cell`: delete a cell's data, and take the cell out of its site."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import click
+from attrs import evolve
+
+from pinfold.backends.base import StoreMissing
+from pinfold.backends.metadata.lmdb_folder import CELL_NAME
+from pinfold.backends.tiers.fence import FENCE_PREFIX
+from pinfold.backends.tiers.files import MARK_NAME, Files
+from pinfold.backends.tiers.filetier import parse_file_name
+from pinfold.cli.allowlists import select_whole_site, update_allowlists, update_etcd_allowlist
+from pinfold.cli.backups import connect_etcd_unless_directory_runs, open_lmdb_store
+from pinfold.cli.calls import CliConnection, make_refusal
+from pinfold.cli.common import CliContext, pass_cli, setting_option
+from pinfold.cli.moves import wait_for_purge
+from pinfold.cli.site import collect_site_settings
+from pinfold.core import answers, commands
+from pinfold.core.ids import GroupId
+from pinfold.processes.probe import describe_connect_failure
+from pinfold.settings import Settings, etcd
+from pinfold.settings.cells import Cells, format_cells
+from pinfold.settings.keys import key_file_path, write_atomically
+from pinfold.settings.site import CELL_PATTERN, CELLS_NAME, map_nodes_to_cells
+from pinfold.settings.sources import CONFIG_NAME, ConfigError, format_toml, load
+from pinfold.settings.stores import open_shared_store
+
+BATCH: Final = 1_000
+ETCD_PREFIXES: Final = (b"c/", b"j/", b"r/", b"x/", b"k/")
+
+
+@click.command("remove-cell")
+@click.argument("name")
+@setting_option(
+    "directory.cluster",
+    "--cluster",
+    metavar="ID",
+    help="For a stopped cell whose metadata is out of reach: its cluster ID.",
+)
+@pass_cli
+def run_remove_cell_command(cli: CliContext, name: str) -> None:
+    """Remove a cell and delete its data.
+
+    Purges a running cell's nodes and shared stores. For a stopped cell, deletes its part of the
+    shared stores and of etcd. Then removes the cell from the site's files, and revokes its nodes'
+    keys. It is safe to interrupt and repeat.
+    """
+    cli, name = select_whole_site(evolve(cli, cell="", config=None)), name.strip().lower()
+    cells = cli.list_cells()
+    if not (others := {each: cells[each] for each in cells if each != name}):
+        raise ConfigError("a site needs at least one other cell: add it first")
+    if not CELL_PATTERN.fullmatch(name):
+        raise _make_unknown_cell_error(cells, name)
+    flags = {**cli.flags, "site.cell": name}
+    cell = evolve(cli, flags=flags, cell=name if name in cells else "", config=None)
+    settings, other = cell.config.settings, cli.load_config(next(iter(others))).settings
+    if _list_locations(settings) & _list_locations(other):
+        raise ConfigError("each cell needs its own stores: put {cell} into etcd.prefix and paths")
+    if is_running := not all(map(describe_connect_failure, cells.get(name, ()))):
+        steps = _purge_running_cell(cell)
+    elif _delete_stopped_cell(settings) or name in cells:
+        steps = ["delete the data folders on the cell's hosts"]
+    else:
+        raise _make_unknown_cell_error(cells, name)
+    if settings.site.folder and name in cells:
+        write_atomically(Path(settings.site.folder, CELLS_NAME), format_cells(others))
+        steps.append(f"copy {CELLS_NAME} and {CONFIG_NAME} to the other hosts")
+    if is_running and settings.etcd.endpoints:
+        # Later revocations no longer reach this cell.
+        update_etcd_allowlist(settings, lambda _: {}, None)
+    if settings.site.folder:
+        _remove_nodes(cli, Path(settings.site.folder), name)
+    cli.print_result(
+        {"cell": name, "outcome": "removed", "next": steps},
+        lambda: [f"cell {name} removed", *(f"next: {step}" for step in steps)],
+    )
+
+
+def _make_unknown_cell_error(cells: Cells, name: str) -> ConfigError:
+    return ConfigError(f"unknown cell {name[:80]!r}: the cell list has {', '.join(cells)}")
+
+
+def _list_locations(settings: Settings) -> set[Path | str]:
+    prefixes = [settings.etcd.prefix] if settings.etcd.endpoints else []
+    return {*prefixes, *(store.path for store in settings.stores.values())}
+
+
+def _purge_running_cell(cli: CliContext) -> list[str]:
+    """Stop new puts, purge every tenant, and return the operator's next steps."""
+    with CliConnection(cli) as conn:
+        nodes = [line for line in conn.fetch_status().nodes if not line.store]
+        if not any(line.alive for line in nodes):
+            raise make_refusal(
+                "NodeNotReady", "the cell has no live node: start one, or stop its directories"
+            )
+        for line in nodes:
+            conn.send_command(commands.Drain(line.node))
+        # Any purge also erases freed memory and unrecorded objects, so an empty cell needs one.
+        tenants = _list_some_tenants(conn) or {"default"}
+        while tenants:
+            for purge in [conn.send_command(commands.Purge(each, "")) for each in tenants]:
+                wait_for_purge(cli, conn, purge)
+            tenants = _list_some_tenants(conn)
+    return [
+        *(f"erase the disk of {line.node}, which is down" for line in nodes if not line.alive),
+        "stop the cell's servers, and repeat this command before you reuse the cell's name",
+    ]
+
+
+def _list_some_tenants(conn: CliConnection) -> set[str]:
+    page = answers.Listed((), more=True, last=GroupId(b""))
+    while page.more and not page.groups:
+        page = conn.send_query(commands.ListGroups(conn.config.client, "", page.last))
+    return {line.tenant for line in page.groups}
+
+
+def _delete_stopped_cell(settings: Settings) -> bool:
+    """Delete a cell's objects, then its keys in etcd. Return whether the cell has left a trace."""
+    cluster = settings.directory.cluster
+    has_nodes = settings.site.cell in map_nodes_to_cells(settings.site.nodes).values()
+    if not settings.etcd.endpoints:
+        data = settings.directory.data
+        with suppress(StoreMissing, FileNotFoundError), open_lmdb_store(settings, data) as local:
+            if (data / CELL_NAME).read_text("utf-8", "replace").strip() == settings.site.cell:
+                cluster = cluster or local.identity.store_id
+        return _delete_objects(settings, cluster) or bool(cluster) or has_nodes
+    from pinfold.backends.metadata.etcd_client import prefix_range_end
+
+    with closing(connect_etcd_unless_directory_runs(settings)) as remote:
+        with (
+            suppress(StoreMissing),
+            etcd.open_etcd_store(settings, remote, create=False, copied=True) as store,
+        ):
+            cluster = cluster or store.identity.store_id
+        had_objects = _delete_objects(settings, cluster)
+        remote.run_transaction(
+            [], [remote.make_delete(each, prefix_range_end(each)) for each in ETCD_PREFIXES]
+        )
+    return had_objects or bool(cluster) or has_nodes
+
+
+def _delete_objects(settings: Settings, cluster: str) -> bool:
+    """Empty the shared stores if their marks name `cluster`. Return whether any was marked."""
+    marked = list[Files]()
+    for store in settings.stores.values():
+        if isinstance(store.path, Path) and store.path.parent.is_dir() and not store.path.exists():
+            continue
+        shared = open_shared_store(store.path)
+        owner = shared.check(30).partition(" ")[0]
+        if owner and owner != cluster:
+            raise ConfigError(
+                f"{store.path} belongs to cluster {owner}, which may be another site's. If the "
+                f"file DATA/ssd/mark on the cell's nodes has this ID, pass --cluster {owner}"
+            )
+        if owner:
+            marked.append(shared._files)
+        elif any(map(parse_file_name, shared._files.walk())):
+            raise ConfigError(f"{store.path} has objects but no ownership marker: empty it first")
+    with ThreadPoolExecutor(32) as threads:
+        for files in marked:
+            names = (n for n in files.walk() if parse_file_name(n) or n.startswith(FENCE_PREFIX))
+            while batch := list(islice(names, BATCH)):
+                list(threads.map(files.remove, batch))
+            files.remove(MARK_NAME)  # last, so that a repeated command can still check the owner
+    return bool(marked)
+
+
+def _remove_nodes(cli: CliContext, folder: Path, cell: str) -> None:
+    """Revoke the keys of a cell's nodes, and remove the nodes from the site's files."""
+    file = folder / CONFIG_NAME
+    values = collect_site_settings(load(file=file), str(file))
+    members = map_nodes_to_cells(values["site.nodes"])
+    if not (revoked := {f"node:{node}" for node in members if members[node] == cell}):
+        return
+    update_allowlists(cli, lambda roles: {k: r for k, r in roles.items() if r not in revoked})
+    for role in revoked:
+        key_file_path(folder, role).unlink(missing_ok=True)
+    values["site.nodes"] = [
+        f"{home}/{node}".lstrip("/") for node, home in members.items() if home != cell
+    ]
+    write_atomically(file, format_toml(values))
+
+
+COMMANDS = (run_remove_cell_command,)
