@@ -7,7 +7,6 @@ them (`core.ids.manifest_hash`) is no stronger. This is the only module that imp
 
 from __future__ import annotations
 
-import sys
 import zlib
 from collections.abc import Callable, Iterable
 from functools import cache
@@ -16,17 +15,13 @@ from typing import Any, Final
 
 from pinfold.backends.tier import TierRefused
 from pinfold.core.ids import SLOT_BYTES
+from pinfold.gil import should_keep_gil
 
 Checksum = Callable[[Any], int]
 """A function that returns the checksum of a flat byte buffer."""
 
 _PIECE_BYTES: Final = 2**16
-_HASHED_BYTES_PER_S: Final = 10**10
-"""A buffer that takes less than the GIL switch interval is hashed without releasing the GIL.
-
-Reacquiring it takes that interval in a busy process such as an engine. xxhash releases the GIL for
-inputs above `_PIECE_BYTES`, so such a buffer is hashed in pieces.
-"""
+"""xxhash keeps the GIL for inputs up to this size."""
 
 MASK_63: Final = 2**63 - 1
 
@@ -46,7 +41,7 @@ def _make_xxh3() -> Checksum:
 
     def compute_xxh3(buffer: Any) -> int:
         size = len(buffer)
-        if not _PIECE_BYTES < size <= sys.getswitchinterval() * _HASHED_BYTES_PER_S:
+        if size <= _PIECE_BYTES or not should_keep_gil(size):
             return int(xxh3_64_intdigest(buffer)) & MASK_63
         hasher, view = xxh3_64(), memoryview(buffer)
         for offset in range(0, size, _PIECE_BYTES):

@@ -88,6 +88,8 @@ class VerifyInstance:
     instance: Instance
     spec: Spec
     manifest: bytes
+    unverified: bool = False
+    """Whether a tier whose reads are all verified may use the writer's checksums instead."""
 
 
 @define

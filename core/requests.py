@@ -23,6 +23,9 @@ QUEUED = "queued"
 is queued at the node and will still be answered.
 """
 
+STREAM_OWNER = "stream:"
+"""Starts `Acquire.owner` of the guards that a node takes for its own streams."""
+
 
 @define
 class Write:
@@ -40,6 +43,8 @@ class Write:
     checksums: tuple[int, ...]
     data: Payload = ()
     manifest: bytes = b""
+    unverified: bool = added_field(False)
+    """Whether the node may seal a copy in DRAM with these checksums, without hashing its bytes."""
 
 
 @define
@@ -117,6 +122,8 @@ class Acquire:
     copy: CopyId
     write: bool = False
     stay: bool = False
+    announces: bool = added_field(False)
+    """Whether the writer names the blocks in `Write` requests once it has released the guard."""
 
 
 @define

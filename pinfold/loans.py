@@ -1,8 +1,8 @@
-"""Revocable access to a node's slots, for sockets that send from them or receive into them.
+"""Revocable access to a node's slots, for sockets that send from them.
 
 A transfer can stall for as long as its peer likes, so eviction cannot wait for it. The tier instead
 recalls the loan before the slots get a new owner (USE-1). The rest of a read is then sent as
-zeros, which fail the reader's checksum, and the rest of a write is discarded.
+zeros, which fail the reader's checksum.
 """
 
 from __future__ import annotations

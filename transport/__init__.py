@@ -14,7 +14,7 @@ The network transport has these layers, each built on the previous one:
 The layers use these modules:
 
 - `sockets` wraps ZeroMQ, and `direct` wraps the Unix and TCP sockets that bypass it.
-- `runs` and `regions` carry the payload of writes.
+- `streams` and `channel` carry large reads and writes. `runs` and `regions` serve older clients.
 - `links` tracks connection state, and `queues` has the bounded queues.
 - `buffers` copies frames and reuses their memory.
 """

@@ -237,6 +237,8 @@ class Limits:
 
     in_flight_max: int = 100_000
     """Maximum messages in flight in the in-process transport."""
+    streams_max: int = 256
+    """Maximum streams of a node. Another replaces an idle one, or its client uses messages."""
 
     def __attrs_post_init__(self) -> None:
         if (

@@ -15,6 +15,7 @@ from threading import Lock
 from typing import Any, Final
 from weakref import ref
 
+from pinfold.gil import should_keep_gil
 from pinfold.transport.base import KIB, MIB, MisuseError
 
 _PyBUF_SIMPLE: Final = 0
@@ -70,12 +71,6 @@ def buffer_address(buffer: Any) -> int:
     with _BufferExport(buffer, _PyBUF_SIMPLE) as export:
         return export.address
 
-
-_GIL_COPY_BYTES_MAX: Final = 8 * MIB
-"""The largest block that is copied while holding the GIL.
-
-Such a copy takes a few milliseconds, even into untouched pages.
-"""
 
 _copy_with_gil = ctypes.PYFUNCTYPE(
     ctypes.c_void_p, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
@@ -191,7 +186,7 @@ def copy_blocks(blocks: Sequence[Any], target: Any, offset: int = 0) -> int:
         address = destination.address + offset
         for block in blocks:
             with _BufferExport(block, _PyBUF_SIMPLE) as source:
-                copy = _copy_with_gil if source.length <= _GIL_COPY_BYTES_MAX else ctypes.memmove
+                copy = _copy_with_gil if should_keep_gil(source.length) else ctypes.memmove
                 is_aliased = (
                     source.length in _ALIASED_BYTES
                     and (address - source.address) % (4 * KIB) in _ALIASED_OFFSETS

@@ -17,7 +17,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Sequence
 from functools import cache
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from pinfold.core.ids import Peer
 from pinfold.core.plain import PlainError, UnknownClass
@@ -125,7 +125,7 @@ def _flatten_buffer(buffer: Any) -> Block:
     Raise `MisuseError` if it is not a contiguous buffer.
     """
     if type(buffer) in (bytes, LentBlock):
-        return cast(Block, buffer)
+        return bytes(buffer)
     try:
         view = memoryview(buffer)
         # `cast` fails for a view with a zero-length dimension, so treat an empty view separately.

@@ -310,7 +310,7 @@ class Dialer(Reactor):
             )
 
     def _read_direct_socket(self, link: Link, dealer: Dealer, pipe: Pipe) -> None:
-        self._read_socket(pipe, lambda frames: self._on_pipe_frames(link.endpoint, frames))
+        self._read_socket(pipe, lambda frames: self._on_frames(link.endpoint, frames))
         if pipe.memory is not None:
             self.shared, pipe.memory = (
                 SharedMappings({**self.shared, link.endpoint: pipe.memory}),
@@ -378,7 +378,7 @@ class Dialer(Reactor):
                 if previous_state is not LinkState.UP and envelope.source == link.endpoint:
                     self._switch_to_unix_or_tcp_socket(link, dealer, message.near)
                 link.server_name = envelope.source
-                link.accepts_read_runs = message.accepts_read_runs
+                self._on_link_up(link, dealer, message, is_new=previous_state is not LinkState.UP)
                 self.store_id = self.store_id or envelope.store
                 if link.was_lost:
                     link.was_lost = False
@@ -398,6 +398,9 @@ class Dialer(Reactor):
             link.last_used_ms = self._now_ms
             return link.endpoint  # on an outgoing connection, the sender is the endpoint
         return None
+
+    def _on_link_up(self, link: Link, dealer: Dealer, welcome: Welcome, *, is_new: bool) -> None:
+        """A hook for `ClientWire`."""
 
     def _report_reconnected(self, endpoint: Peer) -> None:
         """Report that a server that was unreachable is reachable again.

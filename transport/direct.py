@@ -25,16 +25,12 @@ import mmap
 import os
 import socket
 import struct
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
-from threading import Lock
+from contextlib import suppress
 from typing import Any, Final
 
-from pinfold.loans import Loan
 from pinfold.transport.base import KIB, LIMITS, MIB
 from pinfold.transport.buffers import BUFFER_POOL
 from pinfold.transport.codec import Block
-from pinfold.transport.movers import MOVER_BYTES_MIN
 from pinfold.transport.queues import PART_HEADER_BYTES, BorrowedFrame, Outbox, OutgoingFrame
 from pinfold.transport.regions import REGIONS_MAX
 
@@ -45,8 +41,7 @@ _EMPTY_FRAME: Final = bytes(_LENGTH_BYTES)
 _READ_BYTES: Final = 64 * KIB
 _BUFFER_BYTES: Final = 4 * MIB
 """Size of the kernel's socket buffer in each direction."""
-_IOV_MAX: Final = 256
-_ZEROS: Final = memoryview(bytes(256 * KIB))
+IOV_MAX: Final = 256
 _RETRANSMITS_MAX: Final = 2
 """Consecutive unanswered TCP retransmissions after which a connection counts as broken.
 
@@ -131,7 +126,7 @@ def connect_tcp(host: str, port: str, routing_id: bytes, frame_bytes_max: int) -
     return pipe
 
 
-def _drop_leading_bytes(parts: list[Any], count: int) -> None:
+def drop_leading_bytes(parts: list[Any], count: int) -> None:
     index = 0
     while index < len(parts) and count >= len(parts[index]):
         count -= len(parts[index])
@@ -145,6 +140,34 @@ _CREDENTIALS: Final = struct.Struct("3i")
 """Layout of `SO_PEERCRED`: the peer's process ID, user ID and group ID."""
 
 
+def configure_socket(sock: socket.socket) -> None:
+    if sock.family == socket.AF_UNIX:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
+    else:  # the kernel tunes TCP buffer sizes automatically
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in _KEEPALIVE_OPTIONS:
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def is_host_unresponsive(sock: socket.socket) -> bool:
+    """Return whether the remote host has stopped acknowledging TCP segments.
+
+    A stalled process does not cause this, because its kernel still acknowledges them.
+    """
+    try:
+        _, _, retransmits, probes = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)
+    except OSError:  # the socket is closed, or not a TCP socket
+        return False
+    return max(retransmits, probes) >= _RETRANSMITS_MAX
+
+
+def is_same_user(sock: socket.socket) -> bool:
+    """Return whether the peer of a socket runs on this host, as this process's user."""
+    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return sock.family == socket.AF_UNIX and _CREDENTIALS.unpack(credentials)[1] == os.geteuid()
+
+
 class Pipe:
     """A direct socket connection, with an interface like that of the sockets in `sockets.py`.
 
@@ -154,13 +177,7 @@ class Pipe:
     def __init__(self, sock: socket.socket, frame_bytes_max: int) -> None:
         self.is_tcp = sock.family != socket.AF_UNIX
         """Whether this is an unencrypted TCP connection instead of a Unix socket."""
-        if not self.is_tcp:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
-        else:  # the kernel tunes TCP buffer sizes automatically
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for option, value in _KEEPALIVE_OPTIONS:
-                sock.setsockopt(socket.IPPROTO_TCP, option, value)
+        configure_socket(sock)
         self.socket = sock
         self.fd = sock.fileno()
         self.frame_bytes_max = frame_bytes_max + PART_HEADER_BYTES
@@ -179,18 +196,9 @@ class Pipe:
         self.descriptors: list[int] = []
         """Received file descriptors of the peer's shared memory that have not been mapped yet."""
         self.unsent = 0
-        self.choose_buffer: Callable[[bytes, int], memoryview | None] | None = None
-        """Given a payload frame's header and payload size, returns the memory to receive it in."""
-        self.start_mover: Callable[[], None] | None = None
-        """On a server's end, makes a thread call `send_available_bytes`."""
-        self.is_mover_sending = False
-        self.loan: Loan | None = None
-        """The loan of the unsent part of a payload frame, if that is in a node's slots."""
-        self._lent_bytes = 0
-        # Taken by movers and by `close`, so that a mover never uses a recycled file descriptor.
-        self._lock = Lock()
+        self.owns_payloads = False
+        """Whether unsent blocks need no copy, because they are a server's responses."""
         self._shares_memory = False
-        self._attached: list[int] = []  # descriptors to send with the next byte
         # Buffers that the kernel has not accepted yet. `unsent` is their total size.
         self._unsent_parts: list[Block] = []
         # Bytes read from the socket but not yet returned to the caller.
@@ -198,45 +206,21 @@ class Pipe:
         # A frame that spans several reads, and the number of its bytes received so far.
         self._partial_frame: memoryview | None = None
         self._partial_bytes = 0
-        # That frame's header, if its payload is received into the buffer of `choose_buffer`.
-        self._partial_header: memoryview | None = None
 
     @property
     def is_full(self) -> bool:
-        return self.is_mover_sending or bool(self._unsent_parts)
+        return bool(self._unsent_parts)
 
     @property
     def is_unresponsive(self) -> bool:
-        """Whether the remote host has stopped acknowledging TCP segments.
-
-        A stalled process does not cause this, because its kernel still acknowledges them.
-        """
-        if not self.is_tcp or self.is_connecting:
-            return False
-        _, _, retransmits, probes = self.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)
-        return max(retransmits, probes) >= _RETRANSMITS_MAX
+        return self.is_tcp and not self.is_connecting and is_host_unresponsive(self.socket)
 
     def send_routing_id(self, routing_id: bytes) -> None:
         """Identify this peer by its routing ID as soon as the connection is established."""
         self.is_connecting = self.awaits_first_bytes = True
-        self.send_with_payload(routing_id, [], [])
-
-    def send_with_payload(self, frame: bytes, raw: list[Block], descriptors: list[int]) -> None:
-        """Send a frame with file descriptors, followed by `raw` bytes. The pipe must be idle.
-
-        The buffers in `raw` stay in use until they are sent or `detach_from_caller_buffers` is
-        called.
-        """
-        self._unsent_parts, self._attached = (
-            [len(frame).to_bytes(_LENGTH_BYTES, "big"), frame, *raw],
-            descriptors,
-        )
-        self.unsent = sum(map(len, self._unsent_parts))
+        self._unsent_parts = [len(routing_id).to_bytes(_LENGTH_BYTES, "big"), routing_id]
+        self.unsent = _LENGTH_BYTES + len(routing_id)
         self._finish_sending_frame()
-
-    def detach_from_caller_buffers(self) -> None:
-        """Copy the unsent bytes, so that the caller can reuse its buffers."""
-        self._unsent_parts = [b"".join(self._unsent_parts)]
 
     def flush_outbox(self, outbox: Outbox) -> None:
         """Send as much as the socket accepts: the rest of the last frame, then the outbox."""
@@ -251,12 +235,6 @@ class Pipe:
             len(frame).to_bytes(_LENGTH_BYTES, "big"),
             *(frame.parts if isinstance(frame, BorrowedFrame) else (frame,)),
         ]
-        loan = frame.loan if isinstance(frame, BorrowedFrame) else None
-        if loan or (len(frame) >= MOVER_BYTES_MIN and self.start_mover):
-            self._unsent_parts, self.unsent = parts, _LENGTH_BYTES + len(frame)
-            self.loan, self._lent_bytes = loan, len(frame) - PART_HEADER_BYTES
-            self._finish_sending_frame()
-            return True
         try:
             sent = self.socket.sendmsg(parts)
         except BlockingIOError:
@@ -265,11 +243,10 @@ class Pipe:
             self.is_closed = True
             return True
         if sent < _LENGTH_BYTES + len(frame):
-            _drop_leading_bytes(parts, sent)
+            drop_leading_bytes(parts, sent)
             self._unsent_parts, self.unsent = parts, _LENGTH_BYTES + len(frame) - sent
-            # A server owns the blocks of its responses, so only other senders copy them.
-            if isinstance(frame, BorrowedFrame) and self.start_mover is None:
-                self.detach_from_caller_buffers()
+            if isinstance(frame, BorrowedFrame) and not self.owns_payloads:
+                self._unsent_parts = [b"".join(parts)]
         return True
 
     def share_memory(self, descriptor: int) -> None:
@@ -277,81 +254,34 @@ class Pipe:
 
         Call this before sending anything else.
         """
-        sock = self.socket
-        size = _CREDENTIALS.size
-        _, user, _ = _CREDENTIALS.unpack(
-            sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size)
-        )
-        if user == os.geteuid():
+        if is_same_user(self.socket):
             # If sharing fails, the peer requests data with ordinary read messages instead.
             with suppress(OSError):
-                socket.send_fds(sock, [_EMPTY_FRAME], [descriptor])
+                socket.send_fds(self.socket, [_EMPTY_FRAME], [descriptor])
                 self._shares_memory = True
 
     def _finish_sending_frame(self) -> bool:
         """Continue sending the last frame, and return whether it has been sent completely."""
-        if self.is_mover_sending:
-            return False
-        if self.unsent >= MOVER_BYTES_MIN and self.start_mover is not None:
-            self.is_mover_sending = True
-            self.start_mover()
-            return False
-        return not (self._unsent_parts and self.send_available_bytes())
-
-    def send_available_bytes(self) -> bool:
-        """Send what the socket accepts of the last frame, and return whether bytes remain."""
-        while True:
-            with self._lock, self.loan or nullcontext(True) as is_valid:
-                if not self._unsent_parts:
-                    self.loan = None
-                    return False
-                if not is_valid:
-                    self._replace_lent_bytes_with_zeros()
-                parts = self._unsent_parts[:_IOV_MAX]
-                try:
-                    sent = (
-                        socket.send_fds(self.socket, parts, self._attached)
-                        if self._attached
-                        else self.socket.sendmsg(parts)
-                    )
-                except BlockingIOError:
-                    return True
-                except OSError:
-                    self.is_closed, self._unsent_parts, self.unsent = True, [], 0
-                else:
-                    _drop_leading_bytes(self._unsent_parts, sent)
-                    self.is_connecting, self._attached, self.unsent = False, [], self.unsent - sent
-
-    def _replace_lent_bytes_with_zeros(self) -> None:
-        lent = min(self.unsent, self._lent_bytes)
-        head, parts = b"", iter(self._unsent_parts)
-        while len(head) < self.unsent - lent:  # the frame's length and header stay
-            head += next(parts)
-        self._unsent_parts = [
-            head,
-            *[_ZEROS[: lent - offset] for offset in range(0, lent, len(_ZEROS))],
-        ]
-        self.loan = None
+        while self._unsent_parts:
+            try:
+                sent = self.socket.sendmsg(self._unsent_parts[:IOV_MAX])
+            except BlockingIOError:
+                return False
+            except OSError:
+                self.is_closed, self._unsent_parts, self.unsent = True, [], 0
+            else:
+                drop_leading_bytes(self._unsent_parts, sent)
+                self.is_connecting, self.unsent = False, self.unsent - sent
+        return True
 
     def receive(self) -> list[memoryview] | None:
-        """Return the next frame as a one-item list, or None if no complete frame has arrived.
-
-        A frame that was received into the buffer of `choose_buffer` is a header and that buffer.
-        """
+        """Return the next frame as a one-item list, or None if no complete frame has arrived."""
         if self.is_raw:
             return None
         frame = self._parse_frame()
         while frame is None and self._fill_buffer():
             frame = self._parse_frame()
-        if frame is None or self._partial_header is None:
-            return None if frame is None else [frame]
-        header, self._partial_header = self._partial_header, None
-        return [header, frame]
-
-    def stop_filling_chosen_buffer(self) -> None:
-        """Receive the rest of a frame into other memory than that of `choose_buffer`."""
-        if self._partial_header is not None and self._partial_frame is not None:
-            self._partial_frame = BUFFER_POOL.acquire(len(self._partial_frame))
+        return None if frame is None else [frame]
 
     def has_input(self) -> bool:
         """Return whether the read buffer may hold another frame."""
@@ -366,7 +296,7 @@ class Pipe:
         The filled part is removed from the list.
         """
         total = 0
-        _drop_leading_bytes(views, 0)
+        drop_leading_bytes(views, 0)
         while views and not self.is_closed:
             if self._read_buffer:
                 count = min(len(views[0]), len(self._read_buffer))
@@ -376,15 +306,14 @@ class Pipe:
                 )
             else:
                 try:
-                    with self._lock:
-                        count = os.readv(self.socket.fileno(), views[:_IOV_MAX])  # -1 once closed
+                    count = os.readv(self.fd, views[:IOV_MAX])
                 except BlockingIOError:
                     break
                 except OSError:
                     count = 0
                 if not count:
                     self.is_closed = True
-            _drop_leading_bytes(views, count)
+            drop_leading_bytes(views, count)
             total += count
         return total
 
@@ -411,12 +340,7 @@ class Pipe:
 
     def _begin_partial_frame(self, size: int) -> None:
         received, self._read_buffer = self._read_buffer[_LENGTH_BYTES:], memoryview(b"")
-        header = received[:PART_HEADER_BYTES]
-        buffer = self.choose_buffer and self.choose_buffer(bytes(header), size - len(header))
-        if buffer is None:
-            buffer = BUFFER_POOL.acquire(size)
-        else:
-            self._partial_header, received = header, received[len(header) :]
+        buffer = BUFFER_POOL.acquire(size)
         buffer[: len(received)] = received
         self._partial_frame, self._partial_bytes = buffer, len(received)
 
@@ -465,11 +389,8 @@ class Pipe:
         return data
 
     def close(self) -> None:
-        with self._lock:
-            self.is_closed, self._unsent_parts, self.unsent = True, [], 0
-            self.socket.close()
-        self._partial_frame = self.choose_buffer = self.start_mover = None
+        self.is_closed, self._unsent_parts, self.unsent = True, [], 0
+        self.socket.close()
+        self._partial_frame, self._read_buffer = None, memoryview(b"")
         while self.descriptors:
             os.close(self.descriptors.pop())
-        if not self.is_raw:  # otherwise a mover may be reading it
-            self._read_buffer = memoryview(b"")

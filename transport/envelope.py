@@ -18,11 +18,11 @@ from __future__ import annotations
 
 from typing import Final, get_args
 
-from attrs import define
+from attrs import define, field
 
 from pinfold.core.commands import Command, Query, SessionCall
 from pinfold.core.events import Message
-from pinfold.core.ids import CopyId, Peer
+from pinfold.core.ids import Peer
 from pinfold.core.plain import added_field, payload_fields
 from pinfold.core.requests import Write
 
@@ -34,8 +34,6 @@ unknown trailing fields.
 """
 OLDEST_VERSION: Final = 8
 """The oldest supported client version. Servers respond to such clients in the old format."""
-
-RUN_READS_MAX: Final = 512
 
 MAGIC: Final = b"PF"
 PREFIXES: Final = {version: MAGIC + bytes((version, 0)) for version in (OLDEST_VERSION, VERSION)}
@@ -55,6 +53,16 @@ class Hello:
 
 
 @define
+class StreamOffer:
+    """What a client needs to open streams (`streams.py`). `port` is "" without a TCP port."""
+
+    ticket: bytes
+    secret: bytes = field(repr=False)
+    port: str = ""
+    is_encrypted: bool = False
+
+
+@define
 class Welcome:
     """The handshake response that accepts the identity in the `Hello` with this nonce.
 
@@ -65,10 +73,12 @@ class Welcome:
     nonce: str
     near: str = ""
     accepts_read_runs: bool = added_field(False)
+    """Always false. It would let a client of release 0.4 send a message that no longer exists."""
     directories: tuple[Peer, ...] = added_field(())
     """The addresses of the leader and its standbys. Changes are sent with an empty `nonce`."""
     standby: str = added_field("")
     """From a standby: who leads, or why no directory does. `nonce` is then empty."""
+    streams: StreamOffer | None = added_field(None)
 
 
 @define
@@ -107,7 +117,7 @@ class KeysTold:
 
 @define
 class RunItem:
-    """One write in a batch of writes (`WriteRun`), with its block sizes.
+    """One write in a batch of writes, with its block sizes.
 
     If the blocks are in the client's shared memory, `shared` has the region number and offset of
     each. It is () if the bytes follow on the socket instead.
@@ -130,14 +140,7 @@ class WriteRun:
     regions: tuple[int, ...]
 
 
-@define
-class ReadRun:
-    """One request for several unverified reads: the token, copy and block indexes of each."""
-
-    reads: tuple[tuple[str, CopyId, tuple[int, ...]], ...]
-
-
-Control = Hello | Welcome | Reject | Probe | KeysAsked | KeysTold | WriteRun | ReadRun
+Control = Hello | Welcome | Reject | Probe | KeysAsked | KeysTold | WriteRun
 
 
 @define(eq=False)

@@ -23,6 +23,7 @@ from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import Hello, Reject
 from pinfold.transport.queues import Outbox, QueuedTotal
 from pinfold.transport.resolver import DnsLookup
+from pinfold.transport.streams import StreamAddress
 
 
 class LinkState(IntEnum):
@@ -54,7 +55,9 @@ class Link:
         self.direct_since_ms = 0
         self.is_tcp_blocked = False
         """Whether the server's direct TCP port has proved unreachable."""
-        self.accepts_read_runs = False
+        self.streams: StreamAddress | None = None
+        self.is_awaited = False
+        """Whether `poll` returns after the handshake, because transfers wait for it."""
         self._limits = limits
         self.was_lost = False
         """Whether the link has failed since the last `Welcome`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from socket import socket
 from typing import Any, Final
 
 from pinfold.core.errors import PeerError, WorldError
@@ -31,8 +32,8 @@ from pinfold.transport.envelope import (
     KeysAsked,
     KeysTold,
     Probe,
-    ReadRun,
     Reject,
+    StreamOffer,
     Welcome,
     WriteRun,
 )
@@ -112,19 +113,22 @@ class Listener(Dialer):
             self._router.close()
             raise CannotBind(f"cannot create the socket for same-host peers: {error}") from error
         self._direct_offer = unix_socket_name(self._unix_listener)
-        self._tcp_listener = (
-            listen_tcp(strip_public_key(self._router.address)) if plain or key is None else None
-        )
-        if self._tcp_listener is not None:
-            self._direct_offer += f" {self._tcp_listener.getsockname()[1]}"
-            self._selector.register(
-                self._tcp_listener.fileno(), lambda: self._accept_direct_socket(self._tcp_listener)
-            )
+        self._tcp_listener: socket | None = None
+        self._direct_port, self._is_encrypted = "", key is not None and not plain
+        if not self._is_encrypted:
+            self._listen_on_direct_port()
+            self._direct_offer = f"{self._direct_offer} {self._direct_port}".strip()
         self._unidentified: dict[int, tuple[Pipe, int]] = {}
         """Direct sockets whose peer has not identified itself yet, with their accept times."""
         self._selector.register(
             self._unix_listener.fileno(), lambda: self._accept_direct_socket(self._unix_listener)
         )
+
+    def _listen_on_direct_port(self) -> None:
+        listener = self._tcp_listener = listen_tcp(strip_public_key(self._router.address))
+        if listener is not None:
+            self._direct_port = str(listener.getsockname()[1])
+            self._selector.register(listener.fileno(), lambda: self._accept_direct_socket(listener))
 
     def announce_directories(self, addresses: tuple[Peer, ...]) -> None:
         """Send the addresses of the leader and its standbys to all present and future peers."""
@@ -160,9 +164,7 @@ class Listener(Dialer):
             else:
                 inbound.direct.flush_outbox(inbound.outbox)
                 is_blocked = inbound.direct.is_full or inbound.outbox.messages > 0
-                self._selector.set_write_interest(
-                    inbound.direct.fd, is_blocked and not inbound.direct.is_mover_sending
-                )
+                self._selector.set_write_interest(inbound.direct.fd, is_blocked)
         except NoRoute:
             self.counters.abandoned += self._inbound.remove_link(inbound)
             self._assembler.drop_partial_message(inbound.routing_id)
@@ -331,22 +333,29 @@ class Listener(Dialer):
         frames = pipe.receive()
         if frames is None and not pipe.is_closed:
             return
-        inbound = None if frames is None else self._inbound.find_by_routing_id(bytes(frames[0]))
-        if inbound is None or inbound.direct is not None:
+        greeting = b"" if frames is None else bytes(frames[0])
+        if self._try_accept_stream(pipe, greeting):
+            return
+        inbound = self._inbound.find_by_routing_id(greeting)
+        if inbound is None or inbound.direct is not None or (pipe.is_tcp and self._is_encrypted):
             self._close_pipe(pipe)
             return
         del self._unidentified[pipe.fd]
         pipe.frame_bytes_max = self.limits.frame_bytes_max + PART_HEADER_BYTES
         if self._memory >= 0 and self._can_read(inbound.identity):
             pipe.share_memory(self._memory)
-        inbound.direct = pipe
-        self._on_direct_socket_attached(inbound, pipe)
+        inbound.direct, pipe.owns_payloads = pipe, True
         self._selector.unregister(pipe.fd)
         self._selector.register(pipe.fd, lambda: self._read_inbound_pipe(inbound, pipe))
         self._read_inbound_pipe(inbound, pipe)
 
-    def _on_direct_socket_attached(self, inbound: InboundLink, pipe: Pipe) -> None:
+    def _make_stream_offer(self, inbound: InboundLink) -> StreamOffer | None:
         """A hook for `ServerWire`."""
+        return None
+
+    def _try_accept_stream(self, pipe: Pipe, greeting: bytes) -> bool:
+        """Take a direct socket if its first frame opens a stream. A hook for `ServerWire`."""
+        return False
 
     def _close_pipe(self, pipe: Pipe) -> None:
         self._unidentified.pop(pipe.fd, None)
@@ -404,7 +413,7 @@ class Listener(Dialer):
             return super()._screen_message_and_identify_sender(connection, envelope)
         source, message = envelope.source, envelope.message
         inbound = self._inbound.find_by_routing_id(connection)
-        is_handshake = type(message) in CONTROL_TYPES and type(message) not in (WriteRun, ReadRun)
+        is_handshake = type(message) in CONTROL_TYPES and type(message) is not WriteRun
         if (
             inbound is None or inbound.identity != source or is_handshake
         ) and not self._on_handshake(connection, envelope):
@@ -457,7 +466,8 @@ class Listener(Dialer):
                     self._detach_direct_socket(inbound, inbound.direct)
                 inbound.nonce = nonce
             nonce = "" if self.standby else nonce
-            welcome = Welcome(nonce, self._direct_offer, True, self._directories, self.standby)
+            welcome = Welcome(nonce, self._direct_offer, False, self._directories, self.standby)
+            welcome.streams = inbound and self._make_stream_offer(inbound)
             self._send_control_message(routing_id, welcome)
             return False
         if isinstance(message, KeysAsked):

@@ -14,27 +14,21 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Callable, Hashable
-from contextlib import nullcontext
 from typing import Any, Final, Protocol
 
 from attrs import define, field
 
-from pinfold.loans import LentBlock, Loan
 from pinfold.transport.base import BadBytes, Counters, Limits, Oversize, is_endpoint
 from pinfold.transport.codec import Block, attach_payload, pack_batch
-from pinfold.transport.envelope import PREFIXES, VERSION, Envelope
+from pinfold.transport.envelope import PREFIXES, VERSION, Envelope, StreamOffer
 
 
 @define(eq=False)
 class BorrowedFrame:
-    """A payload frame, with its header, whose blocks have not been copied.
-
-    If they are in a node's slots, they may be read only under `loan`.
-    """
+    """A payload frame, with its header, whose blocks have not been copied."""
 
     parts: list[Block]
     size: int
-    loan: Loan | None = None
 
     def __len__(self) -> int:
         return self.size
@@ -45,10 +39,7 @@ OutgoingFrame = bytes | memoryview | BorrowedFrame
 
 
 def copy_if_in_caller_buffer(frame: OutgoingFrame) -> bytes | memoryview:
-    if not isinstance(frame, BorrowedFrame):
-        return frame
-    with frame.loan or nullcontext(True) as is_valid:
-        return b"".join(frame.parts) if is_valid else bytes(frame.parts[0]).ljust(frame.size, b"\0")
+    return b"".join(frame.parts) if isinstance(frame, BorrowedFrame) else frame
 
 
 _PARTS_MAX: Final = 512
@@ -93,9 +84,6 @@ def build_payload_frames(
 def _prepend_header(header: bytes, blocks: list[Any]) -> OutgoingFrame:
     """Prefix a frame's blocks with a header, without copying them if possible."""
     frame = BorrowedFrame([header, *blocks], sum(map(len, blocks), PART_HEADER_BYTES))
-    if type(blocks[0]) is LentBlock:
-        frame.parts[1:] = [piece for block in blocks for piece in block.pieces]
-        frame.loan = blocks[0].loan
     return frame if len(blocks) < _PARTS_MAX else copy_if_in_caller_buffer(frame)
 
 
@@ -128,11 +116,6 @@ class Outbox:
     def has_frames(self) -> bool:
         """Whether a finished frame is queued, as opposed to a batch that can still grow."""
         return bool(self._frames)
-
-    @property
-    def lent_bytes(self) -> int:
-        """The part of `bytes` that is still in a node's slots, and so takes no memory."""
-        return sum([len(frame) for frame, _ in self._frames if getattr(frame, "loan", None)])
 
     def put(self, envelope: bytes, frames: list[OutgoingFrame], size: int) -> bool:
         """Queue a message of `size` bytes. Return False, with no change, if a limit is exceeded."""
@@ -241,6 +224,7 @@ class InboundLink:
     A handshake with a different nonce means that the peer has abandoned its direct socket, even if
     the socket still appears open here.
     """
+    streams: StreamOffer | None = None
 
 
 class InboundTable:
@@ -352,22 +336,6 @@ class Assembler:
         self._partials[connection] = _PartialMessage(
             envelope, source, payload_bytes, now_ms + self._limits.assembly_ms
         )
-
-    def find_expected_frame(
-        self, connection: Hashable, header: bytes, size: int
-    ) -> tuple[Any, int, tuple[int, ...]] | None:
-        """Return the message of a frame that is arriving, its first block's position and its block
-        sizes. Return None unless `add_frame` will accept the frame.
-        """
-        partial = self._partials.get(connection)
-        if partial is None:
-            return None
-        envelope, index = partial.envelope, len(partial.frames)
-        sizes = envelope.groups[index]
-        expected = PART_MAGIC, VERSION, index + 1, envelope.number
-        if (_PART_HEADER.unpack(header), size) != (expected, sum(sizes)):
-            return None
-        return envelope.message, sum(map(len, envelope.groups[:index])), sizes
 
     def add_frame(
         self, connection: Hashable, index: int, number: int, frame: memoryview

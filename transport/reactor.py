@@ -149,15 +149,6 @@ class Reactor(PolledBase):
             # epoll will not report frames that are already in the pipe's read buffer.
             self._selector.recheck_socket_before_next_wait(sock.fd)
 
-    def _on_pipe_frames(self, connection: ConnectionKey, frames: list[memoryview]) -> None:
-        """Decode what `Pipe.receive` has returned."""
-        if len(frames) == 1:
-            self._on_frames(connection, frames)
-            return
-        self.counters.bytes_received += sum(map(len, frames))
-        index, number, _ = parse_payload_frame(frames[0]) or (0, 0, None)
-        self._add_payload_frame(connection, index, number, frames[1])
-
     def _add_payload_frame(
         self, connection: ConnectionKey, index: int, number: int, payload: memoryview
     ) -> None:

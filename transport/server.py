@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from functools import cached_property, partial
-from select import POLLIN, POLLOUT
+import os
+from functools import cached_property
+from hmac import compare_digest
+from typing import Any
 
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import Peer
 from pinfold.core.requests import Read
-from pinfold.transport.base import BadBytes, Oversize
-from pinfold.transport.direct import Pipe
-from pinfold.transport.envelope import RUN_READS_MAX, Envelope, ReadRun, WriteRun
+from pinfold.transport.base import BadBytes
+from pinfold.transport.channel import find_cipher
+from pinfold.transport.direct import Pipe, is_same_user
+from pinfold.transport.envelope import Envelope, StreamOffer, WriteRun
 from pinfold.transport.listener import Listener
-from pinfold.transport.movers import Movers
 from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import InboundLink
 from pinfold.transport.reactor import ConnectionKey
 from pinfold.transport.runs import Sink, WriteBatchReceiver, allocate_new_buffer_per_block
+from pinfold.transport.streams import NONCE_BYTES, TICKET_BYTES
 
 STALL_MS = 2_000
 """A client that stalls mid-write for this long is disconnected if others are waiting for a
@@ -25,12 +28,13 @@ buffer.
 
 
 class ServerWire(Listener):
-    """A `Listener`, with the same arguments, that also receives batches of writes and reads.
+    """A `Listener`, with the same arguments, that also receives batches of writes.
 
     `poll` returns their items as individual messages, so each is authorized and limited as usual.
     """
 
     sink: Sink | None = None
+    _streams: Any = None
     wakes_on_send = False
     """Whether `poll` also returns after responses were sent, so that the loop can produce more."""
 
@@ -46,21 +50,40 @@ class ServerWire(Listener):
     def _clients_with_write_in_progress(self) -> dict[str, InboundLink]:
         return {}
 
-    @cached_property
-    def _movers(self) -> Movers:
-        movers = Movers()
-        self._selector.register(movers.fd, movers.finish_socket_transfers)
-        return movers
+    def offer_streams(self, streams: Any) -> None:
+        """Offer streams to clients, and pass those that they open to a `NodeStreams`."""
+        self._streams = streams
+        if self._is_encrypted and find_cipher():
+            self._listen_on_direct_port()
 
-    def count_lent_bytes(self) -> int:
-        """Return the part of `unsent_bytes` that is still in the node's slots."""
-        return sum(
-            [
-                inbound.outbox.lent_bytes
-                + (inbound.direct.unsent if inbound.direct and inbound.direct.loan else 0)
-                for inbound in self._clients_with_write_in_progress.values()
-            ]
-        )
+    def report_problem(self, peer: str, error: PeerError) -> None:
+        self._record_problem(peer, type(error).__name__, str(error))
+
+    def _make_stream_offer(self, inbound: InboundLink) -> StreamOffer | None:
+        if self._streams is not None and inbound.streams is None:
+            secrets = os.urandom(TICKET_BYTES), os.urandom(32)
+            inbound.streams = StreamOffer(*secrets, self._direct_port, self._is_encrypted)
+        return inbound.streams
+
+    def _try_accept_stream(self, pipe: Pipe, greeting: bytes) -> bool:
+        if len(greeting) != TICKET_BYTES + NONCE_BYTES:
+            return False
+        ticket, nonce = greeting[:TICKET_BYTES], greeting[TICKET_BYTES:]
+        for inbound in self._inbound.list_links():
+            if inbound.streams and compare_digest(inbound.streams.ticket, ticket):
+                del self._unidentified[pipe.fd]
+                self._selector.unregister(pipe.fd)
+                sock, client = pipe.socket, inbound.identity
+                may_map = self._memory >= 0 and self._can_read(client) and is_same_user(sock)
+                self._streams.accept(sock, client, inbound.streams, nonce, may_map)
+                return True
+        return False
+
+    def _disconnect_revoked_peers(self) -> None:
+        super()._disconnect_revoked_peers()
+        if self._streams is not None:
+            self._streams.close_revoked(self._allowlist.role_of)
+            self._has_events = True
 
     def unsent_bytes(self) -> dict[str, int]:
         """Return the size of the unsent responses of each client."""
@@ -87,41 +110,6 @@ class ServerWire(Listener):
         if inbound.direct is not None:
             self._detach_direct_socket(inbound, inbound.direct)
 
-    def _on_direct_socket_attached(self, inbound: InboundLink, pipe: Pipe) -> None:
-        def end_turn() -> None:
-            pipe.is_mover_sending = False
-            if inbound.direct is not pipe:
-                return
-            if pipe.is_closed:
-                self._detach_direct_socket(inbound, pipe)
-            elif pipe.is_full:
-                self._selector.set_write_interest(pipe.fd, True)
-            else:
-                self._flush_inbound_link(inbound)
-            self._has_events |= self.wakes_on_send
-
-        pipe.start_mover = lambda: self._movers.start_socket_transfer(
-            pipe.fd, POLLOUT, pipe.send_available_bytes, end_turn
-        )
-
-    def _start_receiving_mover(self, inbound: InboundLink, pipe: Pipe) -> None:
-        receiver = self._write_receivers_by_pipe[pipe]
-
-        def end_turn() -> None:
-            receiver.is_mover_receiving = False
-            if pipe not in self._write_receivers_by_pipe:
-                return
-            if pipe.is_closed:
-                self._detach_direct_socket(inbound, pipe)
-            elif receiver.awaits_bytes:
-                self._selector.set_paused(pipe.fd, False)
-            else:
-                self._read_inbound_pipe(inbound, pipe)
-
-        self._movers.start_socket_transfer(
-            pipe.fd, POLLIN, receiver.receive_available_bytes, end_turn
-        )
-
     def _flush_inbound_link(self, inbound: InboundLink) -> None:
         bytes_before = inbound.outbox.bytes
         super()._flush_inbound_link(inbound)
@@ -136,13 +124,8 @@ class ServerWire(Listener):
         self, connection: ConnectionKey, envelope: Envelope
     ) -> Peer | None:
         source = super()._screen_message_and_identify_sender(connection, envelope)
-        if source is not None and isinstance(envelope.message, ReadRun):
-            if len(envelope.message.reads) > RUN_READS_MAX:
-                raise Oversize(f"a run is limited to {RUN_READS_MAX} reads")
-            self._inbox += [
-                (source, Read(source, *read, unverified=True)) for read in envelope.message.reads
-            ]
-            return None
+        if type(envelope.message) is Read:
+            envelope.message.unverified = False  # only a stream sends from a node's slots
         if source is None or not isinstance(envelope.message, WriteRun):
             return source
         inbound = (
@@ -153,11 +136,7 @@ class ServerWire(Listener):
         pipe = inbound.direct
         if pipe not in self._write_receivers_by_pipe:
             self._write_receivers_by_pipe[pipe] = WriteBatchReceiver(
-                pipe,
-                source,
-                self.limits,
-                self._memory,
-                partial(self._start_receiving_mover, inbound, pipe),
+                pipe, source, self.limits, self._memory
             )
         try:
             self._write_receivers_by_pipe[pipe].begin_write_batch(envelope.message, self._now_ms)
@@ -183,7 +162,7 @@ class ServerWire(Listener):
             self._paused_pipes[pipe] = inbound
         else:
             self._paused_pipes.pop(pipe, None)
-        self._selector.set_paused(pipe.fd, receiver.is_paused or receiver.is_mover_receiving)
+        self._selector.set_paused(pipe.fd, receiver.is_paused)
 
     def _read_inbound_pipe(self, inbound: InboundLink, pipe: Pipe) -> None:
         if pipe.is_raw:
@@ -223,7 +202,7 @@ class ServerWire(Listener):
     def _close_inbound_connections(self) -> int:
         self.sink = None
         self._write_receivers_by_pipe.clear()
-        unsent = super()._close_inbound_connections()
-        if "_movers" in vars(self):
-            self._movers.close()
-        return unsent
+        if self._streams is not None:
+            self._streams.close_streams()
+            self._streams = None
+        return super()._close_inbound_connections()

@@ -124,9 +124,9 @@ class TierSet:
                     return self._load_blocks(transfer, promoted)
             return self._load_blocks(transfer, transfer.instance)
         if isinstance(transfer, VerifyInstance):
-            manifest = self.tier_of(transfer.instance).verify(
-                transfer.instance, transfer.spec, transfer.manifest
-            )
+            tier = self.tier_of(transfer.instance)
+            seal = getattr(tier, "seal_unverified", None) if transfer.unverified else None
+            manifest = (seal or tier.verify)(transfer.instance, transfer.spec, transfer.manifest)
             # The tier should have raised on a mismatch. Check again before reporting success
             # (COPY-1).
             if manifest != transfer.manifest:

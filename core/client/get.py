@@ -197,8 +197,9 @@ def send_read_requests(ctx: StepContext, record: CallRecord) -> None:
     blocks_per_request = max(
         1, min(config.chunk_blocks_max, config.read_chunk_bytes // block_bytes)
     )
-    while record.cursor < len(blocks) and len(record.tokens) < config.read_window:
-        if not rpc.has_send_window_space(ctx, route.address):
+    is_streamed = rpc.is_streamed(ctx, route)
+    while record.cursor < len(blocks) and (is_streamed or len(record.tokens) < config.read_window):
+        if not (is_streamed or rpc.has_send_window_space(ctx, route.address)):
             wait_for_send_window(ctx, record, route.address)
             return
         chunk = blocks[record.cursor : record.cursor + blocks_per_request]

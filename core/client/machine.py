@@ -50,6 +50,7 @@ from pinfold.core.client.calls import (
     PutGroup,
     ReadRoute,
     SendApart,
+    StreamReport,
     WriteBlocks,
 )
 from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
@@ -108,6 +109,8 @@ class Client:
             rpc.on_peer_unreachable(ctx, event.peer)
         elif isinstance(event, PeerReturned):
             rpc.on_peer_returned(ctx, event.peer)
+        elif isinstance(event, StreamReport):
+            rpc.on_stream_report(ctx, event)
         elif isinstance(event, ClusterReplaced):
             cluster_change.on_cluster_replaced(ctx)
         elif isinstance(event, requests.Blocks) and self._is_damaged(event):

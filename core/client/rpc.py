@@ -12,8 +12,9 @@ from typing import Any, Final, cast
 
 from attrs import define
 
+from pinfold.core.answers import Route
 from pinfold.core.client import pacing
-from pinfold.core.client.calls import CallId
+from pinfold.core.client.calls import CallId, StreamReport
 from pinfold.core.client.state import (
     BACKGROUND,
     CallRecord,
@@ -35,6 +36,8 @@ FLIGHT_REQUESTS_MAX: Final = 512
 
 To enforce it, each request counts as at least `flight_bytes_max // FLIGHT_REQUESTS_MAX` bytes.
 """
+STREAMED_BYTES_MIN: Final = 128 << 10
+"""Smaller groups stay within the windows, because the transport may send them as messages."""
 DIRECTORY = Peer("")
 """A target that stands for whichever directory address is in use when the message is sent."""
 
@@ -300,6 +303,22 @@ def _is_queued_at_node(ctx: StepContext, exchange: Exchange) -> bool:
 def has_send_window_space(ctx: StepContext, target: Peer) -> bool:
     """Whether the node's flow control window allows another read or write request."""
     return ctx.state.flights.get(target, 0) < ctx.config.flight_bytes_max
+
+
+def is_streamed(ctx: StepContext, route: Route) -> bool:
+    """Whether all requests of a transfer start at once, because its stream has backpressure."""
+    return route.address in ctx.state.streamed and route.size_bytes >= STREAMED_BYTES_MIN
+
+
+def on_stream_report(ctx: StepContext, report: StreamReport) -> None:
+    """Record whether a node has streams, and restart the timeouts of requests that progress."""
+    state = ctx.state
+    others = tuple([node for node in state.streamed if node != report.node])
+    state.streamed = (*others, report.node) if report.is_open else others
+    for exchange in filter(None, map(state.exchanges.get, report.moving)):
+        if exchange.timer.waiting:
+            exchange.started = ctx.now
+            exchange.timer = evolve(exchange.timer, due=ctx.now + ctx.config.node_attempt_ms)
 
 
 def _response_timeout_ms(ctx: StepContext, exchange: Exchange) -> int:

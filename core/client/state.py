@@ -459,6 +459,8 @@ class ClientState:
     slow_nodes: tuple[NodeName, ...] = soft(())
     run_limit: tuple[tuple[Any, ...], int, int] = soft(((), 0, 0))
     """For which puts the directory has last limited the runs, to which length, and until when."""
+    streamed: tuple[Peer, ...] = soft(())
+    """The nodes to which the transport has streams."""
 
     def copy(self) -> ClientState:
         """Return an independent state."""

@@ -122,7 +122,7 @@ def on_acquire_guard(ctx: StepContext, request: Acquire) -> None:
         state.guards[guard_id] = guard
         state.guard_by_token[(request.client, request.token)] = guard_id
         ctx.adjust_access_guard_count(copy.id, tier, 1)
-        if request.write:
+        if request.write and not request.announces:
             ctx.set_copy_record(evolve(state.copies[copy.id], mapped=True))
         _reply_guard_granted(ctx, guard)
 

@@ -2,7 +2,8 @@
 
 A write ends by sealing: the node rereads the stored data and compares it with the writer's manifest
 before it marks the copy verified (see "Incomplete write" in why.md). A read returns either data
-whose checksums were verified or an error (BYTES-1). A reader can ask to verify the data itself.
+whose checksums were verified or an error (BYTES-1). A reader can ask to verify the data itself,
+and a writer can leave that to the readers.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pinfold.core.effects import LoadBlocks, StoreBlocks, VerifyInstance
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import BlocksLoaded, InstanceVerified, WorkFailed
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, Peer, Reason, manifest_hash
+from pinfold.core.ids import CopyId, Peer, Reason, Tier, manifest_hash
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.freeing import discard_bad_instance, release_retired_instances_not_in_use
 from pinfold.core.node.guards import (
@@ -137,6 +138,8 @@ def on_write(ctx: StepContext, request: Write) -> None:
                 )
                 return
         instance = copy.places[0].instance
+        if copy.skips_hash != request.unverified:
+            ctx.set_copy_record(evolve(copy, skips_hash=request.unverified))
         job = ctx.begin_storage_op(
             OpKind.STORE,
             copy.id,
@@ -313,7 +316,8 @@ def start_verification(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
     """Start rereading a copy's FILLING instance to verify it against `manifest`."""
     instance = copy.places[0].instance
     job = ctx.begin_storage_op(OpKind.VERIFY, copy.id, instance.tier, ((copy.id, instance.tier),))
-    ctx.submit_io(VerifyInstance(job, instance, copy.spec, manifest))
+    unverified = copy.skips_hash and instance.tier is Tier.DRAM and not copy.mapped
+    ctx.submit_io(VerifyInstance(job, instance, copy.spec, manifest, unverified))
 
 
 def mark_verified(ctx: StepContext, copy: Copy, manifest: bytes) -> None:

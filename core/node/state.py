@@ -295,6 +295,8 @@ class Copy:
     """True if the directory ordered the copy freed, and so expects a `Freed` report."""
     free_term: int = 0
     """The term of the last `FreeObject` order for this copy, or 0 if there was none."""
+    skips_hash: bool = False
+    """As `Write.unverified` of the latest write."""
 
 
 @define

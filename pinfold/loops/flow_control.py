@@ -1,6 +1,6 @@
 """Flow control at a node: where incoming writes are received, and when reads start.
 
-A write is normally received directly into its DRAM slots, and a read is sent from them. All other
+A stream normally receives a write into its DRAM slots, and sends a read from them. All other
 payloads need buffers, which are limited in each direction. Beyond the limit, writes stay in their
 sockets and reads wait in a queue, so overload causes no repeated work.
 """
@@ -14,20 +14,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NO_COPY, CopyId, Peer, Tier
+from pinfold.core.limits import UNLIMITED, TenantLimits
 from pinfold.core.node import Node
 from pinfold.core.node.guards import find_write_refusal
-from pinfold.core.node.io import has_invalid_blocks
-from pinfold.core.node.state import OpKind
+from pinfold.core.node.state import OpKind, find_readable_instance
 from pinfold.core.requests import QUEUED, NodeRefused, Read, Write
 from pinfold.loops.isolation import ONLINE, TenantIsolation, scheduling_delay_ms
+from pinfold.loops.stream_slots import INTERNAL
 from pinfold.transport.base import MIB
 from pinfold.transport.buffers import BufferPool
 from pinfold.transport.envelope import VERSION
-from pinfold.transport.movers import MOVER_BYTES_MIN
 from pinfold.transport.runs import Destination
 
 if TYPE_CHECKING:
-    from pinfold.backends.tiers.dram import DramTier
     from pinfold.transport.server import ServerWire
 
 WRITE_BUFFER_BYTES: Final = 32 * MIB
@@ -35,11 +34,6 @@ READ_BUFFER_BYTES: Final = 64 * MIB
 """Limits on the buffers for incoming writes and for read responses, apart from the tiers.
 
 Each limit may be exceeded by the size of one request.
-"""
-LENT_BYTES_DIVISOR: Final = 8
-"""Responses that are sent from the slots need no buffer, so their size is divided by this.
-
-They must still stay below the transport's limit on all outboxes.
 """
 CLIENT_BUFFER_BYTES: Final = 32 * MIB
 """The most read buffer space that one client may use, so that its disk reads overlap its sends."""
@@ -71,13 +65,12 @@ class _BufferedPayload(tuple[Any, ...]):
 class FlowControl:
     """Chooses the buffers for a node's incoming writes, and admits its queued reads.
 
-    It runs in the thread that steps `machine`. Other threads write to slots only under a loan.
+    It runs in the thread that steps `machine`.
     """
 
-    def __init__(self, machine: Node, wire: ServerWire, dram: DramTier | None) -> None:
+    def __init__(self, machine: Node, wire: ServerWire) -> None:
         self._machine = machine
         self._wire = wire
-        self._dram = dram
         self._buffer_pool = BufferPool(WRITE_BUFFER_BYTES // 2)
         self._buffered_bytes = 0
         self._released_sizes: deque[int] = deque()
@@ -91,66 +84,41 @@ class FlowControl:
         self.has_paused_bulk = False
         self._bulk_bytes = 0
         self._waiting_since: dict[Peer, int] = {}
-        wire.sink = self._choose_write_buffers
+        self.streamed_bytes: Counter[str] = Counter()
+        """The buffers of the responses that streams have not sent yet, by client."""
+        self.waiting_writes: dict[Peer, str] = {}
+        """For each client whose stream waits for memory, the token of its next write."""
+        wire.sink = self.choose_buffers
 
     def begin_iteration(self) -> None:
         self._bulk_bytes, self.has_paused_bulk = 0, False
 
-    def _choose_write_buffers(
+    def _find_limits(self, request: Read | Write) -> TenantLimits:
+        return self.isolation.limits_for_request(request) if self.isolation else UNLIMITED
+
+    def must_yield(self, write: Write) -> bool:
+        """Low-priority tenants together may write about `fetch_bytes` per loop iteration."""
+        is_due = self._bulk_bytes >= self._machine.config.fetch_bytes
+        must_yield = is_due and self._find_limits(write).priority == "low"
+        self.has_paused_bulk |= must_yield
+        return must_yield
+
+    def count_write(self, write: Write, sizes: Sequence[int]) -> None:
+        if self._find_limits(write).priority == "low":
+            self._bulk_bytes += sum(sizes)
+
+    def choose_buffers(
         self, source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
     ) -> Destination | None:
-        """Choose the buffers that receive a write's bytes, or return None to make the write wait.
-
-        Low-priority tenants together may write about `fetch_bytes` bytes per loop iteration.
-        """
-        if not (
-            self.isolation
-            and self.isolation.tenant_limits
-            and self.isolation.limits_for_request(write).priority == "low"
-        ):
-            return self._allocate_write_buffers(source, write, sizes, waited_ms)
-        self.has_paused_bulk = self._bulk_bytes >= self._machine.config.fetch_bytes
-        destination = (
-            None
-            if self.has_paused_bulk
-            else self._allocate_write_buffers(source, write, sizes, waited_ms)
-        )
-        self._bulk_bytes += sum(sizes) if destination else 0
-        return destination
-
-    def _allocate_write_buffers(
-        self, source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
-    ) -> Destination | None:
-        """Return a write's reserved DRAM slots or a temporary buffer, or None to make it wait."""
-        copies = self._machine.state.copies
-        copy = copies.get(write.copy)
-        reason, check = find_write_refusal(copy, source)
-        if copy is not None and not reason and self._dram is not None:
-            instance, spec = copy.places[0].instance, copy.spec
-            fits = not has_invalid_blocks(write.blocks, len(spec.sizes)) and [
-                spec.sizes[block] for block in write.blocks
-            ] == list(sizes)
-            if instance.tier is Tier.DRAM and fits:
-
-                def is_still_reserved() -> bool:
-                    current = copies.get(write.copy)
-                    return (
-                        current is not None
-                        and not find_write_refusal(current, source)[0]
-                        and current.places[0].instance == instance
-                    )
-
-                # The event loop receives smaller writes itself, right after `is_still_reserved`.
-                loan = self._dram.lend_slots(instance) if sum(sizes) >= MOVER_BYTES_MIN else None
-                return Destination(
-                    *self._dram.expose(instance, spec, write.blocks), is_still_reserved, loan
-                )
-        if waited_ms < SLOT_WAIT_MS.get(check, 0):
+        """Return a temporary buffer for a write's bytes, or None to make the write wait."""
+        check = find_write_refusal(self._machine.state.copies.get(write.copy), source)[1]
+        if self.must_yield(write) or waited_ms < SLOT_WAIT_MS.get(check, 0):
             return None
         while self._released_sizes:
             self._buffered_bytes -= self._released_sizes.popleft()
         if self._buffered_bytes >= WRITE_BUFFER_BYTES:
             return None
+        self.count_write(write, sizes)
         buffer = self._buffer_pool.acquire(sum(sizes))
         self._buffered_bytes += len(buffer)
         data = _BufferedPayload(
@@ -159,6 +127,16 @@ class FlowControl:
         data.on_release = self._released_sizes.append
         return Destination([buffer], data)
 
+    def is_sent_from_slots(self, read: Read) -> bool:
+        """Return whether a read needs no buffer."""
+        copy = self._machine.state.copies.get(read.copy) if read.unverified else None
+        place = copy and find_readable_instance(copy, self._machine.config)
+        return place is not None and place.instance.tier is Tier.DRAM
+
+    def is_limited(self, read: Read) -> bool:
+        limits = self._find_limits(read)
+        return bool(limits.read_bytes_per_s or limits.requests_per_s or limits.priority == "low")
+
     @property
     def queued_reads(self) -> int:
         return sum(map(len, self._reads.values()))
@@ -166,7 +144,9 @@ class FlowControl:
     def enqueue_read(self, source: Peer, read: Read) -> None:
         """Queue a read. A retry replaces the original request."""
         reads = self._reads.setdefault(source, {})
-        if len(reads) < QUEUE_MAX:
+        if len(reads) < QUEUE_MAX or read.token.startswith(
+            INTERNAL
+        ):  # streams have their own bound
             reads[read.token] = read
         else:
             self._send_overloaded_refusal(source, read.token, "reads_max")
@@ -182,15 +162,14 @@ class FlowControl:
         ]
         running = {(operation.client, operation.token) for operation in loads}
         unsent = self._wire.unsent_bytes()
-        held = Counter(unsent)
+        held = Counter(unsent) + self.streamed_bytes
         for operation in loads:
-            held[operation.client] += self._sum_block_bytes(operation.copy, operation.loaded)
-        lent = self._wire.count_lent_bytes() if unsent else 0
-        total = held.total() - lent + lent // LENT_BYTES_DIVISOR
+            held[operation.client] += self.sum_block_bytes(operation.copy, operation.loaded)
+        total = held.total()
         free_reads = self._machine.config.reads_max - len(loads)
         if total != self._held_bytes or total < READ_BUFFER_BYTES or loads:
             self._held_bytes, self._last_progress_ms = total, now_ms
-        elif now_ms - self._last_progress_ms >= STALL_MS:
+        elif unsent and now_ms - self._last_progress_ms >= STALL_MS:
             stalled = max(unsent, key=unsent.__getitem__)
             if self._reads.keys() != {stalled}:
                 self._wire.drop_responses(stalled)
@@ -208,7 +187,7 @@ class FlowControl:
             ):
                 read = reads.pop(next(iter(reads)))
                 if (client, read.token) not in running:
-                    size = self._sum_block_bytes(read.copy, read.blocks)
+                    size = self.sum_block_bytes(read.copy, read.blocks)
                     held[client] += size
                     total, free_reads = total + size, free_reads - 1
                     yield client, read
@@ -231,7 +210,7 @@ class FlowControl:
             since, key=lambda client: since[client] + scheduling_delay_ms(ONLINE, limits[client])
         )
 
-    def _sum_block_bytes(self, copy_id: CopyId, blocks: Sequence[int]) -> int:
+    def sum_block_bytes(self, copy_id: CopyId, blocks: Sequence[int]) -> int:
         copy = self._machine.state.copies.get(copy_id)
         sizes = () if copy is None else copy.spec.sizes
         return sum([sizes[block] for block in blocks if 0 <= block < len(sizes)])
@@ -245,8 +224,10 @@ class FlowControl:
             return
         self._notice_ms, self.has_io_progress = now_ms + NOTICE_MS, False
         tokens = {
-            client: next(iter(reads)) for client, reads in self._reads.items()
-        } | self._wire.get_in_progress_write_token_by_client()
+            client: next(iter(reads)).rpartition(INTERNAL)[2]
+            for client, reads in self._reads.items()
+        }
+        tokens |= self._wire.get_in_progress_write_token_by_client() | self.waiting_writes
         for client, token in tokens.items():
             if self._wire.protocol_version_of(client) == VERSION:
                 self._send_overloaded_refusal(client, token, QUEUED)

@@ -419,6 +419,26 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
         _make_counter(
             "received_bytes", BOTH_ROLES, "wire.bytes_received", "Message bytes received."
         ),
+        _make_gauge("streams", _NODE_ONLY, "process.streams.open", "Open streams."),
+        _make_counter(
+            "refused_streams",
+            _NODE_ONLY,
+            "process.streams.refused",
+            "Streams refused at the limit. Their clients use messages, which are slower.",
+        ),
+        _make_counter(
+            "stream_bytes",
+            _NODE_ONLY,
+            {f"process.streams.{path}_bytes": path for path in ("sent", "received", "direct")},
+            "Block bytes on streams. Clients on the node's host write to its memory directly.",
+            "path",
+        ),
+        _make_gauge(
+            "stalled_write_bytes",
+            _NODE_ONLY,
+            "process.streams.stalled_bytes",
+            "DRAM of failed direct writes, which is freed when their writers resume or exit.",
+        ),
     ),
 }
 

@@ -47,13 +47,15 @@ def test_hbm_keeps_only_live_bytes():
         check_erasure(tier, lambda: tier._slab.numpy().tobytes())
 
 
-def test_bytes_received_in_place_are_erased_only_after_their_release():
+def test_bytes_received_in_place_are_erased_only_after_their_release(monkeypatch):
+    monkeypatch.setattr("pinfold.backends.tiers.dram.ERASE_WAIT_S", 0)
     with closing(DramTier(1)) as tier:
         Suite.put(tier, old := make_block(1, 0))
         tier.release(old.instance)
         new = make_block(2, 0)
         tier.expose(new.instance, new.spec, (0,))[0][0][:] = new.data[0]
-        tier.erase_freed()
+        with pytest.raises(TierIo, match="unfinished write"):  # old bytes may still be there
+            tier.erase_freed()
         assert bytes(tier._slab) == new.data[0]
         tier.release(new.instance)
         tier.erase_freed()

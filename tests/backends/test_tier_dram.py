@@ -21,11 +21,6 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import Runs, Tier
 from pinfold.testing.samples import Sample, make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
-from pinfold.transport.queues import (
-    build_payload_frames,
-    copy_if_in_caller_buffer,
-    parse_payload_frame,
-)
 
 
 class TestDramTier(TierConformance):
@@ -194,13 +189,7 @@ def test_lent_blocks_are_sent_from_their_slots_until_the_release() -> None:
     TierConformance.put(tier, sample)
     checksums, data = tier.load(sample.instance, sample.spec, (2, 0, 1))
     sealed, lent = tier.lend_blocks(sample.instance, sample.spec, (2, 0, 1))
-    (frame,) = build_payload_frames([list(lent)], 7)
-
-    def parse_frame() -> Any:
-        return parse_payload_frame(memoryview(copy_if_in_caller_buffer(frame)))
-
-    assert {type(part.obj) for part in frame.parts[1:]} == {mmap.mmap}
-    assert (sealed, parse_frame()) == (checksums, (1, 7, b"".join(data)))
+    assert {type(piece.obj) for block in lent for piece in block.pieces} == {mmap.mmap}
+    assert (sealed, list(map(bytes, lent))) == (checksums, list(data))
     tier.release(sample.instance)
-    assert parse_frame() == (1, 7, bytes(4_256))
     assert list(map(bytes, lent)) == [bytes(60), bytes(100), bytes(4_096)]

@@ -104,22 +104,22 @@ def test_cancelled_put_future_leaves_no_pending_call(harness: ConnectionHarness)
     assert not future.cancel()
 
 
+@pytest.mark.parametrize("moment", ["moving bytes", "waiting"])
 def test_interrupted_put_many_waits_for_its_calls_to_end(
-    harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch
+    harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
     futures, abandon = list[Any](), harness.cache._loop.abandon_call
 
-    def record_submit(*args: Any) -> list[Any]:
-        futures.extend(
-            harness.cache._loop.submit_all([(request.op, None) for request in args[0]], args[1])
-        )
-        return futures
+    def record_calls(_caller: Any, calls: Any, _timeout_s: float) -> None:
+        futures.extend(calls)
+        if moment == "moving bytes":
+            raise KeyboardInterrupt
 
     def raise_interrupt(*_: Any) -> None:
         raise KeyboardInterrupt
 
     harness.wire.silent = True
-    monkeypatch.setattr(harness.cache, "_submit_requests", record_submit)
+    monkeypatch.setattr("pinfold.loops.callers.Caller.work_until_done", record_calls)
     monkeypatch.setattr(harness.cache._loop, "wait", raise_interrupt)
     monkeypatch.setattr(
         harness.cache._loop, "abandon_call", lambda future: Timer(0.05, abandon, (future,)).start()

@@ -85,7 +85,7 @@ def test_only_a_tenants_own_reads_count_against_its_limit(tenant_isolation):
 
 
 def test_socket_reads_and_writes_are_served_by_priority(node_machine, tenant_isolation):
-    flow_control = FlowControl(node_machine, wire := SimpleNamespace(unsent_bytes=dict), None)
+    flow_control = FlowControl(node_machine, wire := SimpleNamespace(unsent_bytes=dict))
     flow_control.isolation = tenant_isolation
     for copy in reversed(COPIES):
         flow_control.enqueue_read(str(copy), Read(str(copy), "t", copy, (0,)))

@@ -82,15 +82,19 @@ pinfold_read_seconds tier
 pinfold_ready
 pinfold_received_bytes_total
 pinfold_refusals_total reason
+pinfold_refused_streams_total
 pinfold_renewal_seconds
 pinfold_room_in_vain_total
 pinfold_sent_bytes_total
 pinfold_sessions
 pinfold_shed_messages_total
+pinfold_stalled_write_bytes
 pinfold_standby_lag_seconds directory
 pinfold_storage_seconds work tier
 pinfold_store_size_bytes store
 pinfold_store_used_bytes store
+pinfold_stream_bytes_total path
+pinfold_streams
 pinfold_tenant_records tenant
 pinfold_tenant_records_limit tenant
 pinfold_tenant_size_bytes tenant
@@ -480,6 +484,7 @@ def test_every_metric_is_exercised_by_a_test() -> None:
     tests = (
         Path(__file__).read_text().replace(METRIC_NAMES, "")
         + (Path(__file__).parents[1] / "backends/etcd/test_failover.py").read_text()
+        + (Path(__file__).parents[1] / "processes/test_streams.py").read_text()
     )
     assert [
         metric.name for metric in METRICS if f'{metric.name.removeprefix("pinfold_")}"' not in tests

@@ -11,8 +11,7 @@ import pytest
 
 import pinfold
 from pinfold.client import calls
-from pinfold.core.client.calls import BeginGroup
-from pinfold.core.requests import NodeRefused, NodeStat, Read, Write
+from pinfold.core.requests import Read
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire
@@ -40,40 +39,6 @@ def cluster_fixture():
         yield started
 
 
-def test_stalled_writer_never_overwrites_reused_slots():
-    with (
-        make_cluster("48MiB", "0") as cluster,
-        connect(cluster) as cache,
-        connect(cluster) as other,
-    ):
-        put, node = (
-            calls.make_put_request(make_key("stalled"), [b"s" * (32 * MIB)]).op,
-            cluster.nodes["n1"].endpoint,
-        )
-        created = cache.run(BeginGroup(put.spec), timeout_ms=60_000).value
-        with ClientWire(cache.config.client) as wire:
-            poll_until(wire, until=lambda _: other.stat(node).copies)
-            wire.send(node, NodeStat(wire.name, "connect"))
-            poll_until(wire, until=len)
-            cluster.pause("n1")  # otherwise the node could receive the whole write at once
-            wire.send_zero_copy_write(
-                node, Write(wire.name, "t", created.copy, (0,), put.checksums, put.data)
-            )
-            wire.poll(2)  # the only poll, so most bytes stay unsent
-            cluster.resume("n1")
-            other.stat(node)
-            cache.close()
-            other.await_gone(make_key("stalled"))
-            other.put_cache(make_key("next"), [b"n" * (32 * MIB)])
-            poll_until(
-                wire,
-                until=lambda got: any(
-                    isinstance(each, NodeRefused) and each.copy == created.copy for _, each in got
-                ),
-            )
-        assert bytes(other.get_cache(make_key("next")).data[0]).count(b"n") == 32 * MIB
-
-
 def test_shared_buffer_put_skips_the_socket_and_is_verified(cluster):
     buffer, content = pinfold.shared_buffer(MIB), os.urandom(MIB)
     buffer[:] = content
@@ -91,17 +56,15 @@ def test_shared_buffer_put_skips_the_socket_and_is_verified(cluster):
 def test_cancelled_put_releases_the_callers_buffer(cluster):
     block = bytearray(24 * MIB)
     with connect(cluster) as cache:
-        cache.put_cache(make_key("first"), [b"x"])
-        wire = cache._loop._wire
+        cache.put_cache(make_key("first"), [bytes(MIB)])
         cluster.pause("n1")
         try:
             future = cache.submit_put(make_key("lent"), [block])
-            poll_until(until=lambda _: wire.counters.bytes_sent > len(block))
+            poll_until(until=lambda _: cache._loop._streams._transfers)
             future.cancel()
             poll_until(until=lambda _: future.done())
-            unsent = wire._links[cluster.nodes["n1"].endpoint][0].direct._unsent_parts
-            assert unsent
-            assert not any(memoryview(part).obj is block for part in unsent)
+            block.clear()  # raises while any view of it exists
+            assert not block
         finally:
             cluster.resume("n1")
 

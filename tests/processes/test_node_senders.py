@@ -44,6 +44,9 @@ class RecordingWire(list[tuple[str, Any]]):
     def send(self, target: str, message: Any) -> None:
         self.append((target, message))
 
+    def offer_streams(self, streams):
+        pass
+
     def unsent_bytes(self):
         return {}
 

@@ -1,12 +1,10 @@
 """Loads over a socket from a real node: in place, verified once, and safe under stalls."""
 
 import asyncio
-import mmap
 import os
 import tracemalloc
 from concurrent.futures import wait
 from itertools import count
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -21,6 +19,7 @@ from pinfold.testing import ChaosCluster
 from pinfold.transport.base import KIB, MIB
 from pinfold.transport.buffers import BUFFER_POOL, buffer_address
 from tests.support.processes import wait_until
+from tests.support.slabs import flip_bit_in_memory, read_slab
 
 NUMBERS = count()
 
@@ -114,7 +113,6 @@ def test_load_fills_a_view_of_a_raw_address(cache, size):
 
 
 def test_two_zeroed_responses_to_one_request_do_not_fail_the_read(cache, monkeypatch):
-    """A resent request is answered twice, and a demotion recalls the loan of both responses."""
     key, block, wire = make_key(), os.urandom(KIB), cache._loop._wire
     cache.put_cache(key, [block])
     poll, zeroed = wire.poll, []
@@ -131,13 +129,6 @@ def test_two_zeroed_responses_to_one_request_do_not_fail_the_read(cache, monkeyp
 
     monkeypatch.setattr(wire, "poll", zero_and_duplicate_first_response)
     assert (cache.get_into(key, bytearray(KIB)).data, len(zeroed)) == ((block,), 2)
-
-
-def flip_bit_in_memory(cluster, node, pattern):
-    folder = Path(f"/proc/{cluster.nodes[node].pid}/fd")
-    slab = next(path for path in folder.iterdir() if "memfd:pinfold " in str(path.readlink()))
-    with slab.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
-        memory[memory.find(pattern) + 1_000] ^= 1
 
 
 @pytest.mark.parametrize("size", [4 * KIB, 4 * MIB])
@@ -192,17 +183,11 @@ def test_slow_writer_never_overwrites_the_next_group(small_cluster):
     key, after, size = make_key(), make_key(), 32 * MIB
     writer, cache = small_cluster.connect("writer"), small_cluster.connect(timeout_ms=60_000)
 
-    def count_received_bytes():
-        return dict(cache.stat(small_cluster.nodes["n1"].endpoint).counters)["wire.bytes_received"]
-
-    before = count_received_bytes()
     with small_cluster.limit_bandwidth("writer", "n1", bytes_per_s=MIB, one_way=True):
         writer.submit_put(key, [b"w" * size])
-        small_cluster.wait_until(lambda: writer._loop._wire.counters.bytes_sent > size)
-        # The node counts all bytes of a write when it starts to receive them.
-        small_cluster.wait_until(lambda: count_received_bytes() > before + size)
+        small_cluster.wait_until(lambda: b"w" * 4_096 in read_slab(small_cluster))
         writer.close(timeout_ms=100)
         cache.put_cache(after, [b"n" * size])
     # The relay still delivers what it has buffered, and then closes the connection.
-    small_cluster.wait_until(lambda: small_cluster.figures()["node/n1"]["wire.incomplete"])
+    small_cluster.wait_until(lambda: not cache.stat(small_cluster.nodes["n1"].endpoint).guards)
     assert bytes(cache.get_cache(after).data[0]).count(b"n") == size

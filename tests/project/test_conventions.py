@@ -61,6 +61,7 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
     "transformers": {"pinfold"},
     "transitions": {"pinfold"},
     "vllm": {"pinfold"},
+    "cryptography": {"transport"},
     "xxhash": {"backends"},
     "zmq": {"transport"},
     "zstandard": {"backends"},

@@ -1,9 +1,8 @@
-"""Slots that are reused while a stalled peer is still reading or writing them (USE-1)."""
+"""Slots that are reused while a stalled peer is still reading them (USE-1)."""
 
-import fcntl
-import sys
-import termios
+import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -13,20 +12,10 @@ from pinfold.backends.checksums import compute_checksums
 from pinfold.backends.tiers.dram import DramTier
 from pinfold.core.effects import Instance
 from pinfold.core.ids import Tier, manifest_hash
-from pinfold.core.requests import Write
 from pinfold.loans import Loan
 from pinfold.transport.base import KIB, MIB
-from pinfold.transport.runs import Destination
-from tests.support.zmq_harness import (
-    COPY,
-    client_fixture,  # noqa: F401
-    make_blocks,
-    make_message_count_condition,
-    make_node_stat_request,
-    poll_until,
-    server_fixture,  # noqa: F401
-    transport_factory_fixture,  # noqa: F401
-)
+from pinfold.transport.channel import Channel
+from tests.support.zmq_harness import COPY
 
 SIZE = 32 * MIB
 
@@ -50,52 +39,25 @@ def store_group(dram, instance, spec, byte):
     dram.verify(instance, spec, manifest_hash(spec.checksum, spec.sizes, checksums))
 
 
-def count_unread_bytes(connection):
-    return int.from_bytes(fcntl.ioctl(connection, termios.FIONREAD, bytes(4)), sys.byteorder)
-
-
-@pytest.mark.parametrize("blocks", [1, 32], ids=["sent by a mover", "sent by the loop"])
-def test_stalled_reader_never_gets_the_next_owners_bytes(server, client, dram, blocks):
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize("blocks", [1, 32])
+def test_stalled_reader_never_gets_the_next_owners_bytes(dram, blocks, is_encrypted):
     instance, spec = describe_group(blocks)
     store_group(dram, instance, spec, b"a")
-    client.send(server.address, make_node_stat_request())
-    poll_until(client, server, until=make_message_count_condition(1))
-    response = make_blocks(1, *dram.lend_blocks(instance, spec, range(blocks))[1])
-    server.send(client.name, response)
-    direct = client._links[server.address][0].direct
-    if direct is None:
-        server.poll(0)  # hands the first frames to ZeroMQ
-    else:
-        poll_until(server, until=lambda _: count_unread_bytes(direct.socket) > 16 * KIB)
-    dram.release(instance)
-    for view in dram.expose(instance, spec, range(blocks))[0]:
-        view[:] = b"b" * len(view)
-    ((_, received),) = poll_until(server, client, until=make_message_count_condition(1))
-    data = b"".join(received.data)
-    sent = len(data.rstrip(b"\0"))
-    assert 0 < sent <= len(data) == SIZE
-    assert data[:sent] == b"a" * sent
-
-
-@pytest.mark.parametrize("wires", ["near"], indirect=True)
-@pytest.mark.parametrize("end", ["release", "verify"])
-def test_stalled_writer_never_reaches_reused_or_verified_slots(server, client, dram, end):
-    instance, spec = describe_group(1)
-    views, payload = dram.expose(instance, spec, (0,))
-    first_range = views[0]
-    server.sink = lambda *_: Destination(views, payload, loan=dram.lend_slots(instance))
-    write = Write(client.name, "t", COPY, (0,), (0,), (b"x" * SIZE,))
-    client.send_zero_copy_write(server.address, write)
-    poll_until(client, until=lambda _: server.poll(0) or client.counters.accepted)
-    poll_until(server, until=lambda _: first_range[0])
-    server.poll(50)  # the socket is empty now, because the client does not poll
-    if end == "release":
+    lent = dram.lend_blocks(instance, spec, range(blocks))[1]
+    dram.lend_blocks(instance, spec, range(blocks))  # a second reader
+    node, reader = [Channel(each, 1) for each in socket.socketpair()]
+    for end in (node, reader) if is_encrypted else ():
+        end.start_encrypting(bytes(32), bytes(32))
+    with ThreadPoolExecutor() as pool, node.socket, reader.socket:
+        pool.submit(node.send, [piece for each in lent for piece in each.pieces], lent[0].loan)
+        data = reader.receive(16 * KIB)
         dram.release(instance)
-        first_range[:] = bytes(len(first_range))
-    else:
         store_group(dram, instance, spec, b"b")
-    ((_, received),) = poll_until(client, server, until=make_message_count_condition(1))
-    assert (len(received.data), bytes(first_range).count(b"x")) == (0, 0)
+        data += reader.receive(SIZE - len(data))
+    sent = len(data.rstrip(b"\0"))
+    assert 0 < sent < SIZE
+    assert data.count(b"a") == sent
 
 
 def test_recall_waits_for_an_access_that_has_begun():

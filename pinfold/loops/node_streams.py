@@ -1,0 +1,287 @@
+"""A node's streams, as a transport wrapper.
+
+`poll` returns their requests as ordinary messages, so each is authorized, limited and counted as
+usual. Everything in this module runs in the loop's thread, except `_report`.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import chain, groupby
+from operator import attrgetter
+from threading import Thread
+from typing import TYPE_CHECKING, Any, Final
+
+from pinfold.core.errors import PeerError, Refusal
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import Peer
+from pinfold.core.limits import PRIORITIES
+from pinfold.core.node import Node
+from pinfold.core.requests import AbortWrite, NodeRefused, Read, Write
+from pinfold.loans import LentBlock
+from pinfold.loops.flow_control import CLIENT_BUFFER_BYTES, FlowControl
+from pinfold.loops.stream_slots import INTERNAL, GuardedSlots
+from pinfold.loops.stream_threads import Ended, Outgoing, Pacer, Round, ServedStream
+from pinfold.transport.channel import BadFrame
+from pinfold.transport.envelope import RunItem, StreamOffer
+from pinfold.transport.polled import monotonic_ms
+from pinfold.transport.streams import NODE_STALL_S, Batch, Response, Stream
+
+if TYPE_CHECKING:
+    from pinfold.backends.tiers.dram import DramTier
+
+ROUND_BUFFER_BYTES: Final = 8 << 20
+RETRY_MS: Final = 10
+
+
+class NodeStreams:
+    """Adds streams to `wire`, a `ServerWire` or a wrapper of one. Set `step` before polling."""
+
+    step: Callable[[Any], None]
+
+    def __init__(self, wire: Any, machine: Node, dram: DramTier | None, flow: FlowControl) -> None:
+        self._wire, self._machine, self._flow = wire, machine, flow
+        self._slots = dram and GuardedSlots(machine, dram, self._step_machine)
+        self._slab = dram.open_for_writing() if dram else -1
+        self._threads: dict[ServedStream, Thread] = {}
+        self._writers: dict[ServedStream, None] = {}
+        self._awaited: dict[tuple[str, str], tuple[ServedStream, Outgoing]] = {}
+        self._reports: deque[tuple[ServedStream, Any]] = deque()
+        self._inbox: list[tuple[Peer, Any]] = []
+        self._has_stepped = False
+        self._pacer = Pacer()
+        self._counts = Counter(refused=0, direct_bytes=0, sent_bytes=0, received_bytes=0)
+        wire.offer_streams(self)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._wire, name)
+
+    def collect_counters(self) -> dict[str, int]:
+        stalled = self._slots.count_stalled_bytes() if self._slots else 0
+        counts = {**self._counts, "open": len(self._threads), "stalled_bytes": stalled}
+        return {f"streams.{name}": value for name, value in counts.items()}
+
+    def accept(
+        self, sock: socket.socket, client: Peer, offer: StreamOffer, nonce: bytes, may_map: bool
+    ) -> None:
+        """Serve a new stream. At the limit, it replaces the longest idle one or is closed."""
+        stream, others = Stream(sock, NODE_STALL_S), [s for s in self._threads if not s.is_closing]
+        served = ServedStream(stream, client, self._pacer, self._report)
+        slab = self._slab if may_map else -1
+        authenticate = partial(stream.authenticate_client, offer, nonce, slab)
+        thread = Thread(target=served.run, args=[authenticate], name="pinfold-stream", daemon=True)
+        try:
+            if len(others) >= self._wire.limits.streams_max:
+                idle = [each for each in others if each.is_idle]
+                self._close_stream(min(idle, key=attrgetter("stream.active_s")))
+            thread.start()
+            self._threads[served] = thread
+        except (ValueError, RuntimeError):  # no stream is idle, or no thread is available
+            self._counts["refused"] += 1
+            stream.close()
+
+    def close_revoked(self, is_admitted: Callable[[str], object]) -> None:
+        for served in self._threads:
+            if not is_admitted(served.client):
+                self._close_stream(served)
+                for copy in served.round.guarded if served.round else ():
+                    self._step_machine(AbortWrite(served.client, INTERNAL, copy))
+
+    def _close_stream(self, served: ServedStream) -> None:
+        """Start closing a stream. That of a direct writer stays open until the writer is done."""
+        served.is_closing = True
+        served.orders.put(None)
+        if not (served.round and served.round.ranges):
+            served.stream.abort()
+
+    def close_streams(self) -> None:
+        """Close all streams, because the node is stopping."""
+        for served, thread in self._threads.items():
+            self._close_stream(served)
+            served.stream.abort()
+            thread.join()
+            served.stream.close()
+        if self._slab >= 0:
+            os.close(self._slab)
+
+    def _report(self, served: ServedStream, event: Any) -> None:
+        self._reports.append((served, event))
+        if type(event) is not Outgoing or served.reads or event.buffered_bytes:
+            self._wire.wake()
+
+    def _step_machine(self, event: Any) -> None:
+        self._has_stepped = True
+        self.step(event)
+
+    def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
+        self._advance_writers()  # the last iteration may have reserved their slots
+        if self._has_stepped or self._flow.has_paused_bulk:
+            timeout_ms = 0
+        elif self._flow.waiting_writes:
+            timeout_ms = min(timeout_ms, RETRY_MS)
+        messages: list[tuple[Peer, Any]] = self._wire.poll(timeout_ms, fds)
+        while self._reports:
+            self._on_report(*self._reports.popleft())
+        self._advance_writers()
+        inbox, self._inbox, self._has_stepped = self._inbox, [], False
+        return messages + inbox
+
+    def send(self, target: str, message: Any) -> None:
+        token = getattr(message, "token", "")
+        if not token.startswith(INTERNAL):
+            self._wire.send(target, message)
+        elif awaited := self._awaited.pop((target, token), None):
+            served, outgoing = awaited
+            outgoing.response.answer, data = message, getattr(message, "data", ())
+            if data and type(data[0]) is not LentBlock:
+                outgoing.buffered_bytes = sum(message.sizes)
+                self._count_buffers(served, outgoing.buffered_bytes)
+            served.orders.put(outgoing)
+
+    def _count_buffers(self, served: ServedStream, change: int) -> None:
+        served.buffered_bytes += change
+        self._flow.streamed_bytes += Counter({served.client: change})
+
+    def _on_report(self, served: ServedStream, event: Any) -> None:
+        if isinstance(event, Ended):
+            self._on_stream_ended(served, event.error)
+        elif isinstance(event, Round):
+            self._on_round_received(served, event)
+        elif isinstance(event, Outgoing):
+            sent = sum(getattr(event.response.answer, "sizes", ()))
+            self._counts["sent_bytes"] += sent
+            self._wire.counters.bytes_sent += sent
+            served.window_bytes -= event.size
+            self._count_buffers(served, -event.buffered_bytes)
+        elif isinstance(event, Batch):
+            served.reads += enumerate(event.reads)
+            served.writes += event.writes
+            if event.writes:
+                self._writers[served], served.began_ms = None, monotonic_ms()
+        while served.reads and served.window_bytes < CLIENT_BUFFER_BYTES and not served.is_closing:
+            self._start_read(served)
+
+    def _on_stream_ended(self, served: ServedStream, error: Exception | None) -> None:
+        if isinstance(error, PeerError):
+            self._wire.report_problem(served.client, error)
+        elif error is not None:
+            raise error
+        for write in served.round.writes if served.round and isinstance(error, BadFrame) else ():
+            name, refusal = self._machine.config.name, Refusal("Corrupt", str(error))
+            self._wire.send(served.client, NodeRefused(name, write.token, write.copy, refusal))
+        self._end_round(served)
+        served.is_closing = True
+        served.stream.close()
+        del self._threads[served]
+        self._writers.pop(served, None)
+        self._count_buffers(served, -served.buffered_bytes)
+        self._awaited = {key: each for key, each in self._awaited.items() if each[0] is not served}
+
+    def _find_rank(self, request: Read | Write) -> int | None:
+        isolation = self._flow.isolation
+        if not (isolation and isolation.tenant_limits):
+            return None
+        return PRIORITIES.index(isolation.limits_for_request(request).priority or "normal")
+
+    def _start_read(self, served: ServedStream) -> None:
+        """Pass on the next read, joined with those that continue it in the same slots."""
+        (first, read), count, flow = served.reads.popleft(), 1, self._flow
+        size = flow.sum_block_bytes(read.copy, read.blocks)
+        if read.blocks and flow.is_sent_from_slots(read) and not flow.is_limited(read):
+            total = len(self._machine.state.copies[read.copy].spec.sizes)
+            last = min(total, read.blocks[0] + self._machine.config.request_blocks_max)
+            while served.reads and size < CLIENT_BUFFER_BYTES:
+                other, start = served.reads[0][1], read.blocks[0]
+                blocks = read.blocks + other.blocks
+                expected = tuple(range(max(0, start), min(last, start + len(blocks))))
+                if (other.copy, blocks) != (read.copy, expected):
+                    break
+                served.reads.popleft()
+                read.blocks, count = blocks, count + 1
+                size += flow.sum_block_bytes(read.copy, other.blocks)
+        # A retry gets the same token, with which it keeps its position in a tenant's queue.
+        read.client, read.token = served.client, f"{INTERNAL}{count}{INTERNAL}{read.token}"
+        unanswered: Any = None
+        outgoing = Outgoing(Response(first, count, unanswered), size, self._find_rank(read))
+        self._awaited[served.client, read.token] = served, outgoing
+        served.window_bytes += size
+        self._inbox.append((served.client, read))
+
+    def _advance_writers(self) -> None:
+        self._flow.waiting_writes = {}
+        for served in list(self._writers):
+            if served.round is not None:
+                if self._slots and self._slots.has_failed(served.round):
+                    if not (served.round.ranges or served.is_closing):
+                        self._close_stream(served)
+            elif served.is_closing or not served.writes:
+                del self._writers[served]
+            elif (current := self._plan_round(served)).writes:
+                current.rank = self._find_rank(current.writes[0])
+                served.round, self._writers[served] = current, self._writers.pop(served)
+                served.orders.put(current)
+            else:
+                self._flow.waiting_writes[served.client] = served.writes[0].write.token
+
+    def _plan_round(self, served: ServedStream) -> Round:
+        """Take the next writes that can be received now: all into slots, or all into buffers."""
+        current, slots = Round(), self._slots
+        while served.writes and not self._flow.must_yield(served.writes[0].write):
+            item = served.writes[0]
+            item.write.client = served.client
+            copy = slots and slots.find_reserved_copy(served.client, item)
+            if current.writes and bool(copy) != bool(current.guarded):
+                break
+            if slots and copy:
+                if not slots.try_guard(current, served.client, copy):
+                    break
+                self._flow.count_write(item.write, item.sizes)
+            elif not self._try_add_buffers(served, current, item):
+                break
+            current.writes.append(served.writes.popleft().write)
+        if slots and current.guarded:
+            slots.expose(current, has_slab=served.has_slab)
+        return current
+
+    def _try_add_buffers(self, served: ServedStream, current: Round, item: RunItem) -> bool:
+        if sum(map(len, current.views)) >= ROUND_BUFFER_BYTES:
+            return False
+        waited_ms = monotonic_ms() - served.began_ms
+        if buffers := self._flow.choose_buffers(served.client, item.write, item.sizes, waited_ms):
+            item.write.data = buffers.data
+            current.views += buffers.views
+        return buffers is not None
+
+    def _end_round(self, served: ServedStream) -> None:
+        if served.round and self._slots:
+            self._slots.release(served.round)
+        served.round = None
+
+    def _on_round_received(self, served: ServedStream, current: Round) -> None:
+        self._end_round(served)
+        size = sum(map(len, current.views))
+        self._counts["direct_bytes" if current.ranges else "received_bytes"] += size
+        self._wire.counters.bytes_received += 0 if current.ranges else size
+        join = self._join_writes if current.guarded else list
+        for _, writes in groupby(current.writes, attrgetter("copy")):
+            self._inbox += [(served.client, write) for write in join(list(writes))]
+        if served.is_closing:
+            served.stream.abort()
+
+    def _join_writes(self, writes: list[Write]) -> list[Write]:
+        """Join the writes of a whole group, because the response to the last answers them all."""
+        last, blocks = writes[-1], tuple(chain.from_iterable([each.blocks for each in writes]))
+        is_whole = last.manifest and blocks == tuple(range(len(blocks)))
+        if (
+            len(writes) == 1
+            or not is_whole
+            or len(blocks) > self._machine.config.request_blocks_max
+        ):
+            return writes
+        checksums = tuple(chain.from_iterable([each.checksums for each in writes]))
+        data = type(last.data)([None] * len(blocks))
+        return [evolve(last, blocks=blocks, checksums=checksums, data=data)]

@@ -1,0 +1,97 @@
+"""Streams to a real node that a test drives step by step, or whose bytes it changes in transit."""
+
+import socket
+from contextlib import closing, contextmanager, suppress
+from threading import Thread
+
+import pinfold
+from benchmarks.bytes_rate import RemoteClientWire
+from pinfold.client import calls
+from pinfold.core.client.calls import BeginGroup
+from pinfold.core.requests import Write
+from pinfold.settings.keys import key_file_path, load_client_key
+from pinfold.transport.envelope import RunItem
+from pinfold.transport.resolver import Resolver
+from pinfold.transport.streams import Batch, Grant, connect_stream
+
+
+def connect(cluster, role="client:a", *, is_remote=False, **config):
+    path = key_file_path(cluster.keys_folder, role)
+
+    def make_wire(identity):
+        return RemoteClientWire(identity, key=load_client_key(path))
+
+    config = {"timeout_ms": 30_000, "make_wire": make_wire if is_remote else None} | config
+    return pinfold.connect(cluster.endpoint, key=path, **config)
+
+
+def find_address(cluster, cache):
+    cache.stat(node := cluster.nodes["n1"].endpoint)
+    return cache._loop._wire.find_stream_address(node)
+
+
+def open_stream(address):
+    stream = connect_stream(address, 10)
+    try:
+        stream.authenticate_to_node(address.offer)
+    except BaseException:
+        stream.close()
+        raise
+    return closing(stream)
+
+
+@contextmanager
+def begin_write(cluster, cache, key, block, timeout_ms=30_000):
+    """Yield a stream, and the grant of a write whose bytes are still to come."""
+    put = calls.make_put_request(key, [block]).op
+    with open_stream(find_address(cluster, cache)) as stream:
+        copy = cache.run(BeginGroup(put.spec), timeout_ms=timeout_ms).value.copy
+        cache.stat(cluster.nodes["n1"].endpoint)
+        write = Write(cache.config.client, "t", copy, (0,), put.checksums)
+        stream.send_message(Batch(writes=(RunItem(write, (len(block),)),)))
+        yield stream, stream.receive_message(Grant)
+
+
+class Wiretap(Resolver):
+    """Routes encrypted streams through a proxy, which passes their frames through `change`."""
+
+    HANDSHAKES = ((36, 32), (48,))
+
+    def __init__(self):
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.frames, self.change = [], lambda frames: frames
+        Thread(target=self._accept, daemon=True).start()
+
+    def choose_direct_sockets(self, address, name, port):
+        if port:
+            self._port = int(port)
+        return "", port and str(self.listener.getsockname()[1])
+
+    def close(self):
+        with suppress(OSError), self.listener:
+            self.listener.shutdown(socket.SHUT_RDWR)
+
+    def _accept(self):
+        with suppress(OSError):
+            while True:
+                ends = (
+                    self.listener.accept()[0],
+                    socket.create_connection(("127.0.0.1", self._port)),
+                )
+                for pair, sizes in zip((ends, ends[::-1]), self.HANDSHAKES, strict=True):
+                    Thread(target=self._forward, args=(*pair, sizes), daemon=True).start()
+
+    def _forward(self, source, target, handshake):
+        with source, suppress(OSError):
+            with suppress(OSError):
+                for size in handshake:
+                    target.sendall(source.recv(size, socket.MSG_WAITALL))
+                for frame in self.change(self._read_frames(source)):
+                    target.sendall(frame)
+            target.shutdown(socket.SHUT_RDWR)
+
+    def _read_frames(self, source):
+        while head := source.recv(4, socket.MSG_WAITALL):
+            frame = head + source.recv(int.from_bytes(head) + 16, socket.MSG_WAITALL)
+            self.frames.append(frame)
+            yield frame
