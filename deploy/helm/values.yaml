@@ -24,6 +24,12 @@ directory:
   resources: {requests: {cpu: "1", memory: 2Gi}}
   nodeSelector: {}
   tolerations: []
+  affinity: {} # a podAntiAffinity replaces the default of one directory of a cell per host
+  topologySpreadConstraints: []
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+  extraEnv: [] # [{name: NAME, value: TEXT}]
 
 nodes:
   replicas: 3
@@ -32,17 +38,24 @@ nodes:
   tenant: "" # the tenant whose engines may map the nodes' DRAM
   dram: 4GiB
   ssd: 50GiB
-  storage: 55Gi # `ssd` plus a margin
+  storage: auto # `ssd` plus 10%
+  hostPath: "" # with perHost: an existing folder on each host's own disk, which `user` owns
   # Keep each node's disk in a volume claim. Otherwise a node is drained before its pod stops.
   persistent: false
   storageClassName: ""
-  resources: {requests: {cpu: "2", memory: 6Gi}, limits: {memory: 6Gi}} # `dram` plus process overhead
+  resources: {requests: {cpu: "2", memory: auto, ephemeral-storage: auto}, limits: {memory: auto}} # `auto` follows the tiers
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  topologySpreadConstraints: [] # by default, nodes spread over hosts
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+  extraEnv: [] # [{name: NAME, value: TEXT}]
 
 etcd:
   endpoints: [] # [https://etcd-0.etcd:2379, ...]
-  prefix: /pinfold # each cell appends its name
+  prefix: /pinfold # unique per release; each cell appends its name
   tlsSecret: "" # with ca.crt, and tls.crt and tls.key if clientCertificate is true
   clientCertificate: true
   user: ""

@@ -32,10 +32,10 @@ spec:
         - name: node
           image: "pinfold"
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          resources: {"limits":{"memory":"6Gi"},"requests":{"cpu":"2","memory":"6Gi"}}
-          startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120} # a million groups take a minute to load
+          resources: {"limits":{"memory":"6Gi"},"requests":{"cpu":"2","ephemeral-storage":"55Gi","memory":"6Gi"}}
+          startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120, terminationGracePeriodSeconds: 60} # a million groups take a minute to load
           readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
-          livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+          livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6, terminationGracePeriodSeconds: 60}
           args:
             - node
             - --bind=tcp://0.0.0.0:7401
@@ -51,9 +51,9 @@ spec:
             - {name: PINFOLD_NODE_DRAM, value: "4GiB"}
             - {name: PINFOLD_NODE_EPHEMERAL, value: "true"}
             - {name: PINFOLD_NODE_SSD, value: "50GiB"}
-          lifecycle: # the disk ends with the pod
+          lifecycle:
             postStart: {exec: {command: [pinfold, drain, --off, --wait, --timeout=5m]}}
-            preStop: {exec: {command: [pinfold, drain, --wait, --timeout=9m]}}
+            preStop: {exec: {command: [pinfold, drain, --wait, --timeout=9m, --stall=30s]}} # the disk ends with the pod
           ports: [{name: pinfold, containerPort: 7401}, {name: metrics, containerPort: 9400}]
           volumeMounts:
             - {name: keys, mountPath: /etc/pinfold/pinfold.toml, subPath: pinfold.toml}
@@ -64,7 +64,7 @@ spec:
           secret:
             secretName: "pinfold"
             defaultMode: 0440
-        - {name: data, emptyDir: {sizeLimit: 55Gi}}
+        - {name: data, emptyDir: {sizeLimit: "55Gi"}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -43,6 +43,7 @@ DEADLINE_OPTION = click.option(
 )
 
 PROGRESS_MS = 10_000
+STALL_POLL_MS = 2_000
 DRAIN_PAUSE_S = 0.01
 POLL_MS = 100
 """The polling interval, used because the directory sends no event when a replica is complete."""
@@ -318,8 +319,16 @@ def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> s
     default=False,
     help="Wait until the node is empty (with --off: registered). Fails after --timeout.",
 )
+@click.option(
+    "--stall",
+    default="0",
+    type=DURATION,
+    help="With --wait: also fail if no copy leaves the node for this long.",
+)
 @pass_cli
-def run_drain_command(cli: CliContext, node: str, off: bool, forget: bool, wait: bool) -> None:
+def run_drain_command(
+    cli: CliContext, node: str, off: bool, forget: bool, wait: bool, stall: int
+) -> None:
     """Move all groups off a node.
 
     No new groups are placed on a draining node. The default node is node.name. Purges stop waiting
@@ -330,12 +339,16 @@ def run_drain_command(cli: CliContext, node: str, off: bool, forget: bool, wait:
         raise click.UsageError("no node given: pass its name, or set node.name")
     if off and forget:
         raise click.UsageError("pass either --off or --forget")
+    if stall and (off or forget or not wait):
+        raise click.UsageError("--stall needs --wait, without --off or --forget")
+    started_ms = clock_ms()
     outcome = "used again" if off else "forgotten" if forget else "draining"
     with CliConnection(cli) as conn:
         accepted = _request_drain(
             conn,
             commands.Drain(name, not off, forget),
             clock_ms() + conn.config.timeout_ms if off and wait else 0,
+            min(stall, conn.config.timeout_ms),
         )
 
         def fetch_node_lines() -> list[answers.NodeLine]:
@@ -353,7 +366,11 @@ def run_drain_command(cli: CliContext, node: str, off: bool, forget: bool, wait:
 
         if forget and any(line.draining for line in fetch_node_lines()):
             raise make_refusal("BadRequest", f"{name} was only drained: upgrade the directory")
-        if wait and not off and not forget:
+        if stall:
+            outcome = _wait_while_drain_advances(
+                cli, conn, name, accepted.copies, started_ms, stall
+            )
+        elif wait and not off and not forget:
             outcome = _wait_with_progress(
                 cli,
                 conn,
@@ -364,8 +381,34 @@ def run_drain_command(cli: CliContext, node: str, off: bool, forget: bool, wait:
     cli.print_result(document, lambda: [f"{name} {outcome}, {accepted.copies} copies at the start"])
 
 
+def _wait_while_drain_advances(
+    cli: CliContext, conn: CliConnection, node: NodeName, left: int, started_ms: int, stall_ms: int
+) -> str:
+    """Wait for a drain, until --timeout or until it has made no progress for `stall_ms`."""
+    deadline_ms, stalled_ms = _compute_wait_deadline_ms(cli, conn), started_ms + stall_ms
+    query, step_ms = (
+        commands.Await(conn.config.client, "", "drained", node=node),
+        min(stall_ms // 2 + 1, STALL_POLL_MS),
+    )
+    while clock_ms() < min(deadline_ms, stalled_ms):
+        try:
+            awaited: answers.Awaited = conn.send_query(query, step_ms)
+            if awaited.outcome != "timeout":
+                return awaited.outcome
+            copies = sum(
+                line.copies for line in conn.fetch_status(step_ms).nodes if line.node == node
+            )
+            if copies < left:
+                left, stalled_ms = copies, clock_ms() + stall_ms
+        except CallFailed as failed:
+            if failed.refusal.reason not in ("DeadlineReached", "Unreachable"):
+                raise
+            time.sleep(POLL_MS / 1_000)
+    raise make_refusal("NodeNotReady", f"{node} is still draining: {left} copies are left")
+
+
 def _request_drain(
-    conn: CliConnection, body: commands.Drain, deadline_ms: int
+    conn: CliConnection, body: commands.Drain, deadline_ms: int, timeout_ms: int
 ) -> answers.DrainAccepted:
     """Send a drain command, retrying until `deadline_ms` if the node has not registered yet.
 
@@ -373,7 +416,7 @@ def _request_drain(
     """
     while True:
         try:
-            accepted: answers.DrainAccepted = conn.send_command(body)
+            accepted: answers.DrainAccepted = conn.send_command(body, timeout_ms)
             return accepted
         except CallFailed as failed:
             if failed.refusal.reason != "UnknownNode" or not deadline_ms:

@@ -30,8 +30,8 @@ def describe_excluded_tenants(settings: Settings, roles: Iterable[str]) -> str:
     return (
         f"node.tenant dedicates the nodes' DRAM to {owner}, so they store the groups of "
         f"{', '.join(others)} {effect}. To share the DRAM, {change}, and restart the nodes one at "
-        f"a time (with Helm, clear nodes.tenant instead). The engines of {owner} then use a "
-        "socket instead of shared memory"
+        'a time (with Helm, upgrade with settings: {node.tenant: ""} instead). The engines of '
+        f"{owner} then use a socket instead of shared memory"
     )
 
 

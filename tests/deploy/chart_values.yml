@@ -2,8 +2,17 @@
 cells:
   - name: a
   - {name: b, directory: {replicas: 1}, nodes: {replicas: 1, persistent: true}}
-directory: {replicas: 2}
-nodes: {replicas: 2, dram: 16MiB, ssd: 64MiB}
+directory: &pods
+  replicas: 2
+  affinity:
+    nodeAffinity:
+      preferredDuringSchedulingIgnoredDuringExecution: [{weight: 1, preference: {matchExpressions: [{key: nvme, operator: Exists}]}}]
+  topologySpreadConstraints: [{maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}]
+  priorityClassName: cache
+  podAnnotations: {owner: serving}
+  podLabels: {team: serving}
+  extraEnv: [{name: TZ, value: UTC}]
+nodes: {<<: *pods, dram: 16MiB, ssd: 64MiB}
 settings: {directory.groups_max: 20000000, directory.quotas: [chat=1GiB, "*=1GiB"]}
 etcd: {endpoints: ["https://127.0.0.1:2379"], tlsSecret: etcd-tls}
 stores: {cold: {path: "s3://cache/kv", capacity: 1GiB}}

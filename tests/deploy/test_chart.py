@@ -14,6 +14,7 @@ import yaml
 
 import pinfold
 from deploy.generate import DEPLOY, MANIFESTS, render_manifest
+from pinfold.settings.sources import load
 from tests.support.certificates import issue_certificate, make_tls_etcd
 from tests.support.kube import needs_programs, run_control_plane
 from tests.support.processes import (
@@ -60,6 +61,12 @@ def test_plain_manifest_is_current(name):
         (["--set=cells[1].name=a"], "lists a twice"),
         (["--set=etcd.user=pinfold"], "needs etcd.passwordSecret"),
         (["--set=nodes.perHost=true"], "set nodes.tenant"),
+        (["--set=nodes.ssd=1TiB,nodes.storage=55Gi"], "nodes.storage .* is smaller"),
+        (["--set=nodes.dram=6GiB,nodes.resources.limits.memory=6Gi"], "limits.memory .* too small"),
+        (["--set=nodes.resources.limits.ephemeral-storage=1M"], "ephemeral-storage .* too small"),
+        (["--set=nodes.dram=much"], "nodes.dram must be a size"),
+        (["--set=nodes.hostPath=/mnt/kv"], "needs nodes.perHost"),
+        (["--set=nodes.podLabels.app=x"], "podLabels"),
         (PER_HOST[:1], "set networkPolicy.hostCIDRs"),
         ([*PER_HOST, "--set=nodes.perHost=true,nodes.tenant=chat"], "its own nodes.nodeSelector"),
     ],
@@ -67,6 +74,90 @@ def test_plain_manifest_is_current(name):
 def test_unusable_values_are_refused(flags, message):
     with pytest.raises(ValueError, match=message):
         render(*flags)
+
+
+def render_pods(*flags):
+    objects = render(*flags).items()
+    return {
+        name[8:]: each["spec"]["template"] for (kind, name), each in objects if kind.endswith("Set")
+    }
+
+
+DIRECTORIES, NODES = {"a-directory", "b-directory"}, {"a-node", "b-node"}
+
+
+@pytest.mark.parametrize(
+    ("change", "restarted"),
+    [
+        (r"settings.directory\.quotas={chat=2GiB}", DIRECTORIES),
+        (r"settings.etcd\.lease=5s,settings.client\.timeout=5s", DIRECTORIES),
+        ("stores.cold.capacity=2GiB", DIRECTORIES),
+        ("cells[2].name=c", DIRECTORIES),
+        ("cells[1].directory.replicas=2", {*DIRECTORIES, "b-node"}),
+        (r"settings.node\.workers=4", NODES),
+        ("stores.cold.compression=zstd", NODES),
+        ("cells[1].nodes.dram=1GiB", {"b-node"}),
+        ("nodes.replicas=9", set()),
+        (r"settings.logging\.level=debug", DIRECTORIES | NODES),
+    ],
+)
+def test_change_restarts_only_the_pods_that_use_it(change, restarted):
+    before, after = render_pods(), render_pods(f"--set={change}")
+    assert {name for name in before if before[name] != after[name]} == restarted
+
+
+@pytest.mark.parametrize(
+    ("values", "request_", "limit", "disk"),
+    [
+        ("nodes.dram=4GiB,nodes.ssd=50GiB", "6Gi", "6Gi", "55Gi"),
+        ("nodes.dram=64GiB,nodes.ssd=1TiB", "70Gi", "70Gi", "1127Gi"),
+        (r"settings.node\.dram=1.5 gb,nodes.ssd=2147483648", "4Gi", "4Gi", "3Gi"),
+        ("nodes.resources.requests.memory=9Gi,nodes.ssd=0", "9Gi", "9Gi", "1Gi"),
+        ("nodes.resources.limits.memory=1Gi,nodes.storage=1e9", "1Gi", "1Gi", "1e9"),
+        ("nodes.resources.limits=null", "3Gi", None, "1Gi"),
+    ],
+)
+def test_limits_and_volumes_follow_the_tiers(values, request_, limit, disk):
+    pod = render_pods(f"--set={values}")["a-node"]["spec"]
+    resources = pod["containers"][0]["resources"]
+    assert resources["requests"] == {"cpu": "2", "memory": request_, "ephemeral-storage": disk}
+    assert resources.get("limits", {}).get("memory") == limit
+    assert pod["volumes"][-1]["emptyDir"] == {"sizeLimit": disk}
+
+
+def read_settings(pod):
+    variables = pod["spec"]["containers"][0]["env"]
+    plain = {each["name"]: each["value"] for each in variables if "$" not in each.get("value", "$")}
+    return load(environment=plain).settings
+
+
+def test_split_settings_stay_valid():
+    flag = '--set-json=settings={"node.heartbeat": "1m", "directory.node_lease": "5m"}'
+    pods = render_pods(flag, "--set=stores.cold.compression=zstd,stores.cold.capacity=2GiB")
+    assert read_settings(pods["a-node"]).stores["cold"].compression == "zstd"
+    assert read_settings(pods["a-directory"]).stores["cold"].capacity_bytes == 2**31
+
+
+def test_per_host_node_can_use_the_hosts_disk_and_serve_all_tenants():
+    flags = "--set=cells[1].nodes.hostPath=/mnt/kv", '--set-json=settings={"node.tenant": ""}'
+    pod = render_pods(*PER_HOST, *flags)["b-node"]
+    (container,) = pod["spec"]["containers"]
+    assert pod["spec"]["volumes"][-1]["hostPath"] == {"path": "/mnt/kv", "type": "Directory"}
+    assert list(container["lifecycle"]) == ["postStart"]
+    assert "ephemeral-storage" not in container["resources"]["requests"]
+    assert read_settings(pod).node.tenant == ""
+
+
+def test_scheduling_values_reach_the_pods():
+    given = yaml.safe_load(Path(__file__).with_name("chart_values.yml").read_text())["nodes"]
+    for name, pod in render_pods().items():
+        spec = pod["spec"]
+        assert pod["metadata"]["annotations"] == given["podAnnotations"]
+        assert pod["metadata"]["labels"].items() > given["podLabels"].items()
+        assert given["extraEnv"][0] in spec["containers"][0]["env"]
+        assert bool(spec["affinity"].pop("podAntiAffinity", None)) == (name in DIRECTORIES)
+        for field in ("affinity", "topologySpreadConstraints", "priorityClassName"):
+            assert spec[field] == given[field]
 
 
 def test_monitoring_and_network_policy_select_every_pod():
@@ -131,10 +222,13 @@ def test_api_server_installs_and_upgrades_the_chart(tmp_path):
             define_object("Node", "other-host", {}),
         ]
         run("kubectl", "create", "-f-", objects=objects)
+        run("kubectl", "create", "priorityclass", "cache", "--value=1000")
         run("helm", "install", *CHART[:2], "-n", "kv", "--set=cells[0].name=a")
         wait_for_pods("kv", a_directory=1, a_node=3)
         run("helm", "upgrade", *CHART, "-n", "kv", "--set=nodes.replicas=5,image=pinfold:2")
         wait_for_pods("kv", a_directory=2, a_node=5, b_directory=1, b_node=1)
+        # Cell b's claim template is immutable, so it must not follow.
+        run("helm", "upgrade", *CHART, "-n", "kv", "--set=nodes.replicas=5,nodes.ssd=1TiB")
 
         # Only the host's network keeps per-host nodes from meeting the standard.
         run("kubectl", "label", "namespace", "kv", f"{enforce}-", f"{warn}=restricted")
@@ -190,6 +284,7 @@ class ChartPod:
                     shutil.copy(source / item["key"], target / item["path"])
                     (target / item["path"]).chmod(secret["defaultMode"])
         self.environment = self.variables | {"PATH": str(PINFOLD.parent)}
+        self.environment["PYTHONPATH"] = os.environ.get("PYTHONPATH", "")
         self.environment["AWS_METADATA_ENDPOINT"] = os.environ["AWS_METADATA_ENDPOINT"]
 
     def localize(self, text):
@@ -283,3 +378,4 @@ def test_rendered_pods_run_as_processes(tmp_path):
                         return failed.refusal.reason == "Forbidden"
 
             wait_until(is_rejected, f"cell {cell} rejects the key")
+        assert "cell b removed" in admin.exec_command("pinfold", "remove-cell", "b")

@@ -16,11 +16,16 @@ from typing import Any
 import pytest
 import yaml
 
+import pinfold
+from pinfold.cli.calls import CliConnection
 from pinfold.settings import NODE_DEFAULTS
 from pinfold.settings.units import parse_duration_ms
+from pinfold.testing import ChaosCluster, ClusterOptions
 from tests.deploy.test_deploy import DEPLOY
 from tests.support.processes import (
+    FAST,
     PINFOLD,
+    make_cli_runner,
     prepend_folder_to_absolute_paths,
     random_loopback_subnet,
     wait_until,
@@ -219,3 +224,43 @@ def test_pod_hooks_drain_a_node_and_restore_it_on_restart(tmp_path: Path) -> Non
                 lambda: node_statuses()[first.name]["ready"], "the node accepts groups again"
             )
             assert not node_statuses()[first.name]["draining"]
+
+
+def test_stop_that_cannot_drain_is_limited_to_a_minute() -> None:
+    (container,) = PODS["pinfold-node"]["containers"]
+    (stall,) = re.findall(r"--stall=(\w+)", str(container["lifecycle"]["preStop"]))
+    assert parse_duration_ms(stall) + NODE_DEFAULTS.stop_ms <= 50_000
+    for probe in ("livenessProbe", "startupProbe"):
+        assert container[probe]["terminationGracePeriodSeconds"] <= 60
+
+
+@pytest.mark.processes
+def test_drain_waits_only_while_it_advances(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with (
+        ChaosCluster(ClusterOptions(nodes=("n1",), stores=(), values=FAST)) as cluster,
+        pinfold.connect(cluster.endpoint) as cache,
+    ):
+        keys = [pinfold.Key("t", "m", "r", pinfold.Layout(), str(n), 1) for n in range(4)]
+        holds = [cache.put_cache(key, [b"kv"], keep_pin=True).hold for key in keys]
+        polls, fetch_status = [], CliConnection.fetch_status
+
+        def release_one_and_fetch(conn: CliConnection, _timeout_ms: int) -> Any:
+            """Each poll takes 20 s of the command's clock. The last pin is never released."""
+            polls.append(20_000)
+            if len(holds) > 1:
+                cache.unpin_cache(holds.pop())
+                wait_until(lambda: cache.status().nodes[0].copies == len(holds), "it is evicted")
+            return fetch_status(conn)
+
+        drain = make_cli_runner(capfd, ["--endpoints", cluster.endpoint, "drain", "n1", "--wait"])
+        with monkeypatch.context() as patch:
+            patch.setattr(CliConnection, "fetch_status", release_one_and_fetch)
+            patch.setattr("pinfold.cli.moves.clock_ms", lambda: sum(polls))
+            patch.setattr("pinfold.cli.moves.STALL_POLL_MS", 300)
+            assert "1 copies are left" in drain("--timeout=9m", "--stall=30s", code=None).err
+        assert len(polls) == 5
+        cache.close()
+        cluster.kill("directory")
+        assert drain("--timeout=9m", "--stall=300ms", code=None).code

@@ -17,6 +17,9 @@
   {{- if and .name (gt (int $cell.directory.replicas) 1) (not $.Values.etcd.endpoints) }}
     {{- fail "standbys need etcd: set etcd.endpoints, or directory.replicas=1" }}
   {{- end }}
+  {{- if and $cell.nodes.hostPath (not $cell.nodes.perHost) }}
+    {{- fail "nodes.hostPath needs nodes.perHost: otherwise use nodes.persistent with a local storage class" }}
+  {{- end }}
   {{- if $cell.nodes.perHost }}
     {{- if not $cell.nodes.tenant }}{{ fail "with access keys, only one tenant can map a node's memory: set nodes.tenant" }}{{ end }}
     {{- if or $cell.nodes.persistent (not .name) }}{{ fail "nodes.perHost needs a cell, and cannot be combined with nodes.persistent" }}{{ end }}
@@ -34,12 +37,12 @@
 {{- toJson $cells }}
 {{- end }}
 
-{{/* The cell list, in which Kubernetes fills in the directories' public key. */}}
+{{/* The cell list, in which Kubernetes fills in the directories' public key. Takes the root and the cells. */}}
 {{- define "pinfold.cellList" -}}
-{{- $entries := list }}
-{{- range $cell := include "pinfold.cells" . | fromJson }}
+{{- $entries := list }}{{ $root := index . 0 }}
+{{- range $cell := index . 1 }}
   {{- range until (int $cell.directory.replicas) }}
-    {{- $entries = append $entries (printf "%s=tcp://%s-directory-%d.%s-directory.%s.svc:7400#$(DIRECTORY_KEY)" $cell.name $cell.prefix . $cell.prefix $.Release.Namespace) }}
+    {{- $entries = append $entries (printf "%s=tcp://%s-directory-%d.%s-directory.%s.svc:7400#$(DIRECTORY_KEY)" $cell.name $cell.prefix . $cell.prefix $root.Release.Namespace) }}
   {{- end }}
 {{- end }}
 {{- join "," $entries }}
@@ -47,27 +50,49 @@
 
 {{- define "pinfold.any" }}{{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}{{ end }}
 
-{{/* The environment of a server, its hooks and `kubectl exec`. Takes the root, the cell and the server's own settings. */}}
+{{/*
+The environment of a server, its hooks and `kubectl exec`. Takes the root, the cell, the server's own settings, and "directory" or "nodes".
+Any change restarts the pod, so it has only what this server uses. Commands in a directory's pod must reach every cell.
+*/}}
 {{- define "pinfold.env" -}}
 {{- $root := index . 0 }}{{ $cell := index . 1 }}{{ $settings := index . 2 }}{{ $values := $root.Values }}
+{{- $isNode := eq (index . 3) "nodes" }}
 {{- if $cell.name -}}
 - {name: DIRECTORY_KEY, valueFrom: {secretKeyRef: {name: {{ $values.keysSecret | quote }}, key: directory.pub}}}
   {{- $_ := set $settings "site.cell" $cell.name }}
-  {{- $_ := set $settings "client.endpoints" (include "pinfold.cellList" $root) }}
+  {{- $_ := set $settings "client.endpoints" (include "pinfold.cellList" (list $root (ternary (list $cell) (include "pinfold.cells" $root | fromJson) $isNode))) }}
 {{- else -}}
 - {name: PINFOLD_CONFIG, value: /etc/pinfold/pinfold.toml}
 {{- end }}
-{{- range $path, $value := $values.settings }}{{ $_ := set $settings $path $value }}{{ end }}
+{{- $unused := ternary `^((directory|etcd|client)\.|keys\.list$)` `^node\.` $isNode }}
+{{- range $path, $value := $values.settings }}
+  {{- /* Every process checks that the heartbeat is shorter than the lease. */}}
+  {{- $isPaired := and (hasKey $values.settings "node.heartbeat") (has $path (list "node.heartbeat" "directory.node_lease")) }}
+  {{- if or $isPaired (eq $path "client.endpoints") (not (regexMatch $unused $path)) }}{{ $_ := set $settings $path $value }}{{ end }}
+{{- end }}
 {{- range $path, $value := $settings }}
   {{- if kindIs "float64" $value }}{{ $value = toJson $value }}{{ else if kindIs "slice" $value }}{{ $value = join "," $value }}{{ end }}
 - {name: PINFOLD_{{ replace "." "_" $path | upper }}, value: {{ quote $value }}}
 {{- end }}
 {{- $stores := list }}
 {{- range $name, $store := $values.stores }}
-  {{- $stores = append $stores (printf "%s=%s%s,%s%s" $name (trimSuffix "/" $store.path) (ternary "" "/{cell}" (empty $cell.name)) $store.capacity (ternary ",zstd" "" (eq (toString $store.compression) "zstd"))) }}
+  {{- $option := ternary (ternary ",zstd" "" (eq (toString $store.compression) "zstd")) (printf ",%s" $store.capacity) $isNode }}
+  {{- $stores = append $stores (printf "%s=%s%s%s" $name (trimSuffix "/" $store.path) (ternary "" "/{cell}" (empty $cell.name)) $option) }}
 {{- end }}
 {{- with $stores }}
 - {name: PINFOLD_STORES, value: {{ join ";" . | quote }}}
+{{- end }}
+{{- range (get $cell (index . 3)).extraEnv }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* A pod's labels and annotations. Takes the root, the cell's `directory` or `nodes`, and the workload's name. */}}
+{{- define "pinfold.podMetadata" -}}
+{{- $part := index . 1 -}}
+labels: {app: {{ index . 2 }}, {{ include "pinfold.labels" (index . 0) }}{{ range $key, $value := $part.podLabels }}, {{ quote $key }}: {{ quote $value }}{{ end }}}
+{{- with $part.podAnnotations }}
+annotations: {{ toJson . }}
 {{- end }}
 {{- end }}
 
@@ -77,7 +102,7 @@
 securityContext: {runAsNonRoot: true, runAsUser: {{ int64 $values.user }}, fsGroup: {{ int64 $values.user }}, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
 automountServiceAccountToken: false
 enableServiceLinks: false
-{{- range $key, $value := merge (pick $values "imagePullSecrets" "serviceAccountName") (pick $part "nodeSelector" "tolerations") }}
+{{- range $key, $value := merge (pick $values "imagePullSecrets" "serviceAccountName") (pick $part "nodeSelector" "tolerations" "priorityClassName" "topologySpreadConstraints") }}
   {{- with $value }}
 {{ $key }}: {{ toJson . }}
   {{- end }}
@@ -88,7 +113,7 @@ enableServiceLinks: false
 image: {{ (index . 0).Values.image | quote }}
 securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
 resources: {{ toJson (index . 1).resources }}
-startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120} # a million groups take a minute to load
+startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120, terminationGracePeriodSeconds: 60} # a million groups take a minute to load
 readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
 {{- end }}
 
@@ -97,7 +122,7 @@ volumeClaimTemplates:
   - metadata: {name: data}
     spec:
       accessModes: [ReadWriteOnce]
-      resources: {requests: {storage: {{ .storage }}}}
+      resources: {requests: {storage: {{ quote .storage }}}}
       {{- with .storageClassName }}
       storageClassName: {{ quote . }}
       {{- end }}

@@ -39,14 +39,19 @@ spec:
   selector: {matchLabels: {app: {{ $name }}}}
   template:
     metadata:
-      labels: {app: {{ $name }}, {{ include "pinfold.labels" $ }}}
+      {{- include "pinfold.podMetadata" (list $ .directory $name) | nindent 6 }}
     spec:
       {{- include "pinfold.pod" (list $ .directory) | nindent 6 }}
       terminationGracePeriodSeconds: 60
       affinity:
+        {{- range $kind, $rules := .directory.affinity }}
+        {{ $kind }}: {{ toJson $rules }}
+        {{- end }}
+        {{- if not (hasKey (.directory.affinity | default dict) "podAntiAffinity") }}
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - {labelSelector: {matchLabels: {app: {{ $name }}}}, topologyKey: kubernetes.io/hostname}
+        {{- end }}
       containers:
         - name: directory
           {{- include "pinfold.container" (list $ .directory) | nindent 10 }}
@@ -69,7 +74,7 @@ spec:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             {{- end }}
-            {{- include "pinfold.env" (list $ $cell $settings) | nindent 12 }}
+            {{- include "pinfold.env" (list $ $cell $settings "directory") | nindent 12 }}
           ports: [{name: pinfold, containerPort: 7400}, {name: metrics, containerPort: 9400}]
           volumeMounts:
             - {name: keys, mountPath: /etc/pinfold}

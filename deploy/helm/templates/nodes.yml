@@ -1,5 +1,6 @@
 {{- range $cell := include "pinfold.cells" . | fromJson }}
 {{- $name := printf "%s-node" .prefix }}{{ $nodes := .nodes }}{{ $any := include "pinfold.any" $ }}
+{{- include "pinfold.sizeNodes" (list $ $cell) }}
 {{- $cellFlag := ternary "" (printf ", --cell=%s" .name) (empty .name) }}
 {{- /* NVIDIA's DCGM exporter uses port 9400 of GPU hosts. */}}
 {{- $metricsPort := ternary 9401 9400 $nodes.perHost }}
@@ -34,13 +35,16 @@ spec:
   selector: {matchLabels: {app: {{ $name }}}}
   template:
     metadata:
-      labels: {app: {{ $name }}, {{ include "pinfold.labels" $ }}}
+      {{- include "pinfold.podMetadata" (list $ $nodes $name) | nindent 6 }}
     spec:
       {{- include "pinfold.pod" (list $ $nodes) | nindent 6 }}
+      {{- with $nodes.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       {{- if $nodes.perHost }}
       hostNetwork: true # engines receive the node's memory over an abstract Unix socket
       dnsPolicy: ClusterFirstWithHostNet
-      {{- else }}
+      {{- else if not $nodes.topologySpreadConstraints }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -51,7 +55,7 @@ spec:
       containers:
         - name: node
           {{- include "pinfold.container" (list $ $nodes) | nindent 10 }}
-          livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+          livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6, terminationGracePeriodSeconds: 60}
           args:
             - node
             {{- with .name }}
@@ -64,7 +68,7 @@ spec:
             - {name: PINFOLD_NODE_NAME, valueFrom: {fieldRef: {fieldPath: {{ ternary "spec.nodeName" "metadata.name" $nodes.perHost }}}}}
             # Not the pod's DNS name, which appears only after postStart.
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-            {{- include "pinfold.env" (list $ $cell $settings) | nindent 12 }}
+            {{- include "pinfold.env" (list $ $cell $settings "nodes") | nindent 12 }}
             {{- range $variable, $value := dict "AWS_ENDPOINT_URL" $.Values.s3.endpoint "AWS_REGION" $.Values.s3.region }}{{ if $value }}
             - {name: {{ $variable }}, value: {{ quote $value }}}
             {{- end }}{{ end }}
@@ -72,9 +76,11 @@ spec:
           envFrom: [{secretRef: {name: {{ quote . }}}}]
           {{- end }}
           {{- if not $nodes.persistent }}
-          lifecycle: # the disk ends with the pod
+          lifecycle:
             postStart: {exec: {command: [pinfold, drain, --off, --wait, --timeout=5m{{ $cellFlag }}]}}
-            preStop: {exec: {command: [pinfold, drain, --wait, --timeout=9m{{ $cellFlag }}]}}
+            {{- if not $nodes.hostPath }}
+            preStop: {exec: {command: [pinfold, drain, --wait, --timeout=9m, --stall=30s{{ $cellFlag }}]}} # the disk ends with the pod
+            {{- end }}
           {{- end }}
           ports: [{name: pinfold, containerPort: 7401}, {name: metrics, containerPort: {{ $metricsPort }}}]
           volumeMounts:
@@ -93,8 +99,10 @@ spec:
             {{- if .name }}
             items: [{key: node.key, path: node.key}]
             {{- end }}
-        {{- if not $nodes.persistent }}
-        - {name: data, emptyDir: {sizeLimit: {{ $nodes.storage }}}}
+        {{- if $nodes.hostPath }}
+        - {name: data, hostPath: {path: {{ quote $nodes.hostPath }}, type: Directory}}
+        {{- else if not $nodes.persistent }}
+        - {name: data, emptyDir: {sizeLimit: {{ quote $nodes.storage }}}}
         {{- else }}
   {{- include "pinfold.claim" $nodes | nindent 2 }}
         {{- end }}
