@@ -134,6 +134,8 @@ class Heartbeat:
     """The last `HeartbeatSeen.erase` after which the node zeroed its freed memory and synced its
     deletions. 0 before the first, and -1 if the node cannot erase.
     """
+    stalled: int = added_field(0)
+    """The slots that the node cannot free as ordered, because their writers still hold guards."""
 
 
 class Condition(IntEnum):

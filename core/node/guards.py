@@ -199,6 +199,14 @@ def find_write_guard(state: NodeState, copy: CopyId) -> Guard | None:
     return None
 
 
+def count_stalled_slots(state: NodeState, shard: int) -> int:
+    """Return the slots of a shard's copies whose `Free` waits for a writer."""
+    written = {
+        guard.copy: state.copies[guard.copy] for guard in state.guards.values() if guard.write
+    }
+    return sum([c.spec.slots for c in written.values() if c.free_ordered and c.id.shard == shard])
+
+
 def is_copy_locked_in_its_tier(state: NodeState, copy: CopyId) -> bool:
     """Return whether a guard forbids moving the copy to another tier (`Guard.stay`)."""
     return any(guard.stay and guard.copy == copy for guard in state.guards.values())

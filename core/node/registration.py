@@ -14,6 +14,7 @@ from pinfold.core.node.allocator import count_slots
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.copy_jobs import resend_write_or_transfer_result
 from pinfold.core.node.guards import (
+    count_stalled_slots,
     describe_overdue_and_failing_operations,
     format_guards,
     list_peers_reading_copies,
@@ -299,6 +300,7 @@ def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False
             unacked,
             reads,
             shared=shared,
+            stalled=count_stalled_slots(ctx.state, link.shard),
         ),
     )
 

@@ -111,7 +111,9 @@ class ServedStream:
             self.stream.on_stall = self._on_stall
             self.has_slab = authenticate()
             while True:
-                self._serve_batch()
+                count, serve = self._receive_batch()
+                while count:
+                    count -= serve()
         except OSError:
             pass
         except Exception as caught:  # noqa: BLE001  # the loop logs a peer's error and raises a bug
@@ -124,7 +126,8 @@ class ServedStream:
         if monotonic() - self.stream.active_s >= self._patience_s:
             raise TimeoutError
 
-    def _serve_batch(self) -> None:
+    def _receive_batch(self) -> tuple[int, Callable[[], int]]:
+        """Return the number of requests in the next batch, and a function that serves some."""
         self.is_idle, self._patience_s = True, IDLE_S
         batch = self.stream.receive_message(Batch)
         self.is_idle, count = False, len(batch.reads or batch.writes)
@@ -133,8 +136,7 @@ class ServedStream:
         for item in batch.writes:
             check_block_sizes(item, LIMITS)
         self._report(self, batch)
-        while count:
-            count -= self._send_response() if batch.reads else self._receive_round()
+        return count, self._send_response if batch.reads else self._receive_round
 
     def _take_order(self) -> Any:
         while not self.is_closing:

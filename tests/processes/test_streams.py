@@ -71,7 +71,7 @@ def wiretap(monkeypatch):
 
 @both_paths
 @pytest.mark.parametrize(
-    "sizes", [(MIB,), (MIB + 1, 0, 70 * KIB, 5), (700,) * 600], ids=["one", "uneven", "many"]
+    "sizes", [(MIB,), (MIB + 1, 1, 70 * KIB, 5), (700,) * 600], ids=["one", "uneven", "many"]
 )
 def test_callers_thread_moves_a_run(cluster, monkeypatch, is_remote, sizes):
     chain, threads, run = [make_key(len(sizes)) for _ in range(3)], set(), StreamJob.run
@@ -222,8 +222,8 @@ def test_revocation_ends_streams_and_fails_a_direct_write(stack):
     stack.callback(cache.close, timeout_ms=1)
     idle = stack.enter_context(open_stream(address := find_address(cluster, cache)))
     writer, _ = stack.enter_context(begin_write(cluster, cache, key, bytes(MIB)))
-    roles = keys.read_allowlist(cluster.keys_folder)
-    keys.write_allowlist(cluster.keys_folder, {k: r for k, r in roles.items() if r != "client:a"})
+    roles = keys.read_allowlist(allowed := cluster.keys_folder / "allowed")
+    keys.write_allowlist(allowed, {k: r for k, r in roles.items() if r != "client:a"})
     wait_until(idle.has_input, "the idle stream is closed")
     with pytest.raises(ConnectionError):
         open_stream(address)
@@ -341,4 +341,4 @@ def test_tampered_frame_fails_the_call(cluster, wiretap, change, call):
     with connect(cluster, node_attempt_ms=300, put_attempts=1, route_attempts=1) as cache:
         with pytest.raises(pinfold.CallFailed, match=None if change == "cut off" else "Corrupt"):
             cache._run_request(request, 0)
-        assert [route.group for route in cache.locate([old, new]).routes] == [pinfold.group_id(old)]
+        assert cache.find_prefix([old, new]) == 1

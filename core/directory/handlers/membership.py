@@ -247,6 +247,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
         symptoms=event.symptoms,
         demands=event.demands,
         erased=event.erased,
+        stalled=max(0, event.stalled),
     )
     # The node is still scanning these stores. Postpone their next scan, because a new order would
     # invalidate the result of the running one.

@@ -149,7 +149,7 @@ def compute_slot_shortfall(ctx: StepContext, node: NodeName, slots: int) -> int:
     freeing = (
         count_slots_being_freed(state, node)
         if _has_stalled_transfers(state, node)
-        else state.freeing.get(node, 0)
+        else state.freeing.get(node, 0) - _count_slots_of_stalled_writers(state, node)
     )
     taken = state.used.get(node, 0) + state.claimed.get(node, 0) - freeing
     return taken + slots - effective_capacity(ctx, node, slots)
@@ -161,9 +161,17 @@ def count_slots_being_freed(state: DirectoryState, location: NodeName) -> int:
     While a node's shared store is failing, only FREEING copies count, because its migrations may
     never finish. A hung transfer also keeps its copy from being freed.
     """
+    stalled = _count_slots_of_stalled_writers(state, location)
     if _has_stalled_transfers(state, location):
-        return state.freeing.get(location, 0) - state.stuck_freeing.get(location, 0)
-    return state.leaving.get(location, 0)
+        return max(
+            0, state.freeing.get(location, 0) - state.stuck_freeing.get(location, 0) - stalled
+        )
+    return state.leaving.get(location, 0) - stalled
+
+
+def _count_slots_of_stalled_writers(state: DirectoryState, node: NodeName) -> int:
+    link = state.links.get(node)
+    return min(link.stalled, state.freeing.get(node, 0)) if link and link.stalled else 0
 
 
 def _has_stalled_transfers(state: DirectoryState, node: NodeName) -> bool:
