@@ -139,6 +139,12 @@ class Chunks:
         The chunks are one request's chain, and `store` links them in this order. Pass `chain=False`
         if the caller reports the chain through `use` instead.
         """
+        return list(map(bool, self.find_sources(groups, size_bytes, request, chain=chain)))
+
+    def find_sources(
+        self, groups: Sequence[Key], size_bytes: int, request: str = "", *, chain: bool = True
+    ) -> list[str]:
+        """Like `find`, but return each chunk's node and tier as one name, or "" for a miss."""
         with self._lock:
             free_bytes = max(0, self._keep_bytes - sum(self._pinned_bytes.values()))
             chunk_bytes = max(1, size_bytes // max(1, len(groups)))
@@ -153,7 +159,7 @@ class Chunks:
         with self._lock:
             # Missing chunks do not count against the pin limit.
             if to_pin and self._pinned_bytes.get(request):
-                missing_bytes = chunk_bytes * found[:to_pin].count(False)
+                missing_bytes = chunk_bytes * found[:to_pin].count("")
                 self._pinned_bytes[request] = max(0, self._pinned_bytes[request] - missing_bytes)
         self.count_outcomes("hit" if is_cached else "miss" for is_cached in found)
         return found
@@ -163,7 +169,7 @@ class Chunks:
 
         The chain includes the chunks that the engine has in its own cache.
         """
-        return self._locate_chunks(chain, "", chain=True)
+        return list(map(bool, self._locate_chunks(chain, "", chain=True)))
 
     def link(self, chain: Sequence[Key | GroupId]) -> None:
         """Remember the order of a chain for `store`. Does no I/O."""
@@ -175,12 +181,12 @@ class Chunks:
             while len(self._parents) > PARENTS_MAX:
                 self._parents.popitem(last=False)
 
-    def _locate_chunks(self, groups: Sequence[Key], request: str, *, chain: bool) -> list[bool]:
-        """Return which chunks are readable, and pin them if a `request` is given."""
+    def _locate_chunks(self, groups: Sequence[Key], request: str, *, chain: bool) -> list[str]:
+        """Return the sources of the chunks, and pin them if a `request` is given."""
         ids = list(map(to_group_id, groups))
         if chain:
             self.link(ids)
-        if known := self._known.find_during_outage(ids):
+        if known := self._find_during_outage(ids):
             return known
         may_have_pins = True
         try:
@@ -192,14 +198,18 @@ class Chunks:
             self.count_outcomes([failed.refusal.reason])
             self._health.note([failed])
             self._known.on_lookup_failed(failed)
-            return self._known.find_during_outage(ids) or [False] * len(groups)
+            return self._find_during_outage(ids) or [""] * len(groups)
         finally:
             if request and may_have_pins:
                 self._record_pins(request)
         self._health.note(routes)
         self._known.update(ids, routes)
         self._warm_up_connections(filter(None, routes))
-        return [route is not None for route in routes]
+        return [f"{r.cell}/{r.node}/{r.tier.name}" if r else "" for r in routes]
+
+    def _find_during_outage(self, groups: Sequence[GroupId]) -> list[str]:
+        known = self._known.find_during_outage(groups) or ()
+        return ["cached route" if is_known else "" for is_known in known]
 
     def _record_pins(self, request: str) -> None:
         with self._lock:

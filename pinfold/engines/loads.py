@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from threading import Lock
@@ -27,10 +27,38 @@ def count_useful_rows(row_bytes: int, threads: int) -> int:
     return 2 * threads * max(1, BATCH_BYTES_MAX // row_bytes)
 
 
+class _SharedClock:
+    """Divides time equally among the fetches in flight, so that concurrency is not slowness."""
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._fetches, self._changed_s, self._share_s = 0, 0.0, 0.0
+
+    def add_fetches(self, count: int) -> float:
+        """Return the time that a fetch would have been charged if it had always been in flight."""
+        with self._lock:
+            now_s = monotonic()
+            if self._fetches:
+                self._share_s += (now_s - self._changed_s) / self._fetches
+            self._fetches, self._changed_s = self._fetches + count, now_s
+            return self._share_s
+
+
+@define
+class _Part:
+    """The shards of a load that have one source."""
+
+    shards: list[Shard] = field(factory=list)
+    fetches: list[tuple[int, float]] = field(factory=list)
+    """The size and the time of each batch that was fetched or has timed out."""
+
+
 @define(eq=False)
 class _Load:
     job: Job
-    batches: deque[list[Shard]] = field(factory=deque)
+    is_probe: bool = False
+    parts: dict[str, _Part] = field(factory=lambda: defaultdict(_Part))
+    batches: deque[tuple[_Part, list[Shard]]] = field(factory=deque)
     """Those that no thread has taken yet."""
     result: Future[bool] = field(factory=Future)
     tasks: int = 0
@@ -56,15 +84,29 @@ class LoadPipeline:
         self._stalled_until_s = 0.0
         self._lock = Lock()  # guards the running loads
         self._running: set[_Load] = set()
+        self._clock = _SharedClock()
+        self._samples: deque[tuple[str, int, float]] = deque()
 
-    def start(self, job: Job, shards: Iterable[Shard]) -> Future[bool]:
-        """Load all shards into their blocks, and stop at the first failure.
+    def start(self, job: Job, shards: Iterable[tuple[str, Shard]]) -> Future[bool]:
+        """Load shards, each given after its source, into their blocks. Stop at the first failure.
 
         A load without shards fails. Once the result is set, no thread accesses the blocks.
         """
         load = _Load(job)
         self._submit(self._chunks.submit_load, self._plan_batches, load, shards)
         return load.result
+
+    def start_probe(self, shards: Iterable[tuple[str, Shard]]) -> None:
+        """Fetch shards only to time their sources, unless another probe is running."""
+        with self._lock:
+            if any(load.is_probe for load in self._running):
+                return
+        probe = _Load(Job("", True, None), is_probe=True)
+        self._submit(self._chunks.submit_load, self._plan_batches, probe, shards)
+
+    def take_samples(self) -> list[tuple[str, int, float]]:
+        """Return each source of the finished loads, with its shards and the time to fetch them."""
+        return [self._samples.popleft() for _ in range(len(self._samples))]
 
     def _submit(
         self, submit: Callable[..., object], task: Callable[..., None], load: _Load, *args: Any
@@ -84,16 +126,24 @@ class LoadPipeline:
             if load.tasks:
                 return
             self._running.remove(load)
+        for source, part in load.parts.items():
+            if part.fetches:
+                sizes, times = zip(*part.fetches, strict=True)
+                seconds = len(part.shards) * sum(times) / sum(sizes)
+                self._samples.append((source, len(part.shards), seconds))
         load.job.blocks_done.set()
         if load.error is None:
             load.result.set_result(not load.has_failed)
         else:
             load.result.set_exception(load.error)
 
-    def _plan_batches(self, load: _Load, shards: Iterable[Shard]) -> None:
-        shards = list(shards)
-        size = self._choose_batch_size(len(shards))
-        load.batches.extend(shards[n : n + size] for n in range(0, len(shards), size))
+    def _plan_batches(self, load: _Load, shards: Iterable[tuple[str, Shard]]) -> None:
+        for source, shard in shards:
+            load.parts[source].shards.append(shard)
+        for part in load.parts.values():
+            size = self._choose_batch_size(len(part.shards))
+            for first in range(0, len(part.shards), size):
+                load.batches.append((part, part.shards[first : first + size]))
         load.has_failed = not load.batches
         for _ in range(min(self._threads, len(load.batches)) - 1):
             self._submit(self._chunks.submit_load, self._fetch_next_batch, load)
@@ -111,15 +161,15 @@ class LoadPipeline:
             return load.has_failed or load.job.is_dropped or monotonic() < self._stalled_until_s
 
         try:
-            batch = load.batches.popleft()
+            part, batch = load.batches.popleft()
         except IndexError:  # other threads have taken the rest
             return
         rows = self._window.take(len(batch), is_cancelled)
         if rest := batch[len(rows) :]:
-            load.batches.appendleft(rest)
+            load.batches.appendleft((part, rest))
         batch, is_fetched = batch[: len(rows)], False
         try:
-            is_fetched = bool(rows) and self._fetch(batch, rows)
+            is_fetched = bool(rows) and self._fetch(load, part, batch, rows)
         finally:
             if not is_fetched:
                 load.has_failed = True
@@ -129,19 +179,28 @@ class LoadPipeline:
             if load.batches:  # behind the tasks of other loads
                 self._submit(self._chunks.submit_load, self._fetch_next_batch, load)
 
-    def _fetch(self, batch: Sequence[Shard], rows: Sequence[Any]) -> bool:
+    def _fetch(self, load: _Load, part: _Part, batch: Sequence[Shard], rows: Sequence[Any]) -> bool:
         deadline_s = monotonic() + self._timeout_ms / 1_000
         targets = pair_keys_with_rows(self._copier, batch, rows)
-        is_fetched = all(self._chunks.load(targets, self._timeout_ms))
+        started_s = self._clock.add_fetches(1)
+        try:
+            is_fetched = all(self._chunks.load(targets, self._timeout_ms))
+        finally:
+            elapsed_s = self._clock.add_fetches(-1) - started_s
+        has_timed_out = not is_fetched and monotonic() > deadline_s - 0.1
+        if is_fetched or has_timed_out:
+            part.fetches.append((len(batch), elapsed_s))
         # A node has stopped responding. Until its lease expires, lookups still find its chunks,
         # and each queued request would wait for a timeout of its own.
-        if not is_fetched and monotonic() > deadline_s - 0.1:
+        if has_timed_out and not load.is_probe:
             self._stalled_until_s = deadline_s + LOAD_TIMEOUT_MS / 1_000
         return is_fetched
 
     def _upload(self, load: _Load, batch: Sequence[Shard], rows: Sequence[Any]) -> None:
         job, pieces = load.job, [piece for _, piece in batch]
         try:
+            if load.is_probe:
+                return
             with job.block_lock:
                 if job.is_dropped:
                     load.has_failed = True

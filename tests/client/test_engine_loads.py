@@ -1,6 +1,7 @@
 """The pipeline through which a vLLM worker loads: threads, overlap, fairness and failures."""
 
 from contextlib import ExitStack, closing
+from itertools import cycle
 from threading import Barrier, Event
 
 import pytest
@@ -23,6 +24,10 @@ SHARDS = [(Key("t", "m", "r", Layout(), str(n), 1), Piece(0, 0, [n])) for n in r
 """Shard n is filled with n + 1, and belongs into block n. The last one is not stored."""
 
 
+def list_shards(numbers, sources="a"):
+    return list(zip(cycle(sources), [SHARDS[n] for n in numbers]))
+
+
 class Worker:
     def __init__(self, threads, rows):
         self.layer = torch.zeros(len(SHARDS), SIZE, dtype=torch.int8)
@@ -32,9 +37,9 @@ class Worker:
         self.window = TransferWindow(rows, SIZE, pinned=False)
         self.pipeline = loads.LoadPipeline(self.chunks, self.window, self.copier, threads, 60_000)
 
-    def load(self, numbers):
+    def load(self, numbers, sources="a"):
         self.job = Job("request", True, None)
-        return self.pipeline.start(self.job, [SHARDS[n] for n in numbers])
+        return self.pipeline.start(self.job, list_shards(numbers, sources))
 
     def list_loaded_blocks(self):
         return [n for n, block in enumerate(self.layer) if (block == n + 1).all()]
@@ -130,3 +135,44 @@ def test_exception_fails_the_load(make_worker, part, method):
     worker = make_worker(threads=2, rows=2)
     call_before(getattr(worker, part), method, lambda _: 1 / 0)
     assert isinstance(worker.load(range(STORED)).exception(), ZeroDivisionError)
+
+
+@pytest.fixture
+def pass_time(monkeypatch):
+    steps = []
+    monkeypatch.setattr(loads, "monotonic", lambda: sum(steps))
+    return steps.append
+
+
+def test_each_source_is_charged_its_own_time(make_worker, pass_time):
+    worker = make_worker(threads=1, rows=16)
+    call_before(worker.chunks, "load", lambda batch: pass_time(int(batch[0][0].prefix)))
+    assert worker.load([1, 7, 2], "ab").result()
+    assert worker.pipeline.take_samples() == [("a", 2, 1), ("b", 1, 7)]
+
+
+def test_concurrent_fetches_share_their_time(make_worker, pass_time):
+    worker, together = make_worker(threads=2, rows=16), Barrier(2, lambda: pass_time(8))
+    call_before(worker.chunks, "load", lambda _: together.wait(WAIT_S))
+    assert all(result.result() for result in [worker.load([0]), worker.load([1])])
+    assert worker.pipeline.take_samples() == 2 * [("a", 1, 4)]
+
+
+def test_timeout_is_a_slow_sample_and_a_miss_is_none(make_worker, pass_time):
+    worker = make_worker(threads=1, rows=2)
+    assert not worker.load([STORED]).result()
+    call_before(worker.chunks, "load", lambda _: pass_time(60))
+    assert not worker.load([STORED, 0, 1]).result()
+    assert not worker.load([0]).result(), "loads fail at once after a timeout"
+    assert worker.pipeline.take_samples() == [("a", 3, 180)]
+
+
+def test_single_probe_writes_no_block_and_fails_no_load(make_worker, pass_time):
+    worker, queued = make_worker(threads=1, rows=2), Event()
+    worker.chunks.submit_load(queued.wait)
+    call_before(worker.chunks, "load", lambda _: pass_time(60))
+    worker.pipeline.start_probe(list_shards([0, STORED]))
+    worker.pipeline.start_probe(list_shards([2], "b"))
+    queued.set()
+    assert wait_until(worker.pipeline.take_samples, "the probe ends") == [("a", 2, 120)]
+    assert (worker.load([1]).result(), worker.list_loaded_blocks()) == (True, [1])

@@ -2,8 +2,12 @@
 
 import os
 
+from pinfold.engines import loads
 from pinfold.engines.chunks import Chunks
 from pinfold.engines.paged import CpuCopier
+
+LOAD = Chunks.load
+SKIPPED_S = []
 
 
 class WorkerFaults:
@@ -12,6 +16,15 @@ class WorkerFaults:
     def fail_loads(self, rank):
         if self.rank == rank:
             Chunks.load = lambda self, chunks, timeout_ms=0: [False for _ in chunks]
+
+    def set_fetch_time(self, seconds, rank):
+        """Stop the loads' clock, except that each fetch of one rank advances it."""
+
+        def load(*args):
+            SKIPPED_S.append(seconds * (self.rank == rank))
+            return LOAD(*args)
+
+        Chunks.load, loads.monotonic = load, lambda: sum(SKIPPED_S)
 
     def drop_stores_after(self, count):
         """Take each store's blocks back after `count` chunks, as a step that needs them does."""

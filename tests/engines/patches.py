@@ -96,3 +96,15 @@ def replace_model_runner(_):
 def skip(path, _):
     """A mutant: the function or method at this path does nothing."""
     patch(path, lambda *_: None).start()
+
+
+def probe_every_declined_load(_):
+    from pinfold.engines import rates
+
+    rates.PROBE_INTERVAL_MAX_S = 0
+
+
+def ignore_probes(_):
+    from pinfold.engines.vllm.worker import TransferWorker
+
+    TransferWorker.start_probe = lambda *_: None

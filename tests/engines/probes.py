@@ -33,3 +33,8 @@ def change_one_weight(engine, reset):
             worker.get_model().model.layers[0].input_layernorm.weight.data[-1] += 1
 
     return engine.reset(reset, lambda: engine.llm.collective_rpc(write))
+
+
+def set_fetch_time(engine, seconds):
+    last_rank = engine.core.vllm_config.parallel_config.world_size - 1
+    engine.llm.collective_rpc("set_fetch_time", args=(seconds, last_rank))

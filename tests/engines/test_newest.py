@@ -26,7 +26,10 @@ SGLANG = ["sglang.py", "sglang_engine.py", "sglang_guards.py", "sglang_pools.py"
         pytest.param(SEEDS + VLLM, "not nightly", id="vllm"),
         pytest.param(SGLANG, "not nightly", id="sglang"),
         pytest.param(
-            ["vllm.py", "vllm_workers.py"], "not nightly", id="vllm transfers", marks=SLOW
+            ["vllm.py", "vllm_recompute.py", "vllm_workers.py"],
+            "not nightly",
+            id="vllm transfers",
+            marks=SLOW,
         ),
         pytest.param(["sglang_engine.py"], "nightly", id="sglang engines", marks=SLOW),
     ],

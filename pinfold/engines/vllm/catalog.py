@@ -37,7 +37,7 @@ METRICS: Final = {
         "Total time of pinfold lookups, stores and loads, in seconds.", ("work",)
     ),
     TOKENS: OffloadingCounterMetadata(
-        "Prompt tokens that the engine began to load, by whether it used them.", ("outcome",)
+        "Prompt tokens that the engine began or declined to load, by outcome.", ("outcome",)
     ),
 }
 ANNOUNCED_MAX: Final = 32_768
@@ -66,6 +66,7 @@ class Options:
     revision_file: str = ""
     handoff_wait: str = "2s"
     shards: int | None = None
+    recompute_slow_loads: bool = True
 
     def connect(self, path: str) -> Chunks:
         return Chunks(
@@ -268,13 +269,14 @@ class Catalog:
 
     def _find_chunks(
         self, template: KeyTemplate | None, chunks: Sequence[bytes], request: str, *, chain: bool
-    ) -> list[bool]:
-        """Return which chunks are readable, and pin the first ones. Blocks, so use a thread."""
+    ) -> list[str]:
+        """Return each chunk's source or "", and pin the first chunks. Blocks, so use a thread."""
         if template is None:
-            return [False] * len(chunks)
+            return [""] * len(chunks)
         keys = self._make_keys(template, chunks)
-        found = self._chunks.find(keys, len(keys) * self._shard_bytes, request, chain=chain)
-        return self._combine_shard_results(found)
+        found = self._chunks.find_sources(keys, len(keys) * self._shard_bytes, request, chain=chain)
+        shards = [found[i : i + self._shards] for i in range(0, len(found), self._shards)]
+        return ["+".join(sorted(set(sources))) if all(sources) else "" for sources in shards]
 
     def _publish_chunk_stored_events(self, template: KeyTemplate, chunks: Iterable[bytes]) -> None:
         if self._announced is not None and template.identity == self.identity.name:

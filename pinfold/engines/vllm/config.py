@@ -56,6 +56,10 @@ def make_config_with_offloading_spec(vllm_config: Any) -> Any:
             'pinfold: kv_connector_extra_config needs an endpoint, such as {"endpoint": '
             '"tcp://HOST:7400"}'
         )
+    if not isinstance(value := options.get("recompute_slow_loads", True), bool):
+        raise TypeError(
+            f"pinfold: the option recompute_slow_loads must be true or false, not {value!r}"
+        )
     parallel = vllm_config.parallel_config
     if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
         raise ValueError(
@@ -73,6 +77,7 @@ def make_config_with_offloading_spec(vllm_config: Any) -> Any:
     else:
         tier = {"type": "PinfoldTier", "module_path": __package__, "vllm_config": vllm_config}
         options.pop("shards", None)
+        options.pop("recompute_slow_loads", None)
         tier |= {"enable_kv_events": True} | options
         extra["secondary_tiers"] = [*extra.get("secondary_tiers", []), tier]
         defaults["spec_name"] = "TieringOffloadingSpec"

@@ -31,6 +31,7 @@ from pinfold.engines.vllm.internals import (
 )
 from pinfold.engines.vllm.manager import WorkerManager
 from pinfold.engines.vllm.model import LoraAdapterRegistry, log
+from pinfold.engines.vllm.recompute import RecomputePolicy, WorkerReport
 from pinfold.engines.vllm.reuse import check_model_reuses_prefixes, find_unhashed_input
 from pinfold.engines.vllm.worker import TransferWorker
 
@@ -54,12 +55,15 @@ class PinfoldConnector(OffloadingConnector):
         self._loading_tokens: dict[str, int] = {}
         self._admission: Admission | None = None
         self._manager: WorkerManager | None = None
+        self._recompute: RecomputePolicy | None = None
         if role != KVConnectorRole.SCHEDULER:
             return
         check_offloading_scheduler(self.scheduler)
         manager = self.scheduler.manager
         if isinstance(manager, WorkerManager):
             self._manager, manager.scheduler = manager, self.scheduler
+            options, _ = config.kv_transfer_config.kv_connector_extra_config["pinfold"]
+            self._recompute = RecomputePolicy(manager, may_decline=options.recompute_slow_loads)
             # By default, vLLM fails a request whose load has failed.
             for original in find_connector_args_on_call_stack("vllm_config"):
                 original.kv_transfer_config.kv_load_failure_policy = "recompute"
@@ -97,6 +101,18 @@ class PinfoldConnector(OffloadingConnector):
                 self._worker.verify_store_and_load_round_trip(index, layers)
             log.info("pinfold: the self-test passed")
 
+    def start_load_kv(self, *args: Any, **kwargs: Any) -> None:
+        super().start_load_kv(*args, **kwargs)
+        if self._worker is not None and (probe := getattr(self._connector_metadata, "probe", None)):
+            self._worker.start_probe(probe)
+
+    def build_connector_worker_meta(self) -> Any:
+        offloading = super().build_connector_worker_meta()
+        if self._worker is None:
+            return offloading
+        samples = self._worker.take_load_samples()
+        return WorkerReport(offloading, samples) if offloading or samples else None
+
     def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
         worker = self._worker
         if worker is not None and getattr(self._connector_metadata, "is_idle", False):
@@ -121,7 +137,12 @@ class PinfoldConnector(OffloadingConnector):
             request, num_computed_tokens, self._catalog.get_request_lookup_record(request_id)
         ):
             return None, False
-        return super().get_num_new_matched_tokens(request, num_computed_tokens)
+        tokens, is_async = super().get_num_new_matched_tokens(request, num_computed_tokens)
+        policy = self._recompute
+        if tokens and policy and policy.try_decline(request_id, num_computed_tokens, tokens):
+            # With a limit of 0 tokens, vLLM forgets the hit.
+            return self.scheduler.get_num_new_matched_tokens(request, num_computed_tokens, 0)
+        return tokens, is_async
 
     def _max_loadable_tokens(self, request: Any, num_computed_tokens: int) -> int | None:
         limit: int | None = super()._max_loadable_tokens(request, num_computed_tokens)
@@ -151,6 +172,7 @@ class PinfoldConnector(OffloadingConnector):
         if self._admission is not None:
             self._admission.end_step(scheduler_output)
             return meta
+        meta.probe = self._recompute and self._recompute.start_step(scheduler_output)
         meta.is_idle = not scheduler_output.total_num_scheduled_tokens
         if meta.is_idle and not meta.load_jobs and self._manager is not None:
             self._manager.wait_briefly_for_lookup()
@@ -162,6 +184,11 @@ class PinfoldConnector(OffloadingConnector):
         return meta
 
     def update_connector_output(self, connector_output: Any) -> None:
+        report = connector_output.kv_connector_worker_meta
+        if self._recompute is not None and isinstance(report, WorkerReport):
+            connector_output.kv_connector_worker_meta = report.offloading
+            for sample in report.samples:
+                self._recompute.rates.record_load(sample)
         super().update_connector_output(connector_output)
         for request_id in connector_output.failed_recving:
             self._count_loaded_tokens(request_id, "failed")

@@ -43,18 +43,18 @@ class EngineHooks:
 
     def __init__(self, connector: Any, catalog: Catalog) -> None:
         core = _find_starting("vllm.v1.engine.core", "EngineCore")
-        scheduler = _find_starting("vllm.v1.core.sched.interface", "SchedulerInterface")
+        scheduler = find_starting_scheduler()
         require_attributes(ENGINE, core, "model_executor.sleeping_tags", "reset_encoder_cache")
         self._core, self._connector, self._catalog = weakref.proxy(core), connector, catalog
         self._is_resetting = False
         self._call_workers(_prepare_worker)
         self._checksum = self._compute_checksum()
         self._tracker = WeightTracker(catalog.identity, self._checksum, log)
-        _wrap_method(core.model_executor, "collective_rpc", self._on_worker_call)
-        _wrap_method(core, "resume_scheduler", self._compare_weights_first)  # ends a wake-up too
-        _wrap_method(connector, "reset_cache", self._on_connector_reset)
-        _wrap_method(scheduler, "reset_prefix_cache", self._on_reset)
-        _wrap_method(scheduler, "schedule", self._on_schedule)
+        wrap_method(core.model_executor, "collective_rpc", self._on_worker_call)
+        wrap_method(core, "resume_scheduler", self._compare_weights_first)  # ends a wake-up too
+        wrap_method(connector, "reset_cache", self._on_connector_reset)
+        wrap_method(scheduler, "reset_prefix_cache", self._on_reset)
+        wrap_method(scheduler, "schedule", self._on_schedule)
 
     def _call_workers(self, function: Callable[[Any], Any]) -> list[Any]:
         return list(self._core.model_executor.collective_rpc(function))
@@ -123,6 +123,10 @@ class EngineHooks:
         return reset() if self._is_resetting else self._compare_weights_first(reset)
 
 
+def find_starting_scheduler() -> Any:
+    return _find_starting("vllm.v1.core.sched.interface", "SchedulerInterface")
+
+
 def _find_starting(module: str, name: str) -> Any:
     source = import_module(module)
     require_attributes(ENGINE, source, name)
@@ -134,7 +138,7 @@ def _find_starting(module: str, name: str) -> Any:
     )
 
 
-def _wrap_method(owner: Any, name: str, hook: Callable[..., Any]) -> None:
+def wrap_method(owner: Any, name: str, hook: Callable[..., Any]) -> None:
     """Make `owner.name(...)` call `hook(original, ...)`, without a reference cycle."""
     require_attributes(ENGINE, owner, name)
     method = getattr(owner, name)

@@ -19,8 +19,12 @@ MEMBERS: Final = {
         "new_block_ids_to_zero",
         "kv_cache_block_copies",
         "kv_connector_metadata",
+        "scheduled_new_reqs",
         "total_num_scheduled_tokens",
     ),
+    "vllm.v1.core.sched.output.NewRequestData": ("req_id", "num_computed_tokens"),
+    "vllm.v1.core.sched.interface.SchedulerInterface": ("get_num_unfinished_requests",),
+    "vllm.v1.outputs.KVConnectorOutput": ("kv_connector_worker_meta",),
     "vllm.v1.request.Request": ("mm_features", "pooling_params", "lora_request"),
     "vllm.multimodal.inputs.MultiModalFeatureSpec": ("mm_hash",),
     "vllm.v1.kv_offload.base.OffloadingManager": (

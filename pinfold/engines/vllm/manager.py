@@ -46,6 +46,8 @@ class Transfer:
     """For a store, the predecessor of each chunk that has one."""
     pieces: list[Piece] = field(factory=list)
     """The device blocks of each chunk."""
+    sources: dict[bytes, str] = field(factory=dict)
+    """For a load, where the lookup found each chunk."""
 
     def assign_blocks(self, blocks: Any, blocks_per_chunk: int) -> None:
         """Divide the blocks of vLLM's `GPULoadStoreSpec` among the chunks."""
@@ -65,9 +67,10 @@ class Lookups:
     """The lookups of one request."""
 
     answers: dict[bytes, LookupResult] = field(factory=dict)
+    sources: dict[bytes, str] = field(factory=dict)
     wanted: list[bytes] = field(factory=list)
     """Chunks that vLLM has asked about, and that the next batch will look up."""
-    running: tuple[list[bytes], Future[list[bool]], float] | None = None
+    running: tuple[list[bytes], Future[list[str]], float] | None = None
     """The batch in flight: its chunks, its result and its deadline."""
     has_failed: bool = False
     """A load failed. Further lookups miss, or vLLM would try again forever."""
@@ -112,10 +115,11 @@ class WorkerManager(Catalog, OffloadingManager):
         chunks, result, deadline = lookups.running
         if not result.done() and time.monotonic() < deadline:
             return True
-        found = result.result() if result.done() else [False] * len(chunks)
+        found = result.result() if result.done() else [""] * len(chunks)
         result.cancel()
-        for chunk, is_hit in zip(chunks, found, strict=True):
-            lookups.answers[chunk] = LookupResult.HIT if is_hit else LookupResult.MISS
+        for chunk, source in zip(chunks, found, strict=True):
+            lookups.answers[chunk] = LookupResult.HIT if source else LookupResult.MISS
+            lookups.sources[chunk] = source
         lookups.running = None
         return False
 
@@ -159,8 +163,30 @@ class WorkerManager(Catalog, OffloadingManager):
         if request in self._lookups:
             self._lookups[request] = Lookups(has_failed=True)
 
+    def find_hit_sources(self, request: str, start: int, end: int) -> dict[bytes, str]:
+        """Return the chunks that vLLM would load for this range of tokens, with their sources."""
+        states, chunks = self.scheduler._req_status[request].group_states, []
+        for config, state in zip(self.scheduler.config.kv_group_configs, states, strict=True):
+            size, window = config.tokens_per_chunk, config.sliding_window_size_in_chunks
+            keys = state.offload_keys[start // size : -(-end // size)]
+            chunks += keys[-window:] if window else keys
+        return self._get_sources(request, chunks)
+
+    def _get_sources(self, request: str, chunks: Collection[bytes]) -> dict[bytes, str]:
+        sources = self._lookups[request].sources
+        return {chunk: sources[chunk] for chunk in chunks if sources.get(chunk)}
+
     def prepare_load(self, keys: Collection[Any], req_context: Any) -> Any:
-        return Transfer(req_context.req_id, self._make_key_template(req_context.req_id), list(keys))
+        request = req_context.req_id
+        sources = self._get_sources(request, keys)
+        return Transfer(request, self._make_key_template(request), list(keys), sources=sources)
+
+    def prepare_probe(self, request: str, sources: dict[bytes, str]) -> Transfer:
+        """Return a load of these chunks into no blocks."""
+        groups = [config.group_idx for config in self.scheduler.config.kv_group_configs]
+        pieces = [Piece(groups.index(get_offload_group_idx(chunk)), 0, ()) for chunk in sources]
+        template = self._make_key_template(request)
+        return Transfer(request, template, list(sources), pieces=pieces, sources=sources)
 
     def complete_load(self, keys: Collection[Any], req_context: Any) -> None:
         self.release_pins(req_context.req_id)

@@ -142,7 +142,8 @@ class PinfoldTier(Catalog, SecondaryTierManager):
         """Return which chunks are readable. Runs in the thread of the `Finder`."""
         # With `PinfoldConnector`, the chain is reported through `use` instead.
         chain = self._standalone and len(self._offloading_spec.config.groups) == 1
-        return self._find_chunks(self._make_key_template(request), keys, request, chain=chain)
+        sources = self._find_chunks(self._make_key_template(request), keys, request, chain=chain)
+        return list(map(bool, sources))
 
     def on_new_request(self, req_context: Any) -> Any:
         """Register a request, and ask vLLM to offer all of its chunks, not only new ones.

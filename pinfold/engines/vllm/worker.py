@@ -24,6 +24,7 @@ from pinfold.engines.paged import (
     TransferWindow,
     find_round_trip_copy_error,
 )
+from pinfold.engines.rates import LoadSample
 from pinfold.engines.vllm.catalog import Options, take_transfer_stats_as_vllm_metrics
 from pinfold.engines.vllm.manager import IDLE_WAIT_S, Transfer
 from pinfold.engines.vllm.model import log
@@ -64,7 +65,7 @@ class TransferWorker(OffloadingWorker):
         ]
         self._refs, self._parts = caches.group_data_refs, parts
         self._shard, self._is_writer = spec.shard, spec.is_writer
-        self._blocks_per_chunk = spec.blocks_per_chunk
+        self._rank, self._blocks_per_chunk = spec.config.parallel.rank, spec.blocks_per_chunk
         self._downloader = _make_copier(groups, spec.blocks_per_chunk)
         self._uploader = _make_copier(groups, spec.blocks_per_chunk)
         row_bytes, is_cuda = self._uploader.row_bytes, self._uploader.is_cuda
@@ -157,8 +158,17 @@ class TransferWorker(OffloadingWorker):
         job.steps.append(self._loads.start(job, self._make_shards(src_spec)))
         return True
 
-    def _make_shards(self, transfer: Transfer) -> Iterator[Shard]:
-        """Yield this worker's parts of the chunks, and link them to their predecessors."""
+    def start_probe(self, transfer: Transfer) -> None:
+        self._loads.start_probe(self._make_shards(transfer))
+
+    def take_load_samples(self) -> list[LoadSample]:
+        return [
+            LoadSample(self._rank, source, shards // self._parts, seconds)
+            for source, shards, seconds in self._loads.take_samples()
+        ]
+
+    def _make_shards(self, transfer: Transfer) -> Iterator[tuple[str, Shard]]:
+        """Yield this worker's parts of the chunks with their sources, and link their keys."""
         if (template := transfer.template) is None:
             return
         for chunk, piece in zip(transfer.chunks, transfer.pieces, strict=True):
@@ -166,11 +176,11 @@ class TransferWorker(OffloadingWorker):
                 key = template.make_key(chunk, shard)
                 if parent := transfer.parents.get(chunk):
                     self._chunks.link([template.make_key(parent, shard), key])
-                yield key, part
+                yield transfer.sources.get(chunk, ""), (key, part)
 
     def _run_store(self, job: Job, transfer: Transfer) -> bool:
         try:
-            shards = list(self._make_shards(transfer))
+            shards = [shard for _, shard in self._make_shards(transfer)]
             return bool(shards) and self._store(job, shards)
         finally:
             job.blocks_done.set()

@@ -1,0 +1,117 @@
+"""Recomputes a hit instead of loading it, if that is clearly faster and the engine has capacity.
+
+The scheduler times its prefills, and the workers report the times of their loads. To notice a
+recovery, the workers fetch some declined chunks in the background and discard them: a probe.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+from time import monotonic
+from typing import Any
+
+from attrs import define
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorWorkerMetadata
+
+from pinfold.engines.rates import EngineUsage, LoadSample, Rates
+from pinfold.engines.versions import require_attributes
+from pinfold.engines.vllm.hooks import find_starting_scheduler, wrap_method
+from pinfold.engines.vllm.manager import Transfer, WorkerManager
+from pinfold.engines.vllm.model import ENGINE, log
+
+
+@define
+class WorkerReport(KVConnectorWorkerMetadata):
+    """Adds load samples to the metadata that vLLM's workers send to the scheduler, if any."""
+
+    offloading: Any
+    samples: list[LoadSample]
+
+    def aggregate(self, other: WorkerReport) -> WorkerReport:
+        ours, theirs = self.offloading, other.offloading
+        merged = ours.aggregate(theirs) if ours and theirs else ours or theirs
+        return WorkerReport(merged, self.samples + other.samples)
+
+
+@define
+class _Prefill:
+    """A whole prompt is timed, because asynchronous scheduling overlaps single steps."""
+
+    started_s: float
+    tokens: int
+    computed_tokens: int = 0
+    engine_tokens: int = 0
+    """The tokens of all requests in the same steps."""
+
+
+class RecomputePolicy:
+    """Watches the scheduler that is constructing the connector."""
+
+    def __init__(self, manager: WorkerManager, *, may_decline: bool) -> None:
+        scheduler = find_starting_scheduler()
+        require_attributes(ENGINE, scheduler, "max_num_running_reqs", "max_num_scheduled_tokens")
+        self._scheduler, self._manager = weakref.proxy(scheduler), manager
+        self._may_decline = may_decline
+        self.rates = Rates()
+        self._prefills: dict[str, _Prefill] = {}
+        self._declined: dict[str, tuple[int, dict[bytes, str]]] = {}
+        """The tokens and chunks declined in this step. A request may still fail to get blocks."""
+        wrap_method(scheduler, "update_from_output", self._on_step_end)
+
+    def try_decline(self, request: str, computed_tokens: int, hit_tokens: int) -> bool:
+        """Return whether to recompute the hit that follows a request's computed tokens."""
+        if not self._may_decline or self._manager.get_request_lookup_record(request).handoff:
+            return False
+        usage, end = self._read_usage(), computed_tokens + hit_tokens
+        if not usage.has_spare_capacity:
+            return False
+        sources = self._manager.find_hit_sources(request, computed_tokens, end)
+        prefill_s = self.rates.estimate_prefill_s(usage.prompt_tokens + hit_tokens, end)
+        if not self.rates.is_load_too_slow(Counter(sources.values()), prefill_s):
+            return False
+        self._declined[request] = hit_tokens, sources
+        return True
+
+    def _read_usage(self) -> EngineUsage:
+        scheduler = self._scheduler
+        return EngineUsage(
+            scheduler.get_num_unfinished_requests() - 1,
+            scheduler.max_num_running_reqs,
+            sum(max(0, r.num_prompt_tokens - r.num_computed_tokens) for r in scheduler.running),
+            scheduler.max_num_scheduled_tokens,
+        )
+
+    def start_step(self, scheduler_output: Any) -> Transfer | None:
+        """Time the step's new prompts, and count its declined hits. Return a probe, if due."""
+        now_s, probe = monotonic(), None
+        for new in scheduler_output.scheduled_new_reqs:
+            tokens = self._scheduler.requests[new.req_id].num_tokens - new.num_computed_tokens
+            self._prefills[new.req_id] = _Prefill(now_s, tokens)
+        for request, (tokens, sources) in self._declined.items():
+            if request in scheduler_output.num_scheduled_tokens:
+                self._manager.token_counts["declined"] += tokens
+                log.info_once(
+                    "pinfold: recomputing hits whose load would take longer; "
+                    'vllm:pinfold_tokens counts them as "declined"'
+                )
+                probe = probe or self._make_probe(request, sources, now_s)
+        self._declined.clear()
+        return probe
+
+    def _make_probe(self, request: str, sources: dict[bytes, str], now_s: float) -> Transfer | None:
+        due = self.rates.take_sources_to_probe(Counter(sources.values()), now_s)
+        chunks = {chunk: source for chunk, source in sources.items() if source in due}
+        return self._manager.prepare_probe(request, chunks) if chunks else None
+
+    def _on_step_end(self, update: Any, scheduler_output: Any, *args: Any, **kwargs: Any) -> Any:
+        for request, prefill in list(self._prefills.items()):
+            if tokens := scheduler_output.num_scheduled_tokens.get(request):
+                prefill.computed_tokens += tokens
+                prefill.engine_tokens += scheduler_output.total_num_scheduled_tokens
+                if prefill.computed_tokens >= prefill.tokens:
+                    elapsed_s = monotonic() - self._prefills.pop(request).started_s
+                    self.rates.record_prefill(prefill.tokens, elapsed_s / prefill.engine_tokens)
+            elif request not in self._scheduler.requests:
+                del self._prefills[request]
+        return update(scheduler_output, *args, **kwargs)
