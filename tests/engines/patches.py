@@ -3,7 +3,9 @@
 The workers are forked from that process, so they inherit them.
 """
 
+import time
 from importlib import import_module
+from threading import Lock
 from unittest.mock import patch
 
 
@@ -108,3 +110,17 @@ def ignore_probes(_):
     from pinfold.engines.vllm.worker import TransferWorker
 
     TransferWorker.start_probe = lambda *_: None
+
+
+def limit_load_rate(_, chunk_s):
+    """Load as through one link that takes this long for each chunk."""
+    from pinfold.engines.chunks import Chunks
+
+    load, link = Chunks.load, Lock()
+
+    def wait_and_load(chunks, targets, timeout_ms):
+        with link:
+            time.sleep(chunk_s * len(targets))
+        return load(chunks, targets, timeout_ms)
+
+    Chunks.load = wait_and_load

@@ -1,0 +1,264 @@
+"""The speed of vLLM's loads, on a CPU, in a site that `pinfold site` configures for one tenant.
+
+    build/engines/bin/python -m benchmarks.vllm_loads [same_host] [gil] [encrypted] [recompute]
+
+`make engines` builds the environment. Exits with 1 if a result misses its limit.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from statistics import mean, median
+from tempfile import TemporaryDirectory
+from threading import Event
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import numpy as np
+import torch
+
+from benchmarks.measure import log_progress
+from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
+from pinfold.engines.paged import Piece
+from pinfold.engines.vllm.catalog import KeyTemplate, Options
+from pinfold.engines.vllm.manager import Transfer
+from pinfold.engines.vllm.spec import WINDOW_BYTES_MAX
+from pinfold.engines.vllm.worker import TransferWorker
+from pinfold.processes.probe import find_free_port
+from tests.engines.forked import make_prompt, start_engine
+from tests.engines.helpers import ON_CPU, make_kv_transfer_config, make_model
+from tests.engines.patches import limit_load_rate
+from tests.support.processes import PINFOLD
+from tests.support.site import Site
+
+ROUNDS, ROUND_S, PROMPTS_PER_ROUND = 5, 0.5, 4
+CELL, TENANT = "a", "chat"
+REQUEST_BYTES, LAYERS, BLOCKS_PER_CHUNK = 512 << 20, 32, 16
+"""4,096 tokens of an 8B model."""
+
+
+class Result(NamedTuple):
+    name: str
+    value: float
+    at_least: float = 0.0
+    at_most: float = float("inf")
+
+
+@contextmanager
+def run_site(*flags: str) -> Iterator[str]:
+    """Start a directory and a node, and yield the endpoint. Connections use the tenant's key."""
+    with TemporaryDirectory() as folder, Site(Path(folder)) as site, patch.dict(os.environ):
+        os.environ.pop("PINFOLD_KEYS_FILE", None)  # the servers would inherit it
+        command = [
+            PINFOLD,
+            "site",
+            folder,
+            f"--endpoints={CELL}=127.0.0.1:{find_free_port()}",
+            *flags,
+        ]
+        command += [f"--tenants={TENANT}", f"--nodes={CELL}/n1", "--dram=2GiB", "--ssd=0"]
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+        site.start("directory")
+        site.start("node", "--name=n1")
+        os.environ["PINFOLD_KEYS_FILE"] = f"{folder}/client-{TENANT}.key"
+        yield f"@{folder}/cells"
+
+
+def run_transfer(worker: TransferWorker, submit: Callable[..., bool], transfer: Transfer) -> None:
+    submit(0, transfer, transfer)
+    for step in worker._jobs[0].steps:
+        if not step.result():
+            raise RuntimeError(f"a transfer failed: {worker._chunks.take_counts()}")
+    worker.get_finished()
+
+
+@contextmanager
+def store_request(chunk_bytes: int, *site_flags: str) -> Iterator[Callable[[], None]]:
+    """Store a request through a worker, and yield a function that loads it into the window."""
+    count, page_bytes = REQUEST_BYTES // chunk_bytes, chunk_bytes // LAYERS // BLOCKS_PER_CHUNK
+    kv = torch.randint(2**62, (LAYERS, count * BLOCKS_PER_CHUNK, page_bytes // 8))
+    caches = SimpleNamespace(
+        tensors=[SimpleNamespace(tensor=layer) for layer in kv.view(torch.int8)],
+        group_data_refs=[
+            [SimpleNamespace(tensor_idx=n, page_size_bytes=page_bytes) for n in range(LAYERS)]
+        ],
+    )
+    spec = SimpleNamespace(
+        config=SimpleNamespace(parallel=SimpleNamespace(rank=0)),
+        shard=0,
+        is_writer=True,
+        blocks_per_chunk=BLOCKS_PER_CHUNK,
+        count_chunks_in_staging_buffer=lambda row_bytes: WINDOW_BYTES_MAX // row_bytes,
+    )
+    chunks = [os.urandom(16) for _ in range(count)]
+    pieces = [Piece(0, 0, ids) for ids in torch.randperm(kv.shape[1]).view(count, -1).tolist()]
+    template = KeyTemplate(TENANT, ("model", "revision"), "", "root", 1)
+    store = Transfer("r", template, chunks, dict(zip(chunks[1:], chunks, strict=False)), pieces)
+    with run_site(*site_flags) as endpoint, ExitStack() as stack:
+        worker = TransferWorker(
+            spec, caches, Options(endpoint=endpoint, cell=CELL, tenant=TENANT), "model"
+        )
+        stack.callback(worker.shutdown)
+        run_transfer(worker, worker.submit_store, store)
+        load = partial(
+            run_transfer, worker, worker.submit_load, Transfer("r", template, chunks, {}, pieces)
+        )
+        stored = kv.clone()
+        kv.zero_()
+        load()
+        if not torch.equal(kv, stored):
+            raise RuntimeError("the loaded KV differs from the stored KV")
+        # On a GPU, the upload takes no core.
+        stack.enter_context(
+            patch.object(worker._uploader, "copy_blocks_from_host", lambda *_: None)
+        )
+        yield load
+
+
+def make_copy_and_hash(chunk_bytes: int) -> Callable[[], None]:
+    """Return one core's work on a request: copy each chunk into a load window, and hash it."""
+    chunks = np.ones(REQUEST_BYTES, np.uint8).reshape(-1, chunk_bytes)
+    rows = np.ones(WINDOW_BYTES_MAX // 4, np.uint8).reshape(-1, chunk_bytes)
+    checksum = get_checksum_function(fastest_checksum_name())
+
+    def copy_and_hash() -> None:
+        for number, chunk in enumerate(chunks):
+            np.copyto(row := rows[number % len(rows)], chunk)
+            checksum(row.data)
+
+    return copy_and_hash
+
+
+def measure_gb_per_s(move_request: Callable[[], None]) -> float:
+    started_s, requests = time.perf_counter(), 0
+    while (elapsed_s := time.perf_counter() - started_s) < ROUND_S:
+        move_request()
+        requests += 1
+    return requests * REQUEST_BYTES / elapsed_s / 1e9
+
+
+def compare_rates(ours: Callable[[], None], reference: Callable[[], None]) -> float:
+    rounds = [(measure_gb_per_s(ours), measure_gb_per_s(reference)) for _ in range(ROUNDS)]
+    log_progress("GB/s: " + ", ".join(f"{a:.2f} against {b:.2f}" for a, b in rounds))
+    return median(a / b for a, b in rounds)
+
+
+def run_beside_busy_thread(work: Callable[[], Any]) -> tuple[Any, float]:
+    """Return the result of `work`, and the loops per second of a Python thread meanwhile."""
+    done = Event()
+
+    def spin() -> float:
+        started_s, loops = time.perf_counter(), 0
+        while not done.is_set():
+            loops += 1
+        return loops / (time.perf_counter() - started_s)
+
+    with ThreadPoolExecutor(1) as thread:
+        speed = thread.submit(spin)
+        try:
+            result = work()
+        finally:
+            done.set()
+    return result, speed.result()
+
+
+def measure_same_host() -> Iterator[Result]:
+    with store_request(32 << 20) as load:
+        ratio = compare_rates(load, make_copy_and_hash(32 << 20))
+    yield Result("Same-host load of 32 MiB chunks / one core's copy and hash", ratio, 1.1)
+
+
+def measure_gil() -> Iterator[Result]:
+    kept, ratios, copy_and_hash = [], [], make_copy_and_hash(4 << 20)
+    with store_request(4 << 20) as load:
+        for _ in range(ROUNDS):
+            _, alone = run_beside_busy_thread(partial(time.sleep, ROUND_S))
+            rate, beside = run_beside_busy_thread(partial(measure_gb_per_s, load))
+            kept.append(beside / alone)
+            ratios.append(rate / measure_gb_per_s(copy_and_hash))
+            log_progress(f"{rate:.2f} GB/s; the busy thread keeps {kept[-1]:.0%}")
+    yield Result("Speed of a busy thread during a load of 4 MiB shards / alone", median(kept), 0.8)
+    yield Result("That load / one core's copy and hash", median(ratios), 0.3)
+
+
+def measure_encrypted() -> Iterator[Result]:
+    # Another host cannot reach the Unix socket.
+    choose_sockets = "pinfold.transport.resolver.Resolver.choose_direct_sockets"
+    with (
+        patch(choose_sockets, lambda *given: ("", given[-1])),
+        store_request(16 << 20) as encrypted,
+        store_request(16 << 20, "--set=keys.plain=true") as plain,
+    ):
+        ratio = compare_rates(encrypted, plain)
+    yield Result("Encrypted / plain load of 16 MiB chunks over TCP", ratio, 0.55)
+
+
+def measure_recompute() -> Iterator[Result]:
+    """The engines start without measurements, and all of their requests are hits."""
+    prompt, chunks = make_prompt(1, 3 * 256 + 64), 3
+
+    def time_first_token(engine: Any) -> tuple[float, bool]:
+        engine.reset("plain")
+        started_s = time.perf_counter()
+        answer = engine.ask(prompt, tokens=1, settle=False)
+        elapsed_s = time.perf_counter() - started_s
+        engine.settle()
+        return elapsed_s, answer["cached"] > 0
+
+    with TemporaryDirectory() as folder, run_site() as endpoint, ExitStack() as stack:
+        model = make_model(Path(folder), num_hidden_layers=4, intermediate_size=4_096)
+        start = partial(start_engine, model, endpoint)
+        transfer = make_kv_transfer_config(endpoint, cell=CELL, tenant=TENANT)
+        with start(kv_transfer_config=transfer) as writer:
+            writer.ask(prompt)
+        engines = [stack.enter_context(start(kv_transfer_config=None))]
+        prompt_s = median(time_first_token(engines[0])[0] for _ in range(ROUNDS))
+        for slowdown in (5, 0.5):
+            engines.append(stack.enter_context(start(kv_transfer_config=transfer)))
+            engines[-1].run(limit_load_rate, slowdown * prompt_s / chunks)
+        results = [list(map(time_first_token, engines)) for _ in range(ROUNDS * PROMPTS_PER_ROUND)]
+    uncached, slow, fast = zip(*results, strict=True)
+    for name, times in ("no cache", uncached), ("slow loads", slow), ("fast loads", fast):
+        log_progress(f"{name}, ms: " + " ".join(f"{s * 1e3:.0f}" for s, _ in times))
+    ratio = median(s for s, _ in slow) / median(s for s, _ in uncached)
+    yield Result("TTFT / no cache, if a load takes 5 times as long as prefill", ratio, at_most=1.3)
+    share = mean(is_loaded for _, is_loaded in fast)
+    yield Result("Share of loads that proceed, if they take half as long as prefill", share, 0.95)
+
+
+SECTIONS = {
+    "same_host": measure_same_host,
+    "gil": measure_gil,
+    "encrypted": measure_encrypted,
+    "recompute": measure_recompute,
+}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("sections", nargs="*", default=list(SECTIONS))
+    sections = parser.parse_args().sections
+    if unknown := set(sections) - SECTIONS.keys():
+        parser.error(f"unknown section {min(unknown)}: choose from {', '.join(SECTIONS)}")
+    os.environ.update(ON_CPU, VLLM_LOGGING_LEVEL="ERROR")
+    torch.set_num_threads(1)
+    results = [result for section in sections for result in SECTIONS[section]()]
+    missed = [each for each in results if not each.at_least <= each.value <= each.at_most]
+    print("| Measurement | Result | Limit |\n|---|--:|---|")
+    for each in results:
+        limit = f"at least {each.at_least}" if each.at_least else f"at most {each.at_most}"
+        print(f"| {each.name} | {each.value:.2f} | {limit}{': MISSED' * (each in missed)} |")
+    return int(bool(missed))
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())
