@@ -8,19 +8,21 @@ them (`core.ids.manifest_hash`) is no stronger. This is the only module that imp
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from hashlib import blake2b, shake_128
 from typing import Any, Final
 
 from pinfold.backends.tier import TierRefused
 from pinfold.core.ids import SLOT_BYTES
-from pinfold.gil import should_keep_gil
+from pinfold.gil import PIECE_BYTES, should_keep_gil, split_work
 
 Checksum = Callable[[Any], int]
 """A function that returns the checksum of a flat byte buffer."""
+Fill = Callable[..., None]
+"""A function that fills the views that it is given with the next bytes of a source."""
 
-_PIECE_BYTES: Final = 2**16
+_KEPT_BYTES: Final = 2**16
 """xxhash keeps the GIL for inputs up to this size."""
 
 MASK_63: Final = 2**63 - 1
@@ -39,13 +41,16 @@ def _make_xxh3() -> Checksum:
             "or use 'crc32'"
         ) from None
 
-    def compute_xxh3(buffer: Any) -> int:
-        size = len(buffer)
-        if size <= _PIECE_BYTES or not should_keep_gil(size):
+    def compute_xxh3(buffer: Any, fill: Fill | None = None) -> int:
+        if len(buffer) <= _KEPT_BYTES and fill is None:
             return int(xxh3_64_intdigest(buffer)) & MASK_63
-        hasher, view = xxh3_64(), memoryview(buffer)
-        for offset in range(0, size, _PIECE_BYTES):
-            hasher.update(view[offset : offset + _PIECE_BYTES])
+        hasher, view = xxh3_64(), memoryview(buffer).cast("B")
+        for piece in map(view.__getitem__, split_work(len(view))):
+            if fill is not None:
+                fill(piece)
+            step = _KEPT_BYTES if should_keep_gil(len(piece)) else len(piece)
+            for offset in range(0, len(piece), step):
+                hasher.update(piece[offset : offset + step])
         return int(hasher.intdigest()) & MASK_63
 
     return compute_xxh3
@@ -146,3 +151,14 @@ def fastest_checksum_name() -> str:
 def compute_checksums(name: str, buffers: Iterable[Any]) -> tuple[int, ...]:
     function = get_checksum_function(name)
     return tuple([function(buffer) for buffer in buffers])
+
+
+def fill_and_compute_checksums(
+    name: str, views: Sequence[memoryview], fill: Fill
+) -> tuple[int, ...]:
+    """Fill the views, and return their checksums. Large ones are hashed as they are filled."""
+    if name == fastest_checksum_name() == "xxh3" and min(map(len, views)) >= PIECE_BYTES:
+        function: Any = get_checksum_function(name)
+        return tuple([function(view, fill) for view in views])
+    fill(*views)
+    return compute_checksums(name, views)

@@ -1,17 +1,45 @@
-"""When a copy or a hash is long enough to release the GIL."""
+"""When a copy or a hash releases the GIL, and in how many pieces it runs.
+
+Small pieces are hashed while they are still in the CPU's cache. But beside a busy thread, each
+release of the GIL costs a switch interval, so the pieces must then be few and large.
+"""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from time import monotonic
 from typing import Final
 
-_BYTES_PER_S: Final = 2 * 10**9
+PIECE_BYTES: Final = 2**20
+_KEPT_BYTES_PER_S: Final = 2 * 10**9
+_SLOW_PIECES, _BUSY_INTERVALS = 3, 400
+"""After this many slow pieces in a row, the GIL counts as busy for this many switch intervals."""
+
+
+class _Contention:
+    slow_pieces, until_s = 0, 0.0
 
 
 def should_keep_gil(size_bytes: int) -> bool:
-    """Return whether processing this many bytes takes much less than the switch interval.
+    """Return whether releasing the GIL would cost more than processing this many bytes.
 
-    Reacquiring the GIL takes that interval beside a busy thread. The limit is 1 MB with the
-    interval that the engine adapters set, and 10 MB with Python's default.
+    That is never so above 1 MB with the switch interval that the engine adapters set, and above
+    10 MB with Python's default.
     """
-    return size_bytes <= sys.getswitchinterval() * _BYTES_PER_S
+    is_short = size_bytes <= sys.getswitchinterval() * _KEPT_BYTES_PER_S
+    return is_short and (size_bytes < PIECE_BYTES or monotonic() < _Contention.until_s)
+
+
+def split_work(size_bytes: int) -> Iterator[slice]:
+    """Yield the pieces in which to process a buffer, and learn from how long each one takes."""
+    start, began_s, interval_s = 0, monotonic(), sys.getswitchinterval()
+    while size_bytes - start >= PIECE_BYTES and began_s >= _Contention.until_s:
+        yield slice(start, start := start + PIECE_BYTES)
+        took_s, began_s = monotonic() - began_s, monotonic()
+        _Contention.slow_pieces = _Contention.slow_pieces + 1 if took_s > interval_s else 0
+        if _Contention.slow_pieces >= _SLOW_PIECES:
+            _Contention.slow_pieces = 0
+            _Contention.until_s = began_s + _BUSY_INTERVALS * interval_s
+    if start < size_bytes:
+        yield slice(start, size_bytes)

@@ -2,8 +2,7 @@
 
 A slice assignment between memoryviews holds the GIL for the whole copy, which stalls all other
 threads for tens of milliseconds if the group is large. Large blocks are therefore copied without
-the GIL. Small blocks are copied with it, because reacquiring the GIL takes 5 ms when another thread
-is busy, as an engine's threads are.
+the GIL. `pinfold/gil.py` says which are large.
 """
 
 from __future__ import annotations
@@ -48,33 +47,17 @@ _release_buffer.argtypes = (ctypes.POINTER(_PyBuffer),)
 _release_buffer.restype = None
 
 
-class _BufferExport:
-    """A context manager that exposes a buffer's address and length, and keeps it from moving."""
+def buffer_address(buffer: Any, flags: int = _PyBUF_SIMPLE) -> int:
+    """Return the address of a contiguous buffer, which stays valid while a view of it exists."""
+    raw = _PyBuffer()
+    try:
+        _get_buffer(buffer, raw, flags)
+    except (BufferError, TypeError) as error:
+        raise MisuseError(f"cannot copy to or from {type(buffer).__name__}: {error}") from error
+    address: int = raw.buf or 0
+    _release_buffer(raw)
+    return address
 
-    def __init__(self, buffer: Any, flags: int) -> None:
-        self._raw = _PyBuffer()
-        try:
-            _get_buffer(buffer, ctypes.byref(self._raw), flags)
-        except (BufferError, TypeError) as error:
-            raise MisuseError(f"cannot copy to or from {type(buffer).__name__}: {error}") from error
-        self.address: int = self._raw.buf or 0
-        self.length: int = self._raw.len
-
-    def __enter__(self) -> _BufferExport:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        _release_buffer(ctypes.byref(self._raw))
-
-
-def buffer_address(buffer: Any) -> int:
-    with _BufferExport(buffer, _PyBUF_SIMPLE) as export:
-        return export.address
-
-
-_copy_with_gil = ctypes.PYFUNCTYPE(
-    ctypes.c_void_p, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
-)(ctypes.cast(ctypes.memmove, ctypes.c_void_p).value or 0)
 
 _ALIASED_BYTES: Final = range(16 * KIB, 512 * KIB)
 _ALIASED_OFFSETS: Final = range(1, 32)
@@ -156,6 +139,10 @@ POOLED_BYTES_MIN: Final = 32 * KIB
 """The smallest buffer size worth pooling. For smaller buffers, allocating is cheaper."""
 
 
+def allocate_buffer(size: int) -> memoryview:
+    return BUFFER_POOL.acquire(size) if size >= POOLED_BYTES_MIN else memoryview(bytearray(size))
+
+
 def configure_malloc_to_reuse_frames(keep_bytes: int = 512 * MIB) -> bool:
     """Make malloc retain up to `keep_bytes` of freed frames for reuse.
 
@@ -177,26 +164,33 @@ def copy_blocks(blocks: Sequence[Any], target: Any, offset: int = 0) -> int:
     Return the number of bytes copied. Raise `MisuseError`, before copying anything, if the blocks
     do not fit.
     """
-    with _BufferExport(target, _PyBUF_WRITABLE) as destination:
-        total = sum(memoryview(block).nbytes for block in blocks)
-        if offset < 0 or offset + total > destination.length:
-            raise MisuseError(
-                f"{total} bytes at {offset} don't fit a target of {destination.length} bytes"
-            )
-        address = destination.address + offset
-        for block in blocks:
-            with _BufferExport(block, _PyBUF_SIMPLE) as source:
-                copy = _copy_with_gil if should_keep_gil(source.length) else ctypes.memmove
-                is_aliased = (
-                    source.length in _ALIASED_BYTES
-                    and (address - source.address) % (4 * KIB) in _ALIASED_OFFSETS
-                )
-                copy(
-                    address,
-                    ctypes.string_at(source.address, source.length)
-                    if is_aliased
-                    else source.address,
-                    source.length,
-                )
-                address += source.length
-        return total
+    buffer_address(target, _PyBUF_WRITABLE)
+    view, sources = _flatten(target), list(map(_flatten, blocks))
+    total = sum(map(len, sources))
+    if offset < 0 or offset + total > len(view):
+        raise MisuseError(f"{total} bytes at {offset} don't fit a target of {len(view)} bytes")
+    for source in sources:
+        offset += copy_bytes(source, view[offset:])
+    return total
+
+
+def _flatten(buffer: Any) -> memoryview:
+    buffer_address(buffer)
+    view = memoryview(buffer)
+    return view.cast("B") if view.nbytes else memoryview(bytearray())
+
+
+def copy_bytes(source: memoryview, target: memoryview) -> int:
+    """Copy a flat view to the start of another one, and return its size."""
+    size = len(source)
+    if size < _ALIASED_BYTES.start or size > len(target):  # the latter raises ValueError
+        target[:size] = source
+        return size
+    start, address = buffer_address(source), ctypes.addressof(ctypes.c_char.from_buffer(target))
+    if size in _ALIASED_BYTES and (address - start) % (4 * KIB) in _ALIASED_OFFSETS:
+        target[:size] = bytes(source)
+    elif should_keep_gil(size):
+        target[:size] = source
+    else:
+        ctypes.memmove(address, start, size)
+    return size

@@ -13,7 +13,6 @@ from math import prod
 from typing import Any
 
 from pinfold.core.ids import Layout
-from pinfold.transport.buffers import copy_blocks
 
 Buffer = bytes | bytearray | memoryview
 """The bytes of one block."""
@@ -213,13 +212,8 @@ class ReadTarget:
             return ""
         return f"the group has {total} bytes, but the buffer has {whole.size}"
 
-    def copy_blocks(self, blocks: Sequence[Sequence[Buffer]]) -> tuple[memoryview, ...]:
-        """Copy `blocks` to the caller's buffers or to their staging memory, and return views of the
-        written bytes.
-
-        Each block is given as a list of consecutive byte ranges.
-        """
-        sizes = [sum(map(len, pieces)) for pieces in blocks]
+    def make_views(self, sizes: Sequence[int]) -> tuple[memoryview, ...]:
+        """Return the memory for blocks of these sizes: the caller's buffers or staging memory."""
         if self._staged_tensors:
             wanted = (
                 [block.size for block in self._staged_tensors] if self.is_list else [sum(sizes)]
@@ -233,10 +227,7 @@ class ReadTarget:
             )
         views = list(map(self._destination_view, self.blocks))
         if self.is_list:
-            for pieces, view in zip(blocks, views, strict=True):
-                copy_blocks(pieces, view)
             return tuple(views)
-        copy_blocks([piece for pieces in blocks for piece in pieces], views[0])
         return tuple([views[0][start:end] for start, end in pairwise(accumulate(sizes, initial=0))])
 
     def _destination_view(self, block: Block) -> memoryview:
@@ -249,7 +240,7 @@ class ReadTarget:
     def flush_staging(self, data: Sequence[Buffer]) -> Any:
         """Copy the verified staging memory to the caller's buffers, and wait for the copy.
 
-        `data` is the result of `copy_blocks`. Return what a read's result may keep of it, which
+        `data` is the result of `make_views`. Return what a read's result may keep of it, which
         excludes the staging memory.
         """
         staged, self._staged = self._staged, {}

@@ -47,6 +47,7 @@ from pinfold.core.ids import (
 from pinfold.core.requests import NodeStat, NodeStatus
 from pinfold.loops.reads import VerifiedPayload
 from pinfold.settings.units import parse_rate, parse_size_bytes
+from pinfold.transport.buffers import copy_blocks
 
 T = TypeVar("T")
 Group = Key | GroupId | bytes
@@ -235,7 +236,9 @@ def make_get_into_request(group: Group, buffer: Any, near: str) -> Request[GotGr
             block.obj is view.obj for block, view in zip(data, cycle(target.views), strict=False)
         ):
             return got  # received in place
-        views = target.copy_blocks([[block] for block in data])
+        views = target.make_views(list(map(len, data)))
+        for block, view in zip(data, views, strict=True):
+            copy_blocks([block], view)
         return evolve(got, data=target.flush_staging(views))
 
     return Request(op, copy_to_target, reads_data=True, target=target)

@@ -13,7 +13,7 @@ from functools import partial
 from mmap import mmap
 from typing import TypeVar, cast
 
-from pinfold.backends.checksums import compute_checksums
+from pinfold.backends.checksums import compute_checksums, fill_and_compute_checksums
 from pinfold.backends.tiers.slab import Slab, SlabEntry
 from pinfold.client.buffers import Buffer, ReadTarget
 from pinfold.client.calls import Request
@@ -23,12 +23,14 @@ from pinfold.core.client import routes
 from pinfold.core.client.calls import GetGroup, GotGroup
 from pinfold.core.client.get import needs_pin
 from pinfold.core.ids import Peer, Tier
-from pinfold.transport.buffers import BUFFER_POOL, POOLED_BYTES_MIN, copy_blocks
+from pinfold.transport.buffers import POOLED_BYTES_MIN, allocate_buffer, copy_bytes
 
 T = TypeVar("T")
 BlockPieces = list[list[memoryview]]
 """For each block, the views of the contiguous ranges of shared memory that store it."""
-BlockReader = Callable[[BlockPieces], tuple[Buffer, ...] | None]
+Hashed = tuple[tuple[Buffer, ...], tuple[int, ...]]
+"""Blocks and their checksums."""
+BlockReader = Callable[[BlockPieces, str], Hashed]
 
 
 class LocalReader:
@@ -132,28 +134,34 @@ def _open_shared_memory_slabs(shared: Mapping[str, mmap]) -> tuple[tuple[Peer, S
     return tuple(slabs)
 
 
-def _copy_blocks(target: ReadTarget | None, blocks: BlockPieces) -> tuple[Buffer, ...] | None:
-    if target is None:
-        return tuple(map(_copy_block, blocks))
-    return (
-        None
-        if target.describe_size_mismatch([sum(map(len, pieces)) for pieces in blocks])
-        else target.copy_blocks(blocks)
-    )
+def _copy_blocks(target: ReadTarget | None, blocks: BlockPieces, checksum: str) -> Hashed:
+    sizes = [sum(map(len, pieces)) for pieces in blocks]
+    if target is None and max(sizes) < POOLED_BYTES_MIN:
+        data = tuple(map(b"".join, blocks))
+        return data, compute_checksums(checksum, data)
+    if target is not None and target.describe_size_mismatch(sizes):
+        return (), ()
+    views = tuple(map(allocate_buffer, sizes)) if target is None else target.make_views(sizes)
+    sources = [piece for pieces in reversed(blocks) for piece in reversed(pieces)]
+    checksums = fill_and_compute_checksums(checksum, views, partial(_fill_from, sources))
+    return views if target else tuple([view.toreadonly() for view in views]), checksums
 
 
-def _copy_block(pieces: list[memoryview]) -> Buffer:
-    size = sum(map(len, pieces))
-    if size < POOLED_BYTES_MIN:
-        return b"".join(pieces)
-    buffer = BUFFER_POOL.acquire(size)
-    copy_blocks(pieces, buffer)
-    return buffer.toreadonly()
+def _fill_from(sources: list[memoryview], *views: memoryview) -> None:
+    """Fill views from a stack of byte ranges."""
+    for view in views:
+        filled = 0
+        while space := len(view) - filled:
+            source = sources.pop()
+            if len(source) > space:
+                sources.append(source[space:])
+            filled += copy_bytes(source[:space], view[filled:])
 
 
-def _view_blocks(blocks: BlockPieces) -> tuple[Buffer, ...]:
+def _view_blocks(blocks: BlockPieces, checksum: str) -> Hashed:
     """Return the blocks as views. Only a block that is not contiguous is copied."""
-    return tuple([pieces[0] if len(pieces) == 1 else b"".join(pieces) for pieces in blocks])
+    data = tuple([pieces[0] if len(pieces) == 1 else b"".join(pieces) for pieces in blocks])
+    return data, compute_checksums(checksum, data)
 
 
 def _read_slab_entry(
@@ -169,15 +177,12 @@ def _read_slab_entry(
     if min(blocks) < 0 or max(blocks) >= count:
         return None
     memory = slab.data
-    data = read_blocks(
-        [[memory[start:end] for start, end in entry.blocks[block]] for block in blocks]
+    data, checksums = read_blocks(
+        [[memory[start:end] for start, end in entry.blocks[block]] for block in blocks],
+        entry.checksum,
     )
     expected = tuple([entry.checksums[block] for block in blocks])
-    if (
-        data is None
-        or compute_checksums(entry.checksum, data) != expected
-        or not slab.is_still_valid(entry)
-    ):
+    if checksums != expected or not slab.is_still_valid(entry):
         return None
     size = sum([end - start for pieces in entry.blocks for start, end in pieces])
     route = Route(

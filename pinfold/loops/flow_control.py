@@ -173,7 +173,9 @@ class FlowControl:
             stalled = max(unsent, key=unsent.__getitem__)
             if self._reads.keys() != {stalled}:
                 self._wire.drop_responses(stalled)
-                self._reads.pop(Peer(stalled), None)
+                queued = self._reads.pop(Peer(stalled), {}).items()
+                if streamed := {t: read for t, read in queued if t.startswith(INTERNAL)}:
+                    self._reads[Peer(stalled)] = streamed
         for client in self._sort_waiting_clients(now_ms):
             if total >= READ_BUFFER_BYTES or free_reads <= 0:
                 break

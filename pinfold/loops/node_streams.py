@@ -21,7 +21,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import Peer
 from pinfold.core.limits import PRIORITIES
 from pinfold.core.node import Node
-from pinfold.core.requests import AbortWrite, NodeRefused, Read, Write
+from pinfold.core.requests import AbortWrite, Blocks, NodeRefused, Read, Write
 from pinfold.loans import LentBlock
 from pinfold.loops.flow_control import CLIENT_BUFFER_BYTES, FlowControl
 from pinfold.loops.stream_slots import INTERNAL, GuardedSlots
@@ -134,8 +134,8 @@ class NodeStreams:
         token = getattr(message, "token", "")
         if not token.startswith(INTERNAL):
             self._wire.send(target, message)
-        elif awaited := self._awaited.pop((target, token), None):
-            served, outgoing = awaited
+        elif type(message) in (Blocks, NodeRefused) and (target, token) in self._awaited:
+            served, outgoing = self._awaited.pop((target, token))
             outgoing.response.answer, data = message, getattr(message, "data", ())
             if data and type(data[0]) is not LentBlock:
                 outgoing.buffered_bytes = sum(message.sizes)
@@ -207,6 +207,8 @@ class NodeStreams:
         read.client, read.token = served.client, f"{INTERNAL}{count}{INTERNAL}{read.token}"
         unanswered: Any = None
         outgoing = Outgoing(Response(first, count, unanswered), size, self._find_rank(read))
+        if earlier := self._awaited.get((served.client, read.token)):
+            self._close_stream(earlier[0])  # it would never get its response
         self._awaited[served.client, read.token] = served, outgoing
         served.window_bytes += size
         self._inbox.append((served.client, read))

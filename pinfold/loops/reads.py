@@ -6,7 +6,7 @@ from typing import Any
 
 from attrs import define, field
 
-from pinfold.backends.checksums import compute_checksums
+from pinfold.backends.checksums import Fill, fill_and_compute_checksums
 from pinfold.backends.tier import TierRefused
 from pinfold.core.ids import CopyId
 from pinfold.core.requests import Blocks, Payload
@@ -56,12 +56,22 @@ class ReadAttempt:
                 data[position] = target
         response.data = tuple(data)
 
-    def verify(self, response: Blocks) -> bool:
-        """Return whether the blocks of a response match their checksums, and remember if so."""
+    def verify(self, response: Blocks, fill: Fill = lambda *_: None) -> bool:
+        """Return whether the blocks of a response match their checksums, and remember if so.
+
+        `fill` receives their bytes, unless those have already arrived.
+        """
         try:
-            if compute_checksums(response.checksum, response.data) != response.checksums:
+            if (
+                fill_and_compute_checksums(response.checksum, response.data, fill)
+                != response.checksums
+            ):
                 return False
         except TierRefused:  # the algorithm is not installed, which the caller's own check reports
             return False
+        if not self.buffers:
+            response.data = tuple(
+                [b.toreadonly() if type(b) is memoryview else b for b in response.data]
+            )
         self.verified.update(zip(map(id, response.data), response.data, strict=True))
         return True

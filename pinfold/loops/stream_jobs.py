@@ -20,7 +20,7 @@ from pinfold.core.requests import Blocks, Read
 from pinfold.loops.callers import Caller
 from pinfold.loops.reads import ReadAttempt
 from pinfold.transport.base import LIMITS, MIB, BadBytes
-from pinfold.transport.buffers import BUFFER_POOL, POOLED_BYTES_MIN
+from pinfold.transport.buffers import allocate_buffer
 from pinfold.transport.channel import split_into_pieces
 from pinfold.transport.direct import drop_leading_bytes
 from pinfold.transport.envelope import RunItem
@@ -193,14 +193,6 @@ def _split_response(transfers: list[Transfer], answer: Any) -> Iterator[tuple[Tr
 
 def _receive_blocks(stream: Stream, attempt: ReadAttempt, answer: Blocks) -> bool:
     """Receive the data of a response, and return whether it matches the checksums."""
-    views, data = [], []
-    for block, size in zip(answer.blocks, answer.sizes, strict=True):
-        view = target = attempt.find_target(block, size)
-        if view is None:
-            is_large = size >= POOLED_BYTES_MIN
-            view = BUFFER_POOL.acquire(size) if is_large else memoryview(bytearray(size))
-        views.append(view)
-        data.append(view.toreadonly() if target is None else view)
-    stream.receive_into(views)
-    answer.data = tuple(data)
-    return attempt.verify(answer)
+    blocks = zip(answer.blocks, answer.sizes, strict=True)
+    answer.data = tuple([attempt.find_target(*each) or allocate_buffer(each[1]) for each in blocks])
+    return attempt.verify(answer, lambda *views: stream.receive_into(views))

@@ -69,7 +69,7 @@ def test_every_call_fills_the_buffer_and_hashes_it_once(
     cache.put_cache(key, blocks)
     hash_block = checksums.get_checksum_function("xxh3")
     monkeypatch.setitem(
-        checksums._functions, "xxh3", lambda block: hashed.append(len(block)) or hash_block(block)
+        checksums._functions, "xxh3", lambda *args: hashed.append(len(args[0])) or hash_block(*args)
     )
     for load in (
         lambda buffer: cache.get_into(key, buffer),

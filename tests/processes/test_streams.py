@@ -258,7 +258,8 @@ def test_ticket_without_its_secret_opens_no_stream(cluster, monkeypatch, is_remo
 
 def test_encrypting_node_takes_no_plain_messages_on_its_stream_port(cluster):
     with connect(cluster, is_remote=True) as cache:
-        with closing(connect_stream(find_address(cluster, cache), 10)) as stream:
+        address = find_address(cluster, cache)
+        with closing(connect_stream(address, 10)) as stream:
             routing_id = cache._loop._wire._derive_routing_id(cluster.nodes["n1"].endpoint)
             stream.send([len(routing_id).to_bytes(4), routing_id])
             cache.stat(cluster.nodes["n1"].endpoint)
