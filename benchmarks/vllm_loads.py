@@ -11,6 +11,7 @@ import argparse
 import os
 import subprocess
 import time
+import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -40,7 +41,7 @@ from tests.engines.patches import limit_load_rate
 from tests.support.processes import PINFOLD
 from tests.support.site import Site
 
-ROUNDS, ROUND_S, PROMPTS_PER_ROUND = 5, 0.5, 4
+ROUNDS, ROUND_S, PROMPTS_PER_ROUND = 5, 1.0, 4
 CELL, TENANT = "a", "chat"
 REQUEST_BYTES, LAYERS, BLOCKS_PER_CHUNK = 512 << 20, 32, 16
 """4,096 tokens of an 8B model."""
@@ -65,7 +66,7 @@ def run_site(*flags: str) -> Iterator[str]:
             f"--endpoints={CELL}=127.0.0.1:{find_free_port()}",
             *flags,
         ]
-        command += [f"--tenants={TENANT}", f"--nodes={CELL}/n1", "--dram=2GiB", "--ssd=0"]
+        command += [f"--tenants={TENANT}", f"--nodes={CELL}/n1", "--dram=1GiB", "--ssd=0"]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
         site.start("directory")
         site.start("node", "--name=n1")
@@ -112,10 +113,10 @@ def store_request(chunk_bytes: int, *site_flags: str) -> Iterator[Callable[[], N
         load = partial(
             run_transfer, worker, worker.submit_load, Transfer("r", template, chunks, {}, pieces)
         )
-        stored = kv.clone()
+        checksum = zlib.crc32(kv.numpy())
         kv.zero_()
         load()
-        if not torch.equal(kv, stored):
+        if zlib.crc32(kv.numpy()) != checksum:
             raise RuntimeError("the loaded KV differs from the stored KV")
         # On a GPU, the upload takes no core.
         stack.enter_context(
@@ -185,7 +186,9 @@ def measure_gil() -> Iterator[Result]:
             rate, beside = run_beside_busy_thread(partial(measure_gb_per_s, load))
             kept.append(beside / alone)
             ratios.append(rate / measure_gb_per_s(copy_and_hash))
-            log_progress(f"{rate:.2f} GB/s; the busy thread keeps {kept[-1]:.0%}")
+            log_progress(
+                f"{rate:.2f} GB/s ({ratios[-1]:.2f}); the busy thread keeps {kept[-1]:.0%}"
+            )
     yield Result("Speed of a busy thread during a load of 4 MiB shards / alone", median(kept), 0.8)
     yield Result("That load / one core's copy and hash", median(ratios), 0.3)
 
@@ -215,7 +218,7 @@ def measure_recompute() -> Iterator[Result]:
         return elapsed_s, answer["cached"] > 0
 
     with TemporaryDirectory() as folder, run_site() as endpoint, ExitStack() as stack:
-        model = make_model(Path(folder), num_hidden_layers=4, intermediate_size=4_096)
+        model = make_model(Path(folder), num_hidden_layers=4, intermediate_size=2_048)
         start = partial(start_engine, model, endpoint)
         transfer = make_kv_transfer_config(endpoint, cell=CELL, tenant=TENANT)
         with start(kv_transfer_config=transfer) as writer:

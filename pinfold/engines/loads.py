@@ -12,6 +12,7 @@ from typing import Any, Final
 from attrs import define, field
 
 from pinfold.engines.chunks import Chunks
+from pinfold.engines.gil_limit import ThreadLimit
 from pinfold.engines.jobs import Job, Shard, pair_keys_with_rows
 from pinfold.engines.paged import BlockCopier, TransferWindow
 
@@ -63,6 +64,8 @@ class _Load:
     result: Future[bool] = field(factory=Future)
     tasks: int = 0
     """The number of queued and running tasks. The last one sets `result`."""
+    fetchers: int = 1
+    """The number of those tasks that fetch."""
     has_failed: bool = False
     error: Exception | None = None
 
@@ -84,6 +87,7 @@ class LoadPipeline:
         self._stalled_until_s = 0.0
         self._lock = Lock()  # guards the running loads
         self._running: set[_Load] = set()
+        self._limit = ThreadLimit(threads, copier.row_bytes)
         self._clock = _SharedClock()
         self._samples: deque[tuple[str, int, float]] = deque()
 
@@ -133,7 +137,7 @@ class LoadPipeline:
                 self._samples.append((source, len(part.shards), seconds))
         load.job.blocks_done.set()
         if load.error is None:
-            load.result.set_result(not load.has_failed)
+            load.result.set_result(not load.has_failed and not load.batches)
         else:
             load.result.set_exception(load.error)
 
@@ -145,9 +149,16 @@ class LoadPipeline:
             for first in range(0, len(part.shards), size):
                 load.batches.append((part, part.shards[first : first + size]))
         load.has_failed = not load.batches
-        for _ in range(min(self._threads, len(load.batches)) - 1):
+        self._replace_fetcher(load)
+
+    def _replace_fetcher(self, load: _Load) -> None:
+        """End this fetching task, and queue others up to the limit, behind those of other loads."""
+        with self._lock:
+            load.fetchers -= 1
+            count = max(0, min(self._limit.threads - load.fetchers, len(load.batches)))
+            load.fetchers += count
+        for _ in range(count):
             self._submit(self._chunks.submit_load, self._fetch_next_batch, load)
-        self._fetch_next_batch(load)
 
     def _choose_batch_size(self, shards: int) -> int:
         """Give every thread a batch, and leave rows for the one that is uploading."""
@@ -163,6 +174,7 @@ class LoadPipeline:
         try:
             part, batch = load.batches.popleft()
         except IndexError:  # other threads have taken the rest
+            self._replace_fetcher(load)  # one of them may have put shards back since
             return
         rows = self._window.take(len(batch), is_cancelled)
         if rest := batch[len(rows) :]:
@@ -176,17 +188,18 @@ class LoadPipeline:
                 self._window.release(rows)
         if is_fetched:
             self._submit(self.upload_thread.submit, self._upload, load, batch, rows)
-            if load.batches:  # behind the tasks of other loads
-                self._submit(self._chunks.submit_load, self._fetch_next_batch, load)
+            self._replace_fetcher(load)
 
     def _fetch(self, load: _Load, part: _Part, batch: Sequence[Shard], rows: Sequence[Any]) -> bool:
-        deadline_s = monotonic() + self._timeout_ms / 1_000
+        started_s = monotonic()
+        deadline_s = started_s + self._timeout_ms / 1_000
         targets = pair_keys_with_rows(self._copier, batch, rows)
-        started_s = self._clock.add_fetches(1)
+        share_s = self._clock.add_fetches(1)
         try:
             is_fetched = all(self._chunks.load(targets, self._timeout_ms))
         finally:
-            elapsed_s = self._clock.add_fetches(-1) - started_s
+            elapsed_s = self._clock.add_fetches(-1) - share_s
+        self._limit.record_batch((monotonic() - started_s) / len(batch))
         has_timed_out = not is_fetched and monotonic() > deadline_s - 0.1
         if is_fetched or has_timed_out:
             part.fetches.append((len(batch), elapsed_s))

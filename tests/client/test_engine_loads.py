@@ -11,7 +11,7 @@ pytest.importorskip("torch", reason="needs torch: make torch")
 import torch
 
 from pinfold import Key, Layout
-from pinfold.engines import loads
+from pinfold.engines import gil_limit, loads
 from pinfold.engines.chunks import Chunks
 from pinfold.engines.jobs import Job
 from pinfold.engines.paged import CpuCopier, Piece, TransferWindow
@@ -111,7 +111,7 @@ def test_failed_load_stops_fetching_and_ends_after_its_uploads(make_worker):
     worker, may_upload = make_worker(threads=1, rows=3), Event()
     worker.pipeline.upload_thread.submit(may_upload.wait)
     result = worker.load([0, STORED, 1])
-    for _ in range(3):  # each lets one queued fetch end
+    for _ in range(4):  # each lets one queued task end
         worker.chunks.submit_load(int).result()
     ended_early = result.done() or worker.job.blocks_done.is_set()
     may_upload.set()
@@ -176,3 +176,24 @@ def test_single_probe_writes_no_block_and_fails_no_load(make_worker, pass_time):
     queued.set()
     assert wait_until(worker.pipeline.take_samples, "the probe ends") == [("a", 2, 120)]
     assert (worker.load([1]).result(), worker.list_loaded_blocks()) == (True, [1])
+
+
+def test_busy_gil_leaves_a_load_one_thread_until_it_is_free(make_worker, pass_time, monkeypatch):
+    worker, fetchers, together = make_worker(threads=4, rows=5), set(), Barrier(4)
+    monkeypatch.setattr(gil_limit, "is_gil_busy", lambda: True)
+    assert worker.load(range(STORED)).result()
+    call_before(worker.pipeline, "_fetch", lambda load: fetchers.add(load.fetchers))
+    assert worker.load(range(STORED)).result()
+    assert fetchers == {1}
+    monkeypatch.setattr(gil_limit, "is_gil_busy", lambda: False)
+    assert worker.load(range(STORED)).result()
+    call_before(worker.chunks, "load", lambda _: together.wait(WAIT_S))
+    assert worker.load(range(4)).result()
+
+
+def test_large_or_slow_shards_keep_all_threads(monkeypatch):
+    monkeypatch.setattr(gil_limit, "is_gil_busy", lambda: True)
+    for mib, shard_s, threads in (4, 0.002, 3), (32, 0.002, 4), (4, 0.1, 4):
+        limit = gil_limit.ThreadLimit(4, mib << 20)
+        limit.record_batch(shard_s)
+        assert limit.threads == threads
