@@ -2,7 +2,7 @@
 
     python -m benchmarks [SECTION ...] [--quick] [--json] [--plot FOLDER] [--write PAGE]
 
-full_cache      engines on a full cache, against Redis and Mooncake Store (the headline; five
+full_cache      engines on a full cache, against Redis and Mooncake Store (the headline; ten
                 minutes). For one measurement, see `python -m benchmarks.full_cache --help`
 ssd_rate        the SSD tier's writes and cold reads, against fio with direct I/O
 cache_rate      groups of 4 KiB, against Redis
@@ -119,7 +119,10 @@ def main() -> int:
         file = args.plot / f"{'-'.join(args.sections) or 'benchmarks'}.html"
         file.write_text(show.render_html(sections, report), encoding="utf-8")
         log_progress(str(file))
-    return 0
+    failures = [failure for result in sections.values() for failure in result.failures]
+    for failure in failures:
+        log_progress(f"too slow: {failure}")
+    return int(bool(failures))
 
 
 if __name__ == "__main__":

@@ -33,7 +33,7 @@ from pinfold.transport.buffers import buffer_address, configure_malloc_to_reuse_
 
 KIB, MIB = 1 << 10, 1 << 20
 REDIS_PY, REDIS_ZERO_COPY, MOONCAKE = "redis-py", "redis-zero-copy", "mooncake"
-HOST, SHARED, TCP = "host", "shared", "tcp"
+HOST, TCP = "host", "tcp"
 ENGINES = 2
 STAMP_BYTES = 8
 WARM_UP_PASSES_MAX = 4
@@ -272,15 +272,14 @@ CLIENTS: dict[str, Any] = {
     REDIS_ZERO_COPY: ZeroCopyRedisClient,
     MOONCAKE: MooncakeClient,
     HOST: PinfoldClient,
-    SHARED: PinfoldClient,
     TCP: PinfoldClient,
 }
 
 
-def make_buffers(size: int, count: int, *, shared: bool = False) -> tuple[memoryview, Buffers]:
+def make_buffers(size: int, count: int) -> tuple[memoryview, Buffers]:
     """Return memory that is already faulted in, and its `count` chunks of equal random content."""
     total, content = size * count, Random(0).randbytes(size)
-    memory = pinfold.shared_buffer(total) if shared else memoryview(bytearray(total))
+    memory = memoryview(bytearray(total))
     buffers = [memory[offset : offset + size] for offset in range(0, total, size)]
     for buffer in buffers:
         buffer[:] = content
@@ -339,7 +338,7 @@ def _serve_request(
 def _run_engine(
     system: str, address: Any, workload: Workload, cursor: Any, pipe: Connection
 ) -> None:
-    memory, buffers = make_buffers(workload.size, workload.buffer_count, shared=system == SHARED)
+    memory, buffers = make_buffers(workload.size, workload.buffer_count)
     content, length = bytes(buffers[0][STAMP_BYTES:-STAMP_BYTES]), workload.chain_length
     windows = cycle([buffers[index : index + length] for index in range(0, len(buffers), length)])
     cache = CLIENTS[system](system, address, memory)

@@ -25,7 +25,6 @@ from benchmarks.engine_load import (
     MOONCAKE,
     REDIS_PY,
     REDIS_ZERO_COPY,
-    SHARED,
     TCP,
     Measurement,
     Servers,
@@ -49,7 +48,6 @@ HIT_PERCENTS = 20, 80
 SYSTEMS = {
     REDIS_PY: "Redis, redis-py",
     HOST: "pinfold, same host",
-    SHARED: "pinfold, `shared_buffer`",
     REDIS_ZERO_COPY: "Redis, zero-copy client",
     TCP: "pinfold, remote",
     MOONCAKE: "Mooncake Store",
@@ -57,16 +55,16 @@ SYSTEMS = {
 REDIS = REDIS_PY, REDIS_ZERO_COPY
 ROLES = "engines", "node", "directory"
 MIX_S = 1.25
+RATIOS_MIN = {
+    (HOST, 20): (0.3, 1.1, 1.6),
+    (HOST, 80): (0.3, 1.4, 2.3),
+    (TCP, 20): (0.25, 0.7, 0.85),
+    (TCP, 80): (0.25, 0.85, 1.15),
+}
+"""A full run fails below these ratios to the best Redis, which are in the order of `SIZES`."""
 LOAD_CHUNKS, LOAD_REPEATS = 16, 4
 Runs = dict[tuple[str, int, int], list[Measurement]]
 """One measurement per round, by system, chunk size and hit percentage."""
-
-
-def list_hit_percents(system: str, size: int) -> Sequence[int]:
-    """Return the mixes that the tables need. `shared_buffer` matters only for stores."""
-    if system in (SHARED, MOONCAKE) and size < MIB:
-        return ()
-    return HIT_PERCENTS[:1] if system == SHARED else HIT_PERCENTS
 
 
 def measure_floor(size: int) -> float:
@@ -138,6 +136,16 @@ def format_ratio(runs: Runs, system: str, baselines: Sequence[str], size: int, p
     return f"{median(ratios):.2f}"
 
 
+def list_failures(runs: Runs) -> list[str]:
+    return [
+        f"{SYSTEMS[system]}, {SIZES[size]}, {percent}% hits: {ratio} of Redis, below {lowest}"
+        for (system, percent), ratios in RATIOS_MIN.items()
+        for size, lowest in zip(SIZES, ratios, strict=True)
+        if (ratio := format_ratio(runs, system, REDIS, size, percent)) != "-"
+        and float(ratio) < lowest
+    ]
+
+
 def build_ratio_table(
     title: str, runs: Runs, baselines: Sequence[str], systems: Sequence[str]
 ) -> Table:
@@ -148,7 +156,6 @@ def build_ratio_table(
         )
         for percent in reversed(HIT_PERCENTS)
         for system in systems
-        if percent in list_hit_percents(system, max(SIZES))
     ]
     return Table(title, ("Chunk size", *SIZES.values()), rows)
 
@@ -170,8 +177,7 @@ def build_rate_table(runs: Runs, floors: dict[int, list[float]]) -> Table:
             *[format_rate(runs.get((system, size, percent), [])) for size in SIZES],
         )
         for percent in reversed(HIT_PERCENTS)
-        for system in (HOST, SHARED, TCP, *REDIS, MOONCAKE)
-        if percent in list_hit_percents(system, max(SIZES))
+        for system in (HOST, TCP, *REDIS, MOONCAKE)
     ]
     floor = [f"{median(floors[size]):.2f}" for size in SIZES]
     rows.append(("Floor: one copy and one hash on one core", *floor))
@@ -179,7 +185,7 @@ def build_rate_table(runs: Runs, floors: dict[int, list[float]]) -> Table:
 
 
 def run(size: RunSize) -> SectionResult:
-    rounds = 3 if size is FULL else 1
+    rounds = 5 if size is FULL else 1
     runs: Runs = {}
     floors: dict[int, list[float]] = {chunk_size: [] for chunk_size in SIZES}
     missing = set[str]()
@@ -188,23 +194,21 @@ def run(size: RunSize) -> SectionResult:
             floors[chunk_size].append(measure_floor(chunk_size))
             # The order alternates, so that a drift in the host's speed favors no system.
             for system in reversed(SYSTEMS) if number % 2 else SYSTEMS:
-                if not (percents := list_hit_percents(system, chunk_size)):
+                if system == MOONCAKE and chunk_size < MIB:
                     continue
                 log_progress(f"  {label}: {SYSTEMS[system]}")
                 try:
                     with start_engines(system, Workload(chunk_size)) as engines:
-                        for percent in percents:
+                        for percent in HIT_PERCENTS:
                             result = engines.measure_mix(percent, MIX_S if rounds > 1 else 0.3)
                             runs.setdefault((system, chunk_size, percent), []).append(result)
                 except peers.NotInstalledError as error:
                     missing.add(str(error))
     return SectionResult(
         "Two engines, one node, a full cache of 1 GiB; "
-        f"{'medians of three interleaved runs' if rounds > 1 else 'one run'}.",
+        f"{'medians of five interleaved runs' if rounds > 1 else 'one run'}.",
         tables=[
-            build_ratio_table(
-                "Throughput relative to the best Redis", runs, REDIS, (HOST, SHARED, TCP)
-            ),
+            build_ratio_table("Throughput relative to the best Redis", runs, REDIS, (HOST, TCP)),
             build_ratio_table(
                 "Throughput relative to Mooncake Store over TCP", runs, [MOONCAKE], (HOST, TCP)
             ),
@@ -212,6 +216,7 @@ def run(size: RunSize) -> SectionResult:
             measure_tcp_loads(rounds),
         ],
         missing=sorted(missing),
+        failures=list_failures(runs) if size is FULL else [],
     )
 
 
@@ -221,7 +226,7 @@ def main() -> None:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("system", choices=SYSTEMS, help="host, shared and tcp are pinfold")
+    parser.add_argument("system", choices=SYSTEMS, help="host and tcp are pinfold")
     parser.add_argument("size", type=parse_size_bytes, help="chunk size, such as 2MiB")
     parser.add_argument("hits", type=int, choices=range(0, 101, 20), help="percent of chunks")
     parser.add_argument("--seconds", type=float, default=MIX_S)

@@ -170,6 +170,8 @@ class SectionResult:
     lines: list[Comparison] = field(factory=list)
     tables: list[Table] = field(factory=list)
     missing: list[str] = field(factory=list)
+    failures: list[str] = field(factory=list)
+    """The results that make the run exit with 1."""
 
     def to_json(self) -> dict[str, Any]:
         tables = [

@@ -137,16 +137,16 @@ class ClientConfig:
     write_chunk_bytes: int = 1 << 20
     """Target payload size of one write request to a node."""
     write_window: int = 8
-    """Maximum write requests in flight per put."""
+    """Maximum write requests in flight per put, unless it uses a stream."""
     read_chunk_bytes: int = 1 << 20
     """Target payload size of one read request to a node."""
     chunk_blocks_max: int = 256
     """Maximum blocks in one request to a node."""
     read_window: int = 8
-    """Maximum read requests in flight per get."""
+    """Maximum read requests in flight per get, unless it uses a stream."""
     flight_bytes_max: int = 64 << 20
     """Maximum bytes in flight to and from one node, across all calls. May be exceeded by one
-    request.
+    request, and by streams.
     """
     degradation: Degradation = Degradation.ERROR
     """Behavior when the cluster is unreachable: `error` fails the call, `recompute` also advises

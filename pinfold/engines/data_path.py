@@ -21,6 +21,10 @@ from pinfold.transport.keys import public_key_of
 
 PROBE_MS: Final = 1_000
 RETRY_S: Final = 5.0
+NO_STREAMS: Final = (
+    ". It is slow without streams, which need a current node, no proxy, and for encryption "
+    "cryptography 47 or later on both hosts"
+)
 _CREDENTIALS: Final = struct.Struct("iII")
 
 
@@ -90,7 +94,8 @@ def _probe_node(cache: Connection, node: NodeLine) -> DataPath | None:
             continue
         pipe = entry[0].direct
         if pipe is None or pipe.is_tcp:
-            return DataPath(_describe_tcp(has_keys, is_direct=pipe is not None))
+            path = _describe_tcp(has_keys, is_direct=pipe is not None)
+            return DataPath(path if entry[0].streams else path + NO_STREAMS)
         with suppress(OSError):  # the I/O thread may have closed the socket
             has_dram = any(fill.tier is Tier.DRAM for fill in status.tiers)
             reason = _explain_unshared_memory(pipe.socket, has_keys, has_dram)

@@ -7,6 +7,7 @@ and otherwise in a worker thread. Everything in this module runs in the loop's t
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -37,6 +38,11 @@ WORKERS_MAX: Final = 256
 MAINTENANCE_S: Final = 0.05
 RETRY_S_MAX: Final = 60
 """The longest time for which a node gets messages, after its streams could not be opened."""
+LOG: Final = logging.getLogger(__name__)
+NO_STREAMS: Final = (
+    "pinfold: no stream to %s (%s), so transfers are slower: check that the firewall allows the "
+    "node's ephemeral port"
+)
 
 
 @define(eq=False)
@@ -192,6 +198,8 @@ class ClientStreams:
             if node and job.error and not job.is_cancelled and monotonic() >= node.retry_s:
                 node.retry_s = monotonic() + node.pause_s
                 node.pause_s = min(2 * node.pause_s, RETRY_S_MAX)
+                if node.pause_s == 4:  # the first failure is usually the node's exit
+                    LOG.warning(NO_STREAMS, job.node, job.error)
                 return [StreamReport(job.node, is_open=False)]
             return []
         for transfer in unanswered:

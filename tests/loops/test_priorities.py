@@ -18,6 +18,7 @@ from pinfold.core.node.state import Copy, OpKind, StorageOp
 from pinfold.core.orders import HeartbeatSeen
 from pinfold.core.reports import Condition
 from pinfold.core.requests import Read, Write
+from pinfold.loops import stream_threads
 from pinfold.loops.flow_control import FlowControl
 from pinfold.loops.isolation import TenantIsolation
 from pinfold.settings.sources import load
@@ -144,3 +145,19 @@ def test_io_runs_in_deadline_order_and_bulk_writes_wait_for_reads():
             3,
             4,
         ]
+
+
+def test_stream_pauses_only_while_a_higher_priority_moves_bytes(monkeypatch):
+    pauses, now, pacer = [], [1.0], stream_threads.Pacer()
+    monkeypatch.setattr(stream_threads, "sleep", pauses.append)
+    monkeypatch.setattr(stream_threads, "monotonic", lambda: now[0])
+
+    def count_pauses(priority):
+        pauses.clear()
+        pieces = list(pacer.pace([bytes(3 * MIB)], PRIORITIES.index(priority)))
+        assert sum(len(view) for piece in pieces for view in piece) == 3 * MIB
+        return len(pauses)
+
+    assert list(map(count_pauses, ["low", "normal", "low", "high", "normal"])) == [0, 0, 3, 0, 3]
+    now[0] += 1
+    assert count_pauses("low") == 0

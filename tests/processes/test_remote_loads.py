@@ -162,7 +162,7 @@ def test_ended_load_never_writes_to_the_buffer(small_cluster):
         assert load.cancel()
         wait([load])
         buffer[:] = bytes(len(buffer))
-    reader.stat(small_cluster.nodes["n1"].endpoint)  # its response follows the rest of the load
+    reader.get_cache(key)  # takes longer than the rest of the load would
     assert buffer.count(0) == len(buffer)
 
 

@@ -14,7 +14,7 @@ from attrs import evolve
 import pinfold
 from pinfold.client import calls, chains
 from pinfold.core.errors import PeerError
-from pinfold.core.requests import Read
+from pinfold.core.requests import STREAM_OWNER, Acquire, Let, Read
 from pinfold.loops.stream_jobs import StreamJob
 from pinfold.metrics import METRICS
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
@@ -160,7 +160,7 @@ def test_late_direct_writer_reaches_only_its_own_slots_and_delays_the_purge(clus
             purge = admin.purge("a", "late").purge
             others = [make_key() for _ in range(20)]
             for other in others:  # replaces all other memory
-                cache.put_cache(other, [b"n" * 4 * MIB])
+                cache.put_cache(other, [b"n" * 4 * MIB], timeout_ms=10_000)
             cached = cache.locate(others, prefix=False).routes
             for start, end in grant.ranges:
                 stream.write_to_slab([late[: end - start]], start)
@@ -293,24 +293,25 @@ def test_read_limit_applies_to_streams(stack):
     wait_until(is_limited, "the node has learned the limit")
 
 
-def test_blocked_stream_port_leaves_messages(cluster, wiretap):
+def test_blocked_stream_port_leaves_messages(cluster, wiretap, caplog):
     key, block = make_key(), os.urandom(3 * MIB)
     wiretap.listener.shutdown(2)
     with connect(cluster) as cache:
         cache.put_cache(key, [block])
         assert (cache.get_cache(key).data[0], wiretap.frames) == (block, [])
+        wait_until(lambda: cache.get_cache(key) and "no stream to" in caplog.text, "it has warned")
 
 
 def test_equal_bytes_never_give_equal_frames(cluster, wiretap):
     with connect(cluster) as cache:
         for _ in range(2):
-            cache.put_cache(key := make_key(), [bytes(2 * MIB)])
-            assert cache.get_cache(key).data[0] == bytes(2 * MIB)
+            cache.put_cache(key := make_key(), [bytes(4 * MIB)])
+            assert cache.get_cache(key).data[0] == bytes(4 * MIB)
+            wait_until(lambda: not cache._loop._streams._jobs, "the stream is idle")
             for stream in next(iter(cache._loop._streams._nodes.values())).idle:
                 stream.abort()
-        cache.get_cache(key)  # its first frames have the numbers of a put's
     large = [frame[:64] for frame in wiretap.frames if len(frame) > MIB]
-    assert len(set(large)) == len(large) == 10
+    assert len(set(large)) == len(large) == 16
     assert not any(bytes(32) in frame for frame in wiretap.frames)
 
 
@@ -343,3 +344,14 @@ def test_tampered_frame_fails_the_call(cluster, wiretap, change, call):
         with pytest.raises(pinfold.CallFailed, match=None if change == "cut off" else "Corrupt"):
             cache._run_request(request, 0)
         assert cache.find_prefix([old, new]) == 1
+
+
+def test_client_can_neither_take_nor_release_a_streams_guard(cluster):
+    node = cluster.nodes["n1"].endpoint
+    with connect(cluster, "admin") as cache, begin_write(cluster, cache, make_key(), bytes(MIB)):
+        copy, name = cache.put_cache(make_key(), [b"x"]).copy, cache.config.client
+        guards = [line for line in cache.stat(node).guards if name in line]
+        cache._loop._wire.post(node, Let(name, "let", int(guards[0].split()[1])))
+        cache._loop._wire.post(node, Acquire(name, "take", f"{STREAM_OWNER}{name}", copy))
+        cache.stat(node)
+        assert [line for line in cache.stat(node).guards if name in line] == guards

@@ -18,9 +18,7 @@ spec:
         {{- end }}
       ports:
         - {port: 7400, endPort: 7401}
-        {{- if get $.Values.settings "keys.plain" }}
-        - {port: 32768, endPort: 60999} # the unencrypted ephemeral port
-        {{- end }}
+        - {port: 32768, endPort: 60999} # the ephemeral port, which streams use
     {{- with .monitoring }}
     - {from: {{ toJson . }}, ports: [{port: metrics}]}
     {{- end }}

@@ -1,0 +1,24 @@
+"""The pieces of a copy or hash, with and without a busy thread."""
+
+import os
+from itertools import count
+
+import pytest
+import xxhash
+
+from pinfold import gil
+from pinfold.backends.checksums import MASK_63, compute_checksums
+from pinfold.transport.base import MIB
+
+
+@pytest.mark.parametrize(("step_s", "pieces"), [(1e-5, [33, 33]), (1e-3, [4, 1])])
+def test_pieces_grow_beside_a_busy_thread_and_shards_release_the_gil(monkeypatch, step_s, pieces):
+    monkeypatch.setattr(gil, "_Contention", type("Fresh", (), {"slow_pieces": 0, "until_s": 0}))
+    monkeypatch.setattr(gil, "monotonic", count(1, step_s).__next__)
+    monkeypatch.setattr(gil.sys, "getswitchinterval", lambda: 0.0005)
+    data = os.urandom(MIB) * 32 + b"tail"
+    splits = [list(gil.split_work(len(data))) for _ in pieces]
+    assert list(map(len, splits)) == pieces
+    assert all(b"".join(map(data.__getitem__, each)) == data for each in splits)
+    assert compute_checksums("xxh3", [data]) == (xxhash.xxh3_64_intdigest(data) & MASK_63,)
+    assert [gil.should_keep_gil(size) for size in (MIB // 4, 4 * MIB)] == [True, False]
