@@ -467,7 +467,7 @@ class Listener(Dialer):
                 inbound.nonce = nonce
             nonce = "" if self.standby else nonce
             welcome = Welcome(nonce, self._direct_offer, False, self._directories, self.standby)
-            welcome.streams = inbound and self._make_stream_offer(inbound)
+            welcome.streams = self._make_stream_offer(inbound) if inbound else None
             self._send_control_message(routing_id, welcome)
             return False
         if isinstance(message, KeysAsked):

@@ -76,7 +76,9 @@ class Done:
     pass
 
 
-_PACKERS: Final = {kind: Packer(kind, Dialect.TOLERANT) for kind in (Batch, Response, Grant, Done)}
+_PACKERS: Final[dict[type, Packer]] = {
+    kind: Packer(kind, Dialect.TOLERANT) for kind in (Batch, Response, Grant, Done)
+}
 
 
 @define(frozen=True)

@@ -130,7 +130,7 @@ class FlowControl:
     def is_sent_from_slots(self, read: Read) -> bool:
         """Return whether a read needs no buffer."""
         copy = self._machine.state.copies.get(read.copy) if read.unverified else None
-        place = copy and find_readable_instance(copy, self._machine.config)
+        place = find_readable_instance(copy, self._machine.config) if copy else None
         return place is not None and place.instance.tier is Tier.DRAM
 
     def is_limited(self, read: Read) -> bool:
