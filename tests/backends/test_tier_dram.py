@@ -4,6 +4,7 @@ import mmap
 import os
 import sys
 import zlib
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +15,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.backends import checksums as checksums
-from pinfold.backends.tier import ByteTier, TierLost, TierRefused, split_into_adjacent_blocks
+from pinfold.backends.tier import (
+    ByteTier,
+    TierCorrupt,
+    TierLost,
+    TierRefused,
+    split_into_adjacent_blocks,
+)
 from pinfold.backends.tiers.dram import DramTier
 from pinfold.backends.tiers.memory_tier import PhantomTier
 from pinfold.core.errors import InvariantViolation
-from pinfold.core.ids import Runs, Tier
+from pinfold.core.ids import Runs, Tier, manifest_hash
 from pinfold.testing.samples import Sample, make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
 
@@ -193,3 +200,15 @@ def test_lent_blocks_are_sent_from_their_slots_until_the_release() -> None:
     assert (sealed, list(map(bytes, lent))) == (checksums, list(data))
     tier.release(sample.instance)
     assert list(map(bytes, lent)) == [bytes(60), bytes(100), bytes(4_096)]
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "checksum", "error"), [("crc32", -1, TierCorrupt), ("unknown", 1, TierRefused)]
+)
+def test_unverified_seal_refuses_an_impossible_checksum(algorithm, checksum, error):
+    sample, sums = make_sample_copy_in_dram(1, (0, 1)), (checksum,) * 2
+    instance, spec = sample.instance, evolve(sample.spec, checksum=algorithm)
+    with closing(DramTier(2)) as tier:
+        tier.write(instance, spec, (0, 1), sums, tier.expose(instance, spec, (0, 1))[1])
+        with pytest.raises(error):
+            tier.seal_unverified(instance, spec, manifest_hash(algorithm, spec.sizes, sums))
