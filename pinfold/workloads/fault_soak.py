@@ -20,6 +20,7 @@ from pinfold.metrics import DIRECTORY
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.keys import key_file_path
 from pinfold.testing.chaos.cluster import CLIENT, ChaosCluster
+from pinfold.transport.channel import find_cipher
 from pinfold.workloads.availability import OpenLoopLoad, ScoredCall, score_availability
 from pinfold.workloads.calls import Caller
 from pinfold.workloads.demo import NODES, STORE, WorkloadOptions
@@ -31,12 +32,14 @@ from pinfold.workloads.status_poller import StatusPoller
 from pinfold.workloads.workers import run_module
 
 SETTINGS: Final = {
-    "node.dram": "4MiB",
-    "node.ssd": "16MiB",
-    "node.group": "256KiB",
+    "node.dram": "5MiB",
+    "node.ssd": "20MiB",
+    "node.group": "320KiB",
     "directory.spill": "true",
 }
-STORE_MIB, TOTAL_MIB = 16, 76
+STORE_MIB, TOTAL_MIB = 20, 95
+GROUP_BLOCKS, BLOCK_BYTES = 4, 20 << 10
+"""A group exceeds the transport's `parcel_bytes`, so that it travels on a stream."""
 BASELINE_S, MEASURED_S = 4, 8
 LOSS_LEASE_EXPIRED: Final = "held by a session that was cut off for longer than its lease"
 
@@ -101,7 +104,7 @@ SCENARIOS: Final[dict[str, list[FaultScenario]]] = {
     "bandwidth": [
         FaultScenario(
             "{a}",
-            lambda cluster, a, _: cluster.limit_bandwidth(a, bytes_per_s=1e6),
+            lambda cluster, a, _: cluster.limit_bandwidth(a, bytes_per_s=1.25e6),
             detectable=False,
         )
     ],
@@ -138,7 +141,8 @@ class FaultSoak(SoakRun):
         kinds: Sequence[str],
         bucket: str = "",
     ) -> None:
-        super().__init__(evolve(options, clients=1, group_blocks=4, block_bytes=16 << 10), log)
+        options = evolve(options, clients=1, group_blocks=GROUP_BLOCKS, block_bytes=BLOCK_BYTES)
+        super().__init__(options, log)
         self._scenarios = [(kind, scenario) for kind in kinds for scenario in SCENARIOS[kind]]
         self._store = (
             {f"stores.{STORE}.path": f"{bucket}/soak-{time.time_ns():x}"} if bucket else {}
@@ -193,7 +197,7 @@ class FaultSoak(SoakRun):
             )
             self._started_at = time.monotonic()
             for kind, scenario in self._shuffle_scenarios():
-                self._baseline += load.run(BASELINE_S, unscored_s=1)
+                self._measure_baseline(cluster, load)
                 poller.poll_status()
                 pids = {name: cluster.member(name).pid for name in (DIRECTORY, *NODES)}
                 report.samples.append(
@@ -220,6 +224,14 @@ class FaultSoak(SoakRun):
             self._baseline, self._baseline, ()
         ).list_missed_service_targets():
             self._record_violation(f"between faults: {problem}")
+
+    def _measure_baseline(self, cluster: ChaosCluster, load: OpenLoopLoad) -> None:
+        before = _count_streamed_bytes(cluster)
+        self._baseline += load.run(BASELINE_S, unscored_s=1)
+        streamed = _count_streamed_bytes(cluster) - before
+        self._log(f"between faults: streams carried {streamed / 2**20:.1f} MiB")
+        if streamed <= 0 and find_cipher():
+            self._record_violation("between faults: no read or write used a stream")
 
     def _run_scenario(
         self, cluster: ChaosCluster, load: OpenLoopLoad, kind: str, scenario: FaultScenario
@@ -265,6 +277,15 @@ class FaultSoak(SoakRun):
                         f"DUR-1: {fault.name}: the pin on {put.group.hex()} at {node} was lost"
                     )
         fault.recovery_s = time.monotonic() - healed
+
+
+def _count_streamed_bytes(cluster: ChaosCluster) -> int:
+    return sum(
+        counters.get(name, 0)
+        for counters in cluster.figures().values()
+        for name in ("process.streams.sent_bytes", "process.streams.received_bytes")
+        if counters
+    )
 
 
 def _list_unhealthy_components(cluster: ChaosCluster) -> list[str]:
