@@ -1,0 +1,143 @@
+"""Model checking of slot reuse under guards, loans, stamps and erasure (USE-1).
+
+A failure lists the steps of its interleaving. `pytest -s` prints the number of states.
+"""
+
+import os
+from functools import partial
+
+import pytest
+
+from tests.model_based.slots.actors import (
+    erase,
+    free,
+    read,
+    read_shared_memory,
+    resend_as_message,
+    revoke,
+    take_over,
+    time_out,
+    write,
+    write_two_copies,
+    write_wrongly,
+)
+from tests.model_based.slots.scheduler import explore
+from tests.model_based.slots.world import World, make_write
+
+
+def both_reserved(world):
+    world.reserve("old")
+
+
+def reserved(world):
+    both_reserved(world)
+    world.inbox.append(make_write("bystander"))
+
+
+def stored(world):
+    reserved(world)
+    world.inbox.append(make_write("old"))
+
+
+def freed(world):
+    stored(world)
+    world.run_loop_once()
+    world.free("old")
+
+
+def reserved_again(world):
+    freed(world)
+    world.run_loop_once()
+    world.reserve("next")
+
+
+direct, plain = partial(write, path="direct"), partial(write, path="plain")
+erase_at_once, free_next = partial(erase, is_preempted=False), partial(free, name="next")
+
+# Each world has its initial state, its actors, and outcomes that some interleaving must reach.
+WORLDS = {
+    "direct_writer": (
+        reserved,
+        [partial(direct, faults=("close", "abort", "send garbage")), free, take_over],
+        {"old sealed", "late write", "next sealed"},
+    ),
+    "timed_out_writer": (reserved, [direct, time_out, free, take_over], {"late write"}),
+    "revoked_writer": (reserved, [direct, revoke, free, take_over], {"late write"}),
+    "purged_writer": (reserved, [direct, free, erase_at_once], {"late write", "erased"}),
+    "two_rounds": (
+        both_reserved,
+        [direct, partial(direct, name="bystander"), free, take_over],
+        {"late write", "bystander sealed"},
+    ),
+    "two_copies": (both_reserved, [write_two_copies, free, take_over], {"late write"}),
+    "wrong_writer": (reserved_again, [write_wrongly, partial(plain, name="next")], {"next sealed"}),
+    "socket_writer": (
+        reserved,
+        [partial(plain, resumes=lambda world: "next" in world.sealed), free, take_over],
+        {"next sealed"},
+    ),
+    "resent_write": (
+        reserved,
+        [partial(direct, content="late", faults=("close",)), plain, resend_as_message],
+        {"old sealed"},
+    ),
+    "two_readers": (
+        stored,
+        [
+            partial(read, path="plain", blocks=(0,)),
+            partial(read, path="encrypted", blocks=(1,)),
+            free,
+            take_over,
+        ],
+        {"read", "read zeros"},
+    ),
+    "plain_reader": (
+        stored,
+        [partial(read, path="plain", blocks=(0, 1)), free, partial(take_over, path="direct")],
+        {"read", "read zeros"},
+    ),
+    "encrypted_reader": (
+        stored,
+        [partial(read, path="encrypted", blocks=(0, 1)), free, take_over, erase_at_once],
+        {"read", "read zeros"},
+    ),
+    "shared_memory": (
+        stored,
+        [read_shared_memory, free, partial(take_over, path="direct")],
+        {"read", "torn copy"},
+    ),
+    "erasure_and_message": (freed, [erase, take_over], {"erased", "next sealed"}),
+    "erasure_and_stream": (reserved_again, [erase, partial(direct, name="next")], {"erased"}),
+    "erasure_and_close": (
+        reserved_again,
+        [erase, partial(direct, name="next", faults=("close",)), free_next],
+        {"erased"},
+    ),
+    "erasure_and_stall": (
+        reserved_again,
+        [erase, partial(direct, name="next", resumes=lambda world: world.purged), free_next],
+        {"erased", "late write"},
+    ),
+    "erasure_times_out": (
+        reserved_again,
+        [erase_at_once, partial(direct, name="next"), time_out],
+        {"erased", "erasure failed"},
+    ),
+}
+
+
+@pytest.fixture(autouse=True)
+def one_core():
+    """Threads take turns, which is much faster on one core."""
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, [cores[os.getpid() % len(cores)]])
+    yield
+    os.sched_setaffinity(0, cores)
+
+
+@pytest.mark.parametrize("name", WORLDS)
+def test_world(name):
+    setup, actors, expected = WORLDS[name]
+    states, outcomes = explore(partial(World, setup, actors))
+    print(f"{name}: {states} states")
+    assert outcomes >= expected
