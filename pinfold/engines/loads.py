@@ -19,6 +19,7 @@ from pinfold.engines.paged import BlockCopier, TransferWindow
 BATCH_BYTES_MIN: Final = 4 * 2**20
 """A smaller batch is not worth a thread of its own."""
 BATCH_BYTES_MAX: Final = 32 * 2**20
+"""A load with one thread takes twice as much, because each batch costs a few GIL handovers."""
 LOAD_TIMEOUT_MS: Final = 2_000
 """The timeout for one batch, unless the option `timeout` is set."""
 
@@ -162,9 +163,10 @@ class LoadPipeline:
 
     def _choose_batch_size(self, shards: int) -> int:
         """Give every thread a batch, and leave rows for the one that is uploading."""
-        row_bytes = self._copier.row_bytes
+        row_bytes, threads = self._copier.row_bytes, self._limit.threads
+        bytes_max = BATCH_BYTES_MAX * (2 if threads == 1 else 1)
         share = max(-(-shards // self._threads), BATCH_BYTES_MIN // row_bytes)
-        limit = min(BATCH_BYTES_MAX // row_bytes, self._window.rows // (self._threads + 1))
+        limit = min(bytes_max // row_bytes, self._window.rows // (self._threads + 1))
         return max(1, min(share, limit))
 
     def _fetch_next_batch(self, load: _Load) -> None:
