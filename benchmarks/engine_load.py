@@ -466,11 +466,12 @@ class Engines:
     def _run_requests(self, count: int, phase: Phase) -> Measurement:
         return self._run_phase(evolve(phase, end=self.cursor.value + count))
 
-    def fill_cache(self) -> None:
+    def fill_cache(self, hit_percent: int = 20) -> None:
         """Store more than the capacity, so that every later store evicts."""
         workload = self.workload
-        new_bytes = (workload.chain_length - workload.count_prefix_chunks(20)) * workload.size
-        self._run_requests(ceil(workload.capacity / new_bytes), Phase(20))
+        if new_chunks := workload.chain_length - workload.count_prefix_chunks(hit_percent):
+            requests = ceil(workload.capacity / workload.size / new_chunks)
+            self._run_requests(requests, Phase(hit_percent))
 
     def measure_mix(self, hit_percent: int, seconds: float) -> Measurement:
         """Warm up until all prefixes hit, run for `seconds`, and then check some loads in full."""
@@ -479,6 +480,8 @@ class Engines:
         for _ in range(WARM_UP_PASSES_MAX):
             if self._run_requests(requests, Phase(hit_percent)).hit_share >= hit_percent / 100:
                 break
+        # The cache adapts to new prefixes while it is replaced for the first time.
+        self.fill_cache(hit_percent)
         result = self._run_phase(Phase(hit_percent, deadline=time.monotonic() + seconds))
         self._run_requests(ENGINES, Phase(hit_percent, checks_all_bytes=True))
         return result
