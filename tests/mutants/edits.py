@@ -29,6 +29,7 @@ class Edit:
     loses: str = ""
     breaks: str = ""
     cpu_s: float = 8.0
+    in_servers: bool = False
 
     @property
     def is_killed_by_pytest(self) -> bool:

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import hypothesis  # noqa: F401  # saves half of each child's import time
@@ -78,6 +80,27 @@ def _collect_tests(paths: Iterable[str], body: Callable[[_Session], None]) -> No
         body(_Session(body))
 
 
+_SITECUSTOMIZE = """
+import os
+from importlib.machinery import SourceFileLoader
+
+def get_code(loader, name, get_cached=SourceFileLoader.get_code):
+    source = SOURCES.get(os.path.realpath(loader.path))
+    return get_cached(loader, name) if source is None else compile(source, loader.path, "exec")
+
+SourceFileLoader.get_code = get_code
+"""
+
+
+@contextmanager
+def _edit_subprocesses(edit: Edit) -> Iterator[None]:
+    sources = {str((ROOT / file).resolve()): text for file, text in edit.make_sources().items()}
+    with TemporaryDirectory() as folder:
+        Path(folder, "sitecustomize.py").write_text(f"SOURCES = {sources!a}{_SITECUSTOMIZE}")
+        os.environ["PYTHONPATH"] = folder
+        yield
+
+
 def _run_killer(edit: Edit, send: SendMessage, session: _Session) -> None:
     os.environ["PINFOLD_MUTANT"] = edit.name  # for tests/cases/processes.py
     if edit.name and not edit.file:
@@ -85,7 +108,8 @@ def _run_killer(edit: Edit, send: SendMessage, session: _Session) -> None:
 
         _PLANTED.enter_context(planted(edit.name))
     if edit.is_killed_by_pytest:
-        session.run_test(edit.test, send)
+        with _edit_subprocesses(edit) if edit.in_servers else nullcontext():
+            session.run_test(edit.test, send)
         return
     for name in dict.fromkeys([*edit.hint, *list_inputs_of_killer(edit.test)]):
         outcome, detail = run_input(name)

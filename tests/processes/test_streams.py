@@ -224,7 +224,7 @@ def test_revocation_ends_streams_and_fails_a_direct_write(stack):
     writer, _ = stack.enter_context(begin_write(cluster, cache, key, bytes(MIB)))
     roles = keys.read_allowlist(allowed := cluster.keys_folder / "allowed")
     keys.write_allowlist(allowed, {k: r for k, r in roles.items() if r != "client:a"})
-    wait_until(idle.has_input, "the idle stream is closed")
+    wait_until(idle.has_input, "the idle stream is closed", 10)
     with pytest.raises(ConnectionError):
         open_stream(address)
     assert (read_metric(cluster, "stalled_write_bytes"), writer.has_input()) == (MIB, False)
