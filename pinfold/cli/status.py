@@ -34,6 +34,7 @@ from pinfold.core import answers, commands, requests
 from pinfold.core.client import calls
 from pinfold.core.ids import NO_COPY, SLOT_BYTES, GroupId, NodeName, Peer
 from pinfold.loops.client import CallFailed
+from pinfold.loops.hit_curve import compute_estimated_hit_rates
 from pinfold.loops.stats import TENANT_PREFIX
 from pinfold.metrics import DIRECTORY, NODE, ProcessCounters
 from pinfold.metrics.latency import (
@@ -167,6 +168,11 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool) -> No
             }
             summary["prefix_hit_rate"] = usable = compute_prefix_hit_rate(counters)
             lines = [] if usable is None else [f"usable-prefix hit rate {usable:.1%}"]
+            rates = summary["estimated_hit_rates"] = compute_estimated_hit_rates(
+                dict(report.counters)
+            )
+            if estimates := ", ".join(f"{size}x {rate:.1%}" for size, rate in rates.items()):
+                lines.append(f"estimated hit rate of LRU by capacity: {estimates}")
             summary["unhealthy"] = unhealthy = _find_unhealthy_components(
                 report, list(unresponsive)
             )

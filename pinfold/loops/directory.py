@@ -32,12 +32,14 @@ from pinfold.core.client.sequencing import is_release_command
 from pinfold.core.directory import Directory
 from pinfold.core.directory.context import CROSS_TENANT_COUNTER
 from pinfold.core.directory.policy.tenants import count_throttled_requests
+from pinfold.core.directory.policy.usage import capacity_in_chunks
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.driver import Driver, TermEnded
 from pinfold.core.effects import META, NODES, TENANTS, Ready, Reply
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer
 from pinfold.core.limits import TenantLimits, limits_of
+from pinfold.loops.hit_curve import HitCurve
 from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import FORBIDDEN, NODE_MESSAGES, Roles
@@ -149,6 +151,9 @@ class DirectoryLoop:
         self._roles = roles
         self.log = log
         self.stats = DirectoryStats()
+        self._hit_curve = HitCurve(
+            lambda: capacity_in_chunks(self.machine.state, self.machine.config)
+        )
         self.extra_counters: Callable[[], dict[str, int]] = dict
         self.has_older_standby: Callable[[], bool] = bool
         self._config = config
@@ -545,8 +550,12 @@ class DirectoryLoop:
             )
         else:
             counters = self.machine.state.counters
-            before = counters.get(CROSS_TENANT_COUNTER)
+            before, chunks = counters.get(CROSS_TENANT_COUNTER), counters.get("prefix_chunks")
             self._log_event_and_responses(message, self.driver.handle(event, now))
+            if counters.get("prefix_chunks") != chunks:
+                for item in list_request_items(message):
+                    if getattr(item, "chain", False):
+                        self._hit_curve.observe(item.groups)
             if counters.get(CROSS_TENANT_COUNTER) != before:
                 self.log.warn_rate_limited(
                     CROSS_TENANT_COUNTER,
@@ -655,7 +664,7 @@ class DirectoryLoop:
         counters |= {"waiting": len(self._inbox)} | describe_readiness(self.unready_reason())
         return (
             self.machine.state.counters
-            | merge_counters(counters, self._wire.counters)
+            | merge_counters(counters | self._hit_curve.collect_counters(), self._wire.counters)
             | self.extra_counters()
             | (self._roles.collect_counters() if self._roles else {})
         )

@@ -64,6 +64,15 @@ OVERVIEW_PANELS: Final[dict[str, tuple[str, Targets]]] = {
         "percentunit",
         {"hits": f"{HITS} / ({HITS} + {MISSES})", "usable prefix": PREFIX_HIT_RATE},
     ),
+    "Would more memory help?": (
+        "percentunit",
+        {
+            "LRU at {{capacity}}x": "1 - "
+            + _format_sum_query("pinfold_estimate_misses_total", "capacity")
+            + " / "
+            + _format_sum_query("pinfold_estimate_chunks_total", "capacity")
+        },
+    ),
     "p99 latency by stage": (
         "s",
         {

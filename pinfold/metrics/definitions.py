@@ -175,6 +175,20 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
             "prefix_chunks", _DIRECTORY_ONLY, "prefix_chunks", "Chunks requested in chain lookups."
         ),
         _make_counter(
+            "estimate_chunks",
+            _DIRECTORY_ONLY,
+            "process.estimate_chunks.",
+            "Chunks that the hit-rate estimate for a multiple of the capacity has seen.",
+            "capacity",
+        ),
+        _make_counter(
+            "estimate_misses",
+            _DIRECTORY_ONLY,
+            "process.estimate_misses.",
+            "Estimated misses of LRU at a multiple of the capacity.",
+            "capacity",
+        ),
+        _make_counter(
             "prefix_hits",
             _DIRECTORY_ONLY,
             "prefix_hits",

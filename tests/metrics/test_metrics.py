@@ -54,6 +54,8 @@ pinfold_balancing_total action
 pinfold_commit_seconds
 pinfold_copies_rotten_total
 pinfold_dropped_messages_total
+pinfold_estimate_chunks_total capacity
+pinfold_estimate_misses_total capacity
 pinfold_etcd_bytes kind
 pinfold_etcd_denied call
 pinfold_evictions_total cause
@@ -485,6 +487,7 @@ def test_every_metric_is_exercised_by_a_test() -> None:
         Path(__file__).read_text().replace(METRIC_NAMES, "")
         + (Path(__file__).parents[1] / "backends/etcd/test_failover.py").read_text()
         + (Path(__file__).parents[1] / "processes/test_streams.py").read_text()
+        + Path(__file__).with_name("test_hit_curve.py").read_text()
     )
     assert [
         metric.name for metric in METRICS if f'{metric.name.removeprefix("pinfold_")}"' not in tests

@@ -34,7 +34,7 @@ def replicate_shared_prefix(ctx: StepContext) -> None:
     if not state.shared_prefixes:
         return
     last, _ = state.shared_prefixes.popitem()
-    budget = usage.capacity_in_chunks(ctx) // BUDGET_DIVISOR - (
+    budget = usage.capacity_in_chunks(ctx.state, ctx.config) // BUDGET_DIVISOR - (
         len(state.group_of) + state.extra_chunk_copies - members.count_chunks(state)
     )
     unreplicated = [

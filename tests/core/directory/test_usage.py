@@ -139,7 +139,7 @@ def test_capacity_counts_serving_nodes_and_spilled_data(config, used, expected):
     add_node(ctx, N3, draining=True)
     add_group(ctx, "A", N1, STORE)
     ctx.state.used = used
-    assert usage.capacity_in_chunks(ctx) == expected
+    assert usage.capacity_in_chunks(ctx.state, ctx.config) == expected
 
 
 def test_last_uses_are_persisted_in_batches():
