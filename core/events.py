@@ -98,6 +98,8 @@ class WorkFailed:
     copy: CopyId
     reason: Reason
     detail: str = ""
+    is_at_limit: bool = False
+    """Whether the process lacked a descriptor, a thread or memory, so the tier is not at fault."""
 
 
 Completion = (

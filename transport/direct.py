@@ -335,7 +335,10 @@ class Pipe:
             )
             return frame
         elif len(self._read_buffer) >= _LENGTH_BYTES + PART_HEADER_BYTES:
-            self._begin_partial_frame(size)
+            try:
+                self._begin_partial_frame(size)
+            except MemoryError:
+                self.is_closed = True
         return None
 
     def _begin_partial_frame(self, size: int) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from socket import socket
+from contextlib import suppress
+from socket import create_server, socket
 from typing import Any, Final
 
 from pinfold.core.errors import PeerError, WorldError
@@ -114,6 +115,8 @@ class Listener(Dialer):
             raise CannotBind(f"cannot create the socket for same-host peers: {error}") from error
         self._direct_offer = unix_socket_name(self._unix_listener)
         self._tcp_listener: socket | None = None
+        self._closed_listeners: dict[socket, Any] = {}
+        """The direct sockets that were closed at a resource limit, with their addresses."""
         self._direct_port, self._is_encrypted = "", key is not None and not plain
         if not self._is_encrypted:
             self._listen_on_direct_port()
@@ -296,6 +299,9 @@ class Listener(Dialer):
                 CannotConnect.__name__,
                 f"this server cannot accept more connections: {reason}",
             )
+        for closed in () if reason else list(self._closed_listeners):
+            with suppress(OSError):
+                self._reopen_listener(closed)
         self.counters.hung_up += self._router.close_unidentified_connections(
             now_ms - self.limits.stranger_ms
         )
@@ -303,20 +309,31 @@ class Listener(Dialer):
             if now_ms - since_ms >= self.limits.stranger_ms:
                 self._close_pipe(pipe)
 
+    def _reopen_listener(self, closed: socket) -> None:
+        address = self._closed_listeners[closed]
+        listener = create_server(address, family=closed.family, dualstack_ipv6=address[0] == "::")
+        listener.setblocking(False)
+        self._selector.register(listener.fileno(), lambda: self._accept_direct_socket(listener))
+        del self._closed_listeners[closed]
+        if closed is self._unix_listener:
+            self._unix_listener = listener
+        else:
+            self._tcp_listener = listener
+
     def _accept_direct_socket(self, listener: Any) -> None:
         try:
             sock = listener.accept()[0]
         except (BlockingIOError, ConnectionAbortedError):
             return  # the peer has already disconnected
         except OSError as error:
-            # Closing the listener also rejects the peers in its accept queue. They and all later
-            # peers use ZeroMQ.
+            # Closing the listener also rejects the peers in its accept queue. They use ZeroMQ,
+            # as do all peers until it is open again.
             self._record_problem(
                 self.name,
                 CannotConnect.__name__,
                 f"the direct socket failed; same-host peers now use ZeroMQ: {error}",
             )
-            self._direct_offer = ""
+            self._closed_listeners[listener] = listener.getsockname()
             self._selector.unregister(listener.fileno())
             listener.close()
             return

@@ -265,12 +265,16 @@ class _ZmqSocket:
         is_large = len(frame) >= _COPY_BELOW
         if is_large and in_flight is not None and not in_flight.has_capacity():
             return False
+        try:
+            data = copy_if_in_caller_buffer(frame)
+        except MemoryError:
+            return False
         self.on_send(self.socket)
         try:
             if routing_id:
                 self.socket.send(routing_id, zmq.NOBLOCK | zmq.SNDMORE)
             tracker = self.socket.send(
-                copy_if_in_caller_buffer(frame),
+                data,
                 zmq.NOBLOCK,
                 copy=not is_large,
                 track=is_large and in_flight is not None,

@@ -338,11 +338,10 @@ class EtcdStore(MetadataStore):
         if self._unfolded_bytes > FOLD_BYTES and (
             self._fold_thread is None or not self._fold_thread.is_alive()
         ):
-            self._unfolded_bytes, self._fold_thread = (
-                0,
-                Thread(target=self._merge_journal, name="pinfold-fold", daemon=True),
-            )
-            self._fold_thread.start()
+            thread = Thread(target=self._merge_journal, name="pinfold-fold", daemon=True)
+            with suppress(RuntimeError):  # no thread is available, so the next commit tries again
+                thread.start()
+                self._unfolded_bytes, self._fold_thread = 0, thread
 
     def _merge_journal(self) -> None:
         try:

@@ -63,7 +63,10 @@ class Eraser:
         """Start an erasure unless one runs. The directory repeats its request."""
         if revision > self.erased and not self._thread.is_alive():
             self._thread = Thread(target=self._erase, args=(revision,), daemon=True)
-            self._thread.start()
+            try:
+                self._thread.start()
+            except RuntimeError as error:  # no thread is available
+                self._on_error(str(error))
 
     def _erase(self, revision: int) -> None:
         try:

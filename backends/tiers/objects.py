@@ -67,9 +67,11 @@ def map_in_parallel(
         futures: list[Future[R]] = []
         for item in items[start : start + PARALLEL_REQUESTS]:
             futures.append(Future())
-            Thread(
-                target=call_and_set_future, args=(item, futures[-1]), name="pinfold-s3", daemon=True
-            ).start()
+            arguments = item, futures[-1]
+            try:
+                Thread(None, call_and_set_future, "pinfold-s3", arguments, daemon=True).start()
+            except RuntimeError:  # no thread is available
+                call_and_set_future(*arguments)
         wait(futures, timeout_s)
         yield from (future.result(0) for future in futures)
 

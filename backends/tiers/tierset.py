@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -42,11 +43,12 @@ from pinfold.core.events import (
     StoreListed,
     WorkFailed,
 )
-from pinfold.core.ids import NO_COPY, CopyId, NodeName, Tier, manifest_hash
+from pinfold.core.ids import NO_COPY, CopyId, NodeName, Reason, Tier, manifest_hash
 from pinfold.core.reports import Condition, InventoryEntry
 
 CLONE_BYTES_MAX: Final = 8 << 20
 """The maximum bytes that a clone buffers at a time, unless a single block is larger."""
+_RESOURCE_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
 class TierSet:
@@ -83,10 +85,8 @@ class TierSet:
         """
         try:
             return self._dispatch_transfer(transfer)
-        except TierError as error:
-            return WorkFailed(
-                transfer.job, get_copy_id_for_completion(transfer), error.reason, str(error)
-            )
+        except (TierError, OSError, MemoryError) as error:
+            return _make_failure(transfer, error)
 
     def run_batch(self, transfers: Sequence[Transfer]) -> list[Completion]:
         """Run several transfers and return their completions.
@@ -216,7 +216,7 @@ class TierSet:
                     raise TierCorrupt(f"{transfer.target.copy} does not match its manifest")
             except TierError as error:
                 raise _convert_target_error(error) from error
-        except TierError as error:
+        except (TierError, OSError, MemoryError) as error:
             if has_started:
                 self._release_failed_target(target, transfer.target, error)
             raise
@@ -228,12 +228,30 @@ class TierSet:
         )
 
     def _release_failed_target(
-        self, target: ByteTier, instance: Instance, cause: TierError
+        self, target: ByteTier, instance: Instance, cause: Exception
     ) -> None:
         try:
             target.release(instance)
         except TierError as error:
             cause.args = (f"{cause}; releasing it also failed: {error}",)
+
+
+def _make_failure(transfer: Transfer, error: Exception) -> WorkFailed:
+    """Return the completion for a tier's error or an exhausted resource. Raise any other error."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, MemoryError) or getattr(cause, "errno", 0) in _RESOURCE_ERRORS:
+            return refuse_at_resource_limit(transfer, str(cause) or "out of memory")
+        cause = cause.__context__
+    if not isinstance(error, TierError):
+        raise error
+    return WorkFailed(transfer.job, get_copy_id_for_completion(transfer), error.reason, str(error))
+
+
+def refuse_at_resource_limit(transfer: Transfer, detail: str) -> WorkFailed:
+    """Fail a transfer without blaming its disk, whose copies would in time count as lost."""
+    copy, text = get_copy_id_for_completion(transfer), f"the node is at a resource limit: {detail}"
+    return WorkFailed(transfer.job, copy, Reason.FAILED, text, is_at_limit=True)
 
 
 def _read_inventory_entries(

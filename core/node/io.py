@@ -554,9 +554,10 @@ def on_load_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
 
     An isolated I/O error only refuses the request. Errors that persist count as LOST.
     """
+    is_io_error = event.reason is Reason.FAILED and not event.is_at_limit
     reason = (
         Reason.LOST
-        if event.reason is Reason.FAILED and _record_read_failure_and_check_timeout(ctx, op)
+        if is_io_error and _record_read_failure_and_check_timeout(ctx, op)
         else event.reason
     )
     if reason in (Reason.LOST, Reason.CORRUPT):

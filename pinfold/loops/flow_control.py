@@ -118,8 +118,11 @@ class FlowControl:
             self._buffered_bytes -= self._released_sizes.popleft()
         if self._buffered_bytes >= WRITE_BUFFER_BYTES:
             return None
+        try:
+            buffer = self._buffer_pool.acquire(sum(sizes))
+        except MemoryError:
+            return None
         self.count_write(write, sizes)
-        buffer = self._buffer_pool.acquire(sum(sizes))
         self._buffered_bytes += len(buffer)
         data = _BufferedPayload(
             [buffer[start:end] for start, end in pairwise(accumulate(sizes, initial=0))]

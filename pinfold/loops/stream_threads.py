@@ -114,7 +114,7 @@ class ServedStream:
                 count, serve = self._receive_batch()
                 while count:
                     count -= serve()
-        except OSError:
+        except (OSError, MemoryError):
             pass
         except Exception as caught:  # noqa: BLE001  # the loop logs a peer's error and raises a bug
             error = caught.with_traceback(None) if isinstance(caught, PeerError) else caught

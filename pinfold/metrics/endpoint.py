@@ -146,6 +146,12 @@ class _HttpServer(ThreadingTCPServer):
     def verify_request(self, request: Any, client_address: Any) -> bool:
         return self._free_slots.acquire(blocking=False)
 
+    def process_request(self, request: Any, client_address: Any) -> None:
+        try:
+            super().process_request(request, client_address)
+        except RuntimeError:  # no thread is available, and a failed probe would restart the server
+            self.process_request_thread(request, client_address)
+
     def process_request_thread(self, request: Any, client_address: Any) -> None:
         try:
             super().process_request_thread(request, client_address)

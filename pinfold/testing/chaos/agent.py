@@ -15,6 +15,7 @@ from threading import Lock
 from typing import Final
 
 from pinfold.testing.chaos.relay import HOST, REFUSAL_S, Relay
+from pinfold.testing.chaos.resources import install_thread_limit
 from pinfold.testing.chaos.rules import POLL_S, Rules
 from pinfold.testing.chaos.storage import StorageFaults
 from pinfold.transport.resolver import Resolver
@@ -27,13 +28,13 @@ None means the process's name, and "" exempts the connections from all faults.
 
 SITECUSTOMIZE: Final = """\
 import importlib.machinery, os, runpy, sys
-from pinfold.testing.chaos.agent import install
 here = os.path.dirname(__file__)
-install(here)
 shadowed = importlib.machinery.PathFinder.find_spec("sitecustomize", \
 [path for path in sys.path if path != here])
 if shadowed is not None:
     runpy.run_path(shadowed.origin)
+from pinfold.testing.chaos.agent import install
+install(here)
 """
 
 
@@ -110,5 +111,6 @@ def install(folder: str) -> None:
     rules = Rules(agent_folder.parents[1])
     Agent(rules, agent_folder.name)
     StorageFaults(rules, agent_folder.name).install()
+    install_thread_limit(rules, agent_folder.name)
     (agent_folder / "installed").touch()
     atexit.register(time.sleep, REFUSAL_S)  # let the relay forward the last messages

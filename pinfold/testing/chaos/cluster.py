@@ -29,6 +29,7 @@ from pinfold.settings.keys import key_file_path, load_client_key
 from pinfold.settings.sources import Config
 from pinfold.testing.chaos.agent import ACTOR, SITECUSTOMIZE, Agent
 from pinfold.testing.chaos.relay import HOST
+from pinfold.testing.chaos.resources import RESOURCES, lower_limit
 from pinfold.testing.chaos.rules import ANY, POLL_S, Rule, Rules
 from pinfold.transport.keys import strip_public_key
 
@@ -130,13 +131,28 @@ class ChaosCluster(LocalCluster):
         """
         return self._inject_storage_fault("full", name, seen_by)
 
+    def exhaust(self, name: str, resource: str) -> InjectedFault:
+        """Let a process get no more `files`, `memory` or `threads` than it has now.
+
+        `files` includes sockets, and the process notices other faults only once this one ends.
+        `memory` limits the address space, and `threads` applies to Python's threads.
+        """
+        if resource not in RESOURCES:
+            raise ValueError(f"unknown resource {resource!r}: use one of {', '.join(RESOURCES)}")
+        member = self.member(name)
+        if not member.alive:
+            raise ClusterError(f"{name} is not running")
+        restore = bool if resource == "threads" else lower_limit(member.pid, resource)
+        return self._inject_rules([Rule(resource, name, ANY)], restore)
+
     def heal(self) -> None:
         """End all faults and wait until all nodes are ready.
 
         Paused processes are resumed, and killed ones are restarted.
         """
-        self._active.clear()
-        self._publish_rules()
+        heal_fault: Any
+        for heal_fault in reversed(list(self._active)):
+            heal_fault()
         members = (self._spawned | self._members).values()
         for member in members:
             if member.alive and member.paused:
@@ -360,12 +376,13 @@ class ChaosCluster(LocalCluster):
             [Rule(kind, source, target, value) for source in self._parse_process_names(seen_by)]
         )
 
-    def _inject_rules(self, rules: list[Rule]) -> InjectedFault:
+    def _inject_rules(self, rules: list[Rule], undo: Callable[[], object] = bool) -> InjectedFault:
         if self._agent is None:
             raise ClusterError("the cluster is not running")
 
         def heal() -> None:
             if self._active.pop(heal, None):
+                undo()
                 self._publish_rules()
 
         self._active[heal] = rules

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import mmap
 import os
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -50,9 +49,12 @@ class Rules:
     def _load_if_changed(self) -> tuple[bytes, list[Rule], dict[str, int]]:
         stamp, loaded = self._stamp[:], self._loaded
         if stamp != loaded[0]:
-            rules, ports = [], {}
-            with suppress(FileNotFoundError):  # the cluster has stopped
+            try:
                 rules, ports = json.loads(self._file.read_text(encoding="utf-8"))
+            except FileNotFoundError:  # the cluster has stopped
+                rules, ports = [], {}
+            except OSError:  # the process is at its limit on open files
+                return loaded
             loaded = self._loaded = stamp, [Rule(*rule) for rule in rules], ports
         return loaded
 

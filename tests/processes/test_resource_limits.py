@@ -1,0 +1,58 @@
+"""Servers at a resource limit refuse work, keep their data, and recover."""
+
+import random
+
+import pytest
+
+import pinfold
+from pinfold import Tier
+from pinfold.testing import ChaosCluster, ClusterOptions
+from pinfold.testing.chaos.resources import RESOURCES
+from pinfold.transport.base import MIB
+from tests.support.processes import LONG_LEASE
+
+VALUES = {
+    "node.dram": "256MiB",
+    "node.ssd": "1GiB",
+    "node.unreadable_limit": "1ms",
+    "directory.node_lease": LONG_LEASE,
+}
+SIZES = {"new memory": 64 * MIB}  # more than any heap that malloc has reserved
+
+
+def make_key(name):
+    return pinfold.Key("t", "m", "1", pinfold.Layout(), name, 1)
+
+
+def make_block(key):
+    return random.Random(key.prefix).randbytes(1_024) * (SIZES.get(key.prefix, MIB) // 1_024)
+
+
+@pytest.mark.parametrize("resource", RESOURCES)
+def test_servers_keep_their_data_and_recover(resource):
+    memory, disk, new = map(make_key, ["memory", "disk", f"new {resource}"])
+    with ChaosCluster(ClusterOptions(("n1",), values=VALUES, stores=())) as cluster:
+        cache = cluster.connect(timeout_ms=30_000)
+        cache.put_cache(disk, [make_block(disk)], tier=Tier.SSD)
+        cluster.terminate("n1")  # the next process has neither buffers nor threads for writes
+        cluster.restart("n1")
+        cluster.wait_ready(["n1"])
+        cache.put_cache(memory, [make_block(memory)])
+        with cluster.exhaust("n1", resource), cluster.exhaust("directory", resource):
+            purge = cache.purge("t", "other").purge
+            for client in cache, cluster.connect("late"):
+                put = client.put_many([(new, [make_block(new)])], tier=Tier.SSD, timeout_ms=1_500)
+                assert isinstance(put[0], pinfold.CallFailed)
+                got = client.get_many([disk], timeout_ms=1_500)[0]
+                assert isinstance(got, pinfold.CallFailed) or got.data[0] == make_block(disk)
+            assert cache.get_cache(memory).data[0] == make_block(memory)
+        assert not cluster.ended()
+        fresh, before = cluster.connect("fresh", timeout_ms=30_000), cluster.figures()["node/n1"]
+        fresh.put_cache(new, [make_block(new)])
+        for key in memory, disk, new:
+            assert fresh.get_cache(key).data[0] == make_block(key)
+        assert fresh.await_purged(purge).outcome == "purged"
+        sent = "process.streams.sent_bytes"
+        cluster.wait_until(
+            lambda: fresh.get_cache(new) and cluster.figures()["node/n1"][sent] > before[sent]
+        )
