@@ -449,6 +449,8 @@ class Router(_ZmqSocket):
             self.close()
             raise CannotBind(f"can't listen at {bind}: {error}") from error
         self.address: str = self.socket.getsockopt_string(zmq.LAST_ENDPOINT)
+        # pyzmq starts threads for its first zero-copy frame, and aborts if no descriptor is left.
+        zmq.Frame(bytes(_COPY_BELOW), track=True, copy=False)
 
     def _lock_ipc_path(self, path: str) -> None:
         """Lock an IPC path, or ZeroMQ would replace the socket file of a running server."""

@@ -9,6 +9,7 @@ from pinfold import Tier
 from pinfold.testing import ChaosCluster, ClusterOptions
 from pinfold.testing.chaos.resources import RESOURCES
 from pinfold.transport.base import MIB
+from pinfold.transport.zmq import ClientWire
 from tests.support.processes import LONG_LEASE
 
 VALUES = {
@@ -56,3 +57,21 @@ def test_servers_keep_their_data_and_recover(resource):
         cluster.wait_until(
             lambda: fresh.get_cache(new) and cluster.figures()["node/n1"][sent] > before[sent]
         )
+
+
+def test_first_large_zeromq_message_needs_no_descriptor():
+    class ZeroMqOnly(ClientWire):
+        def _switch_to_unix_or_tcp_socket(self, *_):
+            pass
+
+        def find_stream_address(self, node):
+            return None
+
+    key = make_key("first")
+    with (
+        ChaosCluster(ClusterOptions(("n1",), values=VALUES, stores=())) as cluster,
+        pinfold.connect(cluster.endpoint, make_wire=ZeroMqOnly) as cache,
+    ):
+        cache.put_cache(key, [make_block(key)])
+        with cluster.exhaust("n1", "files"):
+            assert all(cache.get_cache(key).data[0] == make_block(key) for _ in range(8))
