@@ -355,7 +355,12 @@ def run_drain_command(
             return [line for line in conn.fetch_status().nodes if line.node == name]
 
         def format_progress(_last: answers.Awaited) -> str:
-            lines = fetch_node_lines()
+            try:
+                lines = fetch_node_lines()
+            except CallFailed as failed:
+                if failed.refusal.reason != "Forbidden":
+                    raise
+                return f"{name} is still draining"  # a node's key may not use `status`
             hint = (
                 ""
                 if all(line.alive for line in lines)
@@ -395,9 +400,7 @@ def _wait_while_drain_advances(
             awaited: answers.Awaited = conn.send_query(query, step_ms)
             if awaited.outcome != "timeout":
                 return awaited.outcome
-            copies = sum(
-                line.copies for line in conn.fetch_status(step_ms).nodes if line.node == node
-            )
+            copies = _count_copies_left(conn, node, step_ms)
             if copies < left:
                 left, stalled_ms = copies, clock_ms() + stall_ms
         except CallFailed as failed:
@@ -405,6 +408,11 @@ def _wait_while_drain_advances(
                 raise
             time.sleep(POLL_MS / 1_000)
     raise make_refusal("NodeNotReady", f"{node} is still draining: {left} copies are left")
+
+
+def _count_copies_left(conn: CliConnection, node: NodeName, timeout_ms: int) -> int:
+    """Repeat the drain command, whose response has the count. A node's key may not use `status`."""
+    return _request_drain(conn, commands.Drain(node), 0, timeout_ms).copies
 
 
 def _request_drain(

@@ -17,6 +17,7 @@ import pytest
 import yaml
 
 import pinfold
+from pinfold.cli import moves
 from pinfold.cli.calls import CliConnection
 from pinfold.settings import NODE_DEFAULTS
 from pinfold.settings.units import parse_duration_ms
@@ -239,28 +240,39 @@ def test_drain_waits_only_while_it_advances(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with (
-        ChaosCluster(ClusterOptions(nodes=("n1",), stores=(), values=FAST)) as cluster,
-        pinfold.connect(cluster.endpoint) as cache,
+        ChaosCluster(ClusterOptions(nodes=("n1",), stores=(), keys=True, values=FAST)) as cluster,
+        pinfold.connect(cluster.endpoint, key=cluster.keys_folder / "admin.key") as cache,
     ):
         keys = [pinfold.Key("t", "m", "r", pinfold.Layout(), str(n), 1) for n in range(4)]
         holds = [cache.put_cache(key, [b"kv"], keep_pin=True).hold for key in keys]
-        polls, fetch_status = [], CliConnection.fetch_status
+        polls, count = [], moves._count_copies_left
 
-        def release_one_and_fetch(conn: CliConnection, _timeout_ms: int) -> Any:
+        def release_one_and_count(conn: CliConnection, node: Any, _timeout_ms: int) -> Any:
             """Each poll takes 20 s of the command's clock. The last pin is never released."""
             polls.append(20_000)
             if len(holds) > 1:
                 cache.unpin_cache(holds.pop())
                 wait_until(lambda: cache.status().nodes[0].copies == len(holds), "it is evicted")
-            return fetch_status(conn)
+            return count(conn, node, 0)
 
-        drain = make_cli_runner(capfd, ["--endpoints", cluster.endpoint, "drain", "n1", "--wait"])
+        drain = make_cli_runner(
+            capfd,
+            [
+                "--endpoints",
+                cluster.endpoint,
+                f"--key={cluster.keys_folder}/node-n1.key",
+                "drain",
+                "n1",
+                "--wait",
+            ],
+        )
         with monkeypatch.context() as patch:
-            patch.setattr(CliConnection, "fetch_status", release_one_and_fetch)
+            patch.setattr(moves, "_count_copies_left", release_one_and_count)
             patch.setattr("pinfold.cli.moves.clock_ms", lambda: sum(polls))
             patch.setattr("pinfold.cli.moves.STALL_POLL_MS", 300)
             assert "1 copies are left" in drain("--timeout=9m", "--stall=30s", code=None).err
         assert len(polls) == 5
+        assert "still draining" in drain("--timeout=2s", code=None).err
         cache.close()
         cluster.kill("directory")
         assert drain("--timeout=9m", "--stall=300ms", code=None).code
