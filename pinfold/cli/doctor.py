@@ -27,9 +27,12 @@ from pinfold.backends.tiers.blockfile import VERSION as BLOCK_FILE_VERSION
 from pinfold.cli.backups import open_lmdb_store
 from pinfold.cli.common import CliContext, pass_cli
 from pinfold.cli.entry import EXTRAS
+from pinfold.cli.host_roles import HostRoles, infer_host_roles, read_role
+from pinfold.core.commands import Status
 from pinfold.core.directory.state import FORMAT
 from pinfold.core.effects import META
 from pinfold.core.errors import WorldError
+from pinfold.loops.roles import ADMIN, CLIENT, NODE
 from pinfold.processes.site import is_on_this_host
 from pinfold.settings import Settings, StoreSettings
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
@@ -41,7 +44,7 @@ from pinfold.settings.sources import Config, ConfigError
 from pinfold.settings.stores import open_shared_store
 from pinfold.settings.units import format_rounded_size, format_size
 from pinfold.transport.envelope import VERSION as PROTOCOL_VERSION
-from pinfold.transport.keys import strip_public_key
+from pinfold.transport.keys import DIRECTORY, strip_public_key
 
 if TYPE_CHECKING:
     from pinfold.backends.metadata.etcd_client import EtcdClient
@@ -51,6 +54,8 @@ WARN: Final = "warn"
 FAIL: Final = "fail"
 
 DISTRIBUTIONS: Final = {"zmq": "pyzmq"}
+SERVER_LIBRARIES: Final = ("lmdb", "numpy", "prometheus_client")
+MEMINFO: Final = Path("/proc/meminfo")
 
 
 @define(frozen=True)
@@ -95,7 +100,14 @@ def run_diagnostics(
             f"{explicit_count} of {len(config.origins)} settings are set, the rest are defaults",
         )
     )
-    settings = config.settings
+    host = infer_host_roles(config)
+    settings = evolve(config.settings, keys=evolve(config.settings.keys, file=host.key))
+    if ADMIN not in host.kinds:
+        findings.append(
+            Finding("role", OK, f"checking a host with keys for: {', '.join(host.kinds)}")
+        )
+    if host.kinds == (CLIENT,):
+        findings = [each for each in findings if each.what not in SERVER_LIBRARIES]
     if any(finding.verdict == FAIL for finding in findings):
         return findings
     cells, running = {"": settings}, set[str]()
@@ -103,22 +115,68 @@ def run_diagnostics(
         with suppress(ValueError):  # `_diagnose_cluster` reports an invalid cell list
             names = parse_cell_endpoints(settings.client.endpoints)
             cells = {f"cell {name}: ": load_cell(name).settings for name in names}
+    nodes = set[str]()
+    cluster = _diagnose_cluster(settings, config.origins, timeout_ms, running, nodes)
+    # A site's operator has the key of every node, wherever it runs.
+    is_operator = ADMIN in host.kinds and bool(settings.site.folder)
+    has_node = NODE in host.kinds and not (
+        is_operator and nodes and not any(map(is_on_this_host, nodes))
+    )
     for label, cell in cells.items():
-        stores = [
-            *(
-                _diagnose_etcd(cell, running)
-                if cell.etcd.endpoints
-                else [_diagnose_metadata_store(cell)]
-            ),
-            _diagnose_backups(cell, backups or cell.directory.data.absolute().parent),
-            *(_diagnose_shared_store(f"stores.{name}", each) for name, each in cell.stores.items()),
+        stores = _diagnose_metadata(cell, host, backups, running)
+        is_own = has_node and (not host.node_cells or cell.site.cell in host.node_cells)
+        stores += [
+            _diagnose_shared_store(f"stores.{name}", each)
+            for name, each in cell.stores.items()
+            if is_own or (is_operator and isinstance(each.path, str))
         ]
         findings += [evolve(each, sentence=label + each.sentence) for each in stores]
-    findings += [_diagnose_memory(settings), _diagnose_disk(settings)]
-    findings += _diagnose_cluster(settings, config.origins, timeout_ms, running)
+    if has_node:
+        findings += [_diagnose_memory(settings), *_diagnose_node_folders(config)]
+    findings += cluster
+    if DIRECTORY not in host.kinds:
+        return findings
     if settings.site.folder and config.origins["directory.bind"] == "default":
         return findings  # the cell list gives the ports
     return [*findings, _diagnose_port(settings, running)]
+
+
+def _diagnose_metadata(
+    settings: Settings, host: HostRoles, backups: Path | None, running: set[str]
+) -> list[Finding]:
+    """Check one cell's metadata store and backups, if this host uses them."""
+    if DIRECTORY not in host.kinds and ADMIN not in host.kinds:
+        return []
+    data = settings.directory.data
+    if settings.etcd.endpoints:
+        findings = _diagnose_etcd(settings, running)
+    elif settings.site.folder and not os.path.lexists(data):
+        findings = [
+            Finding("store", OK, f"not checked: {data} is not on this host (directory.data)")
+        ]
+    else:
+        findings = [_diagnose_metadata_store(settings)]
+    return [*findings, _diagnose_backups(settings, backups or data.absolute().parent)]
+
+
+def _diagnose_node_folders(config: Config) -> list[Finding]:
+    """Check the SSD tier's folder, which in a site each node derives from its name."""
+    settings = config.settings
+    if not settings.site.folder or config.origins["node.data"] != "default":
+        return [_diagnose_disk(settings)]
+    return [
+        _diagnose_disk(evolve(settings, node=evolve(settings.node, data=folder)))
+        for folder in sorted(Path().glob("pinfold-data/*/nodes/*"))
+    ] or [Finding("disk", OK, "not checked: pass --set node.data=FOLDER")]
+
+
+def _has_space(folder: Path, free: int, needed: int) -> bool:
+    """Return whether `needed` bytes fit, counting the files that are already in `folder`."""
+    for parent, _, names in os.walk(folder) if free < needed else ():
+        for name in names:
+            with suppress(OSError):
+                free += Path(parent, name).stat().st_size
+    return free >= needed
 
 
 def _report_format_versions() -> Finding:
@@ -359,7 +417,7 @@ def _diagnose_shared_store(subject: str, store: StoreSettings) -> Finding:
     free, capacity = free_disk_bytes(store.path), format_size(store.capacity_bytes)
     return Finding(
         subject,
-        OK if free >= store.capacity_bytes else WARN,
+        OK if _has_space(store.path, free, store.capacity_bytes) else WARN,
         f"{store.path} has {format_rounded_size(free)} free; up to {capacity} may be stored there",
     )
 
@@ -381,19 +439,17 @@ def _diagnose_memory(settings: Settings) -> Finding:
     if problem := describe_memory_overcommit(settings.node.dram_bytes):
         return Finding("memory", FAIL, problem)
     try:
-        lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
-        free = next(
-            int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:")
-        )
-    except (OSError, StopIteration, ValueError):
+        fields = dict(line.split()[:2] for line in MEMINFO.read_text("ascii").splitlines())
+        free, shared = int(fields["MemAvailable:"]) * 1024, int(fields.get("Shmem:", 0)) * 1024
+    except (OSError, KeyError, ValueError):
         return Finding("memory", WARN, "cannot read the available memory from /proc/meminfo")
     needed = settings.node.dram_bytes
-    verdict = OK if free > needed else FAIL
+    verdict = OK if free + shared > needed else FAIL  # a running node's tier is shared memory
     return Finding(
         "memory",
         verdict,
-        f"{format_rounded_size(free)} of memory is free; a node's DRAM tier needs "
-        f"{format_size(needed)}",
+        f"{format_rounded_size(free)} of memory is free and {format_rounded_size(shared)} is "
+        f"shared; a node's DRAM tier needs {format_size(needed)}",
     )
 
 
@@ -403,7 +459,7 @@ def _diagnose_disk(settings: Settings) -> Finding:
     except OSError as error:
         return Finding("disk", FAIL, f"{settings.node.data} can't be used: {error.strerror}")
     needed = settings.node.ssd_bytes
-    verdict = OK if free > needed else WARN
+    verdict = OK if _has_space(settings.node.data / "ssd", free, needed) else WARN
     message = (
         f"{format_rounded_size(free)} is free for {settings.node.data}; the SSD tier may use "
         f"{format_size(needed)}"
@@ -412,9 +468,16 @@ def _diagnose_disk(settings: Settings) -> Finding:
 
 
 def _diagnose_cluster(
-    settings: Settings, origins: Mapping[str, str], timeout_ms: int, running: set[str]
+    settings: Settings,
+    origins: Mapping[str, str],
+    timeout_ms: int,
+    running: set[str],
+    node_addresses: set[str] | None = None,
 ) -> list[Finding]:
-    """Check the directory and each node, and add a responding cell's addresses to `running`."""
+    """Check the directory and each node, as far as the access key allows.
+
+    Add a responding cell's addresses to `running`, and those of its nodes to `node_addresses`.
+    """
     from pinfold.processes import probe
 
     if does_endpoint_list_name_cells(settings.client.endpoints):
@@ -429,10 +492,18 @@ def _diagnose_cluster(
         return [
             evolve(finding, sentence=f"cell {name}: {finding.sentence}")
             for name, cell in cell_settings.items()
-            for finding in _diagnose_cluster(cell, origins, timeout_ms, running)
+            for finding in _diagnose_cluster(cell, origins, timeout_ms, running, node_addresses)
         ]
-    endpoint = settings.client.endpoints[0]
+    endpoint, kind = settings.client.endpoints[0], read_role(settings.keys.file).partition(":")[0]
+    if kind == DIRECTORY:
+        return _diagnose_directory_ports(settings, running)
     try:
+        if kind == NODE:
+            # The query is refused, but only after the directory has accepted the key.
+            key = load_client_key(settings.keys.file)
+            probe.query_directory(",".join(settings.client.endpoints), Status, timeout_ms, key)
+            running.update(settings.client.endpoints)
+            return [Finding("directory", OK, f"{endpoint} is reachable and accepts the node's key")]
         report = probe.fetch_status(
             ",".join(settings.client.endpoints), timeout_ms, load_client_key(settings.keys.file)
         )
@@ -448,6 +519,8 @@ def _diagnose_cluster(
         return [Finding("directory", verdict, f"{error}; {problem}")]
     running.update(settings.client.endpoints)
     nodes = [line for line in report.nodes if not line.store]
+    if node_addresses is not None:
+        node_addresses.update(line.address for line in nodes)
     missing = [line.node for line in nodes if not (line.alive and line.ready)]
     verdict = OK if nodes and not missing else WARN
     summary = (
@@ -483,7 +556,12 @@ def _diagnose_cluster(
                 status = probe.fetch_node_status(
                     line.address, 2 * timeout_ms, load_client_key(settings.keys.file)
                 )
-                if standbys and "process.learns_standbys" not in dict(status.counters):
+                # A client key gets no counters.
+                if (
+                    standbys
+                    and kind != CLIENT
+                    and "process.learns_standbys" not in dict(status.counters)
+                ):
                     advice = "is too old to learn the standbys: make sure that it has --standbys"
                     findings.append(Finding("node", WARN, f"{line.node} {advice}"))
             except WorldError:
@@ -495,6 +573,22 @@ def _diagnose_cluster(
             )
             findings.append(Finding("node", FAIL, problem_message))
     return findings
+
+
+def _diagnose_directory_ports(settings: Settings, running: set[str]) -> list[Finding]:
+    """Check a cell's addresses without a query, which a directory's key may not send."""
+    from pinfold.processes.probe import describe_connect_failure
+
+    addresses = map(strip_public_key, settings.client.endpoints)
+    problems = {address: describe_connect_failure(address) for address in addresses}
+    running.update(address for address in problems if not problems[address])
+    verdict = FAIL if all(problems.values()) else WARN
+    return [
+        Finding(
+            "directory", verdict if problem else OK, f"{address}: {problem or 'the port is open'}"
+        )
+        for address, problem in problems.items()
+    ]
 
 
 def _diagnose_port(settings: Settings, running: set[str]) -> Finding:
