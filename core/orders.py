@@ -208,6 +208,10 @@ class HeartbeatSeen:
     """Shared stores that some node cannot read. The recipient probes them."""
     erase: int = added_field(0)
     """A revision at which a purge asked for freed bytes to be erased (`Heartbeat.erased`), or 0."""
+    evicted: tuple[int, int, int] = added_field((0, 0, 0))
+    """The result of the latest `Heartbeat.evict`: the request ID, the slots that are being freed,
+    and the number of the last order for that, which this message may overtake.
+    """
 
 
 @define

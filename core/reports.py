@@ -136,6 +136,8 @@ class Heartbeat:
     """
     stalled: int = added_field(0)
     """The slots that the node cannot free as ordered, because their writers still hold guards."""
+    evict: tuple[int, int] = added_field((0, 0))
+    """A stopping node's request for disk space to flush its memory to, as (request ID, slots)."""
 
 
 class Condition(IntEnum):

@@ -250,8 +250,9 @@ class _LocalWire(_InMemoryTransport):
         # whose disk tier is newer than its metadata.
         floor = starting_revision_for_time(time.time_ns()) if store.term else 0
         identity = ShardIdentity(cluster=store.identity.store_id, floor=lambda: floor)
+        # The directory never gets the stop request, because it evicts for the node's flush.
         loop = DirectoryLoop(
-            settings.directory_config(), self._host, port, open_store, log, identity=identity
+            settings.directory_config(), _Host(), port, open_store, log, identity=identity
         )
         try:
             loop.start(store)
@@ -438,7 +439,7 @@ class _LocalWire(_InMemoryTransport):
         with self._stack, suppress(WorldError, WireClosed):
             while self._node.run_once() is None:
                 self._directory.run_once()
-                self._wait_for_event(10)
+                self._wait_for_event(0 if self._ports[NODE].inbox else 10)
 
 
 def _open_revision_ceiling_store(path: Path) -> MetadataStore:

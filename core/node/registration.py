@@ -30,7 +30,7 @@ from pinfold.core.node.state import (
     get_id_range,
     list_copies_in_range,
 )
-from pinfold.core.node.tiering import restore_configured_tier_capacity
+from pinfold.core.node.tiering import end_eviction_request, restore_configured_tier_capacity
 from pinfold.core.orders import (
     FencedOff,
     HeartbeatSeen,
@@ -149,13 +149,17 @@ def on_heartbeat_ack(ctx: StepContext, event: HeartbeatSeen) -> None:
     for fact in event.heard:
         if ctx.state.unacked_facts.get(fact.copy) == fact:
             del ctx.state.unacked_facts[fact.copy]
+    request, slots, number = event.evicted
+    has_orders = not slots or (link.term, link.number) >= (event.term, number)
+    if is_answered := has_orders and 0 < request == ctx.state.eviction_request[0]:
+        end_eviction_request(ctx.state, has_evicted=slots > 0)
     pause_ms = len(ctx.state.copies) // 1_000 * INVENTORY_IN_FLIGHT_MS
     is_in_flight = pause_ms > 0 and ctx.now < link.inventory_at - ctx.config.inventory_ms + pause_ms
     is_in_flight |= link.sending is not None
     if event.term > link.term or (event.inventory and not is_in_flight):
         switch_to_new_term_or_incarnation(ctx, link, event.term, event.incarnation)
         ctx.inventories_due[event.shard] = None
-    elif not event.heard:
+    elif not (event.heard or is_answered):
         ctx.ignore_event()
 
 
@@ -301,6 +305,7 @@ def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False
             reads,
             shared=shared,
             stalled=count_stalled_slots(ctx.state, link.shard),
+            evict=ctx.state.eviction_request,
         ),
     )
 

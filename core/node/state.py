@@ -521,6 +521,11 @@ class NodeState:
     """The memory-only copies still to be flushed to disk, hottest last. None until shutdown is
     requested.
     """
+    eviction_request: tuple[int, int] = soft((0, 0))
+    """The flush's unanswered `Heartbeat.evict`, which every heartbeat repeats."""
+    eviction_deadline: int = soft(0)
+    may_request_eviction: bool = soft(True)
+    """False once the directory has had nothing to evict for the flush, or has not responded."""
     scrub_read_at: int = soft(0)
     scrub_at: int = soft(0)
     started: bool = soft(False)

@@ -11,6 +11,7 @@ A copy promoted from a file keeps that file, because memory does not survive a r
 becomes SPARE instead of RETIRING. A spare returns its slots, so it does not count as used, and the
 oldest spares are released as soon as their space is needed. Demoting a copy that still has a spare
 needs no write. On shutdown, a node writes spares for the copies that are only in memory.
+If they do not fit, it asks the directory to evict, which alone knows the holds and the order.
 
 On a full node, writing a copy to a file displaces a spare, whose copy must later be written again.
 So the copy that has the spare is demoted instead, unless it is hot (`NodeState.recent_reads`).
@@ -59,6 +60,12 @@ MOVE_CANDIDATES_MAX = 64
 A copy is skipped if it is guarded or fits in no slower tier. Demotion starts with the coldest copy.
 """
 
+FLUSH_AHEAD_SLOTS = 2**30 // SLOT_BYTES
+"""How far evictions may run ahead of a flush's completed writes, in case its time runs out."""
+
+EVICTION_WAIT_MS = 5_000
+"""How long a flush waits for the directory, which covers a failover."""
+
 PROMOTIONS_MAX = 4_096
 """Length of the promotion queue. Further requests are ignored."""
 
@@ -77,6 +84,7 @@ def rebalance_tiers(ctx: StepContext, *, is_admitting: bool = False) -> None:
     if state.flush_queue is not None:
         _flush_to_disk(ctx, state.flush_queue)
         if not is_admitting:
+            _request_eviction(ctx, state.flush_queue)
             _end_stalled_flush(state, state.flush_queue)
         return
     if len(state.slots) == 1:
@@ -222,8 +230,58 @@ def _flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
     queue += reversed(skipped)
 
 
+def _request_eviction(ctx: StepContext, queue: list[CopyId]) -> None:
+    """Ask the directory for the disk space that the next queued copies lack.
+
+    Running releases may yet provide that space. After a failed one, evicting would not.
+    """
+    state = ctx.state
+    if state.eviction_request[0]:
+        if state.eviction_deadline <= ctx.now:
+            end_eviction_request(state, has_evicted=False)
+    elif (
+        state.may_request_eviction
+        and not state.release_retries
+        and all(link.registered for link in state.links.values())
+        and not any(_will_free_slots(state, op) for op in state.ops.values())
+        and (slots := _count_slots_that_flush_lacks(ctx, queue))
+    ):
+        state.eviction_request = ctx.allocate_process_unique_id(), slots
+        state.eviction_deadline = ctx.now + EVICTION_WAIT_MS
+        ctx.heartbeat_due = True
+
+
+def _will_free_slots(state: NodeState, op: StorageOp) -> bool:
+    moving = state.copies.get(op.copy) if op.copy in state.moves else None
+    return op.kind is OpKind.RELEASE or (
+        moving is not None and moving.condition is Condition.FREEING
+    )
+
+
+def _count_slots_that_flush_lacks(ctx: StepContext, queue: list[CopyId]) -> int:
+    state, disk = ctx.state, ctx.config.tiers[-1]
+    if disk.tier not in state.spares or disk.tier in state.lost_tiers:
+        return 0
+    largest = disk.slots - disk.header_slots - state.shortfall.get(disk.tier, 0)
+    budget = FLUSH_AHEAD_SLOTS - sum([move.slots for move in state.moves.values()])
+    data = headers = 0
+    for copy in filter(None, map(state.copies.get, islice(reversed(queue), MOVE_CANDIDATES_MAX))):
+        is_waiting = copy.condition is Condition.VERIFIED and len(copy.places) == 1
+        is_waiting &= copy.id not in state.lru[disk.tier] and copy.spec.slots <= largest
+        if is_waiting and data < budget:
+            data, headers = data + copy.spec.slots, headers + disk.header_slots
+    lacking = data + headers - disk.header_slots - _count_unoccupied_slots(ctx, disk.tier)
+    # The directory counts only data, but its victims free their headers too.
+    return max(1, lacking * data // (data + headers)) if data and lacking > 0 else 0
+
+
+def end_eviction_request(state: NodeState, *, has_evicted: bool) -> None:
+    state.eviction_request, state.eviction_deadline = (0, 0), 0
+    state.may_request_eviction = has_evicted
+
+
 def _end_stalled_flush(state: NodeState, queue: list[CopyId]) -> None:
-    if not any(
+    if not state.eviction_request[0] and not any(
         op.kind in (OpKind.CLONE, OpKind.RELEASE) or op.copy in state.moves
         for op in state.ops.values()
     ):

@@ -10,7 +10,7 @@ from pinfold.core.answers import DrainAccepted, ItemAnswer
 from pinfold.core.commands import Drain
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import pinning, purging
-from pinfold.core.directory.policy import heads, read_rates, tenants
+from pinfold.core.directory.policy import eviction, heads, read_rates, tenants
 from pinfold.core.directory.records import capacity, health, leases, migration
 from pinfold.core.directory.records.indexes import list_copies_after
 from pinfold.core.directory.records.ledger import (
@@ -278,6 +278,11 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
     response = orders.HeartbeatSeen(
         meta.shard, meta.term, node.incarnation, needs_inventory, event.facts
     )
+    if event.evict[0] > link.evicted[0] and link.ready:
+        slots = eviction.evict_for_flush(ctx, node.name, event.evict[1])
+        evicted = event.evict[0], slots, state.numbers.get(node.name, 0)
+        state.links[node.name] = evolve(state.links[node.name], evicted=evicted)
+    response.evicted = state.links[node.name].evicted
     if state.erasures and purging.has_reported_only_known_copies(state, node):
         response.erase = max(state.erasures.values())
     if ctx.config.stores:

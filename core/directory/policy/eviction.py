@@ -251,6 +251,16 @@ def evict_to_fit(ctx: StepContext, node: NodeName, slots: int) -> None:
             break
 
 
+def evict_for_flush(ctx: StepContext, node: NodeName, slots: int) -> int:
+    """Evict one batch of a stopping node's copies, up to `slots`, and return the slots evicted."""
+    total = 0
+    for rank in islice(ranking.iter_victims(ctx, node), ctx.config.housekeeping_items):
+        total += _drop_victim(ctx, rank, node)
+        if total >= slots:
+            break
+    return total
+
+
 def _drop_victim(ctx: StepContext, rank: Rank, location: NodeName) -> int:
     """Evict a victim that is not spilled, and return the slots freed, or 0 on failure.
 

@@ -149,6 +149,8 @@ def check_target(ctx: StepContext, target: NodeName, spec: Spec) -> bool | Refus
             if health.is_node_avoided(ctx.state, target)
             else problem
         )
+        if target in ctx.state.links and ctx.state.links[target].evicted[0]:
+            problem = "is stopping"
         return Refusal(
             "NodeNotReady",
             f"{target} {problem}",

@@ -40,7 +40,7 @@ def _list_open_nodes(state: DirectoryState, spec: commands.Spec) -> list[Node]:
         if node.alive
         and not node.draining
         and slots <= min(node.capacity, node.group_slots or slots)
-        if (link := state.links[node.name]).ready and not link.symptoms
+        if (link := state.links[node.name]).ready and not (link.symptoms or link.evicted[0])
         if link.run_slots or not spec.members
         if not any(fill.quarantined + fill.short + fill.overhead for fill in link.tiers)
         if 2 * len(state.copies_at.get(node.name, ())) < (node.copies_max or 10**9)

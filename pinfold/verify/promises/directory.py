@@ -222,6 +222,8 @@ def _compare_with_model(step: Step, model: Reference, is_overdue: bool) -> None:
         elif type(event) is Inventory and (link := step.after.links.get(event.node)):
             if link.run_slots == event.run_slots and event.node in model.hosts:  # it was accepted
                 model.note_release(event.node, has_runs=event.run_slots > 0)
+        elif getattr(event, "evict", (0, 0))[0] and event.node in model.hosts:
+            model.note_flush(event.node)
         model.compare(view, is_overdue=is_overdue)
         if type(event) is Tick:
             model.tick()

@@ -40,6 +40,7 @@ def _check_amount(
     other_causes = config.quotas, before.tenants, before.prefetches, before.hot, before.read_rates
     if (
         any(other_causes)
+        or getattr(step.event, "evict", (0, 0))[0]  # see `check_eviction_for_flush`
         or step.event is None  # the put that evicts between two commands is not known
         or any((*before.under_replicated, before.repairing, before.shared_prefixes))
         or len(before.groups) * 1000 >= config.high * config.groups_max
@@ -65,6 +66,28 @@ def _check_amount(
     if config.spill and stores and not demand and before.used[node] <= find_capacity(step, node):
         has_gap = before.unreachable or after.unreachable or any(v.spec.parent for v in victims)
         require(has_gap, "EVICT-1", f"{node} evicts, but can spill")
+
+
+def check_eviction_for_flush(step: Step, answer: tuple[int, int, int]) -> None:
+    """FLUSH-1: a stopping node gets the space that it asks for, once, if a group can be evicted."""
+    before, node, (request, slots) = step.before, step.event.node, step.event.evict
+    link = before.links.get(node, NodeLink())
+    if request <= link.evicted[0] or not link.ready:
+        is_same = answer == link.evicted == step.after.links[node].evicted
+        require(is_same, "FLUSH-1", "a repeated request evicts again")
+        return
+    freed, spared = list[int](), False
+    for group in before.groups.values():
+        kept = [copy.id for copy in list_readable(step.after, group.id)]
+        own = [copy for copy in list_readable(before, group.id) if copy.node == node]
+        freed += [copy.slots for copy in own if copy.id not in kept]
+        is_evictable = group.state is LOCAL and not is_held(before, group.id)
+        spared |= is_evictable and any(c.id in kept and c.role is not REPLICA for c in own)
+    is_enough = answer[1] >= slots or len(freed) >= step.config.housekeeping_items or not spared
+    require(answer[0] == request and is_enough, "FLUSH-1", f"{node} gets {answer} for {slots}")
+    largest = max([group.spec.slots for group in before.groups.values()], default=1)
+    is_true = answer[1] == sum(freed) or step.event.facts or before.deferred
+    require(is_true and answer[1] < slots + largest, "FLUSH-1", f"{node} loses {freed} for {slots}")
 
 
 def find_capacity(step: Step, location: NodeName) -> int:

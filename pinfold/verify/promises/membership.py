@@ -12,6 +12,7 @@ from pinfold.core.directory.records.members import find_chain_group
 from pinfold.core.directory.state import NodeLink
 from pinfold.core.ids import FREEING, INCOMING, WRITING, Tier
 from pinfold.verify.promises import stores
+from pinfold.verify.promises.eviction import check_eviction_for_flush
 from pinfold.verify.promises.inventories import check_inventory, is_awaited
 from pinfold.verify.promises.node_orders import check_orders, find_copy, list_ordered
 from pinfold.verify.promises.step import Step, require
@@ -179,6 +180,7 @@ def _check_heartbeat(step: Step) -> None:
         return
     require(len(seen) == 1, "ANSWER-1", "a heartbeat gets no response")
     old, link, ack = before.links.get(event.node, NodeLink()), after.links[event.node], seen[0]
+    check_eviction_for_flush(step, ack.evicted)
     is_renewed = after.node_due[event.node] == step.now + step.config.node_lease_ms
     require(is_renewed and event.node not in after.node_leases, "LEASE-2", "no renewal")
     withheld = [sum(f.quarantined + f.short + f.overhead for f in e.tiers) for e in (old, link)]
@@ -203,7 +205,9 @@ def _check_heartbeat(step: Step) -> None:
     )
     require(is_right and bool(ack.shares) == bool(ack.limits), "ORDER-1", "{} gets {}", event, ack)
     is_needed = event.term != after.meta.term or not (old.ready or event.node in before.comparing)
-    is_behind = event.number < after.numbers.get(event.node, 0)
+    # A node cannot be behind on the orders that answer its request for space.
+    numbers = after.numbers if link.evicted == old.evicted else before.numbers
+    is_behind = event.number < numbers.get(event.node, 0)
     is_late = old.seen == event.number and old.seen_at + step.config.repair_ms <= step.now
     require(
         ack.inventory == (is_needed or (is_behind and is_late)), "INV-1", "{} gets {}", event, ack

@@ -166,6 +166,7 @@ def check_link(before: NodeState, node: Node, event: Any, sent: list[Any], now: 
         node.state.shortfall,
         node.state.lost_tiers,
     )
+    has_changed |= node.state.eviction_request[0] > before.eviction_request[0]
     is_due = (is_tick and old.heartbeat_at <= now) or has_changed
     may_be_due = is_due or before.surplus or type(event) is events.QuarantineLifted
     require(

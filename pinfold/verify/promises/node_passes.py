@@ -6,7 +6,7 @@ from typing import Any
 
 from pinfold.core import events, reports
 from pinfold.core.ids import NO_COPY, Tier
-from pinfold.core.node import Node
+from pinfold.core.node import Node, tiering
 from pinfold.core.node.state import NodeState, OpKind, Stage
 from pinfold.core.node.tiering import is_flush_complete
 from pinfold.verify.promises.step import require
@@ -20,6 +20,7 @@ def check_passes(before: NodeState, node: Node, event: Any, sent: list[Any], now
         _check_scrub_pass(before, state, now)
     if state.flush_queue is not None:
         _check_flush(before, state)
+        _check_eviction_requests(before, node, event, sent, now)
     for key, tier in before.surplus.items():
         if key in state.lru[tier] and key not in state.surplus:
             require(state.copies[key].places[0].slots, "CAP-1", f"the file of {key} is not counted")
@@ -97,3 +98,45 @@ def _check_flush(before: NodeState, after: NodeState) -> None:
         ]
         if kinds & {OpKind.CLONE, OpKind.RELEASE}:
             require({*owed} <= {*queue}, "FLUSH-1", "a flush gives up a copy that may yet fit")
+
+
+def _check_eviction_requests(
+    before: NodeState, node: Node, event: Any, sent: list[Any], now: int
+) -> None:
+    """FLUSH-1: a flush asks for the space that it lacks, and for no more, until it is refused."""
+    after, disk, asked = node.state, node.config.tiers[-1], before.eviction_request[0]
+    if after.fenced:
+        return
+    answer, is_late = (
+        getattr(event, "evicted", (0, 0, 0)),
+        asked and before.eviction_deadline <= now,
+    )
+    if asked and asked != after.eviction_request[0]:
+        is_granted = answer[0] == asked and answer[1] > 0 and answer[2] <= before.links[0].number
+        require(answer[0] == asked or is_late, "FLUSH-1", "a flush does not wait for its eviction")
+        require(after.may_request_eviction == is_granted, "FLUSH-1", "{} is misread", event)
+    elif type(event) is events.Tick:
+        require(not is_late, "FLUSH-1", "a flush waits for the directory without a limit")
+    usable = disk.slots - after.shortfall.get(disk.tier, 0)
+    sizes = {key: copy.spec.slots + disk.header_slots for key, copy in after.copies.items()}
+    unsaved = [
+        key
+        for key, copy in after.copies.items()
+        if [(p.stage, p.instance.tier < Tier.SSD) for p in copy.places] == [(Stage.VERIFIED, True)]
+        if sizes[key] <= usable and not disk.slab and disk.tier not in after.lost_tiers
+    ]
+    requests = [m.evict for m in sent if type(m) is reports.Heartbeat and m.evict[0] > asked]
+    for _, slots in requests:
+        taken = after.slots[disk.tier].quarantined + disk.header_slots * len(after.moves)
+        for key, copy in after.copies.items():
+            taken += sizes[key] * (
+                key in unsaved or any(p.instance.tier is disk.tier for p in copy.places)
+            )
+        is_needed = unsaved and 0 < slots <= taken - usable and not after.release_retries
+        require(is_needed, "FLUSH-1", f"a flush has {slots} slots evicted that it cannot use")
+    can_ask = after.may_request_eviction and after.links[0].registered and not after.release_retries
+    if can_ask and not after.flush_queue:
+        queue = list(before.copies) if before.flush_queue is None else before.flush_queue
+        owed = [key for key in queue if key in unsaved and len(before.copies[key].places) == 1]
+        is_scanned = len(queue) <= tiering.MOVE_CANDIDATES_MAX
+        require(not (owed and is_scanned), "FLUSH-1", f"{owed} are lost without an eviction")

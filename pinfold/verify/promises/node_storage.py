@@ -21,7 +21,9 @@ def check_storage(before: NodeState, node: Node, event: Any, ready: Ready, now: 
         _check_instances(before, node)
     _check_failures(before, node, event, now)
     is_over = node.state.flush_queue is None or node.state.ops or not node.state.flush_queue
-    require(is_over, "FLUSH-1", "a flush waits, although nothing runs")
+    require(
+        is_over or node.state.eviction_request[0], "FLUSH-1", "a flush waits, although nothing runs"
+    )
     link = before.links[0]
     is_retried = type(event) is events.EndAsked and before.flush_queue is None
     if type(event) is events.Tick and link.registered and not link.sending:

@@ -132,7 +132,7 @@ def _check_status(step: Step, answer: answers.StatusReport) -> None:
         ]
         if node.boot != "forgotten":
             unusable = sum(fill.quarantined + fill.short + fill.overhead for fill in link.tiers)
-            is_ready = link.ready and (Part.INBOUND, "") not in symptoms
+            is_ready = link.ready and not link.evicted[0] and (Part.INBOUND, "") not in symptoms
             lines.append(
                 (
                     *(name, node.address, node.incarnation, node.alive, is_ready, node.draining),

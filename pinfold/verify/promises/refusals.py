@@ -38,7 +38,7 @@ def check_details(step: Step, refusal: Refusal) -> None:
         cause = "unreachable" if not node.alive else "drained" if node.draining else "inventory"
         if link and link.symptoms:
             cause = "degraded" if link.ready and not node.draining else ""
-        words = [node.name, cause]
+        words = [node.name, "stopping" if link and link.evicted[0] else cause]
     elif (
         reason == "TooLarge"
         and refusal.check.endswith("_max")

@@ -85,6 +85,7 @@ class Host(NamedTuple):
     is_draining: bool = False
     is_retired: bool = False
     has_runs: bool = False
+    is_flushing: bool = False
 
 
 @define
@@ -157,6 +158,10 @@ class Reference:
 
     def note_release(self, node: NodeName, *, has_runs: bool) -> None:
         self.hosts[node] = self.hosts[node]._replace(has_runs=has_runs)
+
+    def note_flush(self, node: NodeName) -> None:
+        """Note that a stopping node has asked for space, which justifies evictions there."""
+        self.hosts[node] = self.hosts[node]._replace(is_flushing=True)
 
     def record(self, request: Any, answer: Any) -> None:
         match answer:
@@ -702,6 +707,7 @@ class Reference:
                 for each in (line, self.view.locations.get(location))
             )
             or self.view.status.groups * 1000 >= settings.high * settings.groups_max
+            or (location in self.hosts and self.hosts[location].is_flushing)
             or bool(self.forgetting and self.find_quota(spec.key.tenant)[0])
             or self.exceeds_quota(spec.key.tenant, demand + background, demand + 1, settings.high)
         )

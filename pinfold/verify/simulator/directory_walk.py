@@ -91,7 +91,15 @@ class DirectoryWalk(Walker):
                 drill = RecoveryDrill(self.directory, self.rng)
                 drill.taken = self.taken
                 drill.run()
+            if not self.state.halted:
+                self._stop_node()
             self.reload()
+
+    def _stop_node(self) -> None:
+        """Let a stopping node ask twice for space, and repeat one request."""
+        for node in self.list_live_nodes()[:1]:
+            for request in (1, 1), (1, 1), (2, 4):
+                self.step(reports.Heartbeat(*self.stamp(node), evict=request))
 
     def _tick(self) -> None:
         deadlines = [each.due for each in self.state.deferred.values()] or [self.state.alarm_at]

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy.policies import (
     POLICIES,
     Candidate,
@@ -17,7 +18,10 @@ from pinfold.core.directory.policy.policies import (
     pick_victims,
     slots_to_free,
 )
+from pinfold.core.directory.records.capacity import can_accept_copies
 from pinfold.core.ids import GroupId
+from pinfold.core.reports import Heartbeat
+from tests.support.directory_harness import N1, DirectoryHarness
 
 
 def make_group_id(number: int) -> GroupId:
@@ -304,3 +308,14 @@ def test_slots_to_free_is_sufficient_and_minimal(
 def test_invalid_watermarks_are_rejected(high: int, low: int) -> None:
     with pytest.raises(ValueError, match="0 <= low <= high <= 1000"):
         Watermarks(high=high, low=low)
+
+
+def test_stopping_node_gets_one_eviction_per_request_and_no_new_groups() -> None:
+    world = DirectoryHarness(N1, capacity=100)
+    copies = [world.put(name) for name in "abc"]
+    state = world.state
+    beat = Heartbeat(N1, state.nodes[N1].incarnation, state.meta.term, 0, evict=(1, 1))
+    for _ in range(2):
+        world.step(beat)
+        assert [world.role_of(copy).name for copy in copies] == ["FREEING", *["AUTHORITATIVE"] * 2]
+    assert not can_accept_copies(StepContext(world.state, world.config, 0), N1)

@@ -8,11 +8,18 @@ import pytest
 from attrs import evolve
 
 from pinfold.core import events, orders, reports, requests
-from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance, StoreBlocks
+from pinfold.core.effects import (
+    CloneInstance,
+    Instance,
+    LoadBlocks,
+    Ready,
+    ReleaseInstance,
+    StoreBlocks,
+)
 from pinfold.core.ids import CopyId, NodeName, Reason, Tier
 from pinfold.core.node.state import Stage, TierRoom
 from pinfold.core.node.tiering import is_flush_complete, list_memory_only_copies
-from pinfold.core.reports import CopyLost, Freed, TierChanged
+from pinfold.core.reports import CopyLost, Freed, Heartbeat, TierChanged
 from tests.support.node_harness import (
     READER,
     NodeHarness,
@@ -364,6 +371,9 @@ def test_shutdown_flushes_hottest_copies_that_fit() -> None:
     assert world.read(C1).tier is Tier.DRAM  # the node serves reads during the flush
     assert not is_flush_complete(world.node.state)
     world.complete_all_io()
+    assert not is_flush_complete(world.node.state)
+    refusal = world.node.state.eviction_request[0], 0, 0
+    world.step(orders.HeartbeatSeen(0, 1, 1, False, evicted=refusal))
     assert is_flush_complete(world.node.state)
     assert [get_copy_status_by_tier(world, copy) for copy in (C1, C2, C3)] == [
         WITH_SPARE,
@@ -372,6 +382,30 @@ def test_shutdown_flushes_hottest_copies_that_fit() -> None:
     ]
     assert list_memory_only_copies(world.node.state) == [C2]
     world.expect_no_change(events.EndAsked())
+
+
+def list_requested_slots(ready: Ready) -> list[int]:
+    return [send.message.evict[1] for send in ready.send if type(send.message) is Heartbeat]
+
+
+def test_flush_repeats_its_eviction_request_for_five_seconds() -> None:
+    world = make_node_with_dram_copies(ssd=5)
+    world.step(events.EndAsked())
+    world.complete_all_io()
+    world.step(orders.HeartbeatSeen(0, 1, 1, False))  # as from an older directory
+    assert list_requested_slots(world.node.step(events.Tick(), world.now + 4_000)) == [1]
+    assert not is_flush_complete(world.node.state)
+    world.node.step(events.Tick(), world.now + 5_000)
+    assert is_flush_complete(world.node.state)
+
+
+@pytest.mark.parametrize(("ahead", "requested"), [(2, []), (3, [2]), (99, [4])])
+def test_evictions_stay_close_to_the_flush(
+    monkeypatch: pytest.MonkeyPatch, ahead: int, requested: list[int]
+) -> None:
+    monkeypatch.setattr("pinfold.core.node.tiering.FLUSH_AHEAD_SLOTS", ahead)
+    world = make_node_with_dram_copies(ssd=2)
+    assert list_requested_slots(world.node.step(events.EndAsked(), world.now)) == requested
 
 
 def test_shutdown_flush_uses_space_freed_meanwhile() -> None:

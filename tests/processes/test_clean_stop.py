@@ -1,0 +1,62 @@
+"""A clean stop of a full cache drops its coldest groups to save the ones in use."""
+
+from hashlib import shake_128
+
+import pytest
+
+import pinfold
+from pinfold.testing import ChaosCluster, ClusterOptions
+
+
+def make_chain(name, chunks):
+    return [pinfold.Key("t", "m", "1", pinfold.Layout(), f"{name}.{n}", 1) for n in range(chunks)]
+
+
+def make_bytes(key):
+    return shake_128(key.prefix.encode()).digest(64) * 1_024
+
+
+def count_usable(cache, prompts):
+    loaded = [
+        bytes(got.data[0]) == make_bytes(key)
+        for keys in prompts
+        for key, got in zip(keys, cache.load_prefix(keys[: cache.find_prefix(keys)]), strict=False)
+    ]
+    assert all(loaded)
+    return len(loaded)
+
+
+def serve(cache, prompts, run=1):
+    for keys in prompts:
+        hits = count_usable(cache, [keys])
+        cache.store_chain(keys, [[make_bytes(key)] for key in keys[hits:]], start=hits, run=run)
+
+
+OLD = [make_chain(f"old{n}", 16) for n in range(72)]
+RECENT = [make_chain(f"system{n % 2}", 2) + make_chain(f"talk{n}", 6) for n in range(4)]
+
+
+def test_rolling_restart_of_full_nodes_keeps_used_and_held_chunks():
+    values = {"node.dram": "2MiB", "node.ssd": "32MiB", "node.group": "128KiB"}
+    options = ClusterOptions(nodes=("n1", "n2"), stores=(), values=values)
+    with ChaosCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
+        serve(cache, [coldest := make_chain("pinned", 1)])
+        cache.ref(coldest[0], request="held")
+        serve(cache, OLD + RECENT + RECENT, run=2)
+        before = sum(len(cache.locate(keys, touch=False).routes) for keys in OLD)
+        assert before < 16 * len(OLD), "the cache is not full"
+        for node in options.nodes:
+            cluster.terminate(node)
+            cluster.restart(node)
+            cluster.wait_ready([node])
+        cluster.wait_until(lambda: count_usable(cache, [coldest, *RECENT]) == 33)
+        assert count_usable(cache, OLD) >= before - 64, "more than the DRAM was evicted"
+
+
+@pytest.mark.parametrize("ssd", ["16MiB", "2MiB"])
+def test_full_local_cache_keeps_its_used_chunks(tmp_path, ssd):
+    options = {"dram": "4MiB", "ssd": ssd, "path": tmp_path}
+    with pinfold.LocalCache(**options) as cache:
+        serve(cache, OLD[:24] + RECENT + RECENT)
+    with pinfold.LocalCache(**options) as cache:
+        assert count_usable(cache, RECENT) == 32
