@@ -138,6 +138,8 @@ class Heartbeat:
     """The slots that the node cannot free as ordered, because their writers still hold guards."""
     evict: tuple[int, int] = added_field((0, 0))
     """A stopping node's request for disk space to flush its memory to, as (request ID, slots)."""
+    greets_standbys: bool = added_field(False)
+    """True if the node stays connected to the standbys, so that its absence there is a fault."""
 
 
 class Condition(IntEnum):

@@ -53,6 +53,12 @@ groups:
         labels: {severity: warn}
         annotations: {summary: "{{ $value }} nodes are unreachable"}
 
+      - alert: PinfoldLinkBroken
+        expr: max by (cell, link) (max_over_time(pinfold_broken_link[1m])) > 0
+        for: 3m
+        labels: {severity: warn}
+        annotations: {summary: "broken link: {{ $labels.link }}"}
+
       - alert: PinfoldUnderReplicated
         expr: pinfold_under_replicated_groups > 0
         for: 10m

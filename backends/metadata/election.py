@@ -17,6 +17,7 @@ from pinfold.backends.metadata.etcd_journal import CONTROL, TERM, check_not_roll
 
 LEADER: Final = b"c/leader"
 STANDBYS: Final = b"c/standby/"
+REACH: Final = b"c/reach/"
 RENEWALS_PER_LEASE: Final = 6
 
 
@@ -40,6 +41,9 @@ class Election:
         self.leading = False
         self.lags_ms: dict[str, int] = {}
         """The replication lag that each live standby reports, by name."""
+        self.reach: dict[str, frozenset[str]] = {}
+        """The nodes that each other ready standby reaches. An older standby reports none."""
+        self._vacant_since_s: float | None = None
         self.has_older_standby = False
         """Whether a standby predates runs. A later one writes its lag with a plus sign."""
         self._etcd, self._lease_s = etcd, lease_s
@@ -71,10 +75,13 @@ class Election:
         )
         return view
 
-    def step(self, *, candidate: bool, lag_ms: int | None = None) -> None:
+    def step(
+        self, *, candidate: bool, lag_ms: int | None = None, nodes: frozenset[str] = frozenset()
+    ) -> None:
         """Renew the lease, take over as leader, or resign.
 
-        A standby publishes `lag_ms`, unless it is None. Raises StoreError.
+        A standby publishes `lag_ms`, unless it is None, with the `nodes` that it reaches. Raises
+        StoreError.
         """
         etcd, timeout_s, standby_key = self._etcd, self._lease_s / 4, STANDBYS + self.name.encode()
         # Clear the times at which each lease was first seen. If the etcd read fails, they stay
@@ -100,14 +107,27 @@ class Election:
         }
         self.leading = candidate and leader.value == self._value
         is_vacant = LEADER not in view or now - seen[LEADER][1] >= view.get_int(LEADER) / 1_000
+        self.reach = {
+            name: frozenset(view[key].value.decode().split())
+            for name in self.lags_ms
+            if (key := REACH + name.encode()) in view
+            and name != self.name
+            and now - seen[key][1] < self._lease_s / 2
+        }
+        self._vacant_since_s = (self._vacant_since_s or now) if is_vacant else None
+        if self._vacant_since_s and any(len(each) > len(nodes) for each in self.reach.values()):
+            # Give a standby that reaches more nodes a head start.
+            is_vacant = now - self._vacant_since_s >= self._lease_s / 3
         is_due, unchanged = (
             now - self._last_write_s >= self._lease_s / RENEWALS_PER_LEASE,
             etcd.make_revision_condition(LEADER, leader.mod_revision),
         )
         if candidate and (is_vacant or (self.leading and is_due)):
+            gone = {standby_key, *dead_standbys[:16]}
             writes = [
                 etcd.make_put(LEADER, self._value),
-                *[etcd.make_delete(key) for key in {standby_key, *dead_standbys[:16]}],
+                *[etcd.make_delete(key) for key in gone],
+                *[etcd.make_delete(REACH + key.removeprefix(STANDBYS)) for key in gone],
             ]
             self.leading = bool(
                 etcd.run_transaction(
@@ -124,7 +144,8 @@ class Election:
             etcd.run_transaction([unchanged], [etcd.make_delete(LEADER)], timeout_s)
         elif is_due and lag_ms is not None:
             report = f"+{lag_ms} {self._address}".encode()
-            etcd.run_transaction([], [etcd.make_put(standby_key, report)], timeout_s)
+            reach = etcd.make_put(REACH + self.name.encode(), " ".join(sorted(nodes)).encode())
+            etcd.run_transaction([], [etcd.make_put(standby_key, report), reach], timeout_s)
             self._last_write_s = now
         self._first_seen = seen
 

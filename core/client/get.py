@@ -36,7 +36,7 @@ from pinfold.core.client.call_lifecycle import (
     release_call_resources,
     wait_for_send_window,
 )
-from pinfold.core.client.calls import Done, GetGroup, GotGroup, ReadRoute
+from pinfold.core.client.calls import Done, GetGroup, GotGroup, LinkReport, ReadRoute
 from pinfold.core.client.holds import get_hold_if_active
 from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
 from pinfold.core.client.sequencing import queue_command
@@ -86,7 +86,7 @@ def start_read_attempt(ctx: StepContext, record: CallRecord) -> None:
     assert isinstance(op, GetGroup)
     # After a stale route, bypass the route cache and ask the directory.
     cached_route = None if record.attempt else find_usable_cached_route(ctx, op)
-    if cached_route is not None:
+    if cached_route is not None and not _should_look_for_other_copy(ctx, op, cached_route):
         routes.get_cached_route(ctx, op.group)
         replica_choice.count_read_and_refresh_route_if_due(ctx, ctx.state.routes[op.group])
         start_read(ctx, record, cached_route)
@@ -102,6 +102,10 @@ def start_read_attempt(ctx: StepContext, record: CallRecord) -> None:
         )
     else:
         routes.queue_lookup(ctx, record, op.group, _get_preferred_node(ctx, op))
+
+
+def _should_look_for_other_copy(ctx: StepContext, op: GetGroup, route: answers.Route) -> bool:
+    return replica_choice.is_out_of_reach(ctx, route) and not op.cached_route_only
 
 
 def needs_pin(op: GetGroup) -> bool:
@@ -172,7 +176,10 @@ def start_read(ctx: StepContext, record: CallRecord, route: answers.Route) -> No
     if (
         route.replicas
         and _is_read_free_to_choose_replica(ctx, record)
-        and route.node != (getattr(record.op, "near", "") or ctx.config.near)
+        and (
+            route.node != (getattr(record.op, "near", "") or ctx.config.near)
+            or route.address in ctx.state.unreachable
+        )
     ):
         route = replica_choice.choose_copy(ctx, route)
     record = ctx.update_call(record, step="read", route=route, cursor=0, parts=(), sleep_until=0)
@@ -307,6 +314,20 @@ def on_stale_route(ctx: StepContext, record: CallRecord, refusal: Refusal) -> No
         pause_call(ctx, record)
     else:
         start_read_attempt(ctx, record)
+
+
+def on_link_report(ctx: StepContext, report: LinkReport) -> None:
+    """Move overdue reads to another copy. The silent one stays in the cached route."""
+    ctx.state.unreachable = report.unreachable
+    for record in filter(None, map(ctx.state.calls.get, report.overdue)):
+        route = record.route
+        if record.step == "read" and route and route.replicas:
+            other = replica_choice.route_to_next_copy(route)
+            if _is_read_free_to_choose_replica(ctx, record) and not replica_choice.is_out_of_reach(
+                ctx, other
+            ):
+                rpc.record_peer_failure_in_breaker(ctx, route.address)
+                start_read(ctx, release_call_resources(ctx, record), other)
 
 
 def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:

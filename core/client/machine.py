@@ -47,6 +47,7 @@ from pinfold.core.client.calls import (
     ClusterReplaced,
     Do,
     GetGroup,
+    LinkReport,
     PutGroup,
     ReadRoute,
     SendApart,
@@ -111,6 +112,8 @@ class Client:
             rpc.on_peer_returned(ctx, event.peer)
         elif isinstance(event, StreamReport):
             rpc.on_stream_report(ctx, event)
+        elif isinstance(event, LinkReport):
+            get.on_link_report(ctx, event)
         elif isinstance(event, ClusterReplaced):
             cluster_change.on_cluster_replaced(ctx)
         elif isinstance(event, requests.Blocks) and self._is_damaged(event):

@@ -33,7 +33,8 @@ def choose_copy(ctx: StepContext, route: Route) -> Route:
     state, since = ctx.state, ctx.now - SUSPECT_MS
     copies = (Replica(route.copy, route.node, route.address, route.tier), *route.replicas)
     suspects = [peer for peer, breaker in state.breakers.items() if breaker.failed_at_ms >= since]
-    healthy = [replica for replica in copies if replica.address not in suspects] or copies
+    reachable = [each for each in copies if each.address not in state.unreachable] or copies
+    healthy = [replica for replica in reachable if replica.address not in suspects] or reachable
     healthy = [replica for replica in healthy if not replica.is_fallback] or healthy
     state.random, index = random_below(state.random, len(healthy))
     return route_to_next_copy(
@@ -45,6 +46,12 @@ def choose_copy(ctx: StepContext, route: Route) -> Route:
             ),
         )
     )
+
+
+def is_out_of_reach(ctx: StepContext, route: Route) -> bool:
+    """Whether all copies of a route are on nodes that this client cannot reach."""
+    nodes = ctx.state.unreachable
+    return route.address in nodes and all(each.address in nodes for each in route.replicas)
 
 
 def route_to_next_copy(route: Route) -> Route:
@@ -100,6 +107,7 @@ def count_read_and_refresh_route_if_due(ctx: StepContext, cached: CachedRoute) -
             touch=False,
             near=config.near,
             knows_runs=True,
+            cut_off=state.unreachable,
         )
         state.refreshing, state.refresh_at = {}, 0
         rpc.send_request(ctx, BACKGROUND, "refresh", DIRECTORY, lookup)

@@ -150,6 +150,8 @@ def send_lookups(ctx: StepContext) -> None:
                 touch=False,
                 near=near,
                 knows_runs=True,
+                cut_off=ctx.state.unreachable,
+                for_read=bool(ctx.state.unreachable),
             )
             for call, _ in sharers:
                 ctx.update_call(ctx.state.calls[call], sought=message.token)

@@ -153,6 +153,7 @@ def _send_command(ctx: StepContext, pending: PendingCommand) -> None:
         state.lowest_unanswered_sequence,
         body,
         knows_runs=True,
+        cut_off=state.unreachable,
     )
     ctx.send(DIRECTORY, message)
 

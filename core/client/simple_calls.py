@@ -69,6 +69,7 @@ def _send_query(ctx: StepContext, record: CallRecord, query: commands.Query) -> 
     query = evolve(query, client=config.client, token=ctx.new_token())
     if isinstance(query, commands.Locate):
         query.knows_runs = True
+        query.cut_off, query.for_read = ctx.state.unreachable, False
     if isinstance(query, commands.Explain) and query.session == 0:
         query = evolve(query, session=ctx.state.session.id)
     rpc.send_request(ctx, record.call, "ask", DIRECTORY, query)

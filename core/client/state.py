@@ -461,6 +461,8 @@ class ClientState:
     """For which puts the directory has last limited the runs, to which length, and until when."""
     streamed: tuple[Peer, ...] = soft(())
     """The nodes to which the transport has streams."""
+    unreachable: tuple[Peer, ...] = soft(())
+    """The nodes in the last `LinkReport`."""
 
     def copy(self) -> ClientState:
         """Return an independent state."""

@@ -48,6 +48,8 @@ class StepContext:
     """The only tenant whose groups the caller may see, or "" if the caller may see all."""
     knows_runs: bool = True
     """Whether the caller can read a chunk inside a run."""
+    cut_off: tuple[NodeName, ...] = ()
+    """The nodes that the caller cannot reach."""
 
     def find_group_visible_to_tenant(self, group_id: GroupId) -> Group | None:
         """Return a group's record, or None if it is unknown or belongs to another tenant."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Sequence
@@ -153,6 +154,8 @@ def discard_stdout() -> None:
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run one command line, and return its exit code."""
     cli = CliContext()
+    # A command reports an unreachable server itself, in one line.
+    logging.getLogger("pinfold.links").handlers = [logging.NullHandler()]
     try:
         outcome: Any = root.main(
             args=list(arguments) if arguments is not None else None,

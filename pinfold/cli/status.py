@@ -33,6 +33,7 @@ from pinfold.client.cells.merging import FleetStatus
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import calls
 from pinfold.core.ids import NO_COPY, SLOT_BYTES, GroupId, NodeName, Peer
+from pinfold.loops.broken_links import list_broken_links
 from pinfold.loops.client import CallFailed
 from pinfold.loops.hit_curve import compute_estimated_hit_rates
 from pinfold.loops.stats import TENANT_PREFIX
@@ -173,6 +174,7 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool) -> No
             )
             if estimates := ", ".join(f"{size}x {rate:.1%}" for size, rate in rates.items()):
                 lines.append(f"estimated hit rate of LRU by capacity: {estimates}")
+            summary["broken_links"] = list_broken_links(dict(report.counters))
             summary["unhealthy"] = unhealthy = _find_unhealthy_components(
                 report, list(unresponsive)
             )
@@ -326,6 +328,7 @@ def _format_failover_status(counters: ProcessCounters) -> list[str]:
     lines += [
         f"standby      {name}, lag {format_rounded_time(1_000 * ms)}" for name, ms in lags.items()
     ]
+    lines += [f"broken link  {link}" for link in list_broken_links(counters)]
     if size:
         warning = (
             ": near its quota, where writes stop" if size["used"] > 0.8 * size["quota"] else ""

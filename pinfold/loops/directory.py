@@ -33,15 +33,18 @@ from pinfold.core.directory import Directory
 from pinfold.core.directory.context import CROSS_TENANT_COUNTER
 from pinfold.core.directory.policy.tenants import count_throttled_requests
 from pinfold.core.directory.policy.usage import capacity_in_chunks
+from pinfold.core.directory.records.health import list_nodes_at
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.driver import Driver, TermEnded
 from pinfold.core.effects import META, NODES, TENANTS, Ready, Reply
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer
 from pinfold.core.limits import TenantLimits, limits_of
+from pinfold.loops.broken_links import ClientLinks, iter_node_links, make_link_counters
 from pinfold.loops.hit_curve import HitCurve
 from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.logs import Log
+from pinfold.loops.reachability import REPORT_TOKEN
 from pinfold.loops.roles import FORBIDDEN, NODE_MESSAGES, Roles
 from pinfold.loops.sender import SafeSender
 from pinfold.loops.stats import DirectoryStats, can_see_counter, describe_readiness, merge_counters
@@ -156,6 +159,9 @@ class DirectoryLoop:
         )
         self.extra_counters: Callable[[], dict[str, int]] = dict
         self.has_older_standby: Callable[[], bool] = bool
+        self.greets_standbys: dict[str, bool] = {}
+        """`Heartbeat.greets_standbys` by node."""
+        self._client_links = ClientLinks()
         self._config = config
         self._identity = identity
         self._host = host
@@ -549,6 +555,7 @@ class DirectoryLoop:
                 self._add_process_counters_to_status(self.driver.machine.step(event, now))
             )
         else:
+            self._record_link_report(source, message, now)
             counters = self.machine.state.counters
             before, chunks = counters.get(CROSS_TENANT_COUNTER), counters.get("prefix_chunks")
             self._log_event_and_responses(message, self.driver.handle(event, now))
@@ -562,6 +569,14 @@ class DirectoryLoop:
                     "denied access to another tenant's group; reported it as unknown",
                     peer=source,
                 )
+
+    def _record_link_report(self, source: Peer, message: Any, now: int) -> None:
+        if type(message) is commands.Locate and message.token == REPORT_TOKEN:
+            nodes = list_nodes_at(self.machine.state, message.cut_off)
+            tenant = self._roles.tenant_of(source) if self._roles else ""
+            self._client_links.record(tenant, source, nodes, now)
+        elif type(message) is reports.Heartbeat and message.node in self.machine.state.nodes:
+            self.greets_standbys[message.node] = message.greets_standbys
 
     def _is_blocked_by_store_failure(self, message: Any, now: int) -> bool:
         if not self.has_term:
@@ -637,7 +652,7 @@ class DirectoryLoop:
                 )
                 visible = {
                     name: value
-                    for name, value in self.collect_counters().items()
+                    for name, value in self.collect_counters(session_prefix[:-1]).items()
                     if can_see_counter(name, session_prefix)
                 }
                 report = evolve(
@@ -656,8 +671,12 @@ class DirectoryLoop:
         """Return why the directory cannot commit now, or "" if it can."""
         return self._store_failure or ("" if self.has_term else "no term has started")
 
-    def collect_counters(self) -> dict[str, int]:
-        """Return all counters and gauges of the state machine, the loop and the transport."""
+    def collect_counters(self, tenant: str = "") -> dict[str, int]:
+        """Return all counters and gauges of the state machine, the loop and the transport.
+
+        With `tenant`, omit the broken links of other clients than its own.
+        """
+        links = self._client_links.list_links(self.machine.state, self.now(), tenant)
         counters = self.stats.collect_metrics(
             self.machine.state, self._config, self._host.clock_us()
         )
@@ -666,6 +685,7 @@ class DirectoryLoop:
             self.machine.state.counters
             | merge_counters(counters | self._hit_curve.collect_counters(), self._wire.counters)
             | self.extra_counters()
+            | make_link_counters([*links, *iter_node_links(self.machine.state)])
             | (self._roles.collect_counters() if self._roles else {})
         )
 

@@ -24,6 +24,7 @@ WAIT_DESCRIPTIONS: Final = {
     "await": "the directory to report that the group is ready to read",
     "await copies": "earlier puts to finish creating their replicas",
     "replicate": "the group's replicas to be created",
+    "relocate": "a copy of the group on a node that this client can reach",
     "pause": "a retry after a failed attempt",
     "do": "the directory to confirm the command",
     "ask": "a response to the query",

@@ -20,6 +20,7 @@ from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import NO_SPEC, find_readable_instance
 from pinfold.core.reports import Heartbeat, Inventory, Part, Symptom
+from pinfold.transport.keys import strip_public_key
 
 STALL_MS: Final = 2_000
 """Disk I/O, or a read from another node, that takes this long is reported to the directory."""
@@ -89,7 +90,11 @@ class FailureDetector:
             )
             demands = self.demands(self._now())
             message = evolve(
-                message, symptoms=symptoms, listing=tuple(self._listings.values()), demands=demands
+                message,
+                symptoms=symptoms,
+                listing=tuple(self._listings.values()),
+                demands=demands,
+                greets_standbys=True,
             )
         elif type(message) is requests.Read:
             self._read_sent_ms.setdefault(target, self._now())
@@ -171,6 +176,19 @@ class FailureDetector:
             self._find_oldest_io_start_times().get(DISK, now), self._last_progress_ms.get(DISK, 0)
         )
         return "the disk is not responding" if now - since_ms >= HUNG_MS else ""
+
+    def list_silent_servers(self, leader: str) -> list[str]:
+        """Return the role and address of each directory and node that leaves this one waiting."""
+        now = self._now()
+        return [
+            f"directory {strip_public_key(leader or directory)}"
+            for directory, renewed_ms in self._renewed_ms.items()
+            if now - renewed_ms > self._lease_ms
+        ] + [
+            f"node {strip_public_key(peer)}"
+            for peer, since_ms in self._read_sent_ms.items()
+            if now - since_ms >= STALL_MS
+        ]
 
     def _detect_directory_link_failures(self, directory: str) -> Iterator[Symptom]:
         now = self._now()

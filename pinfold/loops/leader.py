@@ -19,6 +19,8 @@ from pinfold.transport.keys import strip_public_key
 
 LEADER_TIMEOUT_MS: Final = 100
 """If the leader has not responded for this long, requests are sent to every address."""
+GREET_MS: Final = 2_500
+"""A node dials a standby that has answered no handshake for this long."""
 LEARNED_MAX: Final = 16
 """How many announced addresses are kept. A stopped directory stays known, because it may return."""
 
@@ -51,6 +53,9 @@ class LeaderWire:
         """The name that the server at each configured address gives itself."""
         self._superseded: list[Peer] = []
         """Addresses whose server now has another key. ZeroMQ would redial them without backoff."""
+        self._running: Sequence[Peer] = ()
+        """The directories in the last announcement."""
+        self._greet_ms: dict[Peer, int] = {}
         self.standby = ""
         """The last report of a standby about the leader."""
         if hasattr(wire, "on_welcome"):
@@ -66,6 +71,11 @@ class LeaderWire:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._wire, name)
+
+    @property
+    def leader(self) -> Peer:
+        """The address of the last known leader."""
+        return self._leader
 
     def send(self, target: str, message: Any) -> None:
         if target not in self._configured:
@@ -83,6 +93,16 @@ class LeaderWire:
             self._broadcast_from_ms = now + LEADER_TIMEOUT_MS
         elif now >= self._broadcast_from_ms:
             self._send_to_standbys(message)
+        if isinstance(message, Heartbeat):
+            self._greet_standbys(message, now)
+
+    def _greet_standbys(self, heartbeat: Heartbeat, now: int) -> None:
+        """Keep a connection to each standby, which thereby learns whom it could serve."""
+        self._greet_ms = {address: ms for address, ms in self._greet_ms.items() if ms > now}
+        for address in self._addresses:
+            is_running = self._names.get(address, address) in self._running
+            if is_running and address != self._leader and address not in self._greet_ms:
+                self._wire.send(address, heartbeat)
 
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
         if self._broadcast_from_ms is not None and self._renewal is not None:
@@ -135,6 +155,8 @@ class LeaderWire:
         if endpoint not in self._addresses:
             return
         self.standby = welcome.standby or self.standby
+        self._running = welcome.directories or self._running
+        self._greet_ms[endpoint] = self._now_ms() + GREET_MS
         if endpoint in self._configured:
             self._names[endpoint] = name
             # Two connections to one server would displace each other, so keep the configured one.

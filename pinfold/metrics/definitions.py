@@ -91,6 +91,13 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
             "process.ready",
             "1 if the process is ready: a directory can commit, or a node is registered.",
         ),
+        _make_gauge(
+            "broken_link",
+            _DIRECTORY_ONLY,
+            "link.",
+            "1 for each pair of running processes that cannot communicate.",
+            "link",
+        ),
         _make_counter(
             "groups_lost",
             _DIRECTORY_ONLY,

@@ -29,6 +29,7 @@ from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 
 from pinfold.core.errors import WorldError
+from pinfold.loops.broken_links import list_broken_links
 from pinfold.loops.stats import BUCKET_BOUNDS_US, extract_histograms
 from pinfold.metrics.definitions import METRICS, Metric, ProcessCounters
 
@@ -109,7 +110,11 @@ class MetricsEndpoint(Collector):
             for process, counters in samples.items()
             if counters is None
         ]
+        notes = []
         if path == "/readyz":
+            # A process with a broken link still serves its other peers, so it stays ready.
+            names = [name for counters in samples.values() for name in counters or ()]
+            notes = [f"broken link: {link}" for link in list_broken_links(names)]
             failures += [
                 f"{process} is not ready"
                 + "".join(
@@ -123,7 +128,7 @@ class MetricsEndpoint(Collector):
         return (
             503 if failures else 200,
             "text/plain",
-            ("\n".join(failures or ["ok"]) + "\n").encode(),
+            ("\n".join((failures or ["ok"]) + notes) + "\n").encode(),
         )
 
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 import gc
 import time
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from threading import Event, Thread
-from typing import Final
+from typing import Final, TypeVar
 
 from attrs import evolve
 
@@ -30,12 +30,15 @@ from pinfold.backends.metadata.election import Election, seconds_since_host_boot
 from pinfold.backends.metadata.etcd import EtcdStore, mark_rolled_back_store
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.backends.metadata.etcd_compaction import Compactor
+from pinfold.core.directory.records.health import does_node_report_component_failure
 from pinfold.core.directory.recovery.restoration import is_restored_term, starting_revision_for_time
 from pinfold.core.driver import TermEnded
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import NodeName, Peer
 from pinfold.core.limits import TenantLimits
+from pinfold.core.reports import Part
 from pinfold.loops import POLL_MS_MAX
+from pinfold.loops.broken_links import make_link_counters
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import Roles
@@ -45,22 +48,26 @@ from pinfold.processes.serving import (
     NO_AUTH_WARNING,
     ProcessHost,
     announce_ready,
+    clock_ms,
     is_reachable_from_other_hosts,
     open_metrics_endpoint,
 )
+from pinfold.processes.standby_links import NodeProber, StandbyWire
+from pinfold.processes.yielding import Claims, ReachComparison
 from pinfold.settings import Settings, etcd, make_transport_limits
 from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
 from pinfold.settings.sources import ConfigError
 from pinfold.transport.keys import DIRECTORY, Allowlist, strip_public_key
 from pinfold.transport.zmq import ServerWire
 
+W = TypeVar("W", bound=ServerWire)
 POLL_S: Final = 0.1
 STUCK_S: Final = 60.0
 """A leader whose loop completes no iteration for this long resigns."""
 IDLE_LEASES: Final = 5
 """A leader with no live nodes resigns after receiving no message for this many node leases.
 
-It cannot tell whether the cluster is idle or it is cut off from the cluster by a partition.
+It stays if every standby reports that it reaches no node either.
 """
 FATAL: Final = (StoreCopied, StoreDamaged, StoreForeign, StoreVersion, ConfigError)
 
@@ -87,7 +94,7 @@ class ElectedDirectory:
         self._key = load_server_key(settings.keys, DIRECTORY)
         # Bind the address once as a test, so that an unusable address fails now and not during a
         # failover.
-        with self._open_server_transport("", None) as wire:
+        with self._open_server_transport(ServerWire, "", None) as wire:
             self._address = wire.address
         self._etcd = etcd.connect_etcd(settings)
         name = strip_public_key(self._address).partition("://")[2].replace("/", "_")
@@ -111,6 +118,7 @@ class ElectedDirectory:
         """Why the last election step failed, or "" if it succeeded."""
         self._absent_nodes: dict[NodeName, int] = {}
         """The leases that the term began with, until the first node reaches this leader."""
+        self._claims, self._comparison = Claims(), ReachComparison()
         self._unknown_commits = 0
         self._usage: dict[str, int] = {}
         self._fatal: Exception | None = None
@@ -160,7 +168,7 @@ class ElectedDirectory:
 
         Return None if the process is asked to stop first.
         """
-        host, stop, wire = self._host, Event(), None
+        host, stop, wire, prober = self._host, Event(), None, None
         self.log.info("standing by")
         follower = self._start_periodic_thread(self._replicate_from_etcd, 2 * POLL_S, stop)
         with ExitStack() as stack:
@@ -186,12 +194,14 @@ class ElectedDirectory:
                     return self._store or self._wait_until_elected(metrics_url)
                 if wire is None and self._has_keys:
                     wire = stack.enter_context(
-                        self._open_server_transport("", self._make_allowlist())
+                        self._open_server_transport(StandbyWire, "", self._make_allowlist())
                     )
-                if wire is None:
+                    prober = stack.enter_context(closing(NodeProber(wire, self._key)))
+                if wire is None or prober is None:
                     host.wait(250 * POLL_S)
                 else:
                     self._refer_peers(wire, store)
+                    self._claims.update(prober.find_reachable_nodes(), clock_ms())
             return None
 
     def _refer_peers(self, wire: ServerWire, store: EtcdStore | None) -> None:
@@ -231,7 +241,10 @@ class ElectedDirectory:
         settings, directory_settings = self.settings, self.settings.directory
         cluster = directory_settings.cluster or store.identity.store_id
         allowlist = self._make_allowlist()
-        with store, self._open_server_transport(store.identity.store_id, allowlist) as wire:
+        with (
+            store,
+            self._open_server_transport(ServerWire, store.identity.store_id, allowlist) as wire,
+        ):
             wire.is_restored = is_restored_term(store.term)
             loop = DirectoryLoop(
                 settings.directory_config(),
@@ -278,7 +291,7 @@ class ElectedDirectory:
         # The leader resigns when `idle_budget_ms` runs out without input. Starting `inputs` at -1
         # makes the first iteration initialize that budget.
         inputs, idle_budget_ms = -1, 0.0
-        announced = None
+        announced, compared_ms, self._comparison = None, clock_ms(), ReachComparison()
         while (code := loop.run_once()) is None:
             if announced is not (announced := self._election.addresses):
                 self._announce_directories(wire)
@@ -297,13 +310,48 @@ class ElectedDirectory:
             reason = "no node or client reaches this directory" if idle_budget_ms < 0 else ""
             if self._absent_nodes and inputs:
                 reason = reason or self._check_for_absent_nodes(loop)
-            if reason and self._election.lags_ms:
+            if reason and not self._may_standby_reach_nodes():
+                reason = ""
+            if (elapsed_ms := clock_ms() - compared_ms) >= 1_000 * POLL_S:
+                compared_ms += elapsed_ms
+                reason = reason or self._compare_with_standbys(loop, min(elapsed_ms, 1_000))
+            if reason:
+                self._claims.on_yield(clock_ms())
                 # Stay out of the election for one lease, so that a standby wins it.
                 self._eligible_s = seconds_since_host_boot() + self.settings.etcd.lease_ms / 1_000
                 raise StoreFenced(reason)
         if code == 3:
             raise StoreError(str(loop.store.failure or "etcd is not responding"))
         return code
+
+    def _may_standby_reach_nodes(self) -> bool:
+        election = self._election
+        return any(election.reach.get(name, name != election.name) for name in election.lags_ms)
+
+    def _compare_with_standbys(self, loop: DirectoryLoop, elapsed_ms: int) -> str:
+        """Return a reason to resign if a standby could serve more nodes."""
+        state = loop.machine.state
+        served = {
+            strip_public_key(state.nodes[name].address): state.links.get(name)
+            for name in state.node_due
+            if not does_node_report_component_failure(state, name, Part.INBOUND)
+        }
+        self._claims.confirm({node for node, link in served.items() if link and link.ready})
+        self._comparison.update(served.keys(), self._election.reach, elapsed_ms)
+        standby = self._comparison.find_better_standby()
+        return standby and (
+            f"the standby {standby} reaches more nodes; broken links: "
+            + ", ".join(self._list_broken_links(loop))
+        )
+
+    def _list_broken_links(self, loop: DirectoryLoop) -> list[str]:
+        nodes = loop.machine.state.nodes.values()
+        names: dict[str, str] = {strip_public_key(node.address): node.name for node in nodes}
+        return [
+            f"node {names.get(node, node)} <-> directory {standby or self._election.name}"
+            for node, standby in self._comparison.list_broken_links()
+            if not standby or loop.greets_standbys.get(names.get(node, ""))
+        ]
 
     def _check_for_absent_nodes(self, loop: DirectoryLoop) -> str:
         """Return a reason to resign if all leases have expired before any node arrived.
@@ -315,9 +363,11 @@ class ElectedDirectory:
             self._absent_nodes = {}
         return "" if leases or not self._absent_nodes else "no node has reached this leader"
 
-    def _open_server_transport(self, store_id: str, allowlist: Allowlist | None) -> ServerWire:
+    def _open_server_transport(
+        self, kind: type[W], store_id: str, allowlist: Allowlist | None
+    ) -> W:
         directory_settings, plain = self.settings.directory, self.settings.keys.plain
-        return ServerWire(
+        return kind(
             directory_settings.bind,
             advertise=directory_settings.advertise,
             store_id=store_id,
@@ -367,7 +417,11 @@ class ElectedDirectory:
         is_eligible = self._is_warm and seconds_since_host_boot() - self._last_iteration_s < STUCK_S
         lag_ms = round(1_000 * (seconds_since_host_boot() - self._synced_s))
         try:
-            self._election.step(candidate=is_eligible, lag_ms=lag_ms if is_eligible else None)
+            self._election.step(
+                candidate=is_eligible,
+                lag_ms=lag_ms if is_eligible else None,
+                nodes=self._claims.nodes,
+            )
         except StoreError as error:
             self._etcd_failure = str(error)
             raise
@@ -442,6 +496,8 @@ class ElectedDirectory:
             reason = reason or "no node reaches the leader" * is_cut_off
         if reason or not is_leader:
             counters |= describe_readiness(reason, "process.")
+        if self._loop is not None:
+            counters |= make_link_counters(self._list_broken_links(self._loop))
         return counters | lags | self._usage
 
     def _collect_counters(self) -> dict[str, int]:

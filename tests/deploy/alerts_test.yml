@@ -9,6 +9,7 @@ tests:
       - {series: 'pinfold_ready{process="directory"}', values: "0x30"}
       - {series: 'pinfold_failed_commits_total{outcome="refused"}', values: "0+1x30"}
       - {series: 'pinfold_nodes{standing="away"}', values: "1x30"}
+      - {series: 'pinfold_broken_link{link="node n1 <-> node n2"}', values: "1x30"}
       - {series: 'pinfold_under_replicated_groups', values: "3x30"}
       - {series: 'pinfold_copies_rotten_total', values: "0x20 1x10"}
       - {series: 'pinfold_failed_work_total{process="node/n1", reason="FAILED"}', values: "0+5x30"}
@@ -42,6 +43,7 @@ tests:
           - {labels: '{alertname="PinfoldNoLeader"}', value: 1}
           - {labels: '{alertname="PinfoldNoStandby"}', value: 1}
           - {labels: '{alertname="PinfoldNoSpace"}', value: 1}
+          - {labels: '{alertname="PinfoldLinkBroken"}', value: 1}
           - {labels: '{alertname="PinfoldNodeAway"}', value: 1}
           - {labels: '{alertname="PinfoldNotReady"}', value: 1}
           - {labels: '{alertname="PinfoldOldHold"}', value: 1}

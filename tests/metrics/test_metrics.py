@@ -26,6 +26,7 @@ from pinfold.client import CallFailed, Connection, connect
 from pinfold.core import commands, orders, reports
 from pinfold.core.driver import Driver
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, Key, Layout, NodeName, Peer, Tier
+from pinfold.loops.broken_links import make_link_counters
 from pinfold.loops.directory import Limits
 from pinfold.loops.node import NodeLoop
 from pinfold.loops.stats import count_samples, extract_histograms
@@ -51,6 +52,7 @@ from tests.support.zmq_harness import poll_until
 METRIC_NAMES = """
 pinfold_answer_seconds
 pinfold_balancing_total action
+pinfold_broken_link link
 pinfold_commit_seconds
 pinfold_copies_rotten_total
 pinfold_dropped_messages_total
@@ -605,3 +607,14 @@ def test_metrics_page_passes_promtool_check(cluster: LocalCluster) -> None:
         check=False,
     )
     assert (checked.returncode, checked.stdout, checked.stderr) == (0, "", "")
+
+
+def test_broken_link_is_named_while_the_directory_stays_ready() -> None:
+    counters = {"process.ready": 1} | make_link_counters(["node n.1 <-> node n2"])
+    assert metric_value("broken_link", counters) == 1
+    with MetricsEndpoint("127.0.0.1:0", lambda: {"directory": counters}) as endpoint:
+        assert http_get(f"{endpoint.url}/readyz") == (
+            200,
+            "ok\nbroken link: node n.1 <-> node n2\n",
+        )
+        assert 'link="node n.1 <-> node n2"' in http_get(f"{endpoint.url}/metrics")[1]

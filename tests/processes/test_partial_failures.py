@@ -63,6 +63,22 @@ def test_node_cut_off_from_directory_is_avoided_and_reported(cluster, capsys):
         assert "n2: receives nothing from the directory" in capsys.readouterr().out
 
 
+def test_put_takes_another_node_for_a_copy_that_cannot_be_fetched():
+    values = VALUES | {"node.fetch_timeout": "60s"}
+    with ChaosCluster(ClusterOptions(values=values, stores=())) as cluster:
+        cache = cluster.connect()
+        put_group(cache, 4 << 20, node="n3")  # makes n2 the preferred target
+        put_group(cache, node="n1", copies=2)  # an open connection fails later than a new one
+        with cluster.partition("n1", "n2"):
+            for source in ("n1", "n2"):
+                key = pinfold.Key("t", "m", "1", pinfold.Layout(), source, 1)
+                [result] = cache.put_many([(key, [b"x"])], node=source, copies=2)
+                assert not isinstance(result, pinfold.CallFailed)
+                [route] = cache.locate_many([key])
+                assert [each.node for each in route.replicas] == ["n3"]
+            assert [line.node for line in cluster.status().nodes if line.symptoms] == ["n2"]
+
+
 def test_drain_avoids_a_target_that_cannot_reach_the_source(cluster):
     cache = cluster.connect()
     for _ in range(30):  # makes n2 the preferred target

@@ -25,7 +25,7 @@ from pinfold.verify.simulator.run import (
 )
 
 SWARM = PROFILES["swarm"]
-FILLED_IN_BY_CLIENT = ("client", "token", "unknown_fields")
+FILLED_IN_BY_CLIENT = ("client", "token", "unknown_fields", "cut_off", "for_read")
 
 
 def start_run() -> Run:

@@ -107,7 +107,7 @@ def _choose_node_and_evict_for_put(
         preferred=item.node,
         home=home,
         host=item.host,
-        avoid=avoid,
+        avoid=avoid + ctx.cut_off,
         evicting=True,
         planned=len(planned),
     )

@@ -25,6 +25,7 @@ from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import Copy, Group
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import FREEING, INCOMING, LOCAL, REPLICA, RETIRING, GroupId, NodeName
+from pinfold.core.reports import Part
 
 DELAY_LEASES: Final = 2
 """How many node leases a repair waits for an absent copy, so that a restart copies nothing."""
@@ -56,8 +57,12 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
     if len(lasting) >= body.copies:
         replicas.raise_wanted_copies(ctx, group, body.copies)
         return ReplicaAccepted(group.id, lasting[-1].id, ctx.next_revision(), enough=True)
+    source = min(readable, key=lambda copy: copy.role).node
+    cut_off = health.list_nodes_unable_to_reach_source(state, source)
     for copy in copies:
-        if copy.role is INCOMING:
+        if copy.role is INCOMING and not (
+            copy.node in cut_off and _choose_node_for_copy(ctx, group, source)
+        ):
             return ReplicaAccepted(group.id, copy.id, ctx.next_revision())
     slots = group.spec.slots
     if (
@@ -68,10 +73,9 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
         return Refusal(
             "TooLarge", f"{body.copies} copies would fill the tenant's quota", check="quota"
         )
-    source = min(readable, key=lambda copy: copy.role).node
     avoid = (
         *[copy.node for copy in readable],
-        *health.list_nodes_unable_to_reach_source(state, source),
+        *cut_off,
         *members.list_nodes_too_old_for(state, group.spec),
     )
     available = len(readable) + len(
@@ -129,9 +133,15 @@ def _choose_node_for_copy(ctx: StepContext, group: Group, source: NodeName) -> N
     same_host = tuple([node.name for node in state.nodes.values() if node.host in hosts])
     parent_copies = state.copies.get(chains.find_parent_group(state, group.spec) or group.id, ())
     home = next((copy.node for copy in parent_copies if copy.node not in avoid), placement.NO_NODE)
-    return placement.choose_node(
-        ctx, slots, home=home, avoid=avoid + same_host, evicting=True
-    ) or placement.choose_node(ctx, slots, home=home, avoid=avoid, evicting=True)
+    # A link that is broken for the source's fetches is most likely broken in both directions.
+    symptoms = health.list_partial_failures(state, source)
+    silent = tuple([NodeName(each.subject) for each in symptoms if each.part is Part.PEER])
+    for disliked in dict.fromkeys([silent + same_host, silent, ()]):
+        if node := placement.choose_node(
+            ctx, slots, home=home, avoid=avoid + disliked, evicting=True
+        ):
+            return node
+    return placement.NO_NODE
 
 
 def _list_staying_copies(ctx: StepContext, group: Group) -> list[Copy]:

@@ -10,7 +10,7 @@ from typing import Final
 
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import Copy, DirectoryState
-from pinfold.core.ids import NodeName, Tier
+from pinfold.core.ids import NodeName, Peer, Tier
 from pinfold.core.reports import Part, Symptom
 
 NODE_WIDE_PARTS: Final = (Part.INBOUND, Part.DISK, Part.LATENCY)
@@ -97,6 +97,13 @@ def list_nodes_unable_to_reach_source(
             or (source not in state.nodes and source not in state.nodes[name].stores)
         ]
     )
+
+
+def list_nodes_at(state: DirectoryState, addresses: tuple[Peer, ...]) -> tuple[NodeName, ...]:
+    if not addresses:
+        return ()
+    wanted = dict.fromkeys(addresses)
+    return tuple([name for name, node in state.nodes.items() if node.address in wanted])
 
 
 def list_partial_failures(state: DirectoryState, node: NodeName) -> tuple[Symptom, ...]:

@@ -75,6 +75,8 @@ def check_directory_step(
     tenant, inner = (event.tenant, event.event) if type(event) is ForTenant else ("", event)
     step = Step(config, before, after, inner, tenant, ready)
     step.knows_runs = getattr(inner, "knows_runs", True)
+    addresses = getattr(inner, "cut_off", ())
+    step.cut_off = tuple([name for name, node in before.nodes.items() if node.address in addresses])
     answered = [reply.message for reply in ready.reply if type(reply.message) is Answered]
     if model and type(inner) is commands.Command:
         check_admission(model, inner, answered[0] if answered else None, step.now)
@@ -186,7 +188,7 @@ def _replay(step: Step, event: Any) -> list[Step]:
         ready = Ready(tuple(ctx.persist[marks[0] :]), tuple(ctx.send[marks[1] :]))
         marks[:] = len(ctx.persist), len(ctx.send)
         last = Step(step.config, last.after, state, event, ctx.tenant, ready, session, answer)
-        last.knows_runs = ctx.knows_runs
+        last.knows_runs, last.cut_off = ctx.knows_runs, ctx.cut_off
         parts.append(last)
 
     def apply_and_cut(ctx: StepContext, session: SessionId, hold: HoldId, body: Any) -> Any:
@@ -211,11 +213,20 @@ def _compare_with_model(step: Step, model: Reference, is_overdue: bool) -> None:
     if not is_same and not step.after.halted:
         descriptions.check_view(step, view)
     if step.session:
-        check_call(model, step.tenant, step.session, event, step.answer, view, step.knows_runs)
+        check_call(
+            model,
+            step.tenant,
+            step.session,
+            event,
+            step.answer,
+            view,
+            step.knows_runs,
+            step.cut_off,
+        )
     elif isinstance(event, commands.Query | commands.SessionCall):
         own = [each.message for each in step.ready.reply if each.target == event.client]
         answer = next((each.answer for each in own if each.token == event.token), None)
-        check_call(model, step.tenant, SessionId(0), event, answer, view)
+        check_call(model, step.tenant, SessionId(0), event, answer, view, cut_off=step.cut_off)
     else:
         if step.list_sent(orders.Registered):
             model.start_node(event, view.now)

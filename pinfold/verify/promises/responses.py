@@ -248,6 +248,12 @@ def _check_route_choice(step: Step, route: answers.Route) -> None:
         if not copy.store and state.hints.get(copy.id, copy.tier) < Tier.SSD
     }
     near = getattr(body, "near", getattr(body, "node", ""))
+    if step.cut_off and getattr(body, "copy", NO_COPY) == NO_COPY:
+        is_right: object = route.node not in step.cut_off or set(nodes.values()) <= set(
+            step.cut_off
+        )
+        require(is_right, "ROUTE-2", f"{route} passes over a copy that the caller can reach")
+        return
     if getattr(body, "copy", NO_COPY) == NO_COPY and nodes:
         is_right = route.node == near or (route.address and near not in nodes.values())
         require(is_right, "ROUTE-2", f"{route} is not the best for {near!r}")

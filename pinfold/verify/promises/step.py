@@ -41,6 +41,8 @@ class Step:
     session: Any = None
     answer: Any = None
     knows_runs: bool = True
+    cut_off: tuple[str, ...] = ()
+    """The nodes that the caller reports as unreachable."""
 
     @property
     def now(self) -> int:

@@ -72,7 +72,9 @@ class Call:
         session: SessionId,
         request: Any,
         knows_runs: bool = True,
+        cut_off: tuple[str, ...] = (),
     ) -> None:
+        self.cut_off = cut_off
         self.model, self.view, self.settings = model, model.view, model.settings
         self.tenant, self.session, self.request = tenant, session, request
         self.named: Any = getattr(getattr(request, "spec", request), "group", None)
@@ -446,8 +448,11 @@ class Call:
 
         def is_usable(key: GroupId) -> bool:
             group = self.find(key)
-            is_readable = any(map(self.model.can_load, list_readable(group)))
-            return is_readable and not (pins and group and group.leaving)
+            copies = list(filter(self.model.can_load, list_readable(group)))
+            nodes = {copy.node for copy in copies if not copy.store}
+            if nodes and nodes <= set(self.cut_off) and not getattr(self.request, "for_read", 0):
+                return False
+            return bool(copies) and not (pins and group and group.leaving)
 
         usable = list(
             takewhile(is_usable, keys) if self.request.prefix else filter(is_usable, keys)
@@ -486,7 +491,7 @@ class Call:
                 if (
                     wish
                     and not self._is_closed(wish)
-                    and request.node not in (request.avoid, *request.unreachable)
+                    and request.node not in (request.avoid, *request.unreachable, *self.cut_off)
                 ):
                     fits = self.model.fits(wish, spec.slots) and self.model.has_room(
                         wish, spec.slots
@@ -610,10 +615,11 @@ def check_call(
     answer: Any,
     view: View,
     knows_runs: bool = True,
+    cut_off: tuple[str, ...] = (),
 ) -> None:
     """Check the response to one command or query, and advance the model to the `view` after it."""
     call, refusal = (
-        Call(model, tenant, session, request, knows_runs),
+        Call(model, tenant, session, request, knows_runs, cut_off),
         getattr(answer, "refusal", None),
     )
     if type(request) is commands.Explain and hasattr(answer, "steps"):

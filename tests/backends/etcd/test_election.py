@@ -63,6 +63,24 @@ def test_leader_resignation_hands_over_immediately(candidates):
     assert run_election_step(candidates.b)
 
 
+def test_standby_that_reaches_more_nodes_gets_a_bounded_head_start(candidates):
+    candidates.now, better = 1, election.Election(candidates.etcd, "c", LEASE)
+    better.step(candidate=True, lag_ms=7, nodes=frozenset({"n1"}))
+    candidates.a.step(candidate=False)
+    assert not run_election_step(candidates.b)
+    candidates.now += LEASE / 3
+    assert run_election_step(candidates.b)
+
+
+@pytest.mark.parametrize(
+    ("standbys", "reach", "expected"),
+    [("", {}, False), ("b", {"b": set()}, False), ("b", {"b": {"n1"}}, True), ("b", {}, True)],
+)
+def test_idle_leader_stays_unless_a_standby_may_reach_a_node(standbys, reach, expected):
+    directory = Mock(_election=SimpleNamespace(name="a", lags_ms=standbys, reach=reach))
+    assert standby.ElectedDirectory._may_standby_reach_nodes(directory) is expected
+
+
 def test_etcd_outage_does_not_change_the_leader(candidates):
     candidates.now, candidates.etcd.call_once = 10 * LEASE, raise_unreachable
     with pytest.raises(StoreUnreachable):
@@ -125,6 +143,8 @@ def test_leader_that_receives_no_messages_resigns_if_a_standby_exists(
                 settings=load({}).settings,
                 _last_iteration_s=0,
                 _election=Mock(lags_ms=standbys),
+                _may_standby_reach_nodes=lambda: standbys,
+                _compare_with_standbys=lambda *_: "",
                 _absent_nodes={},
             ),
             loop,

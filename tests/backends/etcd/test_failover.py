@@ -28,6 +28,7 @@ from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.cli.common import CliContext
 from pinfold.cli.root import root
 from pinfold.core.directory.state import RECORD_TYPES
+from pinfold.loops.broken_links import list_broken_links
 from pinfold.metrics import METRICS
 from pinfold.processes import probe
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
@@ -74,6 +75,24 @@ def test_directory_elected_while_isolated_resigns():
             cluster.wait_until(lambda: "no node or client reaches" in log.read_text())
             workload.await_next_put()
             assert cluster.leader() == leader
+
+
+@pytest.mark.slow
+def test_leader_yields_to_a_standby_that_reaches_more_nodes():
+    options = ClusterOptions(("n1", "n2"), values=VALUES, keys=True, directories=2, etcd_members=1)
+    with ChaosCluster(options) as cluster:
+        await_standby(cluster)
+        leader = cluster.leader()
+        address = cluster.member(leader).endpoint.partition("#")[0].removeprefix("tcp://")
+        with cluster.partition(leader, "n2", one_way=True):
+            cluster.wait_until(
+                lambda: "reaches more" in cluster.member(leader).log_file.read_text()
+            )
+            expected = [f"node n2 <-> directory {address}"]
+            cluster.wait_until(lambda: list_broken_links(read_counters(cluster)) == expected)
+            assert cluster.leader() != leader
+            cache = cluster.connect()
+            cache.put_cache(make_cache_key(1), [BLOCK], copies=2)
 
 
 @pytest.mark.slow

@@ -1,0 +1,134 @@
+"""A client's failure detector, which finds the servers that this client cannot reach.
+
+A node that leaves a request unanswered is probed, also after the request's call has ended. The
+findings steer only this client's own requests (see "Broken links" in protocol.md).
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, Final
+
+from attrs import define
+
+from pinfold.core.client import Client
+from pinfold.core.client.calls import CallId, LinkReport
+from pinfold.core.commands import Locate
+from pinfold.core.ids import NO_COPY, CopyId, Peer
+from pinfold.core.requests import Read
+from pinfold.transport.keys import strip_public_key
+
+CHECK_MS: Final = 25
+PROBES_PER_ATTEMPT, PROBES_MISSED = 4, 8
+"""A silent node gets four probes per `node_attempt_ms`, and is unreachable at the eighth.
+
+Counting probes instead of time keeps a stall of this process from looking like a broken link.
+"""
+FORGET_MS: Final = 600_000
+"""How long a silent node is probed. Its address may be gone for good."""
+DIRECTORY_FAILURES: Final = 5
+REPORT_MS: Final = 2_000
+REPORT_TOKEN: Final = "links"
+"""Marks the empty lookup with which a client reports its broken links."""
+LOG: Final = logging.getLogger("pinfold.links")
+
+
+@define
+class _Silence:
+    since_ms: int
+    probed_ms: int
+    probes: int = 0
+
+
+class LinkDetector:
+    """Watches a client state machine's requests."""
+
+    def __init__(self, machine: Client) -> None:
+        self._machine = machine
+        self._silent: dict[Peer, _Silence] = {}
+        self._reads: dict[tuple[CallId, CopyId], int] = {}
+        """Since when each read that has another copy has waited for its present one."""
+        self._checked_ms = self._report_ms = 0
+        self._lost_directory = ""
+
+    @property
+    def next_wakeup_ms(self) -> int | None:
+        state = self._machine.state
+        if state.flights:
+            return self._checked_ms + CHECK_MS
+        return self._checked_ms + 5 * CHECK_MS if self._silent or state.unreachable else None
+
+    def on_request(self, node: Peer, now: int) -> None:
+        if node not in self._silent and len(self._silent) < self._machine.config.peers_max:
+            self._silent[node] = _Silence(now, now)
+
+    def on_message(self, source: Peer) -> None:
+        self._silent.pop(source, None)
+
+    def check(self, wire: Any, now: int) -> LinkReport | None:
+        """Send the probes that are due, and return an event if the state machine must act."""
+        state, config = self._machine.state, self._machine.config
+        if now < self._checked_ms + CHECK_MS and all(map(self._silent.get, state.unreachable)):
+            return None
+        self._checked_ms = now
+        self._probe_silent_nodes(wire, now)
+        self._log_directory_link(wire)
+        unreachable = tuple([n for n, each in self._silent.items() if each.probes >= PROBES_MISSED])
+        is_changed = unreachable != state.unreachable
+        for node in unreachable:
+            if node not in state.unreachable:
+                LOG.warning(
+                    "pinfold: this client cannot reach the node at %s, and avoids it until it "
+                    "responds: see `pinfold status`",
+                    strip_public_key(node),
+                )
+        if is_changed or (unreachable and now >= self._report_ms):
+            self._report_ms = now + REPORT_MS
+            report = Locate(config.client, REPORT_TOKEN, (), touch=False, cut_off=unreachable)
+            wire.send(config.directories[0], report)
+        overdue = self._find_overdue_reads(now)
+        return LinkReport(unreachable, overdue) if is_changed or overdue else None
+
+    def _probe_silent_nodes(self, wire: Any, now: int) -> None:
+        config, state = self._machine.config, self._machine.state
+        for node, silence in list(self._silent.items()):
+            since_ms = silence.since_ms
+            if state.heard.get(node, -1) >= since_ms or now - since_ms > FORGET_MS:
+                del self._silent[node]
+            elif now - silence.probed_ms >= config.node_attempt_ms // PROBES_PER_ATTEMPT:
+                silence.probed_ms, silence.probes = now, silence.probes + 1
+                wire.send(node, Read(config.client, "probe", NO_COPY, ()))
+        for node in state.flights:
+            self.on_request(node, now)
+
+    def _find_overdue_reads(self, now: int) -> tuple[CallId, ...]:
+        """Return the reads whose node ignores probes, or has used up its share of their time."""
+        before, self._reads, overdue = self._reads, {}, []
+        for call, record in self._machine.state.calls.items():
+            if record.step == "read" and (route := record.route) and route.replicas:
+                began_ms = self._reads[call, route.copy] = before.get((call, route.copy), now)
+                since_ms = max(began_ms, self._machine.state.heard.get(route.address, -1))
+                share_ms = (record.deadline - began_ms) // (len(route.replicas) + 2)
+                silence = self._silent.get(route.address)
+                if now - since_ms >= share_ms or (silence and silence.probes >= PROBES_PER_ATTEMPT):
+                    overdue.append(call)
+        return tuple(overdue)
+
+    def _log_directory_link(self, wire: Any) -> None:
+        """Log once per outage that the directory has stopped responding."""
+        addresses, state = self._machine.config.directories, self._machine.state
+        failures = [each.failures if each else 0 for each in map(state.breakers.get, addresses)]
+        if not all(failures):
+            self._lost_directory = ""
+        elif (
+            min(failures) >= max(2, DIRECTORY_FAILURES // len(addresses))
+            and not self._lost_directory
+        ):
+            leader = getattr(wire, "leader", addresses[0])
+            known = [leader] if state.term else addresses
+            self._lost_directory = ", ".join(map(strip_public_key, known))
+            LOG.warning(
+                "pinfold: this client gets no response from the directory at %s: %s",
+                self._lost_directory,
+                getattr(wire, "standby", "") or "check that it runs, and the network",
+            )
