@@ -64,6 +64,7 @@ soak: $(STAMP)
 # A month of routine work on a full site under load (docs/chaos.md). Needs etcd, weed and openssl. MONTH_FLAGS="drain keys"
 month: $(STAMP)
 	$(BIN)/python -m tests.month $(MONTH_FLAGS)
+	$(if $(MONTH_FLAGS),,$(BIN)/python -m tests.links)
 
 # One worker runs a whole file, so that its fixtures are built once.
 PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist loadfile --no-loadscope-reorder
