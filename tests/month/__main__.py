@@ -274,6 +274,7 @@ def main():
     parser.add_argument("--keep", type=Path, help="a new folder that keeps the data and logs")
     options = parser.parse_args()
     logging.getLogger("pinfold.cells").setLevel(logging.ERROR)
+    logging.getLogger("pinfold.links").setLevel(logging.ERROR)
     if unknown := set(options.steps) - set(STEPS):
         parser.error(f"unknown steps: {', '.join(sorted(unknown))}")
     if missing := [name for name in ("etcd", "weed", "openssl") if not shutil.which(name)]:
