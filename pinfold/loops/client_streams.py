@@ -87,14 +87,12 @@ class ClientStreams:
         """Queue a request for `start_jobs`. A resend of one that is under way has no effect."""
         if exchange.token in self._transfers:
             return
-        attempt = None
+        attempt, size, record = None, 0, self._machine.state.calls[exchange.owner]
         if isinstance(message, Write):
             message = evolve(message, data=tuple(flatten_buffers(message.data)))
             size = sum(map(len, message.data))
-        else:
-            record = self._machine.state.calls[exchange.owner]
-            route, attempt = record.route, self._attempts.get(exchange.owner)
-            assert route is not None
+        elif route := record.route:  # a read in an `AskNode` has none, and is sent as a message
+            attempt = self._attempts.get(exchange.owner)
             size = route.size_bytes * len(message.blocks) // max(1, route.blocks)
             if attempt is None or attempt.copy != message.copy:
                 buffers = getattr(record.op, "buffers", ())
