@@ -11,11 +11,11 @@ import pytest
 from pinfold import LocalCache
 from pinfold.client import Connection, loop
 from pinfold.client.aio import AsyncConnection, Connecting, connect_async
-from pinfold.client.buffers import ReadTarget
 from pinfold.client.loop import CallFailed
 from pinfold.core import commands as commands
 from pinfold.core.evolve import evolve
 from pinfold.transport.base import MisuseError
+from pinfold.transport.buffers import copy_blocks
 from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness, wait_for_condition
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
@@ -113,7 +113,7 @@ def test_cancelled_read_waits_for_writes_to_its_buffer(
                 monkeypatch.setattr(loop.Loop, "shared_memory", {"node/n1": None})
                 monkeypatch.setattr(cache._local_reader, "read", block_during_copy)
             else:
-                monkeypatch.setattr(ReadTarget, "copy_blocks", block_during_copy)
+                monkeypatch.setattr("pinfold.client.calls.copy_blocks", block_during_copy)
             task = asyncio.create_task(cache.get_into(KEY, bytearray(11)))
             assert await asyncio.to_thread(copying.wait, WAIT_S)
             task.cancel()
@@ -186,18 +186,18 @@ def test_async_batch_read_waits_for_writes_to_its_buffers(
     too_small: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Covers a batch in which one read fails, and a batch whose task is cancelled."""
-    copying, proceed, copy_blocks = threading.Event(), threading.Event(), ReadTarget.copy_blocks
+    copying, proceed = threading.Event(), threading.Event()
 
-    def block_during_copy(target: ReadTarget, blocks: Any) -> Any:
+    def block_during_copy(blocks: Any, target: Any) -> Any:
         copying.set()
         proceed.wait(WAIT_S)
-        return copy_blocks(target, blocks)
+        return copy_blocks(blocks, target)
 
     async def run_scenario() -> None:
         async with AsyncHarness().connect() as cache:
             other = evolve(KEY, prefix="another")
             await cache.put_many([(KEY, BLOCKS), (other, BLOCKS)])
-            monkeypatch.setattr(ReadTarget, "copy_blocks", block_during_copy)
+            monkeypatch.setattr("pinfold.client.calls.copy_blocks", block_during_copy)
             into = [(KEY, bytearray(1 if too_small else 11)), (other, bytearray(11))]
             task = asyncio.create_task(cache.get_into_many(into))
             assert await asyncio.to_thread(copying.wait, WAIT_S)

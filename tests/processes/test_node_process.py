@@ -57,7 +57,7 @@ class NullPorts:
     def poll(self, *_: object) -> tuple[()]:
         return ()
 
-    unreachable = take_problems = submit = poll
+    unreachable = take_problems = submit = offer_streams = poll
 
 
 @contextmanager
