@@ -21,6 +21,10 @@ class _Contention:
     slow_pieces, until_s = 0, 0.0
 
 
+def is_gil_contended() -> bool:
+    return monotonic() < _Contention.until_s
+
+
 def should_keep_gil(size_bytes: int) -> bool:
     """Return whether releasing the GIL would cost more than processing this many bytes.
 
@@ -28,7 +32,7 @@ def should_keep_gil(size_bytes: int) -> bool:
     10 MB with Python's default.
     """
     is_short = size_bytes <= sys.getswitchinterval() * _KEPT_BYTES_PER_S
-    return is_short and (size_bytes < PIECE_BYTES or monotonic() < _Contention.until_s)
+    return is_short and (size_bytes < PIECE_BYTES or is_gil_contended())
 
 
 def split_work(size_bytes: int) -> Iterator[slice]:

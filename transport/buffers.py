@@ -180,6 +180,22 @@ def _flatten(buffer: Any) -> memoryview:
     return view.cast("B") if view.nbytes else memoryview(bytearray())
 
 
+def copy_merging_neighbors(copies: Sequence[tuple[memoryview, memoryview]]) -> None:
+    """Copy each flat view to a target of its size. Adjacent copies release the GIL only once."""
+    merged: list[list[int]] = []
+    ends = None
+    for source, target in copies:
+        if (size := len(source)) != len(target):
+            raise MisuseError(f"{size} bytes don't fit a target of {len(target)} bytes")
+        address, start = buffer_address(target, _PyBUF_WRITABLE), buffer_address(source)
+        if (address, start) != ends:
+            merged.append([address, start, 0])
+        merged[-1][2] += size
+        ends = address + size, start + size
+    for address, start, size in merged:
+        ctypes.memmove(address, start, size)
+
+
 def copy_bytes(source: memoryview, target: memoryview) -> int:
     """Copy a flat view to the start of another one, and return its size."""
     size = len(source)

@@ -8,7 +8,7 @@ these reads to the node later, because the node would otherwise treat the hottes
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from mmap import mmap
 from typing import TypeVar, cast
@@ -23,7 +23,13 @@ from pinfold.core.client import routes
 from pinfold.core.client.calls import GetGroup, GotGroup
 from pinfold.core.client.get import needs_pin
 from pinfold.core.ids import Peer, Tier
-from pinfold.transport.buffers import POOLED_BYTES_MIN, allocate_buffer, copy_bytes
+from pinfold.gil import is_gil_contended, should_keep_gil
+from pinfold.transport.buffers import (
+    POOLED_BYTES_MIN,
+    allocate_buffer,
+    copy_bytes,
+    copy_merging_neighbors,
+)
 
 T = TypeVar("T")
 BlockPieces = list[list[memoryview]]
@@ -55,6 +61,44 @@ class LocalReader:
         if result is not None and request.target is not None:
             result[0].data = request.target.flush_staging(result[0].data)
         return cast(T | None, result and result[0])
+
+    def read_many(self, requests: Sequence[Request[T]]) -> list[T | None]:
+        """Like `read`. Beside a busy thread, copy adjacent groups together, then verify each."""
+        if len(requests) < 2 or not is_gil_contended():
+            return list(map(self.read, requests))
+        copies: list[tuple[memoryview, memoryview]] = []
+        steps = [self._plan_read(request, copies) for request in requests]
+        copy_merging_neighbors(copies)
+        return [finish() for finish in steps]
+
+    def _plan_read(
+        self, request: Request[T], copies: list[tuple[memoryview, memoryview]]
+    ) -> Callable[[], T | None]:
+        """Add a read of one large block to `copies`. Return the function that completes it."""
+        op, views = request.op, request.target.views if request.target else ()
+        read_alone = partial(self.read, request)
+        if (
+            type(op) is not GetGroup
+            or op.blocks
+            or len(views) != 1
+            or should_keep_gil(len(views[0]))
+        ):
+            return read_alone
+        if (found := next(self._find_entries(op), None)) is None:
+            return read_alone
+        _, slab, entry = found
+        sources = [slab.data[start:end] for pieces in entry.blocks for start, end in pieces]
+        if list(map(len, sources)) != [len(views[0])]:
+            return read_alone
+        copies.append((sources[0], views[0]))
+
+        def verify() -> T | None:
+            got = self._read_entry(
+                *found, op, lambda _, name: (views, compute_checksums(name, views))
+            )
+            return read_alone() if got is None else cast(T, got)
+
+        return verify
 
     def _read_from_device(self, op: GetGroup, target: ReadTarget) -> GotGroup | None:
         """Read device to device, from an HBM tier in this process."""
@@ -101,21 +145,31 @@ class LocalReader:
     def _read_shared_memory(
         self, op: GetGroup, read_blocks: BlockReader
     ) -> tuple[GotGroup, Callable[[], bool]] | None:
+        for address, slab, entry in self._find_entries(op):
+            if (got := self._read_entry(address, slab, entry, op, read_blocks)) is not None:
+                return got, partial(slab.is_still_valid, entry)
+        return None
+
+    def _find_entries(self, op: GetGroup) -> Iterator[tuple[Peer, Slab, SlabEntry]]:
         shared = self._loop.shared_memory
         if not shared or needs_pin(op) or self._loop.config.calls_per_s:
-            return None
+            return
         if shared.reader_cache is None:
             shared.reader_cache = _open_shared_memory_slabs(shared)
         for address, slab in shared.reader_cache:
             if op.near in ("", slab.node):
                 entry = slab.find_entry(op.group)
                 if entry is not None and self._is_current(entry):
-                    got = _read_slab_entry(slab, address, entry, op, read_blocks)
-                    if got is not None:
-                        # Like the node, count the reads of a run by those of its first chunk.
-                        self._loop.record_local_read(address, entry.copy, not entry.first_block)
-                        return got, partial(slab.is_still_valid, entry)
-        return None
+                    yield address, slab, entry
+
+    def _read_entry(
+        self, address: Peer, slab: Slab, entry: SlabEntry, op: GetGroup, read_blocks: BlockReader
+    ) -> GotGroup | None:
+        got = _read_slab_entry(slab, address, entry, op, read_blocks)
+        if got is not None:
+            # Like the node, count the reads of a run by those of its first chunk.
+            self._loop.record_local_read(address, entry.copy, not entry.first_block)
+        return got
 
     def _is_current(self, entry: SlabEntry) -> bool:
         state = self._loop.machine.state

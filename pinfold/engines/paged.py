@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from bisect import insort
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from threading import Condition
@@ -41,7 +42,7 @@ class TransferWindow:
     def __init__(self, rows: int, row_bytes: int, *, pinned: bool, device: Any = None) -> None:
         self.rows = rows
         self._memory = torch.frombuffer(shared_buffer(rows * row_bytes), dtype=torch.int8)
-        self._free = list(self._memory.view(rows, row_bytes))
+        self._free = list(self._memory.view(rows, row_bytes))[::-1]
         self._changed = Condition()
         self._is_pinned = False
         if pinned:
@@ -63,14 +64,15 @@ class TransferWindow:
         with self._changed:
             while not is_cancelled():
                 if self._free:
-                    # The most recently used rows first, so that unneeded ones are never touched.
+                    # The lowest rows first: unneeded ones stay untouched, and copies can be merged.
                     return [self._free.pop() for _ in range(min(max_rows, len(self._free)))]
                 self._changed.wait(0.05)
         return []
 
     def release(self, rows: Sequence[Any]) -> None:
         with self._changed:
-            self._free += rows
+            for row in rows:
+                insort(self._free, row, key=lambda each: -each.data_ptr())
             self._changed.notify_all()
 
     def close(self) -> None:

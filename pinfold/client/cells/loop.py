@@ -9,6 +9,7 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import groupby
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar, cast
 
@@ -252,13 +253,25 @@ class CellLocalReader:
         self._router = router
 
     def read(self, request: calls.Request[T]) -> T | None:
-        if (
-            type(request.op) is not GetGroup
-            or (cell := self._router.first_cell_to_try(request.op.group)) is None
-        ):
-            return None
-        got = cell.local_reader.read(evolve(request, op=self._adapt_op_to_cell(request.op, cell)))
-        return cast("T | None", labels.add_cell_name_to_ids(got, cell.name, cell.addresses))
+        return self.read_many([request])[0]
+
+    def read_many(self, requests: Sequence[calls.Request[T]]) -> list[T | None]:
+        results: list[T | None] = []
+        for cell, batch in groupby(requests, self._find_cell):
+            if cell is None:
+                results += [None for _ in batch]
+                continue
+            adapted = [
+                evolve(each, op=self._adapt_op_to_cell(cast(GetGroup, each.op), cell))
+                for each in batch
+            ]
+            for got in cell.local_reader.read_many(adapted):
+                results.append(labels.add_cell_name_to_ids(got, cell.name, cell.addresses))
+        return results
+
+    def _find_cell(self, request: calls.Request[T]) -> Cell | None:
+        op = request.op
+        return self._router.first_cell_to_try(op.group) if type(op) is GetGroup else None
 
     def view(self, op: GetGroup) -> tuple[GotGroup, Callable[[], bool]] | None:
         cell = self._router.first_cell_to_try(op.group)
