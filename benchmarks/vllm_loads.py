@@ -209,10 +209,10 @@ def measure_recompute() -> Iterator[Result]:
     """The engines start without measurements, and all of their requests are hits."""
     prompt, chunks = make_prompt(1, 3 * 256 + 64), 3
 
-    def time_first_token(engine: Any) -> tuple[float, bool]:
+    def time_first_token(engine: Any, **options: Any) -> tuple[float, bool]:
         engine.reset("plain")
         started_s = time.perf_counter()
-        answer = engine.ask(prompt, tokens=1, settle=False)
+        answer = engine.ask(prompt, tokens=1, settle=False, **options)
         elapsed_s = time.perf_counter() - started_s
         engine.settle()
         return elapsed_s, answer["cached"] > 0
@@ -221,19 +221,24 @@ def measure_recompute() -> Iterator[Result]:
         model = make_model(Path(folder), num_hidden_layers=4, intermediate_size=2_048)
         start = partial(start_engine, model, endpoint)
         transfer = make_kv_transfer_config(endpoint, cell=CELL, tenant=TENANT)
-        with start(kv_transfer_config=transfer) as writer:
-            writer.ask(prompt)
-        engines = [stack.enter_context(start(kv_transfer_config=None))]
-        prompt_s = median(time_first_token(engines[0])[0] for _ in range(ROUNDS))
+        writer = stack.enter_context(start(kv_transfer_config=transfer))
+        writer.ask(prompt)
+        timers = [
+            partial(time_first_token, stack.enter_context(start(kv_transfer_config=None))),
+            partial(time_first_token, writer, salt="miss", params={"max_offload_tokens": 0}),
+        ]
+        prompt_s = median(timers[1]()[0] for _ in range(ROUNDS))
         for slowdown in (5, 0.5):
-            engines.append(stack.enter_context(start(kv_transfer_config=transfer)))
-            engines[-1].run(limit_load_rate, slowdown * prompt_s / chunks)
-        results = [list(map(time_first_token, engines)) for _ in range(ROUNDS * PROMPTS_PER_ROUND)]
-    uncached, slow, fast = zip(*results, strict=True)
-    for name, times in ("no cache", uncached), ("slow loads", slow), ("fast loads", fast):
+            engine = stack.enter_context(start(kv_transfer_config=transfer))
+            engine.run(limit_load_rate, slowdown * prompt_s / chunks)
+            timers.append(partial(time_first_token, engine))
+        results = [[timer() for timer in timers] for _ in range(ROUNDS * PROMPTS_PER_ROUND)]
+    uncached, missed, slow, fast = zip(*results, strict=True)
+    for name, times in ("no cache", uncached), ("miss", missed), ("slow", slow), ("fast", fast):
         log_progress(f"{name}, ms: " + " ".join(f"{s * 1e3:.0f}" for s, _ in times))
-    ratio = median(s for s, _ in slow) / median(s for s, _ in uncached)
-    yield Result("TTFT / no cache, if a load takes 5 times as long as prefill", ratio, at_most=1.3)
+    for name, times in ("no cache", uncached), ("a miss", missed):
+        ratio = median(s for s, _ in slow) / median(s for s, _ in times)
+        yield Result(f"TTFT / {name}, if a load takes 5 times as long", ratio, at_most=1.3)
     share = mean(is_loaded for _, is_loaded in fast)
     yield Result("Share of loads that proceed, if they take half as long as prefill", share, 0.95)
 
