@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from zmq.utils import garbage
 
 from pinfold.backends.tier import ByteTier, TierCorrupt, TierIo, TierLost, TierRefused
 from pinfold.backends.tiers.executor import ThreadedExecutor
@@ -374,6 +375,7 @@ def test_stopped_node_leaves_no_io_threads(tmp_path: Path, monkeypatch: pytest.M
         "node.directories": "tcp://127.0.0.1:1",
         "node.bind": "tcp://127.0.0.1:0",
     }
+    garbage.gc.start()  # pyzmq's thread lasts as long as the process
     before = set(threading.enumerate())
     assert (
         NodeProcess(load(flags).settings, make_log("node", level="error"), parent_fd=reader).run()
