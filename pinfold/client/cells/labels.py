@@ -22,6 +22,7 @@ SKIPPED_FIELDS: Final = frozenset(
 """Fields that are skipped when adding or removing cell names, because they are large and contain no
 ID or node name.
 """
+_WITHOUT_IDS: Final = int, bytes, type(None)
 
 
 @cache
@@ -40,15 +41,13 @@ def _map_ids_and_strings(value: Any, change: Callable[[str, Any], Any], field: s
         return change(field, value) if value and value != NO_COPY else value
     if kind is tuple:
         return tuple([_map_ids_and_strings(item, change, field) for item in value])
-    names = _list_fields_that_may_contain_ids(kind)
-    return (
-        evolve(
-            value,
-            **{name: _map_ids_and_strings(getattr(value, name), change, name) for name in names},
-        )
-        if names
-        else value
-    )
+    changes = {}
+    for name in _list_fields_that_may_contain_ids(kind):
+        part = getattr(value, name)
+        if not isinstance(part, _WITHOUT_IDS):
+            if (changed := _map_ids_and_strings(part, change, name)) is not part:
+                changes[name] = changed
+    return evolve(value, **changes) if changes else value
 
 
 def add_cell_name_to_ids(value: Any, cell: str, addresses: set[str]) -> Any:
