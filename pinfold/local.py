@@ -31,6 +31,7 @@ from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import open_node_disk
 from pinfold.client import Connection, start_client_loop
 from pinfold.client.device import LocalDevice
+from pinfold.client.exiting import flush_at_exit
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
@@ -41,6 +42,7 @@ from pinfold.core.node import Node
 from pinfold.core.plain import pack, unpack
 from pinfold.core.requests import Write
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
+from pinfold.loops.interrupts import run_to_completion
 from pinfold.loops.logs import Log, make_log
 from pinfold.loops.node import NodeLoop
 from pinfold.metrics.traces import make_tracer
@@ -100,20 +102,24 @@ class LocalCache(Connection):
             "directory.grace": "100ms",
         }
         loaded = load({**values, **(settings or {})}).settings
-        folder = None if path is None else Path(path)
+        folder = None if path is None else Path(path).expanduser().absolute()
         slab = None
         # Create the HBM tier in the caller's thread, because the current device is per thread.
         if loaded.node.hbm_bytes >= SLOT_BYTES:
             from pinfold.backends.tiers.hbm import HbmTier
 
             slab = HbmTier(loaded.node.hbm_bytes // SLOT_BYTES, loaded.node.device)
-        super().__init__(
-            start_client_loop(
-                DIRECTORY,
-                lambda identity: _LocalWire(Peer(identity), loaded, folder, open_disk, slab),
-                config,
-            )
-        )
+
+        def make_wire(identity: str) -> _LocalWire:
+            return _LocalWire(Peer(identity), loaded, folder, open_disk, slab)
+
+        def start() -> None:
+            Connection.__init__(self, loop := start_client_loop(DIRECTORY, make_wire, config))
+            if folder is not None:
+                self._finalizer.detach()
+                flush_at_exit(self, loop, CLOSE_MS)
+
+        run_to_completion(start, lambda _: self.close())
 
     def close(self, *, timeout_ms: int = CLOSE_MS) -> None:
         """Flush memory to the disk tier, if there is one, and shut down."""
@@ -213,7 +219,8 @@ class _LocalWire(_InMemoryTransport):
         self._poller = select.poll()
         self._poller.register(self._wakeup_fd, select.POLLIN)
         self._host = _Host()
-        log = make_log("local", level="error" if path is None else "warning")
+        self.is_closed = False
+        self.log = log = make_log("local", level="error" if path is None else "warning")
         with ExitStack() as stack:
             stack.callback(self._close_wakeup_fd)
             self._directory = self._start_directory_loop(settings, path, ports, log)
@@ -440,6 +447,7 @@ class _LocalWire(_InMemoryTransport):
             while self._node.run_once() is None:
                 self._directory.run_once()
                 self._wait_for_event(0 if self._ports[NODE].inbox else 10)
+        self.is_closed = True
 
 
 def _open_revision_ceiling_store(path: Path) -> MetadataStore:

@@ -106,31 +106,32 @@ class BufferPool:
         reference.buffer = buffer
         return memoryview(array).cast("B")
 
-    # `_take_free_buffer` and `_recycle_buffer` never wait for the lock, because waiting could
-    # deadlock: a buffer can be recycled by the thread that already has the lock, and in a forked
-    # child the lock may never be released. If the lock is busy, they bypass the pool.
+    # If the lock is busy, these two methods bypass the pool, because waiting could deadlock: a
+    # buffer can be recycled by the thread that already has the lock, and in a forked child the
+    # lock may never be released.
 
     def _take_free_buffer(self, size: int) -> bytearray | None:
-        if not self._lock.acquire(blocking=False):
+        if self._lock.locked():
             return None
-        index = next((index for index, buffer in enumerate(self._free) if len(buffer) == size), -1)
-        found = None
-        if index >= 0:
-            found = self._free[index]
-            del self._free[index]
-            self._free_bytes -= size
-        self._lock.release()
-        return found
+        with self._lock:
+            for index, buffer in enumerate(self._free):
+                if len(buffer) == size:
+                    del self._free[index]
+                    self._free_bytes -= size
+                    return buffer
+        return None
 
     def _recycle_buffer(self, reference: Any) -> None:
         buffer = reference.buffer
         del self._in_use[id(buffer)]
-        if self._lock.acquire(blocking=False):
-            self._free.append(buffer)
+        if self._lock.locked():
+            return
+        with self._lock:
             self._free_bytes += len(buffer)
+            self._free.append(buffer)
             while self._free_bytes > self._bytes_max:
-                self._free_bytes -= len(self._free.popleft())
-            self._lock.release()
+                self._free_bytes -= len(self._free[0])
+                self._free.popleft()
 
 
 BUFFER_POOL: Final = BufferPool(64 * MIB)

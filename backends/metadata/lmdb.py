@@ -119,7 +119,7 @@ class LmdbStore(MetadataStore):
     ) -> None:
         self._uses_journal = journal
         self._codec = RecordCodec(schema, check=check, versions=versions, migrations=migrations)
-        self._path = Path(os.path.realpath(path))
+        self._path = Path(os.path.realpath(os.path.expanduser(path)))
         self._term = 0
         self._needs_opening_commit = False
         self._lock: WriterLock | None = None

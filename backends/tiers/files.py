@@ -92,7 +92,7 @@ class Files:
     _has_fallocate = False
 
     def __init__(self, directory: Path) -> None:
-        self.directory = Path(directory)
+        self.directory = Path(directory).expanduser().absolute()
         self.owner = ""
         """The required content of the folder's mark, or "" until the folder is claimed."""
         self._open_files: dict[str, int] = {}

@@ -5,8 +5,8 @@ Each `Request` pairs an operation of the client state machine with the conversio
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import cycle
+from collections.abc import Callable, Iterable, Sequence
+from itertools import cycle, islice
 from operator import index
 from typing import Any, Generic, TypeVar
 
@@ -21,6 +21,7 @@ from pinfold.core.client.calls import (
     Ask,
     AskNode,
     Do,
+    Done,
     Failed,
     GetGroup,
     GotGroup,
@@ -47,6 +48,7 @@ from pinfold.core.ids import (
 from pinfold.core.requests import NodeStat, NodeStatus
 from pinfold.loops.reads import VerifiedPayload
 from pinfold.settings.units import parse_rate, parse_size_bytes
+from pinfold.transport.base import LIMITS
 from pinfold.transport.buffers import copy_blocks
 
 T = TypeVar("T")
@@ -78,6 +80,18 @@ class Request(Generic[T]):
     finish: Callable[[Any], T]
     reads_data: bool = False
     target: ReadTarget | None = None
+
+    def convert(self, done: Done) -> T:
+        return self.finish(done.value)
+
+
+def list_blocks(items: Iterable[T]) -> tuple[T, ...]:
+    """Collect one item per block. Raises CallFailed if no message could list them all."""
+    listed = tuple(islice(items, LIMITS.head_bytes_max + 1))
+    if len(listed) > LIMITS.head_bytes_max:
+        detail = "the number of blocks is far above `directory.group_blocks_max`"
+        raise CallFailed(Failed(Refusal("TooLarge", detail), definite=True))
+    return listed
 
 
 def to_group_id(group: Group) -> GroupId:
@@ -181,7 +195,12 @@ def make_get_request(
     if not isinstance(near, str):
         raise TypeError(f"`near` must be the name of one node, got {near!r}")
     op = GetGroup(
-        to_group_id(group), policy, NodeName(near), tuple(map(index, blocks)), request, keep_pin
+        to_group_id(group),
+        policy,
+        NodeName(near),
+        list_blocks(map(index, blocks)),
+        request,
+        keep_pin,
     )
     return Request(op, verify_checksums, reads_data=True)
 
@@ -269,7 +288,9 @@ def make_read_request(route: answers.Route, blocks: Sequence[int]) -> Request[Go
     """
     if not isinstance(route, answers.Route):
         raise TypeError(f"expected the `route` of a pin result, got {route!r}")
-    return Request(ReadRoute(route, tuple(map(index, blocks))), verify_checksums, reads_data=True)
+    return Request(
+        ReadRoute(route, list_blocks(map(index, blocks))), verify_checksums, reads_data=True
+    )
 
 
 def make_stale_view_error(got: GotGroup) -> CallFailed:

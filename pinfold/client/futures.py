@@ -2,11 +2,52 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
-from concurrent.futures import Executor
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
+from threading import Lock, Thread
 from typing import Any
 
 from pinfold.loops.future import CallFuture
+from pinfold.loops.interrupts import run_to_completion
+
+
+class CopyWorkers:
+    """Two threads, started on first use. Unlike an executor's, `submit` may be interrupted."""
+
+    def __init__(self) -> None:
+        self._tasks = SimpleQueue[Callable[[], None] | None]()
+        self._lock, self._has_threads = Lock(), False
+        self._stop = weakref.finalize(self, self._tasks.put, None)
+
+    def submit(self, task: Callable[[], None]) -> None:
+        """Run `task` in a worker, or in this thread if there is none."""
+        if not self._has_threads:
+            run_to_completion(self._start_threads)
+        with self._lock:
+            if self._has_threads and self._stop.alive:
+                self._tasks.put(task)
+                return
+        task()
+
+    def stop(self) -> None:
+        with self._lock:
+            self._stop()
+
+    def _start_threads(self) -> None:
+        with self._lock, suppress(RuntimeError):  # no thread is available
+            for _ in range(0 if self._has_threads else 2):
+                Thread(None, _run_tasks, "pinfold-fill", (self._tasks,), daemon=True).start()
+                self._has_threads = True
+
+
+def _run_tasks(tasks: SimpleQueue[Callable[[], None] | None]) -> None:
+    while task := tasks.get():
+        task()
+        del task  # it refers to the caller's buffer
+    tasks.put(None)
 
 
 class BufferFuture(CallFuture):
@@ -16,7 +57,7 @@ class BufferFuture(CallFuture):
     thread.
     """
 
-    def __init__(self, workers: Executor) -> None:
+    def __init__(self, workers: CopyWorkers) -> None:
         self._pending: list[CallFuture] = []
         # The callback below captures this list and not `self`, to avoid a reference cycle that
         # would keep the caller's buffer alive.
@@ -48,10 +89,7 @@ class BufferFuture(CallFuture):
         If `read` returns None, it has started a remote read with `complete_from_remote_read`, which
         completes this future later.
         """
-        try:
-            self._workers.submit(self._run_read, read)
-        except RuntimeError:  # the connection or the interpreter is shutting down
-            self._run_read(read)
+        self._workers.submit(partial(self._run_read, read))
 
     def _run_read(self, read: Callable[[], Any]) -> None:
         got, failure = None, None

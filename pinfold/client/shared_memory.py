@@ -67,7 +67,7 @@ class LocalReader:
         if len(requests) < 2 or not is_gil_contended():
             return list(map(self.read, requests))
         copies: list[tuple[memoryview, memoryview]] = []
-        steps = [self._plan_read(request, copies) for request in requests]
+        steps: list[Callable[[], Any]] = [self._plan_read(request, copies) for request in requests]
         copy_merging_neighbors(copies)
         return [finish() for finish in steps]
 

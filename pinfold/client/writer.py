@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent import futures
 from contextlib import suppress
 from typing import Any, Final, Self
 
@@ -15,6 +14,7 @@ from pinfold.core.client.holds import list_granted_holds
 from pinfold.core.commands import Spec, Unpin
 from pinfold.core.requests import AbortWrite
 from pinfold.loops.client import CallFailed, CallFuture, ConnectionEnded
+from pinfold.loops.interrupts import wait_for_all
 
 WRITE_WINDOW: Final = 64
 """Maximum blocks in flight. Beyond this, `write` waits for the oldest block."""
@@ -115,7 +115,7 @@ class Writer:
         self._is_finished = True
         for answer in self._in_flight:
             answer.cancel()
-        futures.wait(self._in_flight, CANCEL_S)
+        wait_for_all(self._in_flight, CANCEL_S)
         # If the abort fails, the write expires at its deadline.
         with suppress(CallFailed, ConnectionEnded):
             for hold in list_granted_holds(self._begun):

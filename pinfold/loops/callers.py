@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
 from queue import Empty, SimpleQueue
 from typing import Any, Final
+
+from pinfold.loops.future import CallFuture
 
 
 class Caller:
@@ -19,17 +20,18 @@ class Caller:
     def __init__(self, *, is_waiting: bool = False) -> None:
         self.is_waiting = is_waiting
         self.is_busy = False
+        self.calls: Sequence[CallFuture] = ()
+        """The calls that its thread blocks on, known even if their submission is interrupted."""
         self.jobs: SimpleQueue[Any] = SimpleQueue()
 
-    def work_until_done(self, calls: Sequence[Future[Any]], timeout_s: float) -> None:
+    def work_until_done(self, calls: Sequence[CallFuture], timeout_s: float) -> None:
         """Run jobs until the calls are done, or nothing has happened for `timeout_s`."""
         jobs = self.jobs
         with suppress(Empty):
             for call in reversed(calls):  # calls tend to end in order, so this waits once
-                if not call.done():
-                    call.add_done_callback(lambda _: jobs.put(None))
+                if call.notify_when_done(jobs):
                     for job in iter(lambda: jobs.get(timeout=timeout_s), None):
-                        job.run()
+                        job.run(in_caller=True)
 
 
 WAITING_CALLER: Final[ContextVar[Caller | None]] = ContextVar("caller", default=None)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import CancelledError
 from typing import Any, Final
 
 from pinfold.core.client.calls import Done, Failed
 from pinfold.core.errors import RefusalError, WorldError, exit_code
+from pinfold.loops.interrupts import InterruptibleFuture
 
 WAIT_DESCRIPTIONS: Final = {
     "start": "earlier transfers to the node to finish",
@@ -31,6 +32,15 @@ WAIT_DESCRIPTIONS: Final = {
     "close": "the directory to close the session",
 }
 """For each stage of a client call, what the call is waiting for. Used in timeout messages."""
+TIMEOUT_MS_MAX: Final = 9 * 10**12
+"""About 285 years. A thread cannot wait much longer."""
+
+
+def check_timeout(timeout_ms: object, name: str = "timeout_ms") -> None:
+    if not isinstance(timeout_ms, int):
+        raise TypeError(f"{name} must be an integer number of milliseconds, got {timeout_ms!r}")
+    if abs(timeout_ms) > TIMEOUT_MS_MAX:
+        raise ValueError(f"{name} must be between 0 and {TIMEOUT_MS_MAX} milliseconds")
 
 
 def make_timeout_message_readable(detail: str) -> str:
@@ -62,7 +72,7 @@ class ConnectionEnded(WorldError):
     exit_code = 4
 
 
-class CallFuture(Future[Any]):
+class CallFuture(InterruptibleFuture[Any]):
     """The future of a client call, whose result is the `Done` or the value of `finish(done)`.
 
     `finish` runs once, in the first thread that calls `result`.
@@ -124,7 +134,7 @@ class CallFuture(Future[Any]):
             if self._outcome is None:
                 try:
                     self._outcome = self._finish(done), None
-                except BaseException as error:  # noqa: BLE001  # re-raised below, on every call
+                except Exception as error:  # noqa: BLE001  # re-raised below, on every call
                     self._outcome = None, error
         if self._outcome[1] is not None:
             raise self._outcome[1]

@@ -85,7 +85,7 @@ class StreamJob:
         with self._buffers_in_use:
             self.transfers = []
 
-    def run(self) -> None:
+    def run(self, *, in_caller: bool = False) -> None:
         try:
             if self.stream is None:
                 self.stream = connect_stream(self.address, LIMITS.plain_ms / 1_000)
@@ -96,10 +96,14 @@ class StreamJob:
             self._move_bytes(self.stream)
             self.is_complete = True
         except (OSError, PeerError) as error:
+            if in_caller and isinstance(error, TimeoutError) and error.errno is None:
+                raise  # a signal handler's time limit
             # A traceback would keep the callers' buffers alive.
             self.error = type(error)(*error.args)
-        except Exception as error:  # noqa: BLE001  # the loop raises it
-            self.error = error
+        except Exception as error:
+            if in_caller:
+                raise
+            self.error = error  # the loop raises it
         finally:
             if self.stream is not None:
                 self.stream.on_stall = bool
@@ -131,9 +135,9 @@ class StreamJob:
             grant = stream.receive_message(Grant)
             granted, waiting = waiting[: grant.count], waiting[grant.count :]
             _write_blocks(stream, [each.message.data for each in granted], grant.ranges)
+            self.answered += granted
             for each in granted:
                 each.message.data = ()
-            self.answered += granted
             stream.send_message(Done())
 
     def _read(self, stream: Stream, transfers: list[Transfer], unverified: bool) -> list[Transfer]:

@@ -9,7 +9,10 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from itertools import groupby
+from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar, cast
 
@@ -25,7 +28,10 @@ from pinfold.core.client.state import ClientConfig, ClientState
 from pinfold.core.errors import WorldError
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NodeName, Peer
+from pinfold.loops.callers import WAITING_CALLER
 from pinfold.loops.client import CallFuture, ConnectionEnded
+from pinfold.loops.future import check_timeout
+from pinfold.loops.interrupts import can_be_interrupted
 from pinfold.settings import ClientSettings
 from pinfold.settings.cells import find_cell, parse_cell_endpoints
 from pinfold.transport.base import SharedMappings
@@ -51,7 +57,7 @@ class CellLoop(Loop):
         self._init_state(config)
         self._wire = cast(Any, None)
         self.router, self._open_loop = Router(options), open_loop
-        self._ready = SimpleQueue[CellCall | None]()
+        self._ready = SimpleQueue[CellCall | Callable[[], None] | None]()
         self._cells_lock = threading.RLock()
         self._removed: dict[Cell, int] = {}
         """Cells that were removed from the cell list, each with the time at which its connection is
@@ -98,7 +104,11 @@ class CellLoop(Loop):
                 for cell in existing
                 if cell not in cells.values()
             }
-            router.cells, self._entries = cells, entries
+            router.cells = cells
+            self._entries = [
+                f"@{Path(each[1:]).expanduser().absolute()}" if each.startswith("@") else each
+                for each in entries
+            ]
 
     def _open_cell(self, name: str, addresses: Sequence[str]) -> Cell:
         # Use a new client ID, so that a cell that is removed and added again sees a new client.
@@ -128,11 +138,8 @@ class CellLoop(Loop):
         *,
         closing: bool = False,
     ) -> list[CallFuture]:
-        if (
-            os.getpid() != self._process
-            or not isinstance(cast(Any, timeout_ms), int)
-            or timeout_ms < 0
-        ):
+        check_timeout(timeout_ms)
+        if os.getpid() != self._process or timeout_ms < 0:
             # The call has an invalid timeout or comes from a forked child. Pass it to any cell's
             # loop, which reports the usual error.
             return next(iter(self.router.cells.values())).loop.submit_all(ops, timeout_ms)
@@ -148,10 +155,22 @@ class CellLoop(Loop):
             )
             for op, finish in ops
         ]
-        submit_call_steps_by_cell(
-            self.router, [call for call in started if call.advance_plan()], 1, closing=closing
-        )
-        return [call.answer for call in started]
+        answers, waiter = [call.answer for call in started], WAITING_CALLER.get()
+        start = partial(copy_context().run, self._start_plans, started, closing)
+        with self._lock:
+            # An interrupt would leave a plan with only some of its steps submitted.
+            is_deferred = can_be_interrupted() and not self._closed
+            if waiter and not waiter.calls:
+                waiter.calls = answers
+            if is_deferred:
+                self._ready.put(start)
+        if not is_deferred:
+            start()
+        return answers
+
+    def _start_plans(self, started: list[CellCall], closing: bool) -> None:
+        running = [call for call in started if call.advance_plan()]
+        submit_call_steps_by_cell(self.router, running, 1, closing=closing)
 
     def _release_in_background(self, op: Op) -> None:
         with suppress(ConnectionEnded):
@@ -171,9 +190,7 @@ class CellLoop(Loop):
             with suppress(Empty):
                 ready.append(self._ready.get(timeout=MAINTENANCE_MS / 1_000))
             ready += [self._ready.get() for _ in range(self._ready.qsize())]
-            submit_call_steps_by_cell(
-                self.router, filter(None, ready), self.router.options.cell_wait_ms
-            )
+            self._dispatch(ready)
             if None in ready:
                 return
             ready.clear()
@@ -181,6 +198,12 @@ class CellLoop(Loop):
                 with self._cells_lock, suppress(ConnectionEnded):
                     self._run_maintenance()
                 maintenance_ms = clock_ms() + MAINTENANCE_MS
+
+    def _dispatch(self, ready: Sequence[Any]) -> None:
+        continued = [each for each in ready if isinstance(each, CellCall)]
+        submit_call_steps_by_cell(self.router, continued, self.router.options.cell_wait_ms)
+        for start in filter(callable, ready):
+            start()
 
     def _run_maintenance(self) -> None:
         self._check_open(False)
@@ -208,9 +231,9 @@ class CellLoop(Loop):
             cells = [*self.router.cells.values(), *self._removed]
         with suppress(ValueError):
             calls.KEY_LISTENERS.remove(self.router.remember_cache_key)
-        self._close_cells(cells, end_session, timeout_ms)
         if not self._is_in_io_thread():
             self._thread.join(timeout_ms / 1_000)
+        self._close_cells(cells, end_session, timeout_ms)
 
     def _close_cells(self, cells: list[Cell], end_session: bool, timeout_ms: int) -> None:
         for cell in cells:

@@ -23,7 +23,6 @@ from pinfold.core.evolve import evolve
 from pinfold.loops.client import (
     CallFailed,
     CallFuture,
-    ConnectionEnded,
     make_ops_to_release_result_holds,
 )
 
@@ -192,7 +191,7 @@ def probe_cell(
 def _submit_to_cell(cell: Cell, ops: list[Op], timeout_ms: int, closing: bool) -> list[CallFuture]:
     try:
         return cell.loop.submit_all([(op, None) for op in ops], timeout_ms, closing=closing)
-    except ConnectionEnded as error:
+    except Exception as error:  # noqa: BLE001 - the error is passed on through the future
         ended = CallFuture(lambda: None)
         ended.set_exception(error)
         return [ended] * len(ops)
