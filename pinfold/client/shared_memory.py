@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from mmap import mmap
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from pinfold.backends.checksums import compute_checksums, fill_and_compute_checksums
 from pinfold.backends.tiers.slab import Slab, SlabEntry
