@@ -24,7 +24,6 @@ from pinfold.cli.moves import wait_for_purge
 from pinfold.cli.site import collect_site_settings
 from pinfold.core import answers, commands
 from pinfold.core.ids import GroupId
-from pinfold.processes.probe import describe_connect_failure
 from pinfold.settings import Settings, etcd
 from pinfold.settings.cells import Cells, format_cells
 from pinfold.settings.keys import key_file_path, write_atomically
@@ -63,6 +62,8 @@ def run_remove_cell_command(cli: CliContext, name: str) -> None:
     settings, other = cell.config.settings, cli.load_config(next(iter(others))).settings
     if _list_locations(settings) & _list_locations(other):
         raise ConfigError("each cell needs its own stores: put {cell} into etcd.prefix and paths")
+    from pinfold.processes.probe import describe_connect_failure
+
     if is_running := not all(map(describe_connect_failure, cells.get(name, ()))):
         steps = _purge_running_cell(cell)
     elif _delete_stopped_cell(settings) or name in cells:
