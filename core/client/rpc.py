@@ -36,6 +36,8 @@ FLIGHT_REQUESTS_MAX: Final = 512
 
 To enforce it, each request counts as at least `flight_bytes_max // FLIGHT_REQUESTS_MAX` bytes.
 """
+STREAMED_WRITE_BYTES: Final = 8 << 20
+"""The target size of a write on a stream, where it delays no other request."""
 STREAMED_BYTES_MIN: Final = 128 << 10
 """Smaller groups stay within the windows, because the transport may send them as messages."""
 DIRECTORY = Peer("")

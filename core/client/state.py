@@ -135,7 +135,7 @@ class ClientConfig:
     breaker: BreakerLimits = BreakerLimits()
 
     write_chunk_bytes: int = 1 << 20
-    """Target payload size of one write request to a node."""
+    """Target payload size of one write request to a node. On a stream, it is at least 8 MiB."""
     write_window: int = 8
     """Maximum write requests in flight per put, unless it uses a stream."""
     read_chunk_bytes: int = 1 << 20

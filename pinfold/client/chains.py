@@ -114,14 +114,15 @@ def make_put_requests(
     groups = list(groups)
     if parents is not None and len(parents) != len(groups):
         raise ValueError(f"{len(groups)} groups need as many parents, got {len(parents)}")
-    requests, previous = [], None
-    for position, (key, blocks) in enumerate(groups):
-        requests.append(
-            calls.make_put_request(
-                key, blocks, parent=parents[position] if parents else None, **options
-            )
+    # Hash the first groups last, so that they are still in the CPU's cache when they are sent.
+    requests = [
+        calls.make_put_request(
+            key, blocks, parent=parents[position] if parents else None, **options
         )
-        op = requests[-1].op
+        for position, (key, blocks) in reversed(list(enumerate(groups)))
+    ][::-1]
+    previous = None
+    for op in [request.op for request in requests]:
         assert isinstance(op, PutGroup)
         op.beside, previous = None if op.spec.parent else previous, op.spec.group
     return requests

@@ -81,7 +81,9 @@ def test_callers_thread_moves_a_run(cluster, monkeypatch, is_remote, sizes):
         cache.put_cache(make_key(), [bytes(MIB)])
         wait_until(lambda: cache._loop.machine.state.streamed, "a stream is open")
         monkeypatch.setattr(
-            StreamJob, "run", lambda job: threads.add(threading.get_ident()) or run(job)
+            StreamJob,
+            "run",
+            lambda job, **options: threads.add(threading.get_ident()) or run(job, **options),
         )
         before = read_metric(cluster, "stream_bytes_total", path)
         assert all(done.created for done in cache.store_chain(chain, chunks, run=32))
