@@ -135,7 +135,7 @@ class Heartbeat:
     deletions. 0 before the first, and -1 if the node cannot erase.
     """
     stalled: int = added_field(0)
-    """The slots that the node cannot free as ordered, because their writers still hold guards."""
+    """The slots that the node cannot free as ordered, because writers or views hold guards."""
     evict: tuple[int, int] = added_field((0, 0))
     """A stopping node's request for disk space to flush its memory to, as (request ID, slots)."""
     greets_standbys: bool = added_field(False)

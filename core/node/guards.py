@@ -200,11 +200,9 @@ def find_write_guard(state: NodeState, copy: CopyId) -> Guard | None:
 
 
 def count_stalled_slots(state: NodeState, shard: int) -> int:
-    """Return the slots of a shard's copies whose `Free` waits for a writer."""
-    written = {
-        guard.copy: state.copies[guard.copy] for guard in state.guards.values() if guard.write
-    }
-    return sum([c.spec.slots for c in written.values() if c.free_ordered and c.id.shard == shard])
+    """Return the slots of a shard's copies whose `Free` waits for a writer or a host's view."""
+    held = {g.copy: state.copies[g.copy] for g in state.guards.values() if g.write or g.stay}
+    return sum([c.spec.slots for c in held.values() if c.free_ordered and c.id.shard == shard])
 
 
 def is_copy_locked_in_its_tier(state: NodeState, copy: CopyId) -> bool:
