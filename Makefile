@@ -137,6 +137,7 @@ check:
 
 # What CI leaves out to save time: the floors on statement coverage, the killers on unchanged code, and half of the CUDA cases.
 nightly: explore swarm mutants-full
+	$(BIN)/python -m pytest -m nightly tests/model_based/test_pool_views.py
 	PYTHON=$(PYTHON) tests/engines/run --quick --collect-only -qq  # only installs the engines
 	tests/engines/cuda/run --quick
 

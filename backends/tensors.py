@@ -14,12 +14,14 @@ import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
+from math import prod
 from threading import Lock
 from typing import Any, Final
 
 import torch
 
 from pinfold.backends.tier import split_into_adjacent_blocks
+from pinfold.core.ids import Layout
 
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations
 
@@ -196,3 +198,38 @@ def scatter_blocks(sources: Iterable[Any], blocks: Iterable[Sequence[Any]]) -> N
     for flat, parts in zip(sources, blocks, strict=True):
         for region, part in split_bytes_by_tensor_sizes(flat, parts):
             unpack_tensor(region, part)
+
+
+class TensorPool:
+    """A node's pool in a CPU or CUDA tensor, with the methods of `tiers.pool.BufferPool`."""
+
+    def __init__(self, tensor: Any) -> None:
+        if not (is_dense(tensor) and tensor.is_contiguous()) or tensor.is_conj() or tensor.is_neg():
+            raise ValueError("the pool must be a dense, contiguous tensor")
+        if not (tensor.is_cpu or tensor.is_cuda):
+            raise ValueError(f"the pool must be on the CPU or a CUDA device, not {tensor.device}")
+        self.buffer, self.size_bytes, self._bytes = tensor, tensor.nbytes, _view_as_bytes(tensor)
+        self.read(0, 0)  # without NumPy, fail now instead of in the node
+        self.synchronize()  # the kernel that initializes the tensor may still be queued
+
+    def read(self, start: int, end: int) -> memoryview:
+        return memoryview(self._bytes[start:end].cpu().numpy())
+
+    def write(self, start: int, data: memoryview) -> None:
+        if self._bytes.is_cpu:
+            self.read(start, start + len(data))[:] = data
+            return
+        with torch.inference_mode():
+            source = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+            self._bytes[start : start + len(data)].copy_(source)  # waits for the copy
+
+    def view(self, start: int, end: int, layout: Layout, *, is_writable: bool) -> Any:
+        block, dtype = self._bytes[start:end], vars(torch).get(layout.dtype)
+        if isinstance(dtype, torch.dtype) and len(block) % dtype.itemsize == 0:
+            block = block.view(dtype)
+        has_shape = layout.shape and prod(layout.shape) == len(block)
+        return block.view(layout.shape) if has_shape else block
+
+    def synchronize(self) -> None:
+        if self._bytes.is_cuda:
+            _cuda.synchronize(self._bytes.device)

@@ -2,12 +2,16 @@
 
 from pinfold.client.keys import chain_keys
 from pinfold.core.ids import Key, Layout
-from pinfold.embed.client import ClientEndpoint
-from pinfold.embed.endpoint import Endpoint, EndpointStopped, decode, encode, serve
+from pinfold.embed.client import BlockingClientEndpoint, ClientEndpoint
+from pinfold.embed.endpoint import Endpoint, EndpointStopped, ServingThread, decode, encode, serve
+from pinfold.embed.reservations import AsyncReservation, Reservation
 from pinfold.embed.servers import DictStore, DirectoryEndpoint, NodeEndpoint
+from pinfold.embed.views import PoolView
 from pinfold.loops.future import CallFailed
 
 __all__ = [
+    "AsyncReservation",
+    "BlockingClientEndpoint",
     "CallFailed",
     "ClientEndpoint",
     "DictStore",
@@ -17,6 +21,9 @@ __all__ = [
     "Key",
     "Layout",
     "NodeEndpoint",
+    "PoolView",
+    "Reservation",
+    "ServingThread",
     "chain_keys",
     "decode",
     "encode",

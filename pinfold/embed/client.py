@@ -1,21 +1,28 @@
-"""The client endpoint, which is an asyncio connection without a thread or socket of its own."""
+"""The client endpoints, which are connections without a thread or socket of their own."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
+import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
-from pinfold.client.aio import AsyncConnection
-from pinfold.client.calls import verify_checksums
-from pinfold.client.connection import build_client_config
+from pinfold.client.aio import AsyncConnection, _await_shielded
+from pinfold.client.calls import Group, to_group_id, verify_checksums
+from pinfold.client.connection import Connection, ConnectionBase, build_client_config
 from pinfold.client.loop import GRACE_MS, Loop, clock_ms
-from pinfold.core.client.calls import Done, GotGroup, Op
+from pinfold.core.client.calls import BeginGroup, Done, GotGroup, Op
 from pinfold.core.client.state import ClientConfig
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import Key, Tier
 from pinfold.embed.endpoint import DIRECTORY, Endpoint, EndpointStopped
+from pinfold.embed.reservations import AsyncReservation, Reservation, reserve_blocks
+from pinfold.embed.servers import NodeEndpoint
+from pinfold.embed.views import make_failure
 from pinfold.loops.future import CallFailed, CallFuture
 from pinfold.transport.base import MisuseError
 
@@ -32,23 +39,28 @@ class _SteppedLoop(Loop):
         self.attach_wire(wire)
 
     def run_once(self) -> int | None:
-        self.has_run = True
+        self._thread, self.has_run = threading.current_thread(), True
         exit_code = super().run_once()
         self._is_awake = False  # the host waits between iterations, so new calls must wake it
         return exit_code
 
+    def run_calls(self, ops: Any, timeout_ms: int) -> list[Any]:
+        deadline_ms = clock_ms() + min(timeout_ms or 2_000, 2_000)
+        while not (self.has_run or self.has_stopped.is_set()):
+            if clock_ms() > deadline_ms:
+                raise MisuseError("the client is not running: start `ServingThread(client, send)`")
+            time.sleep(0.001)
+        if self._is_in_io_thread():
+            raise MisuseError("the thread that steps a client must not block on it: use `submit`")
+        return super().run_calls(ops, timeout_ms)
+
     def close(self, *, end_session: bool, timeout_ms: int) -> None:
         self.stop(end_session=end_session, timeout_ms=timeout_ms)
-        if self.has_run:
+        if self.has_run and not self._is_in_io_thread():
             self.has_stopped.wait((timeout_ms + GRACE_MS) / 1_000)
 
 
-class ClientEndpoint(Endpoint, AsyncConnection):
-    """A client with all calls of `AsyncConnection`, at the address `name` (default: a unique one).
-
-    `settings` are those of `pinfold.connect`, such as `timeout_ms`.
-    """
-
+class _ClientBase(Endpoint, ConnectionBase):
     def __init__(
         self, name: str = "", *, clock_ms: Callable[[], int] = clock_ms, **settings: Any
     ) -> None:
@@ -57,7 +69,7 @@ class ClientEndpoint(Endpoint, AsyncConnection):
         boot = uuid.uuid4().hex
         Endpoint.__init__(self, name or f"client-{boot[-16:]}", clock_ms)
         config = build_client_config(DIRECTORY, self.address, boot, {"host": boot, **settings})
-        AsyncConnection.__init__(self, _SteppedLoop(config, self._mailbox, clock_ms))
+        ConnectionBase.__init__(self, _SteppedLoop(config, self._mailbox, clock_ms))
         self._finalizer.detach()  # no thread is left to close the session at exit
 
     def submit(self, op: Op, timeout_ms: int = 0) -> CallFuture:
@@ -68,6 +80,36 @@ class ClientEndpoint(Endpoint, AsyncConnection):
 
         future: CallFuture = self._loop.submit(op, timeout_ms, finish=finish)
         return future
+
+    def _make_reserve_op(
+        self,
+        node: object,
+        key: Key,
+        sizes: int | Sequence[int],
+        parent: Group | None,
+        request: str,
+        keep_pin: bool,
+    ) -> BeginGroup:
+        if not isinstance(node, NodeEndpoint):
+            raise TypeError(f"expected a `NodeEndpoint` of this process, got {node!r}")
+        op = self._make_begin_write_op(key, sizes, node.address, Tier.DRAM, request, keep_pin)
+        if op.spec.slots > node._loop.machine.config.group_slots:
+            raise make_failure("TooLarge", f"{op.spec.size_bytes} bytes do not fit on {op.node}")
+        op.spec = evolve(op.spec, parent=None if parent is None else to_group_id(parent))
+        return op
+
+    def _stop(self, reason: str = "") -> None:
+        super()._stop(reason)
+        self._loop._cause = EndpointStopped(self.stopped)
+        self._loop.shut_down()
+        self._loop.has_stopped.set()
+
+
+class ClientEndpoint(_ClientBase, AsyncConnection):
+    """A client with all calls of `AsyncConnection`, at the address `name` (default: a unique one).
+
+    `settings` are those of `pinfold.connect`, such as `timeout_ms`.
+    """
 
     async def _wait_for_host(self, timeout_ms: int) -> None:
         """Wait for the first step: only steps can end a call."""
@@ -88,8 +130,7 @@ class ClientEndpoint(Endpoint, AsyncConnection):
 
     async def wait_for_nodes(self, *names: str, timeout_ms: int = 60_000) -> None:
         """Wait until the running endpoints of these nodes have registered. Raises TimeoutError."""
-        if not all(isinstance(name, str) for name in names):
-            raise TypeError("pass each node's name as a separate string")
+        _check_names(names)
         try:
             async with asyncio.timeout(timeout_ms / 1_000):
                 for name in names:
@@ -105,8 +146,79 @@ class ClientEndpoint(Endpoint, AsyncConnection):
                     return line.incarnation == (await self.stat(name)).incarnation
         return False
 
-    def _stop(self, reason: str = "") -> None:
-        super()._stop(reason)
-        self._loop._cause = EndpointStopped(self.stopped)
-        self._loop.shut_down()
-        self._loop.has_stopped.set()
+    async def reserve(
+        self,
+        node: NodeEndpoint,
+        key: Key,
+        sizes: int | Sequence[int],
+        *,
+        parent: Group | None = None,
+        request: str = "",
+        keep_pin: bool = False,
+        timeout_ms: int = 0,
+    ) -> AsyncReservation:
+        """As `BlockingClientEndpoint.reserve`. A cancellation waits for it, and aborts it."""
+        op = self._make_reserve_op(node, key, sizes, parent, request, keep_pin)
+        await self._wait_for_host(timeout_ms)
+        cache, reserved = Connection(self._loop), list[AsyncReservation]()
+        cache._finalizer.detach()
+
+        def reserve() -> None:
+            reserved.append(AsyncReservation(*reserve_blocks(cache, node, op, timeout_ms)))
+
+        # In the default executor, waiting reservations would starve the seals that they wait for.
+        thread = ThreadPoolExecutor(1)
+        running = asyncio.wrap_future(thread.submit(reserve))
+        thread.shutdown(wait=False)
+        try:
+            await _await_shielded(running)
+        except asyncio.CancelledError:
+            for reservation in reserved:
+                await reservation.abort()
+            raise
+        return reserved[0]
+
+
+class BlockingClientEndpoint(_ClientBase, Connection):
+    """Like `ClientEndpoint`, but with the blocking, thread-safe calls of `Connection`."""
+
+    def wait_for_nodes(self, *names: str, timeout_ms: int = 60_000) -> None:
+        """Wait until the running endpoints of these nodes have registered. Raises TimeoutError."""
+        _check_names(names)
+        deadline_ms = clock_ms() + timeout_ms
+        for name in names:
+            while not self._is_registered(name, max(1, deadline_ms - clock_ms())):
+                if clock_ms() >= deadline_ms:
+                    raise TimeoutError(f"{name} did not register: check `send` and the threads")
+                time.sleep(0.05)
+
+    def _is_registered(self, name: str, timeout_ms: int) -> bool:
+        with suppress(CallFailed):
+            for line in self.status(timeout_ms=timeout_ms).nodes:
+                if line.node == name and line.ready:
+                    return line.incarnation == self.stat(name, timeout_ms=timeout_ms).incarnation
+        return False
+
+    def reserve(
+        self,
+        node: NodeEndpoint,
+        key: Key,
+        sizes: int | Sequence[int],
+        *,
+        parent: Group | None = None,
+        request: str = "",
+        keep_pin: bool = False,
+        timeout_ms: int = 0,
+    ) -> Reservation:
+        """Reserve a group in the pool of `node`, to fill it in place and seal it.
+
+        The arguments are those of `begin` and `put_cache`. `timeout_ms` includes the filling.
+        Raises `CallFailed`, with the reason `AlreadyThere` if the group is already cached.
+        """
+        op = self._make_reserve_op(node, key, sizes, parent, request, keep_pin)
+        return Reservation(*reserve_blocks(self, node, op, timeout_ms))
+
+
+def _check_names(names: Sequence[object]) -> None:
+    if not all(isinstance(name, str) for name in names):
+        raise TypeError("pass each node's name as a separate string")

@@ -1,15 +1,17 @@
-"""The base of the endpoints, their message encoding and their asyncio driver."""
+"""The base of the endpoints, their message encoding and their drivers for asyncio and threads."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from inspect import isawaitable
-from typing import Any, Final
+from contextlib import contextmanager, suppress
+from inspect import isawaitable, iscoroutinefunction
+from queue import Empty, SimpleQueue
+from threading import Thread, current_thread
+from typing import Any, Final, Self
 
 from pinfold.backends.metadata.records import add_checksum, verify_checksum
 from pinfold.client.aio import _await_shielded
@@ -17,7 +19,15 @@ from pinfold.core.driver import Driver
 from pinfold.core.errors import PeerError, WorldError
 from pinfold.loops import POLL_MS_MAX
 from pinfold.loops.logs import LEVELS, Log
-from pinfold.transport.base import MIB, BadBytes, Counters, Limits, Oversize, RequestTooLarge
+from pinfold.transport.base import (
+    MIB,
+    BadBytes,
+    Counters,
+    Limits,
+    MisuseError,
+    Oversize,
+    RequestTooLarge,
+)
 from pinfold.transport.codec import decode_message, encode_message
 
 DIRECTORY: Final = "directory"
@@ -114,8 +124,7 @@ class Endpoint:
 
     def step(self) -> list[tuple[str, bytes]]:
         """Process the input and timers, commit, and return the `(address, data)` pairs to send."""
-        if self.stopped:
-            raise EndpointStopped(self.stopped)
+        self._check_running()
         try:
             self._run_once()
         except BaseException as error:
@@ -127,6 +136,17 @@ class Endpoint:
         messages: list[tuple[str, bytes]] = self._mailbox.outbox
         self._mailbox.outbox = []
         return messages
+
+    def _check_running(self) -> None:
+        if self.stopped:
+            raise EndpointStopped(self.stopped)
+
+    @contextmanager
+    def _tolerate_loss(self, address: str) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self._log.warn_rate_limited("send", "lost a message", to=address, why=repr(error))
 
     def _run_once(self) -> None:
         if self._loop.run_once() is not None:
@@ -160,12 +180,9 @@ async def serve(endpoint: Endpoint, send: Callable[[str, bytes], object]) -> Non
             else:
                 messages = endpoint.step()
             for address, data in messages:
-                try:
+                with endpoint._tolerate_loss(address):
                     if isawaitable(sent := send(address, data)):
                         await sent
-                except OSError as error:
-                    why = repr(error)
-                    endpoint._log.warn_rate_limited("send", "lost a message", to=address, why=why)
             if endpoint.stopped:
                 return
             timer = loop.call_later(endpoint.wait_ms / 1_000, woken.set)
@@ -177,3 +194,51 @@ async def serve(endpoint: Endpoint, send: Callable[[str, bytes], object]) -> Non
     finally:
         endpoint._stop()
         thread.shutdown(wait=False)
+
+
+class ServingThread:
+    """Runs `endpoint` in a new daemon thread, as `serve` does in a task. `send` is synchronous.
+
+    A failure ends the thread, is logged, and sets `endpoint.stopped`.
+    """
+
+    def __init__(self, endpoint: Endpoint, send: Callable[[str, bytes], object]) -> None:
+        if iscoroutinefunction(send):
+            raise TypeError("a thread cannot await `send`: use `serve`")
+        endpoint._check_running()
+        if endpoint._mailbox.wake != endpoint._mailbox.close:
+            raise MisuseError(f"{endpoint.address} is already being served")
+        self._wakeups, self._is_stopping = SimpleQueue[None](), False
+        endpoint._mailbox.wake = lambda: self._wakeups.put(None)
+        name = f"pinfold-{endpoint.address}"
+        self._thread = Thread(None, self._run, name, (endpoint, send), daemon=True)
+        self._thread.start()
+
+    def _run(self, endpoint: Endpoint, send: Callable[[str, bytes], object]) -> None:
+        try:
+            while not self._is_stopping:
+                for address, data in endpoint.step():
+                    with endpoint._tolerate_loss(address):
+                        send(address, data)
+                if endpoint.stopped:
+                    return
+                with suppress(Empty):
+                    for _ in range(max(1, self._wakeups.qsize())):
+                        self._wakeups.get(timeout=endpoint.wait_ms / 1_000)
+        except Exception as error:  # noqa: BLE001  # reported in `endpoint.stopped`
+            endpoint._fail(error)
+        finally:
+            endpoint._stop()
+
+    def stop(self) -> None:
+        """Stop the endpoint for good, and wait for its thread. So does leaving a `with` block."""
+        self._is_stopping = True
+        self._wakeups.put(None)
+        if current_thread() is not self._thread:
+            self._thread.join()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()

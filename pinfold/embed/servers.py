@@ -1,4 +1,4 @@
-"""The directory and node endpoints, with adapters for the host's store and memory."""
+"""The directory and node endpoints, with an adapter for the host's store."""
 
 from __future__ import annotations
 
@@ -9,25 +9,28 @@ from collections.abc import Callable, Mapping, Sequence
 from inspect import iscoroutinefunction
 from typing import Any
 
+from attrs import evolve
+
 from pinfold.backends.base import StoreIdentity
 from pinfold.backends.metadata.records import RecordCodec
-from pinfold.backends.tier import as_byte_view
 from pinfold.backends.tiers.executor import InlineExecutor
-from pinfold.backends.tiers.slab import Pieces, locate_blocks
-from pinfold.backends.tiers.volatile import VolatileTier
+from pinfold.backends.tiers.pool import BufferPool, PoolTier
+from pinfold.client.buffers import is_tensor
 from pinfold.client.loop import clock_ms
-from pinfold.core.commands import Spec
+from pinfold.core.answers import Pinned, PrefixPinned, Route
 from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryConfig
 from pinfold.core.driver import Outcome
-from pinfold.core.effects import Instance, Write
+from pinfold.core.effects import Write
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import SLOT_BYTES, NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.embed.endpoint import DIRECTORY, Endpoint
+from pinfold.embed.views import VIEW_OWNER, PoolGuards, PoolView
 from pinfold.loops.directory import DirectoryLoop, Limits, ShardIdentity
+from pinfold.loops.interrupts import run_to_completion
 from pinfold.loops.node import NodeLoop
 
 
@@ -110,49 +113,33 @@ class DirectoryEndpoint(Endpoint):
             raise WorldError("the store lost writes: empty it" if is_stale else "a commit failed")
 
 
-class _PoolTier(VolatileTier):
-    """A memory tier in the host's buffer."""
+def _wrap_pool(pool: Any) -> Any:
+    if not is_tensor(pool):
+        return BufferPool(pool)
+    from pinfold.backends.tensors import TensorPool
 
-    def __init__(self, pool: memoryview) -> None:
-        super().__init__()
-        self._pool = pool
-        self._pieces: dict[Any, tuple[Pieces, ...]] = {}
-
-    def _reserve_space(self, instance: Instance, spec: Spec) -> None:
-        self._pieces[instance.slots, instance.copy] = locate_blocks(instance, spec)
-
-    def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
-        for start, end in self._pieces[instance.slots, instance.copy][block]:
-            self._pool[start:end], view = view[: end - start], view[end - start :]
-
-    def _view_block(self, instance: Instance, block: int, size: int) -> bytes:
-        pieces = self._pieces[instance.slots, instance.copy][block]
-        return b"".join([self._pool[start:end] for start, end in pieces])
-
-    def _free_blocks(self, instance: Instance, spec: Spec) -> None:
-        del self._pieces[instance.slots, instance.copy]
+    return TensorPool(pool)
 
 
 class NodeEndpoint(Endpoint):
     """A node, at the address `name`. It starts empty and keeps its blocks in `pool`.
 
-    `pool` is a contiguous writable buffer, such as a NumPy array, a `bytearray` or an `mmap`.
+    `pool` is contiguous and writable: a CPU or CUDA tensor, or a buffer such as a NumPy array.
     """
 
     _storage_io: Any
 
     def __init__(self, name: str, pool: Any, *, clock_ms: Callable[[], int] = clock_ms) -> None:
         super().__init__(name, clock_ms)
-        view = as_byte_view(pool)
-        if getattr(getattr(pool, "dtype", None), "hasobject", False):
-            raise TypeError("the pool must not hold Python objects")
-        if view.readonly or len(view) < SLOT_BYTES:
-            raise ValueError(f"the pool must be writable and have at least {SLOT_BYTES} bytes")
+        tier = PoolTier(_wrap_pool(pool))
+        if tier.pool.size_bytes < SLOT_BYTES:
+            raise ValueError(f"the pool must have at least {SLOT_BYTES} bytes")
         if name == DIRECTORY or not 0 < len(name.encode()) < 256:
             raise ValueError(f"a node's name has 1 to 255 bytes and is not {DIRECTORY!r}: {name!r}")
-        tiers = (TierRoom(Tier.DRAM, len(view) // SLOT_BYTES),)
+        tiers = (TierRoom(Tier.DRAM, tier.pool.size_bytes // SLOT_BYTES),)
         config = NodeConfig(NodeName(name), Peer(name), (Peer(DIRECTORY),), tiers, group_slots=0)
-        self._storage_io = InlineExecutor({Tier.DRAM: _PoolTier(view)})
+        config = evolve(config, owners=(*config.owners, VIEW_OWNER), guards_max=config.copies_max)
+        self._storage_io = InlineExecutor({Tier.DRAM: tier})
         self._storage_io.fileno = int  # the mailbox ignores descriptors
         self._loop = NodeLoop(
             Node(config, uuid.uuid4().hex),
@@ -164,11 +151,31 @@ class NodeEndpoint(Endpoint):
             found=deque(),
             retry_unreadable=list.clear,
         )
+        mailbox = self._mailbox
+        self._guards = PoolGuards(self._loop, tier, lambda: mailbox.wake())  # noqa: PLW0108
         self._loop.start()
+
+    def view(self, *pins: Pinned | PrefixPinned | Route) -> PoolView:
+        """Return the blocks of these pins or routes in the pool, in order and without a copy.
+
+        Call it from any thread. Raises `CallFailed` unless all are readable on this node.
+        """
+        routes: list[Any] = []
+        for pin in pins:
+            routes += getattr(pin, "routes", [getattr(pin, "route", pin)])
+        for route in routes:
+            if not isinstance(route, Route):
+                raise TypeError(f"expected a result of `pin_cache` or `pin_prefix`, got {route!r}")
+        self._check_running()
+        return run_to_completion(lambda: self._guards.open_for_reading(routes), PoolView.release)
+
+    def step(self) -> list[tuple[str, bytes]]:
+        with self._guards.lock:
+            return super().step()
 
     @property
     def wait_ms(self) -> int:
-        return 0 if self._storage_io.pending else super().wait_ms
+        return 0 if self._storage_io.pending or self.driver.holding else super().wait_ms
 
     def _run_once(self) -> None:
         if self._loop.run_once() is not None:

@@ -238,6 +238,9 @@ def test_embedding_guide_runs_from_the_wheel(name: str, bare_python: Path, tmp_p
     """`manager.py` is the block manager, and `check_manager.py` runs the suite on it."""
     for file, program in read_guide_programs().items():
         (tmp_path / file).write_text(program)
+    if "import torch" in read_guide_programs()[name]:
+        pytest.importorskip("torch", reason="needs PyTorch")
+        link_distributions(tmp_path, "torch", "numpy")
     run_program(bare_python, tmp_path / name)
 
 

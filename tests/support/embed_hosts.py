@@ -1,20 +1,24 @@
-"""Hosts of `pinfold.embed` for tests: one on virtual time, and one on asyncio."""
+"""Hosts of `pinfold.embed` for tests: on virtual time, on threads and on asyncio."""
 
 from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 from pinfold.client.calls import make_put_request
 from pinfold.embed import (
+    BlockingClientEndpoint,
     ClientEndpoint,
     DictStore,
     DirectoryEndpoint,
     Key,
     Layout,
     NodeEndpoint,
+    ServingThread,
     serve,
 )
 
@@ -36,9 +40,11 @@ def read_guide_programs() -> dict[str, str]:
 class SteppedHost:
     """A directory, a node `w1` and a client, stepped by hand on virtual time."""
 
+    pool_bytes = 1 << 20
+
     def __init__(self, store: Any = None) -> None:
         self.now, self.endpoints = 0, {}
-        self.pool = bytearray(1 << 20)
+        self.pool = bytearray(self.pool_bytes)
         self.start_directory(store)
         self.add(NodeEndpoint("w1", self.pool, clock_ms=self.clock_ms))
         self.client = self.add(ClientEndpoint("client", clock_ms=self.clock_ms))
@@ -67,6 +73,10 @@ class SteppedHost:
             self.now += due.wait_ms
             for address, data in due.step():
                 self.deliver(address, data)
+            self.after_step()
+
+    def after_step(self) -> None:
+        return None
 
     def call(self, op: Any) -> Any:
         future = self.client.submit(op)
@@ -76,6 +86,19 @@ class SteppedHost:
 
     def put(self, key: Key, blocks: list[bytes]) -> Any:
         return self.call(make_put_request(key, blocks).op)
+
+
+@contextmanager
+def start_threads(*pools: Any) -> Iterator[tuple[Any, ...]]:
+    """Yield a blocking client, and the nodes `w1`, `w2`, ... on these pools."""
+    cache = BlockingClientEndpoint()
+    nodes = [NodeEndpoint(f"w{number}", pool) for number, pool in enumerate(pools, 1)]
+    endpoints = {each.address: each for each in (DirectoryEndpoint(), *nodes, cache)}
+    with ExitStack() as stack:
+        for each in endpoints.values():
+            stack.enter_context(ServingThread(each, lambda to, data: endpoints[to].receive(data)))
+        stack.enter_context(cache).wait_for_nodes(*[node.address for node in nodes])
+        yield cache, *nodes
 
 
 class HookedStore(DictStore):

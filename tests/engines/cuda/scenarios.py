@@ -13,6 +13,7 @@ from vllm.model_executor.models import registry
 
 import pinfold
 from tests.engines.forked import make_prompt
+from tests.support.embed_hosts import start_threads
 from tests.support.processes import wait_until
 
 registry._run_in_subprocess = lambda inspect: inspect()  # saves importing vLLM for each model
@@ -81,6 +82,27 @@ def serve_prompt_twice(model, can_pin=True, **options):
     }
     core.shutdown()
     return result | {"scheduler_contexts": list_contexts()}
+
+
+def use_pool_on_second_device():
+    """Fill, send, view and read blocks of an embedded node whose pool is on cuda:1."""
+    kv, pool = torch.rand(2, 32, 32), torch.empty(8, 32, 32, device="cuda:1")
+    layout = pinfold.Layout(kv.dtype, kv.shape[1:])
+    filled, sent = (pinfold.Key("t", "m", "1", layout, name, 1) for name in "ab")
+    operations = ctypes.c_long.in_dll(RUNTIME, "operations")
+    with start_threads(pool) as (cache, node):
+        with cache.reserve(node, filled, kv[0].nbytes) as group:
+            group.blocks[0].copy_(kv[0])
+            group.seal()
+        cache.put_cache(sent, [kv[1]])
+        assert cache.get_cache(filled).data[0] == kv[0].numpy().tobytes()
+        with node.view(cache.pin_prefix([filled, sent])) as view:
+            for block, page, source in zip(view.blocks, view.pages, kv, strict=True):
+                assert block.data_ptr() == pool[page].data_ptr()
+                assert torch.equal(block.cpu(), source)
+            operations.value = 0
+        assert operations.value == 1, "a release waits for the device"
+    return list_contexts()
 
 
 def use_cache_on_second_device(tier, can_pin):

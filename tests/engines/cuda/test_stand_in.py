@@ -112,6 +112,10 @@ def test_cache_on_second_device_opens_no_other_context(tier, can_pin):
     assert log.count("pinfold: cannot pin") == (0 if can_pin else 1)
 
 
+def test_embedded_pool_on_second_device_opens_no_other_context():
+    assert run_scenario("use_pool_on_second_device")[0] == [1]
+
+
 def test_device_tests_of_make_gpu_pass():
     """Leaves out the tests of transformers, whose models the stand-in does not compute."""
     files = "client/test_cuda.py", "client/test_tensors.py", "backends/test_tier_hbm.py"

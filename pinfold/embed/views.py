@@ -1,0 +1,187 @@
+"""The host's direct access to a node's pool, under guards (see Guards in protocol.md)."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
+from typing import Any, Final, Self
+from weakref import WeakSet
+
+from pinfold.backends.tiers.pool import PoolTier
+from pinfold.backends.tiers.slab import Pieces, locate_blocks
+from pinfold.core.answers import Route
+from pinfold.core.client.calls import Failed
+from pinfold.core.errors import Refusal
+from pinfold.core.events import ProcessExited
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import SLOT_BYTES, CopyId, Layout, Peer
+from pinfold.core.node.state import Copy
+from pinfold.core.requests import Acquire, NodeRefused
+from pinfold.loops.future import CallFailed
+from pinfold.loops.interrupts import run_to_completion
+from pinfold.loops.node import NodeLoop
+from pinfold.transport.base import MisuseError
+
+VIEW_OWNER: Final = "view:"
+"""Starts `Acquire.owner` of a view's guards."""
+
+
+def make_failure(reason: str, detail: str) -> CallFailed:
+    return CallFailed(Failed(Refusal(reason, detail), definite=True))
+
+
+class PoolView:
+    """Blocks in a node's pool. Their memory gets no other owner until `release`.
+
+    Leaving a `with` block releases the view. Garbage collection does not, because the host may
+    still use the blocks or their positions.
+    """
+
+    def __init__(self, guards: PoolGuards, owner: str, *, is_writable: bool) -> None:
+        self._guards, self._owner, self._is_writable = guards, owner, is_writable
+        self._located: list[tuple[Pieces, Layout]] = []
+
+    @property
+    def extents(self) -> list[Pieces]:
+        """For each block, its `(start, end)` byte ranges in the pool."""
+        self._check_open()
+        return [pieces for pieces, _ in self._located]
+
+    @property
+    def blocks(self) -> Sequence[Any]:
+        """Each block without a copy: a tensor in the key's layout, or else a `memoryview`.
+
+        Raises ValueError if a block has several extents.
+        """
+        self._check_open()
+        return self._blocks
+
+    @cached_property
+    def _blocks(self) -> Sequence[Any]:
+        if any(len(pieces) > 1 for pieces in self.extents):
+            raise ValueError("a block is split: use `extents`, or one block size in each pool")
+        view = partial(self._guards.tier.pool.view, is_writable=self._is_writable)
+        return tuple([view(*pieces[0], layout) for pieces, layout in self._located])
+
+    @property
+    def pages(self) -> list[int]:
+        """Each block's index in the pool as an array of blocks: a page table.
+
+        Raises ValueError unless the blocks have one size and are aligned to it.
+        """
+        extents, pages = self.extents, []
+        for (start, end), *others in extents:
+            size = extents[0][0][1] - extents[0][0][0]
+            is_page = end - start == size and max(size, SLOT_BYTES) % min(size, SLOT_BYTES) == 0
+            if others or start % size or not is_page:
+                raise ValueError(
+                    "the blocks are not pages: give all blocks in the pool one size, which "
+                    f"divides {SLOT_BYTES} bytes or is a multiple of it, or use `extents`"
+                )
+            pages.append(start // size)
+        return pages
+
+    def release(self) -> None:
+        """Wait for the pool's CUDA device, and end the guards. Idempotent, from any thread."""
+        run_to_completion(partial(self._guards.release, self._owner))
+
+    def _check_open(self) -> None:
+        if self._owner not in self._guards.owners:
+            raise MisuseError("the blocks were released: pin the group and take a new view")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+
+class PoolGuards:
+    """Takes and ends a node's guards in the host's threads. The node steps under `lock`."""
+
+    def __init__(self, loop: NodeLoop, tier: PoolTier, wake: Callable[[], object]) -> None:
+        self._loop, self.tier, self._wake = loop, tier, wake
+        self.lock, self.owners, self._views = threading.RLock(), set[str](), 0
+        with _ALL_GUARDS_LOCK:
+            if any(old.owners and old.tier.pool.buffer is tier.pool.buffer for old in _ALL_GUARDS):
+                raise MisuseError("an earlier node has open views of this pool: release them first")
+            _ALL_GUARDS.add(self)
+
+    def open_for_reading(self, routes: Sequence[Route]) -> PoolView:
+        """Guard all routes or none. Raises `CallFailed`."""
+        name, located = self._loop.machine.config.name, dict[CopyId, tuple[Pieces, ...]]()
+
+        def locate(view: PoolView) -> None:
+            for route in routes:
+                if route.node != name:
+                    raise make_failure(
+                        "StaleCopy", f"the copy is on {route.node}: move the group to {name} first"
+                    )
+                copy = self._acquire(view, route.copy, Peer(name))
+                if copy.spec.group not in (route.group, route.run):
+                    raise make_failure("StaleCopy", "the pin is from another directory")
+                if copy.id not in located:
+                    located[copy.id] = locate_blocks(copy.places[0].instance, copy.spec)
+                blocks = located[copy.id][route.first_block :][: route.blocks]
+                view._located += [(pieces, copy.spec.key.layout) for pieces in blocks]
+
+        return self._open(locate, is_writable=False)
+
+    def open_for_writing(self, copy_id: CopyId, writer: Peer) -> PoolView:
+        """Guard a copy that is reserved for `writer`. Raises `CallFailed`."""
+
+        def locate(view: PoolView) -> None:
+            copy = self._acquire(view, copy_id, writer)
+            blocks = locate_blocks(copy.places[0].instance, copy.spec)
+            view._located += [(pieces, copy.spec.key.layout) for pieces in blocks]
+
+        return self._open(locate, is_writable=True)
+
+    def finish_writing(self, view: PoolView, copy_id: CopyId) -> Sequence[int]:
+        """Release a writable view, and return the checksums of what the host has written."""
+        self.tier.pool.synchronize()
+        with self.lock:
+            view._check_open()
+            copy = self._loop.machine.state.copies[copy_id]
+            checksums = self.tier.adopt_blocks(copy.places[0].instance, copy.spec)
+            self._end_guards(view._owner)
+        return checksums
+
+    def release(self, owner: str) -> None:
+        if owner in self.owners:
+            self.tier.pool.synchronize()  # queued kernels may still access the blocks
+            with self.lock:
+                self._end_guards(owner)
+
+    def _open(self, locate: Callable[[PoolView], None], *, is_writable: bool) -> PoolView:
+        with self.lock:
+            self._views += 1
+            view = PoolView(self, f"{VIEW_OWNER}{self._views}", is_writable=is_writable)
+            try:
+                locate(view)
+            except BaseException:
+                self._end_guards(view._owner)
+                raise
+            self.owners.add(view._owner)
+            return view
+
+    def _acquire(self, view: PoolView, copy: CopyId, client: Peer) -> Copy:
+        loop, token = self._loop, f"{view._owner}/{copy}"
+        request = Acquire(client, token, view._owner, copy, write=view._is_writable, stay=True)
+        ready = loop.machine.step(request, loop.now())
+        response = ready.reply[0].message
+        loop.driver.hold(evolve(ready, reply=ready.reply[1:]))
+        if isinstance(response, NodeRefused):
+            raise CallFailed(Failed(response.refusal, definite=True))
+        return loop.machine.state.copies[copy]
+
+    def _end_guards(self, owner: str) -> None:
+        self.owners.discard(owner)
+        self._loop.step(ProcessExited(owner))
+        if self._loop.driver.holding:
+            self._wake()
+
+
+_ALL_GUARDS: Final = WeakSet[PoolGuards]()
+_ALL_GUARDS_LOCK: Final = threading.Lock()
