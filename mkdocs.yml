@@ -91,8 +91,6 @@ nav:
       - specs/tla.md
       - specs/mutants.md
       - specs/mutation.md
-      - specs/cases.md
-      - specs/coverage.md
       - specs/results.md
   - Project:
       - CONTRIBUTING.md

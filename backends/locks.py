@@ -116,7 +116,7 @@ _locks: Final[weakref.WeakSet[WriterLock]] = weakref.WeakSet()
 
 
 def _after_fork_in_child() -> None:
-    """Close the lock descriptors that a forked child inherited (C89 in cases.md).
+    """Close the lock descriptors that a forked child inherited (C89 in tests/cases).
 
     Otherwise a dead parent's folder would stay locked until the child exits.
     """

@@ -13,8 +13,6 @@ ROOT = Path(__file__).resolve().parent.parent
 PAGES = ROOT / "build" / "pages"
 PUBLISHED_SUFFIXES = (".md", ".png", ".svg", ".html", ".css", ".js")
 UNSEARCHED = (
-    "specs/cases.md",
-    "specs/coverage.md",
     "specs/mutants.md",
     "specs/invariants.md",
     "docs/reference/core.md",

@@ -76,6 +76,9 @@ def test_c105_concurrent_moves_and_cancels_are_atomic() -> None:
     In pinfold, the preconditions, the change and the response are one step. One of two moves is
     accepted, whether they come in one batch or from two sessions. A cancellation takes effect
     entirely before or after its command. Each accepted decision changes the epoch exactly once.
+
+    Source: pytransitions/transitions issue #640, #639. Checks: MOVE-1, EPOCH-1, ONCE-1;
+    Exactly-once, ordered commands; Migration.
     """
     world = DirectoryHarness(N1, N2, N3, backoff_ms=0)
     world.put("G")

@@ -66,6 +66,9 @@ def test_c21_aborted_fetch_neither_reuses_slots_early_nor_leaks_them() -> None:
     In pinfold, the abort may come before the last write, or before or after the node receives the
     write's completion. The slots are never reused before the last write. They are released exactly
     once, without waiting for a completion that has already arrived.
+
+    Source: vllm-project/vllm PR #32255 (same race in sgl-project/sglang issue #24527, PR #32564).
+    Checks: USE-1, LIVE-1; Guards.
     """
     for stage in STAGES:
         node, completion = make_fetching_node(stage)
@@ -99,6 +102,9 @@ def test_c22_fetch_without_response_fails_at_its_deadline() -> None:
     In pinfold, the copy job fails at its deadline. The copy keeps its slots until the directory
     frees it, so late data overwrites nothing. If a late writer cannot be ruled out, the slots are
     quarantined first. No slot leaks in 100 rounds.
+
+    Source: vllm-project/vllm issue #46283 (PR #46289). Checks: MOVE-1, USE-1, LIVE-1; Migration;
+    Guards; Bounded work.
     """
     node = make_small_node(4)
     for number in range(1, 101):
@@ -143,6 +149,9 @@ def test_c41_failed_fetch_is_never_reported_as_done() -> None:
 
     In pinfold, a fetch reports `CopyFailed` unless its data is complete and verified. This covers a
     refusal by the source, truncated data, wrong data and no response.
+
+    Source: sgl-project/sglang issue #30233 (PR #34208). Checks: COPY-1, ANSWER-1; Writes;
+    Migration.
     """
     failures = {
         "refused": (Reason.FAILED, lambda node: node.step(make_fetch_refusal(node, "StaleCopy"))),
@@ -265,6 +274,9 @@ def test_c108_cancel_in_any_phase_releases_all_holds() -> None:
     This test leaves at every step of a put and of a get. After a cancellation, the holds end as
     soon as the messages are delivered. After a client's crash, they end with the session's lease. A
     pin already returned to the caller lasts until it is released, exactly once.
+
+    Source: vllm-project/vllm PR #19223 and PR #25067 (front-door rejection: PR #41269). Checks:
+    HOLD-1, HOLD-2, ANSWER-1; Exactly-once, ordered commands; Holds.
     """
     for op in (
         make_put("new", keep_pin=True),

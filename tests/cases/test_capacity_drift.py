@@ -136,6 +136,8 @@ def test_c62_every_kind_of_removal_returns_capacity() -> None:
     In pinfold, the directory derives usage from its list of copies, and a node from its allocator.
     The test removes a group in ten ways over fifty rounds, and both counts are zero after each
     round.
+
+    Source: LMCache/LMCache issue #4546 (PR #4547). Checks: CAP-1; Capacity.
     """
     cluster = Cluster(
         "n1", "n2", slots=4, directory={"absent_limit_ms": 1_000, "backoff_ms": 0, "high": 1_000}
@@ -159,6 +161,8 @@ def test_c63_repeated_put_reserves_no_capacity() -> None:
     In pinfold, a create first looks the group up. It joins a write in progress or pins an existing
     group, and reserves nothing in either case. A create with the same ID but other block sizes is
     refused.
+
+    Source: LMCache/LMCache issue #4655. Checks: CAP-1, ONCE-1; Writes; Capacity.
     """
     world = DirectoryHarness(N1, capacity=2)
     other = world.open_session()
@@ -215,6 +219,8 @@ def test_c65_aborted_operation_stops_counting_against_in_flight_limit() -> None:
 
     In pinfold, operations in flight are counted from their records. The test aborts a node's copy
     jobs and a client's calls in every stage, and as many are admitted afterward as before.
+
+    Source: sgl-project/sglang PR #30053. Checks: CAP-1; Limits.
     """
     node = make_small_node(40, jobs_max=len(STAGES))
     for first in (1, 11, 21):
@@ -263,6 +269,8 @@ def test_c66_each_slot_is_counted_exactly_once() -> None:
     In pinfold, a slot has one user at a time. A copy that is moving between tiers occupies and
     reports slots in both. Two copies of a group count separately, each on its own node. An audit
     reports a discrepancy, and the service repairs it and keeps running.
+
+    Source: sgl-project/sglang issue #35270. Checks: CAP-1, USE-1; Capacity; Tiering within a node.
     """
     node = NodeHarness()
     node.register()

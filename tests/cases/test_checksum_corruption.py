@@ -80,6 +80,8 @@ def test_c74_damaged_file_is_never_served(tmp_path: Path) -> None:
     two copies of one group are swapped, both are rejected although each is intact. Every fault
     makes the read fail, in a running tier and after a restart. Undamaged files stay readable, and
     the space of damaged files is reclaimed.
+
+    Source: LMCache/LMCache PR #4558. Checks: BYTES-1, COPY-1, CAP-1; Migration.
     """
     for number, fault in enumerate(FAULTS):
         folder = tmp_path / f"{number}"

@@ -79,6 +79,8 @@ def test_c100_every_layout_field_changes_the_group_id() -> None:
     data that does not fit a slab's slots, is refused before any data is written. A node reports its
     capacity when it registers, so a group is placed only where it fits, and is refused if it fits
     nowhere.
+
+    Source: vllm-project/vllm issue #42895 (also PR #49230). Checks: COPY-1, REFUSE-1; identity.
     """
     keys = make_key_variants(KEY)
     ids = {name: group_id(key) for name, key in keys.items()}
@@ -156,6 +158,9 @@ def test_c102_group_ids_are_stable_across_processes() -> None:
     In pinfold, a group ID is a strong hash of every field, including the tenant. It is the same in
     processes with other seeds, and equals the value in `GOLDEN`. The manifest distinguishes two
     contents under one key, and the second content is never served.
+
+    Source: LMCache/LMCache issue #1139, #2979 (also vllm-project/vllm PR #12621, #51875). Checks:
+    DET-1, BYTES-1; identity.
     """
     local_ids = [group_id(KEY).hex(), manifest_hash("crc32", (8,) * 4, (1, 2, 3, 4)).hex()]
     assert local_ids == [GOLDEN["group"], GOLDEN["manifest"]]

@@ -34,6 +34,8 @@ def test_c05_second_release_leaves_other_pins_intact() -> None:
 
     In pinfold, each release names its hold. A second release is refused with `AlreadyDone`, and no
     count is ever clamped.
+
+    Source: LMCache/LMCache issue #5090 (also #3381). Checks: HOLD-1; Holds.
     """
     world = DirectoryHarness()
     copy = world.put("G")
@@ -80,6 +82,8 @@ def test_c12_duplicate_release_in_a_batch_takes_effect_once() -> None:
     In pinfold, such a list is a batch of releases by hold ID, and the duplicate is refused with
     `AlreadyDone`. A node releases a copy's slots once, even if `Free` is repeated during or after
     the release.
+
+    Source: vllm-project/vllm issue #42571. Checks: HOLD-1, CAP-1, USE-1; Holds; Guards.
     """
     world = DirectoryHarness()
     world.put("G")
@@ -134,6 +138,8 @@ def test_c13_abort_during_move_frees_each_copy_once() -> None:
     The test runs all 24 orders of an abort, a late second abort, a completion and a duplicate
     completion. Each of the two copies gets exactly one `Free` order and is freed once, and no usage
     remains.
+
+    Source: vllm-project/vllm PR #33377. Checks: COPY-3, ONCE-1; Migration; Fencing.
     """
     for order in permutations(("abort", "late", "done", "done again")):
         world = DirectoryHarness(grace_ms=0)

@@ -41,6 +41,8 @@ def test_c16_batched_eviction_skips_groups_in_use() -> None:
     In pinfold, a batch runs its items one by one through the code for single commands, with the
     same responses and the same final records. If a node is ordered to free a copy during a read,
     the data stays until the read ends.
+
+    Source: LMCache/LMCache PR #3130. Checks: USE-1, HOLD-1; Holds; Guards.
     """
     batched, single = DirectoryHarness(), DirectoryHarness()
     put_three_groups_and_pin_one(batched)
@@ -99,6 +101,8 @@ def test_c17_queued_promotion_prevents_reuse_of_source_slots() -> None:
     This test decides when the device runs a queued copy. Until then, the source's slots are not
     reused, even after a `Free` order. They are released after the completion, whether the copy
     succeeded or failed.
+
+    Source: sgl-project/sglang PR #27444. Checks: USE-1, MOVE-2; Guards; Tiering within a node.
     """
     for result in ("done", "failed"):
         for free_ordered in (False, True):
@@ -139,6 +143,8 @@ def test_c19_new_group_is_pinned_from_creation() -> None:
 
     In pinfold, the responses `Created` and `Exists` both carry a pin. Losing the response to a
     later pin is harmless: a retry with the same sequence number returns the same hold.
+
+    Source: ray-project/ray PR #7235. Checks: HOLD-1, ONCE-1; Holds.
     """
     world = DirectoryHarness(capacity=2)
     created = world.create(G)

@@ -110,6 +110,9 @@ def test_c49_node_refuses_write_to_a_replaced_copy() -> None:
 
     In pinfold, waiting grants nothing: the client sends its command again, and an expired session
     is refused. A grant is a copy ID, and the node refuses writes to a copy that has been replaced.
+
+    Source: etcd-io/etcd issue #11456 (Jepsen etcd 3.4.3 report). Checks: OWN-1, FENCE-1, HOLD-2;
+    Holds; Writes; Fencing.
     """
     world = DirectoryHarness(N1, N2)
     first, second = world.session, world.open_session(lease_ms=1_000)
@@ -152,6 +155,9 @@ def test_c50_stale_orders_are_fenced_across_restarts() -> None:
     In pinfold, a node accepts an order only with a higher (term, number) and its current
     incarnation. The metadata store accepts commits only from the newest term. Both checks survive a
     restart: the node gets a new incarnation, and the store persists its term.
+
+    Source: etcd-io/etcd issue #10811 and #11788. Checks: FENCE-1, EPOCH-1, DUR-1; Fencing;
+    Directory restart and restore.
     """
     node = make_small_node(8)
     node.reserve(C7, "G")
@@ -226,6 +232,9 @@ def test_c60_expired_writer_is_replaced_before_its_slots_are_reused() -> None:
     In pinfold, other writers get `Joined` until the writer's session or deadline expires, and the
     next one then gets a new copy. The old copy counts as used until its node reports that no writer
     remains. If the node cannot be sure, it quarantines the slots.
+
+    Source: kvcache-ai/Mooncake issue #974, RFC #975 (fix PR #993). Checks: OWN-1, USE-1, CAP-1;
+    Writes; Guards.
     """
     for expiry in ("session", "deadline"):
         world = DirectoryHarness(N1, N2, write_ms=4_000)

@@ -57,6 +57,9 @@ def test_c52_failovers_extend_a_lease_only_once() -> None:
     renewal grants one full lease, because the renewal's age is unknown, and persists the deadline.
     Later failovers grant no more time, however many and short the terms are. A renewal restarts the
     full lease.
+
+    Source: etcd-io/etcd issue #13294, #17132 (PR #13491). Checks: HOLD-2, DUR-1; Directory restart
+    and restore.
     """
     world = DirectoryHarness(*NODES)
     world.put("G", N1)
@@ -123,6 +126,8 @@ def test_c54_read_that_outlasts_its_lease_never_returns_wrong_data() -> None:
     In pinfold, a running read is a guard: its data stays until the read ends, regardless of lease,
     hold or record. Checksums are verified before data is returned, and a route to an earlier copy
     finds nothing.
+
+    Source: kvcache-ai/Mooncake issue #850 (fix PR #778). Checks: USE-1, BYTES-1; Reads; Guards.
     """
     node = make_small_node(4)
     node.put(C1, "G")
@@ -208,6 +213,8 @@ def test_c55_all_read_paths_give_the_same_refusal() -> None:
     In pinfold, all read paths check the same conditions and give the same refusal: a client's read,
     a partial read, a node's fetch, a mapped read and a one-sided read. A spill of such a copy to a
     shared store fails too.
+
+    Source: kvcache-ai/Mooncake issue #4239. Checks: BYTES-1, ROUTE-1; Reads; Guards.
     """
     for condition, verdict in CONDITIONS.items():
         verdicts = {}
@@ -250,6 +257,9 @@ def test_c57_read_of_a_freed_copy_fails_with_recompute_action() -> None:
     In pinfold, a read names a copy ID, and a node without that copy refuses the read. The call
     fails with the action "recompute". A client that renews its lease keeps its holds. A client that
     reads memory directly has a guard, which never times out.
+
+    Source: vllm-project/vllm issue #21570 (field evidence: aws-samples/aws-do-eks PR #84). Checks:
+    ROUTE-1, USE-1; Reads; Guards.
     """
     cluster = Cluster("n1", slots=4)
     cluster.connect_client("b", lease_ms=1_000, degradation=Degradation.RECOMPUTE, timeout_ms=500)
@@ -365,6 +375,8 @@ def test_c59_clock_offsets_do_not_change_behavior() -> None:
     In pinfold, messages carry only durations, so there is nothing to convert. With its clock
     shifted by a minute either way, each state machine produces the same outputs. A forward jump of
     the clock counts as `max_step_ms`, and a backward jump as zero.
+
+    Source: vllm-project/vllm PR #47021. Checks: DET-1; Fencing; Directory restart and restore.
     """
     for record_trace in (record_directory_trace, record_node_trace, record_client_trace):
         make_machine, log, _ = record_trace()

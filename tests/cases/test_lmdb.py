@@ -54,6 +54,9 @@ def test_c88_lmdb_map_grows_without_partial_commits(tmp_path: Path) -> None:
     In pinfold, a commit that fills the map is rolled back and open scans are interrupted with an
     error. Then the map grows and the commit is retried. A reader in another process follows the
     growth. A second writer is refused before it can grow the map.
+
+    Source: jnwatson/py-lmdb issue #269 (PR #478; also #379, #97). Checks: DUR-1; Directory restart
+    and restore.
     """
     folder = tmp_path / "grows"
     with LmdbStore(folder, KIT_SCHEMA, map_bytes=65_536, map_bytes_max=1 << 20) as store:
@@ -117,6 +120,8 @@ def test_c89_lmdb_handle_is_refused_after_fork(tmp_path: Path) -> None:
     In pinfold, a handle records the process that opened it, and a child's calls fail with a clear
     error. The child's exit leaves the parent's handle intact, whether or not the child tried to use
     it.
+
+    Source: jnwatson/py-lmdb issue #346. Checks: DUR-1; Directory restart and restore.
     """
     assert run_subprocess("fork", tmp_path / "s") == [
         f"parent {BATCH}",
@@ -133,6 +138,8 @@ def test_c90_lmdb_refuses_second_writer_however_the_path_is_spelled(tmp_path: Pa
 
     In pinfold, a lock allows one writing handle per store, however the path is spelled. The second
     handle's error names the holder, and the first handle is unaffected.
+
+    Source: jnwatson/py-lmdb issue #129. Checks: DUR-1; Directory restart and restore.
     """
     folder = tmp_path / "s"
     link = tmp_path / "link"
@@ -158,6 +165,8 @@ def test_c92_lmdb_full_disk_fails_commit_without_crash(tmp_path: Path) -> None:
     In pinfold, the map is never writable. A commit without space has no effect, reports the failure
     and may be retried. With space, the retry takes effect once. A subprocess simulates the full
     disk with a file size limit.
+
+    Source: jnwatson/py-lmdb issue #161. Checks: DUR-1, REFUSE-1; Directory restart and restore.
     """
     assert run_subprocess("fill", tmp_path / "s", 400_000) == [
         "NOT_DONE StoreFull True",

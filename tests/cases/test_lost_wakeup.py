@@ -127,6 +127,8 @@ def test_c67_maintenance_runs_without_new_requests() -> None:
     In pinfold, time alone drives each maintenance task. The test sends only traffic that admits
     nothing, and only the ticks that the directory requests. A node handles a completion, and starts
     any follow-up I/O, in the completion's own step.
+
+    Source: sgl-project/sglang PR #20049. Checks: LIVE-1; Bounded work.
     """
     for task, (begin, is_done) in MAINTENANCE_TASKS.items():
         for kind, step in IDLE_TRAFFIC.items():
@@ -166,6 +168,8 @@ def test_c68_expired_moves_are_cleaned_up_even_when_nodes_are_full() -> None:
 
     In pinfold, time alone ends expired operations. A node also names each stuck operation in its
     heartbeat.
+
+    Source: NVIDIA/TensorRT-LLM PR #12313. Checks: LIVE-1, ANSWER-1; Bounded work.
     """
     world = DirectoryHarness(N1, N2, capacity=2)
     for name in ("a", "b"):
@@ -207,6 +211,8 @@ def test_c69_put_without_space_fails_instead_of_hanging() -> None:
     In pinfold, both node and directory respond with `NO_SPACE` immediately. The client retries with
     exponential backoff until its deadline, and other clients are served meanwhile. The test repeats
     this with several capacities.
+
+    Source: LMCache/LMCache issue #2942. Checks: ANSWER-1; Capacity; Bounded work.
     """
     for slots in (2, 3):
         for high in (1_000, 850):
@@ -277,6 +283,9 @@ def test_c73_freed_copy_stays_recorded_until_its_io_completes() -> None:
     In pinfold, a node keeps a freed copy until its I/O has succeeded or failed, and the directory
     keeps a record until its last copy is gone. A report about an unknown copy is counted, and a
     worker's death ends its moves.
+
+    Source: ai-dynamo/dynamo PR #4171 (related issue #3730). Checks: USE-1, LIVE-1; Guards;
+    Reconciliation.
     """
     node, _ = make_node_copying_to_shared_store()
     for number in (1, 2, 3):
@@ -335,6 +344,8 @@ def test_c71_message_arriving_during_send_is_read() -> None:
     In pinfold, the loop queries ZeroMQ itself before and after sleeping, and reads until the socket
     is empty. Messages that arrive during a send or an option read are handled without any further
     traffic.
+
+    Source: zeromq/pyzmq issue #199 (fixes PR #1107, #1208). Checks: ANSWER-1; Bounded work.
     """
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=LONG_TIMEOUTS))

@@ -48,6 +48,8 @@ def test_c29_group_is_not_moved_before_its_write_ends() -> None:
     In pinfold, a group is sealed only after storage I/O reports the write complete and the data is
     verified. An unsealed group cannot be moved, and a copy job that arrives before the write
     finishes copies nothing.
+
+    Source: vllm-project/vllm PR #46278 (issue #45704). Checks: COPY-1; Writes.
     """
     world = DirectoryHarness()
     created = world.create("G")
@@ -117,6 +119,8 @@ def test_c31_tier_moves_never_conflict_on_a_slot() -> None:
     In this test, reads promote and demote groups between small HBM and DRAM tiers, and the device
     runs queued operations in random order. No two pending operations conflict on a slot, and every
     read returns the right data.
+
+    Source: NVIDIA/TensorRT-LLM PR #9056. Checks: USE-1, BYTES-1; Guards; Tiering within a node.
     """
     moved = 0
     for seed in range(12):
@@ -190,6 +194,8 @@ def test_c36_releasing_one_ssd_copy_keeps_the_others(tmp_path: Path) -> None:
     In pinfold, each copy has its own file, which is published atomically. Its space is reserved at
     the first block, before the copy is announced. After a crash, a file is either published or
     removed, and usage is recounted from the remaining files.
+
+    Source: ray-project/ray PR #16153. Checks: CAP-1, COPY-1, DUR-1; Reconciliation.
     """
     folder = tmp_path / "ssd"
     first, second, third = (make_sample(number) for number in (1, 2, 3))

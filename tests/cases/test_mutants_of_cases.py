@@ -1,4 +1,4 @@
-"""Tests that each of the 72 bug cases has a test, a mutant and a row in cases.md."""
+"""Tests that each of the 72 bug cases has a test, a mutant and a source."""
 
 import re
 from collections.abc import Callable
@@ -9,7 +9,6 @@ from pinfold.verify.mutants import MUTANTS as SHIPPED
 from tests.mutants.edits import load_edits
 
 HERE = Path(__file__).resolve().parent
-SPEC = HERE.parent.parent / "specs" / "cases.md"
 CASE_TEST_NAME = re.compile(r"test_(c\d\d+)_\w+")
 
 CASES = (
@@ -123,12 +122,7 @@ def test_each_bug_case_has_test_mutant_and_docstring() -> None:
     ] == []
 
 
-def test_cases_page_lists_all_tests_and_mutants() -> None:
-    rows = [line for line in SPEC.read_text().splitlines() if re.match(r"\| C\d", line)]
-    rows_by_case = {row.split("|")[1].strip(): row for row in rows}
-    tests = collect_tests_by_bug_case_id()
-    assert set(rows_by_case) == set(tests)
-    for case, row in rows_by_case.items():
-        for test in tests[case]:
-            assert f"`{test.__name__}`" in row, case
-    assert [what for case, what in list_mutants() if what not in rows_by_case[case]] == []
+def test_each_bug_case_names_its_source_and_describes_its_mutant() -> None:
+    for case, tests in collect_tests_by_bug_case_id().items():
+        assert any("Source: " in (test.__doc__ or "") for test in tests), case
+    assert [case for case, what in list_mutants() if not what] == []

@@ -50,6 +50,8 @@ def test_c32_fetch_that_runs_out_of_space_serves_no_partial_data() -> None:
     In pinfold, a fetch into a full tier fails entirely, and its copy is unreadable. With space for
     three of five groups, three arrive verified and two fail. No reservation leaks, and all five can
     be read once there is space.
+
+    Source: LMCache/LMCache issue #3022. Checks: COPY-1, REFUSE-1, CAP-1; Migration; Capacity.
     """
     for blocks_that_fit in range(3):
         node = make_small_node(4, fetch_chunk=1, fetches_bytes_max=1)
@@ -125,6 +127,8 @@ def test_c35_racing_writers_leave_no_unreadable_group() -> None:
     In pinfold, the second writer joins the first. If the first fails, the second may write under a
     new copy ID, so a late report from the first concerns another copy. At every step, a group can
     be located exactly if it can be pinned.
+
+    Source: kvcache-ai/Mooncake issue #1374 (also #727). Checks: COPY-1, OWN-1; Writes.
     """
     world = DirectoryHarness()
     other = world.open_session()
@@ -168,6 +172,8 @@ def test_c37_move_with_lost_source_allows_a_new_move() -> None:
     In pinfold, losing the source promotes a replica and ends the first move. The next move starts
     while the first one's target is still being freed. Without a replica, the wait ends by reporting
     the loss.
+
+    Source: ray-project/ray issue #31390 (fix PR #31464). Checks: MOVE-1, ANSWER-1; Migration.
     """
     world = DirectoryHarness(N1, N2, N3, backoff_ms=0)
     copy = world.put("G")
@@ -233,6 +239,9 @@ def test_c38_move_commits_before_source_is_freed() -> None:
     commit, a grace period and a second commit. If the new owner dies, the group has one owner or is
     known to have none, and reports from the previous incarnation are fenced. A replica serves reads
     meanwhile. A source copy that still exists is kept, and becomes authoritative again.
+
+    Source: redis/redis issue #6339 (PR #10517). Checks: OWN-1, DUR-1, MOVE-2; Migration; Node
+    leases and rejoining.
     """
     for grace_ms, with_replica in ((2_000, False), (2_000, True), (20_000, False)):
         world = DirectoryHarness(N1, N2, N3, grace_ms=grace_ms)

@@ -34,6 +34,8 @@ def test_c01_release_request_also_releases_pins_of_unread_groups() -> None:
 
     In pinfold, pins are recorded under their request. One `ReleaseRequest` ends them all, and
     otherwise they end with the session.
+
+    Source: LMCache/LMCache issue #1034. Checks: HOLD-1, HOLD-2; Holds.
     """
     world, pinned = pin_prefix_and_use_half_of_its_groups()
     released = world.execute(commands.ReleaseRequest("L1"))
@@ -70,6 +72,8 @@ def test_c03_unpin_of_unknown_hold_is_refused() -> None:
 
     In pinfold, a release names a hold instead of a key. A release with any kind of invalid hold ID
     is refused and changes nothing.
+
+    Source: LMCache/LMCache issue #3770 (fix PR #3771). Checks: HOLD-1, REFUSE-1; Holds.
     """
     world = DirectoryHarness()
     spec_a, spec_b = (make_tenant_spec(tenant) for tenant in ("A", "B"))

@@ -60,6 +60,8 @@ def test_c07_tier_move_leaks_no_reference_to_its_source() -> None:
 
     In pinfold, the running storage operation is the only reference. It guards source and target
     once each, until it succeeds or fails. A tier keeps no reference to the buffers passed to it.
+
+    Source: LMCache/LMCache issue #1756. Checks: USE-1; Guards; Tiering within a node.
     """
     endings: list[Callable[[NodeHarness, CloneInstance], object]] = [
         NodeHarness.complete_io,
@@ -106,6 +108,9 @@ def test_c08_failed_demotion_or_spill_leaks_nothing() -> None:
     In pinfold, a failed demotion leaves the copy in place, occupies no slots in the lower tier, and
     is retried later. A failed spill restores the shared store's usage once the partial object is
     deleted, and may be requested again.
+
+    Source: LMCache/LMCache PR #3554. Checks: CAP-1, REFUSE-1; Capacity; Tiering within a node;
+    Migration.
     """
     for reason in (Reason.FAILED, Reason.NO_SPACE):
         world = make_node_under_pressure()
@@ -169,6 +174,9 @@ def test_c09_failed_move_leaves_no_hold_on_source() -> None:
     In pinfold, a move's claim on its source is part of the group's record. However the move ends,
     the same commit releases the source and starts freeing the target. Late messages about the move
     are refused, and no cleanup is left to a timer.
+
+    Source: kvcache-ai/Mooncake issue #3402 (fix PR #3443). Checks: MOVE-1, HOLD-1, CAP-1;
+    Migration; Node leases and rejoining.
     """
     for break_move in (
         expire_target_lease,

@@ -30,6 +30,9 @@ def test_c56_sealed_groups_survive_a_long_outage() -> None:
 
     In pinfold, lease expiry ends holds but not groups. All 300 sealed groups survive a restart an
     hour later, through the only startup path. The unfinished write of a departed client is removed.
+
+    Source: kvcache-ai/Mooncake issue #3761 (PR #3771). Checks: DUR-1; Directory restart and
+    restore.
     """
     cluster = Cluster("n1", slots=1_024, cluster={"checks": False})
     for number in range(GROUP_COUNT):
@@ -71,6 +74,9 @@ def test_c61_rejoining_node_gets_a_new_incarnation() -> None:
     In pinfold, a rejoining node gets a new incarnation, and receives no placements before its first
     complete inventory. Messages from its previous incarnation have no effect, and copy IDs are
     never reused.
+
+    Source: kvcache-ai/Mooncake PR #501. Checks: FENCE-1, COPY-3; Fencing; Node leases and
+    rejoining.
     """
     world = DirectoryHarness(N1, N2)
     copy = world.put("G", N1)

@@ -34,6 +34,8 @@ def test_c40_retried_move_has_no_second_effect() -> None:
     In pinfold, a retry has the same sequence number and gets the same response. The target copy has
     its own ID, so a repeated order finds its earlier result. Another writer's data has a different
     copy ID, epoch and manifest.
+
+    Source: redis/redis PR #5708. Checks: ONCE-1, COPY-3; Exactly-once, ordered commands; Migration.
     """
     world = DirectoryHarness(N1, N2, N3)
     world.put("G")
@@ -95,6 +97,8 @@ def test_c77_duplicate_completion_is_counted_and_ignored() -> None:
 
     In pinfold, a duplicate is discarded as stale and counted. The counter stays zero in a run
     without faults.
+
+    Source: vllm-project/vllm issue #51786 (also PR #53079). Checks: ONCE-1, FENCE-1; Fencing.
     """
     world = DirectoryHarness(N1, N2)
     copy = world.put("G")

@@ -95,6 +95,8 @@ def test_c103_hostile_messages_are_dropped_unexecuted(tmp_path: Path) -> None:
     In pinfold, a closed schema decodes messages, and invalid ones are counted and dropped. An
     oversized frame closes its connection. Servers listen only on loopback by default, unidentified
     peers leave no state behind, and no code path can execute its input.
+
+    Source: vllm-project/vllm PR #17192. Checks: REFUSE-1; Limits.
     """
     marker = tmp_path / "marker"
     limits = attrs.evolve(LONG_TIMEOUTS, frame_bytes_max=2 * MIB, head_bytes_max=MIB)

@@ -29,6 +29,8 @@ def test_c86_stalled_pin_is_named_in_refusal_and_causes_no_busy_polling() -> Non
     In pinfold, the refusal names the hold. Eviction picks other groups, and retries at a bounded
     rate or as soon as the hold ends. The hold ends with its holder's lease. A failed move is
     retried with exponential backoff.
+
+    Source: memcached/memcached issue #1239. Checks: LIVE-1, HOLD-2; Holds; Bounded work.
     """
     world = DirectoryHarness(N1, capacity=10, backoff_ms=100, high=850, low=800)
     for number in range(10):
@@ -89,6 +91,8 @@ def test_c87_node_stays_responsive_during_large_fetch() -> None:
     In pinfold, a group is fetched in pieces of `fetch_chunk` blocks, each requested after the
     previous one is stored. In between, the node sends heartbeats and serves requests. If the node
     is still declared dead, the move ends and its partial copy is freed.
+
+    Source: redis/redis issue #3396. Checks: MOVE-1, LIVE-1; Migration; Bounded work.
     """
     node = make_small_node(80, fetch_chunk=4, fetches_bytes_max=1, group_slots=64)
     node.put(C2, "small")

@@ -34,6 +34,9 @@ def test_c43_reads_of_lost_copy_fail_fast_and_its_route_is_removed() -> None:
     In pinfold, a node removes no copy on its own, and reports a loss in the step that discovers it.
     Fifty readers of a lost copy all fail immediately, without a timeout, and the next reader causes
     no read at all.
+
+    Source: kvcache-ai/Mooncake issue #1570 (also sgl-project/sglang PR #31315). Checks: ROUTE-1,
+    COPY-2; Reads; Reconciliation.
     """
     cluster = Cluster("n1")
     copy = cluster.put("G").copy
@@ -87,6 +90,8 @@ def test_c44_stale_inventory_never_overrides_newer_state() -> None:
     In pinfold, an inventory carries the number of the last order that the node received. A missing
     copy counts as lost only if it was ordered up to that number. A late or partial inventory never
     lowers the acknowledged number. A client's routes carry a revision.
+
+    Source: ai-dynamo/dynamo PR #7072. Checks: INV-1, LIN-1; Reads; Reconciliation.
     """
     world = DirectoryHarness(N1, N2)
     first = world.put("G1")
@@ -150,6 +155,8 @@ def test_c45_refused_batch_item_or_drain_does_not_block_other_work() -> None:
 
     In pinfold, each item of a batch gets its own response, and each fact of a report is handled
     independently. A node is drained in bounded batches, and another node can register in between.
+
+    Source: ai-dynamo/dynamo PR #14652. Checks: ONCE-1, ANSWER-1; Limits; Bounded work.
     """
     world = DirectoryHarness(N1, N2, N3)
     copies = {name: world.put(name) for name in ("G1", "G3")}

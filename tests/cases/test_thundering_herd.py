@@ -53,6 +53,8 @@ def test_c83_concurrent_creates_share_one_writer() -> None:
     In pinfold, one of fifty writers is accepted and 49 join. All are notified in the step that
     seals the group, and each takes its own hold. Other groups are not delayed. If the writer gives
     up, the waiters are notified and one of them becomes the writer.
+
+    Source: vllm-project/vllm issue #44294 and #50433. Checks: ANSWER-1, HOLD-1; Writes.
     """
     world = DirectoryHarness(N1, capacity=200, client_sessions_max=1_000)
     sessions, responses = create_concurrently(world, "G")

@@ -37,6 +37,9 @@ def test_c79_vanished_file_is_a_miss_not_a_crash(tmp_path: Path) -> None:
     In pinfold, only that copy is lost: the loss is reported and counted, and the space is
     reclaimed. Other copies are still served, even while a whole tier fails, and a tier's outage
     loses no copy. A later scan of the disk finds only verified copies.
+
+    Source: LMCache/LMCache issue #1313 (PR #3622). Checks: ROUTE-1, BYTES-1; Reconciliation;
+    Bounded work.
     """
     folder = tmp_path / "ssd"
     tiers: dict[Tier, Any] = {}
@@ -90,6 +93,8 @@ def test_c81_failing_peer_is_retried_with_backoff() -> None:
     In pinfold, a circuit breaker with a growing pause makes calls to a failing peer fail
     immediately. One probe decides whether the breaker closes, and the peer's later responses are
     trusted only by copy ID. A failing shared store is retried with exponential backoff.
+
+    Source: LMCache/LMCache PR #764. Checks: ROUTE-1, ANSWER-1; Bounded work.
     """
     limits = BreakerLimits(failures=3, pause_ms=1_000, pause_max_ms=8_000)
     put = make_client_put("g")
@@ -156,6 +161,8 @@ def test_c82_device_full_below_configured_capacity_triggers_eviction() -> None:
     usage counts, holds and other groups unchanged. The node reports the shortfall, which lowers its
     capacity. Eviction begins as soon as a group is evictable, and the next write succeeds. Once the
     device has space again, the next inventory clears the shortfall.
+
+    Source: dingodb/DingoCache PR #83. Checks: REFUSE-1, CAP-1; Capacity.
     """
     tier = MemoryTier(capacity_bytes=5 * 32)
     cluster = Cluster(

@@ -46,6 +46,8 @@ def test_c24_slots_are_not_reused_while_any_write_is_in_flight() -> None:
 
     In pinfold, each write in flight is a guard, whether the node's process writes or the engine
     writes through mapped memory.
+
+    Source: vllm-project/vllm PR #45357. Checks: USE-1; Guards.
     """
     node = make_small_node(4)
     node.reserve(C1, "G")
@@ -94,6 +96,8 @@ def test_c25_slot_with_a_queued_write_is_not_reused() -> None:
     In pinfold, a queued write is itself a guard. B gets other slots or none, and its data is
     correct in every execution order. Likewise, the source of a queued read is not reused, even if
     the reader has left.
+
+    Source: squid-cache/squid PR #444. Checks: USE-1, COPY-1; Guards.
     """
     for order in permutations(("A writes", "B writes", "free")):
         node = make_small_node(4)
@@ -148,6 +152,8 @@ def test_c26_transfer_handle_is_invalid_after_peer_restarts() -> None:
     In pinfold, a peer's guard carries the incarnation of its registration. `PeerGone` ends only
     that incarnation's guards. A handle of the previous incarnation is unknown, and a fetch from
     that incarnation reports a failure.
+
+    Source: ai-dynamo/nixl PR #2027 and PR #2051. Checks: FENCE-1, USE-1; Guards; Fencing.
     """
     node = make_small_node(8)
     node.put(C1, "G")
@@ -218,6 +224,9 @@ def test_c42_queued_write_keeps_staging_buffer_alive() -> None:
     The device in this test is a thread that runs when the test allows it. The queued write keeps
     its buffers alive until then, and releases them afterward. Verification of the written data
     waits for the write.
+
+    Source: NVIDIA/TensorRT-LLM PR #15546 (also pytorch/pytorch issue #130785, #86264). Checks:
+    USE-1, BYTES-1; Guards.
     """
     device, sample = BlockingTier(), make_sample(1)
     executor = ThreadedExecutor({Tier.SSD: device}, workers=2)

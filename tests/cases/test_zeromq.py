@@ -94,6 +94,9 @@ def test_c47_messages_lost_before_connect_are_detected() -> None:
     In pinfold, no message is sent before the handshake, and undeliverable messages are reported.
     The order number in the next heartbeat reveals a lost order even if no other order follows, and
     the directory sends the order again.
+
+    Source: kuzzleio/kuzzle issue #2773 (also vllm-project/vllm PR #18722, zeromq/libzmq #2826).
+    Checks: INV-1, LIVE-1; Fencing; Reconciliation.
     """
     with ExitStack() as stack:
         with socket.socket() as probe:
@@ -150,6 +153,9 @@ def test_c48_inventory_repairs_state_after_lost_reports() -> None:
     In this test, most of a node's reports are lost. Then the directory restarts in a new term while
     the node loses a copy. Each time, the next inventory, which carries its term and last order
     number, reconciles directory and node.
+
+    Source: llm-d/llm-d-router issue #1737. Checks: INV-1, ROUTE-1, LIVE-1; Reconciliation;
+    Directory restart and restore.
     """
     rng = random.Random(1)
     with ExitStack() as stack:
@@ -215,6 +221,9 @@ def test_c94_send_to_full_pipe_is_reported() -> None:
     In pinfold, each of 1,000 responses to a peer that does not read is delivered, reported as
     refused, or reported as abandoned. A repeated request gets the same response and takes effect
     once. A peer that has left is reported as unreachable.
+
+    Source: PrimeIntellect-ai/verifiers PR #951 (also zeromq/libzmq issue #2037). Checks: ANSWER-1,
+    ONCE-1; Exactly-once, ordered commands; Limits.
     """
     limits = attrs.evolve(LONG_TIMEOUTS, socket_frames=8, outbox_messages_max=100)
     with ExitStack() as stack:
@@ -276,6 +285,8 @@ def test_c96_dead_peer_with_full_pipe_blocks_no_send() -> None:
 
     In pinfold, sends never block. The full pipe is reported, other peers are served, and a
     restarted peer gets a new pipe.
+
+    Source: zeromq/libzmq issue #2348 (PR #4665). Checks: ANSWER-1; Limits; Bounded work.
     """
     limits = attrs.evolve(LONG_TIMEOUTS, socket_frames=4, outbox_messages_max=50)
     with ExitStack() as stack:
@@ -329,6 +340,9 @@ def test_c97_late_response_matches_only_its_request() -> None:
     In pinfold, each request has a unique token, which includes the sender's boot ID and is echoed
     in the response. Twenty calls each get their own response from shuffled, duplicated responses
     over a real transport. A late response completes no other call.
+
+    Source: zeromq/libzmq issue #1695 (fix PR #1862; also zeromq/pyzmq issue #1288). Checks: ONCE-1;
+    Exactly-once, ordered commands; Reads.
     """
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=LONG_TIMEOUTS))
@@ -391,6 +405,8 @@ def test_c98_close_is_bounded_and_counts_unsent_messages() -> None:
 
     In pinfold, every socket has a bounded linger period from its creation. On every exit path, a
     close finishes within two such periods and reports the number of unsent messages.
+
+    Source: zeromq/pyzmq issue #102, #837 (also zeromq/libzmq #2586). Checks: ANSWER-1; Limits.
     """
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=LONG_TIMEOUTS))
@@ -435,6 +451,8 @@ def test_c99_socket_use_from_other_thread_is_refused() -> None:
     In pinfold, a call from another thread is refused before it touches the socket. Other threads
     use `post`, which keeps each thread's order and loses nothing. A post after the close raises
     `WireClosed`.
+
+    Source: zeromq/pyzmq issue #2043, #2094. Checks: DET-1; Limits.
     """
     refused: list[str] = []
     with ExitStack() as stack:

@@ -1,9 +1,4 @@
-"""Generate the second table of `specs/invariants.md`: each invariant's checkers and mutants.
-
-A test compares the page with this module's output. To regenerate the table:
-
-  python -m tests.support.invariant_page
-"""
+"""Print each invariant's checkers and mutants: `python -m tests.support.invariant_page`."""
 
 from __future__ import annotations
 
@@ -19,11 +14,6 @@ from proofs.canaries import CANARIES
 from tests.mutants.edits import load_edits
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "specs" / "invariants.md"
-BEGIN: Final = (
-    "<!-- from here to the end of the table: `python -m tests.support.invariant_page` -->"
-)
-END: Final = "<!-- end of the table -->"
 
 CHECKER_FILES: Final[dict[str, tuple[str, ...]]] = {
     "proofs": ("proofs/properties.py",),
@@ -84,13 +74,5 @@ def format_table() -> Iterator[str]:
         yield f"| {invariant} | {' | '.join(marks)} | {sum(invariant in each for each in broken)} |"
 
 
-def format_page() -> str:
-    """Return the text of `specs/invariants.md` with an up-to-date table."""
-    before, _, remainder = PAGE.read_text(encoding="utf-8").partition(BEGIN)
-    after = remainder.partition(END)[2]
-    return "\n".join([before + BEGIN, "", *format_table(), "", END]) + after
-
-
 if __name__ == "__main__":
-    PAGE.write_text(format_page(), encoding="utf-8")
-    sys.exit(0)
+    sys.stdout.writelines(f"{line}\n" for line in format_table())

@@ -1,12 +1,10 @@
-"""Generate `specs/coverage.md`: state machine coverage by the model checker and the tests.
-
-A test compares the page with this module's results. To regenerate the page:
+"""Print which worlds and tests reach each transition, precondition, refusal and event.
 
   pinfold check --all --json > explored.json
-  python -m tests.support.machine_coverage explored.json > coverage.md
-  mv coverage.md specs/coverage.md
+  python -m tests.support.machine_coverage explored.json
 
-Without a file argument, the model checker's column keeps its current values.
+Without a file, the model checker's column is empty. The command fails if a world reached an item
+that is declared unreachable.
 """
 
 from __future__ import annotations
@@ -26,7 +24,6 @@ from pinfold.core.errors import REFUSALS
 from pinfold.verify.coverage import list_event_names, list_precondition_names
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "specs" / "coverage.md"
 
 AREAS: Final[dict[str, tuple[str, ...]]] = {
     "shapes": ("core/directory/test_check_walk",),
@@ -214,26 +211,6 @@ def summarize_model_checker_coverage(document: dict[str, Any]) -> dict[str, dict
     return found
 
 
-def parse_coverage_page() -> dict[str, dict[str, tuple[str, str]]]:
-    """Parse the tables of `specs/coverage.md` into `(model checker, tests)` columns by kind and
-    item.
-
-    For an unreachable item, the tests column has the reason.
-    """
-    found: dict[str, dict[str, tuple[str, str]]] = {kind: {} for kind in KINDS}
-    kind = ""
-    for line in PAGE.read_text(encoding="utf-8").splitlines() if PAGE.is_file() else ():
-        if line.startswith("## "):
-            kind = next(
-                (candidate for candidate in KINDS if line == f"## {TABLE_HEADINGS[candidate][0]}"),
-                "",
-            )
-        cells = [cell.strip() for cell in line.strip("|").split(" | ")]
-        if kind and line.startswith("| `") and len(cells) == 3:
-            found[kind][cells[0].strip("`")] = (cells[1], cells[2])
-    return found
-
-
 def format_page(
     explored: dict[str, dict[str, str]], tested: dict[str, dict[str, list[str]]]
 ) -> str:
@@ -251,7 +228,7 @@ def format_page(
         "",
         (
             "The *model checker* column gives the number of fast worlds that reached "
-            "the item in the last recorded"
+            "the item in the given"
         ),
         (
             "run, and the smallest of them. The *tests* column names test areas from "
@@ -291,12 +268,11 @@ def main(arguments: list[str]) -> None:
     if arguments:
         explored = summarize_model_checker_coverage(json.loads(Path(arguments[0]).read_text()))
     else:
-        current = parse_coverage_page()
-        explored = {
-            kind: {item: cell for item, (cell, _) in current[kind].items() if cell != "-"}
-            for kind in KINDS
-        }
+        explored = {kind: {} for kind in KINDS}
     sys.stdout.write(format_page(explored, measure_test_coverage()))
+    reached = [item for kind in KINDS for item in explored[kind]]
+    if wrong := list(filter(explain_unreachable_coverage_target, reached)):
+        sys.exit(f"declared unreachable, but reached by the model checker: {wrong}")
 
 
 if __name__ == "__main__":

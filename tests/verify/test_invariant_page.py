@@ -1,8 +1,8 @@
-"""`specs/invariants.md` correctly lists each invariant's checks and the mutants it kills."""
+"""The table of each invariant's checkers is complete."""
 
-from tests.support import invariant_page
+from pinfold.core.invariants import INVARIANTS
+from tests.support.invariant_page import format_table
 
 
-def test_invariant_page_is_current() -> None:
-    """Regenerate the table with `python -m tests.support.invariant_page`."""
-    assert invariant_page.PAGE.read_text(encoding="utf-8") == invariant_page.format_page()
+def test_every_invariant_is_checked_by_a_tool() -> None:
+    assert [row.split()[1] for row in format_table() if " yes " in row] == list(INVARIANTS)

@@ -1,6 +1,6 @@
 """Tests reach every transition, precondition, refusal reason and event of the state machines.
 
-specs/coverage.md justifies each exception.
+tests/support/machine_coverage.py justifies each exception.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from tests.support.machine_coverage import (
     format_page,
     list_coverage_targets_of_kind,
     measure_test_coverage,
-    parse_coverage_page,
 )
 
 
@@ -51,31 +50,13 @@ def test_every_transition_and_refusal_is_covered_or_has_an_exemption(
 def test_coverage_targets_declared_unreachable_are_never_reached(
     kind: str, coverage_targets_reached_by_tests: dict[str, dict[str, list[str]]]
 ) -> None:
-    documented = parse_coverage_page()[kind]
     wrong = [
         item
         for item in list_coverage_targets_of_kind(kind)
         if explain_unreachable_coverage_target(item)
-        and (item in coverage_targets_reached_by_tests[kind] or documented[item][0] != "-")
+        and item in coverage_targets_reached_by_tests[kind]
     ]
     assert wrong == [], "these are declared unreachable, but were reached"
-
-
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.slow
-def test_coverage_page_matches_measured_coverage(
-    kind: str, coverage_targets_reached_by_tests: dict[str, dict[str, list[str]]]
-) -> None:
-    documented = parse_coverage_page()[kind]
-    assert list(documented) == list_coverage_targets_of_kind(kind), (
-        "run python -m tests.support.machine_coverage"
-    )
-    wrong = {
-        item: cell
-        for item, (_, cell) in documented.items()
-        if cell.startswith("*can") is bool(coverage_targets_reached_by_tests[kind].get(item))
-    }
-    assert wrong == {}, "run python -m tests.support.machine_coverage"
 
 
 def test_each_coverage_exemption_names_something_that_exists() -> None:

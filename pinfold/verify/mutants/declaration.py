@@ -30,7 +30,7 @@ class Mutant:
     make_patcher: Callable[[], Any] = Patcher
     """The patcher's constructor. The patcher's `undo()` must restore the original code."""
     case: str = ""
-    """The ID of the bug case (specs/cases.md) whose test must detect the bug, or "" if none."""
+    """The ID of the bug case (tests/cases) whose test must detect the bug, or "" if none."""
     tests: tuple[str, ...] = ()
     """Substrings of the IDs of tests that target the bug. Mutation testing runs those first."""
     slow: bool = False

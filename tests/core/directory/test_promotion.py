@@ -1,4 +1,4 @@
-"""Promotion of a RETIRING copy after the loss of the owner (C38 in cases.md).
+"""Promotion of a RETIRING copy after the loss of the owner (C38 in tests/cases).
 
 A RETIRING copy of the current content is kept while no other copy is readable.
 """
