@@ -80,6 +80,7 @@ nav:
       - specs/README.md
       - specs/glossary.md
       - specs/protocol.md
+      - specs/data_path.md
       - specs/lifecycle.md
       - specs/invariants.md
       - specs/failure_model.md
