@@ -26,6 +26,7 @@ from pinfold.core.errors import WorldError
 from pinfold.verify.checker.check import TOPICS, WorldResult, check_world, format_budgets
 from pinfold.verify.checker.generated_worlds import list_generated_names
 from pinfold.verify.checker.world_file import WorldFile
+from pinfold.verify.input_files import read_input
 from pinfold.verify.workers import make_worker_pool
 
 FORMAT: Final = "pinfold check 1"
@@ -94,7 +95,7 @@ class SavedResults:
             f"the saved result {path} is damaged: delete it, or pass --fresh"
         )
         try:
-            data = json.loads(path.read_text(encoding="utf-8"))
+            data = json.loads(read_input(path))
         except FileNotFoundError:
             return None
         except (OSError, ValueError):
@@ -191,7 +192,7 @@ class PageError(WorldError):
 def update_results_page(page: Path, results: Sequence[WorldResult], jobs: int) -> None:
     """Replace the full run's section of the results page, or append it. Raises `PageError`."""
     try:
-        before, _, remainder = page.read_text(encoding="utf-8").partition(f"{TITLE}\n")
+        before, _, remainder = read_input(page).partition(f"{TITLE}\n")
         _, next_heading, after = remainder.partition("\n## ")
         lines = [
             before.rstrip(),

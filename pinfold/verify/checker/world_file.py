@@ -55,6 +55,7 @@ from pinfold.verify.checker.generated_worlds import (
     list_fast_generated_names,
     list_generated_names,
 )
+from pinfold.verify.input_files import read_input
 
 FAULTS: Final = (
     "drop",
@@ -332,7 +333,7 @@ def load_world(name: str, folder: Path | None = None) -> WorldFile:
             f"unknown world {name!r}; {hint} (for a module: pinfold check {name}:NAME)"
         )
     try:
-        text = path.read_text(encoding="utf-8-sig")
+        text = read_input(path)
     except OSError as error:
         raise WorldFileError(f"world {name} can't be read: {path}: {error.strerror}") from None
     except UnicodeDecodeError:

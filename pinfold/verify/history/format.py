@@ -15,12 +15,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, get_origin, get_type_hints
+from typing import Any, Final, TextIO, get_origin, get_type_hints
 
 from attrs import asdict, define, field, fields
 
 from pinfold.core.errors import PinfoldError
+from pinfold.verify.input_files import INPUT_BYTES_MAX, check_input_size
 
+HISTORY_BYTES_MAX: Final = 1 << 30
 VERSION: Final = 1
 CLOCKS: Final = ("common", "own")
 OUTCOMES: Final = ("ok", "refused", "unknown", "cancelled")
@@ -148,9 +150,20 @@ def load_history(path: Path) -> History:
     """Read a history from a file. Raises `BadHistory`."""
     try:
         with path.open(encoding="utf-8-sig") as file:
-            return parse_history(file, str(path))
+            return parse_history(_read_lines(file, path), str(path))
     except (OSError, UnicodeDecodeError) as error:
         raise BadHistory(f"cannot read the history {path}: {error}") from None
+
+
+def _read_lines(file: TextIO, path: Path) -> Iterator[str]:
+    check_input_size(path, HISTORY_BYTES_MAX)
+    read = 0
+    while line := file.readline(INPUT_BYTES_MAX + 1):
+        if len(line) > INPUT_BYTES_MAX:
+            raise BadHistory(f"{path}: a line exceeds the limit of {INPUT_BYTES_MAX >> 20} MiB")
+        read += len(line)
+        check_input_size(path, HISTORY_BYTES_MAX, read)  # a pipe has no size
+        yield line
 
 
 def parse_history(lines: Iterable[str], name: str = "history") -> History:
@@ -164,7 +177,7 @@ def parse_history(lines: Iterable[str], name: str = "history") -> History:
             continue
         try:
             document = json.loads(line)
-        except ValueError:
+        except (ValueError, RecursionError):
             raise BadHistory(f"{name}:{line_number}: invalid JSON") from None
         if not isinstance(document, dict):
             raise BadHistory(f"{name}:{line_number}: each line must be a JSON object")

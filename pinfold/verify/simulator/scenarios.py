@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from pinfold.core.ids import MovePolicy
+from pinfold.verify.input_files import read_input
 from pinfold.verify.mutants import planted
 from pinfold.verify.simulator.actions import FAULT_DURATIONS_MS, TIMEOUTS_MS, argument_ranges
 from pinfold.verify.simulator.config import STORE, ClusterShape
@@ -44,7 +45,7 @@ def replay(path: str | Path, *, mutant: str = "") -> None:
     Raises the run's failure if it still occurs.
     """
     file = Path(path)
-    lines = file.read_text(encoding="utf-8-sig").partition("\n----")[0].splitlines()
+    lines = read_input(file).partition("\n----")[0].splitlines()
     faults = next(
         (
             file.parent / line.split(FAULTS_COMMENT_PREFIX, 1)[1]
