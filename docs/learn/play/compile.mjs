@@ -37,8 +37,9 @@ const unusedModules = [
   "_pydatetime", "_pyio", "bdb", "html/", "logging/", "optparse", "plistlib", "socketserver", "tarfile", "urllib/request",
   "_pydecimal", "configparser", "cProfile", "fileinput", "modulefinder", "profile", "pstats", "trace.", "wave", "zoneinfo/",
   "_osx_support", "cmd.", "compileall", "difflib", "getopt", "mimetypes", "netrc", "pyclbr", "symtable", "tabnanny", "timeit", "tracemalloc",
-  "multiprocessing/managers", "email/_header_value_parser", "asyncio/windows",
-  "encodings/cp1", "encodings/cp7", "encodings/cp8", "encodings/iso", "encodings/koi", "encodings/mac",
+  "multiprocessing/managers", "email/_header_value_parser", "asyncio/windows", "asyncio/proactor_events",
+  "multiprocessing/pool", "multiprocessing/shared_memory", "multiprocessing/forkserver", "multiprocessing/heap", "ctypes/_aix", "pyodide/console", "_markupbase",
+  "encodings/cp1", "encodings/cp2", "encodings/cp7", "encodings/cp8", "encodings/iso", "encodings/koi", "encodings/mac",
 ];
 writeFileSync(fileUrl("python_stdlib.zip"), compileArchive(readBytes("python_stdlib.zip"), unusedModules, 2).toJs());
 // Not optimized: the page shows pinfold's docstrings and relies on its assertions.
