@@ -16,7 +16,7 @@ import click
 from attrs import asdict
 
 from pinfold.cli.common import CliContext, pass_cli
-from pinfold.verify import machines, simulator
+from pinfold.verify import machine_search, machines, simulator
 from pinfold.verify.checker import check as checker
 from pinfold.verify.checker import full_run
 from pinfold.verify.checker.search import CheckOutcome
@@ -172,12 +172,12 @@ def run_check_command(
     A WORLD.toml file is code too: its expressions are evaluated.
 
     Exit codes: 0 passed, 1 a mutant survived or coverage is too low, 3 incomplete (limit reached),
-    11 deadlock, 12 invariant violated, 13 quiescence unreachable.
+    11 deadlock, 12 invariant violated, 13 quiescence or goal unreachable.
     """
     if target and ":" in target and not target.endswith(".toml"):
         if any((worlds, every, deep, mutant, mutants, scenario, itf, coverage is not None)):
             raise click.UsageError("MODULE:NAME can only be combined with --max-states")
-        result = machines.check_module(target, max_states or machines.STATES_MAX)
+        result = machines.check_module(target, max_states or machine_search.STATES_MAX)
         cli.print_result(
             asdict(result, recurse=False)
             | {"trace": [*map(repr, result.trace)], "diagram": result.diagram},

@@ -1,7 +1,8 @@
 """Verification tools: model checking, deterministic simulation and fault injection.
 
 - `checker`: model checker for bounded configurations of the production state machines
-- `machines`, `machine_states`: the same search for a user's own state machine
+- `machines`, `machine_*`: model checker for a user's own state machine
+- `input_files`: size limits for the files that these tools read
 - `simulator`: seeded simulation of whole clusters on virtual time, with fault injection
 - `history`: recording and linearizability checking of client histories
 - `mutants`: deliberate bugs that the checks must detect

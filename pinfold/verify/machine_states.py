@@ -1,15 +1,32 @@
-"""The states of a user's machine: comparing and describing them, and saving a machine's models."""
+"""The states of a user's machine: comparing and describing them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
-from copy import deepcopy
-from enum import Enum
-from typing import Any
+from collections.abc import Container
+from enum import Enum, EnumType
+from marshal import dumps
+from types import CodeType, ModuleType
+from typing import Any, Final
 
 from pinfold.core.errors import PinfoldError
+from pinfold.verify.machine_objects import (
+    DICT,
+    FROZENSET,
+    INSTANCE,
+    SCALARS,
+    SET,
+    list_facets,
+    pair_items,
+)
 
-_SCALARS = (str, bytes, int, float, Enum, type(None))
+NAMED_TYPES: Final = (type, Enum, ModuleType, CodeType)
+"""The types whose instances are compared by identity."""
+MARSHAL_VERSION: Final = 2
+"""The last format that depends only on values and types, and not on reference counts."""
+
+_EXACT: Final = frozenset({str, int, type(None)})
+"""Values of these types are equal only if they behave alike, unlike `1`, `1.0` and `True`."""
+_are_exact, _are_scalars = _EXACT.issuperset, (SCALARS - {bytes}).issuperset
 
 
 class BadMachine(PinfoldError):
@@ -18,37 +35,115 @@ class BadMachine(PinfoldError):
     exit_code = 2
 
 
-def freeze(state: Any, shared: Container[int]) -> tuple[Any]:
-    """Return a hashable value that is equal for states with the same contents.
+class Freezer:
+    """Turns states into hashable keys. The objects whose IDs are `named` differ from copies."""
 
-    Functions, and the objects whose IDs are in `shared`, are compared by identity.
-    """
+    def __init__(self, named: Container[int] = ()) -> None:
+        self._named = named
+        self._layout: list[Any] = []
+        self._mutables: dict[int, tuple[int, Any]] = {}
+        self._parts: list[Any] = []
+        self._has_objects = False
 
-    def convert(value: Any) -> Any:
-        kind = type(value)
-        if id(value) in shared:
-            return id, id(value)
-        if isinstance(value, _SCALARS) or kind is object or callable(value):
+    def freeze(self, state: Any) -> tuple[Any, tuple[Any, ...]]:
+        """Return a key that is equal for equal states, and the layout, which equality ignores.
+
+        The layout is the order of each dictionary and which mutable parts are the same object.
+        It is empty for an immutable state.
+        """
+        if self._layout:
+            self._layout, self._mutables, self._parts = [], {}, []
+        self._has_objects = False
+        try:
+            return self._convert(state), tuple(self._layout)
+        except (TypeError, RecursionError) as error:
+            raise BadMachine(f"a state must be plain data without cycles: {error}") from None
+
+    def is_marshal_exact(self) -> bool:
+        """Return whether `marshal` identifies the last state. It cannot tell which equal parts
+        are the same object, and it writes any buffer as bytes."""
+        parts = self._parts
+        return not self._has_objects and (len(parts) < 2 or len(set(parts)) == len(parts))
+
+    def _convert(self, value: Any) -> Any:
+        kind: Any = type(value)
+        key: Any
+        if kind is tuple:
+            if _are_exact(map(type, value)):
+                return kind, value
+            if _are_scalars(map(type, value)):
+                return None, dumps(value, MARSHAL_VERSION)
+            return kind, kind, *map(self._convert, value)
+        if kind in _EXACT:
             return value
-        if isinstance(value, set | frozenset):
-            return frozenset(map(convert, value))
+        if kind in SCALARS:
+            self._has_objects |= kind is bytes
+            return kind, repr(value)
+        if kind is frozenset:
+            return self._convert_set(value)
+        if type(kind) is EnumType:
+            return EnumType, id(value)
         if kind is dict:
-            value = value.items()
-        elif not isinstance(value, tuple | list | Iterator):
-            value = value.__reduce_ex__(4)  # the contents, as pickle sees them
-        return kind, *map(convert, value)
+            names = tuple(value if _are_exact(map(type, value)) else map(self._convert, value))
+            self._layout.append(names)
+            key = kind, frozenset(zip(names, self._convert_all(value.values()), strict=False))
+        elif kind is list:
+            key = kind, *self._convert_all(value)
+        elif kind is set:
+            key = kind, self._convert_set(value)
+        else:
+            self._has_objects = True
+            return self._convert_object(value)
+        self._parts.append(key)
+        self._note_mutable(value)
+        return key
 
-    try:
-        return (convert(state),)
-    except (TypeError, RecursionError) as error:
-        raise BadMachine(f"a state must be plain data without cycles: {error}") from None
+    def _convert_all(self, values: Any) -> Any:
+        return values if _are_exact(map(type, values)) else map(self._convert, values)
+
+    def _convert_set(self, values: Any) -> frozenset[Any]:
+        return frozenset(self._convert_all(values))
+
+    def _note_mutable(self, value: Any) -> None:
+        self._layout.append(self._mutables.setdefault(id(value), (len(self._mutables), value))[0])
+
+    def _convert_attributes(self, value: Any) -> Any:
+        names = vars(value)
+        self._note_mutable(value)
+        return tuple(names), *self._convert_all(names.values())
+
+    def _convert_object(self, value: Any) -> Any:
+        kind: Any = type(value)
+        if kind is object or isinstance(value, NAMED_TYPES):
+            return kind, value
+        key: list[Any] = [kind]
+        if id(value) in self._named and kind.__eq__ is object.__eq__:
+            if callable(value):
+                return kind, value
+            key.append(id(value))
+        for facet in list_facets(kind):
+            if facet is INSTANCE:
+                key.append(self._convert_attributes(value))
+                continue
+            contents = facet.read(value)
+            if facet is DICT:
+                key.append(self._convert(dict(pair_items(contents))))
+            elif facet is SET or facet is FROZENSET:
+                key.append(self._convert_set(contents))
+            else:
+                key.append(self._convert(contents))
+            if facet.write:
+                self._note_mutable(value)
+        return tuple(key)
 
 
 def describe_change(before: Any, after: Any) -> str:
     """Describe the fields that differ between two states, or the second if it has no fields."""
     old, new = _list_fields(before), _list_fields(after)
     changed = [
-        f"{name}={value!r}" for name, value in new.items() if name not in old or old[name] != value
+        f"{name}={value!r}"
+        for name, value in new.items()
+        if name not in old or _identify(old[name]) != _identify(value)
     ]
     return ", ".join(changed) or repr(after)
 
@@ -59,72 +154,8 @@ def _list_fields(state: Any) -> dict[Any, Any]:
     return dict(state._asdict() if hasattr(state, "_asdict") else getattr(state, "__dict__", {}))
 
 
-def is_machine(value: Any) -> bool:
-    """Return whether a value is a `transitions.Machine`, without importing that library."""
-    return any(base.__module__ == "transitions.core" for base in type(value).__mro__)
-
-
-class Models:
-    """The models of a `transitions.Machine`. A state is a dictionary of their data attributes."""
-
-    def __init__(self, machine: Any, announce: Callable[[str], None]) -> None:
-        self._machine, self._announce = machine, announce
-        base = next(c for c in type(machine).__mro__ if c.__module__.startswith("transitions."))
-        if "Async" in base.__name__ or not machine.models:
-            raise BadMachine("the machine must be synchronous and have a model")
-        for trigger, event in machine.events.items():
-            for source, edges in event.transitions.items():
-                for name in (source, *(edge.dest for edge in edges)):
-                    if edges and name is not None and not self._is_state(name):
-                        raise BadMachine(f"trigger {trigger!r} names the unknown state {name!r}")
-        self._internals = set(vars(base(model=None)))
-        """The library's own attributes, which a machine that is its own model has too."""
-        self.shared = {id(each): each for each in (machine, *machine.models)}
-        self._models = {
-            f"model[{index}]." if len(machine.models) > 1 else "": model
-            for index, model in enumerate(machine.models)
-        }
-
-    def _list_attributes(self) -> Iterator[tuple[str, Any, str]]:
-        for prefix, model in self._models.items():
-            for name, value in list(vars(model).items()):
-                is_internal = model is self._machine and name in self._internals
-                if not (is_internal or callable(value) or value is self._machine):
-                    yield prefix, model, name
-
-    def save(self) -> dict[str, Any]:
-        return {prefix + name: vars(model)[name] for prefix, model, name in self._list_attributes()}
-
-    def install(self, state: dict[str, Any]) -> None:
-        for _, model, name in self._list_attributes():
-            del vars(model)[name]
-        for path, value in state.items():
-            prefix, dot, name = path.rpartition(".")
-            vars(self._models[prefix + dot])[name] = value
-
-    def restore(self, state: dict[str, Any]) -> Any:
-        """Install a copy of a state in the models, and return the machine's `model`."""
-        self.install(deepcopy(state, dict(self.shared)))
-        return self._machine.model
-
-    def fire_triggers(self, state: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Fire each trigger of each model from `state`, except the automatic `to_STATE` ones."""
-        machine = self._machine
-        attribute = machine.model_attribute
-        automatic = "to_" if attribute == "state" else f"to_{attribute}_"
-        for prefix, model in self._models.items():
-            current = state[prefix + attribute]
-            triggers = machine.get_triggers(*(current if isinstance(current, list) else [current]))
-            for trigger in dict.fromkeys(triggers):
-                target = trigger.removeprefix(automatic)
-                if not (machine.auto_transitions and target != trigger and self._is_state(target)):
-                    self.restore(state)
-                    self._announce(prefix + trigger)
-                    model.trigger(trigger)
-                    yield prefix + trigger, self.save()
-
-    def _is_state(self, name: str) -> bool:
-        try:
-            return bool(self._machine.get_state(name))
-        except ValueError:
-            return False
+def _identify(value: Any) -> Any:
+    try:
+        return Freezer().freeze(value)[0]
+    except BadMachine:
+        return repr(value)

@@ -71,7 +71,7 @@ def test_documented_two_phase_commit_is_short_and_its_bug_is_found(folder, capsy
 
 
 def test_lock_of_lesson_8_fails_as_shown_until_it_is_fenced(folder, capsys):
-    lesson, (source,) = LESSONS[8], read_blocks("8_lock.md", "python")
+    lesson, (source, _) = LESSONS[8], read_blocks("8_lock.md", "python")
     fenced = source.replace(lesson.wrong, lesson.right)
     assert (package_folder() / lesson.file).read_text().endswith(fenced)
     (folder / "lock.py").write_text(source)
@@ -79,6 +79,33 @@ def test_lock_of_lesson_8_fails_as_shown_until_it_is_fenced(folder, capsys):
     assert capsys.readouterr().out.startswith(read_blocks("8_lock.md", "text")[0])
     (folder / "lock.py").write_text(fenced)
     assert main(["check", "lock.py:machine"]) == 0
+
+
+def test_lesson_8_finds_its_deadlock_and_its_lost_goal(folder, capsys):
+    lesson, (source, options) = LESSONS[8], read_blocks("8_lock.md", "python")
+    source = source.replace(lesson.wrong, lesson.right) + options
+    stuck = source.replace('machine.add_transition("the lease expires", "held", "free")', "")
+    spinning = stuck + 'machine.add_transition("b retries", "held", None)'
+    _, deadlock, livelock = read_blocks("8_lock.md", "text")
+    for text, code, output in (source, 0, "FINE"), (stuck, 11, deadlock), (spinning, 13, livelock):
+        (folder / "lock.py").write_text(text)
+        assert main(["check", "lock.py:machine"]) == code
+        assert capsys.readouterr().out.startswith(output)
+
+
+def test_deadlocks_and_goals_are_options():
+    stuck = check_machine(0, count_to_five, deadlocks=True, goal=lambda number: number == 5)
+    assert (stuck.outcome, stuck.trace) == ("DEADLOCK", [0, 2, 4, 6])
+    lost = check_machine(0, count_to_five, goal=lambda number: number == 3)
+    assert (lost.outcome, lost.trace) == ("LIVENESS", [0, 2, 4])
+    assert check_machine(0, count_to_five, deadlocks=True, goal=lambda number: number >= 5)
+
+
+def test_steps_that_never_fire_are_reported():
+    machine = Machine(states=["a", "b"], initial="a", transitions=[["go", "a", "b", "is_b"]])
+    assert str(check_machine(machine, invariants=[holds])) == (
+        "never fired: go\nFINE: no violation in all 1 states, but no step fired"
+    )
 
 
 def test_counterexample_is_shortest_and_has_a_diagram():

@@ -1,0 +1,262 @@
+"""Breadth-first search of a user's machine.
+
+Unlike `checker.search`, it cannot trust the states or the steps. They are also so cheap that
+building an `Explorable`'s labels would take most of the time.
+"""
+
+from __future__ import annotations
+
+import dis
+import traceback
+from collections.abc import Callable
+from itertools import islice
+from marshal import dumps
+from typing import Any, Final
+
+from attrs import define
+
+from pinfold.verify.checker.search import CheckOutcome
+from pinfold.verify.machine_heap import Heap
+from pinfold.verify.machine_states import MARSHAL_VERSION, BadMachine, Freezer
+from pinfold.verify.machine_triggers import Models
+
+STATES_MAX: Final = 100_000
+DEPTH_MAX: Final = 2_000
+"""The length of the longest path. It bounds the memory of states that grow with each step."""
+REPEATED_STATES: Final = 100
+"""How many of the first states are expanded twice, to detect a nondeterministic machine."""
+VARIANTS_MAX: Final = 2_000
+"""How many further layouts of known states are tried. After that, each state gets one."""
+NONDETERMINISTIC: Final = (
+    "the same state gave different steps: remove randomness, time and data outside the state"
+)
+
+
+@define(frozen=True)
+class MachineProblem:
+    """The arguments of `check_machine`. With `models`, the states are its snapshots."""
+
+    initial: Any
+    successors: Callable[[Any], Any]
+    invariants: list[Any]
+    goal: Any
+    deadlocks: bool
+    states_max: int
+    models: Models | None
+    outside: Heap
+    """The data that the functions of a machine without `models` can reach."""
+
+
+@define(auto_exc=True)
+class SearchStopped(Exception):
+    """A verdict other than FINE, in the state `number`. `step` is the trigger that raised."""
+
+    outcome: CheckOutcome
+    what: str
+    number: int
+    step: str = ""
+
+
+class LayoutMatters(Exception):
+    """Two equal states behave differently, for example by the order of a dictionary."""
+
+
+class MachineSearch:
+    """One search. If `is_exact`, equal states with different layouts count as different."""
+
+    def __init__(self, problem: MachineProblem, is_exact: bool) -> None:
+        self.problem, self._is_exact = problem, is_exact
+        self.states: list[Any] = []
+        self.arrivals: list[tuple[int, str]] = []
+        """The parent of each state, and the step from there."""
+        self.fired: dict[str, int] = {}
+        """For each label, a state in which that step is enabled."""
+        self.targets: list[list[int]] = []
+        self._freezer = Freezer(problem.outside.tracked)
+        self._freeze: Callable[[Any], tuple[Any, Any]] = (
+            (lambda state: state[:2]) if problem.models else self._freezer.freeze
+        )
+        self._frozen: list[tuple[Any, Any]] = []
+        self._numbers: dict[Any, int] = {}
+        self._uses_marshal = not problem.models
+        self._marshaled: dict[bytes, int] = {}
+        """The numbers of states that can be recognized without freezing them."""
+        self._mutable: dict[int, bytes] = {}
+        self._layouts: dict[int, set[Any]] = {}
+        self._variants: list[tuple[int, Any]] = []
+        self._steps_max = max(problem.states_max, STATES_MAX)
+
+    def run(self) -> SearchStopped | None:
+        """Return the verdict, or None if it is FINE. Raises `LayoutMatters`."""
+        try:
+            self._visit_states()
+            self._compare_variants()
+            if self.problem.goal:
+                self._check_goal()
+        except SearchStopped as stop:
+            return stop
+        return None
+
+    def _visit_states(self) -> None:
+        problem, states = self.problem, self.states
+        self._add_state(problem.initial, b"", 0, "start")
+        self.check(0, problem.initial)
+        depth, level_end = 0, 1
+        for number, state in enumerate(states):
+            known = len(states)
+            if number == level_end:
+                depth, level_end = depth + 1, known
+            if depth >= DEPTH_MAX or known > problem.states_max:
+                limit = f"depth {depth}" if depth >= DEPTH_MAX else f"{problem.states_max} states"
+                raise SearchStopped(CheckOutcome.INCOMPLETE, f"stopped at {limit}", known - 1)
+            targets = self.expand(number, state)
+            self.targets.append(targets)
+            if number < REPEATED_STATES and set(self.expand(number, state)) != set(targets):
+                raise BadMachine(NONDETERMINISTIC)
+            for new in range(known, len(states)):
+                self.check(new, states[new])
+            if not targets and problem.deadlocks and not self.is_goal(number, state):
+                raise SearchStopped(CheckOutcome.DEADLOCK, "no step is enabled", number)
+
+    def expand(self, number: int, state: Any) -> list[int]:
+        """Return the numbers of a state's successors, and add those that are new."""
+        targets: list[int] = []
+        find, fired, uses_marshal = self._marshaled.get, self.fired, self._uses_marshal
+        try:
+            pairs = self.problem.successors(state)
+            for pair in (
+                islice(pairs, self._steps_max + 1) if hasattr(pairs, "__iter__") else [pairs]
+            ):
+                if type(pair) is not tuple or len(pair) != 2 or not isinstance(pair[0], str):
+                    raise BadMachine(f"successors must yield (label, state), not {pair!r:.80}")
+                label, after = pair
+                try:
+                    data = dumps(after, MARSHAL_VERSION) if uses_marshal else b""
+                except ValueError:
+                    data, self._uses_marshal = b"", False
+                target = find(data)
+                if target is None:
+                    fired[label] = number
+                    target = self._add_state(after, data, number, label)
+                targets.append(target)
+        except (BadMachine, MemoryError):
+            raise
+        except Exception as error:
+            step = self.problem.models.trying if self.problem.models else ""
+            raise _report_exception("successors", error, number, step) from error
+        if len(targets) > self._steps_max:
+            raise BadMachine("successors yields steps without end")
+        if number in self._mutable:
+            self._refuse_change("successors", number)
+        return targets
+
+    def _add_state(self, state: Any, data: bytes, parent: int, label: str) -> int:
+        key, layout = frozen = self._freeze(state)
+        count = len(self.states)
+        number = self._numbers.setdefault(frozen if self._is_exact else key, count)
+        if data and self._freezer.is_marshal_exact():
+            self._marshaled[data] = number
+        if number == count:
+            self.states.append(state)
+            self._frozen.append(frozen)
+            self.arrivals.append((parent, label))
+            if layout and not self.problem.models:
+                self._mutable[number] = data
+        elif layout != self._frozen[number][1]:
+            layouts = self._layouts.setdefault(number, set())
+            if not layouts or (len(self._variants) < VARIANTS_MAX and layout not in layouts):
+                layouts.add(layout)
+                self._variants.append((number, state))
+        return number
+
+    def _refuse_change(self, name: str, number: int) -> None:
+        state, data = self.states[number], self._mutable[number]
+        try:
+            is_same = bool(data) and dumps(state, MARSHAL_VERSION) == data
+        except ValueError:
+            is_same = False
+        if not is_same and self._freeze(state) != self._frozen[number]:
+            raise BadMachine(f"{name} changed a state in place: change a deep copy instead")
+
+    def check(self, number: int, state: Any) -> None:
+        for invariant in self.problem.invariants:
+            if not self._evaluate(invariant, number, state):
+                what = f"{_get_name(invariant)}: returned False"
+                raise SearchStopped(CheckOutcome.SAFETY, what, number)
+
+    def is_goal(self, number: int, state: Any) -> bool:
+        return bool(self.problem.goal) and self._evaluate(self.problem.goal, number, state)
+
+    def _evaluate(self, predicate: Any, number: int, state: Any) -> bool:
+        models = self.problem.models
+        try:
+            verdict = models.ask(predicate, state) if models else predicate(state)
+        except (BadMachine, MemoryError):
+            raise
+        except Exception as error:
+            raise _report_exception(_get_name(predicate), error, number) from error
+        if number in self._mutable:
+            self._refuse_change(_get_name(predicate), number)
+        if verdict is True or (verdict is None and _has_assertion(predicate)):
+            return True
+        if verdict not in (True, False):
+            raise BadMachine(
+                f"{_get_name(predicate)} must return True or False, not {verdict!r:.80}"
+            )
+        return bool(verdict)
+
+    def _compare_variants(self) -> None:
+        """Verify that other layouts of a state behave like the one that was explored."""
+        for number, state in self._variants:
+            is_goal = self.is_goal(number, self.states[number])
+            try:
+                self.check(number, state)
+                targets = set(self.expand(number, state))
+                if targets != set(self.targets[number]) or self.is_goal(number, state) != is_goal:
+                    raise LayoutMatters
+            except SearchStopped:
+                raise LayoutMatters from None
+
+    def _check_goal(self) -> None:
+        sources: list[list[int]] = [[] for _ in self.states]
+        for number, targets in enumerate(self.targets):
+            for target in targets:
+                sources[target].append(number)
+        reaches = [self.is_goal(*each) for each in enumerate(self.states)]
+        pending = [number for number, is_goal in enumerate(reaches) if is_goal]
+        for number in pending:
+            for source in sources[number]:
+                if not reaches[source]:
+                    reaches[source] = True
+                    pending.append(source)
+        if not all(reaches):
+            what = f"{_get_name(self.problem.goal)}: unreachable from this state"
+            raise SearchStopped(CheckOutcome.LIVENESS, what, reaches.index(False))
+
+    def find_number(self, state: Any) -> int | None:
+        """Return a state's number, or None if the search did not reach it."""
+        frozen = self._freeze(state)
+        return self._numbers.get(frozen if self._is_exact else frozen[0])
+
+    def find_path(self, number: int) -> list[int]:
+        """Return the states on the shortest path from the initial state to `number`, inclusive."""
+        path = [number]
+        while path[-1]:
+            path.append(self.arrivals[path[-1]][0])
+        return path[::-1]
+
+
+def _get_name(predicate: Any) -> str:
+    return getattr(predicate, "__name__", "invariant")
+
+
+def _report_exception(name: str, error: Exception, number: int, step: str = "") -> SearchStopped:
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    what = f"{name}: {error!r} at {frame.filename}, line {frame.lineno}"
+    return SearchStopped(CheckOutcome.SAFETY, what, number, step)
+
+
+def _has_assertion(function: Any) -> bool:
+    """Return whether a function can fail by `assert` or `raise`, and so needs no return value."""
+    code = getattr(function, "__code__", None)
+    return code is not None and dis.opmap["RAISE_VARARGS"] in code.co_code[::2]
