@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,11 +22,18 @@ _CLOCKS: Final = (
     "datetime.now",
     "datetime.utcnow",
 )
+_OUTSIDE_STORES: Final = {
+    **dict.fromkeys(("open", "mkdir", "unlink", "remove", "rename", "replace"), "a file"),
+    **dict.fromkeys(("putenv", "unsetenv"), "the environment"),
+}
+"""What the built-in functions of `os` and `io` access."""
 
 
 def confirm_verdict(search: MachineSearch, stop: SearchStopped | None) -> None:
     """Raise `BadMachine` unless the counterexample and a sample of other paths repeat."""
     problem = search.problem
+    if problem.models:
+        problem.models.refuse_cached_objects()
     # A cache is full by now, so outside data that still changes is state.
     outside = Heap([problem.successors])
     if not problem.models:
@@ -87,8 +95,8 @@ def _find_failure(search: MachineSearch, number: int, state: Any) -> SearchStopp
 
 @contextmanager
 def _refuse_outside_inputs() -> Iterator[None]:
-    """Refuse clocks, random numbers and threads, which can give the same result in every replay."""
-    used: list[str] = []
+    """Refuse clocks, random numbers, threads and files, which may be the same in every replay."""
+    used, stores = list[str](), list[str]()
     generator = getattr(sys.modules.get("random"), "_inst", used)
 
     def note_call(frame: FrameType, event: str, function: Any) -> None:
@@ -100,6 +108,11 @@ def _refuse_outside_inputs() -> Iterator[None]:
                 used.append("a thread")
             elif name.startswith(_CLOCKS) and not is_library(frame.f_globals):
                 used.append(name)
+            elif function.__module__ in ("io", "_io", os.name) and (
+                frame.f_globals.get("__name__") in ("os", "pathlib", "pathlib._local", "dbm.dumb")
+                or not is_library(frame.f_globals)
+            ):
+                stores.extend(filter(None, [_OUTSIDE_STORES.get(function.__name__)]))
 
     if sys.getprofile():  # a profiler cannot be reinstalled
         yield
@@ -109,5 +122,7 @@ def _refuse_outside_inputs() -> Iterator[None]:
         yield
     finally:
         sys.setprofile(None)
+    if stores:
+        raise BadMachine(f"the machine uses {stores[0]}: keep that data in its state")
     if used:
         raise BadMachine(f"the machine uses {used[0]}: give each possible outcome its own step")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -10,7 +11,7 @@ from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 from pinfold.verify.machine_heap import Heap, HeapEncoder, SavedFacet
-from pinfold.verify.machine_objects import ABSENT, INSTANCE, list_facets
+from pinfold.verify.machine_objects import ABSENT, INSTANCE, SCALARS, list_facets
 from pinfold.verify.machine_states import BadMachine
 
 _DRAWING_ATTRIBUTES: Final = ("model_graphs", "_markup")
@@ -230,6 +231,23 @@ class Models:
         for saved in (*originals, *state.saved):
             saved.restore()
         self._current = state
+
+    def refuse_cached_objects(self) -> None:
+        """Refuse a `functools` cache of mutable results, which no snapshot includes."""
+        for function in self._heap.tracked.values():
+            if type(function) is not type(_list_library_bases):
+                continue
+            parts = [each for each in gc.get_referents(function) if each is not vars(function)]
+            table = [each for each in parts if type(each) is dict][-1]  # results come before it
+            for value in (*parts, *table.values()):
+                kind: Any = type(value)
+                is_known = value is table or id(value) in self._heap.tracked or callable(value)
+                if not (is_known or kind in SCALARS or kind.__module__ == "functools") and any(
+                    facet.write for facet in list_facets(kind)
+                ):
+                    raise BadMachine(
+                        f"{function.__name__!r} caches a mutable {kind.__name__}: use a variable"
+                    )
 
     def ask(self, predicate: Callable[[Any], Any], state: MachineSnapshot) -> Any:
         """Call a function with the machine's `model` in the given state."""

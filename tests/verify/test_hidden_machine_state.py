@@ -4,6 +4,7 @@ import os
 import sys
 from collections import Counter, OrderedDict, defaultdict
 from copy import deepcopy
+from functools import lru_cache
 from types import ModuleType
 
 import numpy as np
@@ -239,3 +240,26 @@ def test_shared_list_differs_from_two_equal_lists():
             yield "append", after
 
     assert check_machine([[], []], successors, [lambda s: not s[1]]).steps == ["share", "append"]
+
+
+def check_counter(count):
+    edges = [["tick", "a", "b", lambda: count() > 1_000]]
+    machine = Machine(states=[*"ab"], initial="a", transitions=edges)
+    return check_machine(machine, invariants=[lambda model: model.state == "a"])
+
+
+def test_state_in_a_file_or_the_environment_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("TICKS", "")
+    (file := tmp_path / "ticks").touch()
+    with pytest.raises(BadMachine, match="uses a file"):
+        check_counter(lambda: file.write_text(file.read_text() + "."))
+    with pytest.raises(BadMachine, match="uses the environment"):
+        check_counter(lambda: os.environ.update(TICKS=os.environ["TICKS"] + ".") or 0)
+
+
+@pytest.mark.parametrize("size", [None, 8])
+def test_cache_is_refused_only_for_mutable_results(size):
+    get_ticks = lru_cache(size)(lambda: {"n": 0})
+    with pytest.raises(BadMachine, match="caches a mutable dict"):
+        check_counter(lambda: get_ticks().update(n=get_ticks()["n"] + 1) or get_ticks()["n"])
+    assert check_counter(lru_cache(size)(lambda: True)).passed
