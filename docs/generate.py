@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
@@ -176,22 +177,33 @@ def format_api_entry(name: str, value: Any) -> Blocks:
         yield format_table(("Field", "Default", "Description"), rows)
     elif attrs.has(value) or issubclass(value, Enum | tuple):
         yield format_fields(value)
-    for member, function in find_public_members(value).items():
+    members = find_public_members(value)
+    if value is pinfold.AsyncConnection:
+        mirrored = [member for member in members if mirrors_connection(member)]
+        yield (
+            "These coroutines take the arguments and give the results of their counterparts in "
+            f"[`Connection`](#pinfold.Connection): "
+            f"{format_code(*(f'{name}.{member}' for member in mirrored))}."
+        )
+        members = {member: each for member, each in members.items() if member not in mirrored}
+    for member, function in members.items():
         yield format_heading(4, f"{name}.{member}")
         yield (
             "Read-only property."
             if isinstance(function, property)
             else format_signature(member, function)
         )
-        has_same_docstring = (
-            value is pinfold.AsyncConnection
-            and function.__doc__ == getattr(pinfold.Connection, member, None).__doc__
-        )
-        yield (
-            f"See [`Connection.{member}`](#pinfold.Connection.{member})."
-            if has_same_docstring
-            else clean_docstring(function)
-        )
+        yield clean_docstring(function)
+
+
+def mirrors_connection(member: str) -> bool:
+    """Return whether a member of `AsyncConnection` differs from `Connection`'s only by `async`."""
+    own, other = getattr(pinfold.AsyncConnection, member), getattr(pinfold.Connection, member, None)
+    return (
+        inspect.iscoroutinefunction(own)
+        and own.__doc__ == other.__doc__
+        and inspect.signature(own) == inspect.signature(other)
+    )
 
 
 def generate_python_page() -> Blocks:
@@ -224,7 +236,10 @@ def generate_python_page() -> Blocks:
 
 
 def format_api_directives(*names: str) -> Blocks:
-    yield "The documentation site (`make docs`) expands the entries below from their docstrings."
+    yield (
+        "The site (`make docs`) expands the entries below from their docstrings. Without it, "
+        "`python -m pydoc NAME` prints an entry."
+    )
     yield from (f"::: pinfold.{name}" for name in names)
 
 
@@ -292,10 +307,8 @@ def list_option_rows(context: click.Context) -> list[tuple[str, str]]:
 def format_command(cli_command: click.Command, parent: click.Context) -> Blocks:
     context = click.Context(cli_command, parent, cli_command.name)
     yield f"### `{context.command_path}`"
-    yield (
-        f"```text\n{context.command_path} {' '.join(cli_command.collect_usage_pieces(context))}\n"
-        "```"
-    )
+    if (usage := cli_command.collect_usage_pieces(context)) != ["[OPTIONS]"]:
+        yield f"```text\n{context.command_path} {' '.join(usage)}\n```"
     yield inspect.cleandoc(cli_command.help or "")
     common = list_option_rows(context.find_root())
     if own_options := [row for row in list_option_rows(context) if row not in common]:
@@ -337,6 +350,8 @@ ESSENTIAL = (
     "node.ssd",
     "node.data",
     "keys.file",
+    "stores.NAME.path",
+    "stores.NAME.capacity",
 )
 SIZE_LIMITS = (
     "node.group",
@@ -369,9 +384,15 @@ Servers and commands take each setting from the first of these sources that has 
 3. The TOML configuration file given by `--config` or `PINFOLD_CONFIG`.
 4. The default.
 
+`G` and `GB` are 10⁹ bytes, `Gi` and `GiB` are 2³⁰, and a bare size must be 0 or at least 10⁶.
+Names, units and choices are case-insensitive. Files may be UTF-8, or UTF-16 with a byte-order mark.
+Text settings are limited to 4,096 characters, files to 1 MiB, and the allowlist to 8 MiB.
+
 `pinfold config show --origin` prints the effective values and their sources. Durations are written
 as `200ms`, `1s` or `5m`, and sizes as `4KiB`, `64MiB` or `1GB`. In flags and variables, lists are
 comma-separated, and `PINFOLD_STORES` takes `name=path,capacity` entries separated by `;`.
+Unless a range is given, an integer is from 1 to 2⁴⁰, and a duration from 1ms to 1d.
+`pinfold.connect` takes the client settings as keyword arguments, in milliseconds and bytes.
 
 ```toml
 [directory]
@@ -399,7 +420,8 @@ def format_allowed_values(key: SettingSpec) -> str:
         return type_name
     is_count_max = (key.kind, key.high) == (SettingKind.COUNT, COUNT_MAX)
     high = "2⁴⁰" if is_count_max else format_setting(key, key.high)
-    return f"{type_name}, {format_setting(key, key.low)} to {high}"
+    bounds = f"{format_setting(key, key.low)} to {high}"
+    return type_name if bounds in ("1 to 2⁴⁰", "1ms to 1d") else f"{type_name}, {bounds}"
 
 
 def format_settings_table(paths: Iterable[str]) -> str:
@@ -427,19 +449,22 @@ def format_settings_table(paths: Iterable[str]) -> str:
     return format_table(("Setting", "Type and range", "Default", "Description"), rows)
 
 
+def find_settings_named_in_guide() -> set[str]:
+    pages = [page for page in FOLDER.parent.rglob("*.md") if page.parent != FOLDER]
+    text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
+    return set(re.findall(r"\w+(?:\.\w+)+", text)) & set(SETTINGS)
+
+
 def generate_configuration_page() -> Blocks:
-    """Yield configuration.md, the reference of all settings."""
-    yield from (CONFIGURATION, "## Essential settings", format_settings_table(ESSENTIAL))
+    """Yield configuration.md. Settings that no guide names go under "Advanced"."""
+    common = find_settings_named_in_guide() | set(ESSENTIAL)
+    yield from (CONFIGURATION, "## Common settings")
+    yield format_settings_table(path for path in SETTINGS if path in common)
+    yield "## Advanced"
     for section in [*SCHEMA, "stores"]:
-        yield f"## {section.capitalize()}"
-        if section == "client":
-            yield (
-                "`pinfold.connect` takes these as keyword arguments, with durations in "
-                "milliseconds and sizes in bytes."
-            )
-        yield format_settings_table(
-            path for path, key in SETTINGS.items() if key.section == section
-        )
+        paths = [path for path, key in SETTINGS.items() if key.section == section]
+        if advanced := [path for path in paths if path not in common]:
+            yield from (f"### {section.capitalize()}", format_settings_table(advanced))
 
 
 def format_limits_table(cls: type[attrs.AttrsInstance]) -> str:
@@ -472,9 +497,15 @@ def generate_limits_page() -> Blocks:
     yield "## Configurable limits"
     yield (
         "These bound the size of groups and clusters. The [configuration "
-        "reference](configuration.md) lists the rest."
+        "reference](configuration.md) describes them, and what 0 means."
     )
-    yield format_settings_table(SIZE_LIMITS)
+    yield format_table(
+        ("Setting", "Default"),
+        (
+            (format_code(path), format_setting(SETTINGS[path], SETTINGS[path].default))
+            for path in SIZE_LIMITS
+        ),
+    )
     yield from (
         "## Fixed transport limits",
         "No setting changes these.",

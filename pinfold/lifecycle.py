@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from pinfold.core.directory.records.table import (
-    CREATE_RESPONSES,
     TABLE,
     TRANSITIONS,
     On,
@@ -21,7 +20,6 @@ from pinfold.core.directory.records.table import (
     Transition,
     refusal_reason_for,
 )
-from pinfold.core.errors import REFUSALS
 from pinfold.core.ids import Role, State
 
 STATE_DESCRIPTIONS: Final[dict[State, tuple[str, str]]] = {
@@ -285,25 +283,22 @@ def format_condition(function: Callable[..., Any]) -> str:
     raise ValueError(f"precondition {function.__name__} has no return expression")
 
 
-def describe_refusal(reason: str) -> str:
-    return CREATE_RESPONSES[reason] if reason in CREATE_RESPONSES else REFUSALS[reason].meaning
-
-
 def _format_preconditions() -> str:
     lines = [
         (
             f"`{check.name}`",
             f"`{format_condition(check.predicate)}`",
             f"`{check.refusal}`",
-            describe_refusal(check.refusal),
         )
         for check in list_preconditions()
     ]
     return (
         "## Checks\n\n`group` is the group's record and `copy` the affected copy. `facts` are "
         "values derived from the group's copies and holds (`Facts` in "
-        "`core/directory/records/transitions.py`).\n\n"
-        + format_table(("check", "condition", "refusal", "meaning"), lines)
+        "`core/directory/records/transitions.py`). See the "
+        "[refusals](../docs/reference/errors.md#refusals); `Exists` means that the group is "
+        "readable, and `Joined` that it is being written or fetched.\n\n"
+        + format_table(("check", "condition", "refusal"), lines)
     )
 
 

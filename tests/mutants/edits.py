@@ -1,4 +1,27 @@
-"""The format of test-only mutants: a source edit and its killer (specs/mutants.md)."""
+"""The format of test-only mutants: a source edit and its killer (specs/mutants.md).
+
+Optional fields:
+
+- `also`: Further edits, each with `file`, `line` and `without`.
+- `hint`: Worlds or seeds to try first. A stale hint only costs time, and the runner prints a new
+  one.
+- `breaks`: Protocol rules, rows of the design rationale and invariants.
+- `cpu_s`: A test's CPU time limit, by default 8 s.
+- `in_servers`: The edit also applies in the processes that the test starts.
+
+An entry with only `name` and `test` stands for a shipped mutant.
+
+Killers:
+
+- `FILE::TEST`: A pytest test. A test that ends its process has failed, and so has one that exceeds
+  its time limit only with the edit. Its subprocesses import the original code.
+- `checkers`: Any world of `make explore` or seed of `make swarm` that reaches the edit. The edit
+  must be in one file.
+- `world NAME`, `swarm SEED`: One world or seed.
+- `workload NAME`: 12 seeds of a dense simulator workload in `tests/mutants/workloads.py`.
+- `mixed`, `brief swarm`: Short runs of that simulator profile, from seed 0.
+- `proof CONTRACT`: One obligation of `make prove`.
+"""
 
 from __future__ import annotations
 

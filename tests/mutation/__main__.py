@@ -9,6 +9,22 @@ tests were added. `accepted.toml` exempts survivors that are equivalent or chang
 
 Exit code: 0 if every survivor is exempt, 1 if one is not or an exemption is obsolete, and 3 if some
 mutants were not tried.
+
+mutmut's runner is not used, because it cannot mutate tables built at import time and `pinfold/core`
+is a symbolic link.
+
+pytest collects once, and a probe before each mutated statement finds the tests that reach it. For
+each mutant, a forked process swaps in the mutated code and runs those tests, previous killers
+first. Import-time code is reimported. A test that exceeds 20 times its normal CPU time (at least 5
+s) counts as a kill. Finally, mypy checks each survivor's module, as CI does. The report counts the
+mutants that it rejects separately.
+
+`tests/mutation/accepted.toml` exempts individual survivors:
+
+- `same`: The mutant is equivalent.
+- `text`: Only a message changes.
+- `unheard`: It changes a refusal that is never sent.
+- `unreached`: An invariant makes the branch unreachable.
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ def test_mutants_cite_only_names_in_the_specs() -> None:
 
 
 def test_listed_regression_mutants_exist() -> None:
-    _, _, table = (ROOT / "specs/mutants.md").read_text().partition("## Regression mutants")
+    table = (ROOT / "tests/mutants/regressions.txt").read_text()
     named = set(re.findall(r"`(\w+)`", table))
     assert named
     assert named - set(load_edits()) - set(SHIPPED) == set()
