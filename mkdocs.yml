@@ -1,4 +1,4 @@
-# `make docs`: the README, everything in docs/ and specs/, and the interface as its docstrings tell it, as one site.
+# `make docs`: the README, everything in docs/ and specs/, and the API docstrings, as one site.
 # docs/site.py gathers the pages; a page that is in no menu, a dead link or a dead anchor stops the build.
 site_name: pinfold
 docs_dir: build/pages

@@ -68,7 +68,7 @@ SomeSession == \E s \in Session : dir.open[s]
 (* numbers and responses.                                                  *)
 
 Create(s, n, pins) == /\ dir.open[s] /\ CanCreate(dir) /\ Usable(n) /\ dir.born < MaxCopies
-                      /\ Spend("create") /\ Decide(CreateRow(dir, s, n, pins))
+                      /\ Spend("create") /\ Decide(CreateRule(dir, s, n, pins))
 
 Pin(s, c) == /\ dir.open[s] /\ dir.state \in Readable /\ ~dir.leaving /\ CanRead(dir, c)
              /\ dir.pins[s][c] < MaxPins
@@ -84,7 +84,7 @@ Ref(s) == /\ dir.open[s] /\ dir.state \in Readable /\ ~dir.leaving /\ \E c \in C
 Unref(s) == /\ dir.refs[s] > 0
             /\ Free /\ Decide([dir EXCEPT !.refs[s] = @ - 1])
 
-Evict == SomeSession /\ CanEvict(dir) /\ Free /\ Decide(EvictRow(dir))
+Evict == SomeSession /\ CanEvict(dir) /\ Free /\ Decide(EvictRule(dir))
 
 EvictWaiting == /\ SomeSession /\ dir.state \in Readable \cup {"WRITING"} /\ ~CanEvict(dir) /\ ~dir.leaving
                 /\ Free /\ Decide([dir EXCEPT !.leaving = TRUE])
@@ -96,21 +96,21 @@ MayMove(allow) == /\ dir.state = "LOCAL" /\ ~dir.leaving /\ AuthorityPresent(dir
                   /\ allow \/ \A c \in Copy : CanRead(dir, c) => ~Pinned(dir, c)
 
 Move(n, allow) == /\ SomeSession /\ Usable(n) /\ MayMove(allow) /\ There(n) = {} /\ dir.born < MaxCopies
-                  /\ Spend("move") /\ Decide(MoveRow(dir, n))
+                  /\ Spend("move") /\ Decide(MoveRule(dir, n))
 
 Adopt(n, allow) == /\ SomeSession /\ Usable(n) /\ MayMove(allow) /\ Adoptable(n) # {}
-                   /\ Spend("move") /\ Decide(AdoptRow(dir, Least(Adoptable(n))))
+                   /\ Spend("move") /\ Decide(AdoptRule(dir, Least(Adoptable(n))))
 
 CancelMove == /\ SomeSession /\ Moving(dir) /\ Authority(dir) # NoCopy
-              /\ Free /\ Decide(EndedRow(dir, dir.target, FALSE))
+              /\ Free /\ Decide(EndedRule(dir, dir.target, FALSE))
 
 Replicate(n) == /\ SomeSession /\ Usable(n) /\ dir.state \in Readable /\ ~dir.leaving /\ AuthorityPresent(dir)
                 /\ There(n) = {} /\ dir.born < MaxCopies
-                /\ Spend("replicate") /\ Decide(ReplicateRow(dir, n))
+                /\ Spend("replicate") /\ Decide(ReplicateRule(dir, n))
 
 DropReplica(c) == /\ SomeSession /\ dir.state \in Readable /\ dir.list[c].role = "REPLICA"
                   /\ Referred(dir) => \E e \in Copy \ {c} : CanRead(dir, e)
-                  /\ Free /\ Decide(DropRow(dir, c))
+                  /\ Free /\ Decide(DropRule(dir, c))
 
 CloseSession(s) == dir.open[s] /\ Spend("close") /\ Decide(EndSession(dir, s))
 
@@ -124,7 +124,7 @@ Deadline(c) == dir.list[c].role = "INCOMING" /\ Free /\ Decide(Housekeep(dir, {c
 
 AbsentLimit(c) == dir.list[c].absent /\ Free /\ Decide(Housekeep(dir, {c}))
 
-Lapse(n) == dir.alive[n] /\ Spend("lapse") /\ Decide(Housekeep(LapseRow(dir, n), {}))
+Lapse(n) == dir.alive[n] /\ Spend("lapse") /\ Decide(Housekeep(LapseRule(dir, n), {}))
 
 Restart ==      \* the directory loses its volatile state and starts a new term
   /\ Spend("restart")
@@ -149,10 +149,10 @@ HearFact(m) ==
   /\ m.k = "fact" /\ Current(m)
   /\ IF Listed(dir, m.c) /\ dir.list[m.c].node = m.n
      THEN /\ Free
-          /\ Decide(CASE m.f = "sealed" -> SealedRow(dir, m.c)
-                      [] m.f = "done" -> DoneRow(dir, m.c)
-                      [] m.f = "failed" -> EndedRow(dir, m.c, FALSE)
-                      [] m.f = "freed" -> GoneRow(dir, m.c))
+          /\ Decide(CASE m.f = "sealed" -> SealedRule(dir, m.c)
+                      [] m.f = "done" -> DoneRule(dir, m.c)
+                      [] m.f = "failed" -> EndedRule(dir, m.c, FALSE)
+                      [] m.f = "freed" -> GoneRule(dir, m.c))
      ELSE /\ m.f \in {"sealed", "done"} /\ ~Listed(dir, m.c)
           /\ Spend("hear") /\ Decide(FreeUnknown(dir, m.n, m.c))
 
@@ -163,15 +163,15 @@ HearFact(m) ==
 Compare(d, c, cond, counts) ==
   LET role == d.list[c].role IN
   CASE cond = "none" ->
-         IF counts THEN GoneRow(d, c)
+         IF counts THEN GoneRule(d, c)
          ELSE IF role = "FREEING" THEN OrderFreeing(d, c)
          ELSE IF role = "INCOMING" THEN OrderMaking(d, c) ELSE d
     [] cond # "none" /\ role = "FREEING" -> IF cond = "freeing" THEN d ELSE OrderFreeing(d, c)
-    [] cond = "verified" /\ role = "INCOMING" -> IF d.state = "WRITING" THEN SealedRow(d, c) ELSE DoneRow(d, c)
-    [] cond = "verified" /\ role \notin {"INCOMING", "FREEING"} -> IF d.list[c].absent THEN ReturnRow(d, c) ELSE d
+    [] cond = "verified" /\ role = "INCOMING" -> IF d.state = "WRITING" THEN SealedRule(d, c) ELSE DoneRule(d, c)
+    [] cond = "verified" /\ role \notin {"INCOMING", "FREEING"} -> IF d.list[c].absent THEN ReturnRule(d, c) ELSE d
     [] cond \in {"reserved", "freeing"} /\ role = "INCOMING" ->
-         IF cond = "freeing" /\ counts THEN EndedRow(d, c, FALSE) ELSE d
-    [] OTHER -> IF cond = "freeing" /\ counts THEN GoneRow(d, c) ELSE d
+         IF cond = "freeing" /\ counts THEN EndedRule(d, c, FALSE) ELSE d
+    [] OTHER -> IF cond = "freeing" /\ counts THEN GoneRule(d, c) ELSE d
 
 RECURSIVE CompareFrom(_, _, _), FreeStrangers(_, _, _)
 CompareFrom(d, m, c) ==
@@ -297,7 +297,7 @@ ReaderGoes(n, c) ==
   /\ ~node[n].fenced /\ node[n].has[c].ph = "verified" /\ node[n].has[c].touch > 0
   /\ Says(n, [node[n] EXCEPT !.has[c].touch = @ - 1], {}) /\ Free
 
-TouchEnds(n, c) ==      \* a storage operation or reader finishes after its copy failed or began freeing
+AccessEnds(n, c) ==      \* a storage operation or reader finishes after its copy failed or began freeing
   /\ ~node[n].fenced /\ node[n].has[c].ph \in {"failed", "freeing"} /\ node[n].has[c].touch > 0
   /\ Says(n, [node[n] EXCEPT !.has[c].touch = @ - 1], {}) /\ Free
 
@@ -332,7 +332,7 @@ TakeFenced(m) ==
   /\ m.k = "fenced" /\ ~node[m.n].fenced /\ m.inc = node[m.n].inc /\ Free
   /\ IF m.boot = node[m.n].boot THEN ComeBack(m) ELSE Says(m.n, [node[m.n] EXCEPT !.fenced = TRUE], {})
 
-TakeTaken(m) ==         \* the name is taken: a new process claims it, and a previously registered one is fenced
+OnNameTaken(m) ==         \* the name is taken: a new process claims it, and a previously registered one is fenced
   /\ m.k = "taken" /\ Free
   /\ LET x == node[m.n] IN
      /\ ~x.fenced /\ m.boot = x.boot /\ ~x.reg /\ m.inc > x.over /\ m.inc > x.inc
@@ -354,12 +354,12 @@ DoTakeRegistered == \E m \in msgs : TakeRegistered(m)
 DoTakeAsk == \E m \in msgs : TakeAsk(m)
 DoTakeAgain == \E m \in msgs : TakeAgain(m)
 DoTakeFenced == \E m \in msgs : TakeFenced(m)
-DoTakeTaken == \E m \in msgs : TakeTaken(m)
+DoOnNameTaken == \E m \in msgs : OnNameTaken(m)
 DoServed == \E n \in Node, c \in Copy : \E t \in node[n].has[c].serve : Served(n, c, t)
 
 Messages == \/ DoHearFact \/ DoHearInventory \/ DoHearRegister \/ DoStaleReport \/ DoTakeOrder \/ DoServeRead
             \/ DoBlocksCame \/ DoSourceRefused \/ DoTakeRegistered \/ DoTakeAsk \/ DoTakeAgain \/ DoTakeFenced
-            \/ DoTakeTaken
+            \/ DoOnNameTaken
 
 Commands == \/ \E s \in Session : \/ \E n \in Node, pins \in 0..1 : Create(s, n, pins)
                                   \/ \E c \in Copy : Pin(s, c) \/ Unpin(s, c)
@@ -377,7 +377,7 @@ AtNodes == \/ \E n \in Node, c \in Copy :
                 \/ Write(n, c) \/ WriteAgain(n, c) \/ Stored(n, c) \/ EndWrite(n, c) \/ EndWriteAgain(n, c) \/ Verified(n, c)
                 \/ AbortWrite(n, c)
                 \/ Filled(n, c) \/ Checked(n, c) \/ JobDeadline(n, c)
-                \/ ReaderComes(n, c) \/ ReaderGoes(n, c) \/ TouchEnds(n, c) \/ Released(n, c)
+                \/ ReaderComes(n, c) \/ ReaderGoes(n, c) \/ AccessEnds(n, c) \/ Released(n, c)
            \/ DoServed
 
 Next == Messages \/ Commands \/ Times \/ AtNodes

@@ -25,7 +25,7 @@ Overdue == \E c \in Copy : Deadline(c)
 LettingGo == \E s \in Session : Unref(s) \/ \E c \in Copy : Unpin(s, c)
 Written == \E n \in Node, c \in Copy : Stored(n, c)
 Verifying == \E n \in Node, c \in Copy : Verified(n, c) \/ Filled(n, c) \/ Checked(n, c)
-Ending == \E n \in Node, c \in Copy : TouchEnds(n, c)      \* readers of a verified copy are not required to finish
+Ending == \E n \in Node, c \in Copy : AccessEnds(n, c)      \* readers of a verified copy are not required to finish
 Releasing == \E n \in Node, c \in Copy : Released(n, c)
 Reading == DoServed
 

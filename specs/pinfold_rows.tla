@@ -115,7 +115,7 @@ EndState(rest) == IF rest = {} THEN "EVICTED" ELSE "EVICTING"
 ----------------------------------------------------------------------------
 (* Transitions of writes.                                                  *)
 
-CreateRow(d, s, n, pins) ==
+CreateRule(d, s, n, pins) ==
   LET c == d.born + 1
       cleared == IF d.state \in Readable THEN GivenUp(d) ELSE d
       e == [Decided(cleared, "WRITING", "NONE", c) EXCEPT
@@ -127,7 +127,7 @@ CanCreate(d) ==
   \/ d.state \in {"NONE", "EVICTED", "EVICTING"}
   \/ d.state \in Readable /\ ~d.leaving /\ (\A c \in Copy : ~CanRead(d, c)) /\ Authority(d) # NoCopy
 
-SealedRow(d, c) ==
+SealedRule(d, c) ==
   IF d.state = "WRITING" /\ d.target = c /\ d.list[c].role = "INCOMING"
   THEN Swap(d, InRole(Decided(d, "LOCAL", "NONE", NoCopy), c, "AUTHORITATIVE"))
   ELSE d
@@ -135,7 +135,7 @@ SealedRow(d, c) ==
 ----------------------------------------------------------------------------
 (* Transitions of moves and replicas.                                      *)
 
-MoveRow(d, n) ==
+MoveRule(d, n) ==
   LET c == d.born + 1
   IN Swap(d, [Decided(d, "MIGRATING_OUT", "NONE", c) EXCEPT !.born = c,
                 !.list[c] = [role |-> "INCOMING", node |-> n, absent |-> FALSE]])
@@ -146,23 +146,23 @@ Promoted(d, e, c) ==    \* `c` becomes authoritative, and the previous authorita
        [] x # c /\ @[x].role = "AUTHORITATIVE" -> [@[x] EXCEPT !.role = "RETIRING"]
        [] OTHER -> @[x]]]
 
-AdoptRow(d, c) == Swap(d, Promoted(d, Decided(d, "LOCAL", "NONE", NoCopy), c))   \* the target already has the bytes
+AdoptRule(d, c) == Swap(d, Promoted(d, Decided(d, "LOCAL", "NONE", NoCopy), c))   \* the target already has the bytes
 
-DoneRow(d, c) ==
+DoneRule(d, c) ==
   IF d.list[c].role # "INCOMING" \/ d.state \notin Readable THEN d
   ELSE IF d.target = c THEN Swap(d, Promoted(d, Decided(d, "LOCAL", "NONE", NoCopy), c))     \* the commit point
   ELSE Swap(d, InRole(d, c, "REPLICA"))
 
-ReplicateRow(d, n) ==
+ReplicateRule(d, n) ==
   LET c == d.born + 1
   IN Swap(d, [d EXCEPT !.born = c, !.list[c] = [role |-> "INCOMING", node |-> n, absent |-> FALSE]])
 
-DropRow(d, c) == Swap(d, InRole(d, c, "RETIRING"))
+DropRule(d, c) == Swap(d, InRole(d, c, "RETIRING"))
 
 ----------------------------------------------------------------------------
 (* Transitions of aborts, losses, evictions and closed sessions.           *)
 
-EndedRow(d, c, gone) ==     \* an INCOMING copy has failed or was aborted
+EndedRule(d, c, gone) ==     \* an INCOMING copy has failed or was aborted
   LET rest == IF gone THEN Others(d, c) ELSE Others(d, c) \cup {c}
       heir == Promotable(d, c)
   IN IF d.list[c].role # "INCOMING" THEN d
@@ -177,12 +177,12 @@ EndedRow(d, c, gone) ==     \* an INCOMING copy has failed or was aborted
      ELSE IF d.state \in Readable THEN Swap(d, FreeOrLeft(d, c, gone))
      ELSE d
 
-GoneRow(d, c) ==            \* a copy no longer exists on its node
+GoneRule(d, c) ==            \* a copy no longer exists on its node
   LET rest == Others(d, c)
       heir == Promotable(d, c)
       role == d.list[c].role
   IN IF role = "GONE" THEN d
-     ELSE IF role = "INCOMING" THEN EndedRow(d, c, TRUE)
+     ELSE IF role = "INCOMING" THEN EndedRule(d, c, TRUE)
      ELSE IF role = "AUTHORITATIVE" THEN
        IF heir # NoCopy
          THEN LET e == InRole(Left(Decided(d, "LOCAL", "NONE", NoCopy), c), heir, "AUTHORITATIVE")
@@ -199,7 +199,7 @@ CanEvict(d) ==
   /\ \A c \in Copy : CanRead(d, c) => ~Pinned(d, c)
   /\ ~Referred(d)
 
-EvictRow(d) ==
+EvictRule(d) ==
   LET stay == {c \in Copy : Listed(d, c) /\ (~d.list[c].absent \/ Pinned(d, c))}
       e == Decided(d, EndState(stay), "EVICTED", NoCopy)
   IN Swap(d, [e EXCEPT !.list = [c \in Copy |->
@@ -209,7 +209,7 @@ EvictRow(d) ==
 
 EndSession(d, s) ==
   LET e == [d EXCEPT !.open[s] = FALSE, !.pins[s] = [c \in Copy |-> 0], !.refs[s] = 0]
-  IN IF d.state = "WRITING" /\ d.writer = s THEN EndedRow(e, d.target, FALSE) ELSE e
+  IN IF d.state = "WRITING" /\ d.writer = s THEN EndedRule(e, d.target, FALSE) ELSE e
 
 ----------------------------------------------------------------------------
 (* Transitions of node lease expiry and rejoining.                         *)
@@ -220,13 +220,13 @@ LapseCopies(d, n, c) ==
   ELSE LapseCopies(
     IF ~Listed(d, c) \/ d.list[c].node # n THEN d
     ELSE LET e == [d EXCEPT !.ordered[c] = 0] IN
-      CASE d.list[c].role = "INCOMING" -> EndedRow(e, c, TRUE)
-        [] d.list[c].role = "FREEING" -> GoneRow(e, c)
+      CASE d.list[c].role = "INCOMING" -> EndedRule(e, c, TRUE)
+        [] d.list[c].role = "FREEING" -> GoneRule(e, c)
         [] OTHER -> [e EXCEPT !.list[c].absent = TRUE], n, c + 1)
 
-LapseRow(d, n) == LapseCopies([d EXCEPT !.alive[n] = FALSE, !.ready[n] = FALSE, !.num[n] = 0], n, 1)
+LapseRule(d, n) == LapseCopies([d EXCEPT !.alive[n] = FALSE, !.ready[n] = FALSE, !.num[n] = 0], n, 1)
 
-ReturnRow(d, c) ==          \* a rejoined node reports the absent copy as verified
+ReturnRule(d, c) ==          \* a rejoined node reports the absent copy as verified
   [d EXCEPT !.list[c].absent = FALSE, !.epoch = IF d.list[c].role = "AUTHORITATIVE" THEN @ + 1 ELSE @]
 
 ----------------------------------------------------------------------------
@@ -238,8 +238,8 @@ RECURSIVE TimedCopies(_, _, _), RetiredCopies(_, _)
 TimedCopies(d, causes, c) ==
   IF c > MaxCopies THEN d
   ELSE TimedCopies(
-    IF c \in causes /\ d.list[c].absent THEN GoneRow(d, c)
-    ELSE IF c \in causes /\ d.list[c].role = "INCOMING" THEN EndedRow(d, c, FALSE)
+    IF c \in causes /\ d.list[c].absent THEN GoneRule(d, c)
+    ELSE IF c \in causes /\ d.list[c].role = "INCOMING" THEN EndedRule(d, c, FALSE)
     ELSE d, causes, c + 1)
 RetiredCopies(d, c) ==
   IF c > MaxCopies THEN d
@@ -249,7 +249,7 @@ RetiredCopies(d, c) ==
 
 Settle(d) ==
   IF d.state = "EVICTED" THEN [d EXCEPT !.state = "NONE", !.reason = "NONE", !.created = NoCopy]
-  ELSE IF d.leaving /\ CanEvict(d) THEN EvictRow(d)
+  ELSE IF d.leaving /\ CanEvict(d) THEN EvictRule(d)
   ELSE d
 
 Housekeep(d, causes) == Settle(RetiredCopies(TimedCopies(d, causes, 1), 1))

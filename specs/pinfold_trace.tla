@@ -45,7 +45,7 @@ EndSessions(d, S) == IF S = {} THEN d
                           IN EndSessions(EndSession(d, one), S \ {one})
 RECURSIVE LapseNodes(_, _)
 LapseNodes(d, N) == IF N = {} THEN d
-                    ELSE LET one == CHOOSE x \in N : \A y \in N : x <= y IN LapseNodes(LapseRow(d, one), N \ {one})
+                    ELSE LET one == CHOOSE x \in N : \A y \in N : x <= y IN LapseNodes(LapseRule(d, one), N \ {one})
 
 (* A real Tick can fire several timers at once.                            *)
 TickOf(S, N, C) == Free /\ Decide(Housekeep(LapseNodes(EndSessions(dir, S), N), C))
@@ -92,14 +92,14 @@ OfNode ==
     [] Name = "JobDeadline" -> JobDeadline(P[1], P[2])
     [] Name = "ReaderComes" -> ReaderComes(P[1], P[2])
     [] Name = "ReaderGoes" -> ReaderGoes(P[1], P[2])
-    [] Name = "TouchEnds" -> TouchEnds(P[1], P[2])
+    [] Name = "AccessEnds" -> AccessEnds(P[1], P[2])
     [] Name = "Released" -> Released(P[1], P[2])
     [] Name = "TellInventory" -> TellInventory(P[1])
     [] Name = "TakeRegistered" -> \E m \in msgs : m.k = "registered" /\ <<m.n, m.inc, m.term>> = P /\ TakeRegistered(m)
     [] Name = "TakeAsk" -> \E m \in msgs : m.k = "ask" /\ <<m.n, m.inc, m.term>> = P /\ TakeAsk(m)
     [] Name = "TakeAgain" -> \E m \in msgs : m.k = "again" /\ <<m.n, m.inc, m.term>> = P /\ TakeAgain(m)
     [] Name = "TakeFenced" -> \E m \in msgs : m.k = "fenced" /\ <<m.n, m.inc, m.term>> = P /\ TakeFenced(m)
-    [] Name = "TakeTaken" -> \E m \in msgs : m.k = "taken" /\ <<m.n, m.inc, m.term>> = P /\ TakeTaken(m)
+    [] Name = "OnNameTaken" -> \E m \in msgs : m.k = "taken" /\ <<m.n, m.inc, m.term>> = P /\ OnNameTaken(m)
     [] Name = "Crash" -> Crash(P[1])
     [] OTHER -> FALSE
 

@@ -4,7 +4,7 @@ Run `make spec`, or `python specs/bind [--small] [--json]`. The parts are:
 
     safety      TLC on specs/pinfold_mc.cfg, with symmetry
     liveness    TLC on specs/pinfold_live.cfg and specs/pinfold_live_restart.cfg
-    spoilt      TLC must reject each mutant of the model in spoilt.py
+    mutants     TLC must reject each mutant of the model in model_mutants.py
     equality    per slice, TLC and the code must reach the same states (and labeled edges)
     traces      recorded runs of the embedded cluster must be behaviors of the model, and a
                 corrupted one must be rejected at the corrupted event
@@ -28,9 +28,9 @@ from typing import Any
 import attrs
 import tlc
 from equality import compare_state_spaces
+from model_mutants import MODEL_MUTANTS, check_model_mutant
 from replay import replay_random_walks
 from slices import SLICES, WALKS
-from spoilt import MODEL_MUTANTS, check_model_mutant
 from traces import validate_random_traces
 
 
@@ -105,7 +105,7 @@ def check_model_mutants(report: RunReport, folder: Path, small: bool) -> None:
     for index, mutant in enumerate(MODEL_MUTANTS[:2] if small else MODEL_MUTANTS):
         found, seconds = check_model_mutant(mutant, folder / str(index))
         report.add_result(
-            "spoilt",
+            "mutants",
             f"{mutant.name}: {found or 'not found'}, {seconds:.0f} s",
             name=mutant.name,
             found=found,
@@ -147,7 +147,7 @@ def check_recorded_traces(report: RunReport, folder: Path, small: bool) -> None:
     report.add_result(
         "traces",
         f"{result.accepted:,} of {result.traces:,} runs accepted, {result.events:,} events, "
-        f"{result.seconds:.0f} s; one corrupted at event {result.spoilt_at}, rejected at "
+        f"{result.seconds:.0f} s; one corrupted at event {result.corrupted_at}, rejected at "
         f"{result.refused_at}",
         **attrs.asdict(result),
     )
@@ -181,7 +181,7 @@ def check_code_reproduces_tlc_walks(report: RunReport, folder: Path, small: bool
 PARTS = {
     "safety": check_safety,
     "liveness": check_liveness,
-    "spoilt": check_model_mutants,
+    "mutants": check_model_mutants,
     "equality": check_model_and_code_reach_same_states,
     "traces": check_recorded_traces,
     "walks": check_code_reproduces_tlc_walks,

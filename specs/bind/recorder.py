@@ -461,7 +461,7 @@ class RecordedCluster(EmbeddedCluster):
             *ended,
             *[
                 (
-                    "ReaderGoes" if after_copy["ph"] == "verified" else "TouchEnds",
+                    "ReaderGoes" if after_copy["ph"] == "verified" else "AccessEnds",
                     (node_number, copy_number),
                 )
             ]
@@ -503,7 +503,7 @@ class RecordedCluster(EmbeddedCluster):
 NOTICE_ACTIONS: dict[type, str] = {
     orders.Registered: "TakeRegistered",
     orders.HeartbeatSeen: "TakeAsk",
-    orders.NameTaken: "TakeTaken",
+    orders.NameTaken: "OnNameTaken",
     orders.RegisterAgain: "TakeAgain",
     orders.FencedOff: "TakeFenced",
 }

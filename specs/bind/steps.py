@@ -347,7 +347,7 @@ class StepGenerator:
                 )
                 yield "ReaderComes", self._step_node(world, node_number, acquire)
             if guards:
-                label = "ReaderGoes" if copy_phase == "verified" else "TouchEnds"
+                label = "ReaderGoes" if copy_phase == "verified" else "AccessEnds"
                 yield (
                     label,
                     self._step_node(
@@ -426,7 +426,7 @@ class StepGenerator:
             return "DoServed", self._step_node(
                 world, node_number, events.BlocksLoaded(op.job, op.copy, CHECKSUMS)
             )
-        label = COMPLETION_LABELS.get(copy_phase, "TouchEnds")
+        label = COMPLETION_LABELS.get(copy_phase, "AccessEnds")
         if op.kind is OpKind.STORE:
             return label, self._step_node(world, node_number, events.BlocksStored(op.job, op.copy))
         return label, self._step_node(
@@ -461,7 +461,7 @@ COMPLETION_LABELS = {
 NODE_MESSAGE_LABELS: dict[type, str] = {
     orders.Order: "DoTakeOrder",
     orders.Registered: "DoTakeRegistered",
-    orders.NameTaken: "DoTakeTaken",
+    orders.NameTaken: "DoOnNameTaken",
     orders.RegisterAgain: "DoTakeAgain",
     orders.FencedOff: "DoTakeFenced",
     requests.Blocks: "DoBlocksCame",

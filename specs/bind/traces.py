@@ -305,7 +305,7 @@ def check_traces(traces: list[list[TraceEvent]], folder: Path) -> tuple[set[int]
 class ValidationResult:
     """The result of validating a batch of traces.
 
-    `names` counts the actions in accepted traces. `spoilt_at` is the event that was corrupted on
+    `names` counts the actions in accepted traces. `corrupted_at` is the event that was corrupted on
     purpose, and `refused_at` the event at which TLC rejected that trace.
     """
 
@@ -314,7 +314,7 @@ class ValidationResult:
     accepted: int = 0
     seconds: float = 0.0
     names: dict[str, int] = field(factory=dict)
-    spoilt_at: int = 0
+    corrupted_at: int = 0
     refused_at: int = 0
     differences: list[str] = field(factory=list)
 
@@ -345,7 +345,7 @@ def validate_random_traces(
     recorded = [record_random_trace(seed + index, events_max) for index in range(count)]
     batch = [trace.events for trace in recorded if len(trace.events) >= 2]
     longest = max(range(len(batch)), key=lambda index: len(batch[index]))
-    corrupted, result.spoilt_at = corrupt_trace(batch[longest])
+    corrupted, result.corrupted_at = corrupt_trace(batch[longest])
     accepted, verdict = check_traces([*batch, corrupted], folder)
     if verdict.violated:
         details = verdict.text[verdict.text.index("Error:") :][:6000]
@@ -359,9 +359,9 @@ def validate_random_traces(
         result.differences.append("the corrupted trace was accepted")
     _, single = check_traces([corrupted], folder)
     result.refused_at = single.depth
-    if result.refused_at != result.spoilt_at:
+    if result.refused_at != result.corrupted_at:
         result.differences.append(
-            f"the trace was corrupted at event {result.spoilt_at} but rejected at "
+            f"the trace was corrupted at event {result.corrupted_at} but rejected at "
             f"{result.refused_at}"
         )
     for index in [index for index in range(len(batch)) if index not in accepted][:3]:

@@ -239,7 +239,7 @@ class TranscriptFormatter:
         if table in ("session_leases", "node_leases"):
             holder = self.sessions.get(key, key) if table == "session_leases" else key
             return f"lease of {holder} " + (
-                "no longer fixed" if record is None else f"fixed to {record.due}"
+                "cleared" if record is None else f"expiring at {record.due}"
             )
         kind = {"groups": "group", "holds": "hold", "sessions": "session"}.get(table)
         return f"{kind} {self.format_value(key, kind)} deleted" if record is None and kind else ""

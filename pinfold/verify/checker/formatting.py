@@ -108,7 +108,7 @@ def format_step(participants: Participants, description: Sequence[Any]) -> str:
         for index, part in enumerate(description)
         if part != ""
     ]
-    if verb in ("deliver", "duplicate", "drop", "nobody is there") or str(verb).startswith(
+    if verb in ("deliver", "duplicate", "drop", "undeliverable") or str(verb).startswith(
         ("deliver to", "crash in")
     ):
         message_id = description[1]
@@ -119,7 +119,7 @@ def format_step(participants: Participants, description: Sequence[Any]) -> str:
             "deliver": f"{target} receives {body}",
             "duplicate": f"{target} receives {body} (a duplicate will follow)",
             "drop": f"lost on the way to {target}: {body}",
-            "nobody is there": f"lost, {target} is down: {body}",
+            "undeliverable": f"lost, {target} is down: {body}",
         }.get(verb, f"{verb}: {body}")
         return f"{text} {suffix}".rstrip()
     return " ".join(texts)
@@ -134,7 +134,7 @@ def is_message_id(description: Sequence[Any], index: int) -> bool:
         "deliver",
         "duplicate",
         "drop",
-        "nobody is there",
+        "undeliverable",
         "and the answer is lost:",
     ) or (type(before) is str and before.startswith(("deliver to", "crash in")))
 

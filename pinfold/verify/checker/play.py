@@ -39,7 +39,7 @@ QUIESCENCE_STATES_MAX: Final = 200_000
 
 _MESSAGE_VERBS: Final = {
     "deliver": "deliver",
-    "nobody is there": "deliver",
+    "undeliverable": "deliver",
     "deliver to the deposed": "deposed",
     "duplicate": "repeat",
     "drop": "drop",

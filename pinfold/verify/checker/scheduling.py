@@ -33,7 +33,7 @@ class StepKind(Enum):
 
 WORDS: Final = {
     StepKind.IN_FLIGHT: (
-        *("deliver", "nobody is there", "receives", "work", "commit"),
+        *("deliver", "undeliverable", "receives", "work", "commit"),
         *("lease over", "tick"),
     ),
     StepKind.HOUSEKEEPING: ("background", "grace over", "repair", "scan", "session over"),

@@ -143,7 +143,7 @@ _MESSAGE_TEXTS: Final = {
     "deliver to the deposed": "the replaced directory receives: {what}",
     "duplicate": "{who} receives: {what} (a duplicate will follow)",
     "drop": "lost on its way to {who}: {what}",
-    "nobody is there": "{who} is down and does not receive: {what}",
+    "undeliverable": "{who} is down and does not receive: {what}",
     "crash in a commit that did not happen": (
         "the directory receives: {what}, and crashes before the commit"
     ),

@@ -327,7 +327,7 @@ class SuccessorGenerator:
         if message.kind == TO_DIRECTORY:
             yield from self._iter_directory_deliveries(parts, message_id)
         elif self.step_cache.nodes.items[parts[position]].machine is None:
-            yield self._make_change(parts, {}, (("nobody is there", message_id), NO_OUTPUTS), False)
+            yield self._make_change(parts, {}, (("undeliverable", message_id), NO_OUTPUTS), False)
         else:
             model_id, label = self.step_cache.deliver_to_node(parts[position], message_id)
             yield self._make_change(parts, {position: model_id}, label, False)
