@@ -32,7 +32,9 @@ class World(SteppedHost):
         self.store, self.others = DictStore(), []
         super().__init__(self.store)
         self.node, operator = self.endpoints["w1"], self.client
-        self.client = self.add(ClientEndpoint("host", clock_ms=self.clock_ms, lease_ms=3_000))
+        self.client = self.add(
+            ClientEndpoint("host", clock_ms=self.clock_ms, lease_ms=3_000, seed=2)
+        )
         if is_writer:
             self.held = self.call(BeginGroup(make_put_request(KEY, [DATA]).op.spec))
         else:
@@ -146,6 +148,8 @@ class World(SteppedHost):
         changes, self.changes = self.changes, None
         self.release()
         self.unpin()
+        # The old client's circuit breaker may still be open after the node's outage.
+        self.client = self.add(ClientEndpoint("last", clock_ms=self.clock_ms, seed=3))
         assert self.put_other(2, 40_000), "the slots were never freed"
         # After a node's outage, only its next inventory shows that the copy is gone.
         assert not self.purge_name or self.is_purged(70_000)

@@ -47,7 +47,7 @@ class SteppedHost:
         self.pool = bytearray(self.pool_bytes)
         self.start_directory(store)
         self.add(NodeEndpoint("w1", self.pool, clock_ms=self.clock_ms))
-        self.client = self.add(ClientEndpoint("client", clock_ms=self.clock_ms))
+        self.client = self.add(ClientEndpoint("client", clock_ms=self.clock_ms, seed=1))
         self.advance(100)
 
     def clock_ms(self) -> int:
