@@ -427,7 +427,7 @@ def check_copies_immutable(history: History) -> Violations:
     for op in history.ops:
         if not op.copy or op.outcome != "ok":
             continue
-        if op.group:
+        if op.group and op.op != "await":  # a caller can wait for any copy ID
             before = groups.setdefault(op.copy, op)
             if before.group != op.group:
                 yield Violation("COPY-3", f"{op.copy} is a copy of two groups", (before, op))
