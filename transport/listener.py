@@ -53,6 +53,8 @@ from pinfold.transport.sockets import NoRoute, Router
 
 _WILDCARD_PREFIXES: Final = ("tcp://0.0.0.0:", "tcp://[::]:")
 
+NO_ALLOWLIST = "keys cannot be checked until the directory has sent the allowlist"
+
 
 class Listener(Dialer):
     """A transport that accepts connections at `bind`.
@@ -218,7 +220,9 @@ class Listener(Dialer):
                 return None
         if key not in self._allowlist.roles:
             self.counters.rejections += 1
-            self._record_problem(address, UnknownKey.__name__, f"key {key} is not on the allowlist")
+            has_list = self._allowlist.version
+            detail = f"key {key} is not on the allowlist" if has_list else NO_ALLOWLIST
+            self._record_problem(address, UnknownKey.__name__, detail)
             return False
         return True
 
@@ -284,6 +288,8 @@ class Listener(Dialer):
     def _find_access_key_problem(self, endpoint: Peer) -> str:
         problem = super()._find_access_key_problem(endpoint)
         if not problem and self._key is not None and not self._allowlist.role_of(endpoint):
+            if not self._allowlist.version:
+                return NO_ALLOWLIST
             return "its key is not on the allowlist"
         return problem
 

@@ -253,6 +253,7 @@ def test_node_rejects_key_if_allowlist_refresh_times_out(
     )
     client.send(node.address, make_node_stat_request())
     poll_until(client, node, until=has_rejected_key(node))
+    assert "cannot be checked until" in node.take_problems()[0].detail
     poll_until(client, node, until=lambda _: client.unreachable())
 
 
