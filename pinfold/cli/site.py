@@ -73,7 +73,10 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
     file = folder / CONFIG_NAME
     is_new = not file.exists()
     if not is_new and not is_site_folder(folder):
-        raise ConfigError(f"{file} was not written by `pinfold site`: use another folder")
+        raise ConfigError(
+            f"{file} was not written by `pinfold site`: use another folder, or keep editing "
+            "the file (docs/operations/site.md#existing-clusters)"
+        )
     if cli.cell or cli.flags.keys() & {"site.cell", "keys.file"} or nodes.strip().isdigit():
         raise ConfigError(
             "a site is configured as a whole: omit --cell and --key, and list --nodes as CELL/NAME"
