@@ -55,7 +55,7 @@ STALE_ROUTE_REASONS: Final = frozenset(
 CORRUPTION_REASONS: Final = frozenset({"Corrupt", "ManifestMismatch"})
 
 RETRY_LOAD_REASONS: Final = frozenset(
-    {"AlreadyThere", "Pinned", "NoSpace", "NodeNotReady", "MoveTooSoon"}
+    {"AlreadyThere", "Pinned", "NoSpace", "NodeNotReady", "MoveTooSoon", "RateLimited"}
 )
 """Temporary refusals of a `Replicate`, which is retried until the call's deadline."""
 

@@ -436,9 +436,12 @@ def fire_due_timers(ctx: StepContext) -> None:
                 deliver_completions(ctx)
     for call in [call for call, record in state.calls.items() if is_pause_over(record, now)]:
         record = state.calls[call]
-        (put.resume_put if isinstance(record.op, PutGroup | BeginGroup) else get.resume_get)(
-            ctx, record
-        )
+        if isinstance(record.op, PutGroup | BeginGroup):
+            put.resume_put(ctx, record)
+        elif isinstance(record.op, Do):
+            simple_calls.start_simple_call(ctx, record)
+        else:
+            get.resume_get(ctx, record)
     for sequence in [
         sequence for sequence, pending in state.numbers.items() if pending.timer.due <= now
     ]:

@@ -108,6 +108,7 @@ def count_read_and_refresh_route_if_due(ctx: StepContext, cached: CachedRoute) -
             near=config.near,
             knows_runs=True,
             cut_off=state.unreachable,
+            host=config.host,
         )
         state.refreshing, state.refresh_at = {}, 0
         rpc.send_request(ctx, BACKGROUND, "refresh", DIRECTORY, lookup)

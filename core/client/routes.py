@@ -152,6 +152,7 @@ def send_lookups(ctx: StepContext) -> None:
                 knows_runs=True,
                 cut_off=ctx.state.unreachable,
                 for_read=bool(ctx.state.unreachable),
+                host=ctx.config.host,
             )
             for call, _ in sharers:
                 ctx.update_call(ctx.state.calls[call], sought=message.token)

@@ -154,6 +154,7 @@ def _send_command(ctx: StepContext, pending: PendingCommand) -> None:
         body,
         knows_runs=True,
         cut_off=state.unreachable,
+        host=ctx.config.host,
     )
     ctx.send(DIRECTORY, message)
 

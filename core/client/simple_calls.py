@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import rpc, sequencing
-from pinfold.core.client.call_lifecycle import cancel_call, extract_refusal, fail_call, finish_call
+from pinfold.core.client.call_lifecycle import (
+    cancel_call,
+    extract_refusal,
+    fail_call,
+    finish_call,
+    pause_call,
+)
 from pinfold.core.client.calls import Ask, AskNode, CloseSessionOp, Do, Done
 from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
 from pinfold.core.client.session import SESSION_CLOSED, abandon_session, end_session
@@ -69,6 +75,7 @@ def _send_query(ctx: StepContext, record: CallRecord, query: commands.Query) -> 
     query = evolve(query, client=config.client, token=ctx.new_token())
     if isinstance(query, commands.Locate):
         query.knows_runs = True
+        query.host = config.host
         query.cut_off, query.for_read = ctx.state.unreachable, False
     if isinstance(query, commands.Explain) and query.session == 0:
         query = evolve(query, session=ctx.state.session.id)
@@ -109,6 +116,13 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
     op, answer = record.op, completion.answer
     if isinstance(op, CloseSessionOp):
         _on_close_session_response(ctx, record, completion)
+    elif (
+        isinstance(op, Do)
+        and isinstance(op.body, commands.Move | commands.Replicate)
+        and isinstance(answer, answers.Refused)
+        and answer.refusal.reason == "RateLimited"
+    ):
+        pause_call(ctx, record, answer.refusal.retry_after_ms, answer.refusal)
     elif isinstance(answer, Refusal | answers.Refused | requests.NodeRefused):
         fail_call(ctx, record, extract_refusal(answer), completion.definite)
     elif (

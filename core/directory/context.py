@@ -50,6 +50,8 @@ class StepContext:
     """Whether the caller can read a chunk inside a run."""
     cut_off: tuple[NodeName, ...] = ()
     """The nodes that the caller cannot reach."""
+    host: str = ""
+    """The caller's host label, or "" if it gave none."""
 
     def find_group_visible_to_tenant(self, group_id: GroupId) -> Group | None:
         """Return a group's record, or None if it is unknown or belongs to another tenant."""

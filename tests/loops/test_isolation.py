@@ -7,6 +7,7 @@ from collections import Counter
 from itertools import count
 
 import pytest
+from attrs import evolve
 
 from pinfold.backends.tiers.executor import InlineExecutor
 from pinfold.core import commands as commands
@@ -253,3 +254,37 @@ def test_session_survives_long_throttling():
     cluster.advance(10_000)
     assert outcomes[0].value.hold.session == hold.session
     assert len(cluster.directory.state.holds) == 81
+
+
+@pytest.mark.parametrize("command", [commands.Move, commands.Replicate])
+def test_requested_transfers_share_the_write_limit_with_puts(command):
+    cluster = SimulatedCluster()
+    source, target = cluster.shape.node_names
+    groups = [cluster.run_call(cluster.make_put_op("t", 1, source)).group for _ in range(40)]
+    cluster.set_limits("t", write_bytes_per_s=10 * MIB)
+    puts = cluster.start_background_load("writer", lambda: cluster.make_put_op("t", 1))
+    transfers = cluster.start_background_load("mover", lambda: Do(command(groups.pop(), target)))
+    cluster.advance(4_000)
+    assert (len(puts), len(transfers)) == pytest.approx((20, 20), abs=2)
+    assert not cluster.failures
+
+
+def test_refused_transfer_uses_no_bandwidth():
+    cluster = SimulatedCluster()
+    group, node = cluster.store_groups("t", 8)[0], cluster.shape.node_names[0]
+    cluster.set_limits("t", write_bytes_per_s=10 * MIB)
+    cluster.start_background_load("mover", lambda: Do(commands.Replicate(group, node)), pause_ms=99)
+    puts = cluster.start_background_load("writer", lambda: cluster.make_put_op("t", 1))
+    cluster.advance(2_000)
+    assert (len(puts), set(cluster.failures)) == (pytest.approx(20, abs=2), {"AlreadyThere"})
+
+
+def test_put_pays_once_for_each_copy():
+    """The queue is longer than half the timeout, so a replica must not wait in it again."""
+    cluster = SimulatedCluster()
+    cluster.set_limits("t", write_bytes_per_s=10 * MIB)
+    puts = cluster.start_background_load(
+        "writer", lambda: evolve(cluster.make_put_op("t", 1), copies=2), depth=35
+    )
+    assert cluster.measure_rate(puts) == pytest.approx(5, rel=0.05)
+    assert not cluster.failures

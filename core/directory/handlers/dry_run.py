@@ -64,6 +64,7 @@ def handle_explain(ctx: StepContext, event: Explain, apply: ApplyCommand) -> Que
     # tables.
     state = evolve(ctx.state, pressure={}, quota_pressure={}, sought={}, counters={})
     state.paced, state.tickets, state.throttled = dict(state.paced), dict(state.tickets), {}
+    state.prepaid, state.readers = dict(state.prepaid), {}
     dry_ctx = _DryRunContext(state, ctx.config, ctx.now, revision=ctx.revision, tenant=ctx.tenant)
     applied, _ = state.progress.get(event.session, (0, 1))
     body = event.body

@@ -11,7 +11,7 @@ from typing import Final
 
 from pinfold.core.commands import DropReplica, Replicate
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.policy import eviction, placement, read_rates
+from pinfold.core.directory.policy import eviction, placement, read_rates, readers
 from pinfold.core.directory.policy.read_rates import SERVED
 from pinfold.core.directory.records import capacity, health, members, migration, quotas, replicas
 from pinfold.core.directory.records.indexes import add_count, needs_all_replicas
@@ -118,11 +118,15 @@ def _plan_rebalancing(ctx: StepContext) -> None:
     }
     mean = sum(loads.values()) // max(1, len(loads))
     overloaded = [name for name, load in loads.items() if 0 < busy <= load and 4 * load > 5 * mean]
+    watched, state.readers = state.readers, {}
+    overloaded = [name for name in overloaded if name in watched] or overloaded
     if not overloaded:
         return
     # Take the least recently balanced node, so that one that stays overloaded cannot starve the
     # others.
     source = max(overloaded, key=lambda name: (-state.balanced_at.get(name, 0), loads[name]))
+    if not watched and readers.start_watching(state, source):
+        return
     state.balanced_at[source] = ctx.now
     cut_off, share = (
         health.list_nodes_unable_to_reach_source(state, source),
@@ -146,6 +150,7 @@ def _plan_rebalancing(ctx: StepContext) -> None:
             read_rates.compute_chain_load(state, chain),
             sorted(candidates, key=loads.__getitem__),
         )
+        targets = readers.rank_targets(state, watched.get(source, {}), chain, source, targets)
         if load > share or not all(_is_movable(state, group_id, source) for group_id in chain):
             tenant = state.groups[next(iter(chain))].spec.key.tenant
             quota = quotas.quota_of(ctx.config, tenant, state.tenants) or total
@@ -157,7 +162,7 @@ def _plan_rebalancing(ctx: StepContext) -> None:
                 ctx, chain, min(COPIES_MAX, -(-load // share)), targets, loads, budget
             )
             add_count(spent, tenant, budget - budget_left)
-        elif targets and loads[targets[0]] + 2 * load <= loads[source]:
+        elif targets := [name for name in targets if loads[name] + 2 * load <= loads[source]]:
             state.balancing.update({(group_id, targets[0]): MOVE for group_id in chain})
             loads[source], loads[targets[0]] = loads[source] - load, loads[targets[0]] + load
 

@@ -6,13 +6,14 @@ See "Promised copies" in protocol.md.
 from __future__ import annotations
 
 from enum import IntEnum
+from functools import partial
 from itertools import islice
 from typing import Final
 
 from pinfold.core.answers import ItemAnswer, ReplicaAccepted
 from pinfold.core.commands import DropReplica, Replicate
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.policy import balancing, eviction, placement, ranking
+from pinfold.core.directory.policy import balancing, eviction, placement, ranking, tenants
 from pinfold.core.directory.records import capacity, chains, health, members, quotas, replicas
 from pinfold.core.directory.records.indexes import iter_ids_greater_than
 from pinfold.core.directory.records.ledger import (
@@ -49,7 +50,7 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
     copies = () if group is None else state.copies[group.id]
     readable = [copy for copy in copies if is_readable(copy)]
     if group is None or not readable:
-        return replicas.begin_replication(ctx, body)
+        return replicas.begin_replication(ctx, body, admit=tenants.admit_transfer)
     # Replicas created by load balancing do not count, because they are dropped when the read rate
     # falls.
     automatic = balancing.automatic_replicas_of(state, group.id)
@@ -107,7 +108,10 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
     pending_slots = state.pressure.get((target,), 0)
     ordinal = max(body.copies, group.wanted_copies) if body.copies > 1 else 0
     response = replicas.begin_replication(
-        ctx, Replicate(group.id, target, body.deadline_ms), ordinal
+        ctx,
+        Replicate(group.id, target, body.deadline_ms),
+        ordinal,
+        partial(tenants.admit_transfer, for_put=True),
     )
     # Add these slots to those already requested at the target, so that the next tick evicts enough
     # for all refused replicas of the batch.

@@ -13,13 +13,13 @@ from attrs import asdict
 
 from pinfold.core import effects
 from pinfold.core.answers import ItemAnswer, LimitsSet
-from pinfold.core.commands import Create, SetLimits
+from pinfold.core.commands import Create, SetLimits, Spec
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import quotas
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import SLOT_BYTES, GroupId, NodeName
+from pinfold.core.ids import COPIES_MAX, SLOT_BYTES, GroupId, NodeName
 from pinfold.core.limits import OTHERS, PRIORITIES, THROTTLED, WHOLE, TenantLimits, limits_of
 
 TENANTS_MAX: Final = 256
@@ -29,6 +29,8 @@ TICKET_MS: Final = 3_000
 """How long a rate-limited put keeps its reserved start time after that time has passed. This is
 longer than a client's retry backoff.
 """
+TRANSFER_WAIT_MS: Final = 10_000
+"""The assumed timeout of a client's move or replica: the default of a call."""
 NS_PER_MS: Final = 1_000_000
 
 
@@ -87,23 +89,60 @@ def check_write_rate_limit(ctx: StepContext, body: Create) -> Refusal | None:
     A later start time is reserved for the refused put, so puts start in arrival order and need only
     one retry. If the put would time out before that time, nothing is reserved.
     """
-    state, tenant = ctx.state, body.spec.key.tenant
+    reason = "RateLimited" if body.wait else "NoSpace"  # older clients know to retry `NoSpace`
+    return _reserve_turn(ctx, body.spec, _count_copies(body), body.write_ms, reason)
+
+
+def _count_copies(body: Create) -> int:
+    return min(max(1, body.copies), COPIES_MAX)
+
+
+def use_write_turn(ctx: StepContext, body: Create) -> None:
+    """End the reservation of a put that starts. Its replicas need not wait a second time."""
+    state, spec = ctx.state, body.spec
+    had_turn = state.tickets.pop((spec.key.tenant, spec.group), None) is not None
+    if had_turn and body.copies > 1 and len(state.prepaid) < TICKETS_MAX:
+        state.prepaid[spec.group] = _count_copies(body) - 1, ctx.now + ctx.config.write_ms
+
+
+def admit_transfer(ctx: StepContext, spec: Spec, *, for_put: bool = False) -> Refusal | None:
+    """Charge a client's move or replica like a put, or refuse it until its turn.
+
+    Call this only when nothing else can refuse the transfer.
+    """
+    state = ctx.state
+    if for_put and spec.group in state.prepaid:
+        count, until = state.prepaid.pop(spec.group)
+        if count > 1:
+            state.prepaid[spec.group] = count - 1, until
+        return None
+    reason = "RateLimited" if ctx.knows_runs and not for_put else "NoSpace"
+    if refusal := _reserve_turn(ctx, spec, 1, TRANSFER_WAIT_MS, reason):
+        count_throttled_requests(state, spec.key.tenant)
+    else:
+        state.tickets.pop((spec.key.tenant, spec.group), None)
+    return refusal
+
+
+def _reserve_turn(
+    ctx: StepContext, spec: Spec, copies: int, wait_ms: int, reason: str
+) -> Refusal | None:
+    state, tenant = ctx.state, spec.key.tenant
     rate = limits_of(state.tenants, tenant).write_bytes_per_s
     if not rate:
         return None
-    due = state.tickets.get((tenant, body.spec.group))
+    due = state.tickets.get((tenant, spec.group))
     if due is None:
         start_ns = max(state.paced.get(tenant, 0), (ctx.now - BURST_MS) * NS_PER_MS)
         due = start_ns // NS_PER_MS
-        max_wait_ms = min(body.write_ms or ctx.config.write_ms, ctx.config.write_ms) * 9 // 10
+        max_wait_ms = min(wait_ms or ctx.config.write_ms, ctx.config.write_ms) * 9 // 10
         if due <= ctx.now or (due <= ctx.now + max_wait_ms and len(state.tickets) < TICKETS_MAX):
-            state.tickets[tenant, body.spec.group] = due
-            state.paced[tenant] = start_ns + body.spec.size_bytes * 1_000 * NS_PER_MS // rate
-        elif body.write_ms <= ctx.config.write_ms:
-            due = max(due, ctx.now + body.write_ms)
+            state.tickets[tenant, spec.group] = due
+            state.paced[tenant] = start_ns + copies * spec.size_bytes * 1_000 * NS_PER_MS // rate
+        elif wait_ms <= ctx.config.write_ms:
+            due = max(due, ctx.now + wait_ms)
     if due <= ctx.now:
         return None
-    reason = "RateLimited" if body.wait else "NoSpace"  # older clients know to retry `NoSpace`
     detail = f"tenant {tenant!r} may write {rate} bytes per second (`pinfold limits`)"
     return Refusal(reason, detail, check=THROTTLED, retry_after_ms=due - ctx.now)
 
@@ -111,6 +150,7 @@ def check_write_rate_limit(ctx: StepContext, body: Create) -> Refusal | None:
 def expire_write_reservations(ctx: StepContext) -> None:
     state = ctx.state
     state.tickets = {key: due for key, due in state.tickets.items() if due + TICKET_MS > ctx.now}
+    state.prepaid = {key: entry for key, entry in state.prepaid.items() if entry[1] > ctx.now}
     state.paced = {
         tenant: until
         for tenant, until in state.paced.items()

@@ -16,6 +16,7 @@ from pinfold.core.directory.state import DirectoryState, Node
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import SLOT_BYTES, NodeName, Tier
+from pinfold.core.limits import THROTTLED
 from pinfold.core.reports import Part, TierFill
 
 FUTILE_EVICTION_COUNTER: Final = "room_in_vain"
@@ -274,6 +275,8 @@ def request_eviction(
 
     The next `Tick` evicts at the first of `candidates` that can free enough.
     """
+    if refusal.check == THROTTLED:
+        return refusal
     if refusal.reason == "NoSpace" and not candidates:
         ctx.increment_counter(FUTILE_EVICTION_COUNTER)
         return evolve(refusal, detail="no node is accepting new groups: see `pinfold status`")

@@ -6,6 +6,8 @@ and the order is sent after that commit.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from pinfold.core.answers import (
     EvictAccepted,
     ItemAnswer,
@@ -17,13 +19,14 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import capacity, health, members
 from pinfold.core.directory.records.ledger import (
     NO_COPIES,
+    check_transition,
     find_authoritative_copy,
     find_copy,
     gather_transition_inputs,
     try_transition,
 )
 from pinfold.core.directory.records.table import MOVING, On
-from pinfold.core.directory.records.transitions import NULL_COPY, can_take_over
+from pinfold.core.directory.records.transitions import NULL_COPY, Facts, can_take_over
 from pinfold.core.directory.state import SELF_KEY, Copy, Group
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import (
@@ -38,8 +41,11 @@ from pinfold.core.ids import (
     Tier,
 )
 
+Admit = Callable[[StepContext, Spec], Refusal | None]
+"""The last check of a transfer that a client has requested."""
 
-def handle_move(ctx: StepContext, body: Move) -> ItemAnswer | Refusal:
+
+def handle_move(ctx: StepContext, body: Move, admit: Admit | None = None) -> ItemAnswer | Refusal:
     group = ctx.find_group_visible_to_tenant(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
@@ -57,6 +63,7 @@ def handle_move(ctx: StepContext, body: Move) -> ItemAnswer | Refusal:
         allow_pinned=body.allow_pinned,
         wanted_epoch=body.expected_epoch,
         deadline_ms=body.deadline_ms,
+        admit=admit,
     )
     if refusal is not None:
         return capacity.request_eviction(ctx, refusal, group.spec.slots, (body.target,))
@@ -82,6 +89,7 @@ def begin_move(
     allow_pinned: bool = False,
     wanted_epoch: int = 0,
     deadline_ms: int = 0,
+    admit: Admit | None = None,
 ) -> Refusal | None:
     """Start a move to a node or store, and return None or the refusal.
 
@@ -108,7 +116,7 @@ def begin_move(
         return refusal
     copy = make_incoming_copy(ctx, group, target, is_store, deadline_ms)
     fits = capacity.has_capacity(ctx, target, copy.slots)
-    refusal = try_transition(
+    refusal = try_transfer(
         ctx,
         group,
         On.MOVE,
@@ -116,10 +124,21 @@ def begin_move(
         gather_transition_inputs(
             ctx, group, copy, room=fits, at_target=bool(existing), **overrides
         ),
+        admit,
     )
     if refusal is None:
         ctx.increment_counter("moves_begun")
     return refusal
+
+
+def try_transfer(
+    ctx: StepContext, group: Group, event: On, copy: Copy, facts: Facts, admit: Admit | None
+) -> Refusal | None:
+    """Start a move or replica if the transition table allows it, and then `admit`."""
+    if admit and ctx.state.tenants:
+        if refusal := check_transition(ctx, group, event, copy, facts) or admit(ctx, group.spec):
+            return refusal
+    return try_transition(ctx, group, event, copy, facts)
 
 
 def check_target(ctx: StepContext, target: NodeName, spec: Spec) -> bool | Refusal:

@@ -18,10 +18,12 @@ from pinfold.core.directory.records.ledger import (
     try_transition,
 )
 from pinfold.core.directory.records.migration import (
+    Admit,
     check_store_reachable,
     check_target,
     list_current_copies_at_target,
     make_incoming_copy,
+    try_transfer,
 )
 from pinfold.core.directory.records.table import On
 from pinfold.core.directory.records.transitions import NULL_COPY
@@ -33,7 +35,9 @@ from pinfold.core.ids import (
 )
 
 
-def begin_replication(ctx: StepContext, body: Replicate, ordinal: int = 0) -> ItemAnswer | Refusal:
+def begin_replication(
+    ctx: StepContext, body: Replicate, ordinal: int = 0, admit: Admit | None = None
+) -> ItemAnswer | Refusal:
     group = ctx.find_group_visible_to_tenant(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
@@ -52,12 +56,18 @@ def begin_replication(ctx: StepContext, body: Replicate, ordinal: int = 0) -> It
         return quota_refusal
     copy = make_incoming_copy(ctx, group, target, is_store, body.deadline_ms, ordinal)
     fits = capacity.has_capacity(ctx, target, copy.slots)
-    refusal = try_transition(
+    refusal = try_transfer(
         ctx,
         group,
         On.REPLICATE,
         copy,
         gather_transition_inputs(ctx, group, copy, room=fits, at_target=at_target),
+        # A load from a shared store is part of a read.
+        admit
+        if any(
+            not c.store and health.can_load_copy(ctx.state, c) for c in ctx.state.copies[group.id]
+        )
+        else None,
     )
     if refusal is not None:
         return capacity.request_eviction(ctx, refusal, group.spec.slots, (target,))

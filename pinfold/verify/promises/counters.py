@@ -143,6 +143,7 @@ def _check_lower_bounds(step: Step, counted: Counter[str]) -> None:
     if (
         type(body) is commands.PinPrefix
         and body.chain
+        and body.counted
         and is_answered
         and before.progress != after.progress
     ):

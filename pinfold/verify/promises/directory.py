@@ -32,7 +32,17 @@ from pinfold.verify.promises.step import Step, check_types, require
 from pinfold.verify.reference import Reference, View, check_admission, check_call, check_explanation
 
 RECORDS = ("groups", "copies", "holds", "nodes", "purges", "tenants")
-SOFT_STATE = ("waiters", "access", "pressure", "quota_pressure", "paced", "tickets", "sought")
+SOFT_STATE = (
+    "waiters",
+    "access",
+    "pressure",
+    "quota_pressure",
+    "paced",
+    "tickets",
+    "sought",
+    "prepaid",
+    "readers",
+)
 OPERATOR = Peer("")
 STEP = Directory.step
 """Bound early, so that code that wraps a directory's steps does not see the replays."""
@@ -75,6 +85,7 @@ def check_directory_step(
     tenant, inner = (event.tenant, event.event) if type(event) is ForTenant else ("", event)
     step = Step(config, before, after, inner, tenant, ready)
     step.knows_runs = getattr(inner, "knows_runs", True)
+    step.host = getattr(inner, "host", "")
     addresses = getattr(inner, "cut_off", ())
     step.cut_off = tuple([name for name, node in before.nodes.items() if node.address in addresses])
     answered = [reply.message for reply in ready.reply if type(reply.message) is Answered]
@@ -188,7 +199,7 @@ def _replay(step: Step, event: Any) -> list[Step]:
         ready = Ready(tuple(ctx.persist[marks[0] :]), tuple(ctx.send[marks[1] :]))
         marks[:] = len(ctx.persist), len(ctx.send)
         last = Step(step.config, last.after, state, event, ctx.tenant, ready, session, answer)
-        last.knows_runs, last.cut_off = ctx.knows_runs, ctx.cut_off
+        last.knows_runs, last.cut_off, last.host = ctx.knows_runs, ctx.cut_off, ctx.host
         parts.append(last)
 
     def apply_and_cut(ctx: StepContext, session: SessionId, hold: HoldId, body: Any) -> Any:

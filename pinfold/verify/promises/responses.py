@@ -198,7 +198,11 @@ def _check_prefetch(step: Step, routes: Any) -> None:
         )
         usable = [route for route, _ in pairs]
         hits = [each.counters.get("prefix_hits", 0) for each in (step.before, step.after)]
-        require(hits[1] - hits[0] == len(usable), "QUERY-2", f"{len(usable)} hits are miscounted")
+        require(
+            hits[1] - hits[0] == len(usable) * body.counted,
+            "QUERY-2",
+            f"{len(usable)} hits are miscounted",
+        )
         wanted += usable
     hinted = {copy for hint in step.list_sent(orders.Prefetch) for copy in hint.copies}
     files = {route.copy for route in wanted if route.address and route.tier >= Tier.SSD}
@@ -240,7 +244,7 @@ def check_advice(step: Step, refusal: Refusal) -> None:
 
 
 def _check_route_choice(step: Step, route: answers.Route) -> None:
-    """ROUTE-2: a route prefers the caller's node, then any node, and lists the others in memory."""
+    """ROUTE-2: a route prefers the caller's node and host, and lists the others in memory."""
     state, body = step.after, step.event
     nodes = {
         copy.id: copy.node
@@ -261,12 +265,16 @@ def _check_route_choice(step: Step, route: answers.Route) -> None:
     is_healthy = not any(link.symptoms for link in state.links.values())
     if is_quiet and is_healthy and route.address:
         copies = [copy for copy in list_readable(state, route.group) if not copy.store]
-        best = min(copies, key=lambda copy: (copy.node != near, copy.role, copy.id))
+        far = {c.id for c in copies if not step.host or state.nodes[c.node].host != step.host}
+        far = far if nodes.keys() - far else set()
+        best = min(copies, key=lambda copy: (copy.node != near, copy.id in far, copy.role, copy.id))
         is_named = getattr(body, "copy", NO_COPY) != NO_COPY
         require(is_named or route.copy == best.id, "ROUTE-2", "a route passes over the owner")
         # A replica on SSD is only a fallback, and only for a group with promised copies.
         files = {c.id for c in copies if c.id not in (route.copy, *nodes)}
         files = files if state.groups[route.group].wanted_copies > 1 else set()
+        # So are the copies on other hosts, if the caller's host has the data in memory.
+        files |= far & nodes.keys() if route.copy in nodes.keys() - far else set()
         fallbacks = {each.copy for each in route.replicas if each.is_fallback}
         require(fallbacks == files, "ROUTE-2", "a route has the wrong fallbacks")
     listed = {route.copy, *[each.copy for each in route.replicas]}

@@ -42,6 +42,7 @@ class Step:
     answer: Any = None
     knows_runs: bool = True
     cut_off: tuple[str, ...] = ()
+    host: str = ""
     """The nodes that the caller reports as unreachable."""
 
     @property

@@ -397,6 +397,11 @@ class Call:
     def _iter_transfer_causes(self, group: Described, target: Any) -> Causes:
         """Yield the causes that keep a copy from `target`, or from any node if it is ""."""
         slots, is_move = group.spec.slots, type(self.request) is commands.Move
+        for reason in "RateLimited", "NoSpace":
+            yield (
+                reason,
+                _may(limits_of(self.model.limits, group.spec.key.tenant).write_bytes_per_s),
+            )
         yield "Leaving", group.leaving
         yield "Unreadable", all(copy.role is not AUTHORITATIVE for copy in self.readable)
         line = self.view.locations.get(target)

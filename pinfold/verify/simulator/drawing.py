@@ -31,8 +31,8 @@ from pinfold.verify.simulator.model import (
 
 RUN_FIELDS: Final = ("run", "names", "head_of", "knows_runs", "Create.copies")
 """These must agree with other fields and calls, so `runs.py` sets them. It also drains runs."""
-LINK_FIELDS: Final = ("cut_off", "for_read")
-"""The client state machine sets these after a `LinkReport`."""
+LINK_FIELDS: Final = ("cut_off", "for_read", "counted", "correction", "Locate.host")
+"""The client sets these itself, for example after a `LinkReport`."""
 BODIES: Final = tuple([kind for kind in get_args(commands.Body) if kind is not commands.DrainRuns])
 CALLS: Final = (calls.PutGroup, calls.BeginGroup, calls.GetGroup, calls.ReadRoute)
 QUERIES: Final = get_args(commands.Query)
@@ -115,7 +115,7 @@ class Draw:
         for field in fields(kind):
             if (
                 field.name in RUN_FIELDS + LINK_FIELDS
-                or f"{kind.__name__}.{field.name}" in RUN_FIELDS
+                or f"{kind.__name__}.{field.name}" in RUN_FIELDS + LINK_FIELDS
             ):
                 continue
             if field.name not in given and (field.default is NOTHING or self.rng.random_below(2)):

@@ -230,3 +230,18 @@ def test_put_whose_replicas_exceed_quota_keeps_its_first_copy():
     )
     cluster.advance(100)
     assert (failed.refusal.reason, cluster.usable_prefix_length("a")) == ("TooLarge", 1)
+
+
+@pytest.mark.parametrize("keep_pin", [False, True])
+@pytest.mark.parametrize("host", ["n3", "n4"])
+def test_hot_chain_is_copied_only_to_its_readers_host(host, keep_pin):
+    cluster = make_full_cluster(host=host, balance_mib_per_s=4)
+    read_chain(cluster, HOT, 16, keep_pin=keep_pin)
+    assert cluster.nodes_storing_chunks(HOT) == [{"n1", host}] * len(HOT)
+    assert set(read_chain(cluster, HOT, 1, keep_pin=keep_pin)) == {host}
+
+
+def test_reader_without_a_node_uses_all_nodes():
+    cluster = make_full_cluster(host="elsewhere", balance_mib_per_s=4)
+    read_chain(cluster, HOT, 8)
+    assert set(read_chain(cluster, HOT, 1)) == set(NODES)
