@@ -26,7 +26,7 @@ MUTATION_FLAGS ?=
 FIND_FLAGS ?=
 GPU_FLAGS ?=
 
-.PHONY: setup newest demo soak month test test-extended torch transformers demo-transformers gpu cuda engines format lint types explore swarm check nightly check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
+.PHONY: setup newest demo soak month alerts test test-extended torch transformers demo-transformers gpu cuda engines format lint types explore swarm check nightly check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
 
 setup: $(STAMP)
 
@@ -65,6 +65,10 @@ soak: $(STAMP)
 month: $(STAMP)
 	$(BIN)/python -m tests.month $(MONTH_FLAGS)
 	$(if $(MONTH_FLAGS),,$(BIN)/python -m tests.links)
+
+# Replay the chaos kit's faults through the alerting rules.
+alerts: $(STAMP)
+	$(BIN)/python -m tests.alerts
 
 # One worker runs a whole file, so that its fixtures are built once.
 PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist loadfile --no-loadscope-reorder

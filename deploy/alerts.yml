@@ -7,20 +7,57 @@ groups:
           sum by (cell) (rate(pinfold_hits_total[5m]))
           / (sum by (cell) (rate(pinfold_hits_total[5m])) + sum by (cell) (rate(pinfold_misses_total[5m])))
 
+      # Causes. Each has an alert, and suppresses the alerts for its consequences.
+      - record: pinfold:down # with the labels that the process had while it responded
+        expr: pinfold_up == 0 or (0 * max_over_time(pinfold_up[1d]) and on (job, instance) up{job="pinfold"} == 0)
+
+      - record: pinfold:cannot_commit # until the directory is ready again
+        expr: >
+          increase(pinfold_failed_commits_total[5m]) > 0
+          or (pinfold:cannot_commit and ignoring (outcome) pinfold_ready == 0)
+
+      - record: pinfold:directory_isolated
+        expr: >
+          pinfold_nodes{standing="alive"} == 0
+          and ignoring (standing) pinfold_nodes{standing="away"} > 1
+          and on (cell) count by (cell) (pinfold_ready{process=~"node/.*"}) > 1
+
+      - record: pinfold:no_directory
+        expr: >
+          count by (cell) (pinfold:down{process="directory"} or pinfold_ready{process="directory"})
+          unless on (cell) (pinfold_ready{process="directory"} == 1
+            unless on (job, instance, cell) (pinfold_leader == 0 or pinfold:directory_isolated))
+
+      - record: pinfold:failing_node
+        expr: >
+          label_replace(max by (cell, part, name) (max_over_time(pinfold_failing{part!="store"}[1m])),
+            "process", "node/$1", "name", "(.*)")
+
+      - record: pinfold:failing_disk
+        expr: >
+          max by (cell, process) (rate(pinfold_disk_errors_total[2m]) > 0
+            or (pinfold:failing_node{part="disk"} unless on (cell, process) max_over_time(pinfold_tier_short_bytes[5m]) > 0))
+
       - alert: PinfoldDown
-        expr: up{job="pinfold"} == 0 or pinfold_up == 0
+        expr: pinfold:down or on (job, instance) up{job="pinfold"} == 0
         for: 1m
         labels: {severity: page}
         annotations: {summary: "{{ $labels.instance }} {{ $labels.process }} is not responding"}
 
       - alert: PinfoldNotReady
-        expr: pinfold_ready == 0
+        expr: >
+          pinfold_ready == 0
+          unless (pinfold_ready{process!="directory"} and on (cell) pinfold:no_directory)
+          unless on (job, instance, process) (pinfold:directory_isolated or pinfold:cannot_commit)
+          unless on (job, cell) max by (job, cell) (pinfold_leader) == 0
+          unless on (cell, process) (pinfold:failing_node{part="lease"} or pinfold:failing_disk
+            or label_replace(pinfold_broken_link{link=~"directory -> node .*"}, "process", "node/$1", "link", ".* node (.*)"))
         for: 2m
         labels: {severity: page}
         annotations: {summary: "{{ $labels.process }} is running but not ready"}
 
       - alert: PinfoldCannotCommit
-        expr: increase(pinfold_failed_commits_total[5m]) > 0
+        expr: pinfold:cannot_commit
         labels: {severity: page}
         annotations: {summary: "the directory's metadata could not be written"}
 
@@ -47,17 +84,32 @@ groups:
         labels: {severity: warn}
         annotations: {summary: "nothing compacts etcd's history, so etcd will fill up"}
 
+      - alert: PinfoldDirectoryIsolated
+        expr: pinfold:directory_isolated unless on (job, instance) pinfold:cannot_commit
+        for: 2m
+        labels: {severity: page}
+        annotations: {summary: "the nodes run, but none reaches the directory {{ $labels.instance }}"}
+
       - alert: PinfoldNodeAway
-        expr: pinfold_nodes{standing="away"} > 0
+        expr: >
+          (pinfold:failing_node{part="lease"} or on (cell) pinfold_nodes{standing="away"} > 0)
+          unless on (cell, process) pinfold:down
+          unless on (cell) pinfold:no_directory
         for: 5m
         labels: {severity: warn}
-        annotations: {summary: "{{ $value }} nodes are unreachable"}
+        annotations: {summary: "the directory gets no heartbeat from {{ or $labels.name `a node` }}"}
 
       - alert: PinfoldLinkBroken
-        expr: max by (cell, link) (max_over_time(pinfold_broken_link[1m])) > 0
+        expr: max by (cell, link) (max_over_time(pinfold_broken_link[1m])) > 0 unless on (cell) pinfold:no_directory
         for: 3m
         labels: {severity: warn}
         annotations: {summary: "broken link: {{ $labels.link }}"}
+
+      - alert: PinfoldSlowLink
+        expr: pinfold:failing_node{part="latency"}
+        for: 5m
+        labels: {severity: warn}
+        annotations: {summary: "round trips between {{ $labels.process }} and the directory are slow"}
 
       - alert: PinfoldUnderReplicated
         expr: pinfold_under_replicated_groups > 0
@@ -71,10 +123,16 @@ groups:
         annotations: {summary: "corrupt data was detected"}
 
       - alert: PinfoldDiskFails
-        expr: sum by (cell, process) (rate(pinfold_failed_work_total{reason="FAILED"}[5m])) > 0
-        for: 5m
+        expr: pinfold:failing_disk
+        for: 3m
         labels: {severity: warn}
-        annotations: {summary: "storage I/O is failing on {{ $labels.process }}"}
+        annotations: {summary: "the disk of {{ $labels.process }} is failing, slow or hung"}
+
+      - alert: PinfoldStoreFails
+        expr: max by (cell, name) (max_over_time(pinfold_failing{part="store"}[1m]))
+        for: 3m
+        labels: {severity: warn}
+        annotations: {summary: "the bucket or folder of the shared store {{ $labels.name }} is failing, full or slow"}
 
       - alert: PinfoldDiskShort
         expr: max_over_time(pinfold_tier_short_bytes[5m]) > 0
@@ -89,7 +147,9 @@ groups:
         annotations: {summary: "p99 commit latency is {{ $value | humanizeDuration }}"}
 
       - alert: PinfoldSlowReads
-        expr: histogram_quantile(0.99, sum by (cell, le, process) (rate(pinfold_read_seconds_bucket[5m]))) > 0.5
+        expr: >
+          histogram_quantile(0.99, sum by (cell, le, process) (rate(pinfold_read_seconds_bucket[5m]))) > 0.5
+          unless on (cell, process) pinfold:failing_disk
         for: 10m
         labels: {severity: warn}
         annotations: {summary: "p99 read latency is {{ $value | humanizeDuration }} at {{ $labels.process }}"}

@@ -139,9 +139,14 @@ def collect_counters(
     help="Measure hit rate and latency over this interval, not since startup.",
 )
 @click.option("--counters", "raw", is_flag=True, help="Also print the directory's raw counters.")
+@click.option(
+    "--check", is_flag=True, help="Exit with 1 if a cell, node, store or link is unhealthy."
+)
 @pass_cli
-def run_status_command(cli: CliContext, node: str, during: int, raw: bool) -> None:
+def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check: bool) -> None:
     """Show cluster health, usage, hit rate and latency."""
+    if check and node:
+        raise click.UsageError("--check covers the whole cluster: omit --node")
     with CliConnection(cli) as conn:
         report = _fetch_status_or_explain(cli, conn)
         if not node:
@@ -188,6 +193,8 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool) -> No
                     + [f"{name} {n}" for name, n in report.counters if raw and "/" not in name],
                 ),
             )
+            if check and (unhealthy or summary["broken_links"]):
+                click.get_current_context().exit(1)
             return
         address = next(
             (line.address for line in report.nodes if line.node == node and not line.store), None

@@ -681,7 +681,7 @@ class DirectoryLoop:
             self.machine.state, self._config, self._host.clock_us()
         )
         counters |= {"waiting": len(self._inbox)} | describe_readiness(self.unready_reason())
-        return (
+        return self.stats.correct_hit_counts(
             self.machine.state.counters
             | merge_counters(counters | self._hit_curve.collect_counters(), self._wire.counters)
             | self.extra_counters()

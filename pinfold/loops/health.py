@@ -58,6 +58,7 @@ class FailureDetector:
         self._now = now
         self.demands: Callable[[int], tuple[tuple[str, int, int], ...]] = lambda _now: ()
         self.eraser: Eraser | None = None
+        self.disk_errors = 0
         self._lease_ms = 0
         self._renewed_ms: dict[str, int] = {}  # time of the last lease renewal, by directory
         # Send time of the oldest unanswered heartbeat, by directory.
@@ -124,6 +125,7 @@ class FailureDetector:
             if medium is not None:
                 self._last_progress_ms[medium] = now
                 reason = event.reason if isinstance(event, events.WorkFailed) else None
+                self.disk_errors += reason is Reason.FAILED and medium == DISK
                 # Report a full disk only if it made a request fail. Otherwise the disk merely has
                 # less space than configured.
                 if reason is Reason.NO_SPACE and (medium or ready.reply):

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import nlargest
 from itertools import islice
 from typing import Any, Final
@@ -54,7 +54,7 @@ from pinfold.core.ids import (
 )
 from pinfold.core.node.state import NodeState, get_tier_usage
 from pinfold.core.orders import Fetch, HeartbeatSeen, Order, Spill
-from pinfold.core.reports import CopyDone, CopyFailed, Heartbeat
+from pinfold.core.reports import CopyDone, CopyFailed, Heartbeat, Part
 from pinfold.core.requests import Blocks, HaveRead, NodeRefused, Read
 from pinfold.loops.traces import Tracer, derive_traceparent_for_move, extract_trace
 from pinfold.transport.base import Counters
@@ -158,6 +158,11 @@ def estimate_quantile_us(histogram: Mapping[str, int], quantile: float) -> int:
     return 0
 
 
+CORRECTED: Final = ("prefix_chunks", "prefix_hits", "process.misses")
+"""The counters of `Locate.correction`."""
+CORRECTION_MAX: Final = 65_536
+
+
 class DirectoryStats(Stats):
     """Directory statistics, with holds and moves derived from the persisted records.
 
@@ -168,7 +173,21 @@ class DirectoryStats(Stats):
         super().__init__()
         self._recent_misses: OrderedDict[tuple[Peer, str], None] = OrderedDict()
         """Recent lookups that missed, so that a retried lookup is not counted again."""
+        self._corrections = dict.fromkeys(CORRECTED, 0)
+        self._reported: dict[str, tuple[int, int]] = {}
+        """Each corrected counter's last value, before and after its correction."""
         self.reset_for_term((), 0)
+
+    def correct_hit_counts(self, counters: dict[str, int]) -> dict[str, int]:
+        """Apply the clients' corrections. No counter falls, which would look like a restart."""
+        for name in CORRECTED:
+            raw = counters.get(name, 0)
+            last_raw, last = self._reported.get(name, (0, 0))
+            if raw < last_raw:  # a new term has reset the counter
+                self._corrections[name] = last = 0
+            counters[name] = max(raw + self._corrections[name], last)
+            self._reported[name] = raw, counters[name]
+        return counters
 
     def reset_for_term(self, holds: Iterable[Hold], now_us: int) -> None:
         """Reset the tracked moves and holds for a new term, which starts with `holds`."""
@@ -199,8 +218,12 @@ class DirectoryStats(Stats):
         if type(event) is Locate and ready.reply:
             response = ready.reply[0].message.answer
             missing = len(event.groups) - len(response.routes) if type(response) is Located else 0
-            if missing and (event.client, event.token) not in self._recent_misses:
+            missing *= event.counted
+            is_new = (event.client, event.token) not in self._recent_misses
+            if (missing or event.correction) and is_new:
                 self.count_event("misses", missing)
+                for name, change in zip(CORRECTED, event.correction, strict=False):
+                    self._corrections[name] += change if abs(change) <= CORRECTION_MAX else 0
                 self._recent_misses[event.client, event.token] = None
                 if len(self._recent_misses) > TRACKED_MAX:
                     self._recent_misses.popitem(last=False)
@@ -265,6 +288,7 @@ class DirectoryStats(Stats):
             "unreachable_chunks": state.unreachable_chunks,
         }
         values |= {"groups": len(state.groups), "sessions": len(state.sessions)}
+        values |= {f"failing.{part}.{name}": 1 for part, name in _iter_failing_parts(state)}
         values["misses"] = values.get("misses", 0) + state.counters.get("pins_missed", 0)
         for kind, held in self._holds.items():
             values[f"held.{kind.name.lower()}"] = self._held_counts[kind]
@@ -312,6 +336,16 @@ class DirectoryStats(Stats):
                 else evolve(previous, holds=previous.holds + count)
             )
         return tuple(holders.values())[:REPORTED_HOLDERS_MAX]
+
+
+def _iter_failing_parts(state: DirectoryState) -> Iterator[tuple[str, str]]:
+    """Yield each failing part, with its node or shared store. `broken_links.py` has the links."""
+    for name, node in state.nodes.items():
+        if not node.alive and not node.draining:
+            yield "lease", name
+        for symptom in state.links[name].symptoms if node.alive and name in state.links else ():
+            if symptom.part in (Part.DISK, Part.STORE, Part.LATENCY):
+                yield symptom.part.name.lower(), symptom.subject or name
 
 
 READ_METRICS: Final = [f"read.{tier.name}" for tier in Tier]

@@ -98,6 +98,14 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
             "1 for each pair of running processes that cannot communicate.",
             "link",
         ),
+        _make_gauge(
+            "failing",
+            _DIRECTORY_ONLY,
+            "process.failing.",
+            "1 for each failing `store`, and each node with a bad `lease`, `disk` or `latency`.",
+            "part",
+            "name",
+        ),
         _make_counter(
             "groups_lost",
             _DIRECTORY_ONLY,
@@ -426,6 +434,9 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
             "wire.problem_",
             "Messages and connections rejected by the transport.",
             "kind",
+        ),
+        _make_counter(
+            "disk_errors", _NODE_ONLY, "process.disk_errors", "I/O errors of a node's own disk."
         ),
         _make_counter(
             "failed_work",

@@ -6,13 +6,20 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="pinfold", instance="a"}', values: "0x30"}
-      - {series: 'pinfold_ready{process="directory"}', values: "0x30"}
+      - {series: 'pinfold_ready{cell="c", instance="c", process="directory"}', values: "0x30"}
+      - {series: 'pinfold_nodes{cell="d", instance="d", standing="alive"}', values: "0x30"}
+      - {series: 'pinfold_nodes{cell="d", instance="d", standing="away"}', values: "2x30"}
+      - {series: 'pinfold_ready{cell="d", instance="d", process="directory"}', values: "1x30"}
+      - {series: 'pinfold_ready{cell="d", process="node/n1"}', values: "0x30"}
+      - {series: 'pinfold_ready{cell="d", process="node/n2"}', values: "0x30"}
+      - {series: 'pinfold_failing{part="store", name="cold"}', values: "1x30"}
+      - {series: 'pinfold_failing{part="latency", name="n1"}', values: "1x30"}
       - {series: 'pinfold_failed_commits_total{outcome="refused"}', values: "0+1x30"}
       - {series: 'pinfold_nodes{standing="away"}', values: "1x30"}
       - {series: 'pinfold_broken_link{link="node n1 <-> node n2"}', values: "1x30"}
       - {series: 'pinfold_under_replicated_groups', values: "3x30"}
       - {series: 'pinfold_copies_rotten_total', values: "0x20 1x10"}
-      - {series: 'pinfold_failed_work_total{process="node/n1", reason="FAILED"}', values: "0+5x30"}
+      - {series: 'pinfold_disk_errors_total{process="node/n1"}', values: "0+5x30"}
       - {series: 'pinfold_tier_short_bytes{process="node/n1"}', values: "4096 0 4096 4096 0 4096x25"}
       - {series: 'pinfold_commit_seconds_bucket{le="0.1"}', values: "0+90x30"}
       - {series: 'pinfold_commit_seconds_bucket{le="0.2"}', values: "0+100x30"}
@@ -36,6 +43,9 @@ tests:
         exp_samples:
           - {labels: '{alertname="PinfoldCannotCommit"}', value: 1}
           - {labels: '{alertname="PinfoldDiskFails"}', value: 1}
+          - {labels: '{alertname="PinfoldDirectoryIsolated"}', value: 1}
+          - {labels: '{alertname="PinfoldSlowLink"}', value: 1}
+          - {labels: '{alertname="PinfoldStoreFails"}', value: 1}
           - {labels: '{alertname="PinfoldDiskShort"}', value: 1}
           - {labels: '{alertname="PinfoldDown"}', value: 1}
           - {labels: '{alertname="PinfoldEtcdNearQuota"}', value: 1}
@@ -73,6 +83,22 @@ tests:
           - {labels: '{alertname="PinfoldNoLeader", cell="c2"}', value: 1}
           - {labels: '{alertname="PinfoldSlowCommits", cell="c2"}', value: 1}
 
+  - name: a dead standby or a directory that is not scraped hides no alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pinfold", instance="d2"}', values: "1 0x29"}
+      - {series: 'pinfold_up{job="pinfold", instance="d2", cell="c1", process="directory"}', values: "1 stale"}
+      - {series: 'pinfold_ready{instance="d1", cell="c1", process="directory"}', values: "1x30"}
+      - {series: 'pinfold_failing{cell="c1", part="lease", name="n1"}', values: "1x30"}
+      - {series: 'pinfold_ready{cell="c2", process="node/n1"}', values: "0x30"}
+    promql_expr_test:
+      - expr: count by (alertname, cell) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="PinfoldDown", cell="c1"}', value: 1}
+          - {labels: '{alertname="PinfoldNodeAway", cell="c1"}', value: 1}
+          - {labels: '{alertname="PinfoldNotReady", cell="c2"}', value: 1}
+
   - name: no alert fires
     interval: 1m
     input_series:
@@ -82,7 +108,7 @@ tests:
       - {series: 'pinfold_failed_commits_total{outcome="refused"}', values: "3x30"}
       - {series: 'pinfold_nodes{standing="away"}', values: "0 1 1 0x27"}
       - {series: 'pinfold_copies_rotten_total', values: "2x30"}
-      - {series: 'pinfold_failed_work_total{process="node/n1", reason="FAILED"}', values: "7x30"}
+      - {series: 'pinfold_disk_errors_total{process="node/n1"}', values: "7x30"}
       - {series: 'pinfold_failed_work_total{process="node/n1", reason="NO_SPACE"}', values: "0+5x30"}
       - {series: 'pinfold_tier_short_bytes{process="node/n1"}', values: "4096 4096 0x28"}
       - {series: 'pinfold_commit_seconds_bucket{le="0.1"}', values: "0+100x30"}

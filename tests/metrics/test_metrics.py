@@ -55,6 +55,7 @@ pinfold_balancing_total action
 pinfold_broken_link link
 pinfold_commit_seconds
 pinfold_copies_rotten_total
+pinfold_disk_errors_total
 pinfold_dropped_messages_total
 pinfold_estimate_chunks_total capacity
 pinfold_estimate_misses_total capacity
@@ -63,6 +64,7 @@ pinfold_etcd_denied call
 pinfold_evictions_total cause
 pinfold_failed_commits_total outcome
 pinfold_failed_work_total reason
+pinfold_failing part name
 pinfold_fenced_orders_total
 pinfold_fenced_words_total word
 pinfold_groups

@@ -434,3 +434,47 @@ def test_connection_limits_are_configurable():
             refused,
         ):
             _ = [cache.stat(address, timeout_ms=1_000) for cache in (second, third)]
+
+
+def read_hit_counts(cache, cell=None):
+    report = cache.status()
+    counters = dict((report.cells[cell] if cell else report).counters)
+    return Counter(
+        chunks=counters["prefix_chunks"],
+        usable=counters["prefix_hits"],
+        misses=counters["process.misses"],
+    )
+
+
+@pytest.mark.parametrize("pins", ["", "request"])
+@pytest.mark.parametrize(
+    "options", [{"home": "c1"}, {"home": "c2"}, {"route_by": "group"}, {"route_by": "model"}]
+)
+def test_hit_counts_are_those_of_the_client(fleet, client1, client2, options, pins):
+    chain = make_keys(20)
+    put_groups(client2, chain[:3] + chain[8:12])
+    put_groups(client1, chain[3:7] + chain[12:18])
+    before = read_hit_counts(client1, options.get("home")), read_hit_counts(client1)
+    with connect(fleet.endpoint, **options) as cache:
+        assert cache.find_prefix(chain, request=pins) == 7
+    with connect(fleet.endpoint, **options) as cache:
+        assert_readable(cache, chain[:7])
+    seen = Counter(chunks=20, usable=7, misses=3)
+    assert read_hit_counts(client1, options.get("home")) - before[0] == seen
+    assert read_hit_counts(client1) - before[1] == seen
+
+
+def test_estimate_sees_each_lookup_once_and_check_sees_a_dead_cell(capfd):
+    with LocalCells(2, OPTIONS) as cells:
+        cli, chain = make_cli_runner(capfd, ["--config", str(cells.config_file)]), make_keys(4)
+        with connect(cells.endpoint, home="c1") as one, connect(cells.endpoint, home="c2") as two:
+            one.put_many([(key, [bytes(1 << 20)]) for key in make_keys(4)])
+            two.put_many([(key, [bytes(1 << 20)]) for key in chain])
+            for _ in range(200):
+                assert one.find_prefix(chain + make_keys(4)) == 4
+        status = cli("status", "--check", "--json").data
+        assert status["prefix_hit_rate"] == 0.5
+        assert status["estimated_hit_rates"]["1"] == pytest.approx(0.5, abs=0.02)
+        cells.cells["c2"].kill("directory")
+        cli("status", code=0)
+        assert "c2: not responding" in cli("status", "--check", code=1).out

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from pinfold.client.calls import CLIENT_PLACEHOLDER, AskEveryCell
 from pinfold.client.cells import labels, merging
+from pinfold.client.cells.hit_counts import Correction, compute_corrections
 from pinfold.client.cells.routing import Cell, Router
 from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
@@ -171,10 +172,22 @@ def _plan_single_group_op(router: Router, op: Any, body: Any, group: GroupId) ->
             if other := (
                 yield from _find_cell_with_group(router.fallback_cells(group, cell), group)
             ):
+                is_miss = outcome.refusal.reason in UNREADABLE_REASONS - {"NotSealed"}
+                if is_miss and isinstance(body, GetGroup | commands.Pin):
+                    yield from _send_corrections(router, {cell: (0, 0, -1)})
                 cell, outcome = other, (yield {other: op})[other]
     if isinstance(outcome, Done):
         router.remember_group_cell(group, cell)
     return outcome
+
+
+def _send_corrections(router: Router, corrections: dict[Cell, Correction]) -> Plan[None]:
+    if corrections:
+        empty = commands.Locate(CLIENT_PLACEHOLDER, "", (), touch=False)
+        yield {
+            cell: TimedOp(Ask(evolve(empty, correction=each)), router.options.cell_wait_ms)
+            for cell, each in corrections.items()
+        }
 
 
 def _group_by_cell(pairs: Iterable[tuple[Cell | None, GroupId]]) -> dict[Cell, tuple[GroupId, ...]]:
@@ -197,10 +210,13 @@ def _plan_lookup(
     holds: dict[GroupId, HoldId] = {}
     absent: dict[GroupId, Any] = {}
     outcomes: list[CellOutcome] = []
+    counted_by: dict[Cell, Sequence[GroupId]] = {}
 
-    def query_cells(pairs: Iterable[tuple[Cell | None, GroupId]]) -> Plan[None]:
+    def query_cells(
+        pairs: Iterable[tuple[Cell | None, GroupId]], *, counted: bool = True
+    ) -> Plan[None]:
         parts = {
-            cell: evolve(body, groups=groups, prefix=False)
+            cell: evolve(body, groups=groups, prefix=False, counted=counted)
             for cell, groups in _group_by_cell(pairs).items()
         }
         responses = yield {
@@ -211,6 +227,7 @@ def _plan_lookup(
             outcomes.append(outcome)
             if isinstance(outcome, Done):
                 value = outcome.value
+                counted_by.setdefault(cell, parts[cell].groups if counted else ())
                 routes.update({route.group: route for route in value.routes})
                 holds.update(
                     zip(
@@ -274,7 +291,10 @@ def _plan_lookup(
             answers.Located((*routes.values(), *(probed[cell][group] for cell, group in hits)), ())
         )
     source = {group: cell for cell, group in reversed(hits)}
-    yield from query_cells((source.get(group), group) for group in owners)
+    at_owner = set(routes)
+    yield from query_cells(((source.get(group), group) for group in owners), counted=False)
+    corrections = compute_corrections(body, counted_by, at_owner, routes.keys())
+    yield from _send_corrections(router, corrections)
 
     order = body.groups if isinstance(body, commands.Locate) else tuple(owners)
     kept = list((takewhile if body.prefix else filter)(routes.__contains__, order))

@@ -180,7 +180,13 @@ def probe_cell(
 
     (answer,) = _submit_to_cell(
         cell,
-        [Ask(commands.Locate(CLIENT_PLACEHOLDER, "", tuple(groups), prefix=False, touch=False))],
+        [
+            Ask(
+                commands.Locate(
+                    CLIENT_PLACEHOLDER, "", tuple(groups), prefix=False, touch=False, counted=False
+                )
+            )
+        ],
         wait_ms,
         False,
     )

@@ -1,0 +1,43 @@
+"""Corrects the cells' hit counts, so that they give what the client saw across all cells.
+
+A group counts once, at its owner. The owner knows neither what other cells had, nor whether a
+chunk of another owner ended the usable prefix.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from itertools import takewhile
+
+from pinfold.client.cells.routing import Cell
+from pinfold.core.commands import Locate, PinPrefix
+from pinfold.core.ids import GroupId
+
+Correction = tuple[int, int, int]
+"""See `Locate.correction`."""
+
+
+def compute_corrections(
+    lookup: Locate | PinPrefix,
+    counted_by: Mapping[Cell, Sequence[GroupId]],
+    at_owner: Collection[GroupId],
+    found: Collection[GroupId],
+) -> dict[Cell, Correction]:
+    """Return the corrections that are not zero.
+
+    `counted_by` has the groups that each responding cell has counted. The first cell also takes
+    those whose owner did not respond.
+    """
+    is_chain = lookup.chain and getattr(lookup, "touch", True)
+    usable = set(takewhile(found.__contains__, lookup.groups))
+    orphans = set(lookup.groups).difference(*counted_by.values())
+    corrections: dict[Cell, Correction] = {}
+    for cell, groups in counted_by.items():
+        own = orphans.union(groups)
+        hits = len(own & usable) - len(list(takewhile(at_owner.__contains__, groups)))
+        misses = len(own.difference(usable if lookup.prefix else found))
+        misses -= len(set(groups).difference(at_owner))
+        if any(correction := (len(orphans) * is_chain, hits * is_chain, misses)):
+            corrections[cell] = correction
+        orphans.clear()
+    return corrections

@@ -1,0 +1,24 @@
+"""One fault of `make alerts`, which replays them all."""
+
+import shutil
+
+import pytest
+
+from tests.alerts.faults import EXPECTED, FAULTS, OUTAGE, record_fault
+from tests.alerts.replay import list_fired_alerts
+
+
+def test_every_fault_has_expected_alerts():
+    assert EXPECTED.keys() == {*FAULTS, OUTAGE}
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(
+    not all(map(shutil.which, ("promtool", "weed"))), reason="needs promtool and SeaweedFS's weed"
+)
+def test_bucket_outage_names_the_store_unless_it_is_short(tmp_path):
+    samples = record_fault(OUTAGE, tmp_path)
+    # Tests that run in parallel can really slow the servers down.
+    fired = [each for each in list_fired_alerts(samples, minutes=20) if not each.startswith("Slow")]
+    assert fired == ["StoreFails shared"]
+    assert list_fired_alerts(samples, minutes=1.5) == set()
