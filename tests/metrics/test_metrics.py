@@ -413,6 +413,21 @@ def test_bad_messages_and_corruption_increase_error_metrics(
 
 
 @pytest.mark.processes
+def test_unreadable_file_counts_as_a_disk_error(cluster: LocalCluster, cache: Connection) -> None:
+    put_group(cache, "loop", node="n1", tier=Tier.SSD)
+    copy = cache.describe(make_key("loop")).copies[0].copy
+    (file,) = [path for path in (cluster.data / "n1" / "ssd").rglob("*") if str(copy) in path.name]
+    file.unlink()
+    file.symlink_to(file)
+    expect_metrics_to_increase(
+        cluster,
+        lambda: expect_refusal(lambda: cache.get_cache(make_key("loop"), timeout_ms=2_000)),
+        "disk_errors_total",
+    )
+    file.unlink(missing_ok=True)
+
+
+@pytest.mark.processes
 def test_status_and_top_report_hit_rate_and_bottleneck(
     cluster: LocalCluster, cache: Connection, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -508,6 +523,7 @@ def test_killed_node_shows_in_health_checks_and_metrics(
         assert http_get(f"{endpoint.url}/livez") == (503, "node/n2 is not responding\n")
         assert 'pinfold_up{process="node/n2"} 0.0' in http_get(f"{endpoint.url}/metrics")[1]
         expect_metrics_to_increase(cluster, lambda: None, "node_lapses_total")
+        assert metric_value("failing", dict(cluster.figures()["directory"] or {})) == 1
         cluster.restart("n2")
         cluster.wait_ready()
         wait_until(lambda: http_get(f"{endpoint.url}/readyz") == (200, "ok\n"), "n2 is ready")
