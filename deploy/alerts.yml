@@ -38,6 +38,11 @@ groups:
           max by (cell, process) (rate(pinfold_disk_errors_total[2m]) > 0
             or (pinfold:failing_node{part="disk"} unless on (cell, process) max_over_time(pinfold_tier_short_bytes[5m]) > 0))
 
+      - record: pinfold:at_resource_limit
+        expr: >
+          max by (cell, process) (rate(pinfold_resource_errors_total[2m]) > 0
+            or rate(pinfold_wire_problems_total{kind="CannotConnect"}[2m]) > 0)
+
       - alert: PinfoldDown
         expr: pinfold:down or on (job, instance) up{job="pinfold"} == 0
         for: 1m
@@ -122,8 +127,14 @@ groups:
         labels: {severity: warn}
         annotations: {summary: "corrupt data was detected"}
 
+      - alert: PinfoldResourceLimit
+        expr: pinfold:at_resource_limit
+        for: 3m
+        labels: {severity: warn}
+        annotations: {summary: "{{ $labels.process }} is out of file descriptors, threads or memory"}
+
       - alert: PinfoldDiskFails
-        expr: pinfold:failing_disk
+        expr: pinfold:failing_disk unless on (cell, process) pinfold:at_resource_limit
         for: 3m
         labels: {severity: warn}
         annotations: {summary: "the disk of {{ $labels.process }} is failing, slow or hung"}
@@ -176,7 +187,7 @@ groups:
       - alert: PinfoldStrangers
         expr: >
           sum by (cell, process) (rate(pinfold_dropped_messages_total[5m])) > 0.1
-          or sum by (cell, process) (rate(pinfold_wire_problems_total[5m])) > 0.1
+          or sum by (cell, process) (rate(pinfold_wire_problems_total{kind!="CannotConnect"}[5m])) > 0.1
         for: 10m
         labels: {severity: warn}
         annotations: {summary: "{{ $labels.process }} is receiving invalid or unauthorized messages"}

@@ -58,7 +58,7 @@ class FailureDetector:
         self._now = now
         self.demands: Callable[[int], tuple[tuple[str, int, int], ...]] = lambda _now: ()
         self.eraser: Eraser | None = None
-        self.disk_errors = 0
+        self.disk_errors = self.resource_errors = 0
         self._lease_ms = 0
         self._renewed_ms: dict[str, int] = {}  # time of the last lease renewal, by directory
         # Send time of the oldest unanswered heartbeat, by directory.
@@ -122,9 +122,11 @@ class FailureDetector:
                 self._operations[operation.job] = medium, now
         if type(event) in COMPLETION_TYPES:
             medium, _ = self._operations.pop(event.job, (self._listings.pop(event.job, None), 0))
+            self.resource_errors += (is_at_limit := getattr(event, "is_at_limit", False))
             if medium is not None:
                 self._last_progress_ms[medium] = now
                 reason = event.reason if isinstance(event, events.WorkFailed) else None
+                reason = None if is_at_limit else reason  # the medium is not at fault
                 self.disk_errors += reason is Reason.FAILED and medium == DISK
                 # Report a full disk only if it made a request fail. Otherwise the disk merely has
                 # less space than configured.

@@ -439,6 +439,12 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
             "disk_errors", _NODE_ONLY, "process.disk_errors", "I/O errors of a node's own disk."
         ),
         _make_counter(
+            "resource_errors",
+            _NODE_ONLY,
+            "process.resource_errors",
+            "Storage operations refused for lack of a file descriptor, thread or memory.",
+        ),
+        _make_counter(
             "failed_work",
             _NODE_ONLY,
             "process.work_failed.",

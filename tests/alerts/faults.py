@@ -10,6 +10,9 @@ FAULTS = {
     f"{kind} {each.location.format(a='n1', b='n2')}": each
     for kind, scenarios in SCENARIOS.items()
     for each in scenarios
+} | {
+    f"files {name}": FaultScenario(name, lambda cluster, *_, n=name: cluster.exhaust(n, "files"))
+    for name in ("n1", "directory")
 }
 OUTAGE = "bucket outage"
 EXPECTED = {
@@ -35,6 +38,8 @@ EXPECTED = {
     "hung-store shared": {"StoreFails shared"},
     "full-store shared": {"StoreFails shared"},
     "slow-dns n1, killed": {"Down node/n1"},
+    "files n1": {"ResourceLimit node/n1"},
+    "files directory": {"ResourceLimit directory"},
     OUTAGE: {"StoreFails shared"},
 }
 

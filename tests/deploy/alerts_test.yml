@@ -20,6 +20,7 @@ tests:
       - {series: 'pinfold_under_replicated_groups', values: "3x30"}
       - {series: 'pinfold_copies_rotten_total', values: "0x20 1x10"}
       - {series: 'pinfold_disk_errors_total{process="node/n1"}', values: "0+5x30"}
+      - {series: 'pinfold_resource_errors_total{process="node/n2"}', values: "0+5x30"}
       - {series: 'pinfold_tier_short_bytes{process="node/n1"}', values: "4096 0 4096 4096 0 4096x25"}
       - {series: 'pinfold_commit_seconds_bucket{le="0.1"}', values: "0+90x30"}
       - {series: 'pinfold_commit_seconds_bucket{le="0.2"}', values: "0+100x30"}
@@ -46,6 +47,7 @@ tests:
           - {labels: '{alertname="PinfoldDirectoryIsolated"}', value: 1}
           - {labels: '{alertname="PinfoldSlowLink"}', value: 1}
           - {labels: '{alertname="PinfoldStoreFails"}', value: 1}
+          - {labels: '{alertname="PinfoldResourceLimit"}', value: 1}
           - {labels: '{alertname="PinfoldDiskShort"}', value: 1}
           - {labels: '{alertname="PinfoldDown"}', value: 1}
           - {labels: '{alertname="PinfoldEtcdNearQuota"}', value: 1}

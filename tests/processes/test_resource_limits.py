@@ -49,6 +49,8 @@ def test_servers_keep_their_data_and_recover(resource):
             assert cache.get_cache(memory).data[0] == make_block(memory)
         assert not cluster.ended()
         fresh, before = cluster.connect("fresh", timeout_ms=30_000), cluster.figures()["node/n1"]
+        assert before["process.disk_errors"] == 0
+        assert before["process.resource_errors"] or resource == "memory"  # which refuses earlier
         fresh.put_cache(new, [make_block(new)])
         for key in memory, disk, new:
             assert fresh.get_cache(key).data[0] == make_block(key)
