@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from math import prod
 from typing import Any
 
 from pinfold.client.aio import AsyncConnection, _await_shielded
@@ -93,6 +95,12 @@ class _ClientBase(Endpoint, ConnectionBase):
         if not isinstance(node, NodeEndpoint):
             raise TypeError(f"expected a `NodeEndpoint` of this process, got {node!r}")
         op = self._make_begin_write_op(key, sizes, node.address, Tier.DRAM, request, keep_pin)
+        if key.layout.shape and (bits := re.match(r"[a-z]+(8|16|32|64)", key.layout.dtype)):
+            expected = prod(key.layout.shape) * int(bits[1]) // 8
+            if wrong := set(op.spec.sizes) - {expected}:
+                raise ValueError(
+                    f"a block in the key's layout has {expected} bytes, not {min(wrong)}"
+                )
         if op.spec.slots > node._loop.machine.config.group_slots:
             raise make_failure("TooLarge", f"{op.spec.size_bytes} bytes do not fit on {op.node}")
         op.spec = evolve(op.spec, parent=None if parent is None else to_group_id(parent))

@@ -16,7 +16,7 @@ from pinfold.core.errors import Refusal
 from pinfold.core.events import ProcessExited
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import SLOT_BYTES, CopyId, Layout, Peer
-from pinfold.core.node.state import Copy
+from pinfold.core.node.state import Condition, Copy
 from pinfold.core.requests import Acquire, NodeRefused
 from pinfold.loops.future import CallFailed
 from pinfold.loops.interrupts import run_to_completion
@@ -144,6 +144,11 @@ class PoolGuards:
         with self.lock:
             view._check_open()
             copy = self._loop.machine.state.copies[copy_id]
+            if copy.failed or copy.condition is Condition.FREEING:
+                self._end_guards(view._owner)
+                raise make_failure(
+                    "Freeing", "the reservation has expired or was purged: seal within `timeout_ms`"
+                )
             checksums = self.tier.adopt_blocks(copy.places[0].instance, copy.spec)
             self._end_guards(view._owner)
         return checksums

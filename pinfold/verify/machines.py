@@ -162,6 +162,10 @@ def check_module(target: str, max_states: int = STATES_MAX) -> MachineResult:
     if missing := [each for each in needed if each not in names]:
         raise BadMachine(f"{module} does not define {missing[0]!r}")
     successors = names["successors"] if "successors" in needed else None
+    if "check_options" not in names and (unused := names.keys() & {"deadlocks", "goal"}):
+        print(
+            f"pinfold: `{min(unused)}` is not checked: put it in `check_options`", file=sys.stderr
+        )
     options = names.get("check_options", {})
     if not isinstance(options, dict) or options.keys() - {"deadlocks", "goal"}:
         raise BadMachine('`check_options` must be a dictionary with "deadlocks", "goal" or both')

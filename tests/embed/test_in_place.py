@@ -263,3 +263,15 @@ def test_attention_example_decodes_as_without_a_cache():
     assert "share 10 pages" in output
     assert re.search(r" [1-9]\d* other groups were moved and [1-9]\d* evicted", output)
     assert len(set(re.findall(r"as without a cache: (.*)", output))) == 2
+
+
+def test_reservation_names_a_wrong_size_and_its_expiry(start):
+    cache, node = start(bytearray(8 * PAGE))
+    with pytest.raises(ValueError, match="has 8192 bytes, not 4096"):
+        cache.reserve(node, Key("t", "m", "1", Layout("bfloat16", (2, 2_048)), "p", 1), PAGE)
+    with cache.reserve(node, KEY, PAGE) as group:
+        cache.purge(KEY.tenant)
+        (copy,) = node._loop.machine.state.copies.values()
+        wait_until(lambda: node._loop.machine.state.copies[copy.id].free_ordered, "it is freed")
+        with pytest.raises(CallFailed, match="expired or was purged"):
+            group.seal()
