@@ -57,11 +57,11 @@ newest:
 demo: $(STAMP)
 	$(BIN)/pinfold demo $(DEMO_FLAGS)
 
-# A 20-minute soak test with default settings and continuous faults (docs/workloads.md). SOAK_FLAGS="--minutes 120 --seed 7"
+# A 20-minute soak test with default settings and continuous faults (docs/chaos.md). SOAK_FLAGS="--minutes 120 --seed 7"
 soak: $(STAMP)
 	$(BIN)/pinfold soak $(SOAK_FLAGS)
 
-# A month of routine work on a full site under load (docs/chaos.md). Needs etcd, weed and openssl. MONTH_FLAGS="drain keys"
+# A month of routine work on a full site under load (tests/month). Needs etcd, weed and openssl. MONTH_FLAGS="drain keys"
 month: $(STAMP)
 	$(BIN)/python -m tests.month $(MONTH_FLAGS)
 	$(if $(MONTH_FLAGS),,$(BIN)/python -m tests.links)
@@ -95,11 +95,11 @@ transformers: torch
 	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -c "from huggingface_hub import snapshot_download as get; \
 	get('HuggingFaceTB/SmolLM2-135M-Instruct', allow_patterns=['*.json', '*.txt', 'model.safetensors'])"
 
-# The README's example with a 900-token prompt, timed (docs/engines/transformers.md).
+# The README's example with a 900-token prompt, timed (docs/engines/others.md).
 demo-transformers: transformers
 	$(BIN)/python -m benchmarks.transformers_prefix
 
-# Needs a GPU: compare vLLM with and without pinfold, run the device tests, and print a report (docs/gpu.md).
+# Needs a GPU: compare vLLM with and without pinfold, run the device tests, and print a report (docs/engines/vllm.md).
 gpu:
 	@PYTHON=$(PYTHON) tests/engines/cuda/run_on_gpu $(GPU_FLAGS)
 

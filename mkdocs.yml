@@ -19,39 +19,19 @@ nav:
   - Home: README.md
   - Guide:
       - docs/install.md
-      - docs/support.md
       - docs/architecture.md
-      - docs/client.md
-      - docs/gpu.md
-      - docs/embedding.md
-      - docs/backends.md
-      - docs/workloads.md
-      - docs/chaos.md
-      - docs/performance.md
-      - docs/verification.md
-  - Engines:
-      - docs/engines/README.md
       - docs/engines/vllm.md
-      - docs/engines/lmcache.md
-      - docs/engines/sglang.md
-      - docs/engines/transformers.md
+      - docs/engines/others.md
       - docs/engines/identity.md
-      - docs/engines/weight-updates.md
-  - Operations:
+      - docs/client.md
+      - docs/embedding.md
+      - docs/chaos.md
       - docs/operations/deployment.md
-      - docs/operations/site.md
-      - docs/operations/kubernetes.md
       - docs/operations/capacity.md
-      - docs/operations/cells.md
-      - docs/operations/tenants.md
-      - docs/operations/hot-spots.md
-      - docs/operations/object-storage.md
       - docs/operations/security.md
-      - docs/operations/monitoring.md
-      - docs/operations/troubleshooting.md
-      - docs/operations/upgrades.md
-      - docs/operations/high-availability.md
       - docs/operations/recovery.md
+      - docs/operations/monitoring.md
+      - docs/performance.md
   - Reference:
       - docs/reference/python.md
       - docs/reference/cli.md
@@ -85,6 +65,8 @@ nav:
       - specs/invariants.md
       - specs/failure_model.md
       - specs/why.md
+      - specs/compatibility.md
+      - specs/verification.md
       - specs/scenarios.md
       - specs/explorer.md
       - specs/simulator.md

@@ -4,6 +4,11 @@ A commit can fail in two ways. A failure that a retry, more space or a restart m
 as an `Outcome`, with the cause in `failure`. Any other failure (an invalid write, a fenced or
 closed handle) raises a `StoreError`, and nothing is applied. docs/reference/errors.md lists the
 exceptions and their exit codes.
+
+`RecordCodec` (`backends/metadata/records.py`) serializes records, and encodes keys in scan order.
+Pass `versions=FORMAT` (`core/directory/state.py`), so that another record format is reported as a
+version mismatch instead of corruption. A store with its own encoding must also keep each record's
+`unknown_fields`, as `pack` and `unpack` in `core/plain.py` do.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Directory CPU of two cells against one, and a capacity model based on the measured costs."""
+"""Directory CPU of two cells against one, and a capacity model based on the measured costs.
+
+The model runs the vLLM adapter's calls with one connection per rank and real bytes, on one node
+with 6 GiB of DRAM (15 GiB for the 70B model). A conversation has two turns of 4,096 new tokens,
+stored 2,048 per step. Shorter turns or steps cost more per token, as do chunks that are stored one
+at a time during decoding. The tokens per GPU derive from DeepSeek's published daily totals.
+"""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ from pinfold.processes.probe import NoAnswer
 from pinfold.testing import ChaosCluster
 from pinfold.verify.history.record import Recorder
 
-PAGE = Path(__file__).parents[1] / "docs" / "operations" / "high-availability.md"
+PAGE = Path(__file__).parents[1] / "docs" / "operations" / "recovery.md"
 BLOCK = bytes(range(256)) * 16
 TIMEOUT_MS = 300_000
 

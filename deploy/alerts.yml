@@ -1,4 +1,4 @@
-# Prometheus alerting rules, evaluated per cell. The runbook is in docs/operations/troubleshooting.md.
+# Prometheus alerting rules, evaluated per cell. The runbook is in docs/operations/monitoring.md.
 groups:
   - name: pinfold
     rules:

@@ -10,7 +10,7 @@ MANIFESTS = {
     "ha/directories.yml": ("directory.yml", 2),
 }
 """The template and the number of directories of each file."""
-HEADER = "# Generated from deploy/helm by `make manifests`. See docs/operations/kubernetes.md.\n"
+HEADER = "# Generated from deploy/helm by `make manifests`. See docs/operations/deployment.md.\n"
 
 
 def render_manifest(name: str) -> str:

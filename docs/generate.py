@@ -247,7 +247,8 @@ def generate_testing_page() -> Blocks:
     """Yield testing.md, the reference of the backend interfaces and conformance suites."""
     yield "# Backend and testing API"
     yield (
-        "The interfaces and conformance test suites for [custom backends](../backends.md) "
+        "The interfaces and conformance test suites for "
+        "[custom backends](../embedding.md#custom-backends) "
         "and [embeddings](../embedding.md#testing-your-host)."
     )
     yield from format_api_directives(

@@ -4,6 +4,8 @@ The leader rewrites c/leader several times per lease. A standby takes over after
 unchanged for a whole lease, measured on the standby's own clock and only while etcd was responding.
 So an etcd outage does not depose the leader. etcd's own leases are not used, because a stalled etcd
 member can revoke them early.
+
+A leader answers queries without consulting etcd for half a lease after each renewal.
 """
 
 from __future__ import annotations

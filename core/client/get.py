@@ -18,6 +18,12 @@ Waiting uses no attempt, and is bounded by the deadline.
 A route to a shared store has no address, so a replica is first loaded onto a node
 (`load_from_shared_store`). A corrupt copy is dropped. If it was the last copy, the call reports the
 corruption instead of a missing group.
+
+A client reads from shared memory if it can, then from its `near` node, then from memory on its
+host, and otherwise from a random copy. If that copy fails, it tries the others before it asks the
+directory. It refreshes frequently used routes with at most one background lookup a second. Replicas
+on SSD take reads once the group is read every second. Those of `copies=N` also do if the main copy
+fails.
 """
 
 from __future__ import annotations

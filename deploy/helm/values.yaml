@@ -1,4 +1,33 @@
-# See docs/operations/kubernetes.md.
+# See docs/operations/deployment.md.
+#
+# Unknown values are refused. The network policy restricts only ingress. All pods meet the `restricted` Pod Security
+# Standard, except per-host nodes.
+#
+# Under `nodes`, a limit or volume that is too small for its tier is refused. `auto` is rounded up to GiB, and means:
+#
+# - `resources.requests.memory`, `resources.limits.memory`: `dram`, plus the larger of 2 GiB and `dram`/16 + `ssd`/512.
+# - `storage`: `ssd` plus 10%. A volume claim has at least 55 GiB.
+# - `resources.requests.ephemeral-storage`: `storage`, if the SSD tier is an `emptyDir`.
+#
+# With `nodes.persistent`, `helm upgrade` keeps the size of the claims: expand them yourself before you raise `ssd`. A
+# tool that uses `helm template` must then also recreate the StatefulSet.
+#
+# Which pods a change restarts:
+#
+# - `nodes.replicas`, client keys: No pod.
+# - `directory.*`, `etcd.*` and `client.*` settings; a store's capacity: Directories.
+# - Adding or removing a cell: Directories, because commands in their pods need the cell list.
+# - A cell's `directory.replicas`: Directories, and that cell's nodes.
+# - Other values of a cell's `directory` or `nodes`: Those pods.
+# - `node.*` settings; a store's compression: Nodes.
+# - Other settings; `node.heartbeat`, and `directory.node_lease` if that is set: All pods.
+#
+# A drain may take nine minutes, but ends once no copy has left for 30 s (`drain --stall`), for example without a
+# directory. The node then stops within `node.stop_limit` (20 s). After a failed probe, the grace period is 60 s. A node
+# that hangs when its pod is deleted ignores SIGTERM for the full ten minutes, unless you pass `--grace-period=60` to
+# `kubectl delete pod`.
+#
+# With `nodes.tenant`, upgrade with `settings: {node.tenant: ""}` before you add a second tenant.
 
 image: pinfold # built from deploy/Containerfile
 imagePullSecrets: [] # [{name: registry}]

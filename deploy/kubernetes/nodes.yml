@@ -1,4 +1,4 @@
-# Generated from deploy/helm by `make manifests`. See docs/operations/kubernetes.md.
+# Generated from deploy/helm by `make manifests`. See docs/operations/deployment.md.
 apiVersion: v1
 kind: Service
 metadata: {name: pinfold-node}

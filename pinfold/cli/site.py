@@ -75,7 +75,7 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
     if not is_new and not is_site_folder(folder):
         raise ConfigError(
             f"{file} was not written by `pinfold site`: use another folder, or keep editing "
-            "the file (docs/operations/site.md#existing-clusters)"
+            "the file (docs/operations/deployment.md#existing-clusters)"
         )
     if cli.cell or cli.flags.keys() & {"site.cell", "keys.file"} or nodes.strip().isdigit():
         raise ConfigError(

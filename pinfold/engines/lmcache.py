@@ -5,7 +5,7 @@
         "adapter_params": {"endpoint": "tcp://HOST:7400", "revision": "REVISION"}}'
 
 LMCache submits jobs, is woken by one event per kind of job, and fetches each result once. Only its
-eviction thread blocks in this adapter. See `docs/engines/lmcache.md`.
+eviction thread blocks in this adapter. See `docs/engines/others.md`.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class BackgroundJobs:
 class PinfoldL2Adapter(L2AdapterInterface):
     """Stores LMCache's chunks in a cluster.
 
-    `docs/engines/lmcache.md` lists the options in `params`.
+    `docs/engines/vllm.md` lists the options in `params`.
     """
 
     def __init__(self, params: dict[str, Any], l1_memory_desc: Any = None) -> None:

@@ -5,7 +5,7 @@
           "class_name": "PinfoldStorage", "endpoint": "tcp://HOST:7400"}'
 
 SGLang calls the backend from threads that may block. With `interface_v1`, pages move directly
-between SGLang's host pool and the cache. See `docs/engines/sglang.md`.
+between SGLang's host pool and the cache. See `docs/engines/others.md`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ HIT_POLICIES: Final = (PoolHitPolicy.ALL_PAGES, PoolHitPolicy.TRAILING_PAGES)
 
 
 class PinfoldStorage(HiCacheStorage):
-    """Stores SGLang's pages in a cluster. `docs/engines/sglang.md` lists the options."""
+    """Stores SGLang's pages in a cluster. `docs/engines/vllm.md` lists the options."""
 
     rank_keyed_mha_drafts = True
     """Makes SGLang store every rank's heads of an MHA draft model, also beside an MLA model."""

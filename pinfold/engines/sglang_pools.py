@@ -1,4 +1,9 @@
-"""The host pools of SGLang that pinfold supports, and the names of their pages."""
+"""The host pools of SGLang that pinfold supports, and the names of their pages.
+
+With MLA, rank 0 stores the pages that all ranks have in common, and each rank stores its own Mamba
+state and draft heads. The main pool of DeepSeek V4 has no bytes, so each of its pages is a chunk of
+one byte. On an NPU, that model needs the hit policy `BLOCK_GROUPS`, which is not supported.
+"""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@
         cached = PrefixCache(model, cache)
         output = cached.generate(**inputs, max_new_tokens=20)
 
-See `docs/engines/transformers.md`.
+See `docs/engines/others.md`.
 """
 
 from __future__ import annotations

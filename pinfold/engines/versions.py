@@ -36,7 +36,7 @@ def require_attributes(engine: str, source: Any, *names: str) -> None:
         owner = getattr(source, "__name__", type(source).__name__)
         raise RuntimeError(
             f"pinfold: {engine} is not supported: {owner} has no {', '.join(missing)}; install a "
-            "tested version (docs/engines/README.md)"
+            "tested version (docs/engines/)"
         )
 
 

@@ -2,6 +2,10 @@
 
 The bytes are hashed on the host, which takes no device memory. Only checksums of one process are
 comparable, because kernels choose their own formats.
+
+The checksum covers the parameters and persistent buffers of the model and its draft model. vLLM's
+CPU kernels hide the weights of linear layers, so there it covers each layer's output for 16 fixed
+inputs.
 """
 
 from __future__ import annotations

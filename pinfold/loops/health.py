@@ -3,6 +3,24 @@
 The detector watches the node's messages and storage I/O. The directory uses symptoms only to choose
 where to place and read groups (`core/directory/records/health.py`), so a false report cannot break
 an invariant.
+
+Each symptom, its threshold and the cluster's response:
+
+- `receives nothing from the directory`: One node lease. The node is not ready and gets no new
+  copies.
+- `round trips to the directory take ...`: 250 ms, three times in a row. The node gets no new
+  copies.
+- `disk is slow or hung`, `is full`, `returns I/O errors`: I/O waits for 2 s, a put finds no space,
+  or reads of three copies fail. The node gets no new copies. If no I/O completes for 2 s or reads
+  fail, its SSD chunks are misses.
+- `store ... is slow or hung`, `is full`, `returns I/O errors`: No probe succeeds for 2 s, or I/O
+  waits for 10 s or fails. The node evicts instead of spilling; loads, drains and scans use other
+  nodes or stores. If no node can read the store, its chunks are misses.
+- `gets no response from node ...`: A fetch waits for 2 s. Drains and replicas of that node use
+  other targets.
+
+A hung store's symptom ends when it responds, and other storage symptoms 5 s after they were last
+observed. A drain with no reachable target keeps retrying and drops nothing.
 """
 
 from __future__ import annotations

@@ -3,6 +3,12 @@
 Small LRU caches hold a sample of the chunk IDs. Each touches a chain from its tail, and so keeps
 the ancestors of every chunk that it has. Single chunks can therefore be sampled. No decision
 depends on the estimate.
+
+- A size appears once its simulated cache is full, or has seen four times its capacity in lookups.
+  The estimate begins again when the directory restarts, and when the capacity in chunks has doubled
+  or halved.
+- On both public traces, with one and eight shards, it is within 2 points of exact LRU
+  (`tests/metrics/test_hit_curve.py`).
 """
 
 from __future__ import annotations

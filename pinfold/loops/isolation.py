@@ -3,6 +3,20 @@
 Work is served earliest deadline first. The deadline is the arrival plus a delay for the traffic
 class and the tenant's priority. The longest delay is far below every timeout, so low-priority work
 neither starves nor makes the node look unhealthy.
+
+After an idle period, a tenant can burst 100 ms of its write limit, and 250 ms of the others on each
+server. Protocol-8 clients report throttling as `NoSpace`, or as `Unreachable` when a read has
+waited several seconds.
+
+- Network. Migrations and a `low` tenant's requests share `node.fetch` (1 MiB) per loop iteration,
+  after online reads. A stream pauses for 2 ms per MiB while one of a higher priority moves bytes.
+  Other tenants' writes start on arrival, so mark bulk writers as `low`.
+- SSD and shared stores. Each I/O queue follows the order. A `low` tenant's SSD writes also wait
+  while reads are queued. Running I/O is not interrupted.
+
+The directory requests of a client without a tenant's key count for the first limited tenant whose
+group they store, hold or look up; a miss counts for none. Packets are not marked, and an admitted
+group is sent at line rate.
 """
 
 from __future__ import annotations

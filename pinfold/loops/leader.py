@@ -2,6 +2,9 @@
 
 Only the leader responds, and the highest term identifies it. Every directory lists the others in
 its handshake, so a peer needs only one address.
+
+Peers keep the last 16 addresses only in memory, so a process that may start while one directory is
+down needs several.
 """
 
 from __future__ import annotations

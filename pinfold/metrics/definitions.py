@@ -3,6 +3,15 @@
 Metric names are a public interface: `tests/metrics/test_metrics.py` fails if one changes, and
 CHANGELOG.md announces changes. They follow Prometheus conventions: base units, and `_total` for
 counters. `pinfold/loops/stats.py` collects the values and `endpoint.py` serves them.
+
+Hits and misses are counted as follows:
+
+- A node counts a hit for each group read, including through shared memory. A partial read counts
+  only if it includes the first block.
+- The directory counts a miss for each requested group that is absent. In a prefix lookup, all later
+  groups are misses too. Puts do not count.
+- With several cells, a lookup counts once, at the owner, with the result that the client got from
+  all cells.
 """
 
 from __future__ import annotations

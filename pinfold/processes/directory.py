@@ -235,7 +235,8 @@ def main(
     log = log.bind(shard=settings.directory.shard)
     if settings.directory.shards > 1:
         log.warning(
-            "nodes cannot be shared between shards: run cells instead (docs/operations/cells.md)"
+            "nodes cannot be shared between shards: run cells instead "
+            "(docs/operations/deployment.md)"
         )
     if settings.etcd.endpoints:
         from pinfold.processes.standby import ElectedDirectory

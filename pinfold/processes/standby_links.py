@@ -1,4 +1,20 @@
-"""Finds the nodes that a standby could serve: those that it reaches, and that reach it."""
+"""Finds the nodes that a standby could serve: those that it reaches, and that reach it.
+
+Nodes stay connected to every standby, and each standby connects back and publishes in etcd which
+nodes it reaches. The leader resigns when a standby has reached more nodes than it serves for 4 s.
+In an election, the standby with the most nodes has a head start of a third of `etcd.lease`. On a
+tie the leader stays, so directories do not trade places. Clients have no vote.
+
+If a directory takes over and then cannot serve a node that it reached, it leaves that node out of
+its count for ten minutes. That time doubles with each further failure.
+
+A standby of release 0.4 or earlier publishes no nodes. The leader yields to it only when no peer
+reaches the leader, so the two take turns while the cell is empty. Nodes of those releases count for
+a standby only after they have looked for a leader.
+
+A leader that reaches no node or client resigns after one node lease (five if no node is alive), if
+a standby reaches a node.
+"""
 
 from __future__ import annotations
 

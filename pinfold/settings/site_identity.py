@@ -3,6 +3,17 @@
 The identity is the set of public keys of the site's directories and nodes. Every site folder
 already has it, and it survives the rotation of one key at a time. Client and admin keys do not
 count, because their owners may use them in several sites.
+
+- A copy of a site's folder is the same site.
+- Directories and commands of 0.4 do not check the identity. Their stores in etcd are recognized by
+  the allowlist. Their metadata folders belong to the first site that starts a later directory on
+  them.
+
+A store also records the name of its cell, which the first directory with `--cell` or `site.cell`
+sets. If other directories run on that store, its endpoints must list one of them as
+`pinfold status` shows it. A named store on etcd refuses a directory without a name. Two directories
+without a cell name on one etcd prefix are a leader and its standby, and their nodes form one
+cluster.
 """
 
 from __future__ import annotations
@@ -53,7 +64,8 @@ def _check_identity(store: str, owner: Identity, own: Identity, setting: str) ->
     if owner_kinds & own_kinds and owner.isdisjoint(own):
         raise StoreForeign(
             f"the store {store} belongs to another site, whose directories and nodes have other "
-            f"access keys: give each site its own {setting} (docs/operations/site.md#site-identity)"
+            f"access keys: give each site its own {setting} "
+            "(docs/operations/deployment.md#site-identity)"
         )
 
 

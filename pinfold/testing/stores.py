@@ -12,6 +12,9 @@ failing syncs and SIGKILL, regardless of its `crash` hook. For each other test,
 
 `StoreContents` tests round-tripping, ordering and isolation. `StoreConformance` adds crashes,
 outcomes and terms.
+
+The suite does not reorder or tear disk writes. If your store syncs in another thread or on a
+server, override the three tests of failing syncs and SIGKILL.
 """
 
 from __future__ import annotations

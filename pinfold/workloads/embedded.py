@@ -3,6 +3,10 @@
 The run uses virtual time and no threads or sockets, so its counts depend only on the state machines
 and the policy. They exactly match an independent model of the same policy
 (`tests/support/reference_cache.py`).
+
+With unbounded capacity and 1 or 4 blocks per group, Mooncake's conversation trace (288,500 blocks)
+has 105,710 or 91,083 hits, and its synthetic trace (121,877 blocks) 77,953 or 75,656. The report's
+`digest` hashes all final records and counters.
 """
 
 from __future__ import annotations

@@ -3,6 +3,23 @@
 The cache is full, and authentication is on. Each round measures a fault-free baseline, injects a
 fault, waits two node lease periods, measures again, runs `pinfold status`, heals the fault and
 checks that the pinned groups survived.
+
+One connection starts up to 30 calls per second on 80 KiB groups, with a 2-second timeout. Each
+fault is measured for 8 seconds, and requires:
+
+- Success: 99% of the reads from healthy nodes and, if the directory is healthy, of all puts without
+  a node preference.
+- Latency: The median of those reads, and that of those puts, is at most twice the fault-free
+  median. This needs a quiet host.
+- Diagnosis: `pinfold status` names the faulty component (not required for `bandwidth`), and its
+  symptoms end after the fault.
+- Holds: A pin is lost only with the DRAM of a killed node, or with a session that was cut off for
+  longer than its lease.
+- Streams: Streams carry data before each fault, if `cryptography` is installed.
+- Safety: No data corruption; the audit, history and leak checks of the plain soak test.
+
+The diagnosis may name healthy components too. The latency requirement under `slow-store` has been
+shown only with a folder as the store.
 """
 
 from __future__ import annotations

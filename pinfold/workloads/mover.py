@@ -6,6 +6,9 @@
 
 A seeded random generator chooses each group and its target: a node or the shared store. The parent
 process requests one move per finished client request.
+
+Of the moves, 20% have a deadline of milliseconds, 20% are cancelled immediately, and 10% create a
+replica instead.
 """
 
 from __future__ import annotations

@@ -7,6 +7,17 @@ Faults are injected one at a time, in shuffled rounds: SIGKILL, SIGTERM, SIGSTOP
 a full disk, for each process to which they apply. Clients record their calls and results.
 `hold_checker` holds groups that must not be evicted, and each lost group must be explained by one
 of the `ALLOWED_LOSSES`.
+
+Blocks have 4 KiB and tiers 64 MiB, so that they fill within minutes. The soak adds three checks to
+the audit:
+
+- Data loss. One client holds refs on groups and rereads them. Such a group may be lost only if its
+  sole copy was in the DRAM of a killed node, or of a stopped node that had a 95% full disk or used
+  all of `node.stop_limit`.
+- Consistency. The history checker validates all client operations. To bound its memory (about 1 KB
+  per operation), it checks each ten-minute window separately.
+- Leaks. In runs of at least 15 minutes, a process's median memory and open files may grow from the
+  second quarter to the last by at most 10%, plus 16 MiB or 16 files.
 """
 
 from __future__ import annotations

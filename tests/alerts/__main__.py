@@ -1,4 +1,9 @@
-"""`python -m tests.alerts [FAULT...]`: each fault fires the alert for its cause, and no other."""
+"""`python -m tests.alerts [FAULT...]`: each fault fires the alert for its cause, and no other.
+
+`make alerts` records the metrics under each fault of the soak test and under a bucket outage,
+stretches each recording to 20 minutes, and evaluates `deploy/alerts.yml` with `promtool`. A run
+needs `weed` and a quiet host.
+"""
 
 import sys
 import tempfile

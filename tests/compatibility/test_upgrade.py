@@ -1,4 +1,4 @@
-"""Tests of the procedures in docs/operations/upgrades.md, while a client keeps running."""
+"""Tests of the procedures in docs/operations/recovery.md, while a client keeps running."""
 
 import json
 import os

@@ -208,5 +208,6 @@ def test_corrupt_data_is_refused_in_scenario() -> None:
 
 
 def test_every_scenario_verb_is_documented() -> None:
-    manual = (FOLDER.parent.parent / "specs" / "scenarios.md").read_text(encoding="utf-8")
+    manual = (FOLDER.parent / "support" / "transcript.py").read_text(encoding="utf-8")
+    manual = manual.split('"""')[1]
     assert {verb for verb in (*VERBS, *CHECKER_VERBS) if f"`{verb}" not in manual} == set()

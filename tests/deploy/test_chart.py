@@ -1,4 +1,9 @@
-"""The Helm chart: rendered, installed on a real API server, and run as local processes."""
+"""The Helm chart: rendered, installed on a real API server, and run as local processes.
+
+There is no kubelet, so no pod has ever run. The image, probes, scheduling, DNS, IPv6, volumes,
+rolling updates, enforcement of the network policy and shared memory between containers are
+untested. The Prometheus Operator's objects are not checked against its schemas.
+"""
 
 import json
 import os

@@ -70,7 +70,9 @@ def test_deploy_files_and_docs_use_only_existing_metrics() -> None:
         if name not in existing
     } == set()
     documented = {
-        name for path in ROOT.glob("docs/**/*.md") for name in METRIC_NAME.findall(path.read_text())
+        name
+        for path in [*ROOT.glob("docs/**/*.md"), ROOT / "specs/data_path.md"]
+        for name in METRIC_NAME.findall(path.read_text())
     }
     assert documented - existing - families == set()
 
@@ -99,6 +101,6 @@ def test_alerts_fire_only_under_their_conditions(tmp_path: Path) -> None:
 
 def test_every_alert_has_a_runbook_entry_and_a_rule_test() -> None:
     alerts = re.findall(r"alert: (\w+)", ALERTS)
-    runbook = (ROOT / "docs" / "operations" / "troubleshooting.md").read_text()
+    runbook = (ROOT / "docs" / "operations" / "monitoring.md").read_text()
     assert re.findall(r"^\| `(Pinfold\w+)` \|", runbook, re.MULTILINE) == alerts
     assert set(re.findall(r'alertname="(\w+)"', ALERT_TESTS.read_text())) == set(alerts)

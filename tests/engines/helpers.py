@@ -84,13 +84,12 @@ def require_engine(engine):
     return [skip, pytest.mark.filterwarnings("ignore")]
 
 
-def read_command_from_docs(page: str, endpoint: str) -> list[str]:
-    """Return the arguments of the command on a page in `docs/engines`, with `endpoint` filled
-    in.
-    """
+def read_command_from_docs(engine: str, endpoint: str) -> list[str]:
+    """Return the arguments of an engine's documented command, with `endpoint` filled in."""
+    page = "vllm.md" if engine == "vllm" else "others.md"
     text = (ROOT / "docs" / "engines" / page).read_text(encoding="utf-8")
     commands = re.findall(r"^```console\n\$ (.*?)^```", text, re.DOTALL | re.MULTILINE)
-    [command] = [command for command in commands if "tcp://HOST:7400" in command]
+    [command] = [each for each in commands if "tcp://HOST:7400" in each and engine in each]
     return shlex.split(command.replace("\\\n", "").replace("tcp://HOST:7400", endpoint))
 
 
@@ -190,7 +189,7 @@ def make_lora(folder, seed):
 
 def make_kv_transfer_config(endpoint: str, **extra: Any) -> dict[str, Any]:
     """Return the `--kv-transfer-config` of the documented command, with `extra` options."""
-    *args, config = read_command_from_docs("vllm.md", endpoint)
+    *args, config = read_command_from_docs("vllm", endpoint)
     assert args == ["vllm", "serve", "MODEL", "--kv-transfer-config"]
     transfer: dict[str, Any] = json.loads(config)
     transfer["kv_connector_extra_config"] |= extra
@@ -234,7 +233,7 @@ def make_tier_config(**tier):
 def run_vllm_servers(model, endpoint, *flags, count=2):
     """Start servers with the documented command, and yield the URL and process of each."""
     program, *args = [
-        str(model) if arg == "MODEL" else arg for arg in read_command_from_docs("vllm.md", endpoint)
+        str(model) if arg == "MODEL" else arg for arg in read_command_from_docs("vllm", endpoint)
     ]
     command = [
         Path(sys.executable).with_name(program),

@@ -45,7 +45,7 @@ def open_storage_manager(endpoint: str) -> Iterator[Any]:
     from lmcache.v1.distributed.config import get_arg_parser, parse_args_to_config
     from lmcache.v1.distributed.storage_manager import StorageManager
 
-    command = read_command_from_docs("lmcache.md", endpoint)
+    command = read_command_from_docs("lmcache", endpoint)
     assert command[:2] == ["lmcache", "server"]
     parsed = get_arg_parser().parse_args([*command[2:], "--l1-size-gb", "0.05", "--no-l1-use-lazy"])
     manager = StorageManager(parse_args_to_config(parsed))
@@ -98,7 +98,7 @@ def test_lmcache_servers_share_chunks_only_with_equal_dtype(cluster: LocalCluste
 def test_documented_lmcache_command_reports_the_adapter(cluster: LocalCluster) -> None:
     port, http = find_free_port(), find_free_port()
     command = [
-        *read_command_from_docs("lmcache.md", cluster.endpoint),
+        *read_command_from_docs("lmcache", cluster.endpoint),
         "--l1-size-gb",
         "0.05",
         "--no-l1-use-lazy",

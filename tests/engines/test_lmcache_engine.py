@@ -58,7 +58,7 @@ def fetch_json_once_server_is_up(process, url):
 
 
 def read_vllm_command_from_docs(model, lmcache_port):
-    page = (ROOT / "docs" / "engines" / "lmcache.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "engines" / "others.md").read_text(encoding="utf-8")
     [command] = re.findall(r"^\$ (vllm serve .*?)^```", page, re.DOTALL | re.MULTILINE)
     command = command.replace("LMCACHE_HOST", "127.0.0.1").replace("5555", str(lmcache_port))
     return [str(model) if word == "MODEL" else word for word in shlex.split(command)]
@@ -79,7 +79,7 @@ class Engine:
         flags += ["--l1-size-gb=0.1", "--no-l1-use-lazy"]
         vllm = read_vllm_command_from_docs(self.model, port)
         with (
-            run_server(read_command_from_docs("lmcache.md", self.endpoint), *flags) as self.lmcache,
+            run_server(read_command_from_docs("lmcache", self.endpoint), *flags) as self.lmcache,
             run_server(vllm, f"--port={vllm_port}", *CPU_FLAGS) as self.vllm,
         ):
             yield self

@@ -49,7 +49,7 @@ def test_renamed_name_of_lmcache_is_refused(monkeypatch, unreachable_endpoint, p
 
 
 def test_lmcache_hashes_the_inputs_that_the_docs_list():
-    """`docs/engines/lmcache.md` warns about the inputs that LMCache leaves out."""
+    """`docs/engines/others.md` warns about the inputs that LMCache leaves out."""
     import torch
     from lmcache.integration.vllm.lmcache_mp_metadata import LMCacheMPRequestTracker
     from vllm import SamplingParams

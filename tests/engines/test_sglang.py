@@ -161,7 +161,7 @@ def build_storage(endpoint, dtype="bfloat16", *, place=None, layout=None, page=P
     from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
     from sglang.srt.mem_cache.storage import StorageBackendFactory
 
-    command = read_command_from_docs("sglang.md", endpoint)
+    command = read_command_from_docs("sglang", endpoint)
     assert command[:3] == ["python", "-m", "sglang.launch_server"]
     parsed = server_arg_parser().parse_args(command[3:])
     assert parsed.enable_hierarchical_cache

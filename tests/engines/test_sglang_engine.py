@@ -37,7 +37,7 @@ def run_engine(model, endpoint, folder):
     """Start an engine with the documented flags, and yield its `Generate` function."""
     flags = [
         model if word == "MODEL" else word
-        for word in read_command_from_docs("sglang.md", endpoint)[3:]
+        for word in read_command_from_docs("sglang", endpoint)[3:]
     ]
     command = [
         *(sys.executable, "-m", "tests.engines.sglang_process", *flags, *CPU_FLAGS),

@@ -1,6 +1,17 @@
 """vLLM with pinfold against vLLM without a cache, on random models, engines, inputs and faults.
 
 `test_newest.py` repeats two seeds on the newest vLLM.
+
+A differential test compares vLLM's answers with those of an engine without a cache. Each of its 80
+seeds draws a model family, a parallel layout, prompt lengths around chunk boundaries, and aborts,
+preemptions, evictions and restarts. Seeds from 50 also draw images, pooling, LoRA or speculation,
+resets and reloads, and for each engine its flags, its layout, TCP and the SSD tier. Tokens must be
+equal up to a numerical tie, and log probabilities and embeddings within 0.002 (0.25 for the
+recurrent model, which runs in bfloat16). CI runs five seeds, and two of them on vLLM 0.35 too. The
+test must fail with two swapped shards, and with the adapters of releases 0.3 and 0.4.
+
+It leaves out two cases that vLLM's CPU build gets wrong without any cache: batches in which only
+some requests have a LoRA adapter, and reloads of the recurrent model.
 """
 
 import subprocess

@@ -2,7 +2,15 @@
 
     python -m tests.links [--keep FOLDER] [LINK...]
 
-Each host runs an etcd member, a directory and a node. See "Cut links" in docs/chaos.md.
+Each host runs an etcd member, a directory and a node.
+
+The hosts are network namespaces, and a router drops the packets. The test needs user namespaces,
+`ip`, `unshare`, `nsenter` and `etcd`, and takes about ten minutes. An argument such as
+`leader-standby1` selects one link.
+
+After each cut, puts with `copies=2` must work again within 15 s, recomputed prompts must hit, and
+`pinfold status` must name that link and no other. If the cut is between the engine and the leader,
+the engine must miss quickly and log the leader's address.
 """
 
 import argparse

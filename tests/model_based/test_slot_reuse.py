@@ -1,6 +1,11 @@
 """Model checking of slot reuse under guards, loans, stamps and erasure (USE-1).
 
 A failure lists the steps of its interleaving. `pytest -s` prints the number of states.
+
+Its 18 configurations have about 3,400 states in all. Each has three slots, one change of owner, and
+up to four actors: writers that stall, close or resume late, two stream readers, a shared-memory
+reader, a free, a timeout, a revocation or an erasure. Threads switch at requests, loop iterations,
+loans, the eraser's lock and each block that a stream moves, not at every statement.
 """
 
 import os

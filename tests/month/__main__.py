@@ -4,6 +4,19 @@
 
 After each step, no byte was wrong, no hold is lost, no group stays below its two copies, and
 `pinfold status` describes the site correctly. In all, 99% of the calls must succeed.
+
+A read of an evicted group counts as a success.
+
+`make month` configures a site of two cells with standbys, access keys, etcd over TLS and a
+SeaweedFS bucket, and starts its servers with `spawn`. It fills the small tiers, and then makes 10
+verified calls per second with `copies=2`. It needs `etcd`, `weed` and `openssl`, and two idle
+cores. `MONTH_FLAGS="drain keys --keep FOLDER"` runs single steps and keeps the logs.
+
+- `restart`, `drain`: Restart every server in turn; drain, restart and undrain every node.
+- `add`, `retire`: Add a node; kill another, and retire it.
+- `keys`, `certificate`: Rotate every access key; replace etcd's CA and certificates.
+- `shrink`, `purge`, `backup`: Halve an SSD tier; purge a tenant, and search the disks and the
+  bucket for its bytes; back up both cells.
 """
 
 import argparse
@@ -94,7 +107,7 @@ class Month:
         self.site.run("keys", "remove", "node:a1")
 
     def keys(self):
-        """Follow "Rotate keys" in docs/operations/site.md."""
+        """Follow "Rotate a key" in docs/operations/security.md."""
         site = self.site
         files = ["directory.key", "admin.key", *(f"node-{name}.key" for name in site.nodes)]
         old = [site.read_public_key(file) for file in (*files, "client-chat.key")]

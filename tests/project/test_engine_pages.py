@@ -14,7 +14,8 @@ def find_in_file(pattern, path):
 def test_engine_table_lists_each_adapters_tested_version():
     for engine, module in ADAPTERS.items():
         [tested] = find_in_file(r"TESTED: Final = (.*)", f"pinfold/engines/{module}")
-        documented = find_in_file(rf"\({engine}\.md\) \| (\d[\w.]+) \|", "docs/engines/README.md")
+        page = "vllm" if engine == "vllm" else "others"
+        documented = find_in_file(rf"(?i)\| {engine} \| (\d[\w.]+) \|", f"docs/engines/{page}.md")
         assert (
             find_in_file(rf"{engine}=(\d[\w.]+)", "tests/engines/run")
             == documented

@@ -56,7 +56,8 @@ def test_backends_page_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setitem(
         POLICIES, "largest", score_by_recency
     )  # so that teardown removes the example's policy
-    text = (ROOT / "docs" / "backends.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "embedding.md").read_text(encoding="utf-8")
+    text = text.partition("\n## Custom backends")[2]
     programs = [part.partition("```")[0] for part in text.split("```python\n")[1:]]
     names: dict[str, Any] = {"MyStore": MemoryStore, "MyTier": open_node_disk}
     # Trusted code from the docs.

@@ -30,11 +30,12 @@ def make_key(prefix: object, blocks: int = 1) -> Key:
 
 
 def read_guide_programs() -> dict[str, str]:
-    """Return the programs in the embedding guide, by the file name in their first line."""
+    """Return the programs in the embedding guide and in examples/embedding, by file name."""
     text = (ROOT / "docs" / "embedding.md").read_text(encoding="utf-8")
     programs = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL))
-    assert len(programs) == text.count("```python")
-    return programs
+    assert len(programs) == text.partition("\n## Custom backends")[0].count("```python")
+    files = sorted((ROOT / "examples" / "embedding").glob("*.py"))
+    return programs | {file.name: file.read_text(encoding="utf-8") for file in files}
 
 
 class SteppedHost:

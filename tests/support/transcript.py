@@ -5,6 +5,90 @@ A transcript is a script of commands with the recorded output below them:
   commands    one per line; `#` starts a comment
   ----
   output      up to the next blank line; written by `pytest --record`
+
+Output notation:
+
+Each step prints `machine: event`, then its outputs in execution order: `persist`, `send`, `work`
+(storage I/O) and `reply`. Idle steps, bookkeeping records, default values, addresses, durations and
+payloads are omitted. Payloads are still verified.
+
+- `A`, `A.1`, `m(A)`: A group, its first copy, and its correct manifest hash.
+- `a#3`, `a.3`, `a.3.1`: Client `a`'s third command, and that command's first and second holds.
+- `e7`, `i2`, `order 1/4`: Epoch 7, incarnation 2, and order 4 of term 1.
+- `A LOCAL e5 [A.1 AUTHORITATIVE at n1 pins=1]`: A record: state, epoch and copies.
+- `move A.1 -> A.2`: The active move; a lost source is `none`.
+- `(lost: ...)`, `(kept: ...)`: A message dropped or delayed by a filter.
+
+Setup and client commands:
+
+An unrecognized first word names a client, whose session opens with its first command. Its requests
+arrive immediately; the resulting messages stay in flight until the script delivers them.
+
+- `world n1=8 [store:s1=8] [grace_ms=100 ...]`: Start a cluster with these slot counts and
+  `DirectoryConfig` values.
+- `put A[:3] n1`: Silently store a group as client `a` (default: two blocks). `A>B` is the group B
+  with the parent A.
+- `show [A ...] [n1 ...]`: Print a record or a node's contents.
+- `a Pin A policy=CANCEL`: Send a command or query from `core/commands.py`; a vertical bar separates
+  batch items.
+- `a #7 Pin A`, `a #7/5 Pin A`: Use sequence number 7, optionally with `low` 5.
+- `a again 3`: Resend command 3.
+- `a open [name=job] [lease_ms=1000]`: Open or resume a session.
+- `a write A.1`, `a end A.1`, `a read A.1 [at n1]`: Send a request to a node.
+
+Scheduling and faults:
+
+- `run`: Process all messages, I/O and due timers without advancing time.
+- `after 600`: Run for 600 ms.
+- `rest`: Run to quiescence, and compare the directory with the nodes.
+- `deliver WORD ...`, `drop WORD ...`, `repeat WORD ...`: Deliver, drop or duplicate the oldest
+  message containing these words.
+- `finish n1 [WORD ...]`, `fail n1 REASON [WORD ...]`: Complete or fail one storage operation.
+- `tick directory`, `tick n1`: Send one `Tick`.
+- `lose WORD ...`, `keep WORD ...`, `twice WORD ...`: Drop, delay or duplicate future matching
+  messages.
+- `free`: Remove these filters and release delayed messages.
+- `cut n1 ...`, `mend n1 ...`: Partition or reconnect a node or client.
+- `stall n1`, `resume n1`: Suspend or resume storage I/O.
+- `damage n1`: Corrupt the node's data.
+- `crash n1`, `start n1`: Crash or restart a node, or the `directory`.
+- `backup`, `restore`: Back up the metadata; replace it with the last backup, if any.
+
+Model checker counterexamples:
+
+`explore NAME` loads a world from `specs/worlds/`, and each following line is one checked step.
+`tests/scenarios/explorer/` has a counterexample for each mutant. It must pass on the real code and
+fail with `pytest tests/core/test_scenarios.py --mutant NAME`.
+
+- `deliver n1 MESSAGE`, `drop n1 MESSAGE`, `repeat n1 MESSAGE`: Deliver it (even to a dead process),
+  drop it, or deliver it and keep a duplicate.
+- `finish n1 WORK JOB`, `fail n1 WORK JOB`, `rot n1 WORK JOB`: Complete, fail or corrupt a storage
+  operation.
+- `due n1 heartbeat`, `due directory lease over n1`: Fire a timer.
+- `tick directory`: Send a `Tick` with nothing newly due.
+- `commit`: Complete a pending group commit.
+- `crash n1`, `crash a`, `start n1`: Crash or restart a process.
+- `depose directory`, `deposed directory MESSAGE`, `end deposed`: Replace the directory; deliver to
+  the old one; stop it.
+- `end n1`: Stop a node, gracefully or because it is fenced.
+- `exit n1 a`: Notify the node that client `a` has exited.
+- `a pin g #1`, `a again 1`, `a gives up read`: Advance, retry or abandon a client's operation.
+- `rest`: Find a fault-free path to quiescence (LIVE-1).
+
+Parentheses qualify a step: a crash before sending, a lost response, or `(2)` for the second of two
+identical messages. The output shows changed records, marks steps that only the mutant can take, and
+brackets substitutes that differ only in their numbers.
+
+Simulator and Hypothesis failures:
+
+Failing tests in `tests/model_based/` print scenarios in one of two forms. Both check invariants
+after each line and end with `rest`.
+
+- `simulate SEED PROFILE` starts a simulated cluster. Each line is an action from
+  `pinfold/verify/simulator/actions.py` or `fault_actions.py`, such as `crash_node node=1 length=4`.
+  The seed determines delays and losses.
+- `model node` or `model client` starts a Hypothesis state machine. Each line is a rule, such as
+  `put_copy blocks=2 tier=DRAM`. Inapplicable rules do nothing.
 """
 
 from __future__ import annotations

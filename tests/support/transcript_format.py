@@ -1,4 +1,4 @@
-"""Format messages, records and effects as transcript lines (see specs/scenarios.md).
+"""Format messages, records and effects as transcript lines (see transcript.py).
 
 IDs are replaced by names. A copy is named after its group and its order of creation (`A.1`), and a
 hold after its client and sequence number (`a.3`).

@@ -2,6 +2,19 @@
 
 Each round plans tasks from the rates in `read_rates.py`, and ticks start them in batches. Each task
 is an ordinary transition, which the transition table may refuse.
+
+Every few seconds, the directory relieves one overloaded node, heaviest chain first, with at most
+eight transfers in flight:
+
+- A chain that carries more than half of the mean node load, and more than a quarter of
+  `balance_mib_per_s`, gains replicas. These cover at most 4,096 groups.
+- A chain that carries less moves as a whole to a less loaded node, unless it is pinned, replicated,
+  in HBM or mostly read through shared memory.
+- A chain that stays below an eighth of the rate that earned its replicas for 15 s loses them.
+  Requested replicas stay.
+
+Copies go first to the hosts that read the chain (`client.host` equals `node.host`). Other hosts get
+copies, least loaded first, only if some reader has no node.
 """
 
 from __future__ import annotations

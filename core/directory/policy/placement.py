@@ -4,6 +4,9 @@ The default policy puts a group on the node of the preceding group in its chain,
 the writer's host. It drops these preferences if that node would have to evict much more recently
 used data than another node. The group then goes to a node with free space, or else to the node
 whose next eviction victim is the coldest.
+
+The writer's host is preferred while its eviction age is within an eighth of the cluster's. A put
+that names a node goes there if space can be freed, and a `put_many` batch stays together.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Prefetching of looked-up chunks from SSD and shared stores into memory before they are read.
 
 Prefetches are hints: losing one costs only latency. Loads that readers wait for start before them.
+
+Each node runs up to 32 loads, in at most a quarter of its space, so a prompt may be larger than the
+nodes. A node starts with 4 loads and 4 spills at a time, adds more while they take under 1 s, and
+runs fewer when they take over 2 s.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A rate is in reads per 1,000 seconds. A node's load is the rate of its reads, each weighted by its
 `read_cost_of`. Shared-memory reads cause no load.
+
+Rates are moving averages over about three seconds, for the 1,024 most frequently read groups of
+each node. A chain here is a run of linked groups that are read at similar rates, at least once a
+second. A shared system prompt is thus a chain of its own.
 """
 
 from __future__ import annotations

@@ -1,6 +1,11 @@
 """Promised copies: the directory's side of a put with `copies`, and the repair of lost copies.
 
 See "Promised copies" in protocol.md.
+
+If no other node is free, a put replaces automatic replicas, and waits for any pins on them. A
+repair evicts like a put. If a full shared store evicts its replica, the copies on nodes are
+repaired. A rebuild from the nodes recovers the promise if a copy survives that was made during or
+after that put, other than the first.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Second copies of widely shared prefixes.
 
 Without one, the loss of a single node would cause a miss for every prompt with that prefix.
+
+A prefix with four or more continuations, such as a system prompt, is a common head. Its
+continuations are placed as new conversations. It gets a second copy once it has one continuation
+per eight chunks, while replicas take under 1/16 of the cache.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """The scheduler's half of `PinfoldConnector`: it looks chunks up and pins them, and moves no bytes.
 
 Each worker stores its own KV as shards of a chunk. A chunk is a hit only if every shard is.
+
+The shards of a prompt share a root, so they are placed together, and they are marked as used
+together. Tensor-parallel ranks with equal KV, as in MLA, store it once, unless the engine also has
+pipeline or prefill context parallelism.
 """
 
 from __future__ import annotations

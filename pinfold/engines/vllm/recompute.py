@@ -2,6 +2,26 @@
 
 The scheduler times its prefills, and the workers report the times of their loads. To notice a
 recovery, the workers fetch some declined chunks in the background and discard them: a probe.
+
+A hit is declined if all of these hold:
+
+- The slowest worker's load would take more than 50 ms, and more than 1.5 times as long as
+  recomputing.
+- The engine has spare capacity: it has fewer other requests than half of `--max-num-seqs`, and the
+  running ones have less than one step of prefill left.
+- The request is not a hand-off.
+
+A source's rate is the best of its last three loads of similar or larger size, so the first three
+slow loads from each source proceed. The rate excludes the upload and the wait for other loads. An
+engine that has only had hits knows its prefill rate only from the prompts' uncached tails. If those
+are a few tokens long, it underestimates the rate and keeps loading until its first miss.
+
+A declined chain is still marked as used and prefetched, so its next request may find it in memory.
+To detect a recovery, the workers fetch some declined chains in the background and discard them. A
+source gets at most one such probe in ten times the load's duration, within 1 to 30 s. After one
+fast probe, loads proceed again.
+
+A probe's chunks count as `loaded` in the metrics.
 """
 
 from __future__ import annotations

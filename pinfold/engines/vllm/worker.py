@@ -1,4 +1,23 @@
-"""A worker's half of `PinfoldConnector`: it stores and loads its own KV, through two windows."""
+"""A worker's half of `PinfoldConnector`: it stores and loads its own KV, through two windows.
+
+A worker divides each load into batches. Its `threads` load threads fetch and verify them in
+parallel, while another thread uploads finished batches into the KV cache. Concurrent loads take
+turns by batch. Loads get at most a quarter of the window, so a window of fewer than
+`4 * (threads + 1)` chunks leaves threads idle.
+
+Small shards need the GIL often, and the engine needs it for every kernel launch. While another
+thread keeps the GIL busy, each load of shards up to 8 MiB therefore drops to one thread, unless its
+source takes more than 10 ms per shard.
+
+On a GPU, stores and loads use vLLM's batched copy, `swap_blocks_batch`. On the stand-in runtime, a
+chunk of 32 MiB takes three CUDA calls that copy or wait, and no kernel. With a driver older than
+CUDA 12.8, vLLM copies each block of each layer separately.
+
+Loads have their own threads and their own part of the window, so they never wait for stores.
+
+The self-test copies in the threads of real transfers, and compares every layer, including the
+neighboring blocks. With `shards`, it also checks that every part contains only its own heads.
+"""
 
 from __future__ import annotations
 
