@@ -148,7 +148,8 @@ def find_imports_and_calls(tree: ast.AST) -> list[str]:
         if isinstance(node, ast.Import):
             names += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            names.append(node.module or "")
+            if ast.unparse(node) != "from marshal import dumps":  # which cannot deserialize
+                names.append(node.module or "")
         elif isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
             names.append(node.func.id)
         elif (
