@@ -375,7 +375,8 @@ def test_stopped_node_leaves_no_io_threads(tmp_path: Path, monkeypatch: pytest.M
         "node.directories": "tcp://127.0.0.1:1",
         "node.bind": "tcp://127.0.0.1:0",
     }
-    garbage.gc.start()  # pyzmq's thread lasts as long as the process
+    if not garbage.gc.is_alive():
+        garbage.gc.start()  # pyzmq's thread lasts as long as the process
     before = set(threading.enumerate())
     assert (
         NodeProcess(load(flags).settings, make_log("node", level="error"), parent_fd=reader).run()
