@@ -25,7 +25,15 @@ from pinfold.verify.simulator.run import (
 )
 
 SWARM = PROFILES["swarm"]
-FILLED_IN_BY_CLIENT = ("client", "token", "unknown_fields", "cut_off", "for_read")
+FILLED_IN_BY_CLIENT = (
+    "client",
+    "token",
+    "unknown_fields",
+    "cut_off",
+    "for_read",
+    "counted",
+    "correction",
+)
 
 
 def start_run() -> Run:
@@ -80,7 +88,9 @@ def test_every_field_of_every_command_is_drawn(monkeypatch: pytest.MonkeyPatch) 
         f"{kind.__name__}.{field.name}"
         for kind in kinds
         for field in fields(kind)
-        if len(values[kind, field.name]) < 2 and field.name not in FILLED_IN_BY_CLIENT
+        if len(values[kind, field.name]) < 2
+        and field.name not in FILLED_IN_BY_CLIENT
+        and (kind, field.name) != (commands.Locate, "host")  # the client overwrites it
     ]
     assert constant == []
 
