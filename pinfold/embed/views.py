@@ -16,7 +16,8 @@ from pinfold.core.errors import Refusal
 from pinfold.core.events import ProcessExited
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import SLOT_BYTES, CopyId, Layout, Peer
-from pinfold.core.node.state import Condition, Copy
+from pinfold.core.node.state import Copy
+from pinfold.core.reports import Condition
 from pinfold.core.requests import Acquire, NodeRefused
 from pinfold.loops.future import CallFailed
 from pinfold.loops.interrupts import run_to_completion

@@ -12,6 +12,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -39,6 +40,7 @@ from pinfold.metrics.latency import (
 )
 from pinfold.processes.cluster import LocalCluster
 from pinfold.processes.serving import ProcessHost
+from pinfold.testing import ChaosCluster, ClusterOptions
 from pinfold.transport.zmq import ClientWire
 from tests.loops.test_directory_loop import OPEN_SESSION, A, DirectoryHarness
 from tests.processes.test_node_senders import (
@@ -90,6 +92,7 @@ pinfold_received_bytes_total
 pinfold_refusals_total reason
 pinfold_refused_streams_total
 pinfold_renewal_seconds
+pinfold_resource_errors_total
 pinfold_room_in_vain_total
 pinfold_sent_bytes_total
 pinfold_sessions
@@ -499,6 +502,16 @@ def test_fenced_orders_and_lost_capacity_show_in_node_metrics(loop: NodeLoop) ->
 def metric_value(name: str, counters: ProcessCounters) -> int:
     (metric,) = [metric for metric in METRICS if metric.name == f"pinfold_{name}"]
     return sum(counters.get(key, 0) for _, key in metric.list_series(counters))
+
+
+@pytest.mark.processes
+def test_node_without_threads_counts_resource_errors() -> None:
+    with ChaosCluster(ClusterOptions(("n1",), stores=())) as cluster:
+        put = partial(cluster.connect().put_many, tier=Tier.SSD, timeout_ms=1_000)
+        with cluster.exhaust("n1", "threads"):
+            expect_metrics_to_increase(
+                cluster, lambda: put([(make_key("x"), [b"x"] * 2)]), "resource_errors_total"
+            )
 
 
 def test_every_metric_is_exercised_by_a_test() -> None:
