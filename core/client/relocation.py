@@ -49,7 +49,7 @@ def advance_relocation(ctx: StepContext, record: CallRecord, completion: Complet
     assert route is not None
     outcome = answer.outcome if isinstance(answer, answers.Awaited) else ""
     if isinstance(answer, answers.ReplicaAccepted) or outcome == "timeout":
-        copy = (completion.message if outcome else answer).copy
+        copy = (completion.message if outcome else completion.answer).copy
         long_poll_for_copy_condition(ctx, record, "readable", route.group, copy)
     elif outcome == "gone":
         # The epoch protects a group that another put has written again in the meantime.

@@ -156,7 +156,7 @@ class CellLoop(Loop):
             for op, finish in ops
         ]
         answers, waiter = [call.answer for call in started], WAITING_CALLER.get()
-        start = partial(copy_context().run, self._start_plans, started, closing)
+        start: Any = partial(copy_context().run, self._start_plans, started, closing)
         with self._lock:
             # An interrupt would leave a plan with only some of its steps submitted.
             is_deferred = can_be_interrupted() and not self._closed
