@@ -26,7 +26,7 @@ from pinfold.core.commands import Evict
 from pinfold.core.ids import GroupId, Key, Tier, group_id
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.core.selection import MODEL_LABEL
-from pinfold.engines.data_path import log_data_path
+from pinfold.engines.data_path import describe_data_path, log_data_path
 from pinfold.engines.outage import KnownChunks
 from pinfold.loops.client import CallFailed
 from pinfold.settings.cells import does_endpoint_list_name_cells, split_endpoints
@@ -393,6 +393,11 @@ class Chunks:
     def log_data_path(self, log: logging.Logger) -> None:
         """Log how this engine reaches the nodes, as soon as one responds."""
         log_data_path(self._cache, log)
+
+    def has_local_node(self) -> bool | None:
+        """Return whether a node shares its memory with this process, or None during an outage."""
+        has_response = describe_data_path(self._cache) is not None  # which connects to the nodes
+        return bool(self._cache._loop.shared_memory) if has_response else None
 
     def count_outcomes(self, outcomes: Iterable[str]) -> None:
         """Count one chunk for each of `outcomes`."""

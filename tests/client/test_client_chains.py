@@ -71,6 +71,7 @@ def test_put_many_places_a_batch_on_one_node(cluster_endpoint):
 def test_each_chunk_has_previous_lookup_key_as_parent(cluster_endpoint):
     keys, engine = make_chain("engine"), Chunks(cluster_endpoint)
     try:
+        assert engine.has_local_node() is True
         engine.find(keys, 0)
         assert all(engine.store([pair]) == [True] for pair in zip(keys, DATA, strict=True))
     finally:
