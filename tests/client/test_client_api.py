@@ -11,6 +11,7 @@ import threading
 import time
 from array import array
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -121,8 +122,9 @@ def test_interrupt_during_verification_releases_the_pin(
     wait_for_condition(lambda: not harness.cluster.holds)
 
 
+@pytest.mark.parametrize("is_blocking", [False, True])
 def test_interrupt_during_submission_releases_the_pin(
-    harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch
+    harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch, is_blocking: bool
 ) -> None:
     """The interrupt arrives while the caller wakes the client thread, because the caller releases
     the GIL at that point.
@@ -138,8 +140,9 @@ def test_interrupt_during_submission_releases_the_pin(
     harness.cache.put_cache(KEY, BLOCKS)
     wait_for_condition(lambda: not harness.cache._loop._is_awake)
     monkeypatch.setattr(harness.wire, "wake", wake_then_interrupt)
+    submit_pin = partial(harness.cache.submit_put, blocks=BLOCKS, keep_pin=True)
     with pytest.raises(KeyboardInterrupt):
-        harness.cache.pin_cache(KEY)
+        (harness.cache.pin_cache if is_blocking else submit_pin)(KEY)
     wait_for_condition(lambda: not harness.cluster.holds)
 
 
