@@ -200,8 +200,9 @@ def test_compose_stack_fires_alerts_when_a_node_is_killed(tmp_path: Path) -> Non
         wait_until(lambda: host.firing_alerts() == set(), "no alert fires")
         n2.kill()
         wait_until(
-            lambda: host.firing_alerts() == {"PinfoldDown", "PinfoldNodeAway"}, "both alerts fire"
+            lambda: host.query_prometheus('pinfold:failing_node{part="lease"}'), "the lease ends"
         )
+        wait_until(lambda: host.firing_alerts() == {"PinfoldDown"}, "only the cause's alert fires")
         for expression in dashboard_queries():
             query = urllib.parse.urlencode({"query": expression})
             with urllib.request.urlopen(
