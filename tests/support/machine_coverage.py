@@ -57,6 +57,7 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
         "core/client/test_client_session",
         "client/test_client_many",
         "core/client/test_cluster_change",
+        "core/client/test_streamed_nodes",
     ),
 }
 """Test files by area: a fast subset of the test suite.

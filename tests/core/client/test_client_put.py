@@ -7,7 +7,15 @@ import pytest
 from pinfold.core import answers as answers
 from pinfold.core import commands as commands
 from pinfold.core import requests as requests
-from pinfold.core.client.calls import BeginGroup, Done, Failed, GetGroup, PutDone, PutGroup
+from pinfold.core.client.calls import (
+    BeginGroup,
+    Done,
+    Failed,
+    GetGroup,
+    LinkReport,
+    PutDone,
+    PutGroup,
+)
 from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.client.put import find_write_request_end_index
 from pinfold.core.errors import Refusal
@@ -571,3 +579,11 @@ def test_put_backs_off_if_its_replicas_keep_being_evicted() -> None:
     assert harness.has_no_sent_message(commands.Command)
     harness.advance(100)
     harness.take_command(commands.Replicate)
+
+
+def test_put_names_the_nodes_that_the_client_cannot_reach() -> None:
+    harness = ClientHarness()
+    harness.step(LinkReport((NODE,)))
+    harness.call("x", PUT)
+    harness.open_session()
+    assert harness.take_command(commands.Create).cut_off == (NODE,)
