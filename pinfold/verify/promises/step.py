@@ -42,8 +42,8 @@ class Step:
     answer: Any = None
     knows_runs: bool = True
     cut_off: tuple[str, ...] = ()
-    host: str = ""
     """The nodes that the caller reports as unreachable."""
+    host: str = ""
 
     @property
     def now(self) -> int:
