@@ -175,7 +175,7 @@ mutation: $(STAMP)
 find: $(STAMP)
 	$(BIN)/python -m pytest -m nightly tests/core/test_symbolic.py $(FIND_FLAGS)
 
-# Interleaved benchmarks against Redis, etcd and others: a quarter of an hour on two idle cores; BENCH_FLAGS="--quick" is shorter.
+# Interleaved benchmarks against Redis, Mooncake Store and fio: 40 minutes on two idle cores; BENCH_FLAGS="--quick" is shorter.
 bench: $(VENV)/.bench
 	$(BIN)/python -m benchmarks $(BENCH_FLAGS)
 

@@ -2,23 +2,19 @@
 
     python -m benchmarks [SECTION ...] [--quick] [--json] [--plot FOLDER] [--write PAGE]
 
-full_cache      engines on a full cache, against Redis and Mooncake Store (the headline; ten
-                minutes). For one measurement, see `python -m benchmarks.full_cache --help`
+full_cache      engines on a full cache, against Redis and Mooncake Store (half an hour). For one
+                measurement, see `python -m benchmarks.full_cache --help`
 ssd_rate        the SSD tier's writes and cold reads, against fio with direct I/O
-cache_rate      groups of 4 KiB, against Redis
-bytes_rate      groups of up to 64 MiB, against raw TCP and Mooncake Store
-metadata_rate   durable commands, against etcd
-step_rate       the directory state machine, against a minimal block manager and vLLM's
-wire_rate       the transport, against raw TCP
-keys_rate       the transport with and without encryption (only if named)
 growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,000)
-first_token     time to first token of a small transformer (not with --quick)
-usable_hits     usable prefix hits of a full cache (only if named)
-cells           directory CPU of two cells against one, and a capacity model (only if named)
-tenants         read latency next to a bulk writer, with and without limits (only if named)
-hot_chain       the share of a hot chain's reads that each node serves (only if named)
-node_pause      the longest pause of a node with 1,000,000 copies (only if named)
-slow_store      loads, spills and hits with a slow or hung S3 bucket (only if named)
+
+These run only if named:
+
+usable_hits     usable prefix hits of a full cache
+cells           directory CPU of two cells against one, and a capacity model
+hot_chain       the share of a hot chain's reads that each node serves
+node_pause      the longest pause of a node with 1,000,000 copies
+slow_store      loads, spills and hits with a slow or hung S3 bucket
+first_token     a small transformer's time to first token from each tier, for `make gpu`
 
 Data goes into the temporary folder; set TMPDIR to use another disk.
 """
@@ -38,26 +34,15 @@ from types import FrameType
 from benchmarks import show
 from benchmarks.measure import FULL, QUICK, SectionResult, describe_python, log_progress
 
-QUICK_SECTIONS = (
-    "full_cache",
-    "ssd_rate",
-    "cache_rate",
-    "bytes_rate",
-    "metadata_rate",
-    "step_rate",
-    "wire_rate",
-    "growth",
-)
-DEFAULT_SECTIONS = (*QUICK_SECTIONS, "first_token")
+DEFAULT_SECTIONS = "full_cache", "ssd_rate", "growth"
 SECTIONS = (
     *DEFAULT_SECTIONS,
     "usable_hits",
-    "keys_rate",
     "cells",
-    "tenants",
     "hot_chain",
     "slow_store",
     "node_pause",
+    "first_token",
 )
 
 
@@ -100,7 +85,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, _exit_on_signal)
     log_progress(describe_python())
     sections: dict[str, SectionResult] = {}
-    for name in args.sections or (QUICK_SECTIONS if args.quick else DEFAULT_SECTIONS):
+    for name in args.sections or DEFAULT_SECTIONS:
         log_progress(name)
         started = monotonic()
         sections[name] = import_module(f"benchmarks.{name}").run(QUICK if args.quick else FULL)

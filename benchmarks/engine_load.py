@@ -26,7 +26,7 @@ from attrs import define, evolve
 
 import pinfold
 from benchmarks import peers
-from benchmarks.bytes_rate import RemoteClientWire
+from benchmarks.clusters import RemoteClientWire
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.buffers import buffer_address, configure_malloc_to_reuse_frames
@@ -382,7 +382,7 @@ def start_servers(system: str, capacity: int) -> Iterator[Servers]:
         counters = ("--lfu-log-factor", "0", "--lfu-decay-time", "0")
         with (
             TemporaryDirectory() as folder,
-            peers.start_redis(Path(folder, "redis"), *limit, *counters, durable=False) as redis,
+            peers.start_redis(Path(folder, "redis"), *limit, *counters) as redis,
         ):
             peers.check_redis_allocator(redis)
             yield Servers(redis.info()["tcp_port"], {"node": redis.info()["process_id"]})

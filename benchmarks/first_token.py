@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pinfold
-from benchmarks.bytes_rate import RemoteClientWire
+from benchmarks.clusters import RemoteClientWire
 from benchmarks.measure import (
     MeasuredSystem,
     RunSize,

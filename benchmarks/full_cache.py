@@ -17,7 +17,7 @@ from statistics import median
 
 import pinfold
 from benchmarks import peers
-from benchmarks.bytes_rate import RemoteClientWire
+from benchmarks.clusters import RemoteClientWire
 from benchmarks.engine_load import (
     HOST,
     KIB,

@@ -24,7 +24,7 @@ from time import thread_time
 from typing import Any
 
 from benchmarks.measure import RunSize, SectionResult, Table, log_progress
-from benchmarks.step_rate import CLIENT, HASH, LAYOUT, NODE, TARGET_RATIOS, DirectoryHarness
+from benchmarks.step_rate import CLIENT, HASH, LAYOUT, NODE, OPERATIONS, DirectoryHarness
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core import commands as commands
 from pinfold.core import effects
@@ -125,11 +125,11 @@ class GrowthHarness(DirectoryHarness):
 
     def measure_operations_us(self) -> dict[str, float]:
         """Return the CPU time per group of each operation, and evict the groups that were put."""
-        samples_us: dict[str, list[float]] = {kind: [] for kind in TARGET_RATIOS}
+        samples_us: dict[str, list[float]] = {kind: [] for kind in OPERATIONS}
         for _ in range(SLICES):
             specs = self.make_specs(SLICE)
             self.step = lambda event, _now=0: self.directory.step(event, self.now)
-            for kind in TARGET_RATIOS:
+            for kind in OPERATIONS:
                 started = thread_time()
                 getattr(self, kind)(BATCH, specs)
                 samples_us[kind].append((thread_time() - started) / len(specs) * 1e6)

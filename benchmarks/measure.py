@@ -26,18 +26,14 @@ class RunSize:
 
     rounds: int
     slice_s: float
-    cycles: int
-    """The number of puts or gets per timed interval, in benchmarks of an in-process directory."""
-    transfers: int
-    """The number of 16 MiB groups that are transferred per timed interval."""
     groups: int
     """Groups in the large directory of the `growth` section."""
     churn: int
     """New groups put into a full cache, per eviction policy."""
 
 
-FULL = RunSize(rounds=11, slice_s=0.4, cycles=5_000, transfers=20, groups=1_000_000, churn=20_000)
-QUICK = RunSize(rounds=7, slice_s=0.2, cycles=2_000, transfers=8, groups=100_000, churn=4_000)
+FULL = RunSize(rounds=11, slice_s=0.4, groups=1_000_000, churn=20_000)
+QUICK = RunSize(rounds=7, slice_s=0.2, groups=100_000, churn=4_000)
 
 
 @define
@@ -89,18 +85,11 @@ class MeasuredSystem:
 
 @define
 class Comparison:
-    """One operation measured on pinfold and on the baseline system `peer`, which is None if there
-    is none.
-
-    There are two targets, and 0 disables each. pinfold's rate should be at least `bar` times the
-    baseline's. Its p99 / p50 latency ratio should be at most `tail_bar` times the baseline's.
-    """
+    """One operation measured on pinfold, and on the baseline `peer` if there is one."""
 
     name: str
     ours: MeasuredSystem
     peer: MeasuredSystem | None
-    bar: float = 0.0
-    tail_bar: float = 0.0
 
     @property
     def rate_ratios_to_peer(self) -> list[float]:
@@ -109,26 +98,6 @@ class Comparison:
             sorted(ours / peer for ours, peer in zip(self.ours.rates, self.peer.rates, strict=True))
             if self.peer
             else []
-        )
-
-    @property
-    def meets_rate_target(self) -> bool | None:
-        """Whether pinfold's median rate relative to the baseline reaches the target `bar`.
-
-        None without a target or a baseline.
-        """
-        return median(self.rate_ratios_to_peer) >= self.bar if self.bar and self.peer else None
-
-    @property
-    def meets_tail_latency_target(self) -> bool | None:
-        """Whether pinfold's p99 / p50 latency is at most `tail_bar` times the baseline's.
-
-        None without a target or a baseline.
-        """
-        return (
-            self.ours.p99_to_p50_ratio <= self.tail_bar * self.peer.p99_to_p50_ratio
-            if self.tail_bar and self.peer
-            else None
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -143,12 +112,7 @@ class Comparison:
                 "median": round(median(ratios), 4),
                 "max": round(ratios[-1], 4),
             }
-        return fields | {
-            "bar": self.bar,
-            "met": self.meets_rate_target,
-            "tail_bar": self.tail_bar,
-            "tail_met": self.meets_tail_latency_target,
-        }
+        return fields
 
 
 @define
@@ -203,11 +167,7 @@ def log_progress(message: str) -> None:
 
 
 def compare_systems(
-    name: str,
-    ours: MeasuredSystem,
-    peer: MeasuredSystem | None,
-    rounds: int,
-    target_ratio: float = 0.0,
+    name: str, ours: MeasuredSystem, peer: MeasuredSystem | None, rounds: int
 ) -> Comparison:
     """Time both systems in `rounds` interleaved intervals each, alternating which goes first.
 
@@ -221,7 +181,7 @@ def compare_systems(
     for number in range(rounds):
         for side in sides if number % 2 else reversed(sides):
             side.measure_interval()
-    return Comparison(name, ours, peer, target_ratio)
+    return Comparison(name, ours, peer)
 
 
 def make_timed_loop(

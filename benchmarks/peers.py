@@ -1,4 +1,4 @@
-"""External dependencies of the benchmarks: Redis, etcd, Mooncake Store and the public traces.
+"""External dependencies of the benchmarks: Redis, Mooncake Store and the public traces.
 
 Servers run as child processes on free loopback ports. They keep their data in a folder next to
 pinfold's, and exit with the benchmark even if it is killed.
@@ -6,8 +6,6 @@ pinfold's, and exit with the benchmark even if it is killed.
 
 from __future__ import annotations
 
-import asyncio
-import ctypes
 import multiprocessing
 import os
 import shutil
@@ -16,14 +14,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from importlib.util import find_spec
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, TypeVar
-
-from attrs import define
+from typing import Any
 
 from pinfold.processes.probe import find_free_port
 
@@ -34,22 +30,10 @@ REDIS_MALLOC_CONF = "oversize_threshold:0,dirty_decay_ms:-1"
 """By default, jemalloc returns each large value's memory to the kernel, and Redis then spends most
 of its time in page faults.
 """
-T = TypeVar("T")
 
 
 class NotInstalledError(Exception):
     """A dependency is missing. The message says how to get it."""
-
-
-def start_peer_if_installed(
-    stack: ExitStack, peer: AbstractContextManager[T], missing: list[str]
-) -> T | None:
-    """Enter `peer` on `stack`. If it is not installed, add a hint to `missing` and return None."""
-    try:
-        return stack.enter_context(peer)
-    except NotInstalledError as error:
-        missing.append(str(error))
-        return None
 
 
 def find_trace(name: str) -> Path:
@@ -111,32 +95,17 @@ def _wait_until_up(probe: Callable[[], object], retry_on: type[Exception]) -> No
 
 
 @contextmanager
-def start_redis(folder: Path, *flags: str, durable: bool) -> Iterator[Any]:
-    """Start Redis and yield a redis-py client.
-
-    With `durable`, Redis syncs each write to disk before responding. Otherwise it persists nothing.
-    """
+def start_redis(folder: Path, *flags: str) -> Iterator[Any]:
+    """Start a Redis that persists nothing, and yield a redis-py client."""
     redis = import_library("redis")
     import_library("hiredis")
     port = find_free_port()
     folder.mkdir()
-    persistence = ("--appendonly", "yes", "--appendfsync", "always") if durable else ()
-    arguments = (
-        "--bind",
-        "127.0.0.1",
-        "--port",
-        str(port),
-        "--dir",
-        str(folder),
-        "--save",
-        "",
-        *persistence,
-        *flags,
-    )
+    arguments = "--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder), "--save", ""
     # The jemalloc that Redis bundles reads the prefixed name. Debian's reads the plain one.
     tuning = dict.fromkeys(("MALLOC_CONF", "JE_MALLOC_CONF"), REDIS_MALLOC_CONF)
     with (
-        _run_child("redis-server", "redis-server", arguments, **tuning),
+        _run_child("redis-server", "redis-server", (*arguments, *flags), **tuning),
         redis.Redis(port=port) as client,
     ):
         _wait_until_up(client.ping, redis.ConnectionError)
@@ -154,79 +123,6 @@ def check_redis_allocator(client: Any) -> None:
             )
 
 
-@define
-class EtcdClient:
-    """An aetcd client and its event loop."""
-
-    client: Any
-    runner: asyncio.Runner
-
-
-@contextmanager
-def start_etcd(folder: Path) -> Iterator[EtcdClient]:
-    """Start a single-member etcd and yield a client."""
-    aetcd = import_library("aetcd")
-    port = find_free_port()
-    client_url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{find_free_port()}"
-    arguments = (
-        "--name",
-        "one",
-        "--data-dir",
-        str(folder),
-        "--logger",
-        "zap",
-        "--log-level",
-        "error",
-        "--listen-client-urls",
-        client_url,
-        "--advertise-client-urls",
-        client_url,
-        "--listen-peer-urls",
-        peer_url,
-        "--initial-advertise-peer-urls",
-        peer_url,
-        "--initial-cluster",
-        f"one={peer_url}",
-    )
-    with _run_child("etcd", "etcd-server", arguments), asyncio.Runner() as runner:
-        client = aetcd.Client("127.0.0.1", port)
-        _wait_until_up(lambda: runner.run(client.status()), aetcd.ClientError)
-        yield EtcdClient(client, runner)
-        runner.run(client.close())
-
-
-class MooncakeGroupClient:
-    """A Mooncake Store client that transfers blocks to and from one registered buffer.
-
-    The store's memory is in another process on this host, reached over TCP.
-    """
-
-    def __init__(self, store: Any, blocks: int, size: int) -> None:
-        self._store = store
-        self.buffer = bytearray(os.urandom(size) * blocks)
-        start = ctypes.addressof((ctypes.c_char * len(self.buffer)).from_buffer(self.buffer))
-        if store.register_buffer(start, len(self.buffer)):
-            raise RuntimeError("Mooncake failed to register the buffer")
-        self._addresses_and_sizes = (
-            [start + block * size for block in range(blocks)],
-            [size] * blocks,
-        )
-
-    def put(self, name: str) -> None:
-        assert not any(
-            self._store.batch_put_from(self._block_keys(name), *self._addresses_and_sizes)
-        )
-
-    def get(self, name: str) -> None:
-        assert (
-            self._store.batch_get_into(self._block_keys(name), *self._addresses_and_sizes)
-            == self._addresses_and_sizes[1]
-        )
-
-    def _block_keys(self, name: str) -> list[str]:
-        return [f"{name}/{block}" for block in range(len(self._addresses_and_sizes[0]))]
-
-
 def connect_mooncake(port: int, capacity: int) -> Any:
     """Connect to the Mooncake master and contribute `capacity` bytes of memory to the store."""
     os.environ.update(GLOG_minloglevel="3", MC_LOG_LEVEL="ERROR")
@@ -242,15 +138,6 @@ def _serve_mooncake_memory(port: int, capacity: int, pipe: Connection) -> None:
     with suppress(EOFError):
         pipe.recv()
     store.close()
-
-
-@contextmanager
-def start_mooncake(blocks: int, size: int, capacity: int) -> Iterator[MooncakeGroupClient]:
-    """Start Mooncake Store with `capacity` bytes, and yield a client with a one-group buffer."""
-    with start_mooncake_servers(capacity) as (port, _, _):
-        store = connect_mooncake(port, 0)
-        yield MooncakeGroupClient(store, blocks, size)
-        store.close()
 
 
 @contextmanager

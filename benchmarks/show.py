@@ -15,7 +15,7 @@ from time import strftime
 from benchmarks.measure import Comparison, SectionResult, describe_python
 from pinfold.workloads import plot
 
-ROW_HEIGHT, BAR_HEIGHT = 26, 14
+ROW_HEIGHT = 26
 
 
 def format_markdown(name: str, result: SectionResult) -> Iterator[str]:
@@ -163,11 +163,9 @@ def _render_charts(comparisons: list[Comparison]) -> Iterator[str]:
 
 
 def render_ratio_chart(comparisons: list[Comparison]) -> str:
-    """Draw one row per comparison: the range of ratios, a dot at the median, a target line."""
+    """Draw one row per comparison: the range of ratios, and a dot at the median."""
     all_ratios = [
-        ratio
-        for comparison in comparisons
-        for ratio in (*comparison.rate_ratios_to_peer, comparison.bar or 1.0)
+        ratio for comparison in comparisons for ratio in (*comparison.rate_ratios_to_peer, 1.0)
     ]
     left = 24 + 7 * max(len(comparison.name) for comparison in comparisons)
     axis = plot.make_log_axis(min(all_ratios), max(all_ratios), left, plot.WIDTH - 60)
@@ -191,10 +189,6 @@ def render_ratio_chart(comparisons: list[Comparison]) -> str:
         )
         parts.append(f'<line x1="{low:.1f}" y1="{y}" x2="{high:.1f}" y2="{y}" class="span"/>')
         parts.append(f'<circle cx="{middle:.1f}" cy="{y}" r="5" class="dot s0"/>')
-        if comparison.bar:
-            x, up, down = axis.position_of(comparison.bar), y - BAR_HEIGHT / 2, y + BAR_HEIGHT / 2
-            style = 'class="line s1" style="stroke-dasharray: none"'
-            parts.append(f'<line x1="{x:.1f}" y1="{up}" x2="{x:.1f}" y2="{down}" {style}/>')
         parts.append(
             f'<text x="{plot.WIDTH - 52}" y="{y + 4}" class="value">{median(ratios):.3g}</text>'
         )
@@ -205,5 +199,5 @@ def render_ratio_chart(comparisons: list[Comparison]) -> str:
     return plot.render_figure(
         "pinfold's rate relative to the baseline",
         svg,
-        "range: min to max, dot: median, vertical line: target",
+        "range: min to max, dot: median",
     )

@@ -312,7 +312,7 @@ def run(_size: RunSize | None, names: Sequence[str] = tuple(MEASUREMENTS)) -> Se
             log_progress(
                 f"  {name}: {[row[1] for row in measured]}, {time.monotonic() - began:.0f} s"
             )
-    result.tables.append(Table("Slow storage", ("Measurement", "Result", "Target"), rows))
+    result.tables.append(Table("Slow storage", ("Measurement", "Result", "Expected"), rows))
     return result
 
 

@@ -1,14 +1,10 @@
-"""Put and get rates of an in-process `Directory`, against vLLM's or a minimal block manager.
+"""Put and get rates of an in-process `Directory` against those of a commit, in CPU time.
+
+    python -m benchmarks.step_rate COMMIT [--rounds N]
 
 A put is `Create` and `Sealed`, a get is `Pin` and `Unpin`, and `get_run` is a get with one hold per
 batch. Each runs in batches of 1, 32 and 256, with one node, one session, one-block groups and no
-invariant checks. To profile the directory:
-
-    python -m cProfile -s tottime -m benchmarks step_rate --quick
-
-To compare the working tree with a commit, in CPU time (exit code 1 if a rate is over 5% lower):
-
-    python -m benchmarks.step_rate COMMIT [--rounds N]
+invariant checks. Exits with 1 if a rate is over 5% lower.
 """
 
 from __future__ import annotations
@@ -20,19 +16,13 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from statistics import quantiles
 from tempfile import TemporaryDirectory
 from time import perf_counter
 
-from benchmarks import reference_manager
 from benchmarks.measure import (
-    MeasuredSystem,
-    RunSize,
-    SectionResult,
     TimedInterval,
-    compare_systems,
 )
 from pinfold.core.answers import BatchAnswer, Created, Pinned
 from pinfold.core.commands import Batch, Command, Create, OpenSession, Pin, PinPrefix, Spec, Unpin
@@ -42,16 +32,12 @@ from pinfold.core.ids import Key, Layout, NodeName, Peer, SessionId, group_id
 from pinfold.core.reports import Inventory, Register, Report, Sealed
 
 BATCHES = (1, 32, 256)
-TARGET_RATIOS = {"put": 0.05, "get": 0.02, "get_run": 0.05}
-"""For each operation, the minimum ratio of the directory's rate to that of `ReferenceManager`.
-
-Each key is the name of a method of `DirectoryHarness`.
-"""
+OPERATIONS = "put", "get", "get_run"
+"""Methods of `DirectoryHarness`."""
 CLIENT = Peer("client/bench")
 NODE = NodeName("n1")
 LAYOUT = Layout()
 HASH = b"m" * 16
-WARM_MEGABYTES = 256
 ROOT = Path(__file__).resolve().parents[1]
 COMMIT_RATIO_MIN = 0.95
 COMMIT_GROUPS = 512
@@ -142,39 +128,6 @@ def preallocate_heap(megabytes: int) -> list[list[int]]:
     return junk[::4_000]
 
 
-def run(size: RunSize) -> SectionResult:
-    ballast = preallocate_heap(WARM_MEGABYTES)
-    make_manager, name, missing = reference_manager.choose_baseline_manager()
-    result = SectionResult("One process, no network or disk; one-block groups.", missing=missing)
-    for kind, bar in TARGET_RATIOS.items():
-        for batch in BATCHES:
-            ours = MeasuredSystem(
-                "pinfold",
-                "validated and ready to commit",
-                partial(time_directory_operations, kind, batch, size.cycles),
-            )
-            run_baseline = partial(
-                reference_manager.time_baseline_operations,
-                make_manager,
-                kind.removesuffix("_run"),
-                batch,
-                size.cycles,
-                size.slice_s,
-            )
-            peer = MeasuredSystem(name, "reference counts", run_baseline)
-            result.lines.append(
-                compare_systems(
-                    f"{kind}, batch {batch}",
-                    ours,
-                    peer,
-                    size.rounds,
-                    0.0 if name == "vLLM" else bar,
-                )
-            )
-    assert ballast
-    return result
-
-
 @contextmanager
 def start_worker(tree: Path) -> Iterator[Callable[[str, int], float]]:
     """Yield a function that returns the CPU seconds of an operation and batch size in `tree`."""
@@ -202,7 +155,7 @@ def compare_with_commit(commit: str, rounds: int) -> bool:
     with TemporaryDirectory() as folder:
         subprocess.run(["tar", "-xC", folder], input=archive, check=True)
         with start_worker(Path(folder)) as old, start_worker(ROOT) as new:
-            for kind in TARGET_RATIOS:
+            for kind in OPERATIONS:
                 for batch in BATCHES:
                     ratios = []
                     for turn in range(rounds):

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import subprocess
 import time
 import zlib
 from collections.abc import Callable, Iterator
@@ -27,6 +26,7 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
+from benchmarks.clusters import CELL, TENANT, run_site
 from benchmarks.measure import log_progress
 from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
 from pinfold.engines.paged import Piece
@@ -34,15 +34,11 @@ from pinfold.engines.vllm.catalog import KeyTemplate, Options
 from pinfold.engines.vllm.manager import Transfer
 from pinfold.engines.vllm.spec import WINDOW_BYTES_MAX
 from pinfold.engines.vllm.worker import TransferWorker
-from pinfold.processes.probe import find_free_port
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import ON_CPU, make_kv_transfer_config, make_model
 from tests.engines.patches import limit_load_rate
-from tests.support.processes import PINFOLD
-from tests.support.site import Site
 
 ROUNDS, ROUND_S, PROMPTS_PER_ROUND = 5, 1.0, 4
-CELL, TENANT = "a", "chat"
 REQUEST_BYTES, LAYERS, BLOCKS_PER_CHUNK = 512 << 20, 32, 16
 """4,096 tokens of an 8B model."""
 
@@ -55,23 +51,13 @@ class Result(NamedTuple):
 
 
 @contextmanager
-def run_site(*flags: str) -> Iterator[str]:
-    """Start a directory and a node, and yield the endpoint. Connections use the tenant's key."""
-    with TemporaryDirectory() as folder, Site(Path(folder)) as site, patch.dict(os.environ):
-        os.environ.pop("PINFOLD_KEYS_FILE", None)  # the servers would inherit it
-        command = [
-            PINFOLD,
-            "site",
-            folder,
-            f"--endpoints={CELL}=127.0.0.1:{find_free_port()}",
-            *flags,
-        ]
-        command += [f"--tenants={TENANT}", f"--nodes={CELL}/n1", "--dram=1GiB", "--ssd=0"]
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-        site.start("directory")
-        site.start("node", "--name=n1")
-        os.environ["PINFOLD_KEYS_FILE"] = f"{folder}/client-{TENANT}.key"
-        yield f"@{folder}/cells"
+def use_site(*flags: str) -> Iterator[str]:
+    """Start a site, and yield its endpoint. Connections use the tenant's key."""
+    with (
+        run_site("--dram=1GiB", *flags) as site,
+        patch.dict(os.environ, PINFOLD_KEYS_FILE=str(site.key)),
+    ):
+        yield site.endpoint
 
 
 def run_transfer(worker: TransferWorker, submit: Callable[..., bool], transfer: Transfer) -> None:
@@ -104,7 +90,7 @@ def store_request(chunk_bytes: int, *site_flags: str) -> Iterator[Callable[[], N
     pieces = [Piece(0, 0, ids) for ids in torch.randperm(kv.shape[1]).view(count, -1).tolist()]
     template = KeyTemplate(TENANT, ("model", "revision"), "", "root", 1)
     store = Transfer("r", template, chunks, dict(zip(chunks[1:], chunks, strict=False)), pieces)
-    with run_site(*site_flags) as endpoint, ExitStack() as stack:
+    with use_site(*site_flags) as endpoint, ExitStack() as stack:
         worker = TransferWorker(
             spec, caches, Options(endpoint=endpoint, cell=CELL, tenant=TENANT), "model"
         )
@@ -217,7 +203,7 @@ def measure_recompute() -> Iterator[Result]:
         engine.settle()
         return elapsed_s, answer["cached"] > 0
 
-    with TemporaryDirectory() as folder, run_site() as endpoint, ExitStack() as stack:
+    with TemporaryDirectory() as folder, use_site() as endpoint, ExitStack() as stack:
         model = make_model(Path(folder), num_hidden_layers=4, intermediate_size=2_048)
         start = partial(start_engine, model, endpoint)
         transfer = make_kv_transfer_config(endpoint, cell=CELL, tenant=TENANT)

@@ -8,7 +8,7 @@ from threading import Barrier, Thread
 import pytest
 
 import pinfold
-from benchmarks.engine_load import RemoteClientWire
+from benchmarks.clusters import RemoteClientWire
 from pinfold import CallFailed
 from pinfold.core.ids import group_id
 from pinfold.processes.cells import LocalCells

@@ -6,13 +6,11 @@ Each section must report pinfold's results, and name any comparison system that 
 from __future__ import annotations
 
 import json
-import sys
 from collections import Counter
-from importlib import import_module
 
 import pytest
 
-from benchmarks import engine_load, full_cache, peers, show, ssd_rate
+from benchmarks import engine_load, full_cache, growth, peers, show, ssd_rate
 from benchmarks.measure import (
     MeasuredSystem,
     RunSize,
@@ -21,7 +19,7 @@ from benchmarks.measure import (
     compare_systems,
 )
 
-TINY = RunSize(rounds=2, slice_s=0.01, cycles=64, transfers=1, groups=2_000, churn=200)
+TINY = RunSize(rounds=2, slice_s=0.01, groups=2_000, churn=200)
 
 
 def make_fake_benchmark_system(name: str, rates: list[int], order: list[str]) -> MeasuredSystem:
@@ -44,24 +42,16 @@ def test_benchmark_alternates_systems_and_computes_ratio_per_round() -> None:
         make_fake_benchmark_system("ours", [9, 10, 40, 30], order),
         make_fake_benchmark_system("peer", [9, 20, 40, 90], order),
         rounds=3,
-        target_ratio=0.5,
     )
     assert order == ["ours", "peer", "peer", "ours", "ours", "peer", "peer", "ours"]
     summary = line.to_json()
     assert summary["ratio"] == {"min": 0.3333, "median": 0.5, "max": 1.0}
-    assert summary["met"] is True
     assert summary["ours"]["per_s"] == 30
 
 
 def test_benchmark_without_comparison_system_reports_only_pinfold() -> None:
-    line = compare_systems(
-        "x", make_fake_benchmark_system("ours", [1, 2, 3], []), None, rounds=2, target_ratio=0.5
-    )
-    assert (line.to_json()["peer"], line.to_json()["met"], line.to_json()["ours"]["per_s"]) == (
-        None,
-        None,
-        2.5,
-    )
+    line = compare_systems("x", make_fake_benchmark_system("ours", [1, 2, 3], []), None, rounds=2)
+    assert (line.to_json()["peer"], line.to_json()["ours"]["per_s"]) == (None, 2.5)
     assert "|x|2.5|-|-|" in "".join(show.format_markdown("x", SectionResult("", [line]))).replace(
         " ", ""
     )
@@ -116,26 +106,20 @@ def test_ssd_benchmark_runs_and_names_missing_fio(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    ("section", "missing"),
-    [
-        ("cache_rate", "redis"),
-        ("metadata_rate", "etcd"),
-        ("step_rate", "vLLM"),
-        ("wire_rate", ""),
-        ("growth", ""),
-    ],
-)
-def test_benchmark_section_runs_and_names_missing_comparison_system(
-    section: str, missing: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(peers.shutil, "which", lambda _: None)
-    monkeypatch.setitem(sys.modules, "vllm", None)
-    results: SectionResult = import_module(f"benchmarks.{section}").run(TINY)
-    assert len(results.missing) == bool(missing)
-    assert all(missing in message and "install" in message for message in results.missing)
-    assert all(rate > 0 for line in results.lines for rate in line.ours.rates)
+def test_growth_benchmark_runs_and_each_format_has_its_results() -> None:
+    section, results = "growth", growth.run(TINY)
+    systems = [make_fake_benchmark_system(name, [1, 2], []) for name in ("ours", "peer")]
+    results.lines.append(compare_systems("a comparison", *systems, rounds=1))
     text, raw = "\n".join(show.format_markdown(section, results)), json.dumps(results.to_json())
     page = show.render_html({section: results}, raw)
     for name in [line.name for line in results.lines] + [table.title for table in results.tables]:
         assert all(name in output for output in (text, raw, page))
+
+
+def test_missing_redis_is_named_with_its_install_command(monkeypatch) -> None:
+    monkeypatch.setattr(peers.shutil, "which", lambda _: None)
+    with (
+        pytest.raises(peers.NotInstalledError, match=r"redis.* install"),
+        engine_load.start_servers(engine_load.REDIS_PY, 1 << 20),
+    ):
+        pass

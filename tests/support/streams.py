@@ -5,7 +5,7 @@ from contextlib import closing, contextmanager, suppress
 from threading import Thread
 
 import pinfold
-from benchmarks.bytes_rate import RemoteClientWire
+from benchmarks.clusters import RemoteClientWire
 from pinfold.client import calls
 from pinfold.core.client.calls import BeginGroup
 from pinfold.core.requests import Write
