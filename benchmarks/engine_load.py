@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import cycle, takewhile
 from math import ceil, inf
 from multiprocessing.connection import Connection
@@ -26,14 +27,24 @@ from attrs import define, evolve
 
 import pinfold
 from benchmarks import peers
-from benchmarks.clusters import RemoteClientWire
+from benchmarks.clusters import CELL, TENANT, RemoteClientWire, run_site
 from pinfold.core.runs import RECOMMENDED_RUN
+from pinfold.engines.data_path import describe_data_path
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.settings.keys import load_client_key
 from pinfold.transport.buffers import buffer_address, configure_malloc_to_reuse_frames
+from tests.support.processes import wait_until
 
 KIB, MIB = 1 << 10, 1 << 20
 REDIS_PY, REDIS_ZERO_COPY, MOONCAKE = "redis-py", "redis-zero-copy", "mooncake"
-HOST, TCP = "host", "tcp"
+HOST, TCP, HOST_KEYS, TCP_KEYS = "host", "tcp", "host-keys", "tcp-keys"
+DATA_PATHS = {
+    HOST: "use shared memory",
+    HOST_KEYS: "use shared memory",
+    TCP: "uses a plain TCP socket",
+    TCP_KEYS: "uses an encrypted TCP socket",
+}
+"""What an engine must log for each way to run pinfold."""
 ENGINES = 2
 STAMP_BYTES = 8
 WARM_UP_PASSES_MAX = 4
@@ -82,7 +93,7 @@ class Workload:
 
 
 def make_key(name: str) -> pinfold.Key:
-    return pinfold.Key("bench", "m", "r", pinfold.Layout(), name, 1)
+    return pinfold.Key(TENANT, "m", "r", pinfold.Layout(), name, 1)
 
 
 class PinfoldClient:
@@ -94,8 +105,15 @@ class PinfoldClient:
 
     run = 1
 
-    def __init__(self, system: str, address: str, memory: memoryview) -> None:
-        self.cache = pinfold.connect(address, make_wire=RemoteClientWire if system == TCP else None)
+    def __init__(self, system: str, address: Any, memory: memoryview) -> None:
+        options, make_wire = {}, partial(RemoteClientWire)
+        if system in (HOST_KEYS, TCP_KEYS):
+            make_wire = partial(RemoteClientWire, key=load_client_key(address.key))
+            address, options = address.endpoint, {"key": address.key, "home": CELL}
+        is_remote = system in (TCP, TCP_KEYS)
+        self.cache = pinfold.connect(address, make_wire=make_wire if is_remote else None, **options)
+        _, path = wait_until(lambda: describe_data_path(self.cache), "the node responds")
+        assert DATA_PATHS[system] in path, path
         self.background, self.request = ThreadPoolExecutor(1), 0
 
     def find_prefix(self, names: list[str]) -> int:
@@ -271,8 +289,7 @@ CLIENTS: dict[str, Any] = {
     REDIS_PY: RedisPyClient,
     REDIS_ZERO_COPY: ZeroCopyRedisClient,
     MOONCAKE: MooncakeClient,
-    HOST: PinfoldClient,
-    TCP: PinfoldClient,
+    **dict.fromkeys(DATA_PATHS, PinfoldClient),
 }
 
 
@@ -386,6 +403,10 @@ def start_servers(system: str, capacity: int) -> Iterator[Servers]:
         ):
             peers.check_redis_allocator(redis)
             yield Servers(redis.info()["tcp_port"], {"node": redis.info()["process_id"]})
+    elif system in (HOST_KEYS, TCP_KEYS):
+        with run_site(f"--dram={capacity}B") as site:
+            wait_for_dram(site.pids["node"], capacity)
+            yield Servers(site, site.pids)
     else:
         values = {"node.dram": f"{capacity}B", "node.ssd": "0B"}
         with LocalCluster(ClusterOptions(("n1",), values=values, stores=())) as cluster:

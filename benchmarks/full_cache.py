@@ -12,6 +12,7 @@ import os
 import time
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
+from itertools import product
 from pathlib import Path
 from statistics import median
 
@@ -20,12 +21,14 @@ from benchmarks import peers
 from benchmarks.clusters import RemoteClientWire
 from benchmarks.engine_load import (
     HOST,
+    HOST_KEYS,
     KIB,
     MIB,
     MOONCAKE,
     REDIS_PY,
     REDIS_ZERO_COPY,
     TCP,
+    TCP_KEYS,
     Measurement,
     Servers,
     Workload,
@@ -48,10 +51,13 @@ HIT_PERCENTS = 20, 80
 SYSTEMS = {
     REDIS_PY: "Redis, redis-py",
     HOST: "pinfold, same host",
+    HOST_KEYS: "pinfold, same host, keys",
     REDIS_ZERO_COPY: "Redis, zero-copy client",
     TCP: "pinfold, remote",
+    TCP_KEYS: "pinfold, remote, keys",
     MOONCAKE: "Mooncake Store",
 }
+PINFOLD = HOST, HOST_KEYS, TCP, TCP_KEYS
 REDIS = REDIS_PY, REDIS_ZERO_COPY
 ROLES = "engines", "node", "directory"
 MIX_S = 1.25
@@ -62,6 +68,8 @@ RATIOS_MIN = {
     (TCP, 80): (0.25, 0.85, 1.15),
 }
 """A full run fails below these ratios to the best Redis, which are in the order of `SIZES`."""
+KEYS_RATIOS_MIN = {(HOST_KEYS, HOST): 0.8, (TCP_KEYS, TCP): 0.5}
+"""It also fails if a site with access keys keeps less than this share of the throughput."""
 LOAD_CHUNKS, LOAD_REPEATS = 16, 4
 Runs = dict[tuple[str, int, int], list[Measurement]]
 """One measurement per round, by system, chunk size and hit percentage."""
@@ -137,11 +145,21 @@ def format_ratio(runs: Runs, system: str, baselines: Sequence[str], size: int, p
 
 
 def list_failures(runs: Runs) -> list[str]:
-    return [
-        f"{SYSTEMS[system]}, {SIZES[size]}, {percent}% hits: {ratio} of Redis, below {lowest}"
+    floors: list[tuple[str, Sequence[str], int, int, float]] = [
+        (system, REDIS, size, percent, lowest)
         for (system, percent), ratios in RATIOS_MIN.items()
         for size, lowest in zip(SIZES, ratios, strict=True)
-        if (ratio := format_ratio(runs, system, REDIS, size, percent)) != "-"
+    ]
+    floors += [
+        (system, [without_keys], size, percent, lowest)
+        for (system, without_keys), lowest in KEYS_RATIOS_MIN.items()
+        for size, percent in product(SIZES, HIT_PERCENTS)
+    ]
+    return [
+        f"{SYSTEMS[system]}, {SIZES[size]}, {percent}% hits: {ratio} of "
+        f"{' or '.join(baselines)}, below {lowest}"
+        for system, baselines, size, percent, lowest in floors
+        if (ratio := format_ratio(runs, system, baselines, size, percent)) != "-"
         and float(ratio) < lowest
     ]
 
@@ -177,7 +195,7 @@ def build_rate_table(runs: Runs, floors: dict[int, list[float]]) -> Table:
             *[format_rate(runs.get((system, size, percent), [])) for size in SIZES],
         )
         for percent in reversed(HIT_PERCENTS)
-        for system in (HOST, TCP, *REDIS, MOONCAKE)
+        for system in (*PINFOLD, *REDIS, MOONCAKE)
     ]
     floor = [f"{median(floors[size]):.2f}" for size in SIZES]
     rows.append(("Floor: one copy and one hash on one core", *floor))
@@ -208,9 +226,9 @@ def run(size: RunSize) -> SectionResult:
         "Two engines, one node, a full cache of 1 GiB; "
         f"{'medians of five interleaved runs' if rounds > 1 else 'one run'}.",
         tables=[
-            build_ratio_table("Throughput relative to the best Redis", runs, REDIS, (HOST, TCP)),
+            build_ratio_table("Throughput relative to the best Redis", runs, REDIS, PINFOLD),
             build_ratio_table(
-                "Throughput relative to Mooncake Store over TCP", runs, [MOONCAKE], (HOST, TCP)
+                "Throughput relative to Mooncake Store over TCP", runs, [MOONCAKE], PINFOLD
             ),
             build_rate_table(runs, floors),
             measure_tcp_loads(rounds),
@@ -226,7 +244,7 @@ def main() -> None:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("system", choices=SYSTEMS, help="host and tcp are pinfold")
+    parser.add_argument("system", choices=SYSTEMS, help="host* and tcp* are pinfold")
     parser.add_argument("size", type=parse_size_bytes, help="chunk size, such as 2MiB")
     parser.add_argument("hits", type=int, choices=range(0, 101, 20), help="percent of chunks")
     parser.add_argument("--seconds", type=float, default=MIX_S)

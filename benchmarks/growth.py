@@ -47,6 +47,18 @@ from pinfold.core.reports import (
     Report,
 )
 
+ROWS = {
+    "bytes": "Memory per group, bytes",
+    "restart": "Restart, s",
+    "put,": "Put, µs",
+    "get,": "Pin and unpin, µs",
+    "fill": "Longest step while filling, ms",
+    "full": "Longest step while evicting, ms",
+    "query": "Longest query, ms",
+    "event": "Longest step of a recovery, drain or scan, ms",
+}
+"""Each row shows the largest of the measurements whose names have this prefix."""
+SLOWDOWN_MAX = 3
 FEW_GROUPS = 1_000
 BATCH = 32
 SLICE, SLICES = 512, 10
@@ -315,9 +327,19 @@ def run(size: RunSize) -> SectionResult:
         ):
             measured.append(pool.apply(measure_directory, (groups, size.churn, folder)))
     few, many = measured
-    rows = [(name, few[name], value) for name, value in many.items()]
-    head = ("", f"{FEW_GROUPS:,} groups", f"{size.groups:,}")
-    table = Table("Directory CPU time by size (ms: the longest step)", head, rows)
+    for name, value in many.items():
+        log_progress(f"  {name}: {few[name]} and {value}")
+    rows = [
+        (label, *(max(each[name] for name in each if name.startswith(prefix)) for each in measured))
+        for prefix, label in ROWS.items()
+    ]
+    head = ("Groups", f"{FEW_GROUPS:,}", f"{size.groups:,}")
     return SectionResult(
-        "One directory in one process, one node, one-block groups.", tables=[table]
+        "One directory in one process, one node, one-block groups.",
+        tables=[Table("Directory memory and CPU time", head, rows)],
+        failures=[
+            f"{name}: {many[name]} with {size.groups:,} groups, but {few[name]} with few"
+            for name in ("put, us", "get, us")
+            if many[name] > SLOWDOWN_MAX * few[name]
+        ],
     )

@@ -35,7 +35,7 @@ from pinfold.engines.vllm.manager import Transfer
 from pinfold.engines.vllm.spec import WINDOW_BYTES_MAX
 from pinfold.engines.vllm.worker import TransferWorker
 from tests.engines.forked import make_prompt, start_engine
-from tests.engines.helpers import ON_CPU, make_kv_transfer_config, make_model
+from tests.engines.helpers import ON_CPU, TUNED_MALLOC, make_kv_transfer_config, make_model
 from tests.engines.patches import limit_load_rate
 
 ROUNDS, ROUND_S, PROMPTS_PER_ROUND = 5, 1.0, 4
@@ -243,7 +243,7 @@ def main() -> int:
     sections = parser.parse_args().sections
     if unknown := set(sections) - SECTIONS.keys():
         parser.error(f"unknown section {min(unknown)}: choose from {', '.join(SECTIONS)}")
-    os.environ.update(ON_CPU, VLLM_LOGGING_LEVEL="ERROR")
+    os.environ.update(ON_CPU | TUNED_MALLOC, VLLM_LOGGING_LEVEL="ERROR")
     torch.set_num_threads(1)
     results = [result for section in sections for result in SECTIONS[section]()]
     missed = [each for each in results if not each.at_least <= each.value <= each.at_most]

@@ -2,8 +2,9 @@
 
     build/engines/bin/python -m tests.engines.first_token [--model NAME] [--rounds 5]
 
-Each measurement with pinfold starts a new engine. `make engines` builds the environment, and the
-model is downloaded from Hugging Face.
+Each measurement starts a new engine, with a tenant's access key. `make engines` builds the
+environment, and the model is downloaded from Hugging Face. Exits with 1 if a hit is incomplete, or
+no faster than computing the prompt.
 """
 
 from __future__ import annotations
@@ -20,12 +21,16 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from benchmarks.first_token import drop_page_cache
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.engines.helpers import ON_CPU, PATHS, make_kv_transfer_config
+from pinfold.settings.keys import key_file_path, make_key
+from tests.engines.helpers import ON_CPU, PATHS, TUNED_MALLOC, make_kv_transfer_config
+from tests.engines.patches import use_tcp
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-TOKENS = 1_030
-ROOM = {"node.dram": "1GiB", "node.ssd": "2GiB", "node.group": "16MiB"}
+TOKENS, CACHED_TOKENS = 1_030, 1_024
+SETTINGS = {"node.dram": "1GiB", "node.ssd": "2GiB", "node.tenant": "default"}
+NO_CLUSTER = "none"
 
 
 def measure_engine(args: argparse.Namespace) -> None:
@@ -36,11 +41,10 @@ def measure_engine(args: argparse.Namespace) -> None:
     del os.environ["OMP_NUM_THREADS"]
     from vllm import LLM, SamplingParams
 
-    from pinfold.transport.zmq import ClientWire
-
-    if args.far:  # simulate another host: no direct socket is available
-        ClientWire._switch_to_unix_or_tcp_socket = lambda *_: None  # type: ignore[method-assign]
-    transfer: Any = make_kv_transfer_config(args.endpoint)
+    if args.far:
+        use_tcp(None)
+    os.environ["PINFOLD_KEYS_FILE"] = args.key
+    transfer: Any = None if args.endpoint == NO_CLUSTER else make_kv_transfer_config(args.endpoint)
     llm = LLM(
         model=args.model,
         dtype="float32",
@@ -91,7 +95,7 @@ def measure_in_subprocess(args: argparse.Namespace, endpoint: str, *flags: str) 
     ]
     result = subprocess.run(
         command,
-        env={**os.environ, "PYTHONPATH": PATHS},
+        env={**os.environ, **TUNED_MALLOC, "PYTHONPATH": PATHS},
         stdout=subprocess.PIPE,
         text=True,
         check=True,
@@ -103,55 +107,53 @@ def measure_in_subprocess(args: argparse.Namespace, endpoint: str, *flags: str) 
     )
 
 
-def drop_page_cache(folder: Path) -> None:
-    """Drop the block files under `folder` from the kernel's page cache."""
-    for path in folder.rglob("*.blocks"):
-        with path.open("rb") as file:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-
-
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--model", default=MODEL)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--endpoint", default="", help=argparse.SUPPRESS)
+    parser.add_argument("--key", default="", help=argparse.SUPPRESS)
     parser.add_argument("--far", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.endpoint:
         measure_engine(args)
+    computed, repeated = zip(*measure_in_subprocess(args, NO_CLUSTER), strict=True)
     with TemporaryDirectory(prefix="pinfold-") as folder:
-        options = ClusterOptions(("n1",), Path(folder, "cluster"), ROOM, stores=())
+        keys = Path(folder, "keys")
+        make_key(keys, "client:default")
+        key_flag = f"--key={key_file_path(keys, 'client:default')}"
+
+        def measure(endpoint: str, *flags: str) -> list[Any]:
+            return [first for first, _ in measure_in_subprocess(args, endpoint, key_flag, *flags)]
+
+        options = ClusterOptions(("n1",), Path(folder), SETTINGS, stores=(), keys=True)
         with LocalCluster(options) as cluster:
-            cold_run = measure_in_subprocess(args, cluster.endpoint)
-            lines = {
-                "computed": [first for first, _ in cold_run],
-                "the engine's own cache": [again for _, again in cold_run],
+            misses = {"No cache": computed, "pinfold, miss": measure(cluster.endpoint)}
+            hits = {
+                "pinfold, same host": measure(cluster.endpoint),
+                "pinfold, remote": measure(cluster.endpoint, "--far"),
             }
-            lines["pinfold, on this machine"] = [
-                first for first, _ in measure_in_subprocess(args, cluster.endpoint)
-            ]
-            lines["pinfold, over TCP"] = [
-                first for first, _ in measure_in_subprocess(args, cluster.endpoint, "--far")
-            ]
-        drop_page_cache(options.data)
+        drop_page_cache(Path(folder))
         with LocalCluster(options) as cluster:
-            lines["pinfold, from its disk"] = [
-                first for first, _ in measure_in_subprocess(args, cluster.endpoint)
-            ]
-    computed = median(seconds for seconds, _ in lines["computed"])
-    print(
-        f"| the first {TOKENS} tokens | first token after | of computing | tokens from a cache |\n"
-        "|---|---|---|---|"
-    )
-    for name, samples in lines.items():
-        seconds = median(seconds for seconds, _ in samples)
-        print(
-            f"| {name} | {seconds:.2f} s | {seconds / computed:.2f} | "
-            f"{median(cached for _, cached in samples):.0f} |"
-        )
+            hits["pinfold, SSD after a restart"] = measure(cluster.endpoint)
+    hits["vLLM's own prefix cache"] = repeated
+    times = {name: [seconds for seconds, _ in each] for name, each in (misses | hits).items()}
+    speedups = {name: median(times["No cache"]) / median(each) for name, each in times.items()}
+    print("| Source of the KV | TTFT, ms (range) | Speedup |\n|---|--:|--:|")
+    for name, each in times.items():
+        low, middle, high = (f"{1e3 * pick(each):,.0f}" for pick in (min, median, max))
+        print(f"| {name} | {middle} ({low} to {high}) | {speedups[name]:.2f} |")
+    failed = [
+        name
+        for name, each in hits.items()
+        if speedups[name] <= 1 or any(cached != CACHED_TOKENS for _, cached in each)
+    ]
+    for name in failed:
+        print(f"{name}: slow or incomplete hits (seconds, tokens): {hits[name]}", file=sys.stderr)
+    return int(bool(failed))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

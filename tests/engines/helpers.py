@@ -40,6 +40,10 @@ ON_CPU = {
     "GLOO_SOCKET_IFNAME": "lo",
 }
 """Environment for a small model on the CPU, on loopback, without telemetry."""
+TUNED_MALLOC = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(1 << 30)}
+"""Environment for timed engines. Otherwise glibc adapts these thresholds to earlier allocations,
+and the page faults of a prefill differ between engines.
+"""
 SLOW = pytest.mark.nightly
 """Marks tests that `make engines` runs but CI skips."""
 IMAGES = {"skip_tokenizer_init": False, "skip_mm_profiling": True}

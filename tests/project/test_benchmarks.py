@@ -58,9 +58,10 @@ def test_benchmark_without_comparison_system_reports_only_pinfold() -> None:
 
 
 @pytest.mark.processes
-def test_engines_reach_the_requested_hit_share_on_a_full_cache() -> None:
+@pytest.mark.parametrize("system", full_cache.PINFOLD)
+def test_engines_reach_the_requested_hit_share_on_a_full_cache(system) -> None:
     workload = engine_load.Workload(128 << 10, 32 << 20)
-    with engine_load.start_engines(engine_load.TCP, workload) as engines:
+    with engine_load.start_engines(system, workload) as engines:
         for percent in full_cache.HIT_PERCENTS:
             result = engines.measure_mix(percent, 0.2)
             assert result.hit_share == pytest.approx(percent / 100, abs=0.05)
