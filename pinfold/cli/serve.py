@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import shlex
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
@@ -25,6 +27,7 @@ from pinfold.processes.site import derive_directory_settings, derive_node_settin
 from pinfold.processes.site_limits import fetch_cell_limits, merge_limits, read_site_limits
 from pinfold.settings import Settings
 from pinfold.settings.cells import Cells
+from pinfold.settings.keys import key_file_path
 from pinfold.settings.memory import describe_memory_overcommit
 from pinfold.settings.sources import Config, ConfigError
 
@@ -32,6 +35,8 @@ if TYPE_CHECKING:
     from pinfold.processes.cells import LocalCells
     from pinfold.processes.cluster import LocalCluster
 
+DEFAULT_TENANT: Final = "default"
+"""The tenant of an engine that names none."""
 RESTART_DELAY_S: Final = 1.0
 """The delay before restarting a process that exited unexpectedly. It doubles each time."""
 RESTARTS_MAX: Final = 5
@@ -195,7 +200,7 @@ def run_up_command(
     """Run a local cluster.
 
     Starts a directory, nodes and a shared store, and runs until Ctrl-C. Processes that exit are
-    restarted.
+    restarted. Prints the endpoint, and the arguments for `vllm serve`.
     """
     from pinfold.processes.cells import LocalCells
     from pinfold.processes.cluster import ClusterOptions, LocalCluster
@@ -244,7 +249,11 @@ def run_up_command(
             stack.enter_context(cluster)
             clusters = cluster.cells if isinstance(cluster, LocalCells) else {"": cluster}
             document = _describe_cluster(cluster, clusters) | {"metrics": url}
-            cli.print_result(document, lambda: _format_cluster(document))
+            tenant = config.settings.node.tenant or DEFAULT_TENANT
+            document["kv_transfer_config"] = _make_kv_transfer_config(
+                cluster.endpoint, next(iter(clusters)), tenant
+            )
+            cli.print_result(document, lambda: _format_cluster(document, tenant))
             log.info("serving", peer=cluster.endpoint, data=str(cluster.data))
             code = _supervise_processes(
                 [
@@ -284,24 +293,40 @@ def _describe_cluster(
     }
 
 
-def _format_cluster(document: dict[str, Any]) -> list[str]:
-    return [
+def _make_kv_transfer_config(endpoint: str, cell: str, tenant: str) -> dict[str, Any]:
+    options = {"endpoint": endpoint}
+    if cell:
+        options["cell"] = cell
+    if tenant != DEFAULT_TENANT:
+        options["tenant"] = tenant
+    return {
+        "kv_connector": "PinfoldConnector",
+        "kv_connector_module_path": "pinfold.engines.vllm",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": options,
+    }
+
+
+def _format_cluster(document: dict[str, Any], tenant: str) -> list[str]:
+    lines = [
         f"directory  {document['endpoint']}",
         *(f"{name:9}  {node['endpoint']}" for name, node in document["nodes"].items()),
         f"use it     pinfold {_format_connect_flag(document)} status",
         f"config     {document['config']}",
         *([f"metrics    {document['metrics']}/metrics"] if document["metrics"] else []),
-        *(
-            [f"new keys   pinfold keys new {document['keys']} --role client:TENANT"]
-            if document["keys"]
-            else []
-        ),
     ]
+    environment = ""
+    if document["keys"]:
+        folder, role = Path(document["keys"]).absolute(), f"client:{tenant}"
+        lines.append(f"new keys   pinfold keys new {shlex.join([str(folder), '--role', role])}")
+        environment = f"PINFOLD_KEYS_FILE={shlex.quote(str(key_file_path(folder, role)))} "
+    transfer = shlex.quote(json.dumps(document["kv_transfer_config"]))
+    return [*lines, f"vLLM       {environment}vllm serve MODEL --kv-transfer-config {transfer}"]
 
 
 def _format_connect_flag(document: dict[str, Any]) -> str:
     return (
-        f"--config {document['config']}"
+        f"--config {shlex.quote(document['config'])}"
         if document["keys"]
         else f"--endpoints {document['endpoint']}"
     )
