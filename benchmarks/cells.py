@@ -142,7 +142,7 @@ def run(size: RunSize) -> SectionResult:
     rows.append(("Answering another cell's miss", f"{probe_us:,.0f} µs"))
     result = SectionResult(
         f"A full cache on LMDB. A request stores {NEW_CHUNKS} chunks and on average hits "
-        f"{NEW_CHUNKS}; one in 15 changes cells."
+        f"{NEW_CHUNKS}; one in 15 has its prefix in another cell."
     )
     result.tables.append(
         Table("Measured directory CPU, medians of interleaved rounds", ("Work", "CPU"), rows)

@@ -144,7 +144,7 @@ def main() -> int:
                 f"| {engines} | {ours:,} | {theirs:,} | {ours / theirs:.2f} | {our_s * 1e6:.0f} | "
                 f"{their_s * 1e6:.0f} | {our_s / their_s:.2f} |"
             )
-    print("| Engines | Cached tokens | vLLM's | Ratio | Scheduler us per step | vLLM's | Ratio |")
+    print("| Engines | Cached tokens | vLLM's | Ratio | Scheduler µs/step | vLLM's | CPU ratio |")
     print("|---|---|---|---|---|---|---|", *rows, sep="\n")
     return int(min(ratios) < RATIO_MIN)
 
