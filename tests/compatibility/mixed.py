@@ -1,10 +1,5 @@
 """Clusters in which some processes run an earlier release."""
 
-import subprocess
-from pathlib import Path
-
-import pytest
-
 from pinfold.testing import ChaosCluster
 
 
@@ -21,13 +16,3 @@ class MixedCluster(ChaosCluster):
     def _build_base_command(self, member):
         flags = ["--set", f"node.standbys={self.directory.endpoint}"]
         return super()._build_base_command(member) + flags * (member.name in self.unaware)
-
-
-def extract_release(commit, tree):
-    archive = subprocess.run(
-        ["git", "archive", commit], cwd=Path(__file__).parents[2], capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip(f"release {commit} is not in this checkout's git history")
-    subprocess.run(["tar", "-xC", tree], input=archive.stdout, check=True)
-    return str(tree)

@@ -10,7 +10,8 @@ import pytest
 from benchmarks.failover import await_standby, run_cli
 from pinfold import CallFailed
 from pinfold.processes.cluster import ClusterError, ClusterOptions
-from tests.compatibility.mixed import MixedCluster, extract_release
+from tests.compatibility.mixed import MixedCluster
+from tests.compatibility.releases import extract_release
 from tests.support import prompts
 from tests.support.etcd_server import NEEDS_ETCD
 from tests.support.prompts import list_run_lengths, load, make_chain, store

@@ -4,7 +4,8 @@ import pytest
 
 from benchmarks.failover import BLOCK, await_standby, make_cache_key, run_cli
 from pinfold.processes.cluster import ClusterOptions
-from tests.compatibility.mixed import MixedCluster, extract_release
+from tests.compatibility.mixed import MixedCluster
+from tests.compatibility.releases import extract_release
 from tests.support.etcd_server import NEEDS_ETCD
 
 pytestmark = [*NEEDS_ETCD, pytest.mark.slow]

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from tests.compatibility.releases import extract_release
 
 pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
@@ -57,12 +58,7 @@ def start_python_with_source_tree(tree, *args):
 
 
 def test_release_0_2_cluster_upgrades_under_load(tmp_path):
-    archive = subprocess.run(
-        ["git", "archive", "0eaf924"], cwd=ROOT, capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip("release 0.2 (0eaf924) is not in this checkout's git history")
-    subprocess.run(["tar", "-xC", tmp_path], input=archive.stdout, check=True)
+    extract_release("0eaf924", tmp_path)
     up = (
         "-m",
         "pinfold",
