@@ -175,7 +175,7 @@ mutation: $(STAMP)
 find: $(STAMP)
 	$(BIN)/python -m pytest -m nightly tests/core/test_symbolic.py $(FIND_FLAGS)
 
-# Interleaved benchmarks against Redis, Mooncake Store and fio: 40 minutes on two idle cores; BENCH_FLAGS="--quick" is shorter.
+# Interleaved benchmarks against Redis, Mooncake Store and fio: 45 minutes on two idle cores; BENCH_FLAGS="--quick" is shorter.
 bench: $(VENV)/.bench
 	$(BIN)/python -m benchmarks $(BENCH_FLAGS)
 
@@ -192,9 +192,10 @@ play: $(STAMP)
 	@du --apparent-size --block-size=MB --total docs/learn/play/files | tail -n 1
 	@echo "To open it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory docs/learn/play"
 
-# Regenerate docs/reference/ after changing a public docstring, command, setting, metric or error.
+# Regenerate docs/reference/ after changing a public docstring, command, setting, metric or error, and the README's plot.
 reference: $(STAMP)
 	$(BIN)/python docs/generate.py
+	$(BIN)/python -m benchmarks.readme_plot
 
 # Regenerate deploy/kubernetes/ and deploy/ha/directories.yml after changing the Helm chart. Needs helm.
 manifests:

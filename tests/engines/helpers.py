@@ -234,9 +234,9 @@ def make_tier_config(**tier):
 
 
 @contextmanager
-def run_vllm_servers(model, endpoint, *flags, count=2):
-    """Start servers with the documented command, and yield the URL and process of each."""
-    program, *args = [
+def run_vllm_servers(model, endpoint, *flags, count=2, command=None):
+    """Start servers, by default with the guide's command. Yield the URL and process of each."""
+    program, *args = command or [
         str(model) if arg == "MODEL" else arg for arg in read_command_from_docs("vllm", endpoint)
     ]
     command = [

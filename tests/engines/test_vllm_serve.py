@@ -1,12 +1,15 @@
 """Two `vllm serve` with a real model, started by the documented command."""
 
 import json
+import shlex
 import subprocess
 import sys
 from pathlib import Path
 from urllib.request import urlopen
 
 from pinfold import connect
+from pinfold.processes.probe import find_free_port
+from tests.compatibility.releases import run_server
 from tests.engines.forked import make_prompt
 from tests.engines.helpers import (
     ROOT,
@@ -56,6 +59,25 @@ def test_two_vllm_servers_share_prompt_and_hand_off_prefill(cluster):
             process.kill()
             assert cached_tokens(request_completion(url, MODEL, make_prompt(20, 260), 1)) == 0
     assert list_staging_pools() <= before
+
+
+def test_readme_commands_hit_after_both_restart(tmp_path, monkeypatch):
+    block = (ROOT / "README.md").read_text().partition("### Serve")[2].split("```")[1]
+    block = block.replace("\\\n", "").replace("7400", str(find_free_port()))
+    _, (_, *up, _), serve = map(shlex.split, block.split("\n$ ")[1:])
+    monkeypatch.chdir(tmp_path)
+    responses = []
+    for _ in range(2):
+        with (
+            run_server(ROOT, *up) as ready,
+            run_vllm_servers(MODEL, "", count=1, command=serve) as [(url, _)],
+            connect(ready["endpoint"]) as cache,
+        ):
+            assert ready["kv_transfer_config"] == json.loads(serve[-1])
+            responses.append(request_completion(url, MODEL, make_prompt(1, 520), 8))
+            wait_until(lambda: sum(list_run_lengths(cache)) == 2, "the prompt is stored")
+    assert list(map(cached_tokens, responses)) == [0, 512]
+    assert responses[0]["choices"] == responses[1]["choices"]
 
 
 @SLOW

@@ -1,10 +1,13 @@
 """The README shows each use of pinfold early, and its examples run."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from benchmarks import readme_plot
 
 README = (Path(__file__).resolve().parents[2] / "README.md").read_text(encoding="utf-8")
 TWO_SCREENS = 100
@@ -30,3 +33,16 @@ def test_example_runs(use):
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False
     )
     assert run.returncode == 0, run.stderr
+
+
+def test_examples_need_no_horizontal_scrolling():
+    code = "".join(README.split("```")[1::2])
+    assert [line for line in code.splitlines() if len(line) > 88] == []
+
+
+def test_plot_shows_the_published_results():
+    page, plot = (file.read_text(encoding="utf-8") for file in (readme_plot.PAGE, readme_plot.PLOT))
+    assert plot == readme_plot.draw_plot(page), "run `make reference`"
+    against_redis = page.partition("relative to Mooncake")[0]
+    ratios = re.findall(r"\d\.\d\d", " ".join(re.findall(r"hits, .*keys.*", against_redis)))
+    assert sorted(re.findall(r">([\d.]+)&#215;", plot)[-12:]) == sorted(ratios)
