@@ -181,4 +181,4 @@ __all__ = [
     "shared_buffer",
 ]
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
