@@ -12,7 +12,6 @@ These run only if named:
 usable_hits     usable prefix hits of a full cache
 cells           directory CPU of two cells against one, and a capacity model
 hot_chain       the share of a hot chain's reads that each node serves
-node_pause      the longest pause of a node with 1,000,000 copies
 slow_store      loads, spills and hits with a slow or hung S3 bucket
 first_token     a small transformer's time to first token from each tier, for `make gpu`
 
@@ -41,7 +40,6 @@ SECTIONS = (
     "cells",
     "hot_chain",
     "slow_store",
-    "node_pause",
     "first_token",
 )
 

@@ -18,8 +18,7 @@ fault is measured for 8 seconds, and requires:
 - Streams: Streams carry data before each fault, if `cryptography` is installed.
 - Safety: No data corruption; the audit, history and leak checks of the plain soak test.
 
-The diagnosis may name healthy components too. The latency requirement under `slow-store` has been
-shown only with a folder as the store.
+The diagnosis may name healthy components too.
 """
 
 from __future__ import annotations
