@@ -68,7 +68,7 @@ def draw_plot(page: str) -> str:
     )
     start = (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" '
-        'font-family="Helvetica, Arial, sans-serif" font-size="13.5" fill="#0f172a">'
+        'font-family="Helvetica, Arial, sans-serif" font-size="13" fill="#0f172a">'
     )
     parts = (
         start,
