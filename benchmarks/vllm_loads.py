@@ -80,7 +80,6 @@ def store_request(chunk_bytes: int, *site_flags: str) -> Iterator[Callable[[], N
         ],
     )
     spec = SimpleNamespace(
-        config=SimpleNamespace(parallel=SimpleNamespace(rank=0)),
         shard=0,
         is_writer=True,
         blocks_per_chunk=BLOCKS_PER_CHUNK,

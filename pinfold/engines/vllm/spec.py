@@ -58,4 +58,6 @@ class WorkerSpec(OffloadingSpec):
 
     def get_worker(self, kv_caches: Any) -> TransferWorker:
         path = get_model_name(self._vllm_config.model_config)
-        return TransferWorker(self, kv_caches, self._options, path, self.shards_per_worker)
+        return TransferWorker(
+            self, kv_caches, self._options, path, self.shards_per_worker, self.config.parallel.rank
+        )

@@ -71,7 +71,9 @@ class TransferWorker(OffloadingWorker):
     Ranks with equal KV load the same shards, and only the one with `is_writer` stores them.
     """
 
-    def __init__(self, spec: Any, caches: Any, options: Options, path: str, parts: int = 1) -> None:
+    def __init__(
+        self, spec: Any, caches: Any, options: Options, path: str, parts: int = 1, rank: int = 0
+    ) -> None:
         pages = [
             [caches.tensors[ref.tensor_idx].tensor[:, : ref.page_size_bytes] for ref in refs]
             for refs in caches.group_data_refs
@@ -84,7 +86,7 @@ class TransferWorker(OffloadingWorker):
         ]
         self._refs, self._parts = caches.group_data_refs, parts
         self._shard, self._is_writer = spec.shard, spec.is_writer
-        self._rank, self._blocks_per_chunk = spec.config.parallel.rank, spec.blocks_per_chunk
+        self._rank, self._blocks_per_chunk = rank, spec.blocks_per_chunk
         self._downloader = _make_copier(groups, spec.blocks_per_chunk)
         self._uploader = _make_copier(groups, spec.blocks_per_chunk)
         row_bytes, is_cuda = self._uploader.row_bytes, self._uploader.is_cuda
