@@ -12,6 +12,8 @@ from pinfold.moved import resolve_moved_module_path
 
 RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
 ENGINES = {"lmcache", "sglang", "transformers", "vllm"}
+NEED_TORCH = (".hbm", ".tensors", ".live_weights", ".weight_checksum")
+NEED_TORCH += (".engines.jobs", ".engines.loads", ".engines.paged")
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -22,7 +24,7 @@ def test_old_import_path_gives_the_same_module(old):
         path = Path(import_module("pinfold").__file__).parents[1] / old.replace(".", "/")
         assert path.is_dir() or path.with_suffix(".py").is_file()
         return
-    if old.endswith((".hbm", ".tensors", ".live_weights")):
+    if old.endswith(NEED_TORCH):
         pytest.importorskip("torch", reason="needs torch: make torch")
     module = import_module(old)
     assert module is import_module(resolve_moved_module_path(old))
