@@ -4,7 +4,7 @@
 
 The cluster has three etcd members, two directories and two nodes, with authentication on. Most
 groups have metadata but no bytes: each node's disk scan reports them, and the directory adopts
-them.
+them. Exits with 1 if a guarantee is violated.
 """
 
 import argparse
@@ -301,7 +301,10 @@ def measure_failovers(options):
                 yield from measure_etcd_faults(cluster, load, options.outage)
         assert cluster.status(TIMEOUT_MS).groups >= options.groups + len(load.puts)
         yield "Workload", f"{len(load.puts):,} puts, {len(load.pinned)} pins, {load.reads:,} reads"
-        yield from load.count_violations().items()
+        violations = load.count_violations()
+        yield from violations.items()
+    if any(violations.values()):
+        sys.exit(f"a failover broke a guarantee: {violations}")
 
 
 def measure_etcd_faults(cluster, load, outage_s):

@@ -77,7 +77,9 @@ def load_chains(cache):
 
 
 def await_nodes(cache):
+    deadline = time.monotonic() + 60
     while sum(node.ready and node.node.endswith(NODES) for node in cache.status().nodes) < 2:
+        assert time.monotonic() < deadline, "the nodes are not ready"
         time.sleep(0.05)
 
 
