@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import ClassVar, Final
 
 from rich.text import Text
@@ -82,10 +83,15 @@ class Top(App[None]):
         try:
             sample = self._take_sample()
         except PinfoldError as error:
-            self.call_later(self.show_problem, str(error))
+            self.call_later(self._finish_refresh, partial(self.show_problem, str(error)))
         else:
-            self.call_later(self.show_sample, sample)
-        self.call_later(self.set_timer, self._interval_s, self.refresh_sample)
+            self.call_later(self._finish_refresh, partial(self.show_sample, sample))
+
+    def _finish_refresh(self, show: Callable[[], None]) -> None:
+        # textual can still deliver callbacks while its shutdown removes the widgets.
+        if self.is_running:
+            show()
+            self.set_timer(self._interval_s, self.refresh_sample)
 
     def show_problem(self, problem: str) -> None:
         """Show a problem on the error line, or hide the line if `problem` is ""."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -18,6 +19,7 @@ from pinfold.metrics.summary import WINDOW_S, ClusterSummary, SummaryWindow
 pytest.importorskip("textual", reason="textual is not installed: pip install '.[top]' in a clone")
 
 from textual.pilot import Pilot
+from textual.screen import Screen
 from textual.widgets import DataTable, Label
 
 from pinfold.cli.top import Top
@@ -164,3 +166,36 @@ def test_top_lists_the_hottest_chains():
         lambda: make_summary(StatusReport((NODE,), 2, 7, 13, 0, "s", (), hottest=(chain,))),
         check_screen,
     )
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_top_drops_a_result_that_arrives_during_shutdown(fails):
+    widgets_removed = threading.Event()
+    shown = []
+
+    def fetch():
+        assert widgets_removed.wait(30)
+        if fails:
+            raise WorldError("no answer from the directory")
+        return make_summary()
+
+    class SlowScreen(Screen):
+        async def on_unmount(self):
+            widgets_removed.set()
+            await self.app.workers.wait_for_complete()
+
+    class SlowlyClosingTop(Top):
+        def get_default_screen(self):
+            return SlowScreen()
+
+        def show_problem(self, problem):
+            shown.append(problem)
+            super().show_problem(problem)
+
+    async def open_and_close():
+        async with SlowlyClosingTop(fetch, 0.05).run_test():
+            pass
+
+    asyncio.run(open_and_close())
+    assert widgets_removed.is_set()
+    assert shown == []
