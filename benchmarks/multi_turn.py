@@ -14,13 +14,16 @@ import json
 import os
 import random
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from statistics import median_low
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from vllm.v1.core.sched.scheduler import Scheduler
 
+from benchmarks.measure import log_progress
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.helpers import (
     ON_CPU,
@@ -32,6 +35,8 @@ from tests.engines.helpers import (
 )
 
 RATIO_MIN = 0.97
+ROUNDS = 5
+"""The order of concurrent requests decides what is evicted, so single runs differ by several %."""
 CONCURRENCY = 8
 FIRST_TOKENS, TURN_TOKENS, ANSWER_TOKENS = 600, 280, 8
 DEVICE_BLOCKS = 512
@@ -121,6 +126,20 @@ def measure_cached_tokens_and_scheduler_cpu(
     return cached, sum(map(float, cpu_s)) / sum(map(int, steps))
 
 
+def measure_medians(
+    engines: int, model: Path, args: argparse.Namespace
+) -> Iterator[tuple[int, float]]:
+    """Yield vLLM's medians of interleaved rounds, and then pinfold's."""
+    rounds: dict[str, list[tuple[int, float]]] = {"vLLM": [], "pinfold": []}
+    for _ in range(ROUNDS):
+        for system, results in rounds.items():
+            results.append(measure_cached_tokens_and_scheduler_cpu(system, engines, model, args))
+    for system, results in rounds.items():
+        tokens, cpu_s = zip(*results, strict=True)
+        log_progress(f"{system}, {engines} engines, cached tokens: {tokens}")
+        yield median_low(tokens), median_low(cpu_s)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--conversations", type=int, default=40)
@@ -135,10 +154,7 @@ def main() -> int:
     with TemporaryDirectory() as folder:
         model = make_model(Path(folder, "model"))
         for engines in args.engines:
-            (theirs, their_s), (ours, our_s) = (
-                measure_cached_tokens_and_scheduler_cpu(system, engines, model, args)
-                for system in ("vLLM", "pinfold")
-            )
+            (theirs, their_s), (ours, our_s) = measure_medians(engines, model, args)
             ratios.append(ours / theirs)
             rows.append(
                 f"| {engines} | {ours:,} | {theirs:,} | {ours / theirs:.2f} | {our_s * 1e6:.0f} | "
