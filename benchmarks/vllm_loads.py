@@ -144,9 +144,11 @@ def run_beside_busy_thread(work: Callable[[], Any]) -> tuple[Any, float]:
 
     def spin() -> float:
         started_s, loops = time.perf_counter(), 0
-        while not done.is_set():
+        # Python 3.11 optimizes a `while <condition>` loop only from its function's eighth call on.
+        while True:
+            if done.is_set():
+                return loops / (time.perf_counter() - started_s)
             loops += 1
-        return loops / (time.perf_counter() - started_s)
 
     with ThreadPoolExecutor(1) as thread:
         speed = thread.submit(spin)
