@@ -14,14 +14,14 @@ It leaves out two cases that vLLM's CPU build gets wrong without any cache: batc
 some requests have a LoRA adapter, and reloads of the recurrent model.
 """
 
-import subprocess
 from contextlib import ExitStack
 from functools import partial
 
 import pytest
 
+from tests.compatibility.releases import extract_release
 from tests.engines.differential import References, Scenario, WrongAnswer
-from tests.engines.helpers import ROOT, SLOW, require_engine
+from tests.engines.helpers import SLOW, require_engine
 from tests.engines.patches import skip_self_test_of_shards, swap_two_shards, use_adapters_of
 from tests.engines.variations import draw_equal_engines, draw_variation
 
@@ -42,13 +42,6 @@ def draw(seed):
     if seed < FIRST_VARIED_SEED:
         return draw_equal_engines(seed)
     return draw_variation(seed, can_speculate=not IS_NEWEST)
-
-
-def extract_release(commit, folder):
-    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"the release {commit} is not in this checkout's git history")
-    subprocess.run(["tar", "-xC", folder], input=archive.stdout, check=True)
 
 
 @pytest.mark.parametrize(
