@@ -37,6 +37,8 @@ from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
+RATIO_MIN = 0.7
+"""A full run fails below this share of fio's rate."""
 CHAIN_CHUNKS, DRAM_CHUNKS, SSD_CHUNKS = 4, 16, 112
 WARM_CHAINS, TIMED_CHAINS, OVERFLOW_CHAINS = range(6), range(6, 22), range(22, 36)
 """The first chains fill DRAM, the next ones still fit on the SSD, and the last ones do not."""
@@ -196,4 +198,9 @@ def run(size: RunSize, chunk_size: int = 16 * MIB) -> SectionResult:
             ),
         ],
         missing=[] if has_fio else ["fio is missing: on Debian, apt install fio"],
+        failures=[
+            f"{operation}: {ratio} of fio, below {RATIO_MIN}"
+            for operation, *_, ratio in rates
+            if size is FULL and has_fio and float(ratio) < RATIO_MIN
+        ],
     )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
@@ -124,3 +125,14 @@ def test_missing_redis_is_named_with_its_install_command(monkeypatch) -> None:
         engine_load.start_servers(engine_load.REDIS_PY, 1 << 20),
     ):
         pass
+
+
+@pytest.mark.parametrize(
+    ("fio", "slow"), [((1, 1), []), ((2, 1), ["Write"]), ((1, 2), ["Cold read"])]
+)
+def test_ssd_rate_fails_at_half_the_rate_of_fio(monkeypatch, fio, slow):
+    transfer = SimpleNamespace(moved=1, written=1, cancelled=0, read=1, seconds=1)
+    monkeypatch.setattr(ssd_rate.shutil, "which", lambda name: name)
+    monkeypatch.setattr(ssd_rate, "measure_fio", lambda _: fio)
+    monkeypatch.setattr(ssd_rate, "measure_node", lambda _: [transfer] * 3)
+    assert [text.partition(":")[0] for text in ssd_rate.run(ssd_rate.FULL).failures] == slow
