@@ -20,6 +20,7 @@ from pinfold.core.ids import CopyId, manifest_hash
 from pinfold.testing.faulty_tiers import SsdTierKit
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
+from tests.support.open_files import list_open_files
 
 put, write, assert_readable = (
     TierConformance.put,
@@ -214,12 +215,6 @@ def test_failed_syscall_raises_tier_error_without_publishing(
     put(tier, second)
     assert_readable(tier, second)
     tier.close()
-
-
-def list_open_files(folder: Path) -> list[str]:
-    """Return the paths in `folder` that this process has open."""
-    paths = [os.readlink(fd.path) for fd in os.scandir("/proc/self/fd") if os.path.lexists(fd.path)]
-    return [name for name in paths if name.startswith(f"{folder}{os.sep}")]
 
 
 def test_aborted_write_leaks_no_file_or_descriptor(

@@ -1,11 +1,10 @@
 """After a purge, a real node's memory and disk hold none of the tenant's bytes."""
 
-from pathlib import Path
-
 import pytest
 
 import pinfold
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from tests.support.slabs import read_slab
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SECRET, OTHER = b"purge-me", b"keep-me!"
@@ -16,10 +15,8 @@ def test_purge_leaves_no_bytes_in_memory_or_on_disk():
         return pinfold.Key(tenant, "m", "r", pinfold.Layout(), str(number), 1)
 
     def read_memory_and_disk():
-        descriptors = Path(f"/proc/{cluster.member('n1').pid}/fd").iterdir()
-        slab = next(path for path in descriptors if "memfd:pinfold" in str(path.resolve()))
         files = (cluster.data / "n1" / "ssd").iterdir()
-        return slab.read_bytes(), b"".join(path.read_bytes() for path in files)
+        return read_slab(cluster), b"".join(path.read_bytes() for path in files)
 
     values = {"node.dram": "2MiB", "node.ssd": "16MiB"}
     options = ClusterOptions(nodes=("n1",), stores=(), values=values)

@@ -1,12 +1,13 @@
 """The real memory of a node process."""
 
 import mmap
-from pathlib import Path
+
+from tests.support.open_files import read_descriptors
 
 
 def find_slab(cluster, node):
-    descriptors = Path(f"/proc/{cluster.nodes[node].pid}/fd").iterdir()
-    return next(path for path in descriptors if "memfd:pinfold " in str(path.resolve()))
+    descriptors = read_descriptors(cluster.nodes[node].pid)
+    return next(path for path, target in descriptors.items() if "memfd:pinfold " in str(target))
 
 
 def read_slab(cluster, node="n1"):
