@@ -12,7 +12,7 @@ import errno
 import os
 import stat
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
@@ -197,7 +197,7 @@ class Files:
         self.vouch()
         return names
 
-    def walk(self) -> Iterator[str]:
+    def walk(self) -> Generator[str, None, None]:
         """Yield the names in the folder lazily, in any order."""
         has_mark = False
         with (

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -161,7 +161,7 @@ class BucketFiles(Files):
     def identify(self) -> tuple[object, ...]:
         return (self.directory,)
 
-    def walk(self, prefix: str | None = None) -> Iterator[str]:
+    def walk(self, prefix: str | None = None) -> Generator[str, None, None]:
         yield from () if prefix else list(self.staged)
         # obstore rejects a whole page for one foreign key such as `a//b`. Continue with a listing
         # that starts at pinfold's names, and then with one that omits subfolders but has no pages.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from copy import copy as shallow_copy
 from importlib import import_module
@@ -66,7 +66,7 @@ class SharedStore(FileTier):
         self._compress = compress
         self.scrub_ms = 0
         self.on_corrupt: Callable[[str], object] = str
-        self._cursor: tuple[int, list[str], Iterator[str]] | None = None
+        self._cursor: tuple[int, list[str], Generator[str, None, None]] | None = None
         # The start times of the previous and the current listing.
         self._listing_starts_ms = (int(time() * 1_000),) * 2
         self._scrub_queue: dict[CopyId, None] = {}
@@ -130,11 +130,17 @@ class SharedStore(FileTier):
         current, names, remaining_names = cursor
         if number != current:
             names = list(islice(remaining_names, NAMES_PER_PAGE))
-        self._files.vouch()
-        parsed = [each for each in map(parse_file_name, names) if each is not None]
-        self._schedule_scrubs([copy for copy, published in parsed if published])
-        listed = {copy for copy, _ in parsed}
-        listed.update([copy for copy in sought if copy not in listed and self._is_published(copy)])
+        try:
+            self._files.vouch()
+            parsed = [each for each in map(parse_file_name, names) if each is not None]
+            self._schedule_scrubs([copy for copy, published in parsed if published])
+            listed = {copy for copy, _ in parsed}
+            listed.update(
+                [copy for copy in sought if copy not in listed and self._is_published(copy)]
+            )
+        except TierError:
+            remaining_names.close()
+            raise
         self._cursor = number, names, remaining_names
         return number, len(names) == NAMES_PER_PAGE, tuple(sorted(listed))
 

@@ -166,9 +166,10 @@ def _delete_objects(settings: Settings, cluster: str) -> bool:
             raise ConfigError(f"{store.path} has objects but no ownership marker: empty it first")
     with ThreadPoolExecutor(32) as threads:
         for files in marked:
-            names = (n for n in files.walk() if parse_file_name(n) or n.startswith(FENCE_PREFIX))
-            while batch := list(islice(names, BATCH)):
-                list(threads.map(files.remove, batch))
+            with closing(files.walk()) as listing:
+                names = (n for n in listing if parse_file_name(n) or n.startswith(FENCE_PREFIX))
+                while batch := list(islice(names, BATCH)):
+                    list(threads.map(files.remove, batch))
             files.remove(MARK_NAME)  # last, so that a repeated command can still check the owner
     return bool(marked)
 

@@ -15,8 +15,8 @@ import gzip
 import json
 import lzma
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from hashlib import blake2b
 from io import BufferedReader, TextIOWrapper
@@ -100,9 +100,15 @@ def read_trace(
     size. Raises `TraceError` if the file is unreadable or empty, or a line is invalid.
     """
     file = str(path)
+    with closing(_read_lines(file)) as lines:
+        yield from _parse_lines(file, lines, requests, block_tokens)
+
+
+def _parse_lines(
+    file: str, lines: Iterable[tuple[int, bytes]], requests: int | None, block_tokens: int
+) -> Iterator[TraceRequest]:
     parsed = (
-        (number, parse_request(line, file, number))
-        for number, line in islice(_read_lines(file), requests)
+        (number, parse_request(line, file, number)) for number, line in islice(lines, requests)
     )
     sample = list(islice(parsed, SAMPLE_REQUESTS))
     if not sample and requests != 0:
@@ -215,7 +221,7 @@ def _open_trace(file: str, stack: ExitStack) -> TextIOWrapper:
     return stack.enter_context(TextIOWrapper(stream, encoding, "surrogateescape"))
 
 
-def _read_lines(file: str) -> Iterator[tuple[int, bytes]]:
+def _read_lines(file: str) -> Generator[tuple[int, bytes], None, None]:
     """Yield the numbered non-blank lines as UTF-8, without reading an overlong line whole."""
     number = 0
     try:

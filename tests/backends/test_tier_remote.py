@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.backends.tier import ByteTier, FolderTier, TierFull, TierLost, TierRefused
-from pinfold.backends.tiers import blockfile, filetier
+from pinfold.backends.tier import ByteTier, FolderTier, TierError, TierFull, TierLost, TierRefused
+from pinfold.backends.tiers import blockfile, filetier, shared
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core.effects import Instance
@@ -18,6 +18,7 @@ from pinfold.core.ids import CopyId, Tier
 from pinfold.testing.disk import RecordingFiles
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FileTierConformance, TierConformance, expect_error
+from tests.support.open_files import list_open_files
 
 put, write, assert_readable = (
     TierConformance.put,
@@ -186,3 +187,15 @@ def test_processes_use_shared_store_concurrently(tmp_path: Path) -> None:
     for number in expected:
         store.release(Instance(CopyId(0, number, 0), Tier.REMOTE_SSD))
     assert list((tmp_path / "store").iterdir()) == []
+
+
+def test_failed_listing_closes_the_folder(tmp_path, monkeypatch):
+    monkeypatch.setattr(shared, "NAMES_PER_PAGE", 1)
+    store = RemoteDirectoryStore(tmp_path)
+    store._files.owner = "cluster"
+    (tmp_path / "notes").touch()
+    open_before = list_open_files(tmp_path)
+    with pytest.raises(TierError) as caught:
+        store.page(1, ())
+    assert "ownership marker" in str(caught.value)
+    assert list_open_files(tmp_path) == open_before

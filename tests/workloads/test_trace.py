@@ -21,6 +21,7 @@ from pinfold.workloads.trace import (
     parse_request,
     read_trace,
 )
+from tests.support.open_files import list_open_files
 from tests.support.trace_files import format_trace_line, write_trace
 
 GOOD = {"timestamp": 5, "input_length": 1025, "output_length": 7, "hash_ids": [3, 1, 4]}
@@ -116,6 +117,16 @@ def test_malformed_trace_line_error_names_file_and_line(tmp_path: Path, case: st
     assert isinstance(caught.value, PinfoldError)
     assert caught.value.exit_code == 2
     assert len(got) <= 1, "only the valid line before the error may be yielded"
+    assert list_open_files(tmp_path) == []
+
+
+@pytest.mark.parametrize("case", ["not JSON", "too few"])
+def test_error_after_the_sample_closes_the_trace(tmp_path, case):
+    path = write_lines(tmp_path, *[make_trace_line()] * trace.SAMPLE_REQUESTS, BAD[case][0])
+    with pytest.raises(TraceError) as caught:
+        list(read_trace(path))
+    assert caught.value.line == trace.SAMPLE_REQUESTS + 1
+    assert list_open_files(tmp_path) == []
 
 
 def test_endless_trace_line_is_not_read_into_memory(tmp_path: Path) -> None:
