@@ -95,6 +95,7 @@ class Dialer(Reactor):
             unsent += link.outbox.clear()
             self._drop_link(link)
         unsent += self._close_inbound_connections()
+        self._selector.close()
         self.counters.abandoned += unsent
         return unsent
 

@@ -114,6 +114,8 @@ class Listener(Dialer):
             self._unix_listener = listen_unix()
         except OSError as error:
             self._router.close()
+            self._selector.close()
+            self._close_post_queue()
             raise CannotBind(f"cannot create the socket for same-host peers: {error}") from error
         self._direct_offer = unix_socket_name(self._unix_listener)
         self._tcp_listener: socket | None = None

@@ -624,6 +624,9 @@ class Selector:
         self._paused.discard(fd)
         del self._handlers[key]
 
+    def close(self) -> None:
+        self._epoll.close()
+
     def run_once(self, wait_ms: int) -> list[int]:
         """Wait for events, call the handlers, and return the readable watched descriptors."""
         ready = [socket for socket in list(self._to_recheck) if self._is_socket_ready(socket)]

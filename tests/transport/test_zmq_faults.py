@@ -26,6 +26,7 @@ from pinfold.transport.codec import decode_message, encode_message, pack_batch, 
 from pinfold.transport.envelope import VERSION, Hello, Reject, Welcome
 from pinfold.transport.queues import PART_HEADER_BYTES, pack_payload_frame_header
 from pinfold.transport.zmq import ClientWire, ServerWire
+from tests.support.open_files import read_descriptors
 from tests.support.zmq_harness import (
     COPY,
     LONG_TIMEOUTS,
@@ -418,6 +419,14 @@ def test_close_flushes_queued_messages(server: ServerWire) -> None:
     thread.join()
     assert [message.token for _, message in received] == ["1", "2"]
     assert unsent == [0]
+
+
+@pytest.mark.parametrize("kind", [ClientWire, ServerWire])
+def test_close_releases_the_epoll_descriptor(kind):
+    with kind("client/a") if kind is ClientWire else kind() as wire:
+        descriptor = Path(f"/proc/self/fd/{wire._selector._epoll.fileno()}")
+        assert "eventpoll" in str(descriptor.readlink())
+    assert "eventpoll" not in str(read_descriptors().get(descriptor))
 
 
 def test_close_from_another_thread_interrupts_poll(
