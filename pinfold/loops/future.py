@@ -117,6 +117,7 @@ class CallFuture(InterruptibleFuture[Any]):
 
         Return None if the call failed or was canceled, or if the result was already taken.
         """
+        self.wait()  # the loop may have ended the call, but not yet confirmed its cancellation
         if self.cancelled() or self.exception() is not None:
             return None
         with self._lock:

@@ -13,6 +13,7 @@ from itertools import count
 import pytest
 
 import pinfold
+from pinfold.loops.future import CallFuture
 from tests.support.processes import make_default_cluster, wait_until
 
 # Python drops an interrupt that arrives in a finalizer.
@@ -105,6 +106,19 @@ def test_futures_work_after_an_interrupt(cache):
 
     for _ in interrupt_everywhere(read):
         assert read() == DATA
+
+
+def test_call_can_be_abandoned_again_while_the_loop_cancels_it(cache):
+    class CanceledDuringWait(CallFuture):
+        def wait(self, timeout_s=None):
+            self.confirm_cancel()
+            return super().wait(timeout_s)
+
+    future = CanceledDuringWait(lambda: None)
+    cache._loop.abandon_call(future)
+    assert not future.mark_ended()
+    cache._loop.abandon_call(future)
+    assert future.cancelled()
 
 
 def test_interrupted_opening_frees_the_folder(tmp_path):
