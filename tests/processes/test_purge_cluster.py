@@ -8,6 +8,7 @@ import pytest
 import pinfold
 from pinfold.loops.client import CallFailed
 from pinfold.processes.cluster import LocalCluster
+from tests.support.live_folders import read_files
 from tests.support.processes import SHORT_LEASE, make_cli_runner, make_small_cluster, wait_until
 
 BLOCK = b"k" * 5_000
@@ -26,8 +27,8 @@ def list_block_files(cluster: LocalCluster) -> set[Path]:
     return {
         file
         for folder in folders
-        for file in folder.rglob("*")
-        if file.is_file() and file.stat().st_size > len(BLOCK)
+        for file, content in read_files(folder).items()
+        if len(content) > len(BLOCK)
     }
 
 

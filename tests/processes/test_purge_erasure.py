@@ -4,6 +4,7 @@ import pytest
 
 import pinfold
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from tests.support.live_folders import read_files
 from tests.support.slabs import read_slab
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -15,8 +16,7 @@ def test_purge_leaves_no_bytes_in_memory_or_on_disk():
         return pinfold.Key(tenant, "m", "r", pinfold.Layout(), str(number), 1)
 
     def read_memory_and_disk():
-        files = (cluster.data / "n1" / "ssd").iterdir()
-        return read_slab(cluster), b"".join(path.read_bytes() for path in files)
+        return read_slab(cluster), b"".join(read_files(cluster.data / "n1" / "ssd").values())
 
     values = {"node.dram": "2MiB", "node.ssd": "16MiB"}
     options = ClusterOptions(nodes=("n1",), stores=(), values=values)

@@ -6,6 +6,7 @@ from benchmarks.failover import run_cli
 from pinfold.core.ids import Tier
 from pinfold.processes.cluster import ClusterOptions
 from pinfold.testing import ChaosCluster
+from tests.support.live_folders import read_files
 from tests.support.prompts import list_run_lengths, load, make_blocks, make_chain, store
 
 pytestmark = pytest.mark.processes
@@ -53,8 +54,7 @@ def test_purge_leaves_no_byte_of_a_run_in_any_file(cluster):
     marks = [make_blocks(key)[1][:64] for key in keys]
 
     def count_chunks_in_files():
-        paths = [path for path in cluster.config_file.parent.rglob("*") if path.is_file()]
-        content = b"".join(path.read_bytes() for path in paths)
+        content = b"".join(read_files(cluster.config_file.parent).values())
         return sum(mark in content for mark in marks)
 
     assert count_chunks_in_files() >= 8

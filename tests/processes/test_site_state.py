@@ -24,6 +24,7 @@ from pinfold.settings.keys import read_key
 from pinfold.settings.stores import open_shared_store
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
 from tests.support.kube import needs_programs
+from tests.support.live_folders import read_files
 from tests.support.processes import PINFOLD, make_cli_runner
 from tests.support.seaweed import BUCKET, run_seaweed
 from tests.support.site import Site, stop
@@ -167,7 +168,7 @@ def test_invalid_limits_file_is_refused(make_site, cli, text):
 
 
 def find_bytes(folder, sample):
-    return [file for file in folder.rglob("*") if file.is_file() and sample in file.read_bytes()]
+    return [file for file, content in read_files(folder).items() if sample in content]
 
 
 def test_removed_cell_leaves_no_data(make_site, cli, etcd, on_etcd, tmp_path):
