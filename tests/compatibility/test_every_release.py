@@ -11,10 +11,16 @@ from pinfold.processes.probe import find_free_port
 from tests.compatibility.interfaces import list_paths
 from tests.compatibility.releases import ROOT, for_releases_since, run_python, run_server
 from tests.support.kube import needs_programs
+from tests.support.processes import LONG_LEASE
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SIZES = "--dram=64MiB", "--ssd=1GiB"
 ANY_PORT = "--bind=tcp://127.0.0.1:0"
+
+
+@pytest.fixture(autouse=True)
+def use_long_node_lease(monkeypatch):
+    monkeypatch.setenv("PINFOLD_DIRECTORY_NODE_LEASE", LONG_LEASE)
 
 
 def run_program(tree, target, steps):
