@@ -360,6 +360,10 @@ def test_holds_moves_and_evictions_increase_their_metrics(
     expect_metrics_to_increase(
         cluster, lambda: cache.evict_cache(make_key("held")), "evictions_total"
     )
+    wait_until(
+        lambda: not read_metric_totals(cluster)["pinfold_unsettled_groups"],
+        "the eviction has ended",
+    )
     with expect_metrics_to_increase(
         cluster, lambda: cache.begin(make_key("begun"), 4_096), "unsettled_groups"
     ):
