@@ -2,8 +2,10 @@
 
 import os
 import re
+import time
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import numpy
@@ -12,8 +14,9 @@ import pytest
 import pinfold
 from pinfold.client import calls
 from pinfold.core.requests import Read
+from pinfold.loops.stream_jobs import StreamJob
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.transport.base import MIB
+from pinfold.transport.base import MIB, PeerError
 from pinfold.transport.zmq import ClientWire
 from tests.support.processes import LONG_LEASE
 from tests.support.zmq_harness import poll_until
@@ -53,14 +56,24 @@ def test_shared_buffer_put_skips_the_socket_and_is_verified(cluster):
         assert cache.get_cache(make_key("shared")).data[0] == content
 
 
-def test_cancelled_put_releases_the_callers_buffer(cluster):
-    block = bytearray(24 * MIB)
+def test_cancelled_put_releases_the_callers_buffer(cluster, monkeypatch):
+    block, jobs, write = bytearray(24 * MIB), [], StreamJob._write
+
+    def write_slowly(job, stream):
+        with memoryview(block):
+            jobs.append(job)
+            with suppress(OSError, PeerError):
+                write(job, stream)
+            time.sleep(0.5)  # a sender that is slow to let go of its view
+        raise ConnectionAbortedError
+
     with connect(cluster) as cache:
         cache.put_cache(make_key("first"), [bytes(MIB)])
         cluster.pause("n1")
         try:
+            monkeypatch.setattr(StreamJob, "_write", write_slowly)
             future = cache.submit_put(make_key("lent"), [block])
-            poll_until(until=lambda _: cache._loop._streams._transfers)
+            poll_until(until=lambda _: jobs)
             future.cancel()
             poll_until(until=lambda _: future.done())
             block.clear()  # raises while any view of it exists
