@@ -2,10 +2,9 @@
 
 import os
 import re
-import time
+import threading
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import Path
 
 import numpy
@@ -16,10 +15,10 @@ from pinfold.client import calls
 from pinfold.core.requests import Read
 from pinfold.loops.stream_jobs import StreamJob
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.transport.base import MIB, PeerError
+from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire
 from tests.support.processes import LONG_LEASE
-from tests.support.zmq_harness import poll_until
+from tests.support.zmq_harness import WAIT_S, poll_until
 
 
 def make_key(name):
@@ -56,30 +55,54 @@ def test_shared_buffer_put_skips_the_socket_and_is_verified(cluster):
         assert cache.get_cache(make_key("shared")).data[0] == content
 
 
-def test_cancelled_put_releases_the_callers_buffer(cluster, monkeypatch):
-    block, jobs, write = bytearray(24 * MIB), [], StreamJob._write
-
-    def write_slowly(job, stream):
-        with memoryview(block):
-            jobs.append(job)
-            with suppress(OSError, PeerError):
-                write(job, stream)
-            time.sleep(0.5)  # a sender that is slow to let go of its view
-        raise ConnectionAbortedError
-
+def test_cancelled_put_releases_the_callers_buffer(cluster):
+    block = bytearray(24 * MIB)
     with connect(cluster) as cache:
         cache.put_cache(make_key("first"), [bytes(MIB)])
         cluster.pause("n1")
         try:
-            monkeypatch.setattr(StreamJob, "_write", write_slowly)
             future = cache.submit_put(make_key("lent"), [block])
-            poll_until(until=lambda _: jobs)
+            poll_until(until=lambda _: cache._loop._streams._transfers)
             future.cancel()
             poll_until(until=lambda _: future.done())
             block.clear()  # raises while any view of it exists
             assert not block
         finally:
             cluster.resume("n1")
+
+
+def test_cancelled_put_waits_for_a_slow_sender(cluster, monkeypatch):
+    block, is_sending, is_awaited = bytearray(24 * MIB), threading.Event(), threading.Event()
+
+    class WatchedLock:
+        def __init__(self, lock):
+            self.lock, self.locked = lock, lock.locked
+
+        def __enter__(self):
+            is_awaited.set()
+            self.lock.acquire()
+
+        def __exit__(self, *_):
+            self.lock.release()
+
+    def hold_view_until_awaited(job, _stream):
+        job._buffers_in_use = WatchedLock(job._buffers_in_use)
+        with memoryview(block):
+            is_sending.set()
+            is_awaited.wait(WAIT_S)
+        raise ConnectionAbortedError
+
+    with connect(cluster) as cache:
+        cache.put_cache(make_key("before slow"), [bytes(MIB)])
+        monkeypatch.setattr(StreamJob, "_write", hold_view_until_awaited)
+        try:
+            future = cache.submit_put(make_key("slow sender"), [block])
+            assert is_sending.wait(WAIT_S)
+            future.cancel()
+            assert future.wait(WAIT_S)
+            block.clear()  # raises while any view of it exists
+        finally:
+            is_awaited.set()
 
 
 def test_stalled_readers_do_not_block_other_readers(cluster):
