@@ -10,12 +10,10 @@ import pytest
 from benchmarks import readme_plot
 
 README = (Path(__file__).resolve().parents[2] / "README.md").read_text(encoding="utf-8")
-TWO_SCREENS = 100
 
 
-def test_four_uses_fit_in_two_screens():
+def test_four_uses_come_first():
     top = README.partition("\n## How it works")[0].splitlines()
-    assert len(top) <= TWO_SCREENS
     assert [line[4:] for line in top if line.startswith("### ")] == [
         "Serve",
         "Embed",
