@@ -26,7 +26,7 @@ EXTENDED_TESTS = (
     # Tests of the verification tools and the conformance suites.
     "tests/backends/test_store_kit.py",
     "tests/backends/test_tier_kit.py",
-    "tests/cases/test_mutants_of_cases.py",
+    "tests/cases/test_case_list.py",
     "tests/core/directory/test_holds.py::test_simulator_detects_pin_on_wrong_copy",
     "tests/core/test_symbolic.py",
     "tests/model_based/test_mutants_die.py",

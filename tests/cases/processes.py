@@ -109,9 +109,4 @@ COMMANDS: dict[str, Callable[..., None]] = {
 
 if __name__ == "__main__":
     command, *args = sys.argv[1:]
-    if mutant := os.environ.get("PINFOLD_MUTANT"):
-        from tests.mutants.edits import load_edits
-        from tests.mutants.trials import swap_in
-
-        swap_in(load_edits()[mutant])
     COMMANDS[command](*args[:1], *map(int, args[1:]))

@@ -21,7 +21,7 @@ ROOT = PROCESSES.parent.parent.parent
 
 
 def start_subprocess(*args: object) -> subprocess.Popen[str]:
-    """Start `processes.py` with the given arguments and this process's mutant, if any."""
+    """Start `processes.py` with the given arguments."""
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     command = [sys.executable, str(PROCESSES), *(str(arg) for arg in args)]
     return subprocess.Popen(

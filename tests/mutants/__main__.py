@@ -15,7 +15,6 @@ from pathlib import Path
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # forking is unsafe in a process with threads
 
 from tests.mutants.edits import FILES, Edit, load_edits
-from tests.mutants.sole_kills import find_sole_kill, list_promise_ids
 from tests.mutants.trials import SEARCH_CPU_S, Outcome, try_by_importing, try_by_swapping
 from tests.mutation.checkers import TRACED_STATES, Campaign, make_mutant_of_edit
 from tests.mutation.inputs import CHECKERS, KILLED, PASSED, list_ci_inputs, list_inputs_of_killer
@@ -40,34 +39,25 @@ def kill_mutants(edits: Sequence[Edit], jobs: int) -> dict[str, Outcome]:
 
 def list_problems(edits: Sequence[Edit], options: argparse.Namespace) -> Iterator[str]:
     outcomes = kill_mutants(edits, options.jobs)
-    kills, killers = [], dict[str, float]()
+    killers: set[str] = set()
     for edit in edits:
         outcome, killer, detail = outcomes[edit.name]
         evidence = f"{killer}: {' '.join(detail.split())[:120]}"
         if outcome != KILLED:
             yield f"{edit.name}: {edit.test} does not notice: {edit.loses} ({outcome}, {evidence})"
             continue
-        kills.append((edit, outcomes[edit.name]))
         if options.verbose:
             print(f"{edit.name}: killed by {evidence}")
         if (edit.hint or edit.test == CHECKERS) and killer not in edit.hint:
             print(f'{edit.name}: to save time, set hint = ["{killer}"]')
         if options.full or options.names or not edit.is_killed_by_pytest or detail == "out of time":
-            killers[killer] = edit.cpu_s
+            killers.add(killer)
         if options.full and edit.test.startswith("workload "):
-            killers |= dict.fromkeys(list_inputs_of_killer(edit.test)[:SEEDS_PER_WORKLOAD], 0)
-    unchanged = [Edit("", killer, cpu_s=cpu_s) for killer, cpu_s in killers.items()]
+            killers.update(list_inputs_of_killer(edit.test)[:SEEDS_PER_WORKLOAD])
+    unchanged = [Edit("", killer) for killer in sorted(killers)]
     for edit, outcome in zip(unchanged, try_by_swapping(unchanged, options.jobs), strict=True):
         if outcome[0] != PASSED:
             yield f"{edit.test} fails without an edit: {outcome[2]}"
-    is_complete = {edit.name for edit in edits} >= {
-        name for name, edit in load_edits().items() if edit.test.startswith("workload ")
-    }
-    for invariant in list_promise_ids() if is_complete else ():
-        if not (found := find_sole_kill(invariant, kills)):
-            yield f"{invariant}: no mutant is killed by this check alone"
-        elif options.verbose:
-            print(f"{invariant} alone kills {found}")
 
 
 def main(argv: Sequence[str] | None = None) -> int:

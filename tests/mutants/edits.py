@@ -6,7 +6,6 @@ Optional fields:
 - `hint`: Worlds or seeds to try first. A stale hint only costs time, and the runner prints a new
   one.
 - `breaks`: Protocol rules, rows of the design rationale and invariants.
-- `cpu_s`: A test's CPU time limit, by default 8 s.
 - `in_servers`: The edit also applies in the processes that the test starts.
 
 An entry with only `name` and `test` stands for a shipped mutant.
@@ -32,7 +31,7 @@ from pathlib import Path
 from attrs import frozen
 
 ROOT = Path(__file__).resolve().parents[2]
-FILES = (*sorted(Path(__file__).parent.glob("*.toml")), ROOT / "tests/mutation/guards.toml")
+FILES = tuple(sorted(Path(__file__).parent.glob("*.toml")))
 
 
 @frozen
@@ -51,7 +50,6 @@ class Edit:
     hint: Sequence[str] = ()
     loses: str = ""
     breaks: str = ""
-    cpu_s: float = 8.0
     in_servers: bool = False
 
     @property

@@ -16,7 +16,6 @@ from typing import Any
 
 import hypothesis  # noqa: F401  # saves half of each child's import time
 import pytest
-from attrs import evolve
 
 from tests.mutants.edits import ROOT, Edit
 from tests.mutants.forked import Job, JobResult, SendMessage, run_jobs_in_forked_processes
@@ -35,6 +34,8 @@ from tests.mutation.trial import find_function_objects, install_mutant
 from tests.suites import is_within
 
 BEGAN, NOT_RUN = "began", "not run"
+TEST_CPU_S = 12
+"""The CPU time for one test, including a fresh import of pinfold."""
 SEARCH_CPU_S = 120
 """The CPU time for all inputs of a killer that is not a test."""
 SESSION_CPU_S = 3_600
@@ -102,7 +103,6 @@ def _edit_subprocesses(edit: Edit) -> Iterator[None]:
 
 
 def _run_killer(edit: Edit, send: SendMessage, session: _Session) -> None:
-    os.environ["PINFOLD_MUTANT"] = edit.name  # for tests/cases/processes.py
     if edit.name and not edit.file:
         from pinfold.verify.mutants import planted
 
@@ -118,12 +118,12 @@ def _run_killer(edit: Edit, send: SendMessage, session: _Session) -> None:
             return
 
 
-def swap_in(edit: Edit, functions: dict[str, Any] | None = None) -> None:
+def _swap_in(edit: Edit, functions: dict[str, Any]) -> None:
     """Apply an edit to the imported code. Raise `ValueError` if it needs a fresh import."""
     for file, source in edit.make_sources().items():
         path = (ROOT / file).resolve()
         function = locate_change(path, source).function
-        objects = (functions or find_function_objects([str(path)]))[str(path)]
+        objects = functions[str(path)]
         if not function or not objects:
             raise ValueError(f"{edit.name} does not change one imported function of {file}")
         install_mutant(objects, Mutant(file, function, 0, "", source, edit.name))
@@ -140,7 +140,7 @@ def _read_outcome(done: JobResult) -> Outcome:
 
 def _run_jobs(edits: Sequence[Edit], work: Callable[..., None], jobs: int) -> list[Outcome]:
     listed: Iterator[Job] = (
-        Job(index, partial(work, edit), edit.cpu_s if edit.is_killed_by_pytest else SEARCH_CPU_S)
+        Job(index, partial(work, edit), TEST_CPU_S if edit.is_killed_by_pytest else SEARCH_CPU_S)
         for index, edit in enumerate(edits)
     )
     done = {each.key: _read_outcome(each) for each in run_jobs_in_forked_processes(listed, jobs)}
@@ -156,7 +156,7 @@ def try_by_swapping(edits: Sequence[Edit], jobs: int) -> list[Outcome]:
         functions = find_function_objects({str((ROOT / file).resolve()) for file in files})
 
         def swap_and_run(edit: Edit, send: SendMessage) -> None:
-            swap_in(edit, functions)
+            _swap_in(edit, functions)
             _run_killer(edit, send, session)
 
         send(_run_jobs(edits, swap_and_run, jobs))
@@ -171,13 +171,11 @@ def try_by_swapping(edits: Sequence[Edit], jobs: int) -> list[Outcome]:
     return list(done.messages[0])
 
 
-def try_by_importing(
-    edits: Sequence[Edit], jobs: int, change: Callable[[Edit], dict[str, str]] = Edit.make_sources
-) -> list[Outcome]:
-    """Return each edit's outcome, with the sources that `change` returns for it."""
+def try_by_importing(edits: Sequence[Edit], jobs: int) -> list[Outcome]:
+    """Return each edit's outcome after a fresh import of the edited code."""
 
     def import_and_run(edit: Edit, send: SendMessage) -> None:
-        import_again_with_sources(change(edit))
+        import_again_with_sources(edit.make_sources())
         _collect_tests([edit.test] * edit.is_killed_by_pytest, partial(_run_killer, edit, send))
 
-    return _run_jobs([evolve(edit, cpu_s=edit.cpu_s + 4) for edit in edits], import_and_run, jobs)
+    return _run_jobs(edits, import_and_run, jobs)

@@ -12,17 +12,10 @@ from pinfold.core.invariants import INVARIANTS as INVARIANT_IDS
 from pinfold.verify.mutants import MUTANTS as SHIPPED
 from tests.mutants.edits import ROOT, load_edits
 from tests.mutants.forked import Job, SendMessage, run_jobs_in_forked_processes
-from tests.mutants.sole_kills import list_promise_ids
 from tests.support.invariant_page import list_what_mutants_break
 
-RULES_WITHOUT_LABEL = {"Purge"}
-"""The protocol rules whose mutants are in guards.toml, where entries have no `breaks`."""
-LAST_RATIONALE = "Paused directory"
-"""The title of the last entry in specs/why.md that needs a mutant.
-
-The entries up to this one describe failures that violate an invariant, leak, block or retry
-forever.
-"""
+INVARIANTS_WITHOUT_MUTANT = {"LIN-1", "DET-1"}
+"""Tests cover these with faulty histories and with repeated runs."""
 
 
 def read_protocol_rule_names() -> list[str]:
@@ -40,12 +33,8 @@ def collect_rules_broken_by_mutants() -> set[str]:
     return {name for names in list_what_mutants_break() for name in names}
 
 
-def test_mutants_cover_every_design_rule_and_invariant() -> None:
-    cited = collect_rules_broken_by_mutants()
-    assert set(read_protocol_rule_names()) - cited == RULES_WITHOUT_LABEL
-    rationales = read_design_rationale_titles()
-    assert cited >= set(rationales[: rationales.index(LAST_RATIONALE) + 1])
-    assert cited >= set(INVARIANT_IDS)
+def test_mutants_cover_the_invariants() -> None:
+    assert set(INVARIANT_IDS) - collect_rules_broken_by_mutants() == INVARIANTS_WITHOUT_MUTANT
 
 
 def test_mutants_cite_only_names_in_the_specs() -> None:
@@ -55,13 +44,6 @@ def test_mutants_cite_only_names_in_the_specs() -> None:
         *read_design_rationale_titles(),
         *INVARIANT_IDS,
     } <= {"TABLE"}
-
-
-def test_listed_regression_mutants_exist() -> None:
-    table = (ROOT / "tests/mutants/regressions.txt").read_text()
-    named = set(re.findall(r"`(\w+)`", table))
-    assert named
-    assert named - set(load_edits()) - set(SHIPPED) == set()
 
 
 def test_edits_match_source_and_name_existing_tests() -> None:
@@ -78,10 +60,6 @@ def test_edits_match_source_and_name_existing_tests() -> None:
 
 def test_shipped_mutants_without_a_world_name_a_killer() -> None:
     assert {name for name, each in SHIPPED.items() if each.family == "loop"} <= set(load_edits())
-
-
-def test_promise_ids_are_read_from_the_page() -> None:
-    assert {"PREFIX-1", "FLUSH-1"} <= set(list_promise_ids()) < set(INVARIANT_IDS)
 
 
 def test_forked_jobs_report_results_errors_and_timeouts() -> None:

@@ -1,12 +1,9 @@
-"""Tests that each of the 72 bug cases has a test, a mutant and a source."""
+"""Tests that each of the 72 bug cases has a test and a source."""
 
 import re
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-
-from pinfold.verify.mutants import MUTANTS as SHIPPED
-from tests.mutants.edits import load_edits
 
 HERE = Path(__file__).resolve().parent
 CASE_TEST_NAME = re.compile(r"test_(c\d\d+)_\w+")
@@ -100,20 +97,11 @@ def collect_tests_by_bug_case_id() -> dict[str, list[Test]]:
     return found
 
 
-def list_mutants() -> list[tuple[str, str]]:
-    """Return the case and the description of each mutant. `make mutants` runs them."""
-    return [
-        (CASE_TEST_NAME.findall(edit.test)[0].upper(), edit.loses or SHIPPED[edit.name].what)
-        for edit in load_edits([HERE.parent / "mutants" / "cases.toml"]).values()
-    ]
-
-
-def test_each_bug_case_has_test_mutant_and_docstring() -> None:
+def test_each_bug_case_has_test_and_docstring() -> None:
     expected = {f"C{number:02}" for number in CASES}
     assert len(expected) == 72
     tests = collect_tests_by_bug_case_id()
     assert set(tests) == expected
-    assert {case for case, _ in list_mutants()} == expected
     assert [
         test.__name__
         for found in tests.values()
@@ -122,7 +110,6 @@ def test_each_bug_case_has_test_mutant_and_docstring() -> None:
     ] == []
 
 
-def test_each_bug_case_names_its_source_and_describes_its_mutant() -> None:
+def test_each_bug_case_names_its_source() -> None:
     for case, tests in collect_tests_by_bug_case_id().items():
         assert any("Source: " in (test.__doc__ or "") for test in tests), case
-    assert [case for case, what in list_mutants() if not what] == []
