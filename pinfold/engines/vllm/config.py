@@ -12,11 +12,11 @@ from vllm.platforms import current_platform
 from vllm.v1.core.single_type_kv_cache_manager import MambaManager
 
 from pinfold.engines.vllm.catalog import Options
+from pinfold.engines.vllm.compat import list_layer_managers
 from pinfold.engines.vllm.guards import (
     all_gather_worker_properties,
     can_kv_cache_group_omit_blocks,
     check_workers_share_staging_pool,
-    list_layer_managers,
 )
 from pinfold.engines.vllm.model import log
 from pinfold.engines.vllm.shards import check_engine_can_be_sharded

@@ -7,7 +7,7 @@ wrong KV under a valid checksum.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
 )
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 
+from pinfold.engines.vllm.compat import report_allocated_blocks
 from pinfold.engines.vllm.model import ENGINE
 from pinfold.engines.vllm.worker import TransferWorker
 
@@ -98,7 +99,7 @@ def _wait_for_stores(connector: Any, metadata: Any) -> None:
 def report_blocks_awaiting_external_load(scheduler: Any, blocks: Any) -> None:
     """Report a request's new blocks, which another connector may be about to load into."""
     new = (block.block_id for group in blocks.blocks for block in group if block.block_hash is None)
-    _report_allocated_blocks(scheduler, new)
+    report_allocated_blocks(scheduler, new)
 
 
 def report_blocks_of_non_offloaded_groups(scheduler: Any, scheduler_output: Any) -> None:
@@ -107,9 +108,4 @@ def report_blocks_of_non_offloaded_groups(scheduler: Any, scheduler_output: Any)
     for _, groups, _ in yield_req_data(scheduler_output):
         for index, block_ids in enumerate(groups or ()):
             if index not in offloaded:
-                _report_allocated_blocks(scheduler, block_ids)
-
-
-def _report_allocated_blocks(scheduler: Any, block_ids: Iterable[int]) -> None:
-    if not hasattr(scheduler, "_groups_sharing_offload_pool"):  # vLLM 0.35 reports them itself
-        scheduler._current_batch_allocated_block_ids.update(filter(None, block_ids))
+                report_allocated_blocks(scheduler, block_ids)

@@ -18,6 +18,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorBase_V1
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 
+from pinfold.engines.vllm.compat import list_layer_managers
+
 
 class Worker(NamedTuple):
     """The properties that determine where a worker writes in the staging pool."""
@@ -128,21 +130,6 @@ def find_objects_under_construction(kind: type, variable: str = "self") -> Itera
             if isinstance(frame.f_locals.get("self"), kind):
                 yield frame.f_locals[variable]
         frame = frame.f_back
-
-
-def list_layer_specs(group: Any) -> list[Any]:
-    """Return the specs of a KV cache group's layers. Equal ones may appear once."""
-    holder = getattr(group, "kv_cache_spec", group)  # vLLM 0.35 has them in the group itself
-    return list(holder.kv_cache_specs.values()) if hasattr(holder, "kv_cache_specs") else [holder]
-
-
-def list_layer_managers(group: Any) -> list[type]:
-    """Return the classes with which vLLM manages the blocks of a KV cache group."""
-    if hasattr(group, "manager_cls"):
-        return [group.manager_cls]
-    from vllm.v1.kv_cache_spec_registry import KVCacheSpecRegistry  # exists only before vLLM 0.35
-
-    return [KVCacheSpecRegistry.get_manager_class(spec) for spec in list_layer_specs(group)]
 
 
 def can_kv_cache_group_omit_blocks(group: Any) -> bool:

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from vllm import envs
 
-from pinfold.engines.vllm.guards import list_layer_managers, list_layer_specs
+from pinfold.engines.vllm.compat import list_layer_managers, list_layer_specs
 
 MANAGERS: Final = frozenset(
     {
