@@ -44,7 +44,8 @@ def _make_xxh3() -> Checksum:
     def compute_xxh3(buffer: Any, fill: Fill | None = None) -> int:
         if len(buffer) <= _KEPT_BYTES and fill is None:
             return int(xxh3_64_intdigest(buffer)) & MASK_63
-        hasher, view = xxh3_64(), memoryview(buffer).cast("B")
+        hasher = xxh3_64()
+        view = memoryview(buffer).cast("B")
         for piece in map(view.__getitem__, split_work(len(view))):
             if fill is not None:
                 fill(piece)

@@ -208,7 +208,9 @@ class TensorPool:
             raise ValueError("the pool must be a dense, contiguous tensor")
         if not (tensor.is_cpu or tensor.is_cuda):
             raise ValueError(f"the pool must be on the CPU or a CUDA device, not {tensor.device}")
-        self.buffer, self.size_bytes, self._bytes = tensor, tensor.nbytes, _view_as_bytes(tensor)
+        self.buffer = tensor
+        self.size_bytes = tensor.nbytes
+        self._bytes = _view_as_bytes(tensor)
         self.read(0, 0)  # without NumPy, fail now instead of in the node
         self.synchronize()  # the kernel that initializes the tensor may still be queued
 
@@ -224,7 +226,8 @@ class TensorPool:
             self._bytes[start : start + len(data)].copy_(source)  # waits for the copy
 
     def view(self, start: int, end: int, layout: Layout, *, is_writable: bool) -> Any:
-        block, dtype = self._bytes[start:end], vars(torch).get(layout.dtype)
+        block = self._bytes[start:end]
+        dtype = vars(torch).get(layout.dtype)
         if isinstance(dtype, torch.dtype) and len(block) % dtype.itemsize == 0:
             block = block.view(dtype)
         has_shape = layout.shape and prod(layout.shape) == len(block)

@@ -332,7 +332,8 @@ def split_into_adjacent_blocks(
     for block in blocks:
         if run and (block != run[-1] + 1 or run_bytes + sizes[block] > bytes_max):
             yield run
-            run, run_bytes = [], 0
+            run = []
+            run_bytes = 0
         run.append(block)
         run_bytes += sizes[block]
     if run:

@@ -43,7 +43,9 @@ class ReasonInfo:
     meaning: str
 
 
-_NEVER, _SAME_ID, _AFTER = Retry.NEVER, Retry.SAME_ID, Retry.AFTER
+_NEVER = Retry.NEVER
+_SAME_ID = Retry.SAME_ID
+_AFTER = Retry.AFTER
 
 REFUSALS: Final[dict[str, ReasonInfo]] = {
     # Request admission and validation. After a refusal that is listed in `DOOR`, the client can

@@ -343,7 +343,8 @@ ChunkName = tuple[str, tuple[int, int], str]
 @lru_cache(maxsize=32)  # a put that may wait for space is validated twice
 def chunk_ids(key: Key, names: tuple[ChunkName, ...]) -> tuple[GroupId, ...]:
     """Return the IDs of the keys that equal `key`, except for these names."""
-    shared, blocks = _hash_model_fields(key), key.blocks
+    shared = _hash_model_fields(key)
+    blocks = key.blocks
     hash_fields = _hash_group_fields.__wrapped__
     return tuple([hash_fields(shared, prefix, blocks, at, root) for prefix, at, root in names])
 

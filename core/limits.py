@@ -45,7 +45,8 @@ _LIMIT_NAMES: Final = list_known_fields(TenantLimits)[1:]
 
 def limits_of(table: Mapping[str, TenantLimits], tenant: str) -> TenantLimits:
     """Return a tenant's limits, using the defaults for those that it has not set."""
-    own, default = table.get(tenant), table.get(OTHERS)
+    own = table.get(tenant)
+    default = table.get(OTHERS)
     if own is None or default is None:
         return own or default or UNLIMITED
     unset = {name: getattr(default, name) for name in _LIMIT_NAMES if not getattr(own, name)}

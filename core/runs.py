@@ -57,7 +57,8 @@ def get_chunk_manifest(run: Spec, position: int) -> bytes:
 
 def narrow_route(route: Route, run: Spec, chunk: GroupId) -> Route:
     """Return the route to one chunk, given the route to its run."""
-    position, blocks = run.members.index(chunk), run.key.blocks
+    position = run.members.index(chunk)
+    blocks = run.key.blocks
     return evolve(
         route,
         group=chunk,

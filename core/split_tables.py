@@ -35,7 +35,8 @@ class SplitTable(MutableMapping[Any, Any]):
     """
 
     def __init__(self, old: MutableMapping[Any, Any]) -> None:
-        self._old, self._size = old, len(old)
+        self._old = old
+        self._size = len(old)
         self._parts: list[dict[Any, Any]] = [{} for _ in range(PARTS)]
 
     def __getitem__(self, key: Any) -> Any:
@@ -79,7 +80,9 @@ class LinkedTable(MutableMapping[Any, Any]):
     """
 
     def __init__(self, old: Any) -> None:
-        self._old, self._links, self._root = old, SplitTable({}), list[Any]()
+        self._old = old
+        self._links = SplitTable({})
+        self._root = list[Any]()
         self._root += self._root, self._root
 
     def __getitem__(self, key: Any) -> Any:

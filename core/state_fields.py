@@ -86,7 +86,8 @@ _copy_container: Final = methodcaller("copy")
 @cache
 def _make_copier(hint: Any) -> Copier | None:
     """Return the function that copies values of a type, or None if they can be shared."""
-    origin, arguments = get_origin(hint) or hint, get_args(hint)
+    origin = get_origin(hint) or hint
+    arguments = get_args(hint)
     if attrs.has(origin):
         return _make_object_copier(origin)
     copiers = [_make_copier(argument) for argument in arguments]
@@ -105,7 +106,8 @@ def _make_copier(hint: Any) -> Copier | None:
 
 
 def _make_object_copier(owner: Any) -> Copier | None:
-    hints, names = get_type_hints(owner), [field.name for field in attrs.fields(owner)]
+    hints = get_type_hints(owner)
+    names = [field.name for field in attrs.fields(owner)]
     copiers = list(enumerate([_make_copier(hints[name]) for name in names]))
     flat = [at for at, copier in copiers if copier is _copy_container]
     nested = [(at, copier) for at, copier in copiers if copier and at not in flat]

@@ -70,7 +70,9 @@ class Host:
     """Starts and kills the endpoints. Its methods are the hooks of `EmbeddingSuite`."""
 
     def __init__(self, folder):
-        self.folder, self.tasks, self.workers = folder, {}, {}
+        self.folder = folder
+        self.tasks = {}
+        self.workers = {}
 
     async def start(self, name, before_write=lambda: None):
         if name == "directory":

@@ -17,7 +17,11 @@ from pinfold.embed import (
     ServingThread,
 )
 
-LAYERS, WIDTH, VOCABULARY, PAGE_TOKENS, NEW_TOKENS = 2, 64, 256, 8, 24
+LAYERS = 2
+WIDTH = 64
+VOCABULARY = 256
+PAGE_TOKENS = 8
+NEW_TOKENS = 24
 PAGE = (2, PAGE_TOKENS, WIDTH)  # K and V of one layer; a group has one page per layer
 PREFIX = b"You are a helpful assistant. Be brief.  "
 PROMPTS = [list(PREFIX + b"What is a pin?"), list(PREFIX + b"Name a cache.")]
@@ -56,8 +60,14 @@ class Request:
     """A sequence whose K and V exist only in the pool. `held` releases its pages."""
 
     def __init__(self, name, prompt, cache, node, pool, held):
-        self.name, self.cache, self.node, self.pool, self.held = name, cache, node, pool, held
-        self.tokens, self.table, self.length = list(prompt), [], 0
+        self.name = name
+        self.cache = cache
+        self.node = node
+        self.pool = pool
+        self.held = held
+        self.tokens = list(prompt)
+        self.table = []
+        self.length = 0
         held.callback(cache.release_request, name)
         chain = [make_key(prompt[:end]) for end in range(PAGE_TOKENS, len(prompt), PAGE_TOKENS)]
         self.table += held.enter_context(node.view(cache.pin_prefix(chain, request=name))).pages
@@ -112,7 +122,8 @@ def disturb(cache, key, should_move):
 
 def main(held):
     pool = torch.zeros(48, *PAGE)
-    node, cache = NodeEndpoint("w1", pool), BlockingClientEndpoint()
+    node = NodeEndpoint("w1", pool)
+    cache = BlockingClientEndpoint()
     others = DirectoryEndpoint(), NodeEndpoint("w2", torch.zeros(16, *PAGE))
     endpoints = {each.address: each for each in (*others, node, cache)}
     for endpoint in endpoints.values():
@@ -121,7 +132,8 @@ def main(held):
 
     requests = [Request(f"request {n}", PROMPTS[n], cache, node, pool, held) for n in (0, 1)]
     print(f"the requests share {len(set(requests[0].table) & set(requests[1].table))} pages")
-    keys, moved = [], 0
+    keys = []
+    moved = 0
     for number, request in enumerate(requests * NEW_TOKENS):
         request.decode_token()
         keys.append(make_key([number]))

@@ -59,7 +59,8 @@ class Engine:
 def hash_prompt_prefixes(request: dict[str, Any]) -> list[GroupId]:
     """Split a request's prompt into pieces, and hash the prefix that ends at each piece."""
     text = json.dumps(request.get("messages") or request.get("prompt") or "", ensure_ascii=False)
-    chain, digest = [], request.get("model", "").encode()
+    chain = []
+    digest = request.get("model", "").encode()
     for start in range(0, len(text) - PIECE_CHARS + 1, PIECE_CHARS):
         digest = blake2b(
             digest + text[start : start + PIECE_CHARS].encode(), digest_size=16
@@ -156,10 +157,8 @@ class Handler(BaseHTTPRequestHandler):
         prefill_request |= {"max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
         for engine, busy_ms in self.prefill.rank_engines(prefix_hashes):
             self.prefill.record_request_start(engine, prefix_hashes, busy_ms)
-            connection, reply = (
-                HTTPConnection(urlsplit(engine.url).netloc, timeout=RESPONSE_TIMEOUT_S),
-                None,
-            )
+            connection = HTTPConnection(urlsplit(engine.url).netloc, timeout=RESPONSE_TIMEOUT_S)
+            reply = None
             with closing(connection), suppress(OSError, HTTPException, ValueError):
                 response = self._send_to_engine(connection, json.dumps(prefill_request).encode())
                 reply = response and json.load(response)
@@ -174,10 +173,8 @@ class Handler(BaseHTTPRequestHandler):
         """Try the engines in rank order, and relay the first response."""
         for engine, busy_ms in self.router.rank_engines(prefix_hashes):
             self.router.record_request_start(engine, prefix_hashes, busy_ms)
-            connection, response = (
-                HTTPConnection(urlsplit(engine.url).netloc, timeout=RESPONSE_TIMEOUT_S),
-                None,
-            )
+            connection = HTTPConnection(urlsplit(engine.url).netloc, timeout=RESPONSE_TIMEOUT_S)
+            response = None
             try:
                 response = self._send_to_engine(connection, body)
                 if response is not None:

@@ -32,7 +32,8 @@ from pinfold.core.effects import Write
 
 class SqliteStore(MetadataStore):
     def __init__(self, path: str | Path, schema: Mapping[str, Any]) -> None:
-        self.path, self.schema = path, schema
+        self.path = path
+        self.schema = schema
         self._codec = RecordCodec(schema, versions=FORMAT)
         self._own_term = 0
         self._unusable: StoreError | None = None

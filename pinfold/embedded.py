@@ -187,7 +187,9 @@ class EmbeddedCluster(VirtualTime):
         self.start_node(name)
 
     def add_client(self, config: ClientConfig) -> None:
-        client, port, replies = Client(config), self.wire.port(config.client), _Replies()
+        client = Client(config)
+        port = self.wire.port(config.client)
+        replies = _Replies()
         driver = Driver(client, wire=port, replies=replies)
         self.members[config.client] = Member(driver, port, client, replies=replies)
 
@@ -255,7 +257,8 @@ class EmbeddedCluster(VirtualTime):
         self, client: str, ops: Sequence[Any], timeout_ms: int = 10_000
     ) -> list[calls.Done | calls.Failed]:
         """Start several calls together, and return their results in order."""
-        member, call_id = self.members[client], self.steps
+        member = self.members[client]
+        call_id = self.steps
         batch = [
             calls.Call(f"{call_id}.{at}" if at else call_id, op, timeout_ms)
             for at, op in enumerate(ops)

@@ -190,7 +190,8 @@ def _convert_file(
     The checksums are recomputed as a put now computes them, so that putting the same data again
     succeeds.
     """
-    copy, old = CopyId(*header["copy"]), _convert_group_spec(header["spec"])
+    copy = CopyId(*header["copy"])
+    old = _convert_group_spec(header["spec"])
     spec = evolve(old, group=ids[old.group], parent=ids.get(old.parent))
     _staging_path(path).parent.mkdir(mode=0o700, exist_ok=True)
     with path.open("rb") as source, _staging_path(path).open("wb") as target:

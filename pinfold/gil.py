@@ -18,7 +18,8 @@ _SLOW_PIECES, _BUSY_INTERVALS = 3, 400
 
 
 class _Contention:
-    slow_pieces, until_s = 0, 0.0
+    slow_pieces = 0
+    until_s = 0.0
 
 
 def is_gil_contended() -> bool:
@@ -37,10 +38,13 @@ def should_keep_gil(size_bytes: int) -> bool:
 
 def split_work(size_bytes: int) -> Iterator[slice]:
     """Yield the pieces in which to process a buffer, and learn from how long each one takes."""
-    start, began_s, interval_s = 0, monotonic(), sys.getswitchinterval()
+    start = 0
+    began_s = monotonic()
+    interval_s = sys.getswitchinterval()
     while size_bytes - start >= PIECE_BYTES and began_s >= _Contention.until_s:
         yield slice(start, start := start + PIECE_BYTES)
-        took_s, began_s = monotonic() - began_s, monotonic()
+        took_s = monotonic() - began_s
+        began_s = monotonic()
         _Contention.slow_pieces = _Contention.slow_pieces + 1 if took_s > interval_s else 0
         if _Contention.slow_pieces >= _SLOW_PIECES:
             _Contention.slow_pieces = 0

@@ -42,7 +42,8 @@ class LentBlock:
     """A block that is still in its slots, as views of their contiguous ranges."""
 
     def __init__(self, pieces: list[memoryview], loan: Loan) -> None:
-        self.pieces, self.loan = pieces, loan
+        self.pieces = pieces
+        self.loan = loan
         self._size = sum(map(len, pieces))
 
     def __len__(self) -> int:

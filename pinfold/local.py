@@ -334,7 +334,8 @@ class _LocalWire(_InMemoryTransport):
 
     def _wait_for_node_ready(self) -> None:
         """Run the loops until the directory is ready to place groups on the node."""
-        until, links = time.monotonic() + READY_S, self._directory.machine.state.links
+        until = time.monotonic() + READY_S
+        links = self._directory.machine.state.links
         while not any(link.ready for link in links.values()):
             if time.monotonic() > until:
                 raise WorldError("timed out waiting for the cache's node to start")
@@ -441,7 +442,8 @@ class _LocalWire(_InMemoryTransport):
         """Shut the node down, flushing memory-only groups to its disk tier if it has one."""
         if self._host.stop_reason:
             return
-        self.shared, self.device = SharedMappings(), None
+        self.shared = SharedMappings()
+        self.device = None
         self._host.stop_reason = "closed"
         with self._stack, suppress(WorldError, WireClosed):
             while self._node.run_once() is None:

@@ -202,7 +202,8 @@ class AliasFinder:
         """Use the default module object."""
 
     def exec_module(self, module: ModuleType) -> None:
-        old, current = module.__name__, resolve_moved_module_path(module.__name__)
+        old = module.__name__
+        current = resolve_moved_module_path(module.__name__)
         if old in DEPRECATED:
             warnings.warn(
                 f"{old} is deprecated: import {current}", DeprecationWarning, stacklevel=2

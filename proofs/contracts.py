@@ -27,12 +27,11 @@ NAME: Final = f"<{__name__}>"
 
 def generate_contract_source(contract: Contract) -> str:
     """Return the source of a contract's function: preconditions, postcondition and transition."""
-    transition, post = f'BY_NAME["{contract.transition}"]', "postcondition("
+    transition = f'BY_NAME["{contract.transition}"]'
+    post = "postcondition("
     if contract.breaks:
-        transition, post = (
-            f"CANARIES[{contract.canary}].transition",
-            f'invariant_holds("{contract.breaks}", ',
-        )
+        transition = f"CANARIES[{contract.canary}].transition"
+        post = f'invariant_holds("{contract.breaks}", '
     return f'''
 def {contract.function}(v: {contract.view}) -> RecordAfter:
     """

@@ -307,7 +307,8 @@ def are_copies_with_special_roles_valid(transition: Transition, view: Named) -> 
 
 def meets_try_transition_preconditions(transition: Transition, view: BaseView) -> bool:
     """Return the conditions that callers of `ledger.try_transition` ensure before each event."""
-    event, copy = transition.event, view.copy
+    event = transition.event
+    copy = view.copy
     role = role_before_transition(transition, copy)
     parts = [view.now >= 0, role >= INCOMING, role <= FREEING]
     if event in (On.CREATE, On.MOVE, On.REPLICATE):

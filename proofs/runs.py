@@ -34,7 +34,8 @@ def routes_partition_the_run(length: int, blocks: int, chunk_bytes: int) -> bool
     pre: 1 <= length <= len(CHUNKS) and blocks >= 1 and chunk_bytes >= 1
     post: __return__
     """
-    run, end = _make_run(b"run", 0, length, blocks), 0
+    run = _make_run(b"run", 0, length, blocks)
+    end = 0
     count = len(run.members)
     whole = Route(
         group=run.group,

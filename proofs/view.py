@@ -318,11 +318,9 @@ def build_facts(transition: Transition, view: View) -> Facts:
 
 def is_allowed(transition: Transition, view: View) -> bool:
     """Return whether the transition's preconditions that are in `REQUIRED_PRECONDITIONS` pass."""
-    group, copy, facts = (
-        build_group(transition, view),
-        build_affected_copy(transition, view),
-        build_facts(transition, view),
-    )
+    group = build_group(transition, view)
+    copy = build_affected_copy(transition, view)
+    facts = build_facts(transition, view)
     return all(
         check.predicate(group, copy, facts)
         for check in transition.checks
@@ -332,11 +330,9 @@ def is_allowed(transition: Transition, view: View) -> bool:
 
 def apply_transition(transition: Transition, view: View) -> RecordAfter:
     """Apply a transition's body and `others` rule as the ledger does, and return the new record."""
-    group, copy, facts = (
-        build_group(transition, view),
-        build_affected_copy(transition, view),
-        build_facts(transition, view),
-    )
+    group = build_group(transition, view)
+    copy = build_affected_copy(transition, view)
+    facts = build_facts(transition, view)
     after, new_copy = transition.body(group, copy, facts)
     new_pins = 1 if transition.event in (On.PIN, On.CREATE) else 0
     if transition.event in NO_COPY_EVENTS:

@@ -166,7 +166,8 @@ def copy_blocks(blocks: Sequence[Any], target: Any, offset: int = 0) -> int:
     do not fit.
     """
     buffer_address(target, _PyBUF_WRITABLE)
-    view, sources = _flatten(target), list(map(_flatten, blocks))
+    view = _flatten(target)
+    sources = list(map(_flatten, blocks))
     total = sum(map(len, sources))
     if offset < 0 or offset + total > len(view):
         raise MisuseError(f"{total} bytes at {offset} don't fit a target of {len(view)} bytes")
@@ -188,7 +189,8 @@ def copy_merging_neighbors(copies: Sequence[tuple[memoryview, memoryview]]) -> N
     for source, target in copies:
         if (size := len(source)) != len(target):
             raise MisuseError(f"{size} bytes don't fit a target of {len(target)} bytes")
-        address, start = buffer_address(target, _PyBUF_WRITABLE), buffer_address(source)
+        address = buffer_address(target, _PyBUF_WRITABLE)
+        start = buffer_address(source)
         if (address, start) != ends:
             merged.append([address, start, 0])
         merged[-1][2] += size
@@ -203,7 +205,8 @@ def copy_bytes(source: memoryview, target: memoryview) -> int:
     if size < _ALIASED_BYTES.start or size > len(target):  # the latter raises ValueError
         target[:size] = source
         return size
-    start, address = buffer_address(source), ctypes.addressof(ctypes.c_char.from_buffer(target))
+    start = buffer_address(source)
+    address = ctypes.addressof(ctypes.c_char.from_buffer(target))
     if size in _ALIASED_BYTES and (address - start) % (4 * KIB) in _ALIASED_OFFSETS:
         target[:size] = bytes(source)
     elif should_keep_gil(size):

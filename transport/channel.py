@@ -23,7 +23,9 @@ from pinfold.transport.direct import IOV_MAX, drop_leading_bytes
 FRAME_BYTES: Final = MIB
 KEY_BYTES_MAX: Final = 64 << 30
 """A channel is not reused after this many bytes, which is well within the limit of a GCM key."""
-_LENGTH_BYTES, _NONCE_BYTES, _TAG_BYTES = 4, 12, 16
+_LENGTH_BYTES = 4
+_NONCE_BYTES = 12
+_TAG_BYTES = 16
 
 
 class BadFrame(BadBytes):
@@ -42,15 +44,18 @@ def find_cipher() -> Any:
 
 def split_into_pieces(buffers: Iterable[Any], size: int) -> Iterator[list[Any]]:
     """Regroup flat buffers into lists of at most `size` bytes and `IOV_MAX` views."""
-    piece, space = list[Any](), size
+    piece = list[Any]()
+    space = size
     for buffer in buffers:
         rest = memoryview(buffer)
         while rest:
             piece.append(rest[:space])
-            rest, space = rest[space:], space - len(piece[-1])
+            rest = rest[space:]
+            space = space - len(piece[-1])
             if not space or len(piece) == IOV_MAX:
                 yield piece
-                piece, space = [], size
+                piece = []
+                space = size
     if piece:
         yield piece
 
@@ -66,7 +71,8 @@ class Channel:
         timeout = struct.pack("@2l", *divmod(int(stall_s * 1e6), 10**6))
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
             sock.setsockopt(socket.SOL_SOCKET, option, timeout)
-        self.socket, self._stall_s = sock, stall_s
+        self.socket = sock
+        self._stall_s = stall_s
         self.on_stall: Callable[[], object] = bool
         self.active_s = monotonic()
         """When bytes last moved."""
@@ -89,7 +95,8 @@ class Channel:
 
     def _send_frame(self, piece: list[Any], loan: Loan | None) -> None:
         size = sum(map(len, piece))
-        frame, nonce = self._frame[: size + _TAG_BYTES], self._sent_frames.to_bytes(_NONCE_BYTES)
+        frame = self._frame[: size + _TAG_BYTES]
+        nonce = self._sent_frames.to_bytes(_NONCE_BYTES)
         self._sent_frames += 1
         self.encrypted_bytes += size
         with loan or nullcontext(True) as is_valid:
@@ -136,7 +143,8 @@ class Channel:
         size = int.from_bytes(self._frame[:_LENGTH_BYTES])
         if not 0 < size <= FRAME_BYTES:
             raise BadFrame("an encrypted frame has an invalid length")
-        frame, fits = self._frame[: size + _TAG_BYTES], size <= len(target)
+        frame = self._frame[: size + _TAG_BYTES]
+        fits = size <= len(target)
         self._receive_plain([frame])
         nonce = self._received_frames.to_bytes(_NONCE_BYTES)
         self._received_frames += 1

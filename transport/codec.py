@@ -171,7 +171,8 @@ def _group_into_frames(blocks: Sequence[Block], limits: Limits) -> list[list[Blo
             filled += size
         else:
             frames.append([block])
-            filled, is_frame_open = size, is_small
+            filled = size
+            is_frame_open = is_small
     return frames
 
 

@@ -90,7 +90,8 @@ class Dialer(Reactor):
             # Clear these flags, or `_run_once` would return at once and this loop would spin.
             self._has_events = self._woken = False
             self._run_once(until_ms)
-        unsent, self.on_welcome = self._close_post_queue(), None
+        unsent = self._close_post_queue()
+        self.on_welcome = None
         for link, _ in list(self._links.values()):
             unsent += link.outbox.clear()
             self._drop_link(link)
@@ -279,15 +280,14 @@ class Dialer(Reactor):
         name, port = Resolver.current.choose_direct_sockets(
             strip_public_key(link.endpoint), name, port
         )
-        routing_id, frame_bytes_max = (
-            self._derive_routing_id(link.endpoint),
-            self.limits.frame_bytes_max,
-        )
+        routing_id = self._derive_routing_id(link.endpoint)
+        frame_bytes_max = self.limits.frame_bytes_max
         pipe = connect_unix(name, routing_id, frame_bytes_max) if name else None
         if pipe is None and port and not link.is_tcp_blocked:
             pipe = connect_tcp(dealer.host, port, routing_id, frame_bytes_max)
         if pipe is not None:
-            link.direct, link.direct_since_ms = pipe, self._now_ms
+            link.direct = pipe
+            link.direct_since_ms = self._now_ms
             self._selector.register(pipe.fd, lambda: self._read_direct_socket(link, dealer, pipe))
             self._selector.set_write_interest(pipe.fd, pipe.is_full)
 
@@ -313,10 +313,8 @@ class Dialer(Reactor):
     def _read_direct_socket(self, link: Link, dealer: Dealer, pipe: Pipe) -> None:
         self._read_socket(pipe, lambda frames: self._on_frames(link.endpoint, frames))
         if pipe.memory is not None:
-            self.shared, pipe.memory = (
-                SharedMappings({**self.shared, link.endpoint: pipe.memory}),
-                None,
-            )
+            self.shared = SharedMappings({**self.shared, link.endpoint: pipe.memory})
+            pipe.memory = None
         if pipe.is_closed and pipe.is_connecting and link.direct is pipe:
             self._fall_back_to_zmq(link, dealer)
         elif pipe.is_closed and link.direct is pipe:

@@ -268,10 +268,13 @@ class Pipe:
             except BlockingIOError:
                 return False
             except OSError:
-                self.is_closed, self._unsent_parts, self.unsent = True, [], 0
+                self.is_closed = True
+                self._unsent_parts = []
+                self.unsent = 0
             else:
                 drop_leading_bytes(self._unsent_parts, sent)
-                self.is_connecting, self.unsent = False, self.unsent - sent
+                self.is_connecting = False
+                self.unsent = self.unsent - sent
         return True
 
     def receive(self) -> list[memoryview] | None:
@@ -321,7 +324,8 @@ class Pipe:
         if self._partial_frame is not None:
             if self._partial_bytes < len(self._partial_frame):
                 return None
-            frame, self._partial_frame = self._partial_frame.toreadonly(), None
+            frame = self._partial_frame.toreadonly()
+            self._partial_frame = None
             return frame
         if len(self._read_buffer) < _LENGTH_BYTES:
             return None
@@ -329,10 +333,8 @@ class Pipe:
         if size > self.frame_bytes_max:
             self.is_closed = True
         elif len(self._read_buffer) >= _LENGTH_BYTES + size:
-            frame, self._read_buffer = (
-                self._read_buffer[_LENGTH_BYTES : _LENGTH_BYTES + size],
-                self._read_buffer[_LENGTH_BYTES + size :],
-            )
+            frame = self._read_buffer[_LENGTH_BYTES : _LENGTH_BYTES + size]
+            self._read_buffer = self._read_buffer[_LENGTH_BYTES + size :]
             return frame
         elif len(self._read_buffer) >= _LENGTH_BYTES + PART_HEADER_BYTES:
             try:
@@ -342,7 +344,8 @@ class Pipe:
         return None
 
     def _begin_partial_frame(self, size: int) -> None:
-        received, self._read_buffer = self._read_buffer[_LENGTH_BYTES:], memoryview(b"")
+        received = self._read_buffer[_LENGTH_BYTES:]
+        self._read_buffer = memoryview(b"")
         buffer = BUFFER_POOL.acquire(size)
         buffer[: len(received)] = received
         self._partial_frame, self._partial_bytes = buffer, len(received)
@@ -392,7 +395,9 @@ class Pipe:
         return data
 
     def close(self) -> None:
-        self.is_closed, self._unsent_parts, self.unsent = True, [], 0
+        self.is_closed = True
+        self._unsent_parts = []
+        self.unsent = 0
         self.socket.close()
         self._partial_frame, self._read_buffer = None, memoryview(b"")
         while self.descriptors:

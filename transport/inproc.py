@@ -230,10 +230,8 @@ class InprocWire:
             link = self._get_link(source, target)
             # Draw every random number for every message, so that changing one fault's probability
             # does not shift the random sequence of the others.
-            is_lost, is_duplicated = (
-                link.rng.random() < link.faults.loss,
-                link.rng.random() < link.faults.duplicate,
-            )
+            is_lost = link.rng.random() < link.faults.loss
+            is_duplicated = link.rng.random() < link.faults.duplicate
             first, second = self._draw_arrival_time(link), self._draw_arrival_time(link)
             if is_lost:
                 self.counters.lost += 1
@@ -251,7 +249,8 @@ class InprocWire:
         faults = link.faults
         min_ms, max_ms = faults.delay_ms
         delay = min_ms + int(link.rng.random() * (max_ms - min_ms + 1))
-        is_reordered, fraction = link.rng.random() < faults.reorder, link.rng.random()
+        is_reordered = link.rng.random() < faults.reorder
+        fraction = link.rng.random()
         if is_reordered:
             return self.now_ms + delay + 1 + int(fraction * faults.reorder_ms), False
         return self.now_ms + delay, True

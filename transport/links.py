@@ -84,7 +84,8 @@ class Link:
         """Return a `Hello` if a handshake or liveness probe is due, otherwise None."""
         if not self._nonce or now_ms < self._next_hello_ms:
             return None
-        limits, interval_ms = self._limits, self._limits.connect_ms
+        limits = self._limits
+        interval_ms = self._limits.connect_ms
         if self.state is LinkState.HANDSHAKING:
             interval_ms = limits.greet_again_ms
         elif self.state is LinkState.UP:
@@ -145,5 +146,6 @@ class Link:
         should_report = self.is_usable or dropped > 0
         if state is LinkState.DOWN:
             self._nonce = ""
-        self.state, self.was_lost = state, True
+        self.state = state
+        self.was_lost = True
         return dropped, should_report

@@ -121,7 +121,8 @@ class Listener(Dialer):
         self._tcp_listener: socket | None = None
         self._closed_listeners: dict[socket, Any] = {}
         """The direct sockets that were closed at a resource limit, with their addresses."""
-        self._direct_port, self._is_encrypted = "", key is not None and not plain
+        self._direct_port = ""
+        self._is_encrypted = key is not None and not plain
         if not self._is_encrypted:
             self._listen_on_direct_port()
             self._direct_offer = f"{self._direct_offer} {self._direct_port}".strip()
@@ -369,7 +370,8 @@ class Listener(Dialer):
         pipe.frame_bytes_max = self.limits.frame_bytes_max + PART_HEADER_BYTES
         if self._memory >= 0 and self._can_read(inbound.identity):
             pipe.share_memory(self._memory)
-        inbound.direct, pipe.owns_payloads = pipe, True
+        inbound.direct = pipe
+        pipe.owns_payloads = True
         self._selector.unregister(pipe.fd)
         self._selector.register(pipe.fd, lambda: self._read_inbound_pipe(inbound, pipe))
         self._read_inbound_pipe(inbound, pipe)
@@ -436,7 +438,8 @@ class Listener(Dialer):
                     self._answer_auth_requests()
                 return None
             return super()._screen_message_and_identify_sender(connection, envelope)
-        source, message = envelope.source, envelope.message
+        source = envelope.source
+        message = envelope.message
         inbound = self._inbound.find_by_routing_id(connection)
         is_handshake = type(message) in CONTROL_TYPES and type(message) is not WriteRun
         if (
@@ -459,7 +462,8 @@ class Listener(Dialer):
         Return True if the message should be delivered. Raise `WrongSource` or `UnknownKey` if the
         sender fails authentication.
         """
-        source, message = envelope.source, envelope.message
+        source = envelope.source
+        message = envelope.message
         if isinstance(message, Probe | Welcome | Reject | KeysTold):
             return False
         if (

@@ -141,8 +141,10 @@ class PolledBase(ABC):
         call of `wake` cannot be lost.
         """
         with self._lock:
-            posts, self._posts = list(self._posts), deque()
-            self._woken, self._wake_requested = self._woken or self._wake_requested, False
+            posts = list(self._posts)
+            self._posts = deque()
+            self._woken = self._woken or self._wake_requested
+            self._wake_requested = False
             # The read fails if no other thread has signaled the eventfd since the last read.
             with suppress(BlockingIOError):
                 os.eventfd_read(self._wake_fd)

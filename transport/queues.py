@@ -155,7 +155,9 @@ class Outbox:
     def _finish_batch(self) -> None:
         if self._envelopes:
             self._frames.append((pack_batch(self._envelopes, self.version), self._batch_sizes))
-            self._envelopes, self._envelope_bytes, self._batch_sizes = [], 0, []
+            self._envelopes = []
+            self._envelope_bytes = 0
+            self._batch_sizes = []
 
     def flush(self, send: Callable[[OutgoingFrame], bool]) -> None:
         """Send the queued frames in order, until `send` returns False."""

@@ -18,7 +18,8 @@ REGIONS_MAX: Final = 64
 """Maximum shared memory regions per connection. Blocks in further regions use the socket."""
 
 # Defined here because Python builds for an old libc, such as conda-forge's, lack these constants.
-_GET_SEALS, _SEAL_SHRINK = 1034, 2
+_GET_SEALS = 1034
+_SEAL_SHRINK = 2
 
 
 def shared_buffer(size_bytes: int) -> memoryview:

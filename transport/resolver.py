@@ -85,5 +85,6 @@ class DnsLookup:
             address = addresses[self._lookups // LOOKUPS_PER_ADDRESS % len(addresses)]
             self._lookups += 1
             if address != self.address and not (self.has_connected and self.address in addresses):
-                self.address, self.has_connected = address, False
+                self.address = address
+                self.has_connected = False
                 self._notify()

@@ -121,7 +121,9 @@ class WriteBatchReceiver:
             self._complete.append(self.items.popleft().write)
         if self.items and not self.is_paused and now_ms - self._delivered_ms < DELIVERY_DELAY_MS:
             return []
-        complete, self._complete, self._delivered_ms = self._complete, [], now_ms
+        complete = self._complete
+        self._complete = []
+        self._delivered_ms = now_ms
         return complete
 
     def _receive_payload(self, item: RunItem, sink: Sink, now_ms: int) -> bool:
@@ -140,12 +142,14 @@ class WriteBatchReceiver:
             destination = self._destination = sink(
                 self.source, item.write, item.sizes, now_ms - self._started_ms
             )
-            self.is_paused, self.active_ms = destination is None, now_ms
+            self.is_paused = destination is None
+            self.active_ms = now_ms
             if destination is None:
                 return False
         if self.pipe.read_into(destination.views):
             self.active_ms = now_ms
         if destination.views:
             return False
-        item.write.data, self._destination = destination.data, None
+        item.write.data = destination.data
+        self._destination = None
         return True

@@ -68,12 +68,14 @@ class ServerWire(Listener):
     def _try_accept_stream(self, pipe: Pipe, greeting: bytes) -> bool:
         if len(greeting) != TICKET_BYTES + NONCE_BYTES:
             return False
-        ticket, nonce = greeting[:TICKET_BYTES], greeting[TICKET_BYTES:]
+        ticket = greeting[:TICKET_BYTES]
+        nonce = greeting[TICKET_BYTES:]
         for inbound in self._inbound.list_links():
             if inbound.streams and compare_digest(inbound.streams.ticket, ticket):
                 del self._unidentified[pipe.fd]
                 self._selector.unregister(pipe.fd)
-                sock, client = pipe.socket, inbound.identity
+                sock = pipe.socket
+                client = inbound.identity
                 may_map = self._memory >= 0 and self._can_read(client) and is_same_user(sock)
                 self._streams.accept(sock, client, inbound.streams, nonce, may_map)
                 return True

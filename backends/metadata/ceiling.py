@@ -161,7 +161,8 @@ class CeilingStore(MetadataStore):
 
     def fence(self, term: int) -> None:
         self._inner.fence(term)
-        self._last_term, self._ceiling = term, -1
+        self._last_term = term
+        self._ceiling = -1
 
     def close(self) -> None:
         self._executor.shutdown()

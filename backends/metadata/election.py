@@ -36,7 +36,8 @@ class Election:
     """
 
     def __init__(self, etcd: EtcdClient, name: str, lease_s: float, address: str = "") -> None:
-        self.name, self._address = name, address
+        self.name = name
+        self._address = address
         self.leader = ""
         self.addresses: dict[str, str] = {}
         """Each running directory's address by name, or "" for an older one that publishes none."""
@@ -48,7 +49,8 @@ class Election:
         self._vacant_since_s: float | None = None
         self.has_older_standby = False
         """Whether a standby predates runs. A later one writes its lag with a plus sign."""
-        self._etcd, self._lease_s = etcd, lease_s
+        self._etcd = etcd
+        self._lease_s = lease_s
         self._value = f"{round(1_000 * lease_s)} {os.urandom(12).hex()} {name} {address}".encode()
         self.condition = etcd.make_value_condition(LEADER, self._value)
         self._first_seen: dict[bytes, tuple[int, float]] = {}
@@ -85,12 +87,15 @@ class Election:
         A standby publishes `lag_ms`, unless it is None, with the `nodes` that it reaches. Raises
         StoreError.
         """
-        etcd, timeout_s, standby_key = self._etcd, self._lease_s / 4, STANDBYS + self.name.encode()
+        etcd = self._etcd
+        timeout_s = self._lease_s / 4
+        standby_key = STANDBYS + self.name.encode()
         # Clear the times at which each lease was first seen. If the etcd read fails, they stay
         # cleared, so that an etcd outage does not count toward lease expiry.
         previously_seen, self._first_seen = self._first_seen, {}
         view = self.read_members()
-        now, leader = seconds_since_host_boot(), view[LEADER]
+        now = seconds_since_host_boot()
+        leader = view[LEADER]
         seen = {key: (each.mod_revision, now) for key, each in view.items()}
         seen |= {
             key: first
@@ -120,10 +125,8 @@ class Election:
         if self._vacant_since_s and any(len(each) > len(nodes) for each in self.reach.values()):
             # Give a standby that reaches more nodes a head start.
             is_vacant = now - self._vacant_since_s >= self._lease_s / 3
-        is_due, unchanged = (
-            now - self._last_write_s >= self._lease_s / RENEWALS_PER_LEASE,
-            etcd.make_revision_condition(LEADER, leader.mod_revision),
-        )
+        is_due = now - self._last_write_s >= self._lease_s / RENEWALS_PER_LEASE
+        unchanged = etcd.make_revision_condition(LEADER, leader.mod_revision)
         if candidate and (is_vacant or (self.leading and is_due)):
             gone = {standby_key, *dead_standbys[:16]}
             writes = [

@@ -89,9 +89,12 @@ class EtcdStore(MetadataStore):
     ) -> None:
         self.etcd = etcd
         self._codec = RecordCodec(schema, check=check, versions=versions)
-        self._election, self._history_s, self._on_error = election, history_s, on_error
+        self._election = election
+        self._history_s = history_s
+        self._on_error = on_error
         self._term = self._unfolded_bytes = self._last_applied = self._replica_revision = 0
-        self._uncertain, self._compact = False, compact
+        self._uncertain = False
+        self._compact = compact
         self._closed = Event()
         self._replica: dict[str, dict[Any, Any]] | None = None
         self._fold_thread: Thread | None = None
@@ -118,7 +121,8 @@ class EtcdStore(MetadataStore):
         self._record_progress(view, etcd.progress)
         self._id_revision = view[ID].mod_revision
         self._term_revision = 0 if view.get_int(TERM) else view[TERM].mod_revision
-        self._head, self._head_revision = view.get_int(HEAD), view[HEAD].mod_revision
+        self._head = view.get_int(HEAD)
+        self._head_revision = view[HEAD].mod_revision
 
     def _read_identity(self, view: EtcdView, copied: bool) -> StoreIdentity:
         name = self.etcd.name
@@ -168,7 +172,8 @@ class EtcdStore(MetadataStore):
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
         self._check_usable()
-        changes, etcd = list(self._codec.encode_writes(writes).items()), self.etcd
+        changes = list(self._codec.encode_writes(writes).items())
+        etcd = self.etcd
         if not changes:
             return Outcome.DONE
         parts = journal.encode_commit(self._head + 1, changes)
@@ -187,7 +192,8 @@ class EtcdStore(MetadataStore):
                 self.failure = error
                 return Outcome.UNKNOWN if self._uncertain else Outcome.NOT_DONE
             self._unfolded_bytes += len(value)
-        self._head, self.failure = self._head + 1, None
+        self._head = self._head + 1
+        self.failure = None
         etcd.progress = self._id_revision, self._term, self._head
         self._merge_journal_if_due()
         return Outcome.DONE
@@ -196,7 +202,8 @@ class EtcdStore(MetadataStore):
         return self._codec.decode(journal.read_records(self.etcd, self._read_control_keys()))
 
     def fence(self, term: int) -> None:
-        view, etcd = self._read_control_keys(), self.etcd
+        view = self._read_control_keys()
+        etcd = self.etcd
         stored = view.get_int(TERM)
         if 0 < term == self._term == stored:
             return
@@ -212,7 +219,8 @@ class EtcdStore(MetadataStore):
         # Reread the number of the last commit, because the previous leader may have committed until
         # now.
         view = self._read_control_keys()
-        self._term, self._term_revision = term, revision
+        self._term = term
+        self._term_revision = revision
         self._head, self._head_revision = view.get_int(HEAD), view[HEAD].mod_revision
         if self._compact and self._compact_thread.ident is None:
             self._compact_thread.start()
@@ -238,7 +246,9 @@ class EtcdStore(MetadataStore):
 
         After ScanInterrupted, the next call reads all records again.
         """
-        view, codec, replica = self._read_control_keys(), self._codec, self._replica
+        view = self._read_control_keys()
+        codec = self._codec
+        replica = self._replica
         if replica is None:
             replica = {table: {} for table in self.tables}
             for table, key, record in codec.decode(journal.read_records(self.etcd, view)):
@@ -296,12 +306,11 @@ class EtcdStore(MetadataStore):
         If etcd rejects the transaction, the key is read back: an earlier attempt may have
         succeeded, and etcd may apply a request although it reports its quota as exceeded.
         """
-        etcd, value, unanswered = (
-            self.etcd,
-            _encode_with_nonce(number),
-            self.etcd.unanswered_requests,
-        )
-        self._uncertain, quota_error = True, ""
+        etcd = self.etcd
+        value = _encode_with_nonce(number)
+        unanswered = self.etcd.unanswered_requests
+        self._uncertain = True
+        quota_error = ""
         try:
             revision = etcd.run_transaction(
                 conditions, [*extra_operations, etcd.make_put(key, value)]
@@ -341,7 +350,8 @@ class EtcdStore(MetadataStore):
             thread = Thread(target=self._merge_journal, name="pinfold-fold", daemon=True)
             with suppress(RuntimeError):  # no thread is available, so the next commit tries again
                 thread.start()
-                self._unfolded_bytes, self._fold_thread = 0, thread
+                self._unfolded_bytes = 0
+                self._fold_thread = thread
 
     def _merge_journal(self) -> None:
         try:
@@ -375,7 +385,8 @@ def replace_store(etcd: EtcdClient, source: MetadataStore, codec: RecordCodec) -
 
     The store cannot be opened until the copy is complete.
     """
-    view, term = etcd.read_prefix_snapshot(CONTROL), _encode_with_nonce(source.term)
+    view = etcd.read_prefix_snapshot(CONTROL)
+    term = _encode_with_nonce(source.term)
     wipe = [
         etcd.make_delete(prefix, prefix_range_end(prefix))
         for prefix in (ID, HEAD, FOLDED, b"j/", b"r/", b"x/")

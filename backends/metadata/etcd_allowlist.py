@@ -26,14 +26,16 @@ class SharedAllowlist:
         self.roles: Roles = {}
         self.revision = 0
         """The etcd revision of the allowlist, or 0 until one exists."""
-        self._etcd, self._lock = etcd, RLock()
+        self._etcd = etcd
+        self._lock = RLock()
 
     def read(self) -> Roles:
         with self._lock:
             for entry in self._etcd.read_prefix_snapshot(
                 ALLOWED, min_mod_revision=self.revision + 1
             ).values():
-                self.roles, self.revision = json.loads(entry.value), entry.mod_revision
+                self.roles = json.loads(entry.value)
+                self.revision = entry.mod_revision
             return self.roles
 
     def update(self, change: Callable[[Roles], Mapping[str, str]]) -> None:
@@ -48,7 +50,8 @@ class SharedAllowlist:
 
     def merge_file(self, directory: str, file: Roles) -> None:
         """Apply the edits made to one directory server's allowlist file since its last merge."""
-        etcd, key = self._etcd, MERGED_FILES + f"{directory}/".encode()
+        etcd = self._etcd
+        key = MERGED_FILES + f"{directory}/".encode()
         stored = etcd.read_prefix_snapshot(key)[key]
 
         def apply_file_edits(roles: Roles) -> Roles:

@@ -132,8 +132,11 @@ class _Channel:
     """A connection that closes when it is dropped. `tls` has the CA, key and certificate."""
 
     def __init__(self, endpoint: str, tls: Sequence[bytes | None]) -> None:
-        self.endpoint, self.tls, self.failures = endpoint, tls, 0
-        self.opened_s, self.has_responded = time.monotonic(), False
+        self.endpoint = endpoint
+        self.tls = tls
+        self.failures = 0
+        self.opened_s = time.monotonic()
+        self.has_responded = False
         scheme, _, target = endpoint.lower().rstrip("/").rpartition("://")
         self.grpc = (
             grpc.secure_channel(target, grpc.ssl_channel_credentials(*tls), _CHANNEL_OPTIONS)
@@ -172,7 +175,8 @@ class EtcdClient:
         self.progress: tuple[int, int, int] = (0, 0, 0)
         """The revision of the store's identity, and the highest term and commit number seen."""
         self.identity = b""
-        self._user, self._token = user, ""
+        self._user = user
+        self._token = ""
         self._member = self._revision = 0
         self._files = ca_file, key_file, cert_file, password_file
         self._credentials = [_read_credentials(file) for file in self._files]
@@ -192,7 +196,8 @@ class EtcdClient:
             self._token = self.call_once(
                 "Authenticate", 3 * timeout_s, name=self._user, password=password
             ).token
-        member, token = self._member, self._token
+        member = self._member
+        token = self._token
         channel = self._channels[member]
         # With `hasleader`, a member that is cut off from the quorum fails at once.
         metadata = (("hasleader", "true"), ("token", token))[: 2 if token else 1]
@@ -200,9 +205,11 @@ class EtcdClient:
             request = _MESSAGE_CLASSES[method](**fields).SerializeToString()
             reply = channel.stubs[method](request, timeout=timeout_s, metadata=metadata)
         except grpc.RpcError as error:
-            code, detail = error.code().name, error.details() or ""
+            code = error.code().name
+            detail = error.details() or ""
         else:
-            channel.failures, channel.has_responded = 0, True
+            channel.failures = 0
+            channel.has_responded = True
             return _MESSAGE_CLASSES[f"{method}Reply"].FromString(reply)
         channel.failures += code in ("UNAVAILABLE", "DEADLINE_EXCEEDED")
         channel.has_responded |= "etcdserver" in detail
@@ -238,7 +245,8 @@ class EtcdClient:
         """Replace a channel that keeps failing, or whose certificates have been renewed."""
         with suppress(StoreDenied):  # a file is being replaced
             self._credentials = [_read_credentials(file) for file in self._files]
-        channel, tls = self._channels[member], self._credentials[:3]
+        channel = self._channels[member]
+        tls = self._credentials[:3]
         patience_s = 0.25 if channel.has_responded else CONNECT_PERIOD_S
         is_stuck = channel.failures > 1 and time.monotonic() > channel.opened_s + patience_s
         if is_stuck or channel.tls != tls:
@@ -252,7 +260,8 @@ class EtcdClient:
         For a transaction, any error after an unanswered attempt also raises StoreUnreachable,
         because that attempt may have been applied.
         """
-        deadline, retried = time.monotonic() + self.retry_period_s, False
+        deadline = time.monotonic() + self.retry_period_s
+        retried = False
         while True:
             started = time.monotonic()
             try:
@@ -264,7 +273,8 @@ class EtcdClient:
                 if retried and method == "Txn":
                     raise StoreUnreachable(str(error)) from None
                 raise
-            retried, timeout_s = True, timeout_s + (time.monotonic() - started) / 4
+            retried = True
+            timeout_s = timeout_s + (time.monotonic() - started) / 4
             time.sleep(0.05)
 
     def run_transaction(
@@ -302,7 +312,8 @@ class EtcdClient:
         self, prefix: bytes, single_attempt_timeout_s: float = 0, **options: int
     ) -> EtcdView:
         """Read the few keys under `prefix` in one linearizable request."""
-        start, last_revision = self._prefix + prefix, self._revision
+        start = self._prefix + prefix
+        last_revision = self._revision
         send = self.call_once if single_attempt_timeout_s else self.call_with_retry
         reply = send(
             "Range",
@@ -315,7 +326,8 @@ class EtcdClient:
             raise StoreCopied(
                 f"{self.name} was rolled back; stop all directories and run `pinfold restore`"
             )
-        self.cluster_id, self._revision = reply.header.cluster_id, reply.header.revision
+        self.cluster_id = reply.header.cluster_id
+        self._revision = reply.header.revision
         view = EtcdView({each.key[len(self._prefix) :]: each for each in reply.kvs})
         view.revision = options.get("revision") or reply.header.revision
         return view
@@ -327,7 +339,8 @@ class EtcdClient:
 
         Keys are read in pages and yielded in order.
         """
-        root, start = self._prefix, max(prefix, start)
+        root = self._prefix
+        start = max(prefix, start)
         while True:
             page = self.call_with_retry(
                 "Range",

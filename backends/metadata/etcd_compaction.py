@@ -28,13 +28,17 @@ class Compactor:
     def __init__(self, etcd: EtcdClient, history_s: float) -> None:
         self.is_denied = False
         """Whether the role may not compact, and nothing else is known to do it."""
-        self._etcd, self._history_s = etcd, history_s
+        self._etcd = etcd
+        self._history_s = history_s
         self._revisions: deque[tuple[float, int]] = deque()
-        self._denied_revision, self._trusted_until_s = 0, 0.0
+        self._denied_revision = 0
+        self._trusted_until_s = 0.0
 
     def step(self) -> None:
         """Compact what is due. Call this four times per `history_s`. Raises StoreError."""
-        etcd, revisions, now = self._etcd, self._revisions, time.monotonic()
+        etcd = self._etcd
+        revisions = self._revisions
+        now = time.monotonic()
         current = etcd.read_prefix_snapshot(HEAD).revision
         revisions.append((time.monotonic(), current))
         due = 1  # revision 1 has no history, so compacting it only tests the permission
@@ -47,5 +51,6 @@ class Compactor:
         except StoreDenied:
             self._denied_revision = self._denied_revision or current
             if is_compacted(etcd, self._denied_revision):
-                self._denied_revision, self._trusted_until_s = current, now + AUTO_COMPACTION_S
+                self._denied_revision = current
+                self._trusted_until_s = now + AUTO_COMPACTION_S
             self.is_denied = now > self._trusted_until_s

@@ -89,7 +89,8 @@ def read_commits(etcd: EtcdClient, view: EtcdView, after: int) -> Iterator[tuple
             etcd.read_prefix_snapshot(CONTROL, revision=views[-1][FOLDED].mod_revision - 1)
         )
     for snapshot in reversed(views):
-        head, pieces = snapshot.get_int(HEAD), []
+        head = snapshot.get_int(HEAD)
+        pieces = []
         for key, value in (
             etcd.read_range(b"j/", snapshot.revision, _PART.pack(b"j/", after + 1, 0), 16)
             if after < head
@@ -101,7 +102,8 @@ def read_commits(etcd: EtcdClient, view: EtcdView, after: int) -> Iterator[tuple
                 if value[:1] == b"\1" and (
                     body := verify_checksum(b"%d" % (after + 1), b"".join(pieces))
                 ):
-                    after, pieces = after + 1, []
+                    after = after + 1
+                    pieces = []
                     yield _CHANGES.decode(body)
         if after < head:
             raise StoreDamaged(
@@ -166,7 +168,8 @@ def write_records(
         size += len(key) + len(value or b"")
         if len(batch) >= TXN_OPERATIONS or size >= PART_BYTES:
             commit_batch(batch)
-            batch, size = [], 0
+            batch = []
+            size = 0
     commit_batch(batch)
 
 
@@ -176,25 +179,22 @@ def merge_journal_into_records(etcd: EtcdClient, term_revision: int) -> bool:
     Each attempt first rewrites the key c/folded, and makes its requests conditional on that write.
     So a delayed request of an earlier attempt cannot overwrite a newer record.
     """
-    view, in_term = (
-        etcd.read_prefix_snapshot(CONTROL),
-        etcd.make_revision_condition(TERM, term_revision),
-    )
+    view = etcd.read_prefix_snapshot(CONTROL)
+    in_term = etcd.make_revision_condition(TERM, term_revision)
     start_revision = etcd.run_transaction(
         [in_term, etcd.make_revision_condition(FOLDED, view[FOLDED].mod_revision)],
         [etcd.make_put(FOLDED, view[FOLDED].value)],
     )
     if not start_revision:
         return False
-    number, size, guard = (
-        view.get_int(FOLDED),
-        0,
-        [in_term, etcd.make_revision_condition(FOLDED, start_revision)],
-    )
+    number = view.get_int(FOLDED)
+    size = 0
+    guard = [in_term, etcd.make_revision_condition(FOLDED, start_revision)]
     latest: dict[bytes, bytes | None] = {}
     for changes in read_commits(etcd, view, number):
         latest.update(changes)
-        number, size = number + 1, size + sum([len(value or key) for key, value in changes])
+        number = number + 1
+        size = size + sum([len(value or key) for key, value in changes])
         if size >= 4 * FOLD_BYTES:
             break
     write_records(etcd, guard, latest.items())

@@ -206,7 +206,8 @@ class LmdbStore(MetadataStore):
             batch = dict(Journal(self._database).make_merge_transaction(batch))
             batch.update(self._codec.migrated(self._scan_entries()))
         outcome, failure = self._database.write(batch)
-        self._needs_opening_commit, self.failure = outcome is not Outcome.DONE, failure
+        self._needs_opening_commit = outcome is not Outcome.DONE
+        self.failure = failure
         if self._needs_opening_commit and (
             new or not isinstance(failure, StoreFull) or not self.term
         ):

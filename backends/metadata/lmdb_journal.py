@@ -80,7 +80,10 @@ class Journal:
         if (entry := transaction.get(_entry_key(self._count))) is not None:
             self._add_entry(batch, entry)
         elif self._count:
-            self._changes, self._count, self._writes, self._bytes = {}, 0, 0, 0
+            self._changes = {}
+            self._count = 0
+            self._writes = 0
+            self._bytes = 0
 
     def _add_entry(self, batch: Batch, entry: bytes) -> None:
         self._changes.update(batch)
@@ -97,7 +100,9 @@ def iter_entries_with_journal_applied(snapshot: Iterable[KeyValue]) -> Iterator[
 
     The store's internal keys, which include the journal, sort first in `snapshot`.
     """
-    entries, changes, count = iter(snapshot), dict[bytes, bytes | None](), 0
+    entries = iter(snapshot)
+    changes = dict[bytes, bytes | None]()
+    count = 0
     for key, value in entries:
         if key[0]:
             entries = chain([(key, value)], entries)

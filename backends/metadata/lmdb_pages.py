@@ -48,7 +48,8 @@ _PAGE = struct.Struct("=QHHHH")
 # The node header: low and high half of a size or page number, flags (or the top of the page
 # number), key size.
 _NODE = struct.Struct("=HHHH")
-_BRANCH, _LEAF = 1, 2
+_BRANCH = 1
+_LEAF = 2
 _OVERFLOW_FLAG = 1  # the flag of a node whose value is in overflow pages
 _NO_ROOT = (1 << 64) - 1  # the root of an empty tree
 # The expected flags of the free-page tree (integer keys) and the entry tree. With other flags, LMDB

@@ -240,7 +240,9 @@ class MemoryStore(MetadataStore):
         The handle state includes the term, injected faults and an unknown commit outcome.
         """
         clone = self._make_handle(self._medium.copy())
-        clone._term, clone._closed, clone._uncertain = self._term, self._closed, self._uncertain
+        clone._term = self._term
+        clone._closed = self._closed
+        clone._uncertain = self._uncertain
         clone.full = self.full
         clone.failure = self.failure
         clone._faults = self._faults.copy()
@@ -258,7 +260,9 @@ class MemoryStore(MetadataStore):
 
     def _make_handle(self, medium: MemoryMedium) -> Self:
         clone = self.__class__.__new__(self.__class__)
-        clone._validator, clone._medium, clone._sync = self._validator, medium, self._sync
+        clone._validator = self._validator
+        clone._medium = medium
+        clone._sync = self._sync
         clone.full = False
         clone._faults = deque()
         clone._reset_handle()

@@ -188,7 +188,9 @@ class RecordCodec:
 
         Raises StoreDamaged, or StoreVersion for a record that cannot be migrated.
         """
-        table, prefix, header = "", _NO_PREFIX, b""
+        table = ""
+        prefix = _NO_PREFIX
+        header = b""
         read: Callable[[bytes], Any] = decode_untyped
         for key, value in rows:
             name: Key
@@ -198,7 +200,8 @@ class RecordCodec:
                 name = key[len(prefix) :]
             else:
                 table, name = self.validator.decode_full_key(key)
-                header, read = self._tables[table].header, self._tables[table].packer.decode
+                header = self._tables[table].header
+                read = self._tables[table].packer.decode
                 prefix = key[: len(key) - len(name)] if type(name) is bytes else _NO_PREFIX
             body = verify_checksum(key, value)
             if body is None:

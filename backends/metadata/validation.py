@@ -63,7 +63,8 @@ def _encode_int(value: Any) -> bytes:
 
 def decode_key(data: bytes) -> Key:
     """Decode a key that `encode_key` encoded. Raises StoreDamaged."""
-    kind, body = data[:1], data[1:]
+    kind = data[:1]
+    body = data[1:]
     if kind == b"b":
         return body
     if kind == b"s":

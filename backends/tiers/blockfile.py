@@ -106,7 +106,8 @@ def encode_header(
 ) -> bytes:
     """Encode a block file's header, padded to `data_offset`."""
     layout = layout or compute_file_layout(copy, spec)
-    data_offset, data_bytes = layout.data_offset, layout.file_bytes - layout.data_offset
+    data_offset = layout.data_offset
+    data_bytes = layout.file_bytes - layout.data_offset
     version = VERSION | COMPRESSED if layout.lengths else VERSION
     meta = _encode_meta(
         copy, spec, checksums, manifest, (layout.offsets, layout.lengths) if layout.lengths else ()

@@ -59,7 +59,9 @@ class BucketStore(SharedStore):
         return self._call_with_timeout(timeout_s, probe_bucket)
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
-        self._objects.owner, self._may_mark, self._was_used = mark, not marked, used
+        self._objects.owner = mark
+        self._may_mark = not marked
+        self._was_used = used
         self._call_with_timeout(STARTUP_TIMEOUT_S, self._check_ownership)
 
     def _call_with_timeout(self, timeout_s: float, call: Callable[[], str | None]) -> str:
@@ -130,7 +132,8 @@ class BucketStore(SharedStore):
 
     def release_in(self, term: int, instance: Instance) -> None:
         """Delete the object unless a term after `term` has fenced the store (see `FencedStore`)."""
-        copy, intent = instance.copy, partial_file_name(instance.copy)
+        copy = instance.copy
+        intent = partial_file_name(instance.copy)
         self._pending_files.pop(copy, None)
         # Free the data buffered for upload first, so that a bucket outage does not keep it in
         # memory.

@@ -141,8 +141,10 @@ class DirectFiles(Files):
             except OSError as error:
                 if error.errno not in _UNSUPPORTED_ERRNOS:
                     raise
-                self._has_direct_io, count = False, 0
+                self._has_direct_io = False
+                count = 0
             if not count:
                 break
-            offset, queue = offset + count, skip_bytes(queue, count)
+            offset = offset + count
+            queue = skip_bytes(queue, count)
         return offset, queue

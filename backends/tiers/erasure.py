@@ -23,7 +23,8 @@ class StaleSlots:
     """The slots of a slab that may hold freed bytes."""
 
     def __init__(self, slots: int) -> None:
-        self._flags, self._lock = bytearray(slots), Lock()
+        self._flags = bytearray(slots)
+        self._lock = Lock()
 
     def mark(self, runs: Runs) -> None:
         with self._lock:
@@ -34,7 +35,8 @@ class StaleSlots:
         """Protect byte ranges from erasure, before they are written."""
         with self._lock:
             for start, end in pieces:
-                first, stop = start // SLOT_BYTES, -(-end // SLOT_BYTES)
+                first = start // SLOT_BYTES
+                stop = -(-end // SLOT_BYTES)
                 self._flags[first:stop] = bytes(stop - first)
 
     def erase(self, zero: Callable[[int, int], None]) -> None:
@@ -55,7 +57,8 @@ class Eraser:
 
     def __init__(self, tiers: Iterable[Any], on_error: Callable[[str], object] = str) -> None:
         self._calls = [tier.erase_freed for tier in tiers if hasattr(tier, "erase_freed")]
-        self._on_error, self._thread = on_error, Thread()
+        self._on_error = on_error
+        self._thread = Thread()
         self.erased = 0
         """The last revision whose erasure has succeeded."""
 

@@ -325,7 +325,8 @@ class Files:
         with translate_os_errors(f"writing {name}"):
             while queue:
                 count = os.pwritev(fd, queue[:IOV_MAX], offset)
-                offset, queue = offset + count, skip_bytes(queue, count)
+                offset = offset + count
+                queue = skip_bytes(queue, count)
 
     def sync(self, name: str) -> None:
         """Make the contents of a file that `create` opened durable.

@@ -324,7 +324,8 @@ class FileTier:
         return pending
 
     def _publish_file(self, copy: CopyId, pending: PendingFile, header: BlockFileHeader) -> None:
-        part, final = partial_file_name(copy), published_file_name(copy)
+        part = partial_file_name(copy)
+        final = published_file_name(copy)
         renamed = False
         try:
             encoded = encode_header(

@@ -229,7 +229,8 @@ class HbmTier(VolatileTier):
         caller must read through the node instead. No guard is needed: if the slots are reused
         during the read, the checksum verification fails.
         """
-        sizes, slab = stored.spec.sizes, self._slab
+        sizes = stored.spec.sizes
+        slab = self._slab
         expected = self._device_checksums.get((stored.instance.copy, stored.instance.slots))
         if expected is None:
             return False
@@ -322,7 +323,8 @@ class HbmTier(VolatileTier):
 
         Only the `dot63` algorithm runs on the GPU. Any other needs a copy of the data on the host.
         """
-        instance, spec = stored.instance, stored.spec
+        instance = stored.instance
+        spec = stored.spec
         if not spec.slots:
             return super()._compute_checksums(stored)
         # Use the upload stream, the only one that writes to the slab.
@@ -390,10 +392,8 @@ class HbmTier(VolatileTier):
         offset = 0
         with self._run_on_stream(direction):
             for start, end in pieces:
-                on_device, on_host = (
-                    self._slab[start:end],
-                    direction.staging[offset : offset + end - start],
-                )
+                on_device = self._slab[start:end]
+                on_host = direction.staging[offset : offset + end - start]
                 direction.engine.copy(
                     *((on_device, on_host) if to_device else (on_host, on_device))
                 )
@@ -425,7 +425,8 @@ class HbmTier(VolatileTier):
             self._declare_device_lost(f"the device has failed: {_first_error_line(error)}")
 
     def _wait_for_event(self, event: CopyEvent) -> None:
-        deadline, pause_s = time.monotonic() + self._timeout_s, 2e-5
+        deadline = time.monotonic() + self._timeout_s
+        pause_s = 2e-5
         while not event.query():
             # Query again, because this thread may have stalled rather than the device.
             if time.monotonic() >= deadline and not event.query():
@@ -468,10 +469,8 @@ def _get_block_views(slots: Any, sizes: Sequence[int]) -> list[Any]:
 
 
 def _hash_block_sums(slot_sums: Any, sizes: Sequence[int]) -> tuple[int, ...]:
-    sums, ends = (
-        slot_sums.numpy(),
-        accumulate([_round_up_to_slot(size) // SLOT_BYTES for size in sizes], initial=0),
-    )
+    sums = slot_sums.numpy()
+    ends = accumulate([_round_up_to_slot(size) // SLOT_BYTES for size in sizes], initial=0)
     return tuple(
         [hash_per_slot_checksums(sums[start:end].tobytes()) for start, end in pairwise(ends)]
     )
@@ -485,10 +484,12 @@ def _split_to_fit_staging_buffer(pieces: Sequence[Piece]) -> Iterator[list[Piece
         while start < end:
             length = min(end - start, free_bytes)
             part.append((start, start + length))
-            start, free_bytes = start + length, free_bytes - length
+            start = start + length
+            free_bytes = free_bytes - length
             if not free_bytes:
                 yield part
-                part, free_bytes = [], STAGING_BYTES
+                part = []
+                free_bytes = STAGING_BYTES
     if part:
         yield part
 

@@ -89,7 +89,8 @@ class BucketFiles(Files):
 
     def __init__(self, url: str) -> None:
         self.directory = url  # type: ignore[assignment]  # used only in messages
-        self.owner, self._lock = "", None
+        self.owner = ""
+        self._lock = None
         self.staged: dict[str, IO[bytes]] = {}
         self._ahead = _ReadAhead()
         bucket, _, prefix = url.removeprefix("s3://").partition("/")
@@ -211,7 +212,8 @@ class BucketFiles(Files):
     def _download(self, name: str, offset: int, target: memoryview) -> tuple[int, int]:
         """Fill `target` from `offset`. Return the number of bytes read, and the object's size."""
         response = self._s3.get(name, options={"range": (offset, offset + len(target))})
-        count, size = 0, response.meta["size"]
+        count = 0
+        size = response.meta["size"]
         # Stream in small pieces, because a thread's allocator never returns its peak memory.
         for piece in response.stream(min_chunk_size=256 << 10):
             target[count : count + len(piece)] = piece

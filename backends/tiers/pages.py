@@ -24,16 +24,20 @@ def prefault_pages(memory: mmap.mmap, should_stop: Callable[[], bool]) -> None:
     """Fault in a shared mapping. With an older kernel, pages are faulted in on first use."""
     # Low priority is safe: a thread that needs a page sooner faults it in itself.
     os.setpriority(os.PRIO_PROCESS, get_native_id(), 19)
-    libc, pointer, size_t = ctypes.CDLL(None), ctypes.c_void_p, ctypes.c_size_t
+    libc = ctypes.CDLL(None)
+    pointer = ctypes.c_void_p
+    size_t = ctypes.c_size_t
     libc.madvise.argtypes = pointer, size_t, ctypes.c_int
     libc.mremap.argtypes = pointer, size_t, size_t, ctypes.c_int, pointer
     libc.mremap.restype = pointer
-    start, huge = _find_address(memory), HUGE_PAGE_BYTES
+    start = _find_address(memory)
+    huge = HUGE_PAGE_BYTES
     # A collapse needs an aligned address, so each page is mapped a second time, into this window.
     with mmap.mmap(-1, 2 * huge, mmap.MAP_PRIVATE) as window:
         aligned = -(-_find_address(window) // huge) * huge
         for offset in range(0, len(memory), huge):
-            address, size = start + offset, min(huge, len(memory) - offset)
+            address = start + offset
+            size = min(huge, len(memory) - offset)
             if should_stop() or libc.madvise(address, 1, MADV_POPULATE_WRITE):
                 return
             if libc.mremap(address, 0, size, _MREMAP_TO_ADDRESS, aligned) == aligned:

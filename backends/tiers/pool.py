@@ -22,7 +22,8 @@ class BufferPool:
             raise TypeError("the pool must not hold Python objects")
         if self._bytes.readonly:
             raise ValueError("the pool must be writable and not empty")
-        self.buffer, self.size_bytes = buffer, len(self._bytes)
+        self.buffer = buffer
+        self.size_bytes = len(self._bytes)
 
     def read(self, start: int, end: int) -> memoryview:
         """Return a range in host memory, without a copy if it is already there."""

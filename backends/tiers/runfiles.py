@@ -105,7 +105,9 @@ class PackedFiles(DirectFiles):
             if renames:
                 self.sync_directory()
         finally:
-            file, batch.file, batch.renames = batch.file, "", None
+            file = batch.file
+            batch.file = ""
+            batch.renames = None
             if file:
                 self._release_batch_file(file)
 
@@ -146,7 +148,8 @@ class PackedFiles(DirectFiles):
                 self._replace_link_with_sparse_file(extent)
 
     def _replace_link_with_sparse_file(self, extent: Extent) -> None:
-        temporary, end = _make_batch_file_name(), extent.offset + extent.length
+        temporary = _make_batch_file_name()
+        end = extent.offset + extent.length
         super().create(temporary, 0)
         try:
             for offset in range(extent.offset, end, _PIECE_BYTES):
@@ -299,7 +302,9 @@ def _make_batch_file_name() -> str:
 
 def _find_gaps(extents: list[Extent], file_bytes: int) -> list[Extent]:
     """Return the ranges of a run file that lie outside `extents`."""
-    gaps, position, file = [], 0, extents[0].file
+    gaps = []
+    position = 0
+    file = extents[0].file
     ranges = sorted([(each.offset, each.offset + align_up(each.length)) for each in extents])
     for start, end in (*ranges, (file_bytes, file_bytes)):
         if position < start:
@@ -317,7 +322,8 @@ def _has_data(fd: int, extent: Extent) -> bool:
 
 def _overwrite_if_linked(fd: int, extent: Extent) -> None:
     """Zero an extent if other links keep its file alive, so that a purge leaves no bytes."""
-    position, end = extent.offset, extent.offset + extent.length
+    position = extent.offset
+    end = extent.offset + extent.length
     while position < end and os.fstat(fd).st_nlink:
         position += os.pwrite(fd, bytes(min(_PIECE_BYTES, end - position)), position)
 

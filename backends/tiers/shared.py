@@ -125,7 +125,8 @@ class SharedStore(FileTier):
         # Clear the cursor first, so that a failure ends the listing.
         cursor, self._cursor = self._cursor, None
         if cursor is None or number == 1 or number - cursor[0] not in (0, 1):
-            number, cursor = 1, (0, [], self._files.walk())
+            number = 1
+            cursor = (0, [], self._files.walk())
             self._listing_starts_ms = self._listing_starts_ms[1], int(time() * 1_000)
         current, names, remaining_names = cursor
         if number != current:
@@ -203,7 +204,9 @@ class SharedStore(FileTier):
             return
         from pinfold.backends.tiers.compression import compress_blocks
 
-        offsets, lengths, end = list(layout.offsets), list(layout.lengths), layout.file_bytes
+        offsets = list(layout.offsets)
+        lengths = list(layout.lengths)
+        end = layout.file_bytes
         self._files.write(name, end, views := compress_blocks(views))
         for block, view in zip(run, views, strict=True):
             offsets[block], lengths[block], end = end, len(view), end + len(view)

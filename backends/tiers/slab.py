@@ -142,7 +142,8 @@ class Slab:
             or spec.checksum not in CHECKSUM_NAMES
         ):
             return
-        published, count = [], len(blocks) // len(spec.chunks)
+        published = []
+        count = len(blocks) // len(spec.chunks)
         algorithm = CHECKSUM_NAMES.index(spec.checksum)
         for position, chunk in enumerate(spec.chunks):
             part = slice(position * count, (position + 1) * count)
@@ -223,7 +224,9 @@ class Slab:
         checksums: list[int] = []
         pieces: list[Piece] = []
         sizes: list[int] = []
-        row, end, block_bytes = first, len(self.data), 0
+        row = first
+        end = len(self.data)
+        block_bytes = 0
         for _ in range(count):
             start, size, checksum, row = _PIECE_FIELDS.unpack_from(
                 self._rows, row * _ROW_BYTES + _PIECE_OFFSET
@@ -236,7 +239,8 @@ class Slab:
                 sizes.append(block_bytes)
                 checksums.append(checksum)
                 blocks.append(tuple(pieces))
-                pieces, block_bytes = [], 0
+                pieces = []
+                block_bytes = 0
         if manifest_hash(CHECKSUM_NAMES[algorithm], tuple(sizes), tuple(checksums)) != manifest:
             return None  # some rows belong to another instance
         copy = CopyId(shard, revision, ordinal)
@@ -310,11 +314,13 @@ def locate_blocks(instance: Instance, spec: Spec) -> tuple[Pieces, ...]:
     offset = end = 0
     blocks = []
     for size in spec.sizes:
-        pieces, remaining = [], size
+        pieces = []
+        remaining = size
         while remaining:
             if offset == end:
                 first, count = next(runs)
-                offset, end = first * SLOT_BYTES, (first + count) * SLOT_BYTES
+                offset = first * SLOT_BYTES
+                end = (first + count) * SLOT_BYTES
             length = min(remaining, end - offset)
             pieces.append((offset, offset + length))
             remaining -= length

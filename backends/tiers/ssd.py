@@ -66,7 +66,8 @@ class SsdTier(FileTier):
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         report = super().scan(verify_bytes=verify_bytes)
-        removed, self._removed = tuple(self._removed), []
+        removed = tuple(self._removed)
+        self._removed = []
         return evolve(report, removed=removed)
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:

@@ -158,7 +158,9 @@ class TierSet:
                 store.scrub()
             page, more, objects = store.page(transfer.page, transfer.sought)
         else:
-            page, more, objects = 0, False, store.copies(transfer.sought)
+            page = 0
+            more = False
+            objects = store.copies(transfer.sought)
         found = _read_inventory_entries(store, transfer.sought)
         return StoreListed(transfer.job, transfer.store, objects, found, page, more)
 
@@ -174,11 +176,9 @@ class TierSet:
         CORRUPT and LOST always refer to the source. A failure of the target is FAILED or NO_SPACE.
         A target that this clone started to write is released on failure.
         """
-        source, target, spec = (
-            self.tier_of(transfer.source),
-            self.tier_of(transfer.target),
-            transfer.spec,
-        )
+        source = self.tier_of(transfer.source)
+        target = self.tier_of(transfer.target)
+        spec = transfer.spec
         # The shortcuts here and below would bypass the `load` and `verify` of a subclass. After a
         # mismatch, copying in pieces finds out which tier is at fault.
         if type(source) is SsdTier and isinstance(target, VolatileTier):
@@ -250,7 +250,8 @@ def _make_failure(transfer: Transfer, error: Exception) -> WorkFailed:
 
 def refuse_at_resource_limit(transfer: Transfer, detail: str) -> WorkFailed:
     """Fail a transfer without blaming its disk, whose copies would in time count as lost."""
-    copy, text = get_copy_id_for_completion(transfer), f"the node is at a resource limit: {detail}"
+    copy = get_copy_id_for_completion(transfer)
+    text = f"the node is at a resource limit: {detail}"
     return WorkFailed(transfer.job, copy, Reason.FAILED, text, is_at_limit=True)
 
 

@@ -20,7 +20,8 @@ from pinfold.core.client.state import BACKGROUND, CallRecord
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, State, why_unreadable
 
-NO_PEER, NO_NODE = Peer(""), NodeName("")
+NO_PEER = Peer("")
+NO_NODE = NodeName("")
 REPLICATING_MAX = 32
 """Maximum number of puts that may request replicas at the same time.
 
@@ -48,7 +49,9 @@ def release_call_resources(ctx: StepContext, record: CallRecord) -> CallRecord:
     record.tokens = record.parts = ()
     record.sought = record.promise = ""
     record.writing = record.copy = record.hold = None
-    record.queued, record.sequence, record.sleep_until = False, 0, 0
+    record.queued = False
+    record.sequence = 0
+    record.sleep_until = 0
     return record
 
 

@@ -199,7 +199,9 @@ def start_read(ctx: StepContext, record: CallRecord, route: answers.Route) -> No
 
 def send_read_requests(ctx: StepContext, record: CallRecord) -> None:
     """Keep `read_window` requests in flight, and complete the read once all blocks have arrived."""
-    route, blocks, config = record.route, requested_blocks(record), ctx.config
+    route = record.route
+    blocks = requested_blocks(record)
+    config = ctx.config
     assert route is not None
     if record.cursor >= len(blocks):
         if not record.tokens:
@@ -267,9 +269,13 @@ def _complete_read(
     """
     op = record.op
     parts = sorted(record.parts, key=_position)
-    sizes, checksums, data = parts[0].sizes, parts[0].checksums, parts[0].data
+    sizes = parts[0].sizes
+    checksums = parts[0].checksums
+    data = parts[0].data
     for part in parts[1:]:
-        sizes, checksums, data = sizes + part.sizes, checksums + part.checksums, data + part.data
+        sizes = sizes + part.sizes
+        checksums = checksums + part.checksums
+        data = data + part.data
     if len(data) not in (0, len(blocks)):
         on_stale_route(ctx, record, Refusal("Corrupt", "some blocks arrived without data"))
         return

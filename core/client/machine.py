@@ -83,7 +83,8 @@ class Client:
         state: ClientState | None = None,
         checksums: Mapping[str, Callable[[Any], int]] = {"crc32": crc32},
     ) -> None:
-        self.config, self._checksums = config, checksums
+        self.config = config
+        self._checksums = checksums
         self.state = make_initial_state(config) if state is None else state
 
     def copy(self) -> Client:
@@ -167,7 +168,8 @@ def on_call(ctx: StepContext, event: Call, run_puts: list[CallRecord] | None = N
 
     Raises ValueError if the call ID is in use, because the two responses would be ambiguous.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     if event.call in state.calls or event.call == BACKGROUND:
         raise ValueError(f"call id {event.call!r} is in use")
     refusal = _find_admission_refusal(ctx, event)
@@ -205,7 +207,9 @@ def _find_admission_refusal(ctx: StepContext, event: Call) -> Refusal | None:
     consumes nothing (REFUSE-1). The circuit breaker and the rate limit never refuse a call that
     releases holds: such a call waits for the breaker, or continues in the background.
     """
-    state, config, op = ctx.state, ctx.config, event.op
+    state = ctx.state
+    config = ctx.config
+    op = event.op
     if event.timeout_ms < 0:
         return Refusal("BadRequest", "the timeout must not be negative")
     is_release = isinstance(op, CloseSessionOp) or (
@@ -334,7 +338,8 @@ def on_query_answer(ctx: StepContext, event: answers.Told) -> None:
         ctx.count_event("old_answers")
         rpc.schedule_request_resend(ctx, exchange)
         return
-    state.term, state.revision = max(state.term, event.term), max(state.revision, event.revision)
+    state.term = max(state.term, event.term)
+    state.revision = max(state.revision, event.revision)
     rpc.drop_pending_request(ctx, exchange)
     if isinstance(answer, answers.Located):
         for route in answer.routes:
@@ -426,7 +431,8 @@ def fire_due_timers(ctx: StepContext) -> None:
     The order is call deadlines, pauses, command retries, retries of other requests, and lease
     renewal.
     """
-    state, now = ctx.state, ctx.now
+    state = ctx.state
+    now = ctx.now
     for call in [call for call, record in state.calls.items() if record.deadline <= now]:
         record = state.calls.get(call)
         if record is not None and record.step != "run":  # its carrier has the same deadline

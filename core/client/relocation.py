@@ -45,7 +45,8 @@ def try_relocate(ctx: StepContext, record: CallRecord, route: answers.Route) -> 
 
 def advance_relocation(ctx: StepContext, record: CallRecord, completion: Completion) -> bool:
     """Handle a response, and return whether the put must create its group again now."""
-    answer, route = completion.answer, record.route
+    answer = completion.answer
+    route = record.route
     assert route is not None
     outcome = answer.outcome if isinstance(answer, answers.Awaited) else ""
     if isinstance(answer, answers.ReplicaAccepted) or outcome == "timeout":

@@ -30,7 +30,8 @@ def choose_copy(ctx: StepContext, route: Route) -> Route:
 
     Copies on nodes that have failed recently are avoided.
     """
-    state, since = ctx.state, ctx.now - SUSPECT_MS
+    state = ctx.state
+    since = ctx.now - SUSPECT_MS
     copies = (Replica(route.copy, route.node, route.address, route.tier), *route.replicas)
     suspects = [peer for peer, breaker in state.breakers.items() if breaker.failed_at_ms >= since]
     reachable = [each for each in copies if each.address not in state.unreachable] or copies
@@ -87,13 +88,16 @@ def count_read_and_refresh_route_if_due(ctx: StepContext, cached: CachedRoute) -
 
     No read waits for the refresh, and a lost refresh is not resent.
     """
-    state, config, reads = ctx.state, ctx.config, cached.reads + 1
+    state = ctx.state
+    config = ctx.config
+    reads = cached.reads + 1
     if (
         reads >= REFRESH_READS
         and len(state.refreshing) < min(REFRESH_GROUPS, config.locate_max)
         and cached.near == config.near
     ):
-        state.refreshing[cached.route.group], reads = None, 0
+        state.refreshing[cached.route.group] = None
+        reads = 0
         state.refresh_at = state.refresh_at or ctx.now + REFRESH_MS
     state.routes[cached.route.group] = CachedRoute(
         cached.route, cached.near, cached.term, cached.revision, reads
@@ -110,5 +114,6 @@ def count_read_and_refresh_route_if_due(ctx: StepContext, cached: CachedRoute) -
             cut_off=state.unreachable,
             host=config.host,
         )
-        state.refreshing, state.refresh_at = {}, 0
+        state.refreshing = {}
+        state.refresh_at = 0
         rpc.send_request(ctx, BACKGROUND, "refresh", DIRECTORY, lookup)

@@ -290,10 +290,8 @@ def _is_queued_at_node(ctx: StepContext, exchange: Exchange) -> bool:
     That is assumed while its node keeps answering other requests, and resending would then only add
     load. The wait is bounded, because the request may have been lost.
     """
-    last_seen, wait_max_ms = (
-        ctx.state.heard.get(exchange.target),
-        BUSY_WAIT_FACTOR * ctx.config.node_attempt_ms,
-    )
+    last_seen = ctx.state.heard.get(exchange.target)
+    wait_max_ms = BUSY_WAIT_FACTOR * ctx.config.node_attempt_ms
     is_alive = last_seen is not None and last_seen > ctx.now - ctx.config.node_attempt_ms
     return (
         exchange.size > 0
@@ -388,7 +386,8 @@ def drop_pending_request(ctx: StepContext, exchange: Exchange) -> None:
     """Forget a pending request, so that it is not resent and a late response is ignored."""
     del ctx.state.exchanges[exchange.token]
     if exchange.size:
-        flights, target = ctx.state.flights, exchange.target
+        flights = ctx.state.flights
+        target = exchange.target
         flights[target] -= exchange.size
         if not flights[target]:
             del flights[target]
@@ -441,7 +440,8 @@ def on_peer_unreachable(ctx: StepContext, peer: Peer) -> None:
 
 def on_peer_returned(ctx: StepContext, peer: Peer) -> None:
     """Handle the transport's report that `peer` is back: resend its delayed requests now."""
-    state, directories = ctx.state, ctx.config.directories
+    state = ctx.state
+    directories = ctx.config.directories
     if peer in directories:
         state.directory = directories.index(peer)
     state.breakers.pop(peer, None)

@@ -102,13 +102,15 @@ def _add_internal_call(
     record = ctx.state.calls[call] = CallRecord(call, op, ctx.now, deadline, is_internal=True)
     record.riders = tuple([rider.call for rider in riders])
     for rider in riders:
-        rider.step, rider.carrier = "run", call
+        rider.step = "run"
+        rider.carrier = call
     return record
 
 
 def try_split(ctx: StepContext, record: CallRecord, refusal: Refusal) -> bool:
     """Regroup the puts of a run whose `Create` was refused. Return False if that cannot help."""
-    reason, count = refusal.reason, len(record.riders)
+    reason = refusal.reason
+    count = len(record.riders)
     # Held groups may leave space for a part of the run.
     is_crowded = reason == "NoSpace" and record.waits > 1
     if not is_crowded and reason not in ("SplitRun", "TooLarge", "BadRequest"):
@@ -129,14 +131,17 @@ def try_split(ctx: StepContext, record: CallRecord, refusal: Refusal) -> bool:
 
 def on_carrier_ended(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
     """Give a call its part of its carrier's result."""
-    outcome, op = completion.answer, _get_put(record)
+    outcome = completion.answer
+    op = _get_put(record)
     if isinstance(outcome, Failed):
         finish_call(ctx, record, evolve(outcome, definite=outcome.definite and not record.unsure))
         return
     if isinstance(outcome.value, GotGroup):
         _store_head(ctx, record, outcome.value)
         return
-    run, chunk, done = completion.message.spec, op.spec.group, outcome.value
+    run = completion.message.spec
+    chunk = op.spec.group
+    done = outcome.value
     if cached := ctx.state.routes.get(run.group):
         route = runs.narrow_route(cached.route, run, chunk)
         routes.cache_route(ctx, route, cached.near, cached.term, cached.revision)
@@ -153,7 +158,8 @@ def start_head_copy(ctx: StepContext, head: answers.HeadCopy) -> None:
 
     A copy that is skipped or fails is requested again at a later hit.
     """
-    state, deadline = ctx.state, ctx.now + ctx.config.timeout_ms
+    state = ctx.state
+    deadline = ctx.now + ctx.config.timeout_ms
     running = [_get_put(each).spec.size_bytes for each in state.calls.values() if each.head_of]
     is_busy = sum(running) >= HEAD_BYTES_MAX or 2 * (len(state.calls) + 1) > ctx.config.calls_max
     if is_busy or state.session.phase is SessionPhase.CLOSING:
@@ -168,7 +174,8 @@ def start_head_copy(ctx: StepContext, head: answers.HeadCopy) -> None:
 def _store_head(ctx: StepContext, record: CallRecord, got: GotGroup) -> None:
     """Store a head's blocks. This verifies their checksums, and the node verifies the bytes."""
     op = _get_put(record)
-    spec, blocks = op.spec, op.spec.key.blocks
+    spec = op.spec
+    blocks = op.spec.key.blocks
     manifests = [
         manifest_hash(spec.checksum, spec.sizes[:blocks], got.checksums[start : start + blocks])
         for start in range(0, len(spec.sizes), blocks)

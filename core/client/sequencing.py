@@ -104,7 +104,8 @@ def _take_next_batch(ctx: StepContext) -> tuple[QueuedCommand, ...]:
     Releases go first and are never mixed with other commands, because the directory accepts
     releases even when it refuses the others.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     items: list[QueuedCommand] = []
     while state.releases and len(items) < config.batch_max:
         items.append(QueuedCommand(BACKGROUND, "", state.releases.popleft()))

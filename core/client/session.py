@@ -47,7 +47,8 @@ def discard_idle_session(ctx: StepContext) -> None:
 
     The session has no holds or commands, so a new one loses nothing.
     """
-    state, session = ctx.state, ctx.state.session
+    state = ctx.state
+    session = ctx.state.session
     idle = not (state.numbers or state.holds or state.releases or ctx.config.keep_session)
     if (
         session.phase is SessionPhase.OPEN
@@ -58,7 +59,8 @@ def discard_idle_session(ctx: StepContext) -> None:
 
 
 def open_session(ctx: StepContext) -> None:
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     is_closing = bool(config.session_name) and any(
         exchange.slot == "bye" for exchange in state.exchanges.values()
     )
@@ -86,7 +88,8 @@ def on_open_session_response(
         # become valid again. Let the session expire and open another.
         state.session = Session(opening=state.session.opening + 1)
     elif isinstance(answer, answers.SessionOpened):
-        sent_at, lease = exchange.started, answer.lease_ms
+        sent_at = exchange.started
+        lease = answer.lease_ms
         state.session = Session(
             SessionPhase.OPEN,
             state.session.opening,
@@ -103,7 +106,8 @@ def on_open_session_response(
                 {line.hold: HoldInfo(line.kind, line.request) for line in answer.holds}
             )
         ctx.schedule_wakeup(state.session.renew_at)
-        state.next_sequence, state.has_resumed = 1, True
+        state.next_sequence = 1
+        state.has_resumed = True
         state.lost_holds = tuple([hold for hold in state.lost_holds if hold not in state.holds])
         ctx.count_event("sessions_opened")
     elif isinstance(answer, answers.SessionTaken):

@@ -76,7 +76,8 @@ def _send_query(ctx: StepContext, record: CallRecord, query: commands.Query) -> 
     if isinstance(query, commands.Locate):
         query.knows_runs = True
         query.host = config.host
-        query.cut_off, query.for_read = ctx.state.unreachable, False
+        query.cut_off = ctx.state.unreachable
+        query.for_read = False
     if isinstance(query, commands.Explain) and query.session == 0:
         query = evolve(query, session=ctx.state.session.id)
     rpc.send_request(ctx, record.call, "ask", DIRECTORY, query)
@@ -113,7 +114,8 @@ def _close_session(ctx: StepContext, record: CallRecord) -> None:
 
 def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
     """Finish a single-request call with its response, or poll again for an `Await`."""
-    op, answer = record.op, completion.answer
+    op = record.op
+    answer = completion.answer
     if isinstance(op, CloseSessionOp):
         _on_close_session_response(ctx, record, completion)
     elif (

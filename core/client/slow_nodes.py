@@ -47,7 +47,8 @@ def nodes_to_avoid(ctx: StepContext) -> tuple[NodeName, ...]:
 
     If most nodes are slow, none is avoided: the cause is then this client or a general overload.
     """
-    writes, slow = ctx.state.slow_writes, ctx.state.slow_nodes
+    writes = ctx.state.slow_writes
+    slow = ctx.state.slow_nodes
     if 2 * len(slow) > len(writes):
         return ()
     return tuple([node for node in slow if node in writes and ctx.now - writes[node][1] < AVOID_MS])

@@ -315,7 +315,8 @@ def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
     """
     copies_at: dict[Any, dict[Any, Any]] = {}
     group_of = {}
-    unsettled, routes = {}, {}
+    unsettled = {}
+    routes = {}
     for group_id, copies in state.copies.items():
         group = state.groups[group_id]
         for copy in copies:
@@ -468,10 +469,8 @@ def _check_eviction_order(state: DirectoryState, config: DirectoryConfig) -> Non
 
 def _can_pin_sole_copy(group: Group, copy: Copy) -> bool:
     """Return whether the transition table allows a pin on the only copy of a group."""
-    transition, facts = (
-        find_transition(group, On.PIN, copy),
-        Facts(0, readable=int(is_readable(copy))),
-    )
+    transition = find_transition(group, On.PIN, copy)
+    facts = Facts(0, readable=int(is_readable(copy)))
     return transition is not None and all(
         check.predicate(group, copy, facts) for check in transition.checks
     )

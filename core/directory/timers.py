@@ -38,13 +38,15 @@ RETIRING = Role.RETIRING
 
 def on_tick(ctx: StepContext) -> None:
     """Run all work that is due, in a fixed order."""
-    state, now = ctx.state, ctx.now
+    state = ctx.state
+    now = ctx.now
     is_repair_due = now >= state.repair_at
     if is_repair_due:
         state.repair_at = now + ctx.config.repair_ms
         state.futile_visits.clear()  # a move's backoff may have ended since the last visit
         state.slow_to_free.clear()
-        state.quota_pressure, state.over_quota = state.over_quota | state.quota_pressure, {}
+        state.quota_pressure = state.over_quota | state.quota_pressure
+        state.over_quota = {}
     for session in [session_id for session_id, due in state.session_due.items() if due <= now]:
         released = sessions.end_session(ctx, session)
         if released:
@@ -87,7 +89,8 @@ def _expire_due_copies(ctx: StepContext) -> None:
     RETIRING copies are handled last. Removing an INCOMING or absent copy can leave a RETIRING copy
     as the group's only intact one, which must then be kept.
     """
-    state, limit = ctx.state, ctx.config.housekeeping_items
+    state = ctx.state
+    limit = ctx.config.housekeeping_items
     due = chain.from_iterable(
         state.timed[due].items() for due in sorted([due for due in state.timed if due <= ctx.now])
     )
@@ -138,7 +141,8 @@ def _finish_evictions(ctx: StepContext) -> None:
 
 def _send_due_store_deletions_and_scans(ctx: StepContext) -> None:
     """Resend deletion orders to each shared store's steward, and order a scan when one is due."""
-    state, now = ctx.state, ctx.now
+    state = ctx.state
+    now = ctx.now
     for store in ctx.config.stores:
         steward = ledger.choose_node_to_maintain_store(state, store.name)
         if not steward:
@@ -163,7 +167,8 @@ def _track_unreachable_stores(ctx: StepContext) -> None:
 
     Such a store counts as unreadable, so groups that are requested from it are eventually lost.
     """
-    state, now = ctx.state, ctx.now
+    state = ctx.state
+    now = ctx.now
     stores = [location for location in state.copies_at if location not in state.nodes]
     has_live_node = any(node.alive for node in state.nodes.values())
     unreachable = [
@@ -189,7 +194,8 @@ def _remove_idle_nodes(ctx: StepContext) -> None:
     Such nodes accumulate in clusters where a node gets a new name at each start. If the directory
     keeps its metadata in memory, the `Mark` record may be all that remains of a node.
     """
-    state, now = ctx.state, ctx.now
+    state = ctx.state
+    now = ctx.now
     not_nodes = {SELF_KEY, *[store.name for store in ctx.config.stores]}
     for name in [name for name in {**state.nodes, **state.marks} if name not in not_nodes]:
         node = state.nodes.get(name)
@@ -205,7 +211,8 @@ def next_tick_time(ctx: StepContext) -> int:
     This is recomputed after each `Tick`. In between, `StepContext.request_tick` moves the alarm
     earlier. An early `Tick` is harmless.
     """
-    state, now = ctx.state, ctx.now
+    state = ctx.state
+    now = ctx.now
     due = [*state.session_due.values(), *state.node_due.values(), *state.timed]
     due += [waiter.due for waiter in state.waiters.values()]
     due += [deferral.due for deferral in state.deferred.values()]

@@ -85,7 +85,8 @@ def allocate_slots(pool: SlotPool, count: int) -> tuple[SlotPool, Runs] | None:
     """
     if count > pool.free_slots:
         return None
-    size, free = slots_per_page(pool.capacity), list(pool.free_bitmap)
+    size = slots_per_page(pool.capacity)
+    free = list(pool.free_bitmap)
     allocated: list[tuple[int, int]] = []
     remaining = count
     for page_index, page in enumerate(pool.free_bitmap):
@@ -168,7 +169,8 @@ def _iter_allocated_bits(pool: SlotPool, runs: Runs) -> Iterator[tuple[int, int]
 def split_into_pages(runs: Iterable[tuple[int, int]], size: int) -> Iterator[tuple[int, int]]:
     """Yield the slot ranges `runs` as `(page, bit mask)` pairs, with `size` slots per page."""
     for first, length in runs:
-        position, end = first, first + length
+        position = first
+        end = first + length
         while position < end:
             page_index, bit = divmod(position, size)
             in_page = min(end - position, size - bit)

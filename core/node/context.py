@@ -166,7 +166,8 @@ class StepContext:
         While a tier has surplus files, the other tiers count as overhead, so that the directory
         evicts until the files fit.
         """
-        config, lru = self.config, self.state.lru
+        config = self.config
+        lru = self.state.lru
         overfull = next(iter(self.state.surplus.values()), None)
         total = max(1, sum(tier_config.slots for tier_config in config.tiers))
         return tuple(
@@ -208,7 +209,8 @@ class StepContext:
                 lru.pop(copy.id, None)
         spares = self.state.spares.get(tier)
         if spares is not None and (place.stage is Stage.SPARE) is not (copy.id in spares):
-            slots, count = self.state.slots[tier], copy.spec.slots
+            slots = self.state.slots[tier]
+            count = copy.spec.slots
             if place.stage is Stage.SPARE:
                 spares[copy.id] = None
                 self.state.spares[tier] = link_if_large(spares)
@@ -317,7 +319,8 @@ class StepContext:
         """Add `change` to the guard count of an instance, which must exist (USE-1)."""
         if find_instance_in_tier(self.state.copies[copy_id], tier) is None:
             raise InvariantViolation("USE-1", f"{copy_id} has no instance in {tier.name} to guard")
-        counts, key = self.state.guard_counts, (copy_id, tier)
+        counts = self.state.guard_counts
+        key = (copy_id, tier)
         count = counts.get(key, 0) + change
         if count:
             counts[key] = count

@@ -181,7 +181,8 @@ def resend_write_or_transfer_result(ctx: StepContext, copy: Copy) -> None:
 
 def is_at_copy_limit(ctx: StepContext) -> bool:
     """Compare `copies_max` with the local copies, as the directory does. Spills do not count."""
-    state, limit = ctx.state, ctx.config.copies_max
+    state = ctx.state
+    limit = ctx.config.copies_max
     return len(state.copies) >= limit and limit <= sum(
         len(ids) for sublists in state.sorted_ids.values() for ids in sublists
     )
@@ -274,7 +275,8 @@ def request_missing_blocks(ctx: StepContext, job: CopyJob) -> None:
     Requests are pipelined, so that the next blocks arrive while earlier ones are being stored. Once
     all blocks have been received and stored, start verification.
     """
-    copy, config = ctx.state.copies[job.copy], ctx.config
+    copy = ctx.state.copies[job.copy]
+    config = ctx.config
     sizes = copy.spec.sizes
     covered = copy.stored_mask | job.storing_mask | job.requested_mask
     missing = [block for block in range(len(sizes)) if not covered >> block & 1]
@@ -289,7 +291,9 @@ def request_missing_blocks(ctx: StepContext, job: CopyJob) -> None:
     other_bytes = (
         _bytes_in_flight(ctx, job.source_address) - ctx.state.jobs[job.copy].requested_bytes
     )
-    requested, requested_bytes, tries = job.requested_mask, job.requested_bytes, job.tries
+    requested = job.requested_mask
+    requested_bytes = job.requested_bytes
+    tries = job.tries
     while missing:
         blocks = missing[:1]
         size = sizes[blocks[0]]
@@ -308,11 +312,9 @@ def request_missing_blocks(ctx: StepContext, job: CopyJob) -> None:
             job.source_address,
             Read(config.address, job.token, job.source_copy, tuple(blocks), patient=True),
         )
-        requested, requested_bytes, tries = (
-            requested | make_block_mask(tuple(blocks)),
-            requested_bytes + size,
-            job.tries + 1,
-        )
+        requested = requested | make_block_mask(tuple(blocks))
+        requested_bytes = requested_bytes + size
+        tries = job.tries + 1
         missing = missing[len(blocks) :]
     retry_at = ctx.now + config.fetch_timeout_ms
     ctx.state.jobs[job.copy] = evolve(

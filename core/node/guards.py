@@ -107,7 +107,8 @@ def on_acquire_guard(ctx: StepContext, request: Acquire) -> None:
         if place is None:
             ctx.reject_request(request, "NotVerified", check="verified")
             return
-        guard_id, tier = ctx.allocate_process_unique_id(), place.instance.tier
+        guard_id = ctx.allocate_process_unique_id()
+        tier = place.instance.tier
         guard = Guard(
             guard_id,
             copy.id,

@@ -589,7 +589,8 @@ def scrub_next_copy(ctx: StepContext) -> None:
 
     Scrubbing finds corruption before a client needs the data.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     if config.scrub_ms and state.scrub_at <= ctx.now:
         if state.scrub_at:
             for shard in state.sorted_ids:

@@ -334,7 +334,9 @@ def _build_next_inventory_parts(ctx: StepContext, link: DirectoryLink) -> list[I
     All parts carry the order number of the start. Each copy that existed then is listed in its
     current condition, unless it is gone for good (INV-1). Parts that are left over are empty.
     """
-    state, config, size = ctx.state, ctx.config, ctx.config.inventory_part
+    state = ctx.state
+    config = ctx.config
+    size = ctx.config.inventory_part
     sending = ctx.inventories_due[link.shard]
     if sending is None:
         count = max(1, -(-sum(map(len, state.sorted_ids.get(link.shard, ()))) // size))
@@ -343,7 +345,9 @@ def _build_next_inventory_parts(ctx: StepContext, link: DirectoryLink) -> list[I
         )
         first.run_slots = config.run_slots
         sending = PartialInventory(first, get_id_range(state, link.shard), ctx.specs_requested)
-    message, ids, ctx.specs_requested = sending.message, sending.remaining, sending.specs_requested
+    message = sending.message
+    ids = sending.remaining
+    ctx.specs_requested = sending.specs_requested
     parts = []
     for part in range(message.part, min(message.part + PARTS_PER_STEP, message.parts)):
         # The last part has no limit, because a delayed order may have added a copy to the range.
@@ -371,7 +375,8 @@ def on_copy_specs_requested(ctx: StepContext, order: Order, body: Identify) -> N
     """Respond to `Identify` with a fresh inventory that includes the requested specs."""
     ctx.specs_requested = frozenset(body.copies)
     if body.page:
-        state, config = ctx.state, ctx.config
+        state = ctx.state
+        config = ctx.config
         link = state.links[order.shard] = evolve(
             state.links[order.shard], inventory_at=ctx.now + config.inventory_ms, sending=None
         )
@@ -444,7 +449,8 @@ def on_list_copies(ctx: StepContext, request: ListCopies) -> None:
             request, "BadRequest", "the page limit must be at least 1", check="limit_positive"
         )
         return
-    limit, after = min(request.limit, ctx.config.inventory_part), request.after
+    limit = min(request.limit, ctx.config.inventory_part)
+    after = request.after
     entries = build_inventory(ctx.state, ctx.config, max(0, after.shard), after, limit + 1)
     page = tuple(entries[:limit])
     ctx.reply(
@@ -454,7 +460,8 @@ def on_list_copies(ctx: StepContext, request: ListCopies) -> None:
 
 def on_node_stat(ctx: StepContext, request: NodeStat) -> None:
     """Respond with the node's status. Incarnation, term and order number are those of shard 0."""
-    state, link = ctx.state, ctx.state.links[0]
+    state = ctx.state
+    link = ctx.state.links[0]
     jobs = tuple(
         f"{'fetch' if job.token else 'clone'} {job.copy} from {job.source_copy}"
         for job in state.jobs.values()

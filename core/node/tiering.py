@@ -118,7 +118,8 @@ def give_slots_to_surplus_files(ctx: StepContext) -> None:
 
 def _can_start_move(ctx: StepContext) -> bool:
     """Return whether another move between local tiers may start now."""
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     if state.fenced or state.flush_queue is not None or state.move_retry_at > ctx.now:
         return False
     if len(state.moves) >= config.local_moves_max:
@@ -210,7 +211,8 @@ def _flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
     Copies that do not fit stay queued while clones or releases are running, which may free space.
     A copy that is moving between tiers, or whose old file is being released, waits for that.
     """
-    state, skipped = ctx.state, list[CopyId]()
+    state = ctx.state
+    skipped = list[CopyId]()
     while queue and len(state.moves) < ctx.config.jobs_max and len(skipped) < MOVE_CANDIDATES_MAX:
         copy = state.copies.get(queue.pop())
         if copy is None or copy.condition is not Condition.VERIFIED:
@@ -259,7 +261,8 @@ def _will_free_slots(state: NodeState, op: StorageOp) -> bool:
 
 
 def _count_slots_that_flush_lacks(ctx: StepContext, queue: list[CopyId]) -> int:
-    state, disk = ctx.state, ctx.config.tiers[-1]
+    state = ctx.state
+    disk = ctx.config.tiers[-1]
     if disk.tier not in state.spares or disk.tier in state.lost_tiers:
         return 0
     largest = disk.slots - disk.header_slots - state.shortfall.get(disk.tier, 0)
@@ -269,14 +272,16 @@ def _count_slots_that_flush_lacks(ctx: StepContext, queue: list[CopyId]) -> int:
         is_waiting = copy.condition is Condition.VERIFIED and len(copy.places) == 1
         is_waiting &= copy.id not in state.lru[disk.tier] and copy.spec.slots <= largest
         if is_waiting and data < budget:
-            data, headers = data + copy.spec.slots, headers + disk.header_slots
+            data = data + copy.spec.slots
+            headers = headers + disk.header_slots
     lacking = data + headers - disk.header_slots - _count_unoccupied_slots(ctx, disk.tier)
     # The directory counts only data, but its victims free their headers too.
     return max(1, lacking * data // (data + headers)) if data and lacking > 0 else 0
 
 
 def end_eviction_request(state: NodeState, *, has_evicted: bool) -> None:
-    state.eviction_request, state.eviction_deadline = (0, 0), 0
+    state.eviction_request = (0, 0)
+    state.eviction_deadline = 0
     state.may_request_eviction = has_evicted
 
 
@@ -318,7 +323,8 @@ def _count_queued_slot_demand(ctx: StepContext, tier: Tier) -> int:
 
     Promotions count only if no order is queued.
     """
-    state, batch = ctx.state, ctx.config.local_moves_max
+    state = ctx.state
+    batch = ctx.config.local_moves_max
     if state.admission_queue:
         return sum(
             [
@@ -353,10 +359,8 @@ def _demote_coldest_copy(
         if (copy_id, tier_config.tier) in state.guard_counts:
             continue
         copy = state.copies[copy_id]
-        place, spare = (
-            find_instance_in_tier(copy, tier_config.tier),
-            find_spare_instance_of_copy(copy),
-        )
+        place = find_instance_in_tier(copy, tier_config.tier)
+        spare = find_spare_instance_of_copy(copy)
         if place is None or len(copy.places) > (1 if spare is None else 2):
             continue
         if spare is not None:
@@ -383,7 +387,8 @@ def _demote_instead_of_losing_spare(ctx: StepContext, source: Tier, tier: Tier, 
         if state.recent_reads.get(copy_id):
             return False
         copy = state.copies[copy_id]
-        place, spare = find_instance_in_tier(copy, source), find_spare_instance_of_copy(copy)
+        place = find_instance_in_tier(copy, source)
+        spare = find_spare_instance_of_copy(copy)
         is_read = (copy_id, source) in state.guard_counts or (copy_id, tier) in state.guard_counts
         if place is not None and spare is not None and len(copy.places) == 2 and not is_read:
             fall_back_to_spare_instance(ctx, copy, place, spare)
@@ -402,7 +407,8 @@ def _count_unoccupied_slots(ctx: StepContext, tier: Tier) -> int:
 def _release_spare_instances_that_do_not_fit(ctx: StepContext, tier: Tier) -> None:
     """Release the oldest spares of `tier` until the rest fit in its usable free space."""
     state = ctx.state
-    spares, short = state.spares.get(tier), state.shortfall.get(tier, 0)
+    spares = state.spares.get(tier)
+    short = state.shortfall.get(tier, 0)
     while (
         spares
         and state.slots[tier].spare + short + _count_header_slots(ctx, tier, len(spares))
@@ -543,7 +549,8 @@ def _start_local_move(
     if target is None:
         return False
     _release_spare_instances_that_do_not_fit(ctx, tier)
-    copy_id, source_tier = copy.id, source.instance.tier
+    copy_id = copy.id
+    source_tier = source.instance.tier
     ctx.set_copy_record(evolve(copy, places=(*copy.places, target)))
     ctx.state.moves[copy_id] = LocalMove(copy_id, source_tier, tier, exempt, copy.spec.slots)
     job = ctx.begin_storage_op(
@@ -561,10 +568,8 @@ def on_local_move_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -
     """
     move = ctx.state.moves[op.copy]
     copy = ctx.state.copies[op.copy]
-    source, target = (
-        find_instance_in_tier(copy, move.source),
-        find_instance_in_tier(copy, move.target),
-    )
+    source = find_instance_in_tier(copy, move.source)
+    target = find_instance_in_tier(copy, move.target)
     if source is None or target is None:
         raise InvariantViolation("USE-1", f"an instance of {copy.id} was released during its clone")
     if copy.condition is Condition.VERIFIED and target.stage is Stage.FILLING:
@@ -684,7 +689,8 @@ def _set_tier_missing_slot_count(
     The node still advertises at least `keep_slots` of capacity, so that later writes can test
     whether the device has space again.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     other_tiers = sum([count for other, count in state.shortfall.items() if other is not tier])
     total = sum([tier_config.slots for tier_config in config.tiers])
     shortfall = max(

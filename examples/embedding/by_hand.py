@@ -8,11 +8,9 @@ from pinfold.core.commands import Status
 from pinfold.embed import ClientEndpoint, DirectoryEndpoint, NodeEndpoint
 from pinfold.verify.history.record import Recorder
 
-directory, node, client = (
-    DirectoryEndpoint(),
-    NodeEndpoint("w1", bytearray(1 << 20)),
-    ClientEndpoint(),
-)
+directory = DirectoryEndpoint()
+node = NodeEndpoint("w1", bytearray(1 << 20))
+client = ClientEndpoint()
 endpoints = {endpoint.address: endpoint for endpoint in (directory, node, client)}
 
 
@@ -30,5 +28,6 @@ run_until_idle()
 assert status.result(timeout=0).nodes[0].node == "w1"
 
 recorder.history().save(Path("history.jsonl"))  # for `pinfold history check history.jsonl`
-machine, inventories = directory.driver.machine, {"w1": node.driver.machine.inventory()}
+machine = directory.driver.machine
+inventories = {"w1": node.driver.machine.inventory()}
 assert audit_cluster(machine.state, inventories, machine.config) == []

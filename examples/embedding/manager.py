@@ -10,7 +10,9 @@ from pinfold.embed import ClientEndpoint, DirectoryEndpoint, Key, Layout, NodeEn
 
 class BlockManager:
     def __init__(self, folder):
-        self.folder, self.rpc, self.tasks = folder, Rpc(folder), {}
+        self.folder = folder
+        self.rpc = Rpc(folder)
+        self.tasks = {}
 
     def launch(self, endpoint):
         async def run():

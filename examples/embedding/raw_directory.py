@@ -30,7 +30,8 @@ def now():
 
 def start_directory(store, wire):
     """`store` has `load()` and `commit(writes)`, and `wire` has `send(address, message)`."""
-    tables, floor = store.load(), starting_revision_for_time(time.time_ns())
+    tables = store.load()
+    floor = starting_revision_for_time(time.time_ns())
     if tables.get("meta"):
         directory = Directory(DirectoryConfig(), Directory.load(tables))
         started = directory.start(now(), floor=floor)

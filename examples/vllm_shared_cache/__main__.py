@@ -108,7 +108,9 @@ class Engine:
             response = connection.getresponse()
             if response.status != 200:
                 raise SystemExit(f"a request failed: {response.read().decode()}")
-            first_token_s, cached, tokens = 0.0, 0, []
+            first_token_s = 0.0
+            cached = 0
+            tokens = []
             for line in response:
                 if not line.startswith(b"data: {"):
                     continue
@@ -164,7 +166,8 @@ def run_vllm_server(args: argparse.Namespace, log: Path, endpoint: str = "") -> 
 
 def wait_until_chunks_stored(cache: pinfold.Connection, before: int) -> int:
     """Wait until the number of groups exceeds `before` and stops changing, and return it."""
-    previous, deadline = before, time.monotonic() + STORE_TIMEOUT_S
+    previous = before
+    deadline = time.monotonic() + STORE_TIMEOUT_S
     while time.monotonic() < deadline:
         count = cache.status().groups
         if count == previous > before:
@@ -215,7 +218,8 @@ def list_missing_hits(samples: Mapping[str, Sequence[Completion]]) -> list[str]:
 
 
 def hide_private_flag_values(flags: Sequence[str]) -> str:
-    words, name = [], ""
+    words = []
+    name = ""
     for flag in flags:
         value = flag
         if re.match(r"--?[a-z]", flag):

@@ -89,7 +89,8 @@ def update_allowlists(cli: CliContext, change: Callable[[Roles], Roles]) -> str:
     Return the location for use in messages. Raises WorldError if a cell may lack the change.
     """
     cli = select_whole_site(cli)
-    keys, targets = cli.config.settings.keys, list_etcd_settings(cli)
+    keys = cli.config.settings.keys
+    targets = list_etcd_settings(cli)
     is_site = bool(cli.config.settings.site.folder) or len(targets) > 1
     roles: Roles | None = None
     failures = _check_site_owns_stores(targets) if is_site else {}
@@ -168,7 +169,8 @@ def _find_other_allowlist(settings: Settings, addresses: tuple[str, ...], roles:
     from pinfold.processes import probe
 
     admin = key_file_path(Path(settings.keys.list or settings.keys.file).parent, ADMIN)
-    deadline, reported = time.monotonic() + CONFIRM_MS / 1_000, None
+    deadline = time.monotonic() + CONFIRM_MS / 1_000
+    reported = None
     # A stopped directory of this site and host will read the file that was just changed.
     if settings.site.folder and all(
         is_on_this_host(each) and probe.describe_connect_failure(each) for each in addresses

@@ -230,7 +230,8 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
     store is refused.
     """
     settings = cli.cell_settings
-    data, remote = settings.directory.data, connect_etcd_unless_directory_runs(settings)
+    data = settings.directory.data
+    remote = connect_etcd_unless_directory_runs(settings)
     occupied_message = (
         "the destination already holds a metadata store; use another "
         f"{'etcd.prefix' if to == 'etcd' else 'folder'}"
@@ -385,7 +386,8 @@ def _stage_new_store(settings: Settings, source: Path | None) -> Iterator[Path]:
 
     check_folder_site(settings)
     data = Path(os.path.realpath(settings.directory.data))
-    is_new, staging = not data.exists(), data / ".restoring"
+    is_new = not data.exists()
+    staging = data / ".restoring"
     shutil.rmtree(staging, ignore_errors=True)
     try:
         prepare_folder(data, create=True)
@@ -419,7 +421,8 @@ def _install_store(staged: Path, data: Path) -> Path | None:
         sync_folder,
     )
 
-    old, previous = data / DATA_NAME, None
+    old = data / DATA_NAME
+    previous = None
     with suppress(PermissionError):
         copy_owner(old if old.exists() else data, staged / DATA_NAME)
     if old.exists():

@@ -179,7 +179,10 @@ def _split_into_groups(
     A group's prefix hashes all input up to the group's end, so equal keys imply equal bytes. With
     `--prefix`, the user is responsible for that property.
     """
-    chain, root, parent, index = b"", "", None, 0
+    chain = b""
+    root = ""
+    parent = None
+    index = 0
     while True:
         blocks = []
         for _ in range(group_blocks):
@@ -224,14 +227,16 @@ def _split_into_groups(
             ),
             blocks,
         )
-        parent, index = group, index + 1
+        parent = group
+        index = index + 1
         if len(blocks[-1]) < block_bytes:
             return
 
 
 def _read_full_block(source: BinaryIO, size: int) -> bytes:
     """Read `size` bytes, or fewer at the end of the input. A single read of a pipe may be short."""
-    parts, remaining = [], size
+    parts = []
+    remaining = size
     while remaining:
         part = source.read(remaining)
         if not part:
@@ -372,7 +377,8 @@ def _format_record(group: GroupId, record: answers.Described) -> list[str]:
 
 def iter_groups(conn: CliConnection, limit: int, **filters: Any) -> Iterator[answers.GroupLine]:
     """Yield up to `limit` groups (0 for all) in ID order, fetching one page at a time."""
-    after, remaining = GroupId(b""), limit or sys.maxsize
+    after = GroupId(b"")
+    remaining = limit or sys.maxsize
     while remaining > 0:
         query = commands.ListGroups(conn.config.client, "", after, min(remaining, 500), **filters)
         page: answers.Listed = conn.send_query(query)

@@ -110,7 +110,8 @@ def run_diagnostics(
         findings = [each for each in findings if each.what not in SERVER_LIBRARIES]
     if any(finding.verdict == FAIL for finding in findings):
         return findings
-    cells, running = {"": settings}, set[str]()
+    cells = {"": settings}
+    running = set[str]()
     if load_cell and any(map(depends_on_cell, config.values.values())):
         with suppress(ValueError):  # `_diagnose_cluster` reports an invalid cell list
             names = parse_cell_endpoints(settings.client.endpoints)
@@ -299,7 +300,8 @@ def _diagnose_metadata_store(settings: Settings) -> Finding:
 
 def _diagnose_etcd(settings: Settings, running: set[str]) -> list[Finding]:
     """Check each etcd endpoint and the store, and add the directories' addresses to `running`."""
-    findings, working = [], None
+    findings = []
+    working = None
     with ExitStack() as stack:
         for endpoint in settings.etcd.endpoints:
             try:
@@ -330,7 +332,9 @@ def _diagnose_etcd_store(settings: Settings, etcd: EtcdClient, running: set[str]
     from pinfold.backends.metadata.election import Election
     from pinfold.backends.metadata.etcd_compaction import Compactor, is_compacted
 
-    findings, compactor, election = [], Compactor(etcd, float("inf")), Election(etcd, "", 4)
+    findings = []
+    compactor = Compactor(etcd, float("inf"))
+    election = Election(etcd, "", 4)
     try:
         compactor.step()
         if compactor.is_denied:
@@ -394,7 +398,8 @@ def _diagnose_backups(settings: Settings, folder: Path) -> Finding:
             tables = store.load()
     except StoreError as error:
         return Finding("backup", WARN, f"the newest of {len(files)} can't be used: {error}")
-    revision, groups = tables[META][META].revision, len(tables["groups"])
+    revision = tables[META][META].revision
+    groups = len(tables["groups"])
     details = f"{newest}, {hours:.1f} hours old, at revision {revision}, with {groups} groups"
     return Finding("backup", OK, f"{len(files)} in {folder}; the newest is {details}")
 
@@ -414,7 +419,8 @@ def _diagnose_shared_store(subject: str, store: StoreSettings) -> Finding:
         )
     if not os.access(store.path, os.R_OK | os.W_OK | os.X_OK):
         return Finding(subject, FAIL, f"{store.path} can't be read and written by this user")
-    free, capacity = free_disk_bytes(store.path), format_size(store.capacity_bytes)
+    free = free_disk_bytes(store.path)
+    capacity = format_size(store.capacity_bytes)
     return Finding(
         subject,
         OK if _has_space(store.path, free, store.capacity_bytes) else WARN,
@@ -440,7 +446,8 @@ def _diagnose_memory(settings: Settings) -> Finding:
         return Finding("memory", FAIL, problem)
     try:
         fields = dict(line.split()[:2] for line in MEMINFO.read_text("ascii").splitlines())
-        free, shared = int(fields["MemAvailable:"]) * 1024, int(fields.get("Shmem:", 0)) * 1024
+        free = int(fields["MemAvailable:"]) * 1024
+        shared = int(fields.get("Shmem:", 0)) * 1024
     except (OSError, KeyError, ValueError):
         return Finding("memory", WARN, "cannot read the available memory from /proc/meminfo")
     needed = settings.node.dram_bytes
@@ -494,7 +501,8 @@ def _diagnose_cluster(
             for name, cell in cell_settings.items()
             for finding in _diagnose_cluster(cell, origins, timeout_ms, running, node_addresses)
         ]
-    endpoint, kind = settings.client.endpoints[0], read_role(settings.keys.file).partition(":")[0]
+    endpoint = settings.client.endpoints[0]
+    kind = read_role(settings.keys.file).partition(":")[0]
     if kind == DIRECTORY:
         return _diagnose_directory_ports(settings, running)
     try:
@@ -661,7 +669,8 @@ def run_config_show_command(cli: CliContext, origin: bool) -> None:
 def _format_config(cli: CliContext, origin: bool) -> list[str]:
     """Format the settings as TOML. With `origin`, add each value's origin as a comment."""
     config = cli.config
-    lines, section = [], ""
+    lines = []
+    section = ""
     for line in config.to_toml(only_set=False).splitlines():
         if line.startswith("["):
             section = line.strip("[]").replace('"', "")

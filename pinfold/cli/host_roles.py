@@ -36,7 +36,8 @@ def read_role(file: str | Path) -> str:
 
 def infer_host_roles(config: Config) -> HostRoles:
     """Return the roles of the configured key or, in a site, of all keys next to the admin key."""
-    site, file = config.settings.site, Path(config.settings.keys.file).expanduser()
+    site = config.settings.site
+    file = Path(config.settings.keys.file).expanduser()
     roles = {str(file): (role := read_role(file))}
     is_absent = config.origins["keys.file"] == SITE_ORIGIN and not file.exists()
     if is_absent or (role == ADMIN and (site.folder or site.cell)):

@@ -118,11 +118,9 @@ def run_keys_cluster_command(cli: CliContext, folder: Path, nodes: tuple[str, ..
     address (--endpoints). Existing files are kept.
     """
     make_cluster_keys(folder, nodes)
-    file, public, values = (
-        folder / CONFIG_NAME,
-        read_key(key_file_path(folder, DIRECTORY)).pair.public,
-        cli.config.values,
-    )
+    file = folder / CONFIG_NAME
+    public = read_key(key_file_path(folder, DIRECTORY)).pair.public
+    values = cli.config.values
     if not file.exists():
         addresses = {
             path: [f"{each}#{public}" for each in values[path]]

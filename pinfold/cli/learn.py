@@ -168,10 +168,8 @@ def _verify_lessons(cli: CliContext, chosen: tuple[Lesson, ...]) -> int:
     """Check that each lesson passes on the original code and fails with its bug."""
     results = []
     for lesson in chosen:
-        original, (broken, *others) = (
-            lessons.model_check_lesson_world(lesson.worlds[0]),
-            lessons.check_lesson_in_temp_package(lesson),
-        )
+        original = lessons.model_check_lesson_world(lesson.worlds[0])
+        (broken, *others) = lessons.check_lesson_in_temp_package(lesson)
         is_short = len(broken.story) <= STEPS_MAX and broken.seconds <= SECONDS_MAX
         passed = (
             original.passed

@@ -390,11 +390,10 @@ def _wait_while_drain_advances(
     cli: CliContext, conn: CliConnection, node: NodeName, left: int, started_ms: int, stall_ms: int
 ) -> str:
     """Wait for a drain, until --timeout or until it has made no progress for `stall_ms`."""
-    deadline_ms, stalled_ms = _compute_wait_deadline_ms(cli, conn), started_ms + stall_ms
-    query, step_ms = (
-        commands.Await(conn.config.client, "", "drained", node=node),
-        min(stall_ms // 2 + 1, STALL_POLL_MS),
-    )
+    deadline_ms = _compute_wait_deadline_ms(cli, conn)
+    stalled_ms = started_ms + stall_ms
+    query = commands.Await(conn.config.client, "", "drained", node=node)
+    step_ms = min(stall_ms // 2 + 1, STALL_POLL_MS)
     while clock_ms() < min(deadline_ms, stalled_ms):
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)
@@ -447,7 +446,8 @@ def run_drain_runs_command(cli: CliContext, off: bool) -> None:
     Waits for the holds on runs to end; only --timeout limits the wait.
     """
     with CliConnection(cli) as conn:
-        deadline_ms, report_ms = _compute_wait_deadline_ms(cli, conn), clock_ms() + PROGRESS_MS
+        deadline_ms = _compute_wait_deadline_ms(cli, conn)
+        report_ms = clock_ms() + PROGRESS_MS
         while (left := conn.send_command(commands.DrainRuns(not off)).copies) and not off:
             message = f"{left} runs are left; held ones are evicted after their release"
             if clock_ms() >= deadline_ms:

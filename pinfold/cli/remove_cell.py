@@ -51,7 +51,8 @@ def run_remove_cell_command(cli: CliContext, name: str) -> None:
     shared stores and of etcd. Then removes the cell from the site's files, and revokes its nodes'
     keys. It is safe to interrupt and repeat.
     """
-    cli, name = select_whole_site(evolve(cli, cell="", config=None)), name.strip().lower()
+    cli = select_whole_site(evolve(cli, cell="", config=None))
+    name = name.strip().lower()
     cells = cli.list_cells()
     if not (others := {each: cells[each] for each in cells if each != name}):
         raise ConfigError("a site needs at least one other cell: add it first")
@@ -59,7 +60,8 @@ def run_remove_cell_command(cli: CliContext, name: str) -> None:
         raise _make_unknown_cell_error(cells, name)
     flags = {**cli.flags, "site.cell": name}
     cell = evolve(cli, flags=flags, cell=name if name in cells else "", config=None)
-    settings, other = cell.config.settings, cli.load_config(next(iter(others))).settings
+    settings = cell.config.settings
+    other = cli.load_config(next(iter(others))).settings
     if _list_locations(settings) & _list_locations(other):
         raise ConfigError("each cell needs its own stores: put {cell} into etcd.prefix and paths")
     from pinfold.processes.probe import describe_connect_failure

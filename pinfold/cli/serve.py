@@ -95,7 +95,8 @@ def run_directory_command(cli: CliContext, ready_file: str, parent_fd: int) -> i
     """
     from pinfold.processes.directory import main
 
-    log, settings = cli.make_logger("directory"), _load_settings(cli, derive_directory_settings)
+    log = cli.make_logger("directory")
+    settings = _load_settings(cli, derive_directory_settings)
 
     def fetch_limits() -> Iterable[TenantLimits]:
         if not (settings.site.cell and settings.keys.file):
@@ -136,7 +137,8 @@ def run_node_command(cli: CliContext, ready_file: str, parent_fd: int) -> int:
         raise ConfigError(
             "a node needs a name that is unique in the cluster: pass --name NAME, or set node.name"
         )
-    log, settings = cli.make_logger("node"), _load_settings(cli, derive_node_settings)
+    log = cli.make_logger("node")
+    settings = _load_settings(cli, derive_node_settings)
     for store in settings.stores.values():
         if (
             settings.site.folder
@@ -317,7 +319,8 @@ def _format_cluster(document: dict[str, Any], tenant: str) -> list[str]:
     ]
     environment = ""
     if document["keys"]:
-        folder, role = Path(document["keys"]).absolute(), f"client:{tenant}"
+        folder = Path(document["keys"]).absolute()
+        role = f"client:{tenant}"
         lines.append(f"new keys   pinfold keys new {shlex.join([str(folder), '--role', role])}")
         environment = f"PINFOLD_KEYS_FILE={shlex.quote(str(key_file_path(folder, role)))} "
     transfer = shlex.quote(json.dumps(document["kv_transfer_config"]))
@@ -375,7 +378,8 @@ class Supervisor:
                 )
             elif now_s >= state.restart_s:
                 self.cluster.start_again(member.name)
-                state.started_s, state.restart_s = now_s, None
+                state.started_s = now_s
+                state.restart_s = None
         return True
 
 

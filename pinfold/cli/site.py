@@ -132,7 +132,8 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
 
 def _save_limits(cli: CliContext, folder: Path, cells: Cells) -> None:
     """Record the limits of the running cells, which a program may have changed, for a new cell."""
-    saved, current = read_site_limits(folder), fetch_cell_limits(folder, cells)
+    saved = read_site_limits(folder)
+    current = fetch_cell_limits(folder, cells)
     if not current:
         cli.print_progress(f"no cell responds, so a new one gets the limits in {LIMITS_NAME}")
     write_site_limits(folder, merge_limits(saved, current))

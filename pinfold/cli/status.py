@@ -89,10 +89,8 @@ def _find_causes_of_silence(cli: CliContext, responding: Iterable[str]) -> dict[
     """Probe the other cells, and return the causes that their directories give, by cell."""
     from pinfold.processes import probe
 
-    endpoints, key = (
-        cli.config.settings.client.endpoints,
-        load_client_key(cli.config.settings.keys.file),
-    )
+    endpoints = cli.config.settings.client.endpoints
+    key = load_client_key(cli.config.settings.keys.file)
     cells = (
         parse_cell_endpoints(endpoints)
         if does_endpoint_list_name_cells(endpoints)
@@ -454,7 +452,8 @@ def run_watch_command(
             for key in [*current, *(key for key in previous if key not in current)]:
                 if previous.get(key) == current.get(key):
                     continue
-                value, kind = current.get(key), "group" if isinstance(key, bytes) else "node"
+                value = current.get(key)
+                kind = "group" if isinstance(key, bytes) else "node"
                 cli.print_result(
                     {kind: key, "is": "gone" if value is None else value},
                     partial(_format_change, key, value),

@@ -70,7 +70,8 @@ class Top(App[None]):
     def on_mount(self) -> None:
         for name, columns in TABLES.items():
             table = self.query_one(f"#{name}", DataTable)
-            table.border_title, table.can_focus = name, False
+            table.border_title = name
+            table.can_focus = False
             table.add_columns(*columns)
         self.refresh_sample()
 

@@ -233,7 +233,8 @@ def run_check_command(
             run_one=measured.trace(checker.check_world),
         )
     _write_counterexample(results, scenario, itf)
-    report, lines = checker.build_json_report(results), checker.format_summary(results)
+    report = checker.build_json_report(results)
+    lines = checker.format_summary(results)
     code = measured.print_result(cli, report, lines, with_scoring=False)
     return checker.worst_exit_code(results) or code
 
@@ -452,7 +453,8 @@ def run_simulate_command(
     )
     if scenario is not None and not any(outcome.has_failed for outcome in outcomes):
         click.echo(f"no run failed, so {scenario} was not written", err=True)
-    report, lines = simulator.build_json_report(outcomes), simulator.format_summary(outcomes)
+    report = simulator.build_json_report(outcomes)
+    lines = simulator.format_summary(outcomes)
     code = measured.print_result(cli, report, lines, with_scoring=True)
     return simulator.worst_exit_code(outcomes) or code
 

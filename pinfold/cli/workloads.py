@@ -321,7 +321,8 @@ def _replay_embedded(capacity: str | None, with_bytes: bool, values: dict[str, A
     from pinfold.workloads.embedded import EmbeddedOptions, EmbeddedRun
     from pinfold.workloads.workers import count_distinct_blocks, load_requests
 
-    group_blocks, block_bytes = values["group_blocks"], values["block_bytes"]
+    group_blocks = values["group_blocks"]
+    block_bytes = values["block_bytes"]
     requests = load_requests(values["trace"], values["seed"], values["requests"])
     slots = parse_capacity_blocks(
         capacity, block_bytes, max(group_blocks, count_distinct_blocks(requests) // 3)

@@ -196,7 +196,9 @@ def _estimate_request_cost(
     Only a contiguous cached prefix counts: a token's KV data is useless without that of all earlier
     tokens.
     """
-    move_ms, cached, resident = 0.0, 0, 0
+    move_ms = 0.0
+    cached = 0
+    resident = 0
     for group in groups:
         if group in worker.has:
             resident += 1
@@ -208,7 +210,8 @@ def _estimate_request_cost(
         else:
             break
         cached += 1
-    missing, group_bytes = len(groups) - cached, costs.group_tokens * costs.token_bytes
+    missing = len(groups) - cached
+    group_bytes = costs.group_tokens * costs.token_bytes
     total_bytes = len(groups) * group_bytes + decode_tokens * costs.token_bytes
     short_bytes = (
         0

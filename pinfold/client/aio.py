@@ -123,7 +123,8 @@ class AsyncWriter:
     """The asyncio counterpart of `Writer`: `async with await cache.begin(key, sizes) as writer`."""
 
     def __init__(self, writer: Writer, cache: AsyncConnection) -> None:
-        self._writer, self._wait_for_answer = writer, cache._wait_for_answer
+        self._writer = writer
+        self._wait_for_answer = cache._wait_for_answer
 
     @property
     def created(self) -> bool:

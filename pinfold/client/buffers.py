@@ -81,7 +81,8 @@ class Block:
         If this one buffer is meant for all blocks of a group, `block_count` is their number.
         Otherwise it is 0.
         """
-        shape, expected = self.shape, layout.shape
+        shape = self.shape
+        expected = layout.shape
         if self.dtype == RAW_DTYPE and not (
             is_target and layout.dtype == RAW_DTYPE and len(shape) > 1
         ):
@@ -201,7 +202,8 @@ class ReadTarget:
                 if size != block.size:
                     return f"{block.name} has {size} bytes, but its buffer has {block.size}"
             return ""
-        total, (whole,) = sum(sizes), self.blocks
+        total = sum(sizes)
+        (whole,) = self.blocks
         is_contiguous = whole.view is not None or (
             whole.is_torch and whole.parts[0].is_contiguous()
         )
@@ -264,7 +266,8 @@ class StridedBlocks(Sequence[memoryview]):
     """The bytes of blocks in the caller's strided arrays, which are copied only at first use."""
 
     def __init__(self, blocks: list[Block], sizes: list[int]) -> None:
-        self._blocks, self._sizes = blocks, sizes
+        self._blocks = blocks
+        self._sizes = sizes
 
     @cached_property
     def _views(self) -> tuple[memoryview, ...]:

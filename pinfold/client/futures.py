@@ -19,7 +19,8 @@ class CopyWorkers:
 
     def __init__(self) -> None:
         self._tasks = SimpleQueue[Callable[[], None] | None]()
-        self._lock, self._has_threads = Lock(), False
+        self._lock = Lock()
+        self._has_threads = False
         self._stop = weakref.finalize(self, self._tasks.put, None)
 
     def submit(self, task: Callable[[], None]) -> None:
@@ -92,7 +93,8 @@ class BufferFuture(CallFuture):
         self._workers.submit(partial(self._run_read, read))
 
     def _run_read(self, read: Callable[[], Any]) -> None:
-        got, failure = None, None
+        got = None
+        failure = None
         try:
             if not self._cancel_requested and (got := read()) is None:
                 return

@@ -50,7 +50,8 @@ def chain_keys(
     prefix_hash = sha256(sha256(salt.encode()).digest())
     keys: list[Key] = []
     for end in range(chunk_tokens, len(ids) + 1, chunk_tokens):
-        start, root = end - chunk_tokens, keys[0].prefix if keys else ""
+        start = end - chunk_tokens
+        root = keys[0].prefix if keys else ""
         prefix_hash.update(packed[8 * start : 8 * end])
         keys.append(
             Key(

@@ -75,7 +75,8 @@ class LocalReader:
         self, request: Request[T], copies: list[tuple[memoryview, memoryview]]
     ) -> Callable[[], T | None]:
         """Add a read of one large block to `copies`. Return the function that completes it."""
-        op, views = request.op, request.target.views if request.target else ()
+        op = request.op
+        views = request.target.views if request.target else ()
         read_alone = partial(self.read, request)
         if (
             type(op) is not GetGroup
@@ -108,7 +109,8 @@ class LocalReader:
         resident = device.tier.find_newest_instance(op.group)
         if resident is None or not all(block.is_torch for block in target.blocks):
             return None
-        copy, spec = resident.instance.copy, resident.spec
+        copy = resident.instance.copy
+        spec = resident.spec
         if target.describe_size_mismatch(spec.sizes) or not routes.is_copy_current(
             self._loop.machine.state, op.group, copy
         ):
@@ -242,5 +244,6 @@ def _read_slab_entry(
     route = Route(
         op.group, entry.copy, slab.node, address, Tier.DRAM, 0, entry.manifest, count, size
     )
-    route.run, route.first_block = entry.run, entry.first_block
+    route.run = entry.run
+    route.first_block = entry.first_block
     return GotGroup(op.group, route, blocks, entry.checksum, expected, Tier.DRAM, None, data)

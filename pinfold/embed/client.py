@@ -36,12 +36,14 @@ class _SteppedLoop(Loop):
 
     def __init__(self, config: ClientConfig, wire: Any, clock_ms: Callable[[], int]) -> None:
         self._init_state(config)
-        self._clock_ms, self._thread = clock_ms, threading.current_thread()
+        self._clock_ms = clock_ms
+        self._thread = threading.current_thread()
         self.has_stopped = threading.Event()
         self.attach_wire(wire)
 
     def run_once(self) -> int | None:
-        self._thread, self.has_run = threading.current_thread(), True
+        self._thread = threading.current_thread()
+        self.has_run = True
         exit_code = super().run_once()
         self._is_awake = False  # the host waits between iterations, so new calls must wake it
         return exit_code
@@ -168,7 +170,8 @@ class ClientEndpoint(_ClientBase, AsyncConnection):
         """As `BlockingClientEndpoint.reserve`. A cancellation waits for it, and aborts it."""
         op = self._make_reserve_op(node, key, sizes, parent, request, keep_pin)
         await self._wait_for_host(timeout_ms)
-        cache, reserved = Connection(self._loop), list[AsyncReservation]()
+        cache = Connection(self._loop)
+        reserved = list[AsyncReservation]()
         cache._finalizer.detach()
 
         def reserve() -> None:

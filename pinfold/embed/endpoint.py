@@ -64,7 +64,8 @@ class _Mailbox:
     fds = ready_fds = ()
 
     def __init__(self, address: str, clock_ms: Callable[[], int]) -> None:
-        self.address, self.counters = address, Counters()
+        self.address = address
+        self.counters = Counters()
         self.clock_us = lambda: clock_ms() * 1_000
         self.inbox: deque[tuple[str, Any]] = deque(maxlen=INBOX_MAX)
         self.outbox: list[tuple[str, bytes]] = []
@@ -94,7 +95,8 @@ class Endpoint:
     _mailbox: Any
 
     def __init__(self, address: str, clock_ms: Callable[[], int]) -> None:
-        self.address, self._clock_ms = address, clock_ms
+        self.address = address
+        self._clock_ms = clock_ms
         self._mailbox = _Mailbox(address, clock_ms)
         self._log = Log(address, LEVELS["warning"], stream=self._mailbox)
 
@@ -170,7 +172,9 @@ async def serve(endpoint: Endpoint, send: Callable[[str, bytes], object]) -> Non
     `send(address, data)` may be asynchronous. An `OSError` from it counts as a lost message, and
     any other exception is fatal. A directory runs in a thread, and cancellation awaits its commit.
     """
-    loop, woken, thread = asyncio.get_running_loop(), asyncio.Event(), ThreadPoolExecutor(1)
+    loop = asyncio.get_running_loop()
+    woken = asyncio.Event()
+    thread = ThreadPoolExecutor(1)
     endpoint._mailbox.wake = lambda: loop.call_soon_threadsafe(woken.set)
     try:
         while True:
@@ -208,7 +212,8 @@ class ServingThread:
         endpoint._check_running()
         if endpoint._mailbox.wake != endpoint._mailbox.close:
             raise MisuseError(f"{endpoint.address} is already being served")
-        self._wakeups, self._is_stopping = SimpleQueue[None](), False
+        self._wakeups = SimpleQueue[None]()
+        self._is_stopping = False
         endpoint._mailbox.wake = lambda: self._wakeups.put(None)
         name = f"pinfold-{endpoint.address}"
         self._thread = Thread(None, self._run, name, (endpoint, send), daemon=True)

@@ -25,7 +25,9 @@ RETRY_S: Final = 0.001
 
 class _ReservedBlocks:
     def __init__(self, view: PoolView, writer: Writer, created: Created) -> None:
-        self._view, self._writer, self._copy = view, writer, created.copy
+        self._view = view
+        self._writer = writer
+        self._copy = created.copy
 
     @property
     def blocks(self) -> Sequence[Any]:
@@ -98,7 +100,8 @@ def reserve_blocks(
         left_ms = max(1, deadline_ms - clock_ms())
         node._check_running()
         done = cache.run(op, timeout_ms=left_ms)
-        begun, writer = done.value, cache._make_writer(op, done, timeout_ms)
+        begun = done.value
+        writer = cache._make_writer(op, done, timeout_ms)
         with ExitStack() as undo:
             undo.callback(writer.abort)
             if isinstance(begun, Exists):

@@ -53,7 +53,8 @@ class _RecordStore:
     term = 0
 
     def __init__(self, store: Any) -> None:
-        self._store, self._codec = store, RecordCodec(RECORD_TYPES, versions=FORMAT)
+        self._store = store
+        self._codec = RecordCodec(RECORD_TYPES, versions=FORMAT)
 
     def fence(self, term: int) -> None:
         self.term = term
@@ -95,11 +96,13 @@ class DirectoryEndpoint(Endpoint):
 
     def _start(self) -> DirectoryLoop:
         records: Any = _RecordStore(self._store)
-        config, mailbox = self._config, self._mailbox
+        config = self._config
+        mailbox = self._mailbox
         floor = starting_revision_for_time(time.time_ns())
         if not any(self._store.items()):
             records.commit(Directory(config, Directory.blank("embedded")).restore(0, floor).persist)
-        shard, limits = ShardIdentity(floor=lambda: floor), Limits(restarts_max=0)
+        shard = ShardIdentity(floor=lambda: floor)
+        limits = Limits(restarts_max=0)
         self._loop = loop = DirectoryLoop(
             config, mailbox, mailbox, lambda: records, self._log, identity=shard, limits=limits
         )

@@ -40,7 +40,9 @@ class PoolView:
     """
 
     def __init__(self, guards: PoolGuards, owner: str, *, is_writable: bool) -> None:
-        self._guards, self._owner, self._is_writable = guards, owner, is_writable
+        self._guards = guards
+        self._owner = owner
+        self._is_writable = is_writable
         self._located: list[tuple[Pieces, Layout]] = []
 
     @property
@@ -71,7 +73,8 @@ class PoolView:
 
         Raises ValueError unless the blocks have one size and are aligned to it.
         """
-        extents, pages = self.extents, []
+        extents = self.extents
+        pages = []
         for (start, end), *others in extents:
             size = extents[0][0][1] - extents[0][0][0]
             is_page = end - start == size and max(size, SLOT_BYTES) % min(size, SLOT_BYTES) == 0
@@ -102,8 +105,12 @@ class PoolGuards:
     """Takes and ends a node's guards in the host's threads. The node steps under `lock`."""
 
     def __init__(self, loop: NodeLoop, tier: PoolTier, wake: Callable[[], object]) -> None:
-        self._loop, self.tier, self._wake = loop, tier, wake
-        self.lock, self.owners, self._views = threading.RLock(), set[str](), 0
+        self._loop = loop
+        self.tier = tier
+        self._wake = wake
+        self.lock = threading.RLock()
+        self.owners = set[str]()
+        self._views = 0
         with _ALL_GUARDS_LOCK:
             if any(old.owners and old.tier.pool.buffer is tier.pool.buffer for old in _ALL_GUARDS):
                 raise MisuseError("an earlier node has open views of this pool: release them first")
@@ -111,7 +118,8 @@ class PoolGuards:
 
     def open_for_reading(self, routes: Sequence[Route]) -> PoolView:
         """Guard all routes or none. Raises `CallFailed`."""
-        name, located = self._loop.machine.config.name, dict[CopyId, tuple[Pieces, ...]]()
+        name = self._loop.machine.config.name
+        located = dict[CopyId, tuple[Pieces, ...]]()
 
         def locate(view: PoolView) -> None:
             for route in routes:
@@ -173,7 +181,8 @@ class PoolGuards:
             return view
 
     def _acquire(self, view: PoolView, copy: CopyId, client: Peer) -> Copy:
-        loop, token = self._loop, f"{view._owner}/{copy}"
+        loop = self._loop
+        token = f"{view._owner}/{copy}"
         request = Acquire(client, token, view._owner, copy, write=view._is_writable, stay=True)
         ready = loop.machine.step(request, loop.now())
         response = ready.reply[0].message

@@ -72,7 +72,9 @@ class ClientStreams:
     """
 
     def __init__(self, machine: Client, wire: Any, fail: Callable[[Any, Refusal], None]) -> None:
-        self._machine, self._wire, self._fail = machine, wire, fail
+        self._machine = machine
+        self._wire = wire
+        self._fail = fail
         self._transfers: dict[str, Transfer] = {}
         self._queued: list[Transfer] = []
         self._jobs: dict[StreamJob, list[str]] = {}
@@ -87,7 +89,9 @@ class ClientStreams:
         """Queue a request for `start_jobs`. A resend of one that is under way has no effect."""
         if exchange.token in self._transfers:
             return
-        attempt, size, record = None, 0, self._machine.state.calls[exchange.owner]
+        attempt = None
+        size = 0
+        record = self._machine.state.calls[exchange.owner]
         if isinstance(message, Write):
             message = evolve(message, data=tuple(flatten_buffers(message.data)))
             size = sum(map(len, message.data))
@@ -131,7 +135,8 @@ class ClientStreams:
 
     def _find_node(self, name: Peer) -> _NodeStreams | None:
         """Return a node's streams, or None if it offers none. Each handshake starts afresh."""
-        address, node = self._wire.find_stream_address(name), self._nodes.get(name)
+        address = self._wire.find_stream_address(name)
+        node = self._nodes.get(name)
         if node is not None and node.address is not address:
             self._nodes.pop(name).close_idle_streams()
         if address is not None and name not in self._nodes:
@@ -166,7 +171,8 @@ class ClientStreams:
         for job in list(self._jobs):
             # An interrupted caller may never take its job.
             is_left = job in self._in_callers and job.caller and not job.caller.is_waiting
-            is_finished, answered = job.is_finished or is_left, job.answered[:]
+            is_finished = job.is_finished or is_left
+            answered = job.answered[:]
             del job.answered[: len(answered)]
             for transfer in answered:
                 if self._transfers.pop(transfer.token, None) and transfer.answer:
@@ -213,7 +219,8 @@ class ClientStreams:
 
     def _run_maintenance(self) -> list[Any]:
         """Report the progress of long jobs, and the nodes whose streams have ended."""
-        now, state = monotonic(), self._machine.state
+        now = monotonic()
+        state = self._machine.state
         self._maintenance_s = now + MAINTENANCE_S
         for name in list(self._nodes):
             self._find_node(name)
@@ -284,7 +291,10 @@ class ClientStreams:
                 job.stream.close()
         for node in self._nodes.values():
             node.close_idle_streams()
-        self._jobs, self._transfers, self._queued, self._attempts = {}, {}, [], {}
+        self._jobs = {}
+        self._transfers = {}
+        self._queued = []
+        self._attempts = {}
 
 
 def _is_serializable(request: Read | Write) -> bool:

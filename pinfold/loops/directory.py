@@ -219,7 +219,8 @@ class DirectoryLoop:
         It serves only queries until its term is claimed.
         """
         self.has_term = False
-        store, identity = self.store, self._identity
+        store = self.store
+        identity = self._identity
         self._early_claim = None if self._claimed_term else self._fence_predecessor()
         tables = store.load()
         state = (
@@ -258,7 +259,8 @@ class DirectoryLoop:
             raise self._early_claim
         claimed = self._check_not_superseded()
         previous = claimed - 1 if self._early_claim else claimed
-        now, state = self.now(), self.machine.state
+        now = self.now()
+        state = self.machine.state
         started = self.machine.start(now, previous, self._identity.cluster, self._floor)
         if limits := [(TENANTS, each.tenant, each) for each in self._first_limits]:
             started = evolve(started, persist=(*started.persist, *limits))
@@ -336,7 +338,8 @@ class DirectoryLoop:
                 "refusing new groups until the metadata store is writable", reason=reason
             )
         self.stats.count_event("commits_not_done")
-        self._store_failure, self._store_retry_ms = reason, 0
+        self._store_failure = reason
+        self._store_retry_ms = 0
         self.has_term = self._is_probing_store = False
 
     def _reload_and_resume(self) -> None:
@@ -456,7 +459,8 @@ class DirectoryLoop:
             or getattr(message, "groups", None) == ()
         ):
             return True
-        state, throttle = self.machine.state, self._throttle
+        state = self.machine.state
+        throttle = self._throttle
         tenant = (self._roles and self._roles.tenant_of(source)) or infer_tenant(state, message)
         limits = limits_of(state.tenants, tenant)
         passes = not (tenant and limits.requests_per_s) or throttle.try_admit_request(
@@ -482,7 +486,8 @@ class DirectoryLoop:
 
         Further input stays in the sockets, which applies backpressure to the senders.
         """
-        wire, host = self._wire, self._host
+        wire = self._wire
+        host = self._host
         queue_limit = 2 * self.limits.inbox_max
         received = wire.poll(wait_ms, host.fds)
         host.on_readable(wire.ready_fds)
@@ -557,7 +562,8 @@ class DirectoryLoop:
         else:
             self._record_link_report(source, message, now)
             counters = self.machine.state.counters
-            before, chunks = counters.get(CROSS_TENANT_COUNTER), counters.get("prefix_chunks")
+            before = counters.get(CROSS_TENANT_COUNTER)
+            chunks = counters.get("prefix_chunks")
             self._log_event_and_responses(message, self.driver.handle(event, now))
             if counters.get("prefix_chunks") != chunks:
                 for item in list_request_items(message):

@@ -91,7 +91,8 @@ class FlowControl:
         wire.sink = self.choose_buffers
 
     def begin_iteration(self) -> None:
-        self._bulk_bytes, self.has_paused_bulk = 0, False
+        self._bulk_bytes = 0
+        self.has_paused_bulk = False
 
     def _find_limits(self, request: Read | Write) -> TenantLimits:
         return self.isolation.limits_for_request(request) if self.isolation else UNLIMITED
@@ -171,7 +172,8 @@ class FlowControl:
         total = held.total()
         free_reads = self._machine.config.reads_max - len(loads)
         if total != self._held_bytes or total < READ_BUFFER_BYTES or loads:
-            self._held_bytes, self._last_progress_ms = total, now_ms
+            self._held_bytes = total
+            self._last_progress_ms = now_ms
         elif unsent and now_ms - self._last_progress_ms >= STALL_MS:
             stalled = max(unsent, key=unsent.__getitem__)
             if self._reads.keys() != {stalled}:
@@ -194,7 +196,8 @@ class FlowControl:
                 if (client, read.token) not in running:
                     size = self.sum_block_bytes(read.copy, read.blocks)
                     held[client] += size
-                    total, free_reads = total + size, free_reads - 1
+                    total = total + size
+                    free_reads = free_reads - 1
                     yield client, read
             if reads:
                 self._reads[client] = reads
@@ -227,7 +230,8 @@ class FlowControl:
         """
         if now_ms < self._notice_ms or not self.has_io_progress:
             return
-        self._notice_ms, self.has_io_progress = now_ms + NOTICE_MS, False
+        self._notice_ms = now_ms + NOTICE_MS
+        self.has_io_progress = False
         tokens = {
             client: next(iter(reads)).rpartition(INTERNAL)[2]
             for client, reads in self._reads.items()

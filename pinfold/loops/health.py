@@ -235,7 +235,8 @@ class FailureDetector:
 
         A disk operation that waits for a shared-store operation on the same copy is excluded.
         """
-        storage_ops, started = self._machine.state.ops, self._operations
+        storage_ops = self._machine.state.ops
+        started = self._operations
         blocked = {
             copy
             for job, (store, _) in started.items()
@@ -249,7 +250,8 @@ class FailureDetector:
         )
 
     def _detect_disk_and_store_failures(self) -> Iterator[Symptom]:
-        now, oldest = self._now(), self._find_oldest_io_start_times()
+        now = self._now()
+        oldest = self._find_oldest_io_start_times()
         silent = {
             medium: now - max(since_ms, self._last_progress_ms.get(medium, 0))
             for medium, since_ms in oldest.items()

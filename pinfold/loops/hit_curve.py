@@ -21,7 +21,8 @@ FACTORS: Final = ("0.5", "1", "2", "4", "8")
 SAMPLED_CHUNKS: Final = 4_096
 """About how many chunks of today's capacity the sample has."""
 RESIZE_LOOKUPS: Final = 64
-CHUNKS, MISSES = "estimate_chunks.", "estimate_misses."
+CHUNKS = "estimate_chunks."
+MISSES = "estimate_misses."
 
 
 class _Cache(OrderedDict[bytes, bool]):
@@ -38,7 +39,8 @@ class HitCurve:
         self._restart(0)
 
     def _restart(self, capacity: int) -> None:
-        self._base, self._chunks = capacity, 0
+        self._base = capacity
+        self._chunks = 0
         self._one_in = max(1, capacity // SAMPLED_CHUNKS)
         self._highest = (2**32 // self._one_in - 1).to_bytes(4)
         self._caches = {factor: _Cache() for factor in FACTORS}
@@ -63,7 +65,8 @@ class HitCurve:
         highest = self._highest
         sample = [chunk[-16:] for chunk in reversed(chain) if chunk[-4:] <= highest]
         for cache in self._caches.values() if sample else ():
-            before, touch = len(cache), cache.move_to_end
+            before = len(cache)
+            touch = cache.move_to_end
             for chunk in sample:
                 if chunk in cache:
                     touch(chunk)

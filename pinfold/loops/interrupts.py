@@ -87,7 +87,9 @@ def run_to_completion(work: Callable[[], T], undo: Callable[[T], object] = bool)
     """
     if not can_be_interrupted():
         return work()
-    results, errors, ended = list[T](), list[BaseException](), InterruptibleFuture[None]()
+    results = list[T]()
+    errors = list[BaseException]()
+    ended = InterruptibleFuture[None]()
 
     def run() -> None:
         try:

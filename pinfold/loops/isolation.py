@@ -69,7 +69,8 @@ class TenantIsolation:
         The demand is the fraction of the tenant's read limit that it used at this node, in
         millionths. A tenant that was throttled is reported as needing its whole limit.
         """
-        throttle, elapsed = self.throttle, max(1, now - self._reported_ms)
+        throttle = self.throttle
+        elapsed = max(1, now - self._reported_ms)
         demand_by_tenant = {
             tenant: min(WHOLE, spent // elapsed) for tenant, spent in throttle.spent.items()
         }
@@ -151,10 +152,8 @@ class TenantIsolation:
         """
         if isinstance(operation, ReleaseInstance | ListStore):
             return scheduling_delay_ms(ONLINE, UNLIMITED), False
-        state, limits = (
-            self._machine.state,
-            limits_of(self.tenant_limits, operation.spec.key.tenant),
-        )
+        state = self._machine.state
+        limits = limits_of(self.tenant_limits, operation.spec.key.tenant)
         if isinstance(operation, LoadBlocks):
             load = state.ops[operation.job]
             traffic = ONLINE if load.client and not load.low_priority else MIGRATION

@@ -44,13 +44,12 @@ class LeaderWire:
         on_new_leader: Callable[[Peer], object] = str,
         on_learned: Callable[[], object] = str,
     ) -> None:
-        self._wire, self._addresses, self._now_ms, self._on_new_leader = (
-            wire,
-            addresses,
-            now_ms,
-            on_new_leader,
-        )
-        self._configured, self._on_learned = addresses, on_learned
+        self._wire = wire
+        self._addresses = addresses
+        self._now_ms = now_ms
+        self._on_new_leader = on_new_leader
+        self._configured = addresses
+        self._on_learned = on_learned
         self._learned: list[Peer] = []
         self._names: dict[Peer, Peer] = {}
         """The name that the server at each configured address gives itself."""
@@ -63,7 +62,8 @@ class LeaderWire:
         """The last report of a standby about the leader."""
         if hasattr(wire, "on_welcome"):
             cast(Any, wire).on_welcome = self._learn_addresses
-        self._leader, self._term = addresses[0], 0
+        self._leader = addresses[0]
+        self._term = 0
         self._broadcast_from_ms: int | None = now_ms()
         self._down: set[Peer] = set()
         self._renewal: tuple[int, Heartbeat | Register] | None = None
@@ -109,7 +109,8 @@ class LeaderWire:
 
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
         if self._broadcast_from_ms is not None and self._renewal is not None:
-            timeout_ms, (due_ms, renewal) = min(timeout_ms, LEADER_TIMEOUT_MS), self._renewal
+            timeout_ms = min(timeout_ms, LEADER_TIMEOUT_MS)
+            (due_ms, renewal) = self._renewal
             if self._now_ms() >= due_ms:
                 self._renewal = self._now_ms() + LEADER_TIMEOUT_MS, renewal
                 self._send_to_standbys(renewal)
@@ -150,8 +151,10 @@ class LeaderWire:
     def leave_cluster(self) -> bool:
         """Forget the old cluster's directories, if the transport can leave that cluster."""
         if has_left := getattr(self._wire, "leave_cluster", bool)():
-            self._addresses, self._learned = self._configured, []
-            self._leader, self._term = self._configured[0], 0
+            self._addresses = self._configured
+            self._learned = []
+            self._leader = self._configured[0]
+            self._term = 0
         return has_left
 
     def _learn_addresses(self, endpoint: Peer, name: Peer, welcome: Welcome) -> None:
@@ -195,7 +198,9 @@ class LeaderWire:
         if term >= self._term:
             if source != self._leader:
                 self._on_new_leader(source)
-            self._leader, self._term, self._broadcast_from_ms = source, term, None
+            self._leader = source
+            self._term = term
+            self._broadcast_from_ms = None
             for address in self._superseded:
                 if address != source:
                     cast(Any, self._wire).disconnect(address)

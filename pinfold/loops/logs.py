@@ -133,7 +133,8 @@ class Log:
                     kind=kind,
                     count=count - RATE_LIMIT_COUNT,
                 )
-            window_start, count = now, 0
+            window_start = now
+            count = 0
         self._warning_counts[(event, kind)] = window_start, count + 1
         if count < RATE_LIMIT_COUNT:
             self.warning(event, kind=kind, **fields)

@@ -44,7 +44,9 @@ class NodeStreams:
     step: Callable[[Any], None]
 
     def __init__(self, wire: Any, machine: Node, dram: DramTier | None, flow: FlowControl) -> None:
-        self._wire, self._machine, self._flow = wire, machine, flow
+        self._wire = wire
+        self._machine = machine
+        self._flow = flow
         self._slots = dram and GuardedSlots(machine, dram, self._step_machine)
         self._slab = dram.open_for_writing() if dram else -1
         self._threads: dict[ServedStream, Thread] = {}
@@ -69,7 +71,8 @@ class NodeStreams:
         self, sock: socket.socket, client: Peer, offer: StreamOffer, nonce: bytes, may_map: bool
     ) -> None:
         """Serve a new stream. At the limit, it replaces the longest idle one or is closed."""
-        stream, others = Stream(sock, NODE_STALL_S), [s for s in self._threads if not s.is_closing]
+        stream = Stream(sock, NODE_STALL_S)
+        others = [s for s in self._threads if not s.is_closing]
         served = ServedStream(stream, client, self._pacer, self._report)
         slab = self._slab if may_map else -1
         authenticate = partial(stream.authenticate_client, offer, nonce, slab)
@@ -127,7 +130,9 @@ class NodeStreams:
         while self._reports:
             self._on_report(*self._reports.popleft())
         self._advance_writers()
-        inbox, self._inbox, self._has_stepped = self._inbox, [], False
+        inbox = self._inbox
+        self._inbox = []
+        self._has_stepped = False
         return messages + inbox
 
     def send(self, target: str, message: Any) -> None:
@@ -171,7 +176,8 @@ class NodeStreams:
         elif error is not None:
             raise error
         for write in served.round.writes if served.round and isinstance(error, BadFrame) else ():
-            name, refusal = self._machine.config.name, Refusal("Corrupt", str(error))
+            name = self._machine.config.name
+            refusal = Refusal("Corrupt", str(error))
             self._wire.send(served.client, NodeRefused(name, write.token, write.copy, refusal))
         self._end_round(served)
         served.is_closing = True
@@ -189,19 +195,23 @@ class NodeStreams:
 
     def _start_read(self, served: ServedStream) -> None:
         """Pass on the next read, joined with those that continue it in the same slots."""
-        (first, read), count, flow = served.reads.popleft(), 1, self._flow
+        (first, read) = served.reads.popleft()
+        count = 1
+        flow = self._flow
         size = flow.sum_block_bytes(read.copy, read.blocks)
         if read.blocks and flow.is_sent_from_slots(read) and not flow.is_limited(read):
             total = len(self._machine.state.copies[read.copy].spec.sizes)
             last = min(total, read.blocks[0] + self._machine.config.request_blocks_max)
             while served.reads and size < CLIENT_BUFFER_BYTES:
-                other, start = served.reads[0][1], read.blocks[0]
+                other = served.reads[0][1]
+                start = read.blocks[0]
                 blocks = read.blocks + other.blocks
                 expected = tuple(range(max(0, start), min(last, start + len(blocks))))
                 if (other.copy, blocks) != (read.copy, expected):
                     break
                 served.reads.popleft()
-                read.blocks, count = blocks, count + 1
+                read.blocks = blocks
+                count = count + 1
                 size += flow.sum_block_bytes(read.copy, other.blocks)
         # A retry gets the same token, with which it keeps its position in a tenant's queue.
         read.client, read.token = served.client, f"{INTERNAL}{count}{INTERNAL}{read.token}"
@@ -231,7 +241,8 @@ class NodeStreams:
 
     def _plan_round(self, served: ServedStream) -> Round:
         """Take the next writes that can be received now: all into slots, or all into buffers."""
-        current, slots = Round(), self._slots
+        current = Round()
+        slots = self._slots
         while served.writes and not self._flow.must_yield(served.writes[0].write):
             item = served.writes[0]
             item.write.client = served.client
@@ -276,7 +287,8 @@ class NodeStreams:
 
     def _join_writes(self, writes: list[Write]) -> list[Write]:
         """Join the writes of a whole group, because the response to the last answers them all."""
-        last, blocks = writes[-1], tuple(chain.from_iterable([each.blocks for each in writes]))
+        last = writes[-1]
+        blocks = tuple(chain.from_iterable([each.blocks for each in writes]))
         is_whole = last.manifest and blocks == tuple(range(len(blocks)))
         if (
             len(writes) == 1

@@ -86,7 +86,8 @@ class LinkDetector:
 
     def check(self, wire: Any, now: int) -> LinkReport | None:
         """Send the probes that are due, and return an event if the state machine must act."""
-        state, config = self._machine.state, self._machine.config
+        state = self._machine.state
+        config = self._machine.config
         if now < self._checked_ms + CHECK_MS and all(map(self._silent.get, state.unreachable)):
             return None
         self._checked_ms = now
@@ -109,20 +110,24 @@ class LinkDetector:
         return LinkReport(unreachable, overdue) if is_changed or overdue else None
 
     def _probe_silent_nodes(self, wire: Any, now: int) -> None:
-        config, state = self._machine.config, self._machine.state
+        config = self._machine.config
+        state = self._machine.state
         for node, silence in list(self._silent.items()):
             since_ms = silence.since_ms
             if state.heard.get(node, -1) >= since_ms or now - since_ms > FORGET_MS:
                 del self._silent[node]
             elif now - silence.probed_ms >= config.node_attempt_ms // PROBES_PER_ATTEMPT:
-                silence.probed_ms, silence.probes = now, silence.probes + 1
+                silence.probed_ms = now
+                silence.probes = silence.probes + 1
                 wire.send(node, Read(config.client, "probe", NO_COPY, ()))
         for node in state.flights:
             self.on_request(node, now)
 
     def _find_overdue_reads(self, now: int) -> tuple[CallId, ...]:
         """Return the reads whose node ignores probes, or has used up its share of their time."""
-        before, self._reads, overdue = self._reads, {}, []
+        before = self._reads
+        self._reads = {}
+        overdue = []
         for call, record in self._machine.state.calls.items():
             if record.step == "read" and (route := record.route) and route.replicas:
                 began_ms = self._reads[call, route.copy] = before.get((call, route.copy), now)
@@ -135,7 +140,8 @@ class LinkDetector:
 
     def _log_directory_link(self, wire: Any) -> None:
         """Log once per outage that the directory has stopped responding."""
-        addresses, state = self._machine.config.directories, self._machine.state
+        addresses = self._machine.config.directories
+        state = self._machine.state
         failures = [each.failures if each else 0 for each in map(state.breakers.get, addresses)]
         if not all(failures):
             self._lost_directory = ""

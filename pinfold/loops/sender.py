@@ -40,7 +40,8 @@ class ReportBatcher(SafeSender):
         self._pending: dict[str, Report] = {}
 
     def send(self, target: str, message: Any) -> None:
-        pending, is_report = self._pending.pop(target, None), type(message) is Report
+        pending = self._pending.pop(target, None)
+        is_report = type(message) is Report
         if pending is not None:
             if (
                 is_report

@@ -322,7 +322,8 @@ class DirectoryStats(Stats):
             for key, (started_us, count) in islice(held.items(), TRACKED_MAX)
         ]
         for since_us, key, count in sorted(oldest)[:TRACKED_MAX]:
-            hold, session = state.holds[key], state.sessions.get(SessionId(key.session))
+            hold = state.holds[key]
+            session = state.sessions.get(SessionId(key.session))
             owner = hold.name or (
                 session.client if session is not None else f"session {key.session}"
             )

@@ -66,8 +66,11 @@ class StreamJob:
         stream: Stream | None,
         wake: Callable[[], None],
     ) -> None:
-        self.transfers, self.address, self.stream = transfers, address, stream
-        self.node, self.caller = transfers[0].node, transfers[0].caller
+        self.transfers = transfers
+        self.address = address
+        self.stream = stream
+        self.node = transfers[0].node
+        self.caller = transfers[0].caller
         self.answered: list[Transfer] = []
         """The transfers that need their buffers no longer. Those of reads have an `answer`."""
         self.is_open = stream is not None
@@ -133,7 +136,8 @@ class StreamJob:
         stream.send_message(Batch(writes=tuple(items)))
         while waiting:
             grant = stream.receive_message(Grant)
-            granted, waiting = waiting[: grant.count], waiting[grant.count :]
+            granted = waiting[: grant.count]
+            waiting = waiting[grant.count :]
             _write_blocks(stream, [each.message.data for each in granted], grant.ranges)
             self.answered += granted
             for each in granted:
@@ -142,7 +146,8 @@ class StreamJob:
 
     def _read(self, stream: Stream, transfers: list[Transfer], unverified: bool) -> list[Transfer]:
         """Read blocks, and return the transfers that have to be repeated."""
-        waiting, mismatched = dict(enumerate(transfers)), []
+        waiting = dict(enumerate(transfers))
+        mismatched = []
         if transfers:
             reads = [evolve(each.message, unverified=unverified) for each in transfers]
             stream.send_message(Batch(tuple(reads)))
@@ -184,7 +189,8 @@ def _split_response(transfers: list[Transfer], answer: Any) -> Iterator[tuple[Tr
         yield from [(each, evolve(answer, token=each.token)) for each in transfers]
         return
     blocks = tuple([block for each in transfers for block in each.message.blocks])
-    sizes, start = answer.sizes, 0
+    sizes = answer.sizes
+    start = 0
     if answer.blocks != blocks or not 0 < len(blocks) == len(sizes) == len(answer.checksums):
         raise BadBytes("a node has sent other blocks than requested")
     if min(sizes) < 0 or sum(sizes) > LIMITS.message_bytes_max:

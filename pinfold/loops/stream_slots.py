@@ -36,14 +36,17 @@ class GuardedSlots:
     """The rounds that write to slots. `step` steps `machine`."""
 
     def __init__(self, machine: Node, dram: DramTier, step: Callable[[Any], None]) -> None:
-        self._machine, self._dram, self._step = machine, dram, step
+        self._machine = machine
+        self._dram = dram
+        self._step = step
         self._owners: dict[Round, str] = {}
         self._failed: dict[Round, set[CopyId]] = {}
         self._rounds = 0
 
     def find_reserved_copy(self, client: Peer, item: RunItem) -> Copy | None:
         """Return the copy of a write that can be received in place, or None."""
-        copy, blocks = self._machine.state.copies.get(item.write.copy), item.write.blocks
+        copy = self._machine.state.copies.get(item.write.copy)
+        blocks = item.write.blocks
         if copy is None or find_write_refusal(copy, client)[0]:
             return None
         sizes = copy.spec.sizes

@@ -94,8 +94,10 @@ class ServedStream:
     def __init__(
         self, stream: Stream, client: Peer, pacer: Pacer, report: Callable[[Any, Any], None]
     ) -> None:
-        self.stream, self.client = stream, client
-        self._pacer, self._report = pacer, report
+        self.stream = stream
+        self.client = client
+        self._pacer = pacer
+        self._report = report
         self._patience_s = LIMITS.handshake_ms / 1_000
         self.orders: SimpleQueue[Any] = SimpleQueue()
         self.has_slab = self.is_idle = False
@@ -128,7 +130,8 @@ class ServedStream:
 
     def _receive_batch(self) -> tuple[int, Callable[[], int]]:
         """Return the number of requests in the next batch, and a function that serves some."""
-        self.is_idle, self._patience_s = True, IDLE_S
+        self.is_idle = True
+        self._patience_s = IDLE_S
         batch = self.stream.receive_message(Batch)
         self.is_idle, count = False, len(batch.reads or batch.writes)
         if count > BATCH_REQUESTS_MAX or (batch.reads and batch.writes):

@@ -123,10 +123,8 @@ class Throttle:
     def _refill_bucket(self, tenant: str, bucket: _TokenBucket, now: int) -> int:
         """Add the credit earned since the last refill, and return the tenant's share."""
         share = max(1, self.shares.get(tenant, self.shares.get(OTHERS, WHOLE)))
-        bucket.credit, bucket.refilled_ms = (
-            min(BURST, bucket.credit + (now - bucket.refilled_ms) * share),
-            now,
-        )
+        bucket.credit = min(BURST, bucket.credit + (now - bucket.refilled_ms) * share)
+        bucket.refilled_ms = now
         return share
 
     def _charge_request(self, tenant: str, bucket: _TokenBucket, message: Any) -> None:

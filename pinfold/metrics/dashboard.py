@@ -102,7 +102,8 @@ def _build_panel_queries(metric: Metric) -> tuple[str, Targets]:
 
     Node metrics are filtered by a dashboard variable, because there may be many nodes.
     """
-    name, labels = metric.name, ("cell", "process", *metric.labels)
+    name = metric.name
+    labels = ("cell", "process", *metric.labels)
     selector = '{process=~"$process"}' if NODE in metric.roles else ""
     unit = "s" if "_seconds" in name else "bytes" if "_bytes" in name else "short"
     if metric.kind == "histogram":

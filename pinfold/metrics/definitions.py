@@ -59,7 +59,8 @@ class Metric:
             return [((value,), key) for key, value in self.source.items()]
         if not self.labels:
             return [((), self.source)]
-        prefix, splits = self.source, len(self.labels) - 1
+        prefix = self.source
+        splits = len(self.labels) - 1
         return [
             (tuple(key.removeprefix(prefix).split(".", splits)), key)
             for key in keys
@@ -90,7 +91,8 @@ def _make_histogram(
     return Metric(f"pinfold_{name}_seconds", "histogram", roles, source, labels, help, 1_000_000)
 
 
-_DIRECTORY_ONLY, _NODE_ONLY = (DIRECTORY,), (NODE,)
+_DIRECTORY_ONLY = (DIRECTORY,)
+_NODE_ONLY = (NODE,)
 
 METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
     "Health": (

@@ -58,7 +58,8 @@ class MetricsEndpoint(Collector):
         self, address: str, sample: Sampler, cell_of: Callable[[str], str] = lambda _: ""
     ) -> None:
         host, _, port = address.rpartition(":")
-        self._sample, self._cell_of = sample, cell_of
+        self._sample = sample
+        self._cell_of = cell_of
         try:
             self._server = _HttpServer((host.strip("[]"), int(port)), self._build_response)
         except OSError as error:

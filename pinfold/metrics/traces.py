@@ -21,7 +21,8 @@ def make_tracer() -> Tracer | None:
     from opentelemetry import trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-    otel_tracer, propagator = trace.get_tracer("pinfold"), TraceContextTextMapPropagator()
+    otel_tracer = trace.get_tracer("pinfold")
+    propagator = TraceContextTextMapPropagator()
 
     class CallSpan:
         """The span of a pinfold call, as a child of the caller's current span."""

@@ -306,7 +306,8 @@ def _build_sequence_schema(item: _Schema) -> _Schema:
             f"tuple([{builder.format_call(convert, 'item')} for item in {value}])"
         )
 
-    pack, build = make_loop_emitter(item.pack), make_loop_emitter(item.build)
+    pack = make_loop_emitter(item.pack)
+    build = make_loop_emitter(item.build)
     return _Schema(
         _make_parameterized_tuple_type(item.raw_type, ...),
         lambda builder, value: pack(builder, builder.emit_type_check(value, tuple)),
@@ -327,10 +328,8 @@ def _build_tuple_schema(parts: Sequence[_Schema], kind: type = tuple) -> _Schema
 
         return emit_items
 
-    pack, builders = (
-        make_items_emitter([part.pack for part in parts]),
-        [part.build for part in parts],
-    )
+    pack = make_items_emitter([part.pack for part in parts])
+    builders = [part.build for part in parts]
     build = (
         make_items_emitter(builders)
         if any(build is not _emit_value_unchanged for build in builders)
@@ -439,7 +438,8 @@ def _build_union_schema(members: Sequence[Any], dialect: Dialect) -> _Schema:
     packs: dict[type, Emitter] = {}
     builders: dict[type, Emitter] = {}
     for kind in kinds:
-        schema, name = _get_schema(kind, dialect), kind.__name__
+        schema = _get_schema(kind, dialect)
+        name = kind.__name__
         tagged = msgspec.defstruct(
             name,
             [("value", schema.raw_type)],
@@ -450,7 +450,8 @@ def _build_union_schema(members: Sequence[Any], dialect: Dialect) -> _Schema:
         )
         packs[kind] = _make_union_tagging_code_generator(name, schema.pack)
         builders[tagged] = _make_union_untagging_code_generator(schema.build)
-    pack, build = _make_dispatch_emitter(packs), _make_dispatch_emitter(builders)
+    pack = _make_dispatch_emitter(packs)
+    build = _make_dispatch_emitter(builders)
     schema = _Schema(reduce(or_, builders), pack, build)
     return _make_schema_optional(schema) if NoneType in members else schema
 

@@ -24,7 +24,9 @@ class LocalCells:
     """
 
     def __init__(self, count: int, options: ClusterOptions, config: Config | None = None) -> None:
-        self._count, self.options, self._config = count, options, config or load(options.values)
+        self._count = count
+        self.options = options
+        self._config = config or load(options.values)
         self.cells: dict[str, LocalCluster] = {}
 
     def __enter__(self) -> Self:

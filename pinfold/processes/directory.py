@@ -125,7 +125,8 @@ class DirectoryProcess:
                 ),
                 roles=None if self._allowlist is None else Roles(self._allowlist),
             )
-            loop.stats.tracer, loop.store = make_tracer(), store
+            loop.stats.tracer = make_tracer()
+            loop.store = store
             if self._allowlist is None and is_reachable_from_other_hosts(directory_settings.bind):
                 self.log.warning(NO_AUTH_WARNING, peer=directory_settings.bind)
                 loop.stats.count_event("without_keys")
@@ -152,8 +153,10 @@ class DirectoryProcess:
         from pinfold.backends.metadata.lmdb import LmdbStore
         from pinfold.backends.metadata.lmdb_folder import CELL_NAME
 
-        directory_settings, cell = self.settings.directory, self.settings.site.cell
-        cell_file, owner = directory_settings.data / CELL_NAME, ""
+        directory_settings = self.settings.directory
+        cell = self.settings.site.cell
+        cell_file = directory_settings.data / CELL_NAME
+        owner = ""
         if os.path.lexists(cell_file):
             try:
                 owner = cell_file.read_text("utf-8", "replace").strip()

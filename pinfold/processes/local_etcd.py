@@ -23,7 +23,8 @@ def build_member_commands(
 
     The ports are saved in `data`, because etcd remembers its peers' addresses across restarts.
     """
-    program, file = shutil.which("etcd"), data / "etcd-ports.json"
+    program = shutil.which("etcd")
+    file = data / "etcd-ports.json"
     if program is None:
         raise ConfigError(
             "etcd is not on PATH: install it with `apt install etcd-server` or `conda install -c "
@@ -36,7 +37,8 @@ def build_member_commands(
             ),
             encoding="utf-8",
         )
-    ports, url = json.loads(file.read_text(encoding="utf-8")), "http://127.0.0.1:{}".format
+    ports = json.loads(file.read_text(encoding="utf-8"))
+    url = "http://127.0.0.1:{}".format
     cluster = ",".join(f"{name}={url(peer_port)}" for name, (_, peer_port) in ports.items())
     return {
         name: (

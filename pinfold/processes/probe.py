@@ -56,8 +56,10 @@ def _query_with_retries(
     `endpoint` may be several addresses, separated by commas.
     """
     client = Peer(make_client_identity(f"probe-{os.urandom(8).hex()}", key))
-    deadline_ms, resend_ms = clock_ms() + timeout_ms, 0
-    reason, addresses = "", [Peer(address) for address in endpoint.split(",")]
+    deadline_ms = clock_ms() + timeout_ms
+    resend_ms = 0
+    reason = ""
+    addresses = [Peer(address) for address in endpoint.split(",")]
     with ClientWire(client, key=key) as transport:
         wire = LeaderWire(transport, addresses, clock_ms)
         while clock_ms() < deadline_ms:
@@ -109,7 +111,8 @@ def find_free_port() -> int:
 
     Another process may take the port before the caller binds it; the caller should then retry.
     """
-    high, rng = PORT_HIGH, random.SystemRandom()
+    high = PORT_HIGH
+    rng = random.SystemRandom()
     with suppress(OSError, ValueError, IndexError):
         ephemeral_low = int(
             Path("/proc/sys/net/ipv4/ip_local_port_range").read_text(encoding="ascii").split()[0]

@@ -56,7 +56,8 @@ class ProcessHost:
     def __init__(self, parent_fd: int = -1) -> None:
         self.stop_reason = ""
         self._parent_fd = parent_fd
-        self._reader, self._writer = -1, -1
+        self._reader = -1
+        self._writer = -1
         self._previous_handlers: dict[int, Any] = {}
         self._previous_wakeup_fd = -1
         self._queued_calls: deque[tuple[Callable[[], Any], Future[Any]]] = deque()

@@ -56,7 +56,8 @@ def _choose_bind(address: str) -> str:
 
 def derive_directory_settings(config: Config, cells: Cells) -> tuple[str, dict[str, str]]:
     """Find this directory in the cell list, and return its cell and its default settings."""
-    site, directory = config.settings.site, config.settings.directory
+    site = config.settings.site
+    directory = config.settings.directory
     owners = {strip_public_key(each): name for name in cells for each in cells[name]}
     is_bound = config.origins["directory.bind"] != "default"
     given = strip_public_key(directory.advertise) or (directory.bind if is_bound else "")
@@ -79,7 +80,8 @@ def derive_directory_settings(config: Config, cells: Cells) -> tuple[str, dict[s
             f"{len(found)} addresses in the cell list match this directory: pass --advertise with "
             f"one of {', '.join(found or owners)}"
         )
-    address, cell = found[0], owners[found[0]]
+    address = found[0]
+    cell = owners[found[0]]
     if site.cell not in ("", cell):
         raise ConfigError(f"the cell list has {address} in cell {cell}, not in {site.cell}")
     return cell, defaults | {
@@ -90,7 +92,8 @@ def derive_directory_settings(config: Config, cells: Cells) -> tuple[str, dict[s
 
 def derive_node_settings(config: Config, cells: Cells) -> tuple[str, dict[str, str]]:
     """Return this node's cell and its default settings."""
-    site, node = config.settings.site, config.settings.node
+    site = config.settings.site
+    node = config.settings.node
     cell = map_nodes_to_cells(site.nodes).get(node.name) or site.cell
     if site.cell not in ("", cell):
         raise ConfigError(f"site.nodes has {node.name} in cell {cell}, not in {site.cell}")

@@ -77,7 +77,8 @@ def merge_limits(saved: LimitTable, cells: Iterable[Iterable[TenantLimits]]) -> 
 
     A tie goes to the `saved` value, and otherwise to a value that is set.
     """
-    tables, merged = [{each.tenant: each for each in cell} for cell in cells], LimitTable()
+    tables = [{each.tenant: each for each in cell} for cell in cells]
+    merged = LimitTable()
     for tenant in sorted(set(saved).union(*tables)):
         values = {}
         for name in FIELDS:

@@ -87,8 +87,11 @@ class ElectedDirectory:
         parent_fd: int = -1,
         fetch_limits: Callable[[], Iterable[TenantLimits]] = tuple,
     ) -> None:
-        self.settings, self.log, self._fetch_limits = settings, log, fetch_limits
-        self._ready_file, self._host = ready_file, ProcessHost(parent_fd)
+        self.settings = settings
+        self.log = log
+        self._fetch_limits = fetch_limits
+        self._ready_file = ready_file
+        self._host = ProcessHost(parent_fd)
         if settings.directory.bind.endswith(":0"):
             raise ConfigError("a directory on etcd needs a fixed port: pass --bind tcp://HOST:PORT")
         self._key = load_server_key(settings.keys, DIRECTORY)
@@ -118,7 +121,8 @@ class ElectedDirectory:
         """Why the last election step failed, or "" if it succeeded."""
         self._absent_nodes: dict[NodeName, int] = {}
         """The leases that the term began with, until the first node reaches this leader."""
-        self._claims, self._comparison = Claims(), ReachComparison()
+        self._claims = Claims()
+        self._comparison = ReachComparison()
         self._unknown_commits = 0
         self._usage: dict[str, int] = {}
         self._fatal: Exception | None = None
@@ -168,7 +172,10 @@ class ElectedDirectory:
 
         Return None if the process is asked to stop first.
         """
-        host, stop, wire, prober = self._host, Event(), None, None
+        host = self._host
+        stop = Event()
+        wire = None
+        prober = None
         self.log.info("standing by")
         follower = self._start_periodic_thread(self._replicate_from_etcd, 2 * POLL_S, stop)
         with ExitStack() as stack:
@@ -238,7 +245,8 @@ class ElectedDirectory:
 
         Return the exit code if the process is to stop, or None if it is to stand by again.
         """
-        settings, directory_settings = self.settings, self.settings.directory
+        settings = self.settings
+        directory_settings = self.settings.directory
         cluster = directory_settings.cluster or store.identity.store_id
         allowlist = self._make_allowlist()
         with (
@@ -263,7 +271,8 @@ class ElectedDirectory:
                 ),
             )
             loop.has_older_standby = lambda: self._election.has_older_standby
-            loop.stats.tracer, loop.extra_counters = make_tracer(), self._collect_etcd_stats
+            loop.stats.tracer = make_tracer()
+            loop.extra_counters = self._collect_etcd_stats
             if allowlist is None and is_reachable_from_other_hosts(directory_settings.bind):
                 self.log.warning(NO_AUTH_WARNING, peer=directory_settings.bind)
                 loop.stats.count_event("without_keys")
@@ -284,14 +293,19 @@ class ElectedDirectory:
                 return None
             finally:
                 self._unknown_commits += store.is_uncertain
-                self._is_warm, self._store, self._loop = False, None, None
+                self._is_warm = False
+                self._store = None
+                self._loop = None
 
     def _run_leader_loop(self, loop: DirectoryLoop, wire: ServerWire) -> int:
         """Run the loop, and return its exit code or raise the reason to step down."""
         # The leader resigns when `idle_budget_ms` runs out without input. Starting `inputs` at -1
         # makes the first iteration initialize that budget.
-        inputs, idle_budget_ms = -1, 0.0
-        announced, compared_ms, self._comparison = None, clock_ms(), ReachComparison()
+        inputs = -1
+        idle_budget_ms = 0.0
+        announced = None
+        compared_ms = clock_ms()
+        self._comparison = ReachComparison()
         while (code := loop.run_once()) is None:
             if announced is not (announced := self._election.addresses):
                 self._announce_directories(wire)
@@ -366,7 +380,8 @@ class ElectedDirectory:
     def _open_server_transport(
         self, kind: type[W], store_id: str, allowlist: Allowlist | None
     ) -> W:
-        directory_settings, plain = self.settings.directory, self.settings.keys.plain
+        directory_settings = self.settings.directory
+        plain = self.settings.keys.plain
         return kind(
             directory_settings.bind,
             advertise=directory_settings.advertise,
@@ -428,7 +443,8 @@ class ElectedDirectory:
         self._etcd_failure = ""
 
     def _replicate_from_etcd(self) -> None:
-        started_s, data = seconds_since_host_boot(), self.settings.directory.data
+        started_s = seconds_since_host_boot()
+        data = self.settings.directory.data
         try:
             self._store = self._store or etcd.open_etcd_store(
                 self.settings,
@@ -449,7 +465,8 @@ class ElectedDirectory:
                 None if isinstance(error, StoreFenced) else self._store,
             )
             raise
-        self._is_warm, self._synced_s = self._has_keys and started_s >= self._eligible_s, started_s
+        self._is_warm = self._has_keys and started_s >= self._eligible_s
+        self._synced_s = started_s
 
     def _sync_allowlist(self) -> None:
         """Refresh the allowlist from etcd, and merge in any changes to the local file."""
@@ -463,7 +480,8 @@ class ElectedDirectory:
                 self._unmerged_roles = edited
             if self._unmerged_roles is not None:
                 self._allowlist.merge_file(self._election.name, self._unmerged_roles)
-            self._unmerged_roles, self._has_keys = None, True
+            self._unmerged_roles = None
+            self._has_keys = True
 
     def _measure_etcd_usage(self) -> None:
         try:
@@ -479,7 +497,8 @@ class ElectedDirectory:
             }
 
     def _collect_etcd_stats(self) -> dict[str, int]:
-        own_name, is_leader = self._election.name, self._loop is not None
+        own_name = self._election.name
+        is_leader = self._loop is not None
         lags = {
             f"etcd.lag_ms.{name}": lag
             for name, lag in self._election.lags_ms.items()

@@ -38,7 +38,8 @@ class StandbyWire(ServerWire):
     greeted_ms: dict[Peer, int]
 
     def _on_handshake(self, routing_id: bytes, envelope: Envelope) -> bool:
-        should_deliver, source = super()._on_handshake(routing_id, envelope), envelope.source
+        should_deliver = super()._on_handshake(routing_id, envelope)
+        source = envelope.source
         inbound = self._inbound.find_by_routing_id(routing_id)
         is_node = self._key is None or self._allowlist.role_of(source).startswith("node:")
         if inbound and inbound.identity == source and is_endpoint(source) and is_node:
@@ -63,7 +64,9 @@ class NodeProber:
 
     def find_reachable_nodes(self) -> frozenset[str]:
         """Advance the probes, and return the nodes' addresses without their keys."""
-        wire, now, limits = self._wire, clock_ms(), self._wire.limits
+        wire = self._wire
+        now = clock_ms()
+        limits = self._wire.limits
         for node, greeted_ms in list(self._greeted_ms.items()):
             if now - greeted_ms <= limits.connect_ms + SLACK_MS:
                 wire.is_connecting(node)

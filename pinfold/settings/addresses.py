@@ -39,11 +39,9 @@ def normalize_address(text: str, path: str = "client.endpoints") -> str:
     As in Go, an empty host means every interface for a listener, and this host otherwise. Raises
     `ParseError`.
     """
-    text, is_metrics, is_listener = (
-        text.strip(),
-        path.endswith("metrics"),
-        path.endswith(("bind", "metrics")),
-    )
+    text = text.strip()
+    is_metrics = path.endswith("metrics")
+    is_listener = path.endswith(("bind", "metrics"))
     if not text and path.endswith(("advertise", "metrics")):
         return ""
     if path in ("client.endpoints", "node.directories") and (

@@ -39,7 +39,9 @@ class ExcludedTenantLog:
     """Logs that warning on a node, which also covers an allowlist that was edited directly."""
 
     def __init__(self, settings: Settings, allowlist: Allowlist, log: Log) -> None:
-        self._settings, self._allowlist, self._log = settings, allowlist, log
+        self._settings = settings
+        self._allowlist = allowlist
+        self._log = log
         self._version = self._warning = ""
 
     def warn_if_changed(self) -> None:
@@ -47,4 +49,5 @@ class ExcludedTenantLog:
             warning = describe_excluded_tenants(self._settings, self._allowlist.roles.values())
             if warning not in ("", self._warning):
                 self._log.warning(warning)
-            self._version, self._warning = self._allowlist.version, warning
+            self._version = self._allowlist.version
+            self._warning = warning

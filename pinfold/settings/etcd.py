@@ -77,7 +77,8 @@ def open_etcd_store(settings: Settings, etcd: EtcdClient, **options: Any) -> Etc
     from pinfold.backends.metadata import cell_name
     from pinfold.backends.metadata.etcd import EtcdStore
 
-    directory_settings, cell = settings.directory, settings.site.cell
+    directory_settings = settings.directory
+    cell = settings.site.cell
     check_etcd_site(settings, etcd)
     if election := options.get("election"):
         listed = [each.partition("://")[2].partition("#")[0] for each in settings.client.endpoints]

@@ -127,11 +127,9 @@ def make_key(folder: Path, role: str, name: str = "") -> Path:
     """
     from pinfold.transport.sockets import generate_key_pair
 
-    file, pair, allowlist_file = (
-        key_file_path(folder, name or role),
-        generate_key_pair(),
-        folder / ALLOWLIST_NAME,
-    )
+    file = key_file_path(folder, name or role)
+    pair = generate_key_pair()
+    allowlist_file = folder / ALLOWLIST_NAME
     read_allowlist(allowlist_file)  # fail before creating the key if the allowlist is invalid
     write_key(file, role, pair)
     if role != DIRECTORY:
@@ -220,7 +218,8 @@ def write_allowlist(file: Path, roles: Mapping[str, str]) -> None:
     """
     if len(roles) > KEYS_MAX:
         raise KeyFileError(f"{file} would have {len(roles)} keys; the limit is {KEYS_MAX}")
-    previous, lines = read_allowlist(file), list[str]()
+    previous = read_allowlist(file)
+    lines = list[str]()
     for line in read_text(file, ALLOWLIST_BYTES_MAX).splitlines() if file.exists() else ():
         entry, separator, comment = line.partition("#")
         if not (fields := entry.split()):
@@ -255,7 +254,8 @@ class AllowlistFile:
         stamp = self._read_inode_ctime_and_size()
         if stamp == self._last_stamp:
             return None
-        is_first_read, self._last_stamp = self._last_stamp is None, stamp
+        is_first_read = self._last_stamp is None
+        self._last_stamp = stamp
         if not stamp and not is_first_read:
             raise KeyFileError(
                 f"the allowlist {self.file} is missing; the last version stays in effect"

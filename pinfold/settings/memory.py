@@ -44,7 +44,8 @@ def describe_memory_overcommit(dram_bytes: int, nodes: int = 1) -> str:
 
     The kernel would kill such nodes.
     """
-    limit, needed = read_cgroup_limit(), nodes * (dram_bytes + OVERHEAD_BYTES)
+    limit = read_cgroup_limit()
+    needed = nodes * (dram_bytes + OVERHEAD_BYTES)
     if limit is None or needed <= limit or not dram_bytes:
         return ""
     demand = (

@@ -32,7 +32,8 @@ def apply_site(values: dict[str, Any], origins: dict[str, str], file: Path | Non
             "directory.data": Path("pinfold-data", CELL, "directory"),
         }.items():
             if origins[path] == "default":
-                values[path], origins[path] = value, SITE_ORIGIN
+                values[path] = value
+                origins[path] = SITE_ORIGIN
     if cell := values["site.cell"].lower():
         values["site.cell"] = cell
         for path, value in values.items():

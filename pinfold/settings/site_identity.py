@@ -48,7 +48,8 @@ def _make_identity(roles: Mapping[str, str], directories: Iterable[str] = ()) ->
 
 def _read_own_identity(settings: Settings) -> Identity:
     """Return the server keys in this host's files. No host needs to have all of those files."""
-    roles, addresses = dict[str, str](), settings.client.endpoints
+    roles = dict[str, str]()
+    addresses = settings.client.endpoints
     with suppress(ValueError):
         addresses = sum(parse_cell_endpoints(addresses).values(), ())
     with suppress(KeyFileError):
@@ -91,7 +92,8 @@ def _infer_etcd_owner(etcd: EtcdClient) -> Identity:
     from pinfold.backends.metadata.election import Election
     from pinfold.backends.metadata.etcd_allowlist import ALLOWED, MERGED_FILES
 
-    roles, election = dict[str, str](), Election(etcd, "", 20)
+    roles = dict[str, str]()
+    election = Election(etcd, "", 20)
     for prefix in (MERGED_FILES, ALLOWED):
         for entry in etcd.read_prefix_snapshot(prefix).values():
             roles |= json.loads(entry.value)
@@ -105,7 +107,8 @@ def check_folder_site(settings: Settings, *, claim: bool = False) -> None:
 
     if not settings.site.folder:
         return
-    file, own = settings.directory.data / SITE_NAME, _read_own_identity(settings)
+    file = settings.directory.data / SITE_NAME
+    own = _read_own_identity(settings)
     try:
         owner = set(file.read_text("utf-8", "replace").split())
     except (FileNotFoundError, NotADirectoryError):

@@ -183,7 +183,8 @@ def _parse_text_as_toml_value(spec: SettingSpec, text: str) -> Any:
 
 def _convert_toml_value(spec: SettingSpec, raw: Any) -> Any:
     """Convert a TOML value to the setting's type. Raises ValueError, possibly without a message."""
-    kind, raw = spec.kind, _parse_text_as_toml_value(spec, raw) if isinstance(raw, str) else raw
+    kind = spec.kind
+    raw = _parse_text_as_toml_value(spec, raw) if isinstance(raw, str) else raw
     if kind in (SettingKind.DURATION, SettingKind.SIZE) and type(raw) in (str, int, float):
         return (parse_duration_ms if kind is SettingKind.DURATION else parse_size_bytes)(str(raw))
     has_expected_type = type(raw) is {
@@ -258,7 +259,8 @@ def make_unknown_name_error(
     origin: str, category: str, name: str, candidates: Iterable[str]
 ) -> ConfigError:
     """Return the error for an unknown name, with the closest known name as a suggestion."""
-    names, name = list(candidates), name[:200]
+    names = list(candidates)
+    name = name[:200]
     closest = difflib.get_close_matches(name, names, 1, 0.5)
     hint = f"; did you mean {closest[0]!r}?" if closest else f"; choose one of {', '.join(names)}"
     return ConfigError(f"{origin}: unknown {category} {name!r}{hint}")
@@ -414,7 +416,8 @@ def load(
     file = Path(os.path.expanduser(file)) if file else None
     if file:
         _collect_file(collected, file)
-    values, origins = {}, {}
+    values = {}
+    origins = {}
     for spec in SPECS_BY_PATH.values():
         values[spec.path] = collected.values.get(spec.path, spec.default)
         origins[spec.path] = collected.origins.get(spec.path, "default")

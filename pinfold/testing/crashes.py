@@ -24,9 +24,14 @@ from unittest import SkipTest
 
 SYNC_CALLS: Final = {"x86_64": (26, 74, 75, 306), "aarch64": (227, 82, 83, 267)}
 """System call numbers of msync, fsync, fdatasync and syncfs."""
-_PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _MODE_FILTER = 22, 38, 2
-_LOAD_NUMBER, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
-_ALLOW, _ERRNO = 0x7FFF_0000, 0x0005_0000
+_PR_SET_SECCOMP = 22
+_PR_SET_NO_NEW_PRIVS = 38
+_MODE_FILTER = 2
+_LOAD_NUMBER = 0x20
+_JUMP_IF_EQUAL = 0x15
+_RETURN = 0x06
+_ALLOW = 0x7FFF_0000
+_ERRNO = 0x0005_0000
 
 
 def fail_syncs_in_this_thread() -> None:

@@ -72,7 +72,9 @@ class EmbeddingSuite:
     async def run(self) -> None:
         """Run the suite and kill the endpoints. Raises AssertionError if the host is wrong."""
         with TemporaryDirectory() as folder:
-            fault, recorder, clients = CommitFault(folder), Recorder(), []
+            fault = CommitFault(folder)
+            recorder = Recorder()
+            clients = []
             try:
                 for name in ("directory", *NODES):
                     await self.start(name, fault)
@@ -119,7 +121,8 @@ class EmbeddingSuite:
     @asynccontextmanager
     async def _check_store(self, client: ClientEndpoint) -> AsyncIterator[None]:
         """Check that a pin, an unpin and an eviction survive a restart."""
-        kept, evicted = await self._recover(client), await self._recover(client)
+        kept = await self._recover(client)
+        evicted = await self._recover(client)
         await client.evict_cache(evicted)
         await client.unpin_cache((await client.pin_cache(kept)).hold)
         hold = (await client.pin_cache(kept)).hold
@@ -174,7 +177,8 @@ class EmbeddingSuite:
 
     async def _fail_commits(self, client: ClientEndpoint, key: Key, fault: CommitFault) -> None:
         """Pin a group while every commit fails, and unpin it after a restart."""
-        fail, failed = fault._get_flag("fail"), fault._get_flag("failed")
+        fail = fault._get_flag("fail")
+        failed = fault._get_flag("failed")
         failed.unlink(missing_ok=True)
         await self._retry(client.status)  # or the fault may hit the commit of the previous call
         fail.touch()

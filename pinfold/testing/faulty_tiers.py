@@ -410,7 +410,8 @@ class TierWithCustomPublishSteps(SsdTier):
     steps: tuple[str, ...] = ("write", "sync", "rename", "sync_directory")
 
     def _publish_file(self, copy: CopyId, pending: PendingFile, header: BlockFileHeader) -> None:
-        part, final = partial_file_name(copy), published_file_name(copy)
+        part = partial_file_name(copy)
+        final = published_file_name(copy)
         header_data = memoryview(
             encode_header(copy, header.spec, header.checksums, header.manifest)
         )
@@ -457,7 +458,8 @@ class TierWritingWithoutTemporaryFile(SsdTier):
     seen_by = _POWER_LOSS_TEST
 
     def _publish_file(self, copy: CopyId, pending: PendingFile, header: BlockFileHeader) -> None:
-        part, final = partial_file_name(copy), published_file_name(copy)
+        part = partial_file_name(copy)
+        final = published_file_name(copy)
         body = self._files.read(part, 0, header.layout.file_bytes)
         header_data = encode_header(copy, header.spec, header.checksums, header.manifest)
         self._files.create(final, len(body))

@@ -167,7 +167,8 @@ class TierConformance:
 
     def test_what_was_written_is_what_is_loaded(self) -> None:
         """`load` returns the written blocks and their checksums, in the requested order."""
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         self.write(tier, sample, (2,))
         self.write(tier, sample, (3, 0, 1))
         _seal(tier, sample)
@@ -183,7 +184,8 @@ class TierConformance:
 
     def test_a_block_written_again_before_sealing_is_replaced(self) -> None:
         """Rewriting a block before `verify` replaces the block's earlier data."""
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         _write_zeros(tier, sample)
         self.put(tier, sample)
         self.assert_readable(tier, sample)
@@ -203,7 +205,8 @@ class TierConformance:
 
     def test_given_buffers_are_not_kept(self) -> None:
         """Modifying a buffer after `write` does not change the stored data."""
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         buffers = tuple(bytearray(block) for block in sample.data)
         tier.write(sample.instance, sample.spec, sample.blocks, sample.checksums, buffers)
         for buffer in buffers:
@@ -213,7 +216,8 @@ class TierConformance:
 
     def test_returned_buffers_belong_to_the_caller(self) -> None:
         """Loaded buffers stay intact after the instance is released and its slots are reused."""
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         self.put(tier, sample)
         _, data = _load(tier, sample)
         tier.release(sample.instance)
@@ -245,14 +249,16 @@ class TierConformance:
 
     def test_an_unsealed_copy_cannot_be_read(self) -> None:
         """`load` raises TierLost until `verify` has published the copy."""
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         expect_error(TierLost, _load, tier, sample, 0)
         self.write(tier, sample)
         expect_error(TierLost, _load, tier, sample, 0)
 
     def test_a_copy_with_a_missing_block_is_not_sealed(self) -> None:
         """`verify` raises TierLost until every block of the copy has been written."""
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         expect_error(TierLost, _seal, tier, sample)
         self.write(tier, sample, (0, 1, 2))
         expect_error(TierLost, _seal, tier, sample)
@@ -261,14 +267,18 @@ class TierConformance:
 
     def test_bytes_of_another_manifest_are_not_sealed(self) -> None:
         """`verify` raises TierCorrupt for the wrong manifest, and does not seal the instance."""
-        tier, sample, other = self.fresh(), self.sample(1), self.sample(2)
+        tier = self.fresh()
+        sample = self.sample(1)
+        other = self.sample(2)
         self.write(tier, sample)
         expect_error(TierCorrupt, tier.verify, sample.instance, sample.spec, other.manifest)
         self.put(tier, sample)  # succeeds because the failed `verify` left the instance writable
 
     def test_verification_reads_what_is_there(self) -> None:
         """`verify` rereads the stored data, and detects a flipped bit before and after sealing."""
-        tier, first, second = self.fresh(), self.sample(1), self.sample(2)
+        tier = self.fresh()
+        first = self.sample(1)
+        second = self.sample(2)
         self.write(tier, first)
         self.turn_a_bit(tier, first, 2)
         expect_error(TierCorrupt, _seal, tier, first)
@@ -278,7 +288,8 @@ class TierConformance:
 
     def test_a_turned_bit_is_never_returned(self) -> None:
         """`load` raises TierCorrupt instead of returning a block with a flipped bit."""
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         self.put(tier, sample)
         self.turn_a_bit(tier, sample, 2)
         expect_error(TierCorrupt, _load, tier, sample, 2)
@@ -286,7 +297,8 @@ class TierConformance:
 
     def test_a_sealed_copy_is_never_written_again(self) -> None:
         """After `verify` has published a copy, a write to it fails and leaves its data intact."""
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         self.put(tier, sample)
         expect_error(TierError, _write_zeros, tier, sample)
         self.assert_readable(tier, sample)
@@ -295,8 +307,12 @@ class TierConformance:
         """An invalid block index, size, buffer or checksum algorithm raises TierRefused and changes
         nothing.
         """
-        tier, sample = self.fresh(), self.sample(1)
-        instance, spec, sums, data = sample.instance, sample.spec, sample.checksums, sample.data
+        tier = self.fresh()
+        sample = self.sample(1)
+        instance = sample.instance
+        spec = sample.spec
+        sums = sample.checksums
+        data = sample.data
         for blocks, buffers in (
             ((0,), (data[0] + b"x",)),
             ((0,), (data[0][:-1],)),
@@ -317,7 +333,9 @@ class TierConformance:
 
     def test_a_released_copy_is_gone(self) -> None:
         """After `release`, a copy can no longer be loaded, verified, found or listed."""
-        tier, first, second = self.fresh(), self.sample(1), self.sample(2)
+        tier = self.fresh()
+        first = self.sample(1)
+        second = self.sample(2)
         self.put(tier, first)
         assert tier.find(first.copy, verify_bytes=False) == Found(
             first.copy, first.spec, first.manifest, first.checksums
@@ -331,7 +349,8 @@ class TierConformance:
 
     def test_release_of_what_is_not_there_succeeds(self) -> None:
         """`release` is idempotent, and accepts an instance that does not exist."""
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         tier.release(sample.instance)
         self.put(tier, sample)
         tier.release(sample.instance)
@@ -341,7 +360,10 @@ class TierConformance:
         """Releasing one copy does not affect other copies, whether published or still being
         written.
         """
-        tier, first, second, third = self.fresh(), self.sample(1), self.sample(2), self.sample(3)
+        tier = self.fresh()
+        first = self.sample(1)
+        second = self.sample(2)
+        third = self.sample(3)
         self.put(tier, first)
         self.put(tier, second)
         self.write(tier, third)
@@ -354,7 +376,8 @@ class TierConformance:
         """A delayed `release` of an old instance does not free a newer instance of the same
         copy.
         """
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         self.put(tier, sample)
         tier.release(sample.instance)
         newer = self.sample(1)
@@ -367,7 +390,8 @@ class TierConformance:
 
     def test_scan_tells_every_sealed_copy_and_nothing_else(self) -> None:
         """`scan` reports exactly the sealed copies, in order of copy ID."""
-        tier, samples = self.fresh(), [self.sample(number) for number in (3, 1, 2, 4)]
+        tier = self.fresh()
+        samples = [self.sample(number) for number in (3, 1, 2, 4)]
         for sample in samples[:3]:
             self.put(tier, sample)
         self.write(tier, samples[3])
@@ -382,7 +406,8 @@ class TierConformance:
 
     def test_copies_names_all_that_takes_room(self) -> None:
         """`copies` lists every copy that occupies space, including unsealed ones."""
-        tier, samples = self.fresh(), [self.sample(number) for number in (3, 1, 2)]
+        tier = self.fresh()
+        samples = [self.sample(number) for number in (3, 1, 2)]
         assert tier.copies() == ()
         self.put(tier, samples[0])
         self.write(tier, samples[1])
@@ -396,7 +421,9 @@ class TierConformance:
         if tier is None:
             raise SkipTest("`open_small_tier` returned no tier, so capacity limits are not tested")
         self.keep(tier)
-        first, second, third = self.sample(1), self.sample(2), self.sample(3)
+        first = self.sample(1)
+        second = self.sample(2)
+        third = self.sample(3)
         self.put(tier, first)
         expect_error(TierFull, self.write, tier, second)
         expect_error(TierLost, _seal, tier, second)
@@ -407,7 +434,8 @@ class TierConformance:
 
     def test_a_closed_tier_refuses_and_closes_twice(self) -> None:
         """`close` is idempotent, and other calls then raise TierRefused."""
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         self.put(tier, sample)
         tier.close()
         tier.close()
@@ -495,7 +523,8 @@ class FolderTierConformance(TierConformance):
 
     def test_sealed_copies_survive_reopening(self) -> None:
         """Published copies are still listed and readable after the tier is closed and reopened."""
-        tier, samples = self.fresh(), [self.sample(1), self.sample(2)]
+        tier = self.fresh()
+        samples = [self.sample(1), self.sample(2)]
         for sample in samples:
             self.put(tier, sample)
         tier.close()
@@ -507,7 +536,9 @@ class FolderTierConformance(TierConformance):
 
     def test_no_other_user_may_read_the_bytes(self) -> None:
         """The folder and its files are accessible only to the Unix user that created them."""
-        tier, first, second = self.fresh(), self.sample(1), self.sample(2)
+        tier = self.fresh()
+        first = self.sample(1)
+        second = self.sample(2)
         self.put(tier, first)
         self.write(tier, second)
         open_to_others = [
@@ -518,7 +549,9 @@ class FolderTierConformance(TierConformance):
 
     def test_a_folder_that_is_away_is_not_an_empty_one(self) -> None:
         """While the folder is missing or unmounted, calls fail instead of reporting it as empty."""
-        tier, first, second = self.fresh(), self.sample(1), self.sample(2)
+        tier = self.fresh()
+        first = self.sample(1)
+        second = self.sample(2)
         tier.claim("c1 pool", marked=False, used=False)
         self.put(tier, first)
         for _ in self.outages():
@@ -546,7 +579,8 @@ class FolderTierConformance(TierConformance):
         """`claim` writes a mark only into a new folder, or one from a version of pinfold without
         marks.
         """
-        tier, sample = self.fresh(), self.sample(1)
+        tier = self.fresh()
+        sample = self.sample(1)
         expect_error(TierIo, lambda: tier.claim("c1 pool", marked=True, used=True))
         tier.close()
         tier = self.fresh()
@@ -558,7 +592,9 @@ class FolderTierConformance(TierConformance):
 
     def test_unsealed_copies_are_not_readable_after_reopening(self) -> None:
         """Copies that were written but never verified cannot be read after the tier is reopened."""
-        tier, first, second = self.fresh(), self.sample(1), self.sample(2)
+        tier = self.fresh()
+        first = self.sample(1)
+        second = self.sample(2)
         self.write(tier, first)
         self.write(tier, second, (0,))
         tier.close()
@@ -580,7 +616,8 @@ class FolderTierConformance(TierConformance):
         if self.exclusive:
             expect_error(TierRefused, self.open_in, self.folder / "tier")
             tier.close()
-        other, sample = self.fresh(), self.sample(1)
+        other = self.fresh()
+        sample = self.sample(1)
         self.put(other, sample)
         if not self.exclusive:
             self.assert_readable(tier, sample)
@@ -653,7 +690,8 @@ class FileTierConformance(FolderTierConformance):
     def test_a_scan_does_not_take_what_cannot_be_read_for_damaged(self) -> None:
         """`scan` reports a copy with a read error as `unread`, not as `damaged`."""
         files = FailingFiles(self.folder / "tier")
-        tier, sample = self.open_in(self.folder / "tier", files), self.sample(1)
+        tier = self.open_in(self.folder / "tier", files)
+        sample = self.sample(1)
         self.keep(tier)
         self.put(tier, sample)
         files.failing = True
@@ -672,7 +710,8 @@ class FileTierConformance(FolderTierConformance):
         first, second = self.sample(1), self.sample(2)
         for name in (f"{first.copy}.blocks", f"{second.copy}.part"):
             (self.folder / "tier" / name).mkdir(parents=True)
-        tier, third = self.fresh(), self.sample(3)
+        tier = self.fresh()
+        third = self.sample(3)
         self.put(tier, third)
         report = tier.scan()
         assert [found.copy for found in report.found] == [third.copy]

@@ -102,7 +102,8 @@ def _choose_facets(value: Any) -> tuple[Facet, ...]:
 
 def is_library(names: Any) -> bool:
     """Return whether a module's dictionary belongs to Python or to an installed package."""
-    package, file = str(names.get("__name__")).partition(".")[0], str(names.get("__file__"))
+    package = str(names.get("__name__")).partition(".")[0]
+    file = str(names.get("__file__"))
     if package in sys.stdlib_module_names:
         return file == "None" or "python" in file.lower() or file.startswith(sys.base_prefix)
     return package in ("transitions", "attr", "pinfold") or "-packages" in file
@@ -195,12 +196,14 @@ class Heap:
 
     def _scan_code(self, function: FunctionType) -> bool:
         """Watch the globals that a function names. Return whether its code is new user code."""
-        names, code = function.__globals__, function.__code__
+        names = function.__globals__
+        code = function.__code__
         if (id(names), code) in self._globals or not self._is_own(names):
             return False
         self._globals.add((id(names), code))
         for instruction in _list_instructions(code):
-            word, operation = instruction.argval, instruction.opname
+            word = instruction.argval
+            operation = instruction.opname
             if not isinstance(word, str) or word.startswith("__"):
                 continue
             if "FAST" not in operation:
@@ -236,7 +239,9 @@ class Heap:
             self._pending += [(child, name) for child in saved.contents]
 
     def _build_views(self) -> None:
-        quiet, self._quiet, self._views = self._quiet, [], []
+        quiet = self._quiet
+        self._quiet = []
+        self._views = []
         for saved in quiet:
             if saved.has_changed():
                 self._polled.append(saved)
@@ -261,7 +266,8 @@ class HeapEncoder:
     """Computes the key and layout (see `Freezer`) of one snapshot, and saves its mutable parts."""
 
     def __init__(self, heap: Heap, is_fixed: Callable[[Any], bool]) -> None:
-        self._heap, self._is_fixed = heap, is_fixed
+        self._heap = heap
+        self._is_fixed = is_fixed
         self._numbers: dict[int, tuple[int, Any]] = {}
         self.saved: list[SavedFacet] = []
         self.layout: list[Any] = []

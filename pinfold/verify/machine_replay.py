@@ -63,7 +63,8 @@ def confirm_verdict(search: MachineSearch, stop: SearchStopped | None) -> None:
 
 def _replay_path(search: MachineSearch, number: int) -> Any:
     """Take the steps to a state one after another, without any saved state but the first."""
-    models, state = search.problem.models, search.problem.initial
+    models = search.problem.models
+    state = search.problem.initial
     if models:
         models.restore(state)
     for target in search.find_path(number)[1:]:
@@ -96,7 +97,8 @@ def _find_failure(search: MachineSearch, number: int, state: Any) -> SearchStopp
 @contextmanager
 def _refuse_outside_inputs() -> Iterator[None]:
     """Refuse clocks, random numbers, threads and files, which may be the same in every replay."""
-    used, stores = list[str](), list[str]()
+    used = list[str]()
+    stores = list[str]()
     generator = getattr(sys.modules.get("random"), "_inst", used)
 
     def note_call(frame: FrameType, event: str, function: Any) -> None:

@@ -65,7 +65,8 @@ class MachineSearch:
     """One search. If `is_exact`, equal states with different layouts count as different."""
 
     def __init__(self, problem: MachineProblem, is_exact: bool) -> None:
-        self.problem, self._is_exact = problem, is_exact
+        self.problem = problem
+        self._is_exact = is_exact
         self.states: list[Any] = []
         self.arrivals: list[tuple[int, str]] = []
         """The parent of each state, and the step from there."""
@@ -98,14 +99,17 @@ class MachineSearch:
         return None
 
     def _visit_states(self) -> None:
-        problem, states = self.problem, self.states
+        problem = self.problem
+        states = self.states
         self._add_state(problem.initial, b"", 0, "start")
         self.check(0, problem.initial)
-        depth, level_end = 0, 1
+        depth = 0
+        level_end = 1
         for number, state in enumerate(states):
             known = len(states)
             if number == level_end:
-                depth, level_end = depth + 1, known
+                depth = depth + 1
+                level_end = known
             if depth >= DEPTH_MAX or known > problem.states_max:
                 limit = f"depth {depth}" if depth >= DEPTH_MAX else f"{problem.states_max} states"
                 raise SearchStopped(CheckOutcome.INCOMPLETE, f"stopped at {limit}", known - 1)
@@ -121,7 +125,9 @@ class MachineSearch:
     def expand(self, number: int, state: Any) -> list[int]:
         """Return the numbers of a state's successors, and add those that are new."""
         targets: list[int] = []
-        find, fired, uses_marshal = self._marshaled.get, self.fired, self._uses_marshal
+        find = self._marshaled.get
+        fired = self.fired
+        uses_marshal = self._uses_marshal
         try:
             pairs = self.problem.successors(state)
             for pair in (
@@ -133,7 +139,8 @@ class MachineSearch:
                 try:
                     data = dumps(after, MARSHAL_VERSION) if uses_marshal else b""
                 except ValueError:
-                    data, self._uses_marshal = b"", False
+                    data = b""
+                    self._uses_marshal = False
                 target = find(data)
                 if target is None:
                     fired[label] = number
@@ -170,7 +177,8 @@ class MachineSearch:
         return number
 
     def _refuse_change(self, name: str, number: int) -> None:
-        state, data = self.states[number], self._mutable[number]
+        state = self.states[number]
+        data = self._mutable[number]
         try:
             is_same = bool(data) and dumps(state, MARSHAL_VERSION) == data
         except ValueError:

@@ -26,7 +26,8 @@ MARSHAL_VERSION: Final = 2
 
 _EXACT: Final = frozenset({str, int, type(None)})
 """Values of these types are equal only if they behave alike, unlike `1`, `1.0` and `True`."""
-_are_exact, _are_scalars = _EXACT.issuperset, (SCALARS - {bytes}).issuperset
+_are_exact = _EXACT.issuperset
+_are_scalars = (SCALARS - {bytes}).issuperset
 
 
 class BadMachine(PinfoldError):
@@ -52,7 +53,9 @@ class Freezer:
         It is empty for an immutable state.
         """
         if self._layout:
-            self._layout, self._mutables, self._parts = [], {}, []
+            self._layout = []
+            self._mutables = {}
+            self._parts = []
         self._has_objects = False
         try:
             return self._convert(state), tuple(self._layout)

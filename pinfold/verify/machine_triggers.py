@@ -50,7 +50,8 @@ def _has_state(machine: Any, name: str) -> bool:
 
 def _is_automatic(machine: Any, trigger: str) -> bool:
     """Return whether an event has only the transitions that `auto_transitions` gave it."""
-    is_nested, attribute = _is_a(machine, "HierarchicalMachine"), machine.model_attribute
+    is_nested = _is_a(machine, "HierarchicalMachine")
+    attribute = machine.model_attribute
     target = trigger.removeprefix(
         "to_" if is_nested or attribute == "state" else f"to_{attribute}_"
     )
@@ -97,7 +98,8 @@ class Models:
     def __init__(self, machine: Any) -> None:
         if not machine.models:
             raise BadMachine("the machine must have a model")
-        self._machine, self._models = machine, list(machine.models)
+        self._machine = machine
+        self._models = list(machine.models)
         if not all(
             INSTANCE in list_facets(each.__class__) and type(each) is each.__class__
             for each in self._models
@@ -195,7 +197,9 @@ class Models:
                 f"{self.trying!r} adds, changes or removes transitions or models: "
                 "declare them all first, and use conditions"
             )
-        encoder, key, models = HeapEncoder(self._heap, is_machine), list[Any](), []
+        encoder = HeapEncoder(self._heap, is_machine)
+        key = list[Any]()
+        models = []
         for state, scope in self._scopes:
             state._scope = scope  # a transition replaces this empty list with another
         changes = self._heap.list_changes()
@@ -278,7 +282,9 @@ class Models:
     def fire(self, label: str) -> MachineSnapshot | None:
         """Take a step from the current state. Return None if the machine rejects the trigger."""
         machine, model, trigger = self.steps[label]
-        before, self._current, self.trying = self._current, None, label
+        before = self._current
+        self._current = None
+        self.trying = label
         try:
             with self._observe(machine):
                 machine._get_trigger(model, trigger)  # `model.trigger` may be something else
@@ -296,7 +302,8 @@ class Models:
                 self._current = before
             self.trying = ""
             return None
-        after, self.trying = self.save(), ""
+        after = self.save()
+        self.trying = ""
         return after
 
     @contextmanager

@@ -47,7 +47,8 @@ class MachineResult:
     @property
     def diagram(self) -> str:
         """The counterexample as a Mermaid state diagram, or "" if there is none."""
-        lines, source = [], "[*]"
+        lines = []
+        source = "[*]"
         for number, (step, change) in enumerate(self._list_changes()):
             lines.append(f"    s{number}: {_escape(change)}")
             lines.append(f"    {source} --> s{number}: {_escape(step)}")
@@ -103,10 +104,12 @@ def check_machine(
     )
     if not (checks or deadlocks or goal) or not all(map(callable, checks)):
         raise BadMachine("`invariants` must be a list of one or more functions")
-    models, outside = None, Heap([successors])
+    models = None
+    outside = Heap([successors])
     if successors is None:
         models = Models(initial)
-        initial, successors = models.save(), models.fire_triggers
+        initial = models.save()
+        successors = models.fire_triggers
     else:
         outside.track((successors, checks, goal), "successors")
     problem = MachineProblem(
@@ -124,7 +127,9 @@ def check_machine(
 
 
 def _find_verdict(search: MachineSearch) -> MachineResult:
-    stop, count, models = search.run(), len(search.states), search.problem.models
+    stop = search.run()
+    count = len(search.states)
+    models = search.problem.models
     confirm_verdict(search, stop)
     if stop is None:
         what = f"no violation in all {count:,} states" + ", but no step fired" * (not search.fired)

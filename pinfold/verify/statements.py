@@ -61,7 +61,8 @@ def summarize_saved_lines(folder: Path, *, with_scoring: bool) -> StatementCover
     for saved in folder.iterdir():
         for file, lines in json.loads(saved.read_text()).items():
             executed.setdefault(file, set()).update(lines)
-    count, never_run = 0, {}
+    count = 0
+    never_run = {}
     for path in sorted(path for machine in MACHINES for path in (CORE / machine).rglob("*.py")):
         if with_scoring or path.stem not in SCORING_MODULES:
             statements = list(_list_statements(ast.parse(path.read_bytes()), False))

@@ -53,7 +53,8 @@ def fetch_inventory(endpoint: str, key: KeyPair | None = None) -> list[Inventory
     with ClientWire(
         f"client/audit-{clock_ms()}-{strip_public_key(endpoint)[-5:]}", key=key
     ) as wire:
-        more, after = True, NO_COPY
+        more = True
+        after = NO_COPY
         while more:
             page = _fetch_inventory_page(wire, endpoint, after, f"page-{len(entries)}")
             entries += page.entries
@@ -65,7 +66,8 @@ def fetch_inventory(endpoint: str, key: KeyPair | None = None) -> list[Inventory
 def _fetch_inventory_page(
     wire: ClientWire, endpoint: str, after: CopyId, token: str
 ) -> CopiesListed:
-    deadline, retry_at = clock_ms() + TIMEOUT_MS, 0
+    deadline = clock_ms() + TIMEOUT_MS
+    retry_at = 0
     while clock_ms() < deadline:
         if clock_ms() >= retry_at:
             retry_at = clock_ms() + RETRY_MS

@@ -151,7 +151,8 @@ class OpenLoopLoad(ReplayingClient):
                 raise WorldError(f"ANSWER-1: {len(in_flight)} calls did not return")
             time.sleep(1 / CALLS_PER_S)
             for future in [future for future in in_flight if future.done()]:
-                (step, node, op, is_scored), outcome = in_flight.pop(future), future.result()
+                (step, node, op, is_scored) = in_flight.pop(future)
+                outcome = future.result()
                 self._record_result(op, outcome)
                 if step == "move" and isinstance(outcome.value, PutDone):
                     self.caller.submit(
@@ -220,7 +221,8 @@ class OpenLoopLoad(ReplayingClient):
         Return the groups whose pin or copy is gone, and remove them from `held`.
         """
         lost: list[PutDone] = []
-        unverified, deadline = self.held[node], time.monotonic() + RECOVER_S
+        unverified = self.held[node]
+        deadline = time.monotonic() + RECOVER_S
         while unverified:
             if time.monotonic() > deadline:
                 raise WorldError(

@@ -61,7 +61,8 @@ class _Cache:
     """The runs of one cache, and their eviction order."""
 
     def __init__(self, policy: str) -> None:
-        self.score, self.weights = POLICIES[policy], Weights()
+        self.score = POLICIES[policy]
+        self.weights = Weights()
         self.runs_of: dict[GroupId, list[_Run]] = {}
         """The runs that contain each chunk, shortest first."""
         self.children: dict[GroupId | None, int] = {}
@@ -78,7 +79,9 @@ class _Cache:
 
     def hit_run(self, run: _Run, last: GroupId, now: int, *, branches: bool) -> _Run:
         """Return the run that gets a hit ending in `last`: this one, or a new copy of its head."""
-        length, hits, run.hits = run.chunks.index(last) + 1, run.hits, None
+        length = run.chunks.index(last) + 1
+        hits = run.hits
+        run.hits = None
         if length == len(run.chunks):
             return run
         is_short = branches and is_short_head(length, len(run.chunks))
@@ -88,7 +91,8 @@ class _Cache:
         if not (is_short or is_tail_stale(self.clock - hits[2], self.size)):
             run.hits = length, hits[1], hits[2]
             return run
-        head, run.stats = self.add_run(run.chunks[:length], run.stats.parent, now), hits[1]
+        head = self.add_run(run.chunks[:length], run.stats.parent, now)
+        run.stats = hits[1]
         self.queue_if_leaf(run)
         return head
 
@@ -106,7 +110,8 @@ class _Cache:
             *_, entry, run = heappop(self.leaves)
             if entry != run.entry or not self.is_leaf(run):
                 continue
-            self.size, parent = self.size - len(run.chunks), run.stats.parent
+            self.size = self.size - len(run.chunks)
+            parent = run.stats.parent
             for chunk in run.chunks:
                 self.runs_of[chunk].remove(run)
                 if not self.runs_of[chunk]:
@@ -125,9 +130,12 @@ def simulate_prefix_hit_lengths(
 
     The cache uses the default watermarks, and stores up to `run` chunks as one group.
     """
-    config, run = DirectoryConfig(), max(1, min(run, capacity // RUNS_IN_MEMORY))
+    config = DirectoryConfig()
+    run = max(1, min(run, capacity // RUNS_IN_MEMORY))
     high, low = capacity * config.high // 1000, capacity * config.low // 1000
-    cache, model, touches = _Cache(policy), ReuseModel(), 0
+    cache = _Cache(policy)
+    model = ReuseModel()
+    touches = 0
     for now, chain in enumerate(chains):
         found = [runs[0] if runs else None for runs in map(cache.runs_of.get, chain)]
         counts = [each.stats.accesses if each else 0 for each in found]
@@ -138,7 +146,10 @@ def simulate_prefix_hit_lengths(
             if policy == ADAPTIVE
             else [(0, count + 1) for count in counts]
         )
-        touches, clock, start, used = touches + len(chain), cache.clock, 0, []
+        touches = touches + len(chain)
+        clock = cache.clock
+        start = 0
+        used = []
         for end, hit in enumerate(found, 1):
             goes_on = end < len(chain)
             if goes_on and found[end] is hit:
@@ -150,9 +161,13 @@ def simulate_prefix_hit_lengths(
                 used.append(
                     cache.add_run(chain[start:end], chain[start - 1] if start else None, now)
                 )
-            stats, (bonus, count), start = used[-1].stats, values[end - 1], end
-            stats.last_touch, stats.last_access_ms = touches - end + 1, now
-            stats.accesses, stats.value = count, clock + bonus
+            stats = used[-1].stats
+            (bonus, count) = values[end - 1]
+            start = end
+            stats.last_touch = touches - end + 1
+            stats.last_access_ms = now
+            stats.accesses = count
+            stats.value = clock + bonus
         for each in used:
             cache.queue_if_leaf(each)
         cache.evict_to(low if cache.size > high else high)

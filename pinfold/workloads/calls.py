@@ -137,9 +137,13 @@ class Caller:
         self, future: CallFuture, timeout_ms: int, started_ns: int, ended_ns: dict[object, int]
     ) -> CallResult:
         try:
-            value, refusal, definite = self._loop.wait(future, timeout_ms).value, None, True
+            value = self._loop.wait(future, timeout_ms).value
+            refusal = None
+            definite = True
         except CallFailed as error:
-            value, refusal, definite = None, error.refusal, error.definite
+            value = None
+            refusal = error.refusal
+            definite = error.definite
         # A future wakes its waiters before it runs its callbacks.
         latency_ns = ended_ns.get(future, time.perf_counter_ns()) - started_ns
         return CallResult(value, refusal, definite, latency_ns)

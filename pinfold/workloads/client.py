@@ -128,7 +128,9 @@ class ReplayingClient:
         groups are not yet cached.
         """
         repetition, position = divmod(index, len(self.requests))
-        request, name, tally = self.requests[position], f"r{index}", self.tally
+        request = self.requests[position]
+        name = f"r{index}"
+        tally = self.tally
         chain = generator.make_groups(
             request,
             self.options.group_blocks,
@@ -228,7 +230,8 @@ class ReplayingClient:
         """
         self.caller.flush_history()
         report = {"tally": self.tally.to_json_value(), "problems": self.problems}
-        self.tally, self.problems = Tally(), []
+        self.tally = Tally()
+        self.problems = []
         return report
 
     def _call_and_record(self, operation: str, op: Any, timeout_ms: int = CALL_MS) -> CallResult:

@@ -180,7 +180,8 @@ class WorkloadRun:
 
     def _prepare_cluster(self) -> ClusterOptions:
         """Return the options for the cluster, and record its settings in the report."""
-        options, capacity = self.options, self.options.capacity
+        options = self.options
+        capacity = self.options.capacity
         blocks = count_distinct_blocks(self.requests)
         if capacity is None:
             capacity = 2 * sum(len(request.hash_ids) for request in self.requests)
@@ -220,7 +221,9 @@ class WorkloadRun:
             shutil.rmtree(self.data, ignore_errors=True)
 
     def _run_workload(self, cluster: LocalCluster) -> None:
-        options, pool, poller = self.options, WorkerPool(), StatusPoller(cluster.endpoint)
+        options = self.options
+        pool = WorkerPool()
+        poller = StatusPoller(cluster.endpoint)
         injector = self._make_fault_injector(cluster, poller, pool)
         with ExitStack() as stack:
             stack.callback(injector.abort)
@@ -356,7 +359,9 @@ class WorkloadRun:
         """Add a progress sample to the report if one is due, and log a line after every 10% of the
         run.
         """
-        fraction, samples, tally = self._fraction_done(), self.report.samples, self.report.tally
+        fraction = self._fraction_done()
+        samples = self.report.samples
+        tally = self.report.tally
         if int(fraction * SAMPLES) <= len(samples):
             return
         pids = {member.name: member.pid for member in (cluster.directory, *cluster.nodes.values())}
@@ -439,7 +444,8 @@ class WorkloadRun:
         report = self.report
         report.copy_counters(poller.total_counters())
         report.faults = list(injector.injected)
-        report.kills, report.pauses = injector.kills, injector.pauses
+        report.kills = injector.kills
+        report.pauses = injector.pauses
 
     def _await_quiescence(self, cluster: LocalCluster) -> None:
         """Wait until the cluster is quiescent, and report a violation on timeout (LIVE-1)."""

@@ -122,7 +122,8 @@ class EmbeddedRun:
         return self.report
 
     def _serve_request(self, number: int, request: TraceRequest) -> None:
-        tally, name = self.report.tally, f"r{number}"
+        tally = self.report.tally
+        name = f"r{number}"
         chain = generator.make_groups(request, self.options.group_blocks, self.template)
         tally.requests += 1
         tally.blocks += len(request.hash_ids)
@@ -186,7 +187,8 @@ class EmbeddedRun:
         )
 
     def _audit_and_report(self) -> None:
-        report, cluster = self.report, self.cluster
+        report = self.report
+        cluster = self.cluster
         cluster.advance(5_000)
         invariants.check_all(cluster.state, cluster.config.directory)
         findings = cluster.findings()
@@ -209,7 +211,8 @@ class EmbeddedRun:
 
     def digest(self) -> str:
         """Return a digest of the directory's records and the counters, to compare runs (DET-1)."""
-        state, tally = self.cluster.state, self.report.tally
+        state = self.cluster.state
+        tally = self.report.tally
         hasher = blake2b(digest_size=16)
         for group in state.groups.values():
             hasher.update(ascii(pack(GroupRecord(group, state.copies[group.id]))).encode("ascii"))

@@ -53,10 +53,12 @@ SETTINGS: Final = {
     "node.group": "320KiB",
     "directory.spill": "true",
 }
-STORE_MIB, TOTAL_MIB = 20, 95
+STORE_MIB = 20
+TOTAL_MIB = 95
 GROUP_BLOCKS, BLOCK_BYTES = 4, 20 << 10
 """A group exceeds the transport's `parcel_bytes`, so that it travels on a stream."""
-BASELINE_S, MEASURED_S = 4, 8
+BASELINE_S = 4
+MEASURED_S = 8
 LOSS_LEASE_EXPIRED: Final = "held by a session that was cut off for longer than its lease"
 
 
@@ -190,11 +192,9 @@ class FaultSoak(SoakRun):
 
     def _run_workload(self, cluster: LocalCluster) -> None:
         assert isinstance(cluster, ChaosCluster)
-        worker_options, key, report = (
-            self._make_worker_options(cluster, CLIENT, 0),
-            key_file_path(cluster.keys_folder, ADMIN),
-            self.report,
-        )
+        worker_options = self._make_worker_options(cluster, CLIENT, 0)
+        key = key_file_path(cluster.keys_folder, ADMIN)
+        report = self.report
         poller = StatusPoller(cluster.endpoint, key)
         with Caller(
             cluster.endpoint,
@@ -230,10 +230,8 @@ class FaultSoak(SoakRun):
                 caller.flush_history()
                 self._last_progress_at = time.monotonic()
                 self._check_for_crash_or_stall(cluster)
-                report.seconds, report.losses["acknowledged and held"] = (
-                    self._last_progress_at - self._started_at,
-                    load.held_ever,
-                )
+                report.seconds = self._last_progress_at - self._started_at
+                report.losses["acknowledged and held"] = load.held_ever
         poller.poll_status()
         report.copy_counters(poller.total_counters())
         for problem in score_availability(
@@ -253,10 +251,8 @@ class FaultSoak(SoakRun):
         self, cluster: ChaosCluster, load: OpenLoopLoad, kind: str, scenario: FaultScenario
     ) -> None:
         a, b = self._random.sample(NODES, 2)
-        faulty, fault = (
-            scenario.faulty.format(a=a),
-            FaultRecord(f"{kind} {scenario.location.format(a=a, b=b)}", load.tally.requests),
-        )
+        faulty = scenario.faulty.format(a=a)
+        fault = FaultRecord(f"{kind} {scenario.location.format(a=a, b=b)}", load.tally.requests)
         self.report.faults.append(fault)
         scenario.inject(cluster, a, b)
         killed = [name for name in (DIRECTORY, *NODES) if not cluster.member(name).alive]

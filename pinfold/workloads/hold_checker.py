@@ -104,7 +104,8 @@ class HoldChecker(ReplayingClient):
 
         The others are either lost or temporarily unreadable because of a fault.
         """
-        requested, now = list(groups), time.monotonic()
+        requested = list(groups)
+        now = time.monotonic()
         unreadable = [
             group
             for batch in split_batches(requested, CALLS_IN_FLIGHT_MAX)

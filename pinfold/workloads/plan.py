@@ -120,7 +120,8 @@ def _simulate_hit_rates_at_capacity(
     run: int,
     size: int,
 ) -> CapacityResult:
-    count, chunks = size // chunk_bytes, sum(map(len, chains))
+    count = size // chunk_bytes
+    chunks = sum(map(len, chains))
     return CapacityResult(
         size,
         count,

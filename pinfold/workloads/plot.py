@@ -14,7 +14,11 @@ from math import ceil, floor, isnan, log10
 
 from attrs import define, field
 
-WIDTH, LEFT, RIGHT, TOP, BOTTOM = 720, 64, 20, 16, 44
+WIDTH = 720
+LEFT = 64
+RIGHT = 20
+TOP = 16
+BOTTOM = 44
 SERIES_STYLES = 6
 """The number of series styles in the style sheet. Further series reuse them from the first."""
 
@@ -52,9 +56,13 @@ class Axis:
     ticks: list[float] = field(factory=list)
 
     def position_of(self, value: float) -> float:
-        low, high, clamped = self.low, self.high, min(max(value, self.low), self.high)
+        low = self.low
+        high = self.high
+        clamped = min(max(value, self.low), self.high)
         if self.log:
-            low, high, clamped = log10(low), log10(high), log10(clamped)
+            low = log10(low)
+            high = log10(high)
+            clamped = log10(clamped)
         return self.start + (self.end - self.start) * (clamped - low) / (high - low)
 
 
@@ -163,7 +171,8 @@ def render_line_chart(
         return render_placeholder(title)
     top = TOP + (14 * min(3, len(marks)))
     height = top + 200 + BOTTOM
-    bottom, right = height - BOTTOM, WIDTH - RIGHT
+    bottom = height - BOTTOM
+    right = WIDTH - RIGHT
     xs = [x for x, _ in points]
     if log_x:
         x_axis = make_log_axis_with_exact_bounds(min(xs), max(xs), LEFT, right)

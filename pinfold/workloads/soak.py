@@ -219,7 +219,8 @@ class SoakFaultInjector(FaultInjector):
 
     def _kill_server(self, name: str) -> None:
         super()._kill_server(name)
-        self._loss_cause, self._disk_slots = LOSS_NODE_KILLED, 0
+        self._loss_cause = LOSS_NODE_KILLED
+        self._disk_slots = 0
 
     def _restart_server(self, name: str) -> None:
         """Record the groups that a node may have lost, then restart the server."""
@@ -236,7 +237,8 @@ class SoakFaultInjector(FaultInjector):
         """Stop a server with SIGTERM, as for an upgrade, and restart it."""
         self._log(f"stopping {name} after {self.progress.done} requests")
         self.poller.poll_status()
-        before, started = self._last_incarnation(name), time.monotonic()
+        before = self._last_incarnation(name)
+        started = time.monotonic()
         line = find_node_status(self.poller.latest, name)
         disk_slots = (
             sum(fill.capacity for fill in line.tiers if fill.tier is Tier.SSD)
@@ -252,7 +254,8 @@ class SoakFaultInjector(FaultInjector):
                 f"{self.cluster.member(name).read_log_tail()}"
             )
         in_time = time.monotonic() - started < node_stop_s
-        self._loss_cause, self._disk_slots = LOSS_NODE_STOPPED, disk_slots if in_time else 0
+        self._loss_cause = LOSS_NODE_STOPPED
+        self._disk_slots = disk_slots if in_time else 0
         self._restart_server(name)
         if name == DIRECTORY:
             self._await_directory_commit()

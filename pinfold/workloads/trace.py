@@ -116,7 +116,8 @@ def _parse_lines(
     size = block_tokens or _infer_block_tokens(file, sample)
     parents: dict[int, int] = {}
     for number, request in chain(sample, parsed):
-        tokens, blocks = request.input_length, len(request.hash_ids)
+        tokens = request.input_length
+        blocks = len(request.hash_ids)
         if size and tokens and abs(tokens - blocks * size) >= size:
             problem = (
                 f"input_length {tokens} is {-(-tokens // size)} blocks of {size} tokens, but "
@@ -179,7 +180,8 @@ def _make_ids_unique_per_prefix(ids: tuple[int, ...], parents: dict[int, int]) -
     `parents` has the predecessor with which each ID first appeared. An ID that appears after a
     different predecessor is replaced by a hash of both.
     """
-    chained, parent = list[int](), -1
+    chained = list[int]()
+    parent = -1
     for hash_id in ids:
         parent = (
             hash_id

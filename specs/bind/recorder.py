@@ -172,7 +172,8 @@ class RecordedCluster(EmbeddedCluster):
             return
         if member.port.name == DIRECTORY:
             causes = self._find_expiring_timers() if isinstance(event, Tick) else None
-            before, world_before = self._directory_model_state(world), world
+            before = self._directory_model_state(world)
+            world_before = world
             ready = self._step_and_flush(member, event)
             self._record_directory_step(world_before, event, before, causes, ready)
         else:
@@ -207,7 +208,8 @@ class RecordedCluster(EmbeddedCluster):
     def _find_expiring_timers(self) -> tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]:
         """Return the sessions, nodes and copies whose timers expire at the next `Tick`."""
         assert self._world is not None
-        state, config = self.state, self.directory.config
+        state = self.state
+        config = self.directory.config
         last = self.now if state.last_now is None else state.last_now
         clock = state.meta.clock_ms + min(max(0, self.now - last), config.max_step_ms)
         sessions = [

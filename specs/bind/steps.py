@@ -146,7 +146,8 @@ class StepGenerator:
         yield from self._iter_move_steps(world, s)
 
     def _iter_pin_and_ref_steps(self, world: World, session_number: int) -> Iterator[Step]:
-        state, number = world.directory.state, world.sessions[session_number - 1]
+        state = world.directory.state
+        number = world.sessions[session_number - 1]
         session_holds = [
             hold for hold in state.holds.values() if hold.id.session == number and not hold.lost
         ]

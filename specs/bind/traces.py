@@ -125,7 +125,8 @@ class RandomWorkload:
 
     def run_once(self) -> None:
         self.iterations += 1
-        rng, cluster = self.rng, self.cluster
+        rng = self.rng
+        cluster = self.cluster
         draw = rng.random()
         if draw < 0.62 and self.clients:
             self.calls += 1
@@ -166,7 +167,8 @@ class RandomWorkload:
         The response is lost, so the directory has a registration that the node is unaware of.
         """
         cluster = self.cluster
-        wire, config = cluster.wire, cluster.node(name).config
+        wire = cluster.wire
+        config = cluster.node(name).config
         if not cluster.has_sent_register_message(name):
             return
         wire.partition_peers(config.address, DIRECTORY)
@@ -217,7 +219,8 @@ class RandomWorkload:
                 self.cluster.advance(50)
 
     def _choose_operation(self) -> Any:
-        rng, state = self.rng, self.cluster.state
+        rng = self.rng
+        state = self.cluster.state
         node = NodeName(rng.choice(("n1", "n2")))
         copies = state.copies.get(SPEC.group, ())
         group = state.groups.get(SPEC.group)

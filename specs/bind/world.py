@@ -148,7 +148,8 @@ class Projection:
         self.copies = range(1, model_slice.copies + 1)
 
     def project_world(self, world: World) -> View:
-        put, parts = self.states.parts.intern_value, world.parts
+        put = self.states.parts.intern_value
+        parts = world.parts
         if parts[0] < 0:
             parts[0] = put(self._project_directory(world))
         if parts[1] < 0:
@@ -416,7 +417,9 @@ def make_initial_world(model_slice: ModelConfiguration) -> World:
     """
     directory = Directory(CONFIG, Directory.blank("spec"))
     outputs = [directory.start(NOW)]
-    nodes, incarnations, sessions = [], [], []
+    nodes = []
+    incarnations = []
+    sessions = []
     for n in range(1, model_slice.nodes + 1):
         node = Node(make_node_config(n), f"n{n}-1")
         nodes.append(node)

@@ -10,7 +10,8 @@ from pinfold.workloads.availability import OpenLoopLoad
 from pinfold.workloads.demo import WorkloadOptions
 from pinfold.workloads.fault_soak import FaultScenario, FaultSoak
 
-ONSET_S, STEADY_S = 12, 8
+ONSET_S = 12
+STEADY_S = 8
 Sample = tuple[float, dict[str, Any]]
 
 

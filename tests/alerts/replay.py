@@ -11,12 +11,15 @@ from pinfold.metrics.endpoint import MetricsEndpoint
 from tests.alerts.recording import Sample
 
 RULES = Path(__file__).parents[2] / "deploy" / "alerts.yml"
-SCRAPE_S, QUIET_SCRAPES = 15, 40
+SCRAPE_S = 15
+QUIET_SCRAPES = 40
 
 
 def _scrape(samples: list[Sample]) -> tuple[list[dict[str, float]], set[str]]:
     """Return each sample's series, with one target per process, and which series are gauges."""
-    scrapes, gauges, rules = [], set(), RULES.read_text()
+    scrapes = []
+    gauges = set()
+    rules = RULES.read_text()
     with MetricsEndpoint("127.0.0.1:0", lambda: samples[len(scrapes)][1]) as endpoint:
         for _ in samples:
             values = {}
@@ -39,7 +42,8 @@ def _scrape(samples: list[Sample]) -> tuple[list[dict[str, float]], set[str]]:
 def _stretch(samples: list[Sample], minutes: float) -> dict[str, list[object]]:
     """Repeat the fault's gauges and continue its counters' rates, between two quiet periods."""
     (before, *during), gauges = _scrape(samples)
-    seconds, series = samples[-1][0] - samples[1][0], defaultdict(list)
+    seconds = samples[-1][0] - samples[1][0]
+    series = defaultdict(list)
     for name in set(before).union(*during):
         quiet = last = before.get(name, "stale")
         known = [each[name] for each in during if name in each]
@@ -73,7 +77,8 @@ def list_fired_alerts(samples: list[Sample], minutes: float) -> set[str]:
         command = ["promtool", "test", "rules", file.name]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     # promtool prints the samples that a test did not expect, and this one expects none.
-    output, fired = done.stdout + done.stderr, set()
+    output = done.stdout + done.stderr
+    fired = set()
     for text in re.findall(r"\{(alertname=.*?)\}", output):
         labels = dict(re.findall(r'(\w+)="(.*?)"', text))
         part = labels.get("link") or labels.get("name") or labels.get("process", "")

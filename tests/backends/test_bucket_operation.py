@@ -41,8 +41,12 @@ def memory(monkeypatch):
 
 
 def test_small_objects_load_in_parallel_with_one_request_each(memory):
-    store, local, requests, done = BucketStore("s3://bucket"), MemoryTier(), [], []
-    samples, barrier = [make_sample(n) for n in range(32)], threading.Barrier(32, timeout=WAIT_S)
+    store = BucketStore("s3://bucket")
+    local = MemoryTier()
+    requests = []
+    done = []
+    samples = [make_sample(n) for n in range(32)]
+    barrier = threading.Barrier(32, timeout=WAIT_S)
     for sample in samples:
         Suite.put(store, sample)
 
@@ -156,7 +160,8 @@ def test_unmounted_folder_is_never_marked(tmp_path):
 
 
 def test_scan_renews_mark_and_fence(memory, tmp_path, monkeypatch):
-    folder, bucket = RemoteDirectoryStore(tmp_path), BucketStore("s3://bucket")
+    folder = RemoteDirectoryStore(tmp_path)
+    bucket = BucketStore("s3://bucket")
 
     def scan_and_find_young_files():
         for path in tmp_path.iterdir():

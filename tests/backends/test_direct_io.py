@@ -38,10 +38,13 @@ class Group:
     def __init__(self, folder, sizes, monkeypatch):
         self.data = [os.urandom(size) for size in sizes]
         op = make_put_request(Key("t", "m", "r", Layout(), "g", len(sizes)), self.data).op
-        self.spec, self.blocks = op.spec, tuple(range(len(sizes)))
+        self.spec = op.spec
+        self.blocks = tuple(range(len(sizes)))
         self.manifest = manifest_hash(op.spec.checksum, op.spec.sizes, op.checksums)
         self.in_dram = Instance(COPY, Tier.DRAM, ((0, 1), (2, op.spec.slots - 1)))
-        self.dram, self.ssd, self.folder = DramTier(256), SsdTier(folder), folder
+        self.dram = DramTier(256)
+        self.ssd = SsdTier(folder)
+        self.folder = folder
         self.dram.write(self.in_dram, op.spec, self.blocks, op.checksums, op.data)
         self.dram.verify(self.in_dram, op.spec, self.manifest)
         self.tiers = TierSet({Tier.DRAM: self.dram, Tier.SSD: self.ssd}, {})

@@ -63,7 +63,8 @@ def test_bytes_received_in_place_are_erased_only_after_their_release(monkeypatch
 
 
 def test_erasure_counts_only_after_the_disk_has_synced(tmp_path, monkeypatch):
-    errors, outcomes = [], [None, TierIo("no")]
+    errors = []
+    outcomes = [None, TierIo("no")]
 
     def sync(_fd):
         if error := outcomes.pop():
@@ -71,7 +72,8 @@ def test_erasure_counts_only_after_the_disk_has_synced(tmp_path, monkeypatch):
 
     monkeypatch.setattr(files, "_call_syncfs", sync)
     with closing(SsdTier(tmp_path)) as tier:
-        eraser, erased = Eraser([tier], errors.append), []
+        eraser = Eraser([tier], errors.append)
+        erased = []
         for _ in range(3):
             eraser.request(7)
             eraser._thread.join()

@@ -54,7 +54,8 @@ from tests.support.executor_harness import (
 )
 from tests.support.processes import WAIT_S
 
-put, assert_readable = TierConformance.put, TierConformance.assert_readable
+put = TierConformance.put
+assert_readable = TierConformance.assert_readable
 
 
 @pytest.fixture(params=["inline", "threaded"])
@@ -84,10 +85,12 @@ def make_inventory_entry(copy: CopyId, sample: Sample) -> InventoryEntry:
 def test_group_round_trips_through_all_tiers(
     make_executor: Callable[..., AnyExecutor], tmp_path: Path
 ) -> None:
-    ssd, store = SsdTier(tmp_path / "ssd"), RemoteDirectoryStore(tmp_path / "store")
+    ssd = SsdTier(tmp_path / "ssd")
+    store = RemoteDirectoryStore(tmp_path / "store")
     executor = make_executor({Tier.DRAM: DramTier(8), Tier.SSD: ssd}, {STORE: store})
     sample = make_sample_copy_in_dram(1)
-    copy, spec = sample.copy, sample.spec
+    copy = sample.copy
+    spec = sample.spec
     remote_copy = CopyId(0, 2, 0)
     assert run_operation(
         executor, StoreBlocks(1, sample.instance, spec, (1,), sample.checksums[1:], sample.data[1:])
@@ -191,7 +194,8 @@ def test_executor_that_stores_no_data_gives_same_manifests() -> None:
 def test_tier_error_becomes_failure_with_reason(
     make_executor: Callable[..., AnyExecutor], error: Any, reason: Reason
 ) -> None:
-    tier, sample = MemoryTier(), make_sample_copy_in_dram(1)
+    tier = MemoryTier()
+    sample = make_sample_copy_in_dram(1)
     executor = make_executor({Tier.DRAM: tier})
     put(tier, sample)
     tier.fail("load", error)
@@ -219,7 +223,9 @@ def test_executor_continues_after_tier_failure(
 
     It is never raised to the caller, and later operations still run.
     """
-    tier, first, second = MemoryTier(), make_sample_copy_in_dram(1), make_sample_copy_in_dram(2, 2)
+    tier = MemoryTier()
+    first = make_sample_copy_in_dram(1)
+    second = make_sample_copy_in_dram(2, 2)
     executor = make_executor({Tier.DRAM: tier})
     put(tier, second)
     effects: dict[str, Any] = {
@@ -284,7 +290,8 @@ def test_storing_blocks_does_not_modify_input_buffers(
 def test_failed_verification_names_the_corrupt_block(
     make_executor: Callable[..., AnyExecutor],
 ) -> None:
-    tier, sample = MemoryTier(), make_sample_copy_in_dram(1)
+    tier = MemoryTier()
+    sample = make_sample_copy_in_dram(1)
     executor = make_executor({Tier.DRAM: tier})
     run_operation(
         executor,
@@ -300,7 +307,8 @@ def test_failed_verification_names_the_corrupt_block(
 
 
 def test_operation_on_missing_tier_fails(make_executor: Callable[..., AnyExecutor]) -> None:
-    executor, sample = make_executor({Tier.DRAM: MemoryTier()}), make_sample_copy_in_dram(1)
+    executor = make_executor({Tier.DRAM: MemoryTier()})
+    sample = make_sample_copy_in_dram(1)
     ssd = run_operation(
         executor,
         VerifyInstance(
@@ -328,7 +336,9 @@ def test_operation_on_missing_tier_fails(make_executor: Callable[..., AnyExecuto
 def test_failed_clone_leaves_nothing_at_target(
     make_executor: Callable[..., AnyExecutor], operation: str, error: Any, reason: Reason
 ) -> None:
-    source, target, sample = MemoryTier(), MemoryTier(), make_sample_copy_in_dram(1)
+    source = MemoryTier()
+    target = MemoryTier()
+    sample = make_sample_copy_in_dram(1)
     executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
     put(source, sample)
     target.fail(operation, error)
@@ -343,12 +353,10 @@ def test_failed_clone_leaves_nothing_at_target(
 
 
 def test_clone_reports_corrupt_or_lost_source(make_executor: Callable[..., AnyExecutor]) -> None:
-    source, target, first, second = (
-        MemoryTier(),
-        MemoryTier(),
-        make_sample_copy_in_dram(1),
-        make_sample_copy_in_dram(2, 2),
-    )
+    source = MemoryTier()
+    target = MemoryTier()
+    first = make_sample_copy_in_dram(1)
+    second = make_sample_copy_in_dram(2, 2)
     executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
     put(source, first)
     other = CloneInstance(
@@ -375,7 +383,9 @@ def test_clone_reports_corrupt_or_lost_source(make_executor: Callable[..., AnyEx
 def test_clone_does_not_overwrite_an_already_published_target(
     make_executor: Callable[..., AnyExecutor],
 ) -> None:
-    source, target, sample = MemoryTier(), MemoryTier(), make_sample_copy_in_dram(1)
+    source = MemoryTier()
+    target = MemoryTier()
+    sample = make_sample_copy_in_dram(1)
     executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
     put(source, sample)
     assert isinstance(
@@ -388,7 +398,9 @@ def test_clone_does_not_overwrite_an_already_published_target(
 
 
 def test_failed_clone_reports_cleanup_error_too(make_executor: Callable[..., AnyExecutor]) -> None:
-    source, target, sample = MemoryTier(), MemoryTier(), make_sample_copy_in_dram(1)
+    source = MemoryTier()
+    target = MemoryTier()
+    sample = make_sample_copy_in_dram(1)
     executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
     put(source, sample)
     target.fail("verify", TierIo("no verify"))
@@ -456,7 +468,8 @@ def test_wrong_manifest_from_tier_is_rejected(make_executor: Callable[..., AnyEx
         def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
             return b"something else"
 
-    sample, source = make_sample_copy_in_dram(1), PhantomTier()
+    sample = make_sample_copy_in_dram(1)
+    source = PhantomTier()
     put(source, sample)
     executor = make_executor({Tier.DRAM: source, Tier.SSD: WrongManifestTier()})
     failed = run_operation(
@@ -471,7 +484,9 @@ def test_wrong_manifest_from_tier_is_rejected(make_executor: Callable[..., AnyEx
 
 
 def test_delaying_one_tier_does_not_delay_completions_of_others() -> None:
-    slow, fast, sample = MemoryTier(), MemoryTier(), make_sample_copy_in_dram(1)
+    slow = MemoryTier()
+    fast = MemoryTier()
+    sample = make_sample_copy_in_dram(1)
     executor = InlineExecutor({Tier.DRAM: fast, Tier.SSD: slow})
     put(fast, sample)
     slow.delay()
@@ -485,7 +500,8 @@ def test_delaying_one_tier_does_not_delay_completions_of_others() -> None:
 
 
 def test_memory_tier_simulates_loss_and_crash() -> None:
-    durable, volatile = MemoryTier(durable=True), MemoryTier(capacity_bytes=1000)
+    durable = MemoryTier(durable=True)
+    volatile = MemoryTier(capacity_bytes=1000)
     first, second = make_sample_copy_in_dram(1), make_sample_copy_in_dram(2, 2)
     for tier in (durable, volatile):
         put(tier, first)
@@ -508,7 +524,8 @@ def test_driver_accepts_either_executor(make_executor: Callable[..., AnyExecutor
         def send(self, target: str, message: Any) -> None:
             raise AssertionError("nothing is to be sent")
 
-    executor, sample = make_executor({Tier.SSD: MemoryTier()}), make_sample(1)
+    executor = make_executor({Tier.SSD: MemoryTier()})
+    sample = make_sample(1)
     driver = Driver(TransferMachine(), wire=UnusedWire(), bytework=executor)
     driver.handle(make_ssd_write(1, 7), 0)
     assert executor.poll() == []
@@ -517,7 +534,8 @@ def test_driver_accepts_either_executor(make_executor: Callable[..., AnyExecutor
 
 
 def test_large_memory_transfers_leave_the_submitting_thread() -> None:
-    size, threads = 4 << 20, []
+    size = 4 << 20
+    threads = []
 
     class ThreadRecordingTier(DramTier):
         def _compute_checksums(self, stored):
@@ -548,7 +566,8 @@ def test_memory_transfers_in_threads_do_not_wait_for_a_hung_disk() -> None:
     executor = ThreadedExecutor(
         {Tier.DRAM: dram, Tier.SSD: HungTier()}, workers=1, inline_bytes_max=0
     )
-    on_disk, in_memory = make_sample(1), make_sample(2, (99,), slots=(0,), tier=Tier.DRAM)
+    on_disk = make_sample(1)
+    in_memory = make_sample(2, (99,), slots=(0,), tier=Tier.DRAM)
     for job, sample in enumerate([on_disk, *[in_memory] * 20]):
         executor.submit(
             StoreBlocks(

@@ -26,7 +26,8 @@ from tests.support.executor_harness import (
     wait_for_completions,
 )
 
-put, assert_readable = TierConformance.put, TierConformance.assert_readable
+put = TierConformance.put
+assert_readable = TierConformance.assert_readable
 
 
 class BlockableTier(MemoryTier):
@@ -79,7 +80,8 @@ def make_executor() -> Iterator[Callable[..., ThreadedExecutor]]:
 def test_slow_disk_does_not_delay_dram_writes(
     make_executor: Callable[..., ThreadedExecutor], blockable_tier: BlockableTier
 ) -> None:
-    memory, sample = MemoryTier(), make_sample_copy_in_dram(9)
+    memory = MemoryTier()
+    sample = make_sample_copy_in_dram(9)
     executor = make_executor({Tier.DRAM: memory, Tier.SSD: blockable_tier})
     executor.submit(make_ssd_write(1, 1))
     executor.submit(
@@ -95,7 +97,8 @@ def test_slow_disk_does_not_delay_dram_writes(
 def test_operations_on_one_copy_keep_order_across_tiers(
     make_executor: Callable[..., ThreadedExecutor], blockable_tier: BlockableTier
 ) -> None:
-    memory, sample = MemoryTier(), make_sample_copy_in_dram(1)
+    memory = MemoryTier()
+    sample = make_sample_copy_in_dram(1)
     put(memory, sample)
     executor = make_executor({Tier.DRAM: memory, Tier.SSD: blockable_tier}, workers=3)
     executor.submit(make_copy_to_ssd_operation(1, sample))
@@ -117,7 +120,8 @@ def test_operations_on_one_copy_keep_order_across_tiers(
 def test_many_copies_complete_on_few_workers(
     make_executor: Callable[..., ThreadedExecutor],
 ) -> None:
-    memory, ssd = MemoryTier(), MemoryTier()
+    memory = MemoryTier()
+    ssd = MemoryTier()
     executor = make_executor({Tier.DRAM: memory, Tier.SSD: ssd}, workers=3)
     samples = [make_sample_copy_in_dram(number, 2 * number) for number in range(40)]
     for sample in samples:
@@ -236,7 +240,8 @@ def test_executor_refuses_zero_workers_or_limit() -> None:
 
 def test_hung_shared_store_does_not_block_local_io(blockable_tier, make_executor):
     """The hung store neither fills the local queue nor blocks reads of the clone's source."""
-    memory, sample = MemoryTier(), make_sample(1, tier=Tier.SSD)
+    memory = MemoryTier()
+    sample = make_sample(1, tier=Tier.SSD)
     put(memory, sample)
     executor = make_executor({Tier.SSD: memory}, stores={"s": blockable_tier}, limit=1)
     executor.submit(
@@ -255,7 +260,8 @@ def test_hung_shared_store_does_not_block_local_io(blockable_tier, make_executor
 
 
 def test_hung_demotion_does_not_block_reads_from_memory(blockable_tier, make_executor):
-    memory, sample = MemoryTier(), make_sample(1, tier=Tier.DRAM)
+    memory = MemoryTier()
+    sample = make_sample(1, tier=Tier.DRAM)
     put(memory, sample)
     executor = make_executor({Tier.DRAM: memory, Tier.SSD: blockable_tier})
     target = Instance(sample.copy, Tier.SSD)

@@ -15,7 +15,8 @@ from tests.backends.test_slab import make_sample_copy_in_dram, map_slab, read_fr
 
 
 def test_unsupported_fallocate_is_not_emulated(tmp_path, monkeypatch):
-    emulated, samples = [], [make_sample(number) for number in range(3)]
+    emulated = []
+    samples = [make_sample(number) for number in range(3)]
     monkeypatch.setattr(files, "call_fallocate", lambda *_: errno.EOPNOTSUPP)
     monkeypatch.setattr(os, "posix_fallocate", lambda *arguments: emulated.append(arguments))
     with closing(SsdTier(tmp_path)) as tier:

@@ -143,7 +143,9 @@ def test_without_hard_links_each_copy_gets_own_file(tier_set, ssd_tier, tmp_path
 
 def test_queued_releases_complete_in_one_batch(tier_set, ssd_tier, monkeypatch):
     tier_set.run_batch(CLONES)
-    unblocked, pending, release = threading.Event(), [], ssd_tier.release
+    unblocked = threading.Event()
+    pending = []
+    release = ssd_tier.release
     executor = ThreadedExecutor(tier_set.tiers, workers=1)
     monkeypatch.setattr(
         ssd_tier,
@@ -166,7 +168,10 @@ def test_queued_releases_complete_in_one_batch(tier_set, ssd_tier, monkeypatch):
 
 def test_slow_sync_batches_later_writes_and_does_not_block_reads(tier_set, monkeypatch):
     tier_set.run(CLONES[0])
-    unblocked, syncs, done, store = threading.Event(), [], [], MemoryTier()
+    unblocked = threading.Event()
+    syncs = []
+    done = []
+    store = MemoryTier()
     monkeypatch.setattr(os, "fsync", lambda fd: (syncs.append(fd), unblocked.wait()))
     monkeypatch.setattr(store, "copies", lambda _: unblocked.wait() and ())
     executor = ThreadedExecutor(tier_set.tiers, {"hung": store}, workers=1)

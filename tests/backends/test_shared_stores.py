@@ -41,7 +41,8 @@ class SharedStoreChecks:
 
     def test_listing_pages_cover_each_object_once(self, monkeypatch):
         monkeypatch.setattr(shared, "NAMES_PER_PAGE", 2)
-        store, samples = self.fresh(), [self.sample(number) for number in range(8, 13)]
+        store = self.fresh()
+        samples = [self.sample(number) for number in range(8, 13)]
         for sample in samples:
             self.put(store, sample)
         first, second, again, last = [list_store_page(store, page) for page in (1, 2, 2, 3)]
@@ -63,17 +64,25 @@ class SharedStoreChecks:
         """Each object is read once per scrub interval."""
         monkeypatch.setattr(shared, "time", count().__next__)
         monkeypatch.setattr(shared, "SCRUB_S", 300)
-        store, good, bad, reads, warnings = self.fresh(), self.sample(1), self.sample(2), [], []
+        store = self.fresh()
+        good = self.sample(1)
+        bad = self.sample(2)
+        reads = []
+        warnings = []
         for sample in (good, bad):
             self.put(store, sample)
         self.turn_a_bit(store, bad, 2)
-        store.scrub_ms, store.on_corrupt, find = 5_000, warnings.append, store.find
+        store.scrub_ms = 5_000
+        store.on_corrupt = warnings.append
+        find = store.find
         store.find = lambda copy: reads.append(copy) or find(copy)
         assert [list_store_page(store) for _ in range(6)][-1].objects == (good.copy,)
         assert (reads.count(good.copy), len(warnings)) == (1, 1)
 
     def test_only_current_term_can_delete_objects(self):
-        steward, late, sample = self.fresh(), self.fresh(), self.sample(1)
+        steward = self.fresh()
+        late = self.fresh()
+        sample = self.sample(1)
         self.put(steward, sample)
         steward.fence(0, 9)
         assert list_store_page(steward, fence=(0, 10), sought=(sample.copy,)).found
@@ -123,7 +132,9 @@ def test_deletion_from_old_term_spares_object_reused_by_new_term(stalls_before, 
     """The deletion, which comes from an earlier term, is stalled before each of its S3 requests in
     turn.
     """
-    memory, requests, adopted = MemoryStore(), count(), []
+    memory = MemoryStore()
+    requests = count()
+    adopted = []
     monkeypatch.setattr(objects, "S3Store", lambda *_, **__: memory)
     steward, late, other = (BucketStore("s3://bucket") for _ in range(3))
     TierConformance.put(steward, sample := make_sample(1))
@@ -150,7 +161,8 @@ def test_deletion_from_old_term_spares_object_reused_by_new_term(stalls_before, 
 
 
 def test_deletion_backlog_does_not_block_listing(tmp_path):
-    store, resume = RemoteDirectoryStore(tmp_path), Event()
+    store = RemoteDirectoryStore(tmp_path)
+    resume = Event()
     store.release = lambda _: resume.wait()
     executor = ThreadedExecutor({}, {"cold": store}, limit=4)
     try:

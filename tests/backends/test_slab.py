@@ -59,11 +59,9 @@ def read_from_slab(slab: Slab, wanted: Sample) -> GotGroup | None:
 
 
 def test_published_copy_is_readable_in_slab_until_released(dram_tier: DramTier) -> None:
-    slab, first, second = (
-        map_slab(dram_tier),
-        make_sample_copy_in_dram(1, 2, 0),
-        make_sample_copy_in_dram(2, 1),
-    )
+    slab = map_slab(dram_tier)
+    first = make_sample_copy_in_dram(1, 2, 0)
+    second = make_sample_copy_in_dram(2, 1)
     TierConformance.write(dram_tier, first)
     assert read_from_slab(slab, first) is None
     dram_tier.verify(first.instance, first.spec, first.manifest)
@@ -83,14 +81,16 @@ def test_published_copy_is_readable_in_slab_until_released(dram_tier: DramTier) 
 
 
 def test_slab_read_of_corrupt_bytes_returns_nothing(dram_tier: DramTier) -> None:
-    slab, sample = map_slab(dram_tier), make_sample_copy_in_dram(1, 3)
+    slab = map_slab(dram_tier)
+    sample = make_sample_copy_in_dram(1, 3)
     TierConformance.put(dram_tier, sample)
     dram_tier._slab[3 * SLOT_BYTES] ^= 1
     assert read_from_slab(slab, sample) is None
 
 
 def test_slab_lookup_finds_newest_copy(dram_tier: DramTier) -> None:
-    slab, old = map_slab(dram_tier), make_sample_copy_in_dram(1, 0)
+    slab = map_slab(dram_tier)
+    old = make_sample_copy_in_dram(1, 0)
     new = evolve(
         old, instance=evolve(old.instance, copy=old.copy._replace(revision=9), slots=((1, 1),))
     )
@@ -154,7 +154,8 @@ def run_interleaved(
 
     Return the reader's result and the number of lines that it executed.
     """
-    lines, pending = 0, list(zip(line_counts, steps, strict=True))
+    lines = 0
+    pending = list(zip(line_counts, steps, strict=True))
     watched = {slab_module.__file__, shared_memory.__file__}
 
     def trace_line(frame: FrameType, event: str, _: Any) -> Any:
@@ -178,10 +179,8 @@ def run_interleaved(
 
 
 OLD_SAMPLE, NEW_SAMPLE = make_sample_copy_in_dram(1, 0, 1), make_sample_copy_in_dram(2, 1, 0)
-SMALL, FRAGMENTED = (
-    make_sample_copy_in_dram(1, 0),
-    make_sample(2, (SLOT_BYTES + 40,), slots=(0, 2), tier=Tier.DRAM),
-)
+SMALL = make_sample_copy_in_dram(1, 0)
+FRAGMENTED = make_sample(2, (SLOT_BYTES + 40,), slots=(0, 2), tier=Tier.DRAM)
 
 
 def find_torn_reads(
@@ -192,7 +191,8 @@ def find_torn_reads(
     The old instance is released, and a new one is written and sealed, at every pair of lines in the
     reader.
     """
-    slab, new = map_slab(tier), evolve(new, spec=evolve(new.spec, group=old.spec.group))
+    slab = map_slab(tier)
+    new = evolve(new, spec=evolve(new.spec, group=old.spec.group))
     steps = [
         lambda: tier.release(old.instance),
         lambda: TierConformance.write(tier, new),
@@ -229,7 +229,8 @@ WITHDRAW = Slab.unpublish_instance
 
 def withdraw_instance_but_leave_it_visible(slab: Slab, instance: Instance) -> None:
     """Withdraw an instance, but leave its stamps and index entries visible to readers."""
-    rows, index = bytes(slab._rows), slab._index.tolist()
+    rows = bytes(slab._rows)
+    index = slab._index.tolist()
     WITHDRAW(slab, instance)
     slab._rows[:] = rows
     slab._index[:] = array("I", index)

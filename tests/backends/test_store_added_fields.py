@@ -186,7 +186,8 @@ def test_unknown_fields_survive_a_new_revision_ceiling(writes: list[Any]) -> Non
 def test_unknown_fields_survive_migration_backup_and_restore(
     writes: list[Any], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    data, backup = tmp_path / "directory", tmp_path / "backup"
+    data = tmp_path / "directory"
+    backup = tmp_path / "backup"
     with LmdbStore(data, RECORD_TYPES, owner="directory/0", store_id="c1", versions=6) as store:
         store.fence(1)
         store.commit(writes)

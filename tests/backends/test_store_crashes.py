@@ -87,7 +87,8 @@ def test_closed_folder_is_unlocked_despite_forked_child(
     open_writer: Callable[[Path], LmdbStore | SsdTier], tmp_path: Path
 ) -> None:
     writer = open_writer(tmp_path / "s")
-    ready_pipe, exit_pipe = os.pipe(), os.pipe()
+    ready_pipe = os.pipe()
+    exit_pipe = os.pipe()
     child = os.fork()
     if child == 0:
         os.close(exit_pipe[1])
@@ -216,7 +217,8 @@ class FailingEnvironment:
     """A wrapper of an LMDB environment that raises `error` when a write transaction begins."""
 
     def __init__(self, env: Any, error: Exception) -> None:
-        self.env, self.error = env, error
+        self.env = env
+        self.error = error
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.env, name)

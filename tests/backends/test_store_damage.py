@@ -49,7 +49,8 @@ def test_store_truncated_in_header_is_refused(store_folder: Path) -> None:
 def test_bit_flip_in_store_is_detected_or_harmless(store_folder: Path) -> None:
     """Wherever a bit is flipped, either the store raises an error or its contents are intact."""
     with LmdbStore(store_folder, KIT_SCHEMA) as store:
-        expected, identity = store.load(), store.identity
+        expected = store.load()
+        identity = store.identity
     original = (store_folder / "data.mdb").read_bytes()
     detected = 0
     for offset in range(3, len(original), len(original) // 150):

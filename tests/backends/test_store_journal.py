@@ -19,7 +19,9 @@ SCHEMA = {"rows": tuple}
 def test_journaled_commits_reach_scans_and_backups(tmp_path, monkeypatch):
     """A copy of the open file, as a crash would leave it, must also have every commit."""
     monkeypatch.setattr(lmdb_journal, "WRITES_MAX", 60)
-    rng, expected, journaled = random.Random(1), {}, set()
+    rng = random.Random(1)
+    expected = {}
+    journaled = set()
     with LmdbStore(tmp_path / "store", SCHEMA, journal=True) as store:
         for step in range(30):
             changes = {
@@ -42,7 +44,8 @@ def test_journaled_commits_reach_scans_and_backups(tmp_path, monkeypatch):
 
 
 def test_full_journaled_store_keeps_confirmed_commits(tmp_path):
-    limits, confirmed = {"map_bytes": 3 << 19, "map_bytes_max": 3 << 19, "journal": True}, 0
+    limits = {"map_bytes": 3 << 19, "map_bytes_max": 3 << 19, "journal": True}
+    confirmed = 0
     with LmdbStore(tmp_path, SCHEMA, **limits) as store:
         while (
             store.commit([("rows", confirmed + at, (bytes(1_000),)) for at in range(100)])

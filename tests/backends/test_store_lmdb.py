@@ -68,7 +68,9 @@ class FaultyTransaction:
     """
 
     def __init__(self, transaction: Any, fault: Fault, panic: Callable[[], None]) -> None:
-        self.transaction, self.fault, self.panic = transaction, fault, panic
+        self.transaction = transaction
+        self.fault = fault
+        self.panic = panic
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.transaction, name)
@@ -172,7 +174,8 @@ def expect_open_error(path: Path, kind: type[StoreError], **options: Any) -> Sto
 
     The attempt must not even leave a new lock file behind.
     """
-    before, had_lock = hash_files(path), (path / "pinfold.lock").exists()
+    before = hash_files(path)
+    had_lock = (path / "pinfold.lock").exists()
     with pytest.raises(kind) as raised:
         LmdbStore(path, KIT_SCHEMA, **options)
     assert hash_files(path) == before

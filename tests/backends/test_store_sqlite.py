@@ -16,7 +16,9 @@ from pinfold.testing import StoreConformance
 class TestSqliteStore(StoreConformance):
     @pytest.fixture(autouse=True)
     def _use_temp_folder(self, tmp_path):
-        self.folder, self.opened, self.inject_defect = tmp_path, [], lambda store: None
+        self.folder = tmp_path
+        self.opened = []
+        self.inject_defect = lambda store: None
         yield
         for store in self.opened:
             store.close()

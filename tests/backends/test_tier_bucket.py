@@ -114,12 +114,15 @@ class TestCompressedBucket(TestBucket):
 
 def test_large_object_is_disk_staged_and_read_in_parallel(bucket_url, monkeypatch):
     monkeypatch.setattr(objects, "STAGED_BYTES_MAX", 1 << 20)
-    store, sample = BucketStore(bucket_url), make_sample(1, (2 << 20,) * 16)
+    store = BucketStore(bucket_url)
+    sample = make_sample(1, (2 << 20,) * 16)
     Suite.write(store, sample)
     assert [file._rolled for file in store._objects.staged.values()] == [True]
     store.verify(sample.instance, sample.spec, sample.manifest)
     assert not store._objects.staged
-    real, requests, barrier = store._objects._s3, [], threading.Barrier(4, timeout=30)
+    real = store._objects._s3
+    requests = []
+    barrier = threading.Barrier(4, timeout=30)
 
     class CountingBucket:
         def __getattr__(self, name):
@@ -250,7 +253,8 @@ def test_cluster_survives_frozen_bucket(bucket_url, s3_server, tmp_path, capfd, 
 @pytest.mark.slow
 def test_cluster_survives_expiry_and_store_faults(bucket_url):
     values = {"stores": f"cold={bucket_url},1GiB", "node.dram": "8MiB", "node.ssd": "0"}
-    data, raw = [os.urandom(1 << 16)] * 2, BucketFiles(bucket_url)
+    data = [os.urandom(1 << 16)] * 2
+    raw = BucketFiles(bucket_url)
 
     def move_to_bucket(number):
         cache.put_cache(make_key(number), data)

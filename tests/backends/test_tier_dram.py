@@ -55,11 +55,9 @@ def make_sample_copy_in_dram(number: int, slots: tuple[int, ...]) -> Sample:
 
 
 def test_occupied_dram_slot_is_never_reassigned() -> None:
-    tier, first, second = (
-        DramTier(4),
-        make_sample_copy_in_dram(1, (0, 1)),
-        make_sample_copy_in_dram(2, (1, 2)),
-    )
+    tier = DramTier(4)
+    first = make_sample_copy_in_dram(1, (0, 1))
+    second = make_sample_copy_in_dram(2, (1, 2))
     TierConformance.put(tier, first)
     with pytest.raises(InvariantViolation, match="USE-1"):
         TierConformance.write(tier, second)
@@ -113,14 +111,16 @@ def test_dram_tier_without_slots_is_refused() -> None:
 )
 def test_blocks_can_use_any_slot_layout(runs: Runs) -> None:
     """Blocks are stored in order, each from the start of a slot, contiguously or in pieces."""
-    tier, sample = DramTier(8), make_sample(1, (5_000, 100, 4_096), tier=Tier.DRAM)
+    tier = DramTier(8)
+    sample = make_sample(1, (5_000, 100, 4_096), tier=Tier.DRAM)
     sample = evolve(sample, instance=evolve(sample.instance, slots=runs))
     TierConformance.put(tier, sample)
     TierConformance.assert_readable(tier, sample)
 
 
 def test_dram_write_requires_contiguous_buffer() -> None:
-    tier, sample = DramTier(4), make_sample(1, (96,), slots=(0,))
+    tier = DramTier(4)
+    sample = make_sample(1, (96,), slots=(0,))
     shaped = numpy.frombuffer(sample.data[0], dtype=numpy.float32).reshape(4, 6)
     expect_error(
         TierRefused,
@@ -137,7 +137,8 @@ def test_dram_write_requires_contiguous_buffer() -> None:
 
 
 def test_tier_that_stores_no_data_gives_same_manifest_as_real_data() -> None:
-    tier, sample = PhantomTier(), make_sample(1)
+    tier = PhantomTier()
+    sample = make_sample(1)
     tier.write(sample.instance, sample.spec, (0, 1, 2), sample.checksums[:3], ())
     expect_error(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
     tier.write(sample.instance, sample.spec, (3,), sample.checksums[3:], ())
@@ -192,7 +193,8 @@ def test_blocks_are_split_into_consecutive_ranges_within_size_limit(
 
 
 def test_lent_blocks_are_sent_from_their_slots_until_the_release() -> None:
-    tier, sample = DramTier(4), make_sample(1, (100, 4_096, 60), slots=(2, 0, 3), tier=Tier.DRAM)
+    tier = DramTier(4)
+    sample = make_sample(1, (100, 4_096, 60), slots=(2, 0, 3), tier=Tier.DRAM)
     TierConformance.put(tier, sample)
     checksums, data = tier.load(sample.instance, sample.spec, (2, 0, 1))
     sealed, lent = tier.lend_blocks(sample.instance, sample.spec, (2, 0, 1))
@@ -206,8 +208,10 @@ def test_lent_blocks_are_sent_from_their_slots_until_the_release() -> None:
     ("algorithm", "checksum", "error"), [("crc32", -1, TierCorrupt), ("unknown", 1, TierRefused)]
 )
 def test_unverified_seal_refuses_an_impossible_checksum(algorithm, checksum, error):
-    sample, sums = make_sample_copy_in_dram(1, (0, 1)), (checksum,) * 2
-    instance, spec = sample.instance, evolve(sample.spec, checksum=algorithm)
+    sample = make_sample_copy_in_dram(1, (0, 1))
+    sums = (checksum,) * 2
+    instance = sample.instance
+    spec = evolve(sample.spec, checksum=algorithm)
     with closing(DramTier(2)) as tier:
         tier.write(instance, spec, (0, 1), sums, tier.expose(instance, spec, (0, 1))[1])
         with pytest.raises(error):

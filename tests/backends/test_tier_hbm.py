@@ -68,10 +68,8 @@ def test_blocks_larger_than_the_staging_buffer_are_copied_in_pieces(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(hbm, "STAGING_BYTES", 5_000)
-    tier, sample = (
-        HbmTier(16, DEVICE),
-        make_sample(1, (20_000, 7, 9_000), slots=(9, 1, 2, 3, 4, 0, 12, 11, 10), tier=Tier.HBM),
-    )
+    tier = HbmTier(16, DEVICE)
+    sample = make_sample(1, (20_000, 7, 9_000), slots=(9, 1, 2, 3, 4, 0, 12, 11, 10), tier=Tier.HBM)
     TierConformance.put(tier, sample)
     TierConformance.assert_readable(tier, sample)
 
@@ -81,7 +79,8 @@ def test_release_waits_for_in_flight_device_copy() -> None:
     transfer.
     """
     engine = DelayedCopyEngine()
-    tier, sample = HbmTier(8, engine=lambda: engine, device="cpu"), make_sample_copy_in_hbm(1)
+    tier = HbmTier(8, engine=lambda: engine, device="cpu")
+    sample = make_sample_copy_in_hbm(1)
     executor = ThreadedExecutor({Tier.HBM: tier})
     executor.submit(
         StoreBlocks(1, sample.instance, sample.spec, (0,), sample.checksums[:1], sample.data[:1])

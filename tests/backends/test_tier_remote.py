@@ -20,11 +20,9 @@ from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FileTierConformance, TierConformance, expect_error
 from tests.support.open_files import list_open_files
 
-put, write, assert_readable = (
-    TierConformance.put,
-    TierConformance.write,
-    TierConformance.assert_readable,
-)
+put = TierConformance.put
+write = TierConformance.write
+assert_readable = TierConformance.assert_readable
 
 
 class TestRemoteDirectoryStore(FileTierConformance):
@@ -55,10 +53,8 @@ def test_nodes_can_read_and_delete_each_others_objects(tmp_path: Path) -> None:
 
 
 def test_dead_writers_partial_object_can_be_released(tmp_path: Path) -> None:
-    writer, steward = (
-        RemoteDirectoryStore(tmp_path / "store"),
-        RemoteDirectoryStore(tmp_path / "store"),
-    )
+    writer = RemoteDirectoryStore(tmp_path / "store")
+    steward = RemoteDirectoryStore(tmp_path / "store")
     sample = make_sample(1)
     write(writer, sample, (0,))
     writer.close()
@@ -79,7 +75,8 @@ def test_store_scan_ignores_objects_of_other_format_version(
         for module in (blockfile, filetier):
             monkeypatch.setattr(module, "VERSION", version)
 
-    store, sample = RemoteDirectoryStore(tmp_path / "store"), make_sample(1)
+    store = RemoteDirectoryStore(tmp_path / "store")
+    sample = make_sample(1)
     set_block_file_format_version(other_version)
     put(store, sample)
     set_block_file_format_version(own_version)
@@ -90,10 +87,8 @@ def test_store_scan_ignores_objects_of_other_format_version(
 
 
 def test_writer_cannot_publish_deleted_object(tmp_path: Path) -> None:
-    writer, steward = (
-        RemoteDirectoryStore(tmp_path / "store"),
-        RemoteDirectoryStore(tmp_path / "store"),
-    )
+    writer = RemoteDirectoryStore(tmp_path / "store")
+    steward = RemoteDirectoryStore(tmp_path / "store")
     sample = make_sample(1)
     write(writer, sample)
     steward.release(sample.instance)
@@ -103,10 +98,8 @@ def test_writer_cannot_publish_deleted_object(tmp_path: Path) -> None:
 
 
 def test_second_writer_of_an_object_is_refused(tmp_path: Path) -> None:
-    first, second = (
-        RemoteDirectoryStore(tmp_path / "store"),
-        RemoteDirectoryStore(tmp_path / "store"),
-    )
+    first = RemoteDirectoryStore(tmp_path / "store")
+    second = RemoteDirectoryStore(tmp_path / "store")
     sample = make_sample(1)
     write(first, sample, (0,))
     expect_error(TierRefused, write, second, sample)

@@ -22,11 +22,9 @@ from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
 from tests.support.open_files import list_open_files
 
-put, write, assert_readable = (
-    TierConformance.put,
-    TierConformance.write,
-    TierConformance.assert_readable,
-)
+put = TierConformance.put
+write = TierConformance.write
+assert_readable = TierConformance.assert_readable
 
 
 class TestSsdTier(SsdTierKit):
@@ -199,7 +197,9 @@ def test_failed_syscall_raises_tier_error_without_publishing(
     error_number: int,
     error: type[TierIo],
 ) -> None:
-    tier, first, second = SsdTier(tmp_path / "t"), make_sample(1), make_sample(2)
+    tier = SsdTier(tmp_path / "t")
+    first = make_sample(1)
+    second = make_sample(2)
 
     def raise_os_error(*_: object) -> None:
         raise OSError(error_number, os.strerror(error_number))
@@ -220,7 +220,9 @@ def test_failed_syscall_raises_tier_error_without_publishing(
 def test_aborted_write_leaks_no_file_or_descriptor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tier, first, second = SsdTier(tmp_path / "t"), make_sample(1), make_sample(2)
+    tier = SsdTier(tmp_path / "t")
+    first = make_sample(1)
+    second = make_sample(2)
     write(tier, first)
     assert len(list_open_files(tmp_path / "t")) == 2
     tier.release(first.instance)
@@ -238,9 +240,11 @@ def test_aborted_write_leaks_no_file_or_descriptor(
 def test_fsync_is_not_retried_after_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tier, sample = SsdTier(tmp_path / "t"), make_sample(1)
+    tier = SsdTier(tmp_path / "t")
+    sample = make_sample(1)
     write(tier, sample)
-    fsync, calls = os.fsync, []
+    fsync = os.fsync
+    calls = []
 
     def fail_first_fsync(fd: int) -> None:
         calls.append(fd)
@@ -262,7 +266,8 @@ def test_fsync_is_not_retried_after_failure(
 def test_failed_folder_sync_unpublishes_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tier, sample = SsdTier(tmp_path / "t"), make_sample(1)
+    tier = SsdTier(tmp_path / "t")
+    sample = make_sample(1)
     write(tier, sample)
 
     def fail_folder_sync(_: Files) -> None:
@@ -278,10 +283,12 @@ def test_failed_folder_sync_unpublishes_the_file(
 def test_short_reads_and_writes_are_continued(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pread, pwritev = os.pread, os.pwritev
+    pread = os.pread
+    pwritev = os.pwritev
     monkeypatch.setattr(os, "pread", lambda fd, count, at: pread(fd, min(count, 37), at))
     monkeypatch.setattr(os, "pwritev", lambda fd, views, at: pwritev(fd, [views[0][:53]], at))
-    tier, sample = SsdTier(tmp_path / "t"), make_sample(1)
+    tier = SsdTier(tmp_path / "t")
+    sample = make_sample(1)
     put(tier, sample)
     assert_readable(tier, sample)
     tier.close()
@@ -292,7 +299,8 @@ def test_ssd_tier_works_without_fallocate(tmp_path: Path, monkeypatch: pytest.Mo
         raise OSError(errno.EOPNOTSUPP, "no")
 
     monkeypatch.setattr(os, "posix_fallocate", raise_unsupported)
-    tier, sample = SsdTier(tmp_path / "t"), make_sample(1)
+    tier = SsdTier(tmp_path / "t")
+    sample = make_sample(1)
     put(tier, sample)
     assert_readable(tier, sample)
     tier.close()
@@ -312,7 +320,8 @@ def test_ssd_lock_error_names_the_holder_and_close_frees_the_lock(tmp_path: Path
 
 
 def test_quick_scan_skips_data_but_load_verifies_it(tmp_path: Path) -> None:
-    tier, sample = SsdTier(tmp_path / "t"), make_sample(1)
+    tier = SsdTier(tmp_path / "t")
+    sample = make_sample(1)
     put(tier, sample)
     tier.close()
     path = tmp_path / "t" / published_file_name(sample.copy)
@@ -371,7 +380,8 @@ print("sealed", flush=True)
 
 @pytest.mark.processes
 def test_kill_at_any_step_leaves_whole_copy_or_none(tmp_path: Path) -> None:
-    earlier, new_sample = make_sample(1), make_sample(2)
+    earlier = make_sample(1)
+    new_sample = make_sample(2)
     outcomes: list[tuple[int, tuple[str, ...]]] = []
     while True:
         directory = tmp_path / f"t{len(outcomes)}"

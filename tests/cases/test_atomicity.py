@@ -36,7 +36,8 @@ def run_random_move_events(world: DirectoryHarness, seed: int) -> tuple[int, int
             if group_id_of("G") in world.state.groups
             else NO_COPY
         )
-        before, group_before = current_epoch(world), world.state.groups.get(group_id_of("G"))
+        before = current_epoch(world)
+        group_before = world.state.groups.get(group_id_of("G"))
         action = rng.choice(("move", "move", "cancel", "done", "failed", "cancel stale"))
         if action == "move":
             response = world.execute(

@@ -30,7 +30,9 @@ from tests.support.node_harness import (
     make_read,
 )
 
-C1, C2, C3 = make_copy_id(1), make_copy_id(2), make_copy_id(3)
+C1 = make_copy_id(1)
+C2 = make_copy_id(2)
+C3 = make_copy_id(3)
 STAGES = ("asked", "queued", "landed", "checking", "done")
 
 

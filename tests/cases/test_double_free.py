@@ -58,7 +58,8 @@ def test_c05_second_release_leaves_other_pins_intact() -> None:
     assert world.state.referred == {}
 
     # A get releases its pin exactly once, even if it is cancelled just as its read completes.
-    script, put = ClientHarness(), make_put_op("g")
+    script = ClientHarness()
+    put = make_put_op("g")
     script.call(1, GetGroup(put.spec.group, MovePolicy.WAIT))
     script.open_session()
     pin = script.take_command(commands.Pin)

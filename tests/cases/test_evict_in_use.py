@@ -16,7 +16,9 @@ from tests.support.node_harness import (
     make_read,
 )
 
-F, G, H = "F", "G", "H"
+F = "F"
+G = "G"
+H = "H"
 C1, C2, C3, C4 = (make_copy_id(number) for number in range(1, 5))
 
 
@@ -44,7 +46,8 @@ def test_c16_batched_eviction_skips_groups_in_use() -> None:
 
     Source: LMCache/LMCache PR #3130. Checks: USE-1, HOLD-1; Holds; Guards.
     """
-    batched, single = DirectoryHarness(), DirectoryHarness()
+    batched = DirectoryHarness()
+    single = DirectoryHarness()
     put_three_groups_and_pin_one(batched)
     put_three_groups_and_pin_one(single)
     response = batched.execute(

@@ -43,7 +43,9 @@ from tests.support.node_harness import (
 )
 from tests.support.node_harness import make_spec as make_node_spec
 
-C7, C8, C9 = make_copy_id(7), make_copy_id(8), make_copy_id(9)
+C7 = make_copy_id(7)
+C8 = make_copy_id(8)
+C9 = make_copy_id(9)
 
 
 def run_random_writers(seed: int) -> None:
@@ -192,7 +194,8 @@ def test_c50_stale_orders_are_fenced_across_restarts() -> None:
 
     # After a restart, the node ignores orders for its previous incarnation.
     restarted = NodeHarness(boot="b2")
-    restarted.incarnation, restarted.term = 2, 5
+    restarted.incarnation = 2
+    restarted.term = 5
     restarted.register()
     restarted.expect_no_change(make_order(5, 1_000, incarnation=1))
     restarted.send_order(orders.Free(make_copy_id(99)))

@@ -132,7 +132,8 @@ def test_c54_read_that_outlasts_its_lease_never_returns_wrong_data() -> None:
     node = make_small_node(4)
     node.put(C1, "G")
     node.step(make_read(C1))
-    load, read_slots = node.oldest_operation(LoadBlocks), occupied_slots(node, C1)
+    load = node.oldest_operation(LoadBlocks)
+    read_slots = occupied_slots(node, C1)
     node.tick(3_600_000)  # long enough for every lease to expire
     node.send_order(orders.Free(C1))
     node.put(C2, "H")

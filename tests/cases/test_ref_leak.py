@@ -89,7 +89,8 @@ def test_c07_tier_move_leaks_no_reference_to_its_source() -> None:
     spilled.fail_io(spilled.oldest_operation(CloneInstance))
     assert count_access_guards_per_instance(spilled, C1) == [0]
 
-    sample, tier = make_sample(1), MemoryTier()
+    sample = make_sample(1)
+    tier = MemoryTier()
     buffers = [bytearray(block) for block in sample.data]
     before_refs = [sys.getrefcount(buffer) for buffer in buffers]
     tier.write(sample.instance, sample.spec, sample.blocks, sample.checksums, tuple(buffers))

@@ -17,7 +17,9 @@ from tests.cases.helpers import (
 from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of, make_spec
 from tests.support.node_harness import READER, make_copy_id, make_fetch, make_read, manifest_of
 
-C1, C2, C3 = make_copy_id(1), make_copy_id(2), make_copy_id(3)
+C1 = make_copy_id(1)
+C2 = make_copy_id(2)
+C3 = make_copy_id(3)
 
 
 def test_c86_stalled_pin_is_named_in_refusal_and_causes_no_busy_polling() -> None:
@@ -43,7 +45,8 @@ def test_c86_stalled_pin_is_named_in_refusal_and_causes_no_busy_polling() -> Non
     assert refusal.retry_after_ms > 0
     world.execute(commands.Drain(N2))
     world.expect_refusal(commands.Create(make_spec("more", 5)), "NoSpace")
-    ticks, until = 0, world.now + 1_000
+    ticks = 0
+    until = world.now + 1_000
     while world.now < until and ticks < 200:
         world.tick()
         ticks += 1
@@ -97,7 +100,8 @@ def test_c87_node_stays_responsive_during_large_fetch() -> None:
     node = make_small_node(80, fetch_chunk=4, fetches_bytes_max=1, group_slots=64)
     node.put(C2, "small")
     node.send_order(make_fetch("huge", C1, 40, deadline_ms=120_000))
-    heartbeats, pieces = len(node.sent_messages(Heartbeat)), 0
+    heartbeats = len(node.sent_messages(Heartbeat))
+    pieces = 0
     while not node.items_reported_to_directory() or node.items_reported_to_directory()[
         -1
     ] != reports.CopyDone(C1, manifest_of("huge", 40)):

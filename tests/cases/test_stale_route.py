@@ -117,7 +117,8 @@ def test_c44_stale_inventory_never_overrides_newer_state() -> None:
     copy = world.put("G3", N1)
     numbers = world.state.numbers[N1]
     all_entries = tuple(world.expected_inventory(N1))
-    term, incarnation = world.state.meta.term, world.incarnation_of(N1)
+    term = world.state.meta.term
+    incarnation = world.incarnation_of(N1)
     world.step(reports.Inventory(N1, incarnation, term, numbers, 900, 0, 2, ()))
     world.step(reports.Inventory(N1, incarnation, term, numbers, 901, 0, 1, all_entries))
     world.step(reports.Inventory(N1, incarnation, term, numbers, 900, 1, 2, ()))
@@ -129,7 +130,8 @@ def test_c44_stale_inventory_never_overrides_newer_state() -> None:
     assert world.send_heartbeat(N1) == orders.HeartbeatSeen(0, term, incarnation, False)
 
     # A client keeps the route from the newer response, even if an older response arrives later.
-    script, put = ClientHarness(batch_max=1), make_put_op("g")
+    script = ClientHarness(batch_max=1)
+    put = make_put_op("g")
     for call in (1, 2):
         script.call(call, GetGroup(put.spec.group, keep_pin=True))
     script.open_session()

@@ -228,7 +228,8 @@ def test_c42_queued_write_keeps_staging_buffer_alive() -> None:
     Source: NVIDIA/TensorRT-LLM PR #15546 (also pytorch/pytorch issue #130785, #86264). Checks:
     USE-1, BYTES-1; Guards.
     """
-    device, sample = BlockingTier(), make_sample(1)
+    device = BlockingTier()
+    sample = make_sample(1)
     executor = ThreadedExecutor({Tier.SSD: device}, workers=2)
     try:
         pool = [StagingBuffer(block) for block in sample.data]

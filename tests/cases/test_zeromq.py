@@ -420,7 +420,8 @@ def test_c98_close_is_bounded_and_counts_unsent_messages() -> None:
         dead.bind(("127.0.0.1", 0))
         dead.listen()  # accepts connections but never responds
         for fails in (False, True):
-            began, unsent = time.monotonic(), -1
+            began = time.monotonic()
+            unsent = -1
             try:
                 with ClientWire(
                     "client/a", limits=attrs.evolve(LONG_TIMEOUTS, connect_ms=60_000)

@@ -487,7 +487,8 @@ def test_doctor_names_nodes_unreachable_from_this_host(
 
 @pytest.mark.processes
 def test_doctor_names_a_node_with_a_missing_disk(cli: Cli, cluster: LocalCluster) -> None:
-    key, disk = Key("tests", "model", "1", Layout(), "on a disk", 1), cluster.data / "n1" / "ssd"
+    key = Key("tests", "model", "1", Layout(), "on a disk", 1)
+    disk = cluster.data / "n1" / "ssd"
     with connect(cluster.endpoint) as cache:
         cache.put_cache(key, [bytes(4_096)], node="n1", tier=Tier.SSD)
         unmounted = disk.rename(disk.with_name("away"))

@@ -93,10 +93,8 @@ def test_directory_accepts_the_largest_node_capacity():
 
 
 def test_key_with_a_leading_hyphen_can_be_revoked(tmp_path, capfd):
-    cli, key = (
-        make_cli_runner(capfd, ("--set", f"keys.list={tmp_path}/allowed", "keys")),
-        "-h" + "A" * 41,
-    )
+    cli = make_cli_runner(capfd, ("--set", f"keys.list={tmp_path}/allowed", "keys"))
+    key = "-h" + "A" * 41
     assert (
         cli("add", key, "--role", "Client: Team").out
         == cli("remove", key).out

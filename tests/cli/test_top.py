@@ -51,7 +51,8 @@ def make_summary(report: StatusReport = REPORT) -> ClusterSummary:
     Each second has 3 hits, 1 miss, 1 move and 2 refusals.
     """
     window = SummaryWindow()
-    directory, node = Stats(), Stats()
+    directory = Stats()
+    node = Stats()
     for second in range(60):
         directory.count_event("process.misses")
         directory.count_event("process.hits", 3)

@@ -187,7 +187,8 @@ def test_router_fails_over_when_an_engine_is_down() -> None:
 )
 def test_advice_is_run_move_shrink_or_refuse_by_free_gpu_memory(policy: str) -> None:
     """The possible actions are run, move, smaller_batch and refuse."""
-    chain, costs = [GroupId(b"1"), GroupId(b"2")], Costs(group_tokens=10, token_bytes=1)
+    chain = [GroupId(b"1"), GroupId(b"2")]
+    costs = Costs(group_tokens=10, token_bytes=1)
     workers = [
         Worker("warm", has=chain, free_hbm_bytes=10, hbm_bytes=100),
         Worker("roomy", waiting_ms=5, free_hbm_bytes=50, hbm_bytes=60),

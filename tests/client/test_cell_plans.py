@@ -29,7 +29,9 @@ def make_router(**settings):
 
 @pytest.mark.parametrize("parent_cell", "ab")
 def test_put_names_its_parent_only_in_the_same_cell(parent_cell):
-    router, parent, key = make_router(home="a"), bytes(16), Key("t", "m", "r", Layout(), "p", 1)
+    router = make_router(home="a")
+    parent = bytes(16)
+    key = Key("t", "m", "r", Layout(), "p", 1)
     router.remember_group_cell(parent, router.cells[parent_cell])
     put = PutGroup(Spec(group_id(key), key, (1,), parent=parent), (0,))
     sent = next(plan_op_across_cells(router, put))[router.cells["a"]]
@@ -40,7 +42,8 @@ def test_put_names_its_parent_only_in_the_same_cell(parent_cell):
 @pytest.mark.parametrize("down", "ab")
 def test_one_silent_cell_is_no_outage_for_an_engine(routing, down):
     """During an outage, an engine loads only by cached routes, also from the healthy cells."""
-    router, deadline = make_router(routing=routing), time.monotonic() + WAIT_S
+    router = make_router(routing=routing)
+    deadline = time.monotonic() + WAIT_S
 
     def locate(groups, **_):
         plan = plan_op_across_cells(router, calls.make_locate_request(groups, False, False, "").op)

@@ -70,7 +70,8 @@ def test_cancelled_pin_task_leaks_no_hold() -> None:
 
 
 def test_cancelled_async_connect_closes_the_late_connection() -> None:
-    connecting, proceed = threading.Event(), threading.Event()
+    connecting = threading.Event()
+    proceed = threading.Event()
     harness = AsyncHarness()
 
     def make_transport_slowly(_: str) -> QueueWire:
@@ -99,7 +100,8 @@ def test_cancelled_read_waits_for_writes_to_its_buffer(
     """The buffer is filled from shared memory in one case, and from a node's response in the
     other.
     """
-    copying, proceed = threading.Event(), threading.Event()
+    copying = threading.Event()
+    proceed = threading.Event()
 
     def block_during_copy(*_: Any) -> None:
         copying.set()
@@ -126,7 +128,9 @@ def test_cancelled_read_waits_for_writes_to_its_buffer(
 
 
 def test_error_of_a_cancelled_task_is_not_logged() -> None:
-    reading, proceed, logged = threading.Event(), threading.Event(), list[str]()
+    reading = threading.Event()
+    proceed = threading.Event()
+    logged = list[str]()
 
     def yield_blocks_slowly() -> Iterator[bytes]:
         reading.set()
@@ -186,7 +190,8 @@ def test_async_batch_read_waits_for_writes_to_its_buffers(
     too_small: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Covers a batch in which one read fails, and a batch whose task is cancelled."""
-    copying, proceed = threading.Event(), threading.Event()
+    copying = threading.Event()
+    proceed = threading.Event()
 
     def block_during_copy(blocks: Any, target: Any) -> Any:
         copying.set()

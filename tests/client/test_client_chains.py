@@ -42,7 +42,8 @@ def test_prefix_lookup_and_load_stop_at_the_first_gap():
 
 @pytest.mark.processes
 def test_asyncio_stores_and_loads_a_chain(cluster_endpoint):
-    keys, buffers = make_chain("asyncio"), [bytearray(SIZE) for _ in DATA]
+    keys = make_chain("asyncio")
+    buffers = [bytearray(SIZE) for _ in DATA]
 
     async def store_and_load():
         async with pinfold.connect_async(cluster_endpoint) as cache:
@@ -69,7 +70,8 @@ def test_put_many_places_a_batch_on_one_node(cluster_endpoint):
 
 @pytest.mark.processes
 def test_each_chunk_has_previous_lookup_key_as_parent(cluster_endpoint):
-    keys, engine = make_chain("engine"), Chunks(cluster_endpoint)
+    keys = make_chain("engine")
+    engine = Chunks(cluster_endpoint)
     try:
         assert engine.has_local_node() is True
         engine.find(keys, 0)

@@ -52,7 +52,8 @@ def cache_fixture(cluster: LocalCluster) -> Iterator[Connection]:
 
 
 def test_group_can_be_put_read_pinned_moved_and_evicted(cache: Connection) -> None:
-    key, blocks = make_key("lifecycle"), make_blocks("lifecycle")
+    key = make_key("lifecycle")
+    blocks = make_blocks("lifecycle")
     put = cache.put_cache(key, blocks, node="n1")
     assert put.created
     got = cache.get_cache(key)
@@ -87,7 +88,8 @@ def test_status_stat_and_list_describe_the_cluster(cache: Connection) -> None:
 
 
 def test_calls_wait_through_a_directory_restart(cluster: LocalCluster, cache: Connection) -> None:
-    key, blocks = make_key("restart"), make_blocks("restart")
+    key = make_key("restart")
+    blocks = make_blocks("restart")
     kept = cache.put_cache(key, blocks, keep_pin=True).hold
     assert kept is not None
     cluster.kill("directory")
@@ -128,7 +130,8 @@ def test_unreachable_endpoint_fails_with_exit_code_4() -> None:
 
 def test_shared_memory_reads_bypass_the_node(cluster: LocalCluster, cache: Connection) -> None:
     """Reads succeed while the node is paused."""
-    key, blocks = make_key("local"), make_blocks("local")
+    key = make_key("local")
+    blocks = make_blocks("local")
     cache.put_cache(key, blocks, node="n1")
     buffer = bytearray(4096 * 3)
     with connect(cluster.endpoint) as other:
@@ -161,7 +164,8 @@ def test_shared_memory_hits_are_reported_on_close(cluster: LocalCluster, cache: 
             for tier in ("DRAM", "SSD")
         )
 
-    before, reads = count_hits(), 0
+    before = count_hits()
+    reads = 0
     with connect(cluster.endpoint) as other:
         while not other._loop.shared_memory or reads < 5:
             other.get_cache(key)
@@ -203,7 +207,8 @@ def test_close_unmaps_node_memory(cluster: LocalCluster) -> None:
     A leftover mapping would keep a dead node's memory allocated, while the restarted node allocates
     the same amount again.
     """
-    key, baseline = make_key("mapped"), count_mmaps_of_node_memory()
+    key = make_key("mapped")
+    baseline = count_mmaps_of_node_memory()
     with connect(cluster.endpoint) as cache:
         cache.put_cache(key, make_blocks("mapped"), node="n1")
         wait_until(
@@ -244,7 +249,8 @@ def test_killing_a_reader_or_node_never_yields_wrong_bytes() -> None:
     with ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(ClusterOptions(nodes=("n1",), stores=())))
         cache = stack.enter_context(connect(cluster.endpoint))
-        key, blocks = make_key("shared"), make_blocks("shared")
+        key = make_key("shared")
+        blocks = make_blocks("shared")
 
         def start_reader() -> tuple[subprocess.Popen[str], Callable[[], str]]:
             command = [sys.executable, "-c", READER_SCRIPT, cluster.endpoint]
@@ -256,7 +262,8 @@ def test_killing_a_reader_or_node_never_yields_wrong_bytes() -> None:
             return process, process.stdout.readline
 
         cache.put_cache(key, blocks)
-        (victim, read_victim_line), (survivor, read_survivor_line) = start_reader(), start_reader()
+        (victim, read_victim_line) = start_reader()
+        (survivor, read_survivor_line) = start_reader()
         assert (read_victim_line(), read_survivor_line()) == ("reads\n", "reads\n")
         victim.kill()
         cache.evict_cache(key)

@@ -108,7 +108,8 @@ def test_cancelled_put_future_leaves_no_pending_call(harness: ConnectionHarness)
 def test_interrupted_put_many_waits_for_its_calls_to_end(
     harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
-    futures, abandon = list[Any](), harness.cache._loop.abandon_call
+    futures = list[Any]()
+    abandon = harness.cache._loop.abandon_call
 
     def record_calls(_caller: Any, calls: Any, _timeout_s: float) -> None:
         futures.extend(calls)

@@ -88,7 +88,9 @@ def test_lookups_are_exact_and_later_turns_extend_the_chain(cache, chain):
 
 
 def test_reads_return_only_their_chunk(cache, chain):
-    key, blocks, buffer = chain[2], make_blocks(chain[2]), bytearray(2 * BLOCK)
+    key = chain[2]
+    blocks = make_blocks(chain[2])
+    buffer = bytearray(2 * BLOCK)
     assert cache.get_into(key, buffer).group == group_id(key)
     assert buffer == b"".join(blocks)
     got = cache.get_cache(key, blocks=[1])
@@ -103,7 +105,8 @@ def test_reads_return_only_their_chunk(cache, chain):
 
 def test_holds_and_evictions_act_on_the_whole_run(cache, chain):
     assert load(cache, chain) == 9
-    pinned, referred = cache.pin_cache(chain[5]), cache.ref(chain[6])
+    pinned = cache.pin_cache(chain[5])
+    referred = cache.ref(chain[6])
     assert list(map(bytes, cache.read(pinned.route).data)) == make_blocks(chain[5])
     with pytest.raises(CallFailed, match="Pinned"):
         cache.evict_cache(chain[7])
@@ -170,9 +173,11 @@ def test_copied_head_outlives_its_run_and_is_evicted_with_it(cache, chain):
 
 
 def test_concurrent_writers_of_overlapping_runs_lose_no_chunk(cells):
-    endpoint, ways = cells.cells["c2"].endpoint, [(0, 5), (2, 4), (3, 1), (1, 16)]
+    endpoint = cells.cells["c2"].endpoint
+    ways = [(0, 5), (2, 4), (3, 1), (1, 16)]
     with ExitStack() as stack, ThreadPoolExecutor(4) as pool:
-        caches, barrier = [stack.enter_context(pinfold.connect(endpoint)) for _ in ways], Barrier(4)
+        caches = [stack.enter_context(pinfold.connect(endpoint)) for _ in ways]
+        barrier = Barrier(4)
 
         def write(cache, keys, way):
             barrier.wait()

@@ -50,7 +50,8 @@ def make_zero_tensor_on_gpu():
 
 def make_kv_tensor_with_pending_gpu_write(gpu):
     """Return KV tensors whose last kernel is still queued on the current stream."""
-    ready, kv = make_zero_tensor_on_gpu().copy_(KV), make_zero_tensor_on_gpu()
+    ready = make_zero_tensor_on_gpu().copy_(KV)
+    kv = make_zero_tensor_on_gpu()
     gpu.delay()
     return [(layer[0], layer[1]) for layer in kv.copy_(ready)]
 
@@ -83,10 +84,8 @@ def test_only_dram_transfers_cross_the_gpu_bus(gpu, cache):
         assert gpu.pageable_bytes < KV.nbytes / 400
         return round(gpu.bus_bytes / KV.nbytes, 2)  # checksums take 8 bytes per slot
 
-    kv, targets = (
-        make_kv_tensor_with_pending_gpu_write(gpu),
-        [make_zero_tensor_on_gpu() for _ in range(3)],
-    )
+    kv = make_kv_tensor_with_pending_gpu_write(gpu)
+    targets = [make_zero_tensor_on_gpu() for _ in range(3)]
     assert count_bus_crossings(lambda: cache.put_cache(make_key("hbm"), kv, tier=Tier.HBM)) == 0
     assert (
         count_bus_crossings(lambda: cache.store_chain([make_key("chain")], [kv], tier=Tier.HBM))
@@ -186,7 +185,8 @@ def test_hbm_slab_is_on_the_callers_device(gpu):
 def test_cache_opens_a_context_only_on_its_device(monkeypatch, tier):
     """No thread selects a device, neither the caller nor the cache's own."""
     gpu = FakeGpu(monkeypatch)
-    kv, target = torch.zeros(KV.shape, device="cuda:1"), torch.zeros(KV.shape, device="cuda:1")
+    kv = torch.zeros(KV.shape, device="cuda:1")
+    target = torch.zeros(KV.shape, device="cuda:1")
     with LocalCache("8MiB", hbm="2MiB" if tier is Tier.HBM else 0, device="cuda:1") as cache:
         cache.put_cache(make_key("device"), list(kv.copy_(KV)), tier=tier)
         cache.put_cache(make_key("host"), list(KV), tier=tier)
@@ -199,7 +199,8 @@ def test_cache_opens_a_context_only_on_its_device(monkeypatch, tier):
 
 def test_hbm_slab_is_zeroed_before_the_first_copy(gpu):
     gpu.delay()
-    tier, sample = HbmTier(8), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
+    tier = HbmTier(8)
+    sample = make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
     TierConformance.put(tier, sample)
     torch.cuda.current_stream().synchronize()
     TierConformance.assert_readable(tier, sample)
@@ -242,7 +243,8 @@ def test_corrupt_device_memory_is_never_delivered(gpu, cache, algorithm):
 
 
 def test_device_checksum_detects_bit_flips_and_reordering():
-    dot, data = get_checksum_function("dot63"), KV.numpy().tobytes()[:8_195]
+    dot = get_checksum_function("dot63")
+    data = KV.numpy().tobytes()[:8_195]
     flipped = [
         data[:at] + bytes([data[at] ^ 0x80]) + data[at + 1 :] for at in range(0, len(data), 17)
     ]
@@ -285,7 +287,8 @@ def test_evicted_hbm_group_is_a_miss(gpu, cache):
 
 @injects_faults
 def test_cuda_graph_capture_does_not_disable_the_hbm_tier(gpu):
-    tier, sample = HbmTier(8), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
+    tier = HbmTier(8)
+    sample = make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
     TierConformance.put(tier, sample)
     with gpu.capture(), pytest.raises(pinfold.TierError, match="capturing"):
         tier.load(sample.instance, sample.spec, (0,))
@@ -294,7 +297,8 @@ def test_cuda_graph_capture_does_not_disable_the_hbm_tier(gpu):
 
 @injects_faults
 def test_cuda_event_is_checked_once_more_before_timing_out(gpu):
-    tier, sample = HbmTier(8, timeout_s=0), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
+    tier = HbmTier(8, timeout_s=0)
+    sample = make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
     TierConformance.put(tier, sample)
     TierConformance.assert_readable(tier, sample)
 
@@ -345,7 +349,8 @@ def test_lost_hbm_tier_gets_no_promotions_or_puts(gpu, tmp_path, monkeypatch):
 
 def test_long_chain_pins_only_a_window(gpu, monkeypatch):
     """The window is smaller than a chunk, and no pinned memory outlives its download."""
-    pinned, real = [], tensors.Streams.allocate_staging
+    pinned = []
+    real = tensors.Streams.allocate_staging
 
     def allocate_and_record(streams, size):
         memory = real(streams, size)

@@ -38,17 +38,17 @@ def make_random_chunks(keys=KEYS):
 
 def test_chunk_above_64_mib_round_trips(make_engine):
     data = os.urandom(2**20 + 1) * 65
-    key, target, chunks = (
-        Key("t", "m", "r", Layout(), "p", count_chunk_blocks(len(data))),
-        bytearray(len(data)),
-        make_engine(),
-    )
+    key = Key("t", "m", "r", Layout(), "p", count_chunk_blocks(len(data)))
+    target = bytearray(len(data))
+    chunks = make_engine()
     assert chunks.store([(key, [data])]) == chunks.load([(key, [target])]) == [True]
     assert (target == data) is True
 
 
 def test_new_prompt_needs_one_lookup_until_a_store_finds_a_chunk(make_engine, cache, monkeypatch):
-    worker, locate, asked = make_engine(), cache.locate, []
+    worker = make_engine()
+    locate = cache.locate
+    asked = []
     monkeypatch.setattr(
         cache, "locate", lambda ids, **more: asked.extend(ids) or locate(ids, **more)
     )
@@ -103,7 +103,8 @@ def test_hits_stay_pinned_up_to_the_limit_until_request_end(make_engine, cache, 
 
 
 def test_pins_of_a_lookup_that_timed_out_are_released(make_engine, cache, monkeypatch):
-    chunks, locate_chain = make_engine(), cache.locate_chain
+    chunks = make_engine()
+    locate_chain = cache.locate_chain
 
     def pin_and_time_out(*args, **kwargs):
         locate_chain(*args, **kwargs)
@@ -141,7 +142,9 @@ def test_outage_logs_one_warning_and_one_recovery(make_engine, cache, monkeypatc
 
 
 def test_engine_chunk_list_is_bounded_and_reports_dropped_chunks(make_engine, cache, monkeypatch):
-    chunks, stored, removed = make_engine(), [], []
+    chunks = make_engine()
+    stored = []
+    removed = []
     chunks.store(make_random_chunks())
     entries = {number: Entry(group_id(key), SIZE) for number, key in enumerate(KEYS)}
     with closing(

@@ -47,8 +47,10 @@ def test_checkpoint_folder_is_identified_by_content(write_checkpoint):
 
 def test_fingerprint_is_cached_until_a_file_changes(write_checkpoint, tmp_path, monkeypatch):
     monkeypatch.setattr(identity, "SETTLED_NS", 0)
-    folder, file = write_checkpoint("a"), tmp_path / "a" / "model.safetensors"
-    first, before = identify_model_weights(folder), file.stat()
+    folder = write_checkpoint("a")
+    file = tmp_path / "a" / "model.safetensors"
+    first = identify_model_weights(folder)
+    before = file.stat()
     identity._hash_files_cached.cache_clear()
     with monkeypatch.context() as patch:
         patch.delattr(identity, "file_digest")
@@ -60,7 +62,9 @@ def test_fingerprint_is_cached_until_a_file_changes(write_checkpoint, tmp_path, 
 
 
 def test_weights_changed_after_loading_are_unidentified(write_checkpoint, tmp_path):
-    folder, other, loaded_ns = write_checkpoint("a"), write_checkpoint("b"), time.time_ns()
+    folder = write_checkpoint("a")
+    other = write_checkpoint("b")
+    loaded_ns = time.time_ns()
     assert identify_model_weights(folder, loaded_ns=loaded_ns) == identify_model_weights(other)
     time.sleep(TICK_S)
     (tmp_path / "latest").symlink_to(other)
@@ -107,11 +111,9 @@ def test_unidentified_weights_get_an_identity_that_no_other_engine_shares(write_
 
 def test_engines_share_no_kv_after_reset_until_revision_is_rewritten(tmp_path):
     file = tmp_path / "revision"
-    one, other, fixed = (
-        make_model_identity(revision_file=str(file)),
-        make_model_identity(revision_file=str(file), dummy=True),
-        make_model_identity(revision="v2"),
-    )
+    one = make_model_identity(revision_file=str(file))
+    other = make_model_identity(revision_file=str(file), dummy=True)
+    fixed = make_model_identity(revision="v2")
     assert one.name == make_model_identity().name
     file.write_text("v2\n")
     for each in (one, other, fixed):

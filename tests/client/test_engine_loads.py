@@ -19,7 +19,9 @@ from pinfold.local import LocalCache
 from tests.support.engine_cluster import make_engines_connect_to_cache
 from tests.support.processes import wait_until
 
-SIZE, STORED, WAIT_S = 4_096, 8, 30
+SIZE = 4_096
+STORED = 8
+WAIT_S = 30
 SHARDS = [(Key("t", "m", "r", Layout(), str(n), 1), Piece(0, 0, [n])) for n in range(STORED + 1)]
 """Shard n is filled with n + 1, and belongs into block n. The last one is not stored."""
 
@@ -65,7 +67,8 @@ def call_before(owner, name, hook):
 
 
 def test_one_load_fetches_in_all_threads_at_once(make_worker):
-    worker, together = make_worker(threads=4, rows=64), Barrier(4)
+    worker = make_worker(threads=4, rows=64)
+    together = Barrier(4)
 
     def wait_for_other_threads(batch):
         assert len(batch) == STORED // 4
@@ -78,7 +81,8 @@ def test_one_load_fetches_in_all_threads_at_once(make_worker):
 
 
 def test_next_batch_is_fetched_during_an_upload(make_worker):
-    worker, fetched = make_worker(threads=1, rows=2), []
+    worker = make_worker(threads=1, rows=2)
+    fetched = []
 
     def wait_for_second_fetch(batch):
         assert len(batch) == 1
@@ -98,7 +102,9 @@ def test_load_is_complete_if_batches_get_too_few_rows(make_worker):
 
 
 def test_short_load_overtakes_a_long_one(make_worker):
-    worker, order, queued = make_worker(threads=1, rows=2), [], Event()
+    worker = make_worker(threads=1, rows=2)
+    order = []
+    queued = Event()
     worker.chunks.submit_load(queued.wait)
     call_before(worker.chunks, "load", lambda batch: order.append(batch[0][0].prefix))
     results = worker.load([0, 1, 2]), worker.load([7])
@@ -108,7 +114,8 @@ def test_short_load_overtakes_a_long_one(make_worker):
 
 
 def test_failed_load_stops_fetching_and_ends_after_its_uploads(make_worker):
-    worker, may_upload = make_worker(threads=1, rows=3), Event()
+    worker = make_worker(threads=1, rows=3)
+    may_upload = Event()
     worker.pipeline.upload_thread.submit(may_upload.wait)
     result = worker.load([0, STORED, 1])
     for _ in range(4):  # each lets one queued task end
@@ -152,7 +159,8 @@ def test_each_source_is_charged_its_own_time(make_worker, pass_time):
 
 
 def test_concurrent_fetches_share_their_time(make_worker, pass_time):
-    worker, together = make_worker(threads=2, rows=16), Barrier(2, lambda: pass_time(8))
+    worker = make_worker(threads=2, rows=16)
+    together = Barrier(2, lambda: pass_time(8))
     call_before(worker.chunks, "load", lambda _: together.wait(WAIT_S))
     assert all(result.result() for result in [worker.load([0]), worker.load([1])])
     assert worker.pipeline.take_samples() == 2 * [("a", 1, 4)]
@@ -168,7 +176,8 @@ def test_timeout_is_a_slow_sample_and_a_miss_is_none(make_worker, pass_time):
 
 
 def test_single_probe_writes_no_block_and_fails_no_load(make_worker, pass_time):
-    worker, queued = make_worker(threads=1, rows=2), Event()
+    worker = make_worker(threads=1, rows=2)
+    queued = Event()
     worker.chunks.submit_load(queued.wait)
     call_before(worker.chunks, "load", lambda _: pass_time(60))
     worker.pipeline.start_probe(list_shards([0, STORED]))
@@ -179,7 +188,9 @@ def test_single_probe_writes_no_block_and_fails_no_load(make_worker, pass_time):
 
 
 def test_busy_gil_leaves_a_load_one_thread_until_it_is_free(make_worker, pass_time, monkeypatch):
-    worker, fetchers, together = make_worker(threads=4, rows=5), set(), Barrier(4)
+    worker = make_worker(threads=4, rows=5)
+    fetchers = set()
+    together = Barrier(4)
     monkeypatch.setattr(gil_limit, "is_gil_busy", lambda: True)
     assert worker.load(range(STORED)).result()
     call_before(worker.pipeline, "_fetch", lambda load: fetchers.add(load.fetchers))

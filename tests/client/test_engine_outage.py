@@ -49,7 +49,9 @@ def cluster_fixture():
 
 
 def test_loaded_prompts_hit_while_the_directory_is_frozen(cluster):
-    admin, kept, purged = cluster.connect(), make_prompt("kept"), make_prompt("old", "gone")
+    admin = cluster.connect()
+    kept = make_prompt("kept")
+    purged = make_prompt("old", "gone")
     unseen = make_prompt("unseen")
     with (
         closing(Chunks(cluster.endpoint)) as scheduler,
@@ -136,7 +138,8 @@ def test_engine_keeps_its_hits_while_etcd_is_down(seconds):
         prompts = [prompt for prompt in prompts if serve(scheduler, worker, prompt)]
         assert len(prompts) >= 30
         cluster.kill("etcd1")
-        hits, until = [], time.monotonic() + seconds
+        hits = []
+        until = time.monotonic() + seconds
         while time.monotonic() < until:
             hits += [serve(scheduler, worker, prompt) for prompt in prompts]
             time.sleep(0.5)

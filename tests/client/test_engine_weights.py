@@ -20,7 +20,8 @@ def identity():
 
 
 def test_each_update_takes_a_new_private_name_and_warns_once(identity, caplog):
-    tracker, names = WeightTracker(identity, "a"), {SHARED}
+    tracker = WeightTracker(identity, "a")
+    names = {SHARED}
     for _ in range(3):
         tracker.record_update("update_weights")
         names.add(identity.name)
@@ -79,7 +80,8 @@ def test_name_that_contradicts_the_checksum_warns(tmp_path, caplog, name, checks
     file = tmp_path / "revision"
     file.write_text("v1")
     identity = make_identity(revision_file=str(file))
-    tracker, written_ns = WeightTracker(identity, "a"), file.stat().st_ctime_ns
+    tracker = WeightTracker(identity, "a")
+    written_ns = file.stat().st_ctime_ns
     wait_until(lambda: file.write_text(name) and file.stat().st_ctime_ns != written_ns, "it is new")
     tracker.record_reset(checksum, read_revision=True)
     assert identity.name == make_identity(revision=name).name

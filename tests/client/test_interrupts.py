@@ -18,7 +18,8 @@ from tests.support.processes import make_default_cluster, wait_until
 
 # Python drops an interrupt that arrives in a finalizer.
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-DATA, NUMBERS = os.urandom(2**16), count()
+DATA = os.urandom(2**16)
+NUMBERS = count()
 
 
 def make_chain():
@@ -27,7 +28,8 @@ def make_chain():
 
 def interrupt_everywhere(action, error=KeyboardInterrupt):
     """Run `action` until no new place is left, and yield each interrupt with its traceback."""
-    tried, raised = set(), []
+    tried = set()
+    raised = []
 
     def interrupt(frame, event, _argument):
         place = frame.f_code, frame.f_lasti, frame.f_back.f_code, frame.f_back.f_lasti
@@ -69,7 +71,8 @@ def cache(request, cluster, monkeypatch):
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, ArithmeticError])
 def test_interrupted_load_leaves_its_buffers_alone(cache, error):
-    chain, buffers = make_chain(), [bytearray(len(DATA)) for _ in range(2)]
+    chain = make_chain()
+    buffers = [bytearray(len(DATA)) for _ in range(2)]
     cache.store_chain(chain, [[DATA]] * 2, run=2)
     for _ in interrupt_everywhere(lambda: cache.load_prefix(chain, buffers), error):
         buffers[0][:4] = buffers[1][:4] = b"mine"
@@ -122,7 +125,8 @@ def test_call_can_be_abandoned_again_while_the_loop_cancels_it(cache):
 
 
 def test_interrupted_opening_frees_the_folder(tmp_path):
-    before, caches = set(threading.enumerate()), []
+    before = set(threading.enumerate())
+    caches = []
 
     def open_cache():
         caches.append(pinfold.LocalCache("4MiB", "16MiB", tmp_path))

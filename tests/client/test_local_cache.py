@@ -113,7 +113,9 @@ def test_wake_after_close_writes_to_no_reused_descriptor(tmp_path: Path) -> None
 
 
 def test_timed_out_hbm_put_ignores_later_buffer_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    writing, proceed, seen = Event(), Event(), list[bytes]()
+    writing = Event()
+    proceed = Event()
+    seen = list[bytes]()
 
     class SlowTier(MemoryTier):
         is_lost = False
@@ -130,7 +132,8 @@ def test_timed_out_hbm_put_ignores_later_buffer_changes(monkeypatch: pytest.Monk
         sys.modules, "pinfold.backends.tiers.hbm", SimpleNamespace(HbmTier=SlowTier)
     )
     with pinfold.LocalCache(dram="1MiB", hbm="1MiB") as cache:
-        block, names = bytearray(b"mine"), map(str, count())
+        block = bytearray(b"mine")
+        names = map(str, count())
 
         def time_out_during_write() -> bool:
             """On a loaded host, a put can time out before its write starts."""

@@ -18,7 +18,8 @@ from pinfold.engines.paged import (
 )
 from tests.support.cuda_double import FakeGpu
 
-BLOCKS, PER_CHUNK = 12, 4
+BLOCKS = 12
+PER_CHUNK = 4
 
 
 @pytest.fixture(name="gpu")
@@ -63,7 +64,8 @@ def test_partial_chunk_load_changes_only_its_target_blocks(widths):
 def test_layers_of_one_allocation_are_copied_together(order, stack_sizes, is_interleaved):
     memory = torch.randint(100, (5 * BLOCKS * 64,), dtype=torch.int8)
     cache = memory.view(BLOCKS, 5, 64).transpose(0, 1) if is_interleaved else memory.view(5, -1, 64)
-    layers, expected = [cache[layer] for layer in order], cache.clone()
+    layers = [cache[layer] for layer in order]
+    expected = cache.clone()
     assert list(map(len, stack_evenly_spaced_layers(layers))) == stack_sizes
     copier = CpuCopier([layers], PER_CHUNK)
     row = allocate_chunk_staging_buffer(copier)
@@ -157,7 +159,8 @@ def test_copies_open_a_context_only_on_their_device(monkeypatch, is_device_curre
     else:
         window = TransferWindow(1, copier.row_bytes, pinned=True, device=copier.device)
     [row] = window.take(1, lambda: False)
-    piece, after = Piece(0, 0, [1, 2, 3, 4]), copier.record_cuda_event()
+    piece = Piece(0, 0, [1, 2, 3, 4])
+    after = copier.record_cuda_event()
     call_in_other_thread(copier.copy_blocks_to_host, piece, row, after)
     call_in_other_thread(copier.copy_blocks_from_host, [(piece, row)], after)
     call_in_other_thread(window.close)

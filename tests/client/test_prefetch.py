@@ -55,7 +55,8 @@ def test_configured_shared_store_takes_spills_and_serves_long_chains(tmp_path):
         LocalCluster(ClusterOptions(("n1",), values=values)) as cluster,
         pinfold.connect(cluster.endpoint) as cache,
     ):
-        prefetched, loaded = store_test_chain(cache, "a", 50), store_test_chain(cache, "b", 100)
+        prefetched = store_test_chain(cache, "a", 50)
+        loaded = store_test_chain(cache, "b", 100)
         for first in range(0, 150, 50):
             batch = (prefetched + loaded)[first : first + 50]
             cache.batch([Move(group_id(key), "nfs") for key in batch])

@@ -85,7 +85,8 @@ def test_random_tensor_round_trips_are_exact_or_refused(monkeypatch):
     with LocalCache("32MiB", hbm="16MiB") as cache:
         for seed in range(200):
             rng = random.Random(seed)
-            dtype, shape = rng.choice(DTYPES), [rng.randint(1, 5) for _ in range(rng.randint(2, 4))]
+            dtype = rng.choice(DTYPES)
+            shape = [rng.randint(1, 5) for _ in range(rng.randint(2, 4))]
             key = Key("t", "m", "1", Layout(dtype, shape[1:]), str(seed), shape[0])
             with torch.inference_mode(rng.random() < 0.5):
                 pool, host, select = make_random_view(rng, shape, dtype)
@@ -162,7 +163,9 @@ def test_tensors_that_require_grad_are_accepted(cache):
 @pytest.mark.parametrize("is_shared", [True, False])
 @pytest.mark.parametrize("cancel", [True, False])
 def test_future_is_done_only_when_its_buffer_is_filled(cache, monkeypatch, is_shared, cancel):
-    copying, proceed, finish = Event(), Event(), ReadTarget.flush_staging
+    copying = Event()
+    proceed = Event()
+    finish = ReadTarget.flush_staging
     monkeypatch.setattr(
         ReadTarget,
         "flush_staging",

@@ -22,8 +22,12 @@ from pinfold.local import LocalCache
 from tests.support.processes import wait_until
 
 DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")
-LAYERS, HEADS, DIM, VOCABULARY = 3, 4, 16, 97
-PREFIX, SUFFIX = list(range(5, 69)), [7, 11, 13]
+LAYERS = 3
+HEADS = 4
+DIM = 16
+VOCABULARY = 97
+PREFIX = list(range(5, 69))
+SUFFIX = [7, 11, 13]
 LAYOUT = Layout("float32", (2, HEADS, len(PREFIX), DIM))
 KEY = Key(
     "tenant",

@@ -98,7 +98,8 @@ def test_keys_and_values_of_different_shapes_are_cached(cache):
 
 
 def test_prefix_hit_computes_only_the_suffix(cache, monkeypatch):
-    cached, lengths = make_prefix_cache(make_tiny_model(), cache), []
+    cached = make_prefix_cache(make_tiny_model(), cache)
+    lengths = []
     embedding = cached.model.get_input_embeddings()
     monkeypatch.setattr(
         embedding, "forward", lambda ids: lengths.append(ids.shape[1]) or embedding.weight[ids]

@@ -171,7 +171,8 @@ def test_renamed_switch_of_peft_is_refused(cache):
 
 
 def test_untested_transformers_version_logs_a_warning(cache, monkeypatch, caplog):
-    model, adapter = make_tiny_model(), import_module("pinfold.engines.transformers")
+    model = make_tiny_model()
+    adapter = import_module("pinfold.engines.transformers")
     monkeypatch.setattr(adapter._transformers, "__version__", "5.99.0")
     make_prefix_cache(model, cache)
     (warning,) = list_engine_warnings(caplog)

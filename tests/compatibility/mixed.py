@@ -8,7 +8,9 @@ class MixedCluster(ChaosCluster):
 
     def __init__(self, options, tree, old, unaware=()):
         super().__init__(options)
-        self.tree, self.old, self.unaware = tree, old, unaware
+        self.tree = tree
+        self.old = old
+        self.unaware = unaware
 
     def environment(self, name):
         return super().environment(name) | ({"PYTHONPATH": self.tree} if name in self.old else {})

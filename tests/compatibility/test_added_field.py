@@ -17,7 +17,8 @@ FIELD = "depth: int = added_field(0)"
 
 def test_added_field_survives_transitions_and_an_older_directory(tmp_path):
     assert f"`{FIELD}`" in (ROOT / "CONTRIBUTING.md").read_text()
-    tree, data = tmp_path / "source", tmp_path / "store"
+    tree = tmp_path / "source"
+    data = tmp_path / "store"
     shutil.copytree(ROOT / "pinfold", tree / "pinfold")
     file = tree / "pinfold/core/directory/state.py"
     source, edits = re.subn(

@@ -56,7 +56,8 @@ def test_chains_and_compressed_store_open_whole(old, metadata, tmp_path):
 
 @for_releases_since("0.4")
 def test_site_folder_opens_with_its_copies(old, tmp_path):
-    site, endpoints = tmp_path / "site", f"--endpoints=a=127.0.0.1:{find_free_port()}"
+    site = tmp_path / "site"
+    endpoints = f"--endpoints=a=127.0.0.1:{find_free_port()}"
     members = "--nodes=a/n1,a/n2", "--tenants=tenant-0,tenant-1"
     run_python(old, "-m", "pinfold", "site", site, endpoints, *members, *SIZES)
     for tree, steps in (old, "put_two_copies"), (ROOT, "get find_two_copies"):

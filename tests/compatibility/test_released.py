@@ -151,7 +151,8 @@ def receive_responses(dealer):
 
 
 def test_recorded_protocol_8_client_is_served(data_from_past_release):
-    responses_by_type, blocks_read = {}, []
+    responses_by_type = {}
+    blocks_read = []
     with (
         LocalCluster(ClusterOptions(("n1",), data_from_past_release, VALUES)) as cluster,
         ExitStack() as stack,

@@ -51,7 +51,8 @@ def switch_release(cluster, name):
 
 
 def store_new_chain(cluster):
-    cache, keys = cluster.connect(timeout_ms=30_000), make_chain(4)
+    cache = cluster.connect(timeout_ms=30_000)
+    keys = make_chain(4)
     assert all(store(cache, keys))
     assert load(cache, keys) == 4
     return list_run_lengths(cache, keys)

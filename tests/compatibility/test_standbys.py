@@ -28,7 +28,8 @@ def test_old_standby_takes_over_from_new_leader_and_back(release):
     """The new node and the client are given only the first directory's address."""
     with make_cluster(release, ("new", "old"), {"directory2", "old"}, {"new"}) as cluster:
         await_standby(cluster)
-        cache, keys = cluster.connect(endpoints=[cluster.directory.endpoint], timeout_ms=30_000), []
+        cache = cluster.connect(endpoints=[cluster.directory.endpoint], timeout_ms=30_000)
+        keys = []
         for leader in ("directory", "directory2", "directory"):
             assert cluster.leader() == leader
             cluster.wait_ready()

@@ -44,10 +44,8 @@ with pinfold.connect(sys.argv[1], timeout_ms=60_000, lease_ms=120_000) as cache:
 @contextmanager
 def start_python_with_source_tree(tree, *args):
     """Run a Python process that imports pinfold from the source tree `tree`."""
-    command, environment = (
-        [sys.executable, "-P", *map(str, args)],
-        {**os.environ, "PYTHONPATH": str(tree)},
-    )
+    command = [sys.executable, "-P", *map(str, args)]
+    environment = {**os.environ, "PYTHONPATH": str(tree)}
     with subprocess.Popen(
         command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:

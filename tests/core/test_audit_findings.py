@@ -102,7 +102,8 @@ def test_transient_or_absent_copy_is_unfinished(role: Role, absent: bool, status
 
 def test_cluster_audit_collects_the_findings_of_all_nodes() -> None:
     world = DirectoryHarness()
-    sealed, lost = world.put("A"), world.put("B", N2)
+    sealed = world.put("A")
+    lost = world.put("B", N2)
     written = world.create("C")
     world.execute(commands.Unpin(world.pin("A")))
     inventories = {

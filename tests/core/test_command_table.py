@@ -48,7 +48,8 @@ def test_tenant_is_refused_an_admin_command(body, action):
 
 @pytest.mark.parametrize("tenant", ["", "t"])
 def test_no_role_may_send_a_command_without_an_entry(monkeypatch, tenant):
-    kind, handled = make_class("NewCommand", []), []
+    kind = make_class("NewCommand", [])
+    handled = []
     monkeypatch.setitem(machine._COMMAND_HANDLERS, kind, lambda *args: handled.append(args))
     ctx = make_context()
     ctx.tenant = tenant

@@ -41,7 +41,8 @@ class OutputRecorder(list[str]):
 
 
 def make_driver() -> tuple[Driver, MemoryStore, OutputRecorder]:
-    store, recorder = MemoryStore(KIT_SCHEMA), OutputRecorder()
+    store = MemoryStore(KIT_SCHEMA)
+    recorder = OutputRecorder()
     return (
         Driver(AllOutputsMachine(), store=store, wire=recorder, bytework=recorder),
         store,

@@ -15,7 +15,8 @@ from pinfold.core.node import allocator, copy_jobs
 from pinfold.embedded import EmbeddedCluster
 from tests.cases.embedded_world import Cluster
 
-KIB, MIB = 2**10, 2**20
+KIB = 2**10
+MIB = 2**20
 SIZES = (16 * KIB, 16 * KIB, 16 * KIB, 600 * KIB, 600 * KIB, 16 * MIB)
 CAPACITY = 2**30 // SLOT_BYTES
 
@@ -53,7 +54,8 @@ def run_mixed_puts(puts: int) -> tuple[list[str], float]:
             directory={"high": 1_000, "low": 950},
             cluster={"checks": False, "with_bytes": False, "group_slots": 16 * MIB // SLOT_BYTES},
         )
-        rng, fill_ratios = Random(1), []
+        rng = Random(1)
+        fill_ratios = []
         for number in range(puts):
             reply = put_sized_group(cluster, number, rng.choice(SIZES))
             if not isinstance(reply, Done):

@@ -49,7 +49,8 @@ def test_put_cancelled_before_node_reserves_space_blocks_no_other_put() -> None:
 def test_streamed_put_of_a_moved_copy_does_not_fail_definitely() -> None:
     """The copy is sealed and leaves its node before the writer polls the directory for it."""
     cluster = Cluster("n1", "n2")
-    writer, put = cluster.connect_client("b"), make_put("G")
+    writer = cluster.connect_client("b")
+    put = make_put("G")
     cluster.start_call(writer, "begin", BeginGroup(put.spec, NodeName("n1")))
     cluster.settle()
     begun = cluster.reply_to(writer, "begin").value

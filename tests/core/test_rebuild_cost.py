@@ -36,7 +36,9 @@ def test_metadata_rebuild_lists_each_copy_at_most_three_times(monkeypatch, group
             ),
             0,
         )
-    machines, queue, listed = {"node": node, "directory": directory}, deque([("node", Tick())]), 0
+    machines = {"node": node, "directory": directory}
+    queue = deque([("node", Tick())])
+    listed = 0
     while queue:
         name, message = queue.popleft()
         listed += len(getattr(message, "entries", ()))
@@ -58,7 +60,8 @@ def test_metadata_rebuild_lists_each_copy_at_most_three_times(monkeypatch, group
 
 
 def test_metadata_rebuild_in_pages_survives_simulated_crashes(monkeypatch):
-    pages, real = [], reconcile._adopt_or_free_described_copies
+    pages = []
+    real = reconcile._adopt_or_free_described_copies
     monkeypatch.setattr(adoption, "IDENTIFY_PAGE_MAX", 1)
     monkeypatch.setattr(
         reconcile,

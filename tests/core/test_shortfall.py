@@ -164,7 +164,8 @@ def test_shutdown_flush_tries_disk_that_was_reported_full() -> None:
 
 def report_capacity_shortfall(world: DirectoryHarness, missing_slots: int) -> None:
     fill = reports.TierFill(Tier.SSD, 100, 0, 0, missing_slots)
-    term, number = world.state.meta.term, world.state.numbers.get(N1, 0)
+    term = world.state.meta.term
+    number = world.state.numbers.get(N1, 0)
     world.step(reports.Heartbeat(N1, world.incarnation_of(N1), term, number, (fill,)))
 
 

@@ -52,11 +52,15 @@ def test_new_keys_are_ordered_by_their_value_modulo_251(key, part):
 
 @pytest.mark.parametrize("kind", [SplitTable, LinkedTable])
 def test_table_agrees_with_a_dict_and_never_grows_the_old_one(kind):
-    rng, old = Random(1), {key: -key for key in range(6)}
-    table, expected = kind(old), OrderedDict(old)
-    copied, original = table.copy(), dict(old)
+    rng = Random(1)
+    old = {key: -key for key in range(6)}
+    table = kind(old)
+    expected = OrderedDict(old)
+    copied = table.copy()
+    original = dict(old)
     for value in range(150):
-        key, action = rng.randrange(12), rng.randrange(4)
+        key = rng.randrange(12)
+        action = rng.randrange(4)
         assert (key in table, table.get(key, "none")) == (
             key in expected,
             expected.get(key, "none"),

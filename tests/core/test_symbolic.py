@@ -72,10 +72,8 @@ def check_token_bucket_is_monotonic_and_bounded(
 ) -> None:
     assume(level <= burst * 1000 and now <= later)
     bucket = pacing.TokenBucket(level, at)
-    full_now, full_later = (
-        pacing.compute_bucket_level(bucket, now, per_s, burst),
-        pacing.compute_bucket_level(bucket, later, per_s, burst),
-    )
+    full_now = pacing.compute_bucket_level(bucket, now, per_s, burst)
+    full_later = pacing.compute_bucket_level(bucket, later, per_s, burst)
     assert level <= full_now <= full_later <= burst * 1000
 
 

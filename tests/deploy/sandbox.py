@@ -15,8 +15,12 @@ import struct
 import subprocess
 import sys
 
-MOUNT_SETATTR, AT_FDCWD, AT_RECURSIVE = 442, -100, 0x8000
-ALLOW, ERRNO, EQUAL = 0x7FFF0000, 0x50000, 4
+MOUNT_SETATTR = 442
+AT_FDCWD = -100
+AT_RECURSIVE = 0x8000
+ALLOW = 0x7FFF0000
+ERRNO = 0x50000
+EQUAL = 4
 
 
 def set_read_only(path, value):
@@ -32,10 +36,8 @@ def set_read_only(path, value):
 def restrict_address_families(families):
     seccomp = ctypes.CDLL("libseccomp.so.2")
     seccomp.seccomp_init.restype = ctypes.c_void_p
-    rules, call = (
-        ctypes.c_void_p(seccomp.seccomp_init(ALLOW)),
-        seccomp.seccomp_syscall_resolve_name(b"socket"),
-    )
+    rules = ctypes.c_void_p(seccomp.seccomp_init(ALLOW))
+    call = seccomp.seccomp_syscall_resolve_name(b"socket")
     for family in set(range(64)) - families:
         condition = struct.pack("IIQQ", 0, EQUAL, family, 0)
         assert (

@@ -88,7 +88,8 @@ def render_pods(*flags):
     }
 
 
-DIRECTORIES, NODES = {"a-directory", "b-directory"}, {"a-node", "b-node"}
+DIRECTORIES = {"a-directory", "b-directory"}
+NODES = {"a-node", "b-node"}
 
 
 @pytest.mark.parametrize(
@@ -265,7 +266,10 @@ class ChartPod:
 
     def __init__(self, name, spec, folder, addresses, secrets):
         (self.container,) = spec["containers"]
-        self.name, self.folder, self.addresses, self.variables = name, folder / name, addresses, {}
+        self.name = name
+        self.folder = folder / name
+        self.addresses = addresses
+        self.variables = {}
         fields = {"metadata.namespace": "default", "status.podIP": addresses[name]}
         for source in self.container.get("envFrom", ()):
             files = (secrets / source["secretRef"]["name"]).iterdir()
@@ -330,7 +334,8 @@ class ChartPod:
 @pytest.mark.processes
 @needs_programs("etcd", "openssl", "weed")
 def test_rendered_pods_run_as_processes(tmp_path):
-    secrets, subnet = tmp_path / "secrets", random_loopback_subnet()
+    secrets = tmp_path / "secrets"
+    subnet = random_loopback_subnet()
     issue_certificate(tmp_path / "ca", secrets / "etcd-tls")
     subprocess.run([PINFOLD, "site", secrets / "pinfold", "--tenants", "chat"], check=True)
     for folder in (secrets / "s3", tmp_path / "weed"):
@@ -352,7 +357,8 @@ def test_rendered_pods_run_as_processes(tmp_path):
         processes = {name: stack.enter_context(pods[name].run_container()) for name in pods}
         for process in processes.values():
             assert b'"ready"' in process.stdout.readline()
-        admin, node = pods["pinfold-a-directory-0"], pods["pinfold-a-node-0"]
+        admin = pods["pinfold-a-directory-0"]
+        node = pods["pinfold-a-node-0"]
         assert "used again" in node.run_hook("postStart")
 
         endpoints = admin.variables["PINFOLD_CLIENT_ENDPOINTS"]

@@ -55,7 +55,8 @@ def dashboard_queries() -> list[str]:
 
 
 def test_deploy_files_and_docs_use_only_existing_metrics() -> None:
-    existing, families = {"pinfold_up"}, {metric.name for metric in METRICS}
+    existing = {"pinfold_up"}
+    families = {metric.name for metric in METRICS}
     for metric in METRICS:
         existing |= (
             {f"{metric.name}_{part}" for part in ("bucket", "count", "sum")}

@@ -92,7 +92,8 @@ def test_prometheus_scrapes_the_metrics_port_of_each_pod() -> None:
         yaml.safe_load((DEPLOY / name).read_text())
         for name in ("prometheus.yml", "prometheus-kubernetes.yml")
     )
-    (standalone_job,), (job,) = standalone["scrape_configs"], kubernetes["scrape_configs"]
+    (standalone_job,) = standalone["scrape_configs"]
+    (job,) = kubernetes["scrape_configs"]
     assert (kubernetes["rule_files"], job["job_name"]) == (
         standalone["rule_files"],
         standalone_job["job_name"],
@@ -115,7 +116,9 @@ class Pod:
 
     def __init__(self, name: str, stateful_set: str, folder: Path, names: dict[str, str]) -> None:
         (self.container,) = PODS[stateful_set]["containers"]
-        self.name, self.folder, self.names = name, folder / name, names
+        self.name = name
+        self.folder = folder / name
+        self.names = names
         self.environment = os.environ | {"PATH": f"{PINFOLD.parent}:{os.environ['PATH']}"}
         for variable in self.container["env"]:
             fields = {"metadata.name": name, "status.podIP": names[name]}
@@ -127,10 +130,8 @@ class Pod:
             if "secret" in volume
         }
         for mount in self.container["volumeMounts"]:
-            mount_path, sub_path = (
-                Path(self.substitute_local_values(mount["mountPath"])),
-                mount.get("subPath", mount.get("subPathExpr")),
-            )
+            mount_path = Path(self.substitute_local_values(mount["mountPath"]))
+            sub_path = mount.get("subPath", mount.get("subPathExpr"))
             (mount_path if sub_path is None else mount_path.parent).mkdir(
                 parents=True, exist_ok=True
             )
@@ -245,7 +246,8 @@ def test_drain_waits_only_while_it_advances(
     ):
         keys = [pinfold.Key("t", "m", "r", pinfold.Layout(), str(n), 1) for n in range(4)]
         holds = [cache.put_cache(key, [b"kv"], keep_pin=True).hold for key in keys]
-        polls, count = [], moves._count_copies_left
+        polls = []
+        count = moves._count_copies_left
 
         def release_one_and_count(conn: CliConnection, node: Any, _timeout_ms: int) -> Any:
             """Each poll takes 20 s of the command's clock. The last pin is never released."""

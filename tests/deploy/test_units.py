@@ -93,7 +93,8 @@ def start_unit(unit: str, name: str, folder: Path) -> Iterator[Callable[[], str]
 
 @pytest.mark.processes
 def test_systemd_units_start_a_working_cluster(tmp_path: Path) -> None:
-    folder, address = tmp_path / "etc" / "pinfold", f"tcp://127.0.0.1:{find_free_port()}"
+    folder = tmp_path / "etc" / "pinfold"
+    address = f"tcp://127.0.0.1:{find_free_port()}"
 
     def run_pinfold(*args: str | Path) -> str:
         return subprocess.run(
@@ -113,7 +114,8 @@ def test_systemd_units_start_a_working_cluster(tmp_path: Path) -> None:
         address,
         *(f"--set={each}" for each in settings),
     )
-    config, store = folder / "pinfold.toml", tmp_path / "mnt" / "shared"
+    config = folder / "pinfold.toml"
+    store = tmp_path / "mnt" / "shared"
     store.mkdir(parents=True)
     config.write_text(f'{config.read_text()}[stores.shared]\npath = "{store}"\n')
     with start_unit("pinfold-node@.service", "n1", tmp_path) as node_notification:

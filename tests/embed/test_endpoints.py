@@ -45,7 +45,8 @@ def test_blocks_are_stored_in_the_hosts_pool() -> None:
 
 
 def test_groups_of_mixed_sizes_survive_a_fragmented_pool() -> None:
-    host, rng = SteppedHost(), random.Random(1)
+    host = SteppedHost()
+    rng = random.Random(1)
     for number in range(60):
         blocks = [rng.randbytes(rng.choice([1, 4_096, 50_000, 200_001])) for _ in range(2)]
         host.put(key := make_key(number, 2), blocks)

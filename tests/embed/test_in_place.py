@@ -28,7 +28,8 @@ from pinfold.embed import (
 from tests.support.embed_hosts import ROOT, AsyncHost, make_key, read_guide_programs, start_threads
 from tests.support.processes import wait_until
 
-PAGE, KEY = 4_096, make_key("a")
+PAGE = 4_096
+KEY = make_key("a")
 DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")
 
 
@@ -91,7 +92,8 @@ def test_view_of_a_chunk_in_a_run_has_only_its_blocks(start):
 
 @pytest.mark.parametrize("size", [1_024, 3 * PAGE])
 def test_blocks_of_one_size_stay_pages_under_eviction(start, size):
-    (cache, node), rng = start(pool := bytearray(50 * PAGE + 7)), random.Random(1)
+    (cache, node) = start(pool := bytearray(50 * PAGE + 7))
+    rng = random.Random(1)
     for number in range(40):
         blocks = [rng.randbytes(size) for _ in range(rng.randint(1, 4))]
         cache.put_cache(key := make_key(number, len(blocks)), blocks, keep_pin=True, request="r")
@@ -180,7 +182,8 @@ def test_threads_share_a_client_and_a_full_pool(start):
     cache, node = start(bytearray(32 * PAGE))
 
     def store_and_read(number):
-        key, request = make_key(number, 2), str(number)
+        key = make_key(number, 2)
+        request = str(number)
         fill(cache, node, key, bytes([number]) * PAGE, keep_pin=True, request=request)
         with node.view(cache.pin_cache(key, request=request)) as view:
             cache.release_request(request)

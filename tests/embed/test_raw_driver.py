@@ -50,7 +50,9 @@ class RawDirectory:
     address = "directory"
 
     def __init__(self, host: SteppedHost, store: MinimalStore) -> None:
-        self.host, self.inbox, self.outbox = host, [], []
+        self.host = host
+        self.inbox = []
+        self.outbox = []
         self.guide: dict[str, Any] = {}
         exec(read_guide_programs()["raw_directory.py"], self.guide)  # noqa: S102  # trusted
         self.guide["now"] = host.clock_ms
@@ -67,13 +69,16 @@ class RawDirectory:
         self.inbox.append(decode(data, self.address)[1])
 
     def step(self) -> list[tuple[str, bytes]]:
-        messages, self.inbox, self.outbox = self.inbox, [], []
+        messages = self.inbox
+        self.inbox = []
+        self.outbox = []
         self.guide["run_once"](self.driver, messages)
         return self.outbox
 
 
 def test_guides_directory_starts_on_an_empty_or_used_store_with_running_nodes() -> None:
-    host, store = SteppedHost(), MinimalStore()
+    host = SteppedHost()
+    store = MinimalStore()
     host.put(KEY, [b"a"])
     for holds in (1, 2):
         directory = host.add(RawDirectory(host, store))
@@ -84,7 +89,9 @@ def test_guides_directory_starts_on_an_empty_or_used_store_with_running_nodes() 
 
 
 def test_driver_raises_once_its_directory_has_halted() -> None:
-    host, store, outdated = SteppedHost(), MinimalStore(), MinimalStore()
+    host = SteppedHost()
+    store = MinimalStore()
+    outdated = MinimalStore()
     for _ in range(2):
         outdated.tables = store.load()
         host.add(RawDirectory(host, store))
@@ -111,7 +118,8 @@ def test_core_get_never_returns_damaged_bytes(checksum: str, damaged: int, resul
         functions = {checksum: get_checksum_function(checksum)}
         member.driver.machine = Client(member.machine.config, checksums=functions).copy()
     cluster.call("client/a", make_put_request(KEY, [b"good"], checksum=checksum).op)
-    handle, remaining = member.driver.handle, iter(range(damaged))
+    handle = member.driver.handle
+    remaining = iter(range(damaged))
 
     def handle_damaged(event: Any, now: int) -> Any:
         if isinstance(event, requests.Blocks) and next(remaining, None) is not None:

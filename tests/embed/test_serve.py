@@ -63,7 +63,8 @@ def test_concurrent_callers_fill_the_pools_and_evict_unpinned_groups() -> None:
 
 def test_stalled_commit_blocks_neither_the_loop_nor_cached_reads() -> None:
     """The store resumes only when the event loop tells it to, and cancellation waits for that."""
-    entered, resume = threading.Event(), threading.Event()
+    entered = threading.Event()
+    resume = threading.Event()
 
     async def run() -> None:
         host = AsyncHost()
@@ -143,7 +144,8 @@ def test_closing_a_client_releases_its_pins_and_ends_serve() -> None:
 
 def test_cancelling_serve_fails_the_waiting_calls() -> None:
     async def run() -> None:
-        client, sent = ClientEndpoint(), asyncio.Queue()
+        client = ClientEndpoint()
+        sent = asyncio.Queue()
         task = asyncio.create_task(serve(client, lambda address, _: sent.put(address)))
         call = asyncio.create_task(client.status())
         assert await sent.get() == "directory"
@@ -176,7 +178,8 @@ def test_call_without_serve_fails_and_can_be_cancelled(call: Any) -> None:
 
 def test_call_made_before_serve_starts_is_answered() -> None:
     async def run() -> None:
-        host, client = AsyncHost(), ClientEndpoint()
+        host = AsyncHost()
+        client = ClientEndpoint()
         async with host:
             asyncio.get_running_loop().call_later(0.05, host.launch, client)
             assert len((await client.status()).nodes) == 2

@@ -27,7 +27,9 @@ class WriteBehindHost(AsyncHost):
     """Its store returns at once, and the host crashes if the real write fails later."""
 
     def make_directory(self) -> Any:
-        loop, queue, host = asyncio.get_running_loop(), asyncio.Queue(), self
+        loop = asyncio.get_running_loop()
+        queue = asyncio.Queue()
+        host = self
 
         class Store(DictStore):
             def write(self, rows: Any) -> None:
@@ -48,7 +50,8 @@ class EarlySendHost(AsyncHost):
     """Its driver sends a step's messages, and then commits."""
 
     def make_directory(self) -> Any:
-        loop, directory = asyncio.get_running_loop(), super().make_directory()
+        loop = asyncio.get_running_loop()
+        directory = super().make_directory()
 
         def deliver(address: str, data: bytes) -> None:
             with suppress(OSError):
@@ -129,7 +132,8 @@ class OneBehindHost(AsyncHost):
     """Its store commits each write when the next one arrives."""
 
     def make_directory(self) -> Any:
-        store, pending = self.store, [{}]
+        store = self.store
+        pending = [{}]
 
         class Store(DictStore):
             def write(self, rows: Any) -> None:

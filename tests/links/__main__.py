@@ -35,7 +35,8 @@ ROLES = (ENGINE, "leader", "standby1", "standby2")
 LINKS = tuple(map("-".join, combinations(ROLES, 2)))
 ENDPOINTS = ",".join(f"tcp://{ADDRESSES[host]}:7400" for host in HOSTS)
 PINFOLD = (sys.executable, "-m", "pinfold")
-RECOVER_S, TIMEOUT_MS = 15, 2_000
+RECOVER_S = 15
+TIMEOUT_MS = 2_000
 NUMBERS = count()
 
 
@@ -70,7 +71,8 @@ def start_servers(network, folder):
             f"--set node.host={host} --dram 256MiB --ssd 0 --data",
         }
         for role, flags in commands.items():
-            data, program = folder / f"{role}-{host}", () if role == "etcd" else PINFOLD
+            data = folder / f"{role}-{host}"
+            program = () if role == "etcd" else PINFOLD
             command = network.wrap_command(host, *program, role, *flags.split(), data)
             with data.with_suffix(".log").open("w") as log:
                 yield subprocess.Popen(command, stdout=log, stderr=log)
@@ -78,8 +80,11 @@ def start_servers(network, folder):
 
 class Trial:
     def __init__(self, network, folder):
-        self.network, self.folder, self.servers = network, folder, [*start_servers(network, folder)]
-        self.cache, self.log = pinfold.connect(ENDPOINTS), BufferingHandler(10_000)
+        self.network = network
+        self.folder = folder
+        self.servers = [*start_servers(network, folder)]
+        self.cache = pinfold.connect(ENDPOINTS)
+        self.log = BufferingHandler(10_000)
         logging.getLogger("pinfold").addHandler(self.log)
 
     def read_status(self):
@@ -145,11 +150,13 @@ class Trial:
         for (host, copies), keys in prompts.items():
             assert self.store(keys, copies, node=host)
         self.log.flush()
-        terms, started_s = self.count_terms(), time.monotonic()
+        terms = self.count_terms()
+        started_s = time.monotonic()
         with self.network.cut([(a, b)] * (">" in arrow) + [(b, a)] * ("<" in arrow)):
             if link == "engine-leader":
                 wait_for(lambda: self.does_engine_miss_quickly(keys), "a quick miss", RECOVER_S)
-                took_s, text = time.monotonic() - started_s, f"directory at tcp://{ADDRESSES[b]}:"
+                took_s = time.monotonic() - started_s
+                text = f"directory at tcp://{ADDRESSES[b]}:"
                 assert any(text in record.getMessage() for record in self.log.buffer)
             else:
                 took_s = self.measure_outage(started_s)

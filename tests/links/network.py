@@ -5,7 +5,9 @@ import subprocess
 from contextlib import contextmanager
 from pathlib import Path
 
-ENGINE, ROUTER, HOSTS = "engine", "router", ("a", "b", "c")
+ENGINE = "engine"
+ROUTER = "router"
+HOSTS = ("a", "b", "c")
 SUBNETS = {name: f"10.77.{number}" for number, name in enumerate((ENGINE, *HOSTS))}
 ADDRESSES = {name: f"{subnet}.2" for name, subnet in SUBNETS.items()}
 SANDBOX = ("unshare", "-rnpf", "--kill-child", "--mount-proc")

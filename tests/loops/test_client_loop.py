@@ -171,7 +171,8 @@ def test_directory_response_from_a_node_is_ignored() -> None:
 
 def test_submit_cancel_and_stop_wake_a_waiting_loop() -> None:
     harness = ClientHarness()
-    harness.wakeups, harness.silent = 0, True
+    harness.wakeups = 0
+    harness.silent = True
     future = harness.loop.submit(Do(commands.Ref(GROUP)))
     assert (harness.wakeups, harness.loop.next_wakeup_ms) == (0, 0), (
         "an awake loop checks its inbox before it waits"

@@ -32,7 +32,8 @@ from pinfold.loops.logs import make_log
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, Problem
 
-A, NODE = Peer("client/a"), Peer("tcp://127.0.0.1:9")
+A = Peer("client/a")
+NODE = Peer("tcp://127.0.0.1:9")
 OPEN_SESSION = A, commands.OpenSession(A, "t")
 KEY = Key("t", "m", "1", Layout(), "hello", 1)
 CREATE = (
@@ -49,7 +50,9 @@ class DirectoryHarness:
     A poll without a message advances the clock by its full timeout.
     """
 
-    stop_reason, fds, ready_fds = "", (), ()
+    stop_reason = ""
+    fds = ()
+    ready_fds = ()
 
     def __init__(self, **settings: str) -> None:
         self.now = 1_000
@@ -62,7 +65,8 @@ class DirectoryHarness:
         config = load(
             {f"directory.{name}": value for name, value in settings.items()}
         ).settings.directory_config()
-        log, host = make_log("directory", level="error"), self
+        log = make_log("directory", level="error")
+        host = self
         self.loop = DirectoryLoop(
             config, host, self, self.reopen_store, log, identity=ShardIdentity(cluster="c1")
         )  # type: ignore[arg-type]
@@ -110,7 +114,9 @@ class DirectoryHarness:
 def test_node_lease_expires_on_time_without_input() -> None:
     harness = DirectoryHarness(node_lease="2700ms")
     harness.run_iteration((NODE, reports.Register(NodeName("n"), "boot", NODE, 8, cluster="c1")))
-    nodes, started_ms, expired_ms = harness.loop.machine.state.nodes, harness.now, list[int]()
+    nodes = harness.loop.machine.state.nodes
+    started_ms = harness.now
+    expired_ms = list[int]()
     for _ in range(20):
         harness.run_iteration()
         expired_ms += [] if nodes[NodeName("n")].alive else [harness.now]

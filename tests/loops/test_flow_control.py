@@ -41,10 +41,13 @@ def test_client_waits_for_busy_node_but_not_hung_node(server, client, node_machi
     client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     route = Route(bytes(16), COPY, "n1", server.address, Tier.SSD, 1, bytes(16), 1, 4_096)
-    events, sent, failed = [Call(1, ReadRoute(route))], 0, 0
+    events = [Call(1, ReadRoute(route))]
+    sent = 0
+    failed = 0
     for now in range(0, 4_900, 250):
         for ready in [machine.step(event, now) for event in (*events, Tick())]:
-            sent, failed = sent + len(ready.send), failed + len(ready.reply)
+            sent = sent + len(ready.send)
+            failed = failed + len(ready.reply)
             for send in ready.send:
                 flow_control.enqueue_read(client.name, send.message)
         flow_control.has_io_progress = disk_works
@@ -78,7 +81,8 @@ def test_write_buffers_are_bounded_and_freed_with_payload(server, node_machine):
 
 
 def test_node_frees_buffers_of_stalled_reader_for_a_waiting_client(server, client, node_machine):
-    flow_control, read = FlowControl(node_machine, server), Read("client/b", "t", COPY, (0,))
+    flow_control = FlowControl(node_machine, server)
+    read = Read("client/b", "t", COPY, (0,))
     client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     server.send(client.name, make_blocks(1, *[bytes(READ_BUFFER_BYTES // 8)] * 12))

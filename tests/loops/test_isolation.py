@@ -56,7 +56,8 @@ class SimulatedCluster(simulator.World):
             shipped=True, nodes=nodes, with_store=False, wire=Faults(delay_ms=(0, 1)), **options
         )
         super().__init__(shape, lambda _client, then, outcome: then(outcome), None)
-        self.names, self.failures = count(), Counter()
+        self.names = count()
+        self.failures = Counter()
         self.start()
         for member in self.nodes():
             member.executor.member = member
@@ -232,7 +233,8 @@ def test_puts_that_would_time_out_use_no_bandwidth():
 )
 def test_request_limit_is_per_tenant_across_connections(op):
     cluster = SimulatedCluster(1)
-    [own], [other] = cluster.store_groups("train", 1), cluster.store_groups("chat", 1)
+    [own] = cluster.store_groups("train", 1)
+    [other] = cluster.store_groups("chat", 1)
     cluster.set_limits("train", requests_per_s=20)
     calls = cluster.start_background_load("caller", lambda: op(own), connections=3, depth=10)
     others = cluster.start_background_load("other", lambda: op(other), pause_ms=200)
@@ -242,7 +244,8 @@ def test_request_limit_is_per_tenant_across_connections(op):
 
 
 def test_session_survives_long_throttling():
-    cluster, outcomes = SimulatedCluster(1), []
+    cluster = SimulatedCluster(1)
+    outcomes = []
     [group] = cluster.store_groups("train", 1)
     hold = cluster.run_call(Do(commands.Pin(group))).hold
     cluster.set_limits("train", requests_per_s=1)
@@ -271,7 +274,8 @@ def test_requested_transfers_share_the_write_limit_with_puts(command):
 
 def test_refused_transfer_uses_no_bandwidth():
     cluster = SimulatedCluster()
-    group, node = cluster.store_groups("t", 8)[0], cluster.shape.node_names[0]
+    group = cluster.store_groups("t", 8)[0]
+    node = cluster.shape.node_names[0]
     cluster.set_limits("t", write_bytes_per_s=10 * MIB)
     cluster.start_background_load("mover", lambda: Do(commands.Replicate(group, node)), pause_ms=99)
     puts = cluster.start_background_load("writer", lambda: cluster.make_put_op("t", 1))

@@ -16,7 +16,11 @@ class FakeNetwork:
     on_welcome = None
 
     def __init__(self):
-        self.now, self.targets, self.inbox, self.lost, self.leaders = 0, "", [], "", []
+        self.now = 0
+        self.targets = ""
+        self.inbox = []
+        self.lost = ""
+        self.leaders = []
         self.wire = LeaderWire(self, "ab", lambda: self.now, self.leaders.append)
 
     def send(self, target, message):
@@ -100,7 +104,8 @@ def test_only_a_directory_can_announce_addresses():
 
 
 def test_rejection_by_a_standby_counts_only_without_a_leader():
-    network, problems = FakeNetwork(), [Problem("a", "WrongStore", "")]
+    network = FakeNetwork()
+    problems = [Problem("a", "WrongStore", "")]
     network.take_problems = lambda: problems
     network.receive_response("b", 1)
     assert network.wire.take_problems() == []

@@ -105,10 +105,8 @@ def test_storage_io_is_ordered_by_traffic_class_then_by_tenant(node_machine, ten
     node_machine.state.ops[2] = StorageOp(
         2, OpKind.LOAD, LOW, Tier.SSD, 0, client="n2", low_priority=True
     )
-    ssd, dram = (
-        make_tier_instance_of_copy(LOW, Tier.SSD),
-        make_tier_instance_of_copy(LOW, Tier.DRAM),
-    )
+    ssd = make_tier_instance_of_copy(LOW, Tier.SSD)
+    dram = make_tier_instance_of_copy(LOW, Tier.DRAM)
     classes = (
         lambda spec: LoadBlocks(1, ssd, spec, (0,)),
         lambda spec: CloneInstance(3, ssd, dram, spec, b""),
@@ -124,7 +122,8 @@ def test_storage_io_is_ordered_by_traffic_class_then_by_tenant(node_machine, ten
 
 
 def test_io_runs_in_deadline_order_and_bulk_writes_wait_for_reads():
-    disk, unblocked = MemoryTier(), Event()
+    disk = MemoryTier()
+    unblocked = Event()
     # Releases use the same queue as reads, so a blocked release also blocks the reads.
     disk.release = lambda _instance: unblocked.wait(20)
     with closing(ThreadedExecutor({Tier.SSD: disk}, workers=1)) as executor:
@@ -148,7 +147,9 @@ def test_io_runs_in_deadline_order_and_bulk_writes_wait_for_reads():
 
 
 def test_stream_pauses_only_while_a_higher_priority_moves_bytes(monkeypatch):
-    pauses, now, pacer = [], [1.0], stream_threads.Pacer()
+    pauses = []
+    now = [1.0]
+    pacer = stream_threads.Pacer()
     monkeypatch.setattr(stream_threads, "sleep", pauses.append)
     monkeypatch.setattr(stream_threads, "monotonic", lambda: now[0])
 

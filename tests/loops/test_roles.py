@@ -14,7 +14,9 @@ from pinfold.transport.keys import Allowlist, KeyPair, make_client_identity
 ROLES = ("node:n1", "client:a", "admin")
 KEYS = {role: KeyPair(role.replace(":", "-").ljust(43, "x"), "") for role in ROLES}
 PEERS = {role: Peer(make_client_identity("c", key)) for role, key in KEYS.items()}
-OWN_COPY, OTHER_TENANT_COPY, MISSING_COPY = CopyId(0, 1, 0), CopyId(0, 2, 0), CopyId(0, 3, 0)
+OWN_COPY = CopyId(0, 1, 0)
+OTHER_TENANT_COPY = CopyId(0, 2, 0)
+MISSING_COPY = CopyId(0, 3, 0)
 
 
 @pytest.fixture(name="roles")

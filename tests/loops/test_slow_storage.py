@@ -31,7 +31,10 @@ class SlowExecutor(InlineExecutor):
     """An executor whose disk and store can be slow, hang or fail, as the cluster specifies."""
 
     def attach(self, cluster, node):
-        self.cluster, self.node, self.waiting, self.failed = cluster, node, [], []
+        self.cluster = cluster
+        self.node = node
+        self.waiting = []
+        self.failed = []
         return self
 
     def fileno(self):
@@ -70,13 +73,18 @@ class Cluster(simulator.World):
     """Nodes with capacities in chunks. The store writes one chunk per `spill_ms`."""
 
     def __init__(self, nodes=3, dram=64, ssd=0, spill=True, **settings):
-        self.hung, self.failing, self.latency_ms, self.spill_ms = set(), set(), 30, 0
-        self.busy_until, self.names = 0, count()
+        self.hung = set()
+        self.failing = set()
+        self.latency_ms = 30
+        self.spill_ms = 0
+        self.busy_until = 0
+        self.names = count()
         shape = ClusterShape(shipped=True, nodes=nodes, wire=Faults(delay_ms=(0, 1)))
         super().__init__(shape, lambda _client, then, outcome: then(outcome), None)
         self.config = DirectoryConfig((StoreSpec(STORE, 9_999),), spill=spill, **settings)
         tiers = (TierRoom(Tier.DRAM, dram), *([TierRoom(Tier.SSD, ssd, slab=False)] * bool(ssd)))
-        stores, names = {STORE: PhantomTier()}, iter(shape.node_names)
+        stores = {STORE: PhantomTier()}
+        names = iter(shape.node_names)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(
                 simulator,
@@ -163,7 +171,8 @@ class Cluster(simulator.World):
 @pytest.mark.parametrize("fault", ["hung", "failing"])
 def test_failing_store_costs_a_miss_until_it_recovers(fault):
     cluster = Cluster()
-    first, keys = cluster.put_in_store(1), cluster.put(cluster.make_prompt(6))
+    first = cluster.put_in_store(1)
+    keys = cluster.put(cluster.make_prompt(6))
     cluster.move_to_store(keys[4:])
     getattr(cluster, fault).update(cluster.on_all_nodes(STORE))
     assert cluster.find(first) == 1  # only one node gets this load
@@ -199,7 +208,8 @@ def test_store_that_hangs_for_one_node_is_read_through_another():
 
 def test_store_with_slow_transfers_stays_readable():
     cluster = Cluster(nodes=1)
-    keys, cluster.spill_ms = cluster.put_in_store(1), 8_000
+    keys = cluster.put_in_store(1)
+    cluster.spill_ms = 8_000
     cluster.put(cluster.make_prompt(60))
     cluster.advance(7_000)
     assert cluster.state.moves
@@ -238,7 +248,8 @@ def test_puts_do_not_wait_behind_hung_transfers():
     """After their deadline, the hung loads' copies can be neither used nor freed."""
     cluster = Cluster(nodes=1, move_ms=8_000)
     keys = cluster.put_in_store(64)
-    cluster.hung, waits = cluster.on_all_nodes(STORE), []
+    cluster.hung = cluster.on_all_nodes(STORE)
+    waits = []
     cluster.find(keys)
     for _ in range(45):
         began = cluster.now
@@ -263,7 +274,9 @@ def test_prompts_longer_than_the_nodes_load_as_a_pipeline():
 def fill_at_ratio(ratio, chunks=12, prompts=36, **options):
     """Put prompts `ratio` times as fast as the store writes. Return its utilization too."""
     cluster = Cluster(**options)
-    cluster.spill_ms, stored, began = 10 * ratio, [], None
+    cluster.spill_ms = 10 * ratio
+    stored = []
+    began = None
     for _ in range(prompts):
         stored.append(cluster.put(cluster.make_prompt(chunks)))
         cluster.advance(10 * chunks)
@@ -287,7 +300,8 @@ def test_chains_too_long_to_spill_leave_nothing_unreachable():
 
 def test_slow_store_gets_few_spills_at_a_time():
     cluster = Cluster(nodes=1, dram=128)
-    cluster.spill_ms, running = 600, []
+    cluster.spill_ms = 600
+    running = []
     for _ in range(32):
         cluster.put(cluster.make_prompt(8))
         cluster.advance(800)
@@ -316,8 +330,10 @@ def test_chains_that_wait_for_the_store_do_not_attract_new_ones():
     """Their node looks coldest, but would evict warmer chains than the others."""
 
     def count_hits(spill):
-        cluster, hits = Cluster(spill=spill), 0
-        cluster.latency_ms, cluster.spill_ms = 2, 83
+        cluster = Cluster(spill=spill)
+        hits = 0
+        cluster.latency_ms = 2
+        cluster.spill_ms = 83
         prompts = [cluster.make_prompt(4) for _ in range(120)]
         for keys in Random(1).choices(prompts, [rank**-0.7 for rank in range(1, 121)], k=400):
             loaded = cluster.load(keys[: cluster.find(keys)])
@@ -343,7 +359,8 @@ def test_puts_that_need_a_hung_disk_are_refused_at_once():
     cluster.hung.add(("n1", DISK))
     cluster.put(cluster.make_prompt(8))  # memory is full, and its demotions hang
     cluster.advance(3_100)
-    (key,), began = cluster.make_prompt(1), cluster.now
+    (key,) = cluster.make_prompt(1)
+    began = cluster.now
     spec = commands.Spec(group_id(key), key, (1,))
     (result,) = cluster.run([PutGroup(spec, (0,))], 1_000)
     assert "the disk is hung" in result.refusal.detail

@@ -30,13 +30,21 @@ class ScheduledProcess:
     Its thread pauses before each store operation until the test schedules it.
     """
 
-    stop_reason, fds, ready_fds = "", (), ()
+    stop_reason = ""
+    fds = ()
+    ready_fds = ()
     on_readable = pause = unreachable = take_problems = lambda self, *given: []
     clock_us = int
 
     def __init__(self, name, store, stopped, claims):
-        self.name, self.store, self.stopped, self.claims = name, store, stopped, claims
-        self.scheduled, self.inbox, self.sessions, self.running = Semaphore(0), [], [], False
+        self.name = name
+        self.store = store
+        self.stopped = stopped
+        self.claims = claims
+        self.scheduled = Semaphore(0)
+        self.inbox = []
+        self.sessions = []
+        self.running = False
         self.loop = DirectoryLoop(
             DirectoryConfig(), self, self, lambda: store.reopen() or self, Log("", threshold=1_000)
         )
@@ -89,17 +97,16 @@ def test_takeover_is_safe_in_every_interleaving(faults):
     If `faults` is None, both directories start at once. Otherwise one already leads, and the faults
     are injected into its next commits.
     """
-    schedules, endings = [()], set()
+    schedules = [()]
+    endings = set()
     with ThreadPoolExecutor(2) as pool:
         while schedules:
-            prefix, schedule, claims, futures, store, stopped = (
-                schedules.pop(),
-                [],
-                [],
-                [],
-                EMPTY.copy(),
-                Semaphore(0),
-            )
+            prefix = schedules.pop()
+            schedule = []
+            claims = []
+            futures = []
+            store = EMPTY.copy()
+            stopped = Semaphore(0)
             both = old, new = [
                 ScheduledProcess(name, store.rival(), stopped, claims) for name in ("old", "new")
             ]
@@ -118,7 +125,8 @@ def test_takeover_is_safe_in_every_interleaving(faults):
                 both[schedule[-1]].scheduled.release()
                 stopped.acquire()
             assert [each.result() for each in futures] == [None, None]
-            issued, leader = old.sessions + new.sessions, old if claims[-1] == "old" else new
+            issued = old.sessions + new.sessions
+            leader = old if claims[-1] == "old" else new
             assert len(issued) == len(set(issued)), schedule
             assert (
                 set(issued)

@@ -15,14 +15,16 @@ from tests.support.processes import make_cli_runner
 
 
 def make_keys(names, shard=0):
-    layout, root = pinfold.Layout(), str(names[0])
+    layout = pinfold.Layout()
+    root = str(names[0])
     return [pinfold.Key("t", "m", str(shard), layout, str(each), 1, root=root) for each in names]
 
 
 def compute_exact_rates(chains, capacity):
     rates = {}
     for factor in FACTORS:
-        cache, hits = OrderedDict(), 0
+        cache = OrderedDict()
+        hits = 0
         for chain in chains:
             hits += [*map(cache.__contains__, chain), False].index(False)
             for chunk in reversed(chain):
@@ -42,8 +44,10 @@ def estimate(curve):
 @pytest.mark.parametrize(("name", "capacity"), [("conversation", 10_000), ("synthetic", 4_000)])
 def test_estimate_is_within_two_points_of_lru_on_a_trace(traces, name, capacity, shards):
     lines = (traces / f"{name}_trace.jsonl").read_text().splitlines()
-    chains, ids = [json.loads(line)["hash_ids"] for line in lines], {}
-    curve, rng = HitCurve(lambda: capacity * shards), random.Random(0)
+    chains = [json.loads(line)["hash_ids"] for line in lines]
+    ids = {}
+    curve = HitCurve(lambda: capacity * shards)
+    rng = random.Random(0)
     for chain in chains:
         ids |= {
             each: [rng.randbytes(16) for _ in range(shards)] for each in chain if each not in ids
@@ -62,7 +66,8 @@ def test_size_is_shown_once_its_cache_is_warm_and_a_common_root_does_not_bias_th
 
 
 def test_status_and_metrics_follow_live_traffic_in_runs_and_shards(capfd):
-    rng, values = random.Random(1), {"node.dram": "1MiB", "node.ssd": "0"}
+    rng = random.Random(1)
+    values = {"node.dram": "1MiB", "node.ssd": "0"}
     talks = [int(rng.paretovariate(0.5)) for _ in range(400)]
     chains = [[f"{talk}/{at}" for at in range(4)] for talk in talks]
     options = ClusterOptions(("n1",), values=values, stores=())
@@ -75,13 +80,12 @@ def test_status_and_metrics_follow_live_traffic_in_runs_and_shards(capfd):
                 )
             cache.release_request("pinned")
         exact = compute_exact_rates(chains, cache.status().nodes[0].capacity / 8)
-        counters, cli = cluster.figures()["directory"], make_cli_runner(capfd)
+        counters = cluster.figures()["directory"]
+        cli = make_cli_runner(capfd)
         status = cli("--endpoints", cluster.endpoint, "status", "--json").data
         assert status["estimated_hit_rates"] == pytest.approx(exact, abs=0.02)
     series = {each.name: dict(each.list_series(counters)) for each in METRICS}
-    misses, chunks = (
-        series["pinfold_estimate_misses_total"],
-        series["pinfold_estimate_chunks_total"],
-    )
+    misses = series["pinfold_estimate_misses_total"]
+    chunks = series["pinfold_estimate_chunks_total"]
     rates = {size[0]: 1 - counters[misses[size]] / counters[chunks[size]] for size in chunks}
     assert rates == pytest.approx(exact, abs=0.02)

@@ -85,7 +85,8 @@ class SlowTier(PhantomTier):
 
 
 def test_queue_is_the_bottleneck_with_too_few_workers() -> None:
-    stats, spec = NodeStats(), SPECS[0]
+    stats = NodeStats()
+    spec = SPECS[0]
     executor = ThreadedExecutor({Tier.SSD: SlowTier()}, workers=1)
     executor.on_timing = stats.record_storage_io
     for number in range(12):
@@ -128,7 +129,8 @@ def test_move_latency_is_never_reported_as_the_bottleneck() -> None:
 
 
 def test_scrub_latency_is_not_counted_as_a_stage() -> None:
-    stats, copy = NodeStats(), Instance(CopyId(0, 1, 0), Tier.SSD)
+    stats = NodeStats()
+    copy = Instance(CopyId(0, 1, 0), Tier.SSD)
     scrub, client_read = (LoadBlocks(job, copy, SPECS[0], (0,)) for job in (1, 2))
     stats.observe_state_machine_step(Tick(), Ready(transfer=(scrub,)), 0)
     stats.record_storage_io(scrub, 5_000, 900_000)

@@ -386,7 +386,8 @@ def test_holds_moves_and_evictions_increase_their_metrics(
 def test_bad_messages_and_corruption_increase_error_metrics(
     cluster: LocalCluster, cache: Connection
 ) -> None:
-    peer, node = Peer("client/stranger"), cluster.nodes["n1"].endpoint
+    peer = Peer("client/stranger")
+    node = cluster.nodes["n1"].endpoint
     with ClientWire(peer) as wire:
 
         def send_and_poll(target: str, message: Any) -> None:
@@ -461,7 +462,8 @@ def test_status_and_top_report_hit_rate_and_bottleneck(
 
 
 def test_retransmitted_locate_counts_its_misses_once() -> None:
-    world, groups = DirectoryHarness(), (GroupId(bytes(16)), GroupId(b"g" * 16))
+    world = DirectoryHarness()
+    groups = (GroupId(bytes(16)), GroupId(b"g" * 16))
     queries = [
         (A, commands.Locate(A, str(prefix), groups, prefix=prefix)) for prefix in (False, True)
     ]

@@ -81,7 +81,8 @@ def test_slow_ssd_load_shows_in_its_span(monkeypatch: pytest.MonkeyPatch, tmp_pa
         route = cache.locate([KEY]).routes[0]
         monkeypatch.setattr(os, "preadv", slow_load)
         spans = collect_spans(lambda: cache.read(route))
-    disk, node = spans["pinfold storage.load.SSD"], spans["pinfold node Read"]
+    disk = spans["pinfold storage.load.SSD"]
+    node = spans["pinfold node Read"]
     assert disk.end_time - disk.start_time >= 200_000_000
     assert node.end_time - node.start_time >= disk.end_time - disk.start_time
 
@@ -128,7 +129,8 @@ class RecordingTracer:
 
 
 def test_move_is_one_trace_across_all_processes() -> None:
-    run, tracer = Run(ClusterShape()), RecordingTracer()
+    run = Run(ClusterShape())
+    tracer = RecordingTracer()
     run.start()
     run.world.advance(1_000)
     run.submit_put(CLIENTS[0], 0, NodeName("n1"), False, 4_000)

@@ -187,7 +187,8 @@ class ClientModel(RecordingMachine):
     @rule()
     def overload_cluster(self) -> None:
         """Make the cluster refuse the next two commands and the next create."""
-        self.cluster.overloaded, self.cluster.full = 2, 1
+        self.cluster.overloaded = 2
+        self.cluster.full = 1
 
     @rule()
     def expire_sessions(self) -> None:
@@ -260,7 +261,8 @@ class ClientModel(RecordingMachine):
         for call, op in self.submitted.items():
             request = getattr(getattr(op, "body", None), "request", "")
             if request:
-                reply, times = self.harness.replies[call], self.cluster.applied.get(request, 0)
+                reply = self.harness.replies[call]
+                times = self.cluster.applied.get(request, 0)
                 assert times == 1 if isinstance(reply, Done) else not (reply.definite and times), (
                     op,
                     reply,

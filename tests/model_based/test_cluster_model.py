@@ -52,7 +52,8 @@ class _Cluster(RuleBasedStateMachine):
         self.run_steps(seed, generate_steps(seed, 7), profile)
 
     def run_steps(self, seed: int, steps: Sequence[Step], profile: str = "mixed") -> None:
-        self.seed, self.profile = seed, profile
+        self.seed = seed
+        self.profile = profile
         self.executed: list[Step] = []
         self.run = Run(PROFILES[profile].make_shape(seed))
         self.call_adding_repro_steps_on_failure(self.run.start)

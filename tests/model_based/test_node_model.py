@@ -109,7 +109,8 @@ class NodeModel(RecordingMachine):
         self.harness = RestartableNodeHarness(
             make_config(dram=10, ssd=8, fetch_chunk=2, fetches_bytes_max=50), f"b{self.boots}"
         )
-        self.harness.bytes, self.harness.published = stored_bytes, published
+        self.harness.bytes = stored_bytes
+        self.harness.published = published
         self.harness.incarnation = self.boots
         for copy, (spec, manifest) in published.items():
             self.harness.step(events.InstanceFound(copy, spec, manifest, Tier.SSD))
@@ -177,7 +178,8 @@ class NodeModel(RecordingMachine):
         name = f"content {copy}"
         self.contents[copy] = (name, blocks)
         source = make_copy_id(copy.revision, 5)
-        spec, manifest = make_spec(name, blocks), manifest_of(name, blocks)
+        spec = make_spec(name, blocks)
+        manifest = manifest_of(name, blocks)
         self.harness.send_order(orders.Fetch(copy, spec, manifest, source, N2, NODE2, tier, 20_000))
 
     @precondition(lambda self: self.harness.sent_messages(requests.Read))
@@ -201,7 +203,8 @@ class NodeModel(RecordingMachine):
     @precondition(lambda self: self.contents)
     @rule(number=PICK)
     def spill_copy(self, number: int) -> None:
-        source, copy = self.pick_copy(number), self.next_copy_id()
+        source = self.pick_copy(number)
+        copy = self.next_copy_id()
         name, blocks = self.contents[source]
         self.objects[copy] = source
         self.harness.send_order(
@@ -216,7 +219,8 @@ class NodeModel(RecordingMachine):
         item = list(self.objects)[number % len(self.objects)]
         copy = self.next_copy_id()
         name, blocks = self.contents[copy] = self.contents[self.objects[item]]
-        spec, manifest = make_spec(name, blocks), manifest_of(name, blocks)
+        spec = make_spec(name, blocks)
+        manifest = manifest_of(name, blocks)
         self.harness.send_order(
             orders.Fetch(copy, spec, manifest, item, STORE, Peer(""), tier, 20_000)
         )
@@ -436,10 +440,8 @@ class NodeModel(RecordingMachine):
 
     @invariant()
     def check_complete_copies_readable(self) -> None:
-        new, self.replies_checked = (
-            self.harness.replies[self.replies_checked :],
-            len(self.harness.replies),
-        )
+        new = self.harness.replies[self.replies_checked :]
+        self.replies_checked = len(self.harness.replies)
         for _, answer in new:
             copy = self.reads.get(answer.token)
             if isinstance(answer, requests.NodeRefused) and copy in self.complete_copies:

@@ -18,7 +18,8 @@ from pinfold.embed import CallFailed, ClientEndpoint, DictStore, Key, Layout, No
 from tests.support.embed_hosts import SteppedHost
 
 KEY = Key("owner", "m", "1", Layout(), "viewed", 1)
-GROUP, DATA = group_id(KEY), b"v" * 4_096
+GROUP = group_id(KEY)
+DATA = b"v" * 4_096
 
 
 class World(SteppedHost):
@@ -27,11 +28,15 @@ class World(SteppedHost):
     pool_bytes = 2 * len(DATA)
 
     def __init__(self, is_writer, moments):
-        self.is_writer, self.moments, self.outcomes = is_writer, moments, set()
+        self.is_writer = is_writer
+        self.moments = moments
+        self.outcomes = set()
         self.view = self.changes = self.seen = self.cut = self.purge_name = None
-        self.store, self.others = DictStore(), []
+        self.store = DictStore()
+        self.others = []
         super().__init__(self.store)
-        self.node, operator = self.endpoints["w1"], self.client
+        self.node = self.endpoints["w1"]
+        operator = self.client
         self.client = self.add(
             ClientEndpoint("host", clock_ms=self.clock_ms, lease_ms=3_000, seed=2)
         )
@@ -40,7 +45,8 @@ class World(SteppedHost):
         else:
             self.put(KEY, [DATA])
             self.held = self.call(Do(commands.Pin(GROUP)))
-        self.client, self.changes = operator, 0
+        self.client = operator
+        self.changes = 0
         self.after_step()
 
     def deliver(self, address, data):
@@ -61,7 +67,8 @@ class World(SteppedHost):
                 self.open()
             elif self.changes in self.moments:
                 self.release()
-            self.seen, self.changes = seen, self.changes + 1
+            self.seen = seen
+            self.changes = self.changes + 1
 
     def open(self):
         try:
@@ -104,9 +111,11 @@ class World(SteppedHost):
         self.unpin()
 
     def stall(self, name):
-        endpoint, self.cut = self.endpoints.pop(name), name
+        endpoint = self.endpoints.pop(name)
+        self.cut = name
         self.advance(11_000 if self.is_writer else 4_500)
-        self.endpoints[name], self.cut = endpoint, None
+        self.endpoints[name] = endpoint
+        self.cut = None
         self.advance(500)
 
     def expire_session(self):
@@ -120,7 +129,8 @@ class World(SteppedHost):
         self.advance(1_500)
 
     def lose_metadata(self):
-        self.store, self.purge_name = DictStore(), None
+        self.store = DictStore()
+        self.purge_name = None
         self.restart_directory()
         self.advance(4_000)
         self.attempt(Do(commands.ReleaseRequest("")))  # fails, and opens a new session
@@ -168,7 +178,8 @@ FAULTS = [
 
 
 def explore(is_writer, depth, *, varies_moments):
-    runs, outcomes = 0, set()
+    runs = 0
+    outcomes = set()
     for faults in permutations(FAULTS, depth):
         pending = [()] if varies_moments else [(0,)]
         for moments in pending:
@@ -180,7 +191,8 @@ def explore(is_writer, depth, *, varies_moments):
                 raise
             if varies_moments and len(moments) < 2 and "refused" not in world.outcomes:
                 pending += [(*moments, n) for n in range(max(moments, default=-1) + 1, changes)]
-            runs, outcomes = runs + 1, outcomes | world.outcomes
+            runs = runs + 1
+            outcomes = outcomes | world.outcomes
     print(f"{runs} runs")
     return outcomes
 

@@ -56,8 +56,10 @@ def reserved_again(world):
     world.reserve("next")
 
 
-direct, plain = partial(write, path="direct"), partial(write, path="plain")
-erase_at_once, free_next = partial(erase, is_preempted=False), partial(free, name="next")
+direct = partial(write, path="direct")
+plain = partial(write, path="plain")
+erase_at_once = partial(erase, is_preempted=False)
+free_next = partial(free, name="next")
 
 # Each world has its initial state, its actors, and outcomes that some interleaving must reach.
 WORLDS = {

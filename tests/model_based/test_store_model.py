@@ -267,7 +267,8 @@ def normalize_key(key: Any) -> tuple[str, Any]:
 def mutate_records(records: Any) -> None:
     for record in records:
         if isinstance(record, Small):
-            record.value, record.text = 4711, "spoilt"
+            record.value = 4711
+            record.text = "spoilt"
 
 
 @pytest.mark.parametrize("seed", range(6))

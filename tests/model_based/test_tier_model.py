@@ -126,7 +126,8 @@ class TierWalk:
         expected = self.pick_stored_copy()
         if expected is None or expected.sealed:
             return
-        sample, data = expected.sample, expected.sample.data[0]
+        sample = expected.sample
+        data = expected.sample.data[0]
         for blocks, buffers in (
             ((0,), (data + b"x",)),
             ((0,), (data[:-1],)),
@@ -160,7 +161,8 @@ class TierWalk:
         expected = self.pick_stored_copy()
         if expected is None:
             return
-        sample, blocks = expected.sample, self.pick_blocks()
+        sample = expected.sample
+        blocks = self.pick_blocks()
         if not expected.sealed:
             with pytest.raises(TierLost):
                 self.tier.load(sample.instance, sample.spec, blocks or (0,))

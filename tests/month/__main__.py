@@ -48,7 +48,8 @@ STEPS = ("restart", "drain", "add", "retire", "keys", "certificate", "shrink", "
 
 class Month:
     def __init__(self, site):
-        self.site, self.admin = site, site.connect("operator", "admin.key", cell_wait_ms=2_000)
+        self.site = site
+        self.admin = site.connect("operator", "admin.key", cell_wait_ms=2_000)
         self.loads = [
             Load(cell, site.connect(f"engine-{cell}", "client-chat.key", home=cell))
             for cell in CELLS
@@ -178,7 +179,8 @@ class Month:
 
     def find_stored_bytes(self, samples):
         """Return the files of live nodes and the objects that contain any of `samples`."""
-        bucket, found = S3Store(BUCKET, client_options={"allow_http": True}), []
+        bucket = S3Store(BUCKET, client_options={"allow_http": True})
+        found = []
         files = [file for name in self.site.nodes for file in (self.site.folder / name).rglob("*")]
         for each in (*files, *(entry["path"] for entry in bucket.list("kv").collect())):
             try:

@@ -29,12 +29,15 @@ class Load:
     """The calls of one engine. They start at a fixed rate, so that an outage fails many of them."""
 
     def __init__(self, cell, cache):
-        self.cell, self.cache = cell, cache
+        self.cell = cell
+        self.cache = cache
         self.held = {make_key(f"{cell}-held-{n}"): None for n in range(HELD_GROUPS)}
-        self.outcomes, self.wrong = [], []
+        self.outcomes = []
+        self.wrong = []
         self.unconfirmed = set()
         """Groups whose put is running or has failed, and so has promised no copies."""
-        self._recent, self._numbers = deque(maxlen=200), count()
+        self._recent = deque(maxlen=200)
+        self._numbers = count()
         self._stop, self._thread = Event(), Thread(target=self._run, daemon=True)
         for key in self.held:
             self.held[key] = cache.ref(self.put(key)).hold

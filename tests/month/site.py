@@ -18,7 +18,10 @@ class Site:
     """Two cells, each with a leader, a standby and three nodes. `kit` is a `ChaosCluster`."""
 
     def __init__(self, kit, folder):
-        self.kit, self.folder, self.files, self.tls = kit, folder, folder / "site", folder / "tls"
+        self.kit = kit
+        self.folder = folder
+        self.files = folder / "site"
+        self.tls = folder / "tls"
         self.directories = {f"{cell}-dir{n}": find_free_port() for n in (1, 2) for cell in CELLS}
         self.nodes = [f"{cell}{n}" for n in (1, 2, 3) for cell in CELLS]
         """The nodes in service. The first letter of a server's name is its cell."""
@@ -96,7 +99,8 @@ def pair_across_cells(names):
 
 def eventually(check, seconds=30):
     """Repeat `check` until its calls succeed and its assertions hold."""
-    started, is_reported = time.monotonic(), False
+    started = time.monotonic()
+    is_reported = False
     while True:
         try:
             return check()

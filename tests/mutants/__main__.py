@@ -68,7 +68,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     add("--full", action="store_true", help="also run all killers on the unchanged code")
     add("--jobs", type=int, default=3, help="parallel processes; some tests only wait")
     add("--verbose", "-v", action="store_true", help="print each kill")
-    options, started = parser.parse_args(argv), time.monotonic()
+    options = parser.parse_args(argv)
+    started = time.monotonic()
     sys.dont_write_bytecode = False  # children import pinfold many times
     try:
         listed = load_edits(options.file or FILES)

@@ -61,7 +61,8 @@ class Edit:
         sources: dict[str, str] = {}
         first = {"file": self.file, "line": self.line, "without": self.without}
         for part in (first, *self.also) if self.file else ():
-            file, line = part["file"], part["line"]
+            file = part["file"]
+            line = part["line"]
             source = sources.get(file) or (ROOT / file).read_text(encoding="utf-8")
             if source.count(line) != 1:
                 raise ValueError(

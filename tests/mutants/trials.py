@@ -33,7 +33,8 @@ from tests.mutation.mutants import Mutant
 from tests.mutation.trial import find_function_objects, install_mutant
 from tests.suites import is_within
 
-BEGAN, NOT_RUN = "began", "not run"
+BEGAN = "began"
+NOT_RUN = "not run"
 TEST_CPU_S = 12
 """The CPU time for one test, including a fresh import of pinfold."""
 SEARCH_CPU_S = 120
@@ -49,7 +50,8 @@ class _Session:
     """A pytest plugin that calls `body` with itself instead of running the collected tests."""
 
     def __init__(self, body: Callable[[_Session], None]) -> None:
-        self.body, self.items = body, list[pytest.Item]()
+        self.body = body
+        self.items = list[pytest.Item]()
         self.outcome: Outcome = ()
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool:

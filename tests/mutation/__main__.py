@@ -138,7 +138,8 @@ def load_module_results(module: str) -> ModuleResults:
 
 def load_sample(modules: Sequence[str], seed: int, size: int) -> list[ModuleResults]:
     """Load the mutants whose keys have the lowest seeded hashes, so edits change few of them."""
-    sample, all_results = list[Mutant](), []
+    sample = list[Mutant]()
+    all_results = []
     for module in modules:
         all_results.append(results := load_module_results(module))
         sample = sorted(sample + results.mutants, key=lambda m: rank_in_sample(m, seed))[:size]
@@ -150,7 +151,9 @@ def load_sample(modules: Sequence[str], seed: int, size: int) -> list[ModuleResu
 
 class Progress:
     def __init__(self, results: ModuleResults, quiet: bool) -> None:
-        self.results, self.quiet, self.printed_at = results, quiet, 0.0
+        self.results = results
+        self.quiet = quiet
+        self.printed_at = 0.0
 
     def print_progress(self) -> None:
         if self.quiet or time.monotonic() - self.printed_at < 5:
@@ -277,7 +280,8 @@ def run_mutants_with_fresh_import(
         # After the first test, which is quick, those in the module's own folder kill most.
         own = "tests/" + "/".join(results.module.split("/")[:2])
         arguments = [*SELECTION, *sorted(tests, key=lambda test: test not in (tests[0], own))]
-        name, path = import_name_of(results.module), ROOT / results.module
+        name = import_name_of(results.module)
+        path = ROOT / results.module
         jobs = (
             make_fresh_import_job(mutant, name, path, arguments, seconds=2 * seconds)
             for mutant in chosen
@@ -420,7 +424,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             for name in (*row["open"], *row["stale"]):
                 print(name)
         total = {name: sum(row[name] for row in rows) for name in COUNTS}
-        killed, counted = total["killed"] + total["timed_out"], total["made"] - total["accepted"]
+        killed = total["killed"] + total["timed_out"]
+        counted = total["made"] - total["accepted"]
         print(", ".join(f"{count} {name.replace('_', ' ')}" for name, count in total.items()))
         print(
             f"{(killed + total['rejected_by_mypy']) / max(1, counted):.1%} killed "

@@ -36,7 +36,8 @@ from tests.mutation.inputs import (
 from tests.mutation.mutants import Mutant
 from tests.mutation.trial import find_function_objects, install_mutant
 
-SURVIVED, UNREACHED = "survived", "unreached"
+SURVIVED = "survived"
+UNREACHED = "unreached"
 ROUNDS = 8
 TRACED_STATES = 3_000
 WHOLE = " (whole)"
@@ -210,7 +211,8 @@ class Campaign:
 
         left = sorted(self._list_differing_inputs(mutant), key=estimate_cost_per_kill)
         left = [name for name in left if name not in tried]
-        spent, plan = {True: 0.0, False: 0.0}, []
+        spent = {True: 0.0, False: 0.0}
+        plan = []
         for name, seconds in tried.items():
             spent[is_world(name)] += seconds
         while left and sum(spent.values()) < share * self.seconds:
@@ -250,7 +252,8 @@ class Campaign:
         self._install(mutant, plan[0].removesuffix(WHOLE))
         deadline = self.seconds - sum(self.verdicts[mutant.key].tried.values())
         for name in plan:
-            started, traced = time.process_time(), name.removesuffix(WHOLE)
+            started = time.process_time()
+            traced = name.removesuffix(WHOLE)
             if started >= deadline:
                 return
             limit = 2 + 3 * self.traces[name].seconds if name == traced else deadline - started
@@ -259,7 +262,8 @@ class Campaign:
                 outcome, detail = run_input(traced, self.states if name == traced else 0)
                 signal.setitimer(signal.ITIMER_PROF, 0)
             except OutOfTime:
-                outcome, detail = TIMED_OUT, ""
+                outcome = TIMED_OUT
+                detail = ""
             send((name, outcome, detail[:200], time.process_time() - started))
             if outcome in (KILLED, CRASHED):
                 return
@@ -287,7 +291,8 @@ class Campaign:
             name, outcome, detail, verdict.tried[name] = message
             trace = self.traces.get(name)
             if outcome in (KILLED, CRASHED):
-                verdict.outcome, verdict.detail = outcome, detail
+                verdict.outcome = outcome
+                verdict.detail = detail
                 verdict.by = name.removesuffix(WHOLE)
                 del verdict.tried[name]  # so that another try repeats it
             elif trace and outcome == TIMED_OUT:

@@ -46,7 +46,9 @@ class _MutantFinder(MetaPathFinder):
     """An import finder that substitutes the mutant's source for one module."""
 
     def __init__(self, name: str, path: Path, text: str) -> None:
-        self._name, self._path, self._text = name, str(path), text
+        self._name = name
+        self._path = str(path)
+        self._text = text
 
     def find_spec(
         self, fullname: str, path: object = None, target: object = None
@@ -62,7 +64,8 @@ class _TestReporter:
     """A pytest plugin that reports to the parent process when a test starts or fails."""
 
     def __init__(self, send: SendMessage, seconds: float) -> None:
-        self._send, self._seconds = send, seconds
+        self._send = send
+        self._seconds = seconds
 
     def pytest_runtest_setup(self) -> None:
         if time.process_time() > self._seconds:

@@ -12,7 +12,10 @@ from importlib import import_module
 
 from tests.mutants.edits import ROOT
 
-PASSED, KILLED, CRASHED, TIMED_OUT = "passed", "killed", "crashed", "timed out"
+PASSED = "passed"
+KILLED = "killed"
+CRASHED = "crashed"
+TIMED_OUT = "timed out"
 PARTIAL = "partial"
 """A world passed, but its search ended at the limit on states."""
 CHECKERS = "checkers"

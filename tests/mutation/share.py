@@ -33,7 +33,8 @@ SET_ASIDE_FILE = Path(__file__).with_name("set_aside.toml")
 SAMPLED = ("directory/handlers", "directory/records", "directory/recovery", "node")
 CHECKED = ("core", "pinfold/loops", "pinfold/verify", "specs/worlds")
 """The folders whose files determine what a world or a seed does."""
-SET_ASIDE, NOT_TRIED = "set aside", "not tried"
+SET_ASIDE = "set aside"
+NOT_TRIED = "not tried"
 OUTCOMES = (KILLED, CRASHED, SET_ASIDE, SURVIVED, UNREACHED, NOT_TRIED)
 
 
@@ -64,7 +65,8 @@ def compute_wilson_interval(successes: int, trials: int) -> tuple[float, float]:
 
 
 def format_share(counts: Counter[str]) -> str:
-    killed, counted = counts[KILLED], counts[KILLED] + counts[SURVIVED] + counts[UNREACHED]
+    killed = counts[KILLED]
+    counted = counts[KILLED] + counts[SURVIVED] + counts[UNREACHED]
     text = ", ".join(f"{counts[outcome]} {outcome}" for outcome in OUTCOMES)
     if not counted:
         return text

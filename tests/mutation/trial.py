@@ -26,14 +26,13 @@ from tests.mutants.forked import Job, JobResult, SendMessage, run_jobs_in_forked
 from tests.mutation.mutants import Mutant
 from tests.mutation.probes import ReachProbes
 
-KILLED, SURVIVED, TIMED_OUT, NOT_REACHED, NOT_PYTHON = (
-    "killed",
-    "survived",
-    "timed out",
-    "not reached",
-    "not Python",
-)
-ENDED, ONLY_BY_IMPORT = "ended", "only by import"
+KILLED = "killed"
+SURVIVED = "survived"
+TIMED_OUT = "timed out"
+NOT_REACHED = "not reached"
+NOT_PYTHON = "not Python"
+ENDED = "ended"
+ONLY_BY_IMPORT = "only by import"
 BASELINE_CPU_S = 1_800.0
 TEST_CPU_S_MIN, TEST_CPU_FACTOR = 5.0, 20
 """A test times out after this multiple of its normal CPU time, but no earlier than the minimum."""

@@ -87,7 +87,8 @@ def test_restore_recovers_all_groups_after_metadata_loss(
     cluster: LocalCluster, capfd: pytest.CaptureFixture[str], tmp_path: Path, backed_up: bool
 ) -> None:
     cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
-    groups, backup = StoredGroups(cli, tmp_path), tmp_path / "copy"
+    groups = StoredGroups(cli, tmp_path)
+    backup = tmp_path / "copy"
     groups.put("old on a disk", "n1", "--tier", "ssd")
     if backed_up:
         assert cli("backup", str(backup), "--json").data == {"backup": str(backup), "groups": 1}
@@ -114,10 +115,8 @@ def test_restore_recovers_all_groups_after_metadata_loss(
 def test_restore_and_doctor_explain_metadata_of_another_cluster(
     capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    cli, data = (
-        make_cli_runner(capfd, ("--set", f"node.data={tmp_path / 'none'}")),
-        tmp_path / "directory",
-    )
+    cli = make_cli_runner(capfd, ("--set", f"node.data={tmp_path / 'none'}"))
+    data = tmp_path / "directory"
     for version in (5, FORMAT):
         with LmdbStore(
             data, RECORD_TYPES, owner="directory/0", shard=0, store_id="c1", versions=version
@@ -141,7 +140,8 @@ def test_restore_with_free_newer_flag_drops_groups_newer_than_backup(
     cluster: LocalCluster, capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
-    groups, backup = StoredGroups(cli, tmp_path), tmp_path / "copy"
+    groups = StoredGroups(cli, tmp_path)
+    backup = tmp_path / "copy"
     groups.put("old", "n1")
     cli("backup", str(backup))
     new = groups.put("new", "n1")
@@ -211,7 +211,8 @@ def test_node_keeps_its_cache_when_another_restored_cluster_takes_a_standby_addr
     with ExitStack() as stack:
 
         def start(arguments):
-            command, errors = [PINFOLD, *arguments.split()], stack.enter_context(log.open("a"))
+            command = [PINFOLD, *arguments.split()]
+            errors = stack.enter_context(log.open("a"))
             process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=errors)
             stack.enter_context(process)
             stack.callback(process.kill)

@@ -38,8 +38,10 @@ def read_links(cluster):
 
 
 def test_client_cut_off_from_a_node_misses_stores_again_and_hits(cluster, capsys, caplog):
-    cache, other = cluster.connect("engine"), cluster.connect("other")
-    prompts, untouched = {run: store_prompt(cache, run=run) for run in (1, 3)}, store_prompt(cache)
+    cache = cluster.connect("engine")
+    other = cluster.connect("other")
+    prompts = {run: store_prompt(cache, run=run) for run in (1, 3)}
+    untouched = store_prompt(cache)
     assert other.find_prefix(prompts[1], request="held") == 3
     with cluster.partition("engine", "n1"):
         assert load(cache, untouched, timeout_ms=200) == []

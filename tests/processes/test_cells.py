@@ -169,10 +169,8 @@ def test_clients_route_a_key_to_the_same_cell_without_searching(fleet, routing, 
         for n in range(24)
     ]
     sets = [make_keys(3, **each[by]) if by in each else make_keys(1, root="r") for each in fields]
-    keys, options = (
-        [key for each in sets for key in each],
-        {"routing": routing, "route_by": by, "ask_others": False},
-    )
+    keys = [key for each in sets for key in each]
+    options = {"routing": routing, "route_by": by, "ask_others": False}
     with (
         connect(fleet.endpoint, **options) as writer,
         connect(fleet.endpoint.split(",")[::-1], **options) as reader,
@@ -276,7 +274,8 @@ def test_engine_miss_does_not_wait_for_a_paused_cell(fleet, client2, monkeypatch
         assert engine.load([(key, bytearray(8)) for key in foreign]) == [True, True]
         with simulate_cell_outage(fleet.cells["c2"]):
             assert engine.find(make_keys(1), 0) == [False]
-            loop, sent = engine._cache._loop.router.cells["c2"].loop, []
+            loop = engine._cache._loop.router.cells["c2"].loop
+            sent = []
             submit = loop.submit_all
             monkeypatch.setattr(
                 loop,
@@ -306,7 +305,9 @@ def test_keys_hashed_to_healthy_cell_are_served_during_outage(fleet):
 
 def test_adding_a_cell_under_load_loses_no_hits(fleet, tmp_path, caplog):
     (file := tmp_path / "cells").write_text(first := fleet.endpoint.split(",")[0])
-    stored, owners, stop = [], [], threading.Event()
+    stored = []
+    owners = []
+    stop = threading.Event()
     with connect(f"@{file}") as cache, ThreadPoolExecutor(1) as pool:
 
         def generate_load():
@@ -350,7 +351,8 @@ def test_cell_list_accepts_comments_crlf_and_encodings(tmp_path, encoding):
 def test_invalid_cell_options_are_rejected(fleet, tmp_path):
     with pytest.raises(TypeError, match="did you mean 'home'"):
         connect(fleet.endpoint, cell="c1")
-    listed, plain = fleet.endpoint, fleet.cells["c1"].endpoint
+    listed = fleet.endpoint
+    plain = fleet.cells["c1"].endpoint
     for endpoint, options, message in (
         (listed, {"home": "c3"}, "unknown cell"),
         (plain, {"home": "c1"}, "need a cell list"),
@@ -466,7 +468,8 @@ def test_hit_counts_are_those_of_the_client(fleet, client1, client2, options, pi
 
 def test_estimate_sees_each_lookup_once_and_check_sees_a_dead_cell(capfd):
     with LocalCells(2, OPTIONS) as cells:
-        cli, chain = make_cli_runner(capfd, ["--config", str(cells.config_file)]), make_keys(4)
+        cli = make_cli_runner(capfd, ["--config", str(cells.config_file)])
+        chain = make_keys(4)
         with connect(cells.endpoint, home="c1") as one, connect(cells.endpoint, home="c2") as two:
             one.put_many([(key, [bytes(1 << 20)]) for key in make_keys(4)])
             two.put_many([(key, [bytes(1 << 20)]) for key in chain])

@@ -55,7 +55,8 @@ def assert_takes_at_least(seconds):
     ("a", "b", "one_way"), [("n1", "client", False), ("client", "n1", True), ("n1", "client", True)]
 )
 def test_partition_also_blocks_shared_memory_reads(cluster, cache, a, b, one_way):
-    blocked, spared = put_group(cache, node="n1"), put_group(cache, node="n2")
+    blocked = put_group(cache, node="n1")
+    spared = put_group(cache, node="n2")
     cache.get_many([blocked, blocked])
     with cluster.partition(a, b, one_way=one_way):
         with pytest.raises(pinfold.CallFailed):
@@ -76,7 +77,8 @@ def test_latency_bandwidth_and_dns_faults_slow_reads(cluster, cache):
 
 
 def test_hung_dns_lookup_does_not_stall_other_nodes(cluster, cache):
-    slow, spared = put_group(cache, node="n1"), put_group(cache, node="n2")
+    slow = put_group(cache, node="n1")
+    spared = put_group(cache, node="n2")
     with cluster.slow_dns("n1", ms=600_000):
         fresh = cluster.connect()
         with pytest.raises(pinfold.CallFailed):

@@ -42,7 +42,8 @@ def cluster_fixture():
 
 
 def test_shared_buffer_put_skips_the_socket_and_is_verified(cluster):
-    buffer, content = pinfold.shared_buffer(MIB), os.urandom(MIB)
+    buffer = pinfold.shared_buffer(MIB)
+    content = os.urandom(MIB)
     buffer[:] = content
     with connect(cluster) as cache:
         before = dict(cache.stat(cluster.nodes["n1"].endpoint).counters)["wire.bytes_received"]
@@ -72,11 +73,14 @@ def test_cancelled_put_releases_the_callers_buffer(cluster):
 
 
 def test_cancelled_put_waits_for_a_slow_sender(cluster, monkeypatch):
-    block, is_sending, is_awaited = bytearray(24 * MIB), threading.Event(), threading.Event()
+    block = bytearray(24 * MIB)
+    is_sending = threading.Event()
+    is_awaited = threading.Event()
 
     class WatchedLock:
         def __init__(self, lock):
-            self.lock, self.locked = lock, lock.locked
+            self.lock = lock
+            self.locked = lock.locked
 
         def __enter__(self):
             is_awaited.set()

@@ -72,11 +72,13 @@ def test_mapped_memory_never_holds_another_tenants_bytes(tmp_path, cli):
     (tmp_path / "cold/c1").mkdir(parents=True)
     flags = f"--endpoints 127.0.0.1:{find_free_port()} --tenants chat --dram 32MiB --ssd 64MiB"
     cli("site", str(tmp_path), *flags.split(), "--store", f"cold={tmp_path}/cold")
-    own, secret = os.urandom(32), os.urandom(32)
+    own = os.urandom(32)
+    secret = os.urandom(32)
     with Site(tmp_path) as site:
         site.start("directory")
         node = site.start("node", "--name", "n1")
-        chat, admin = site.connect("client-chat"), site.connect()
+        chat = site.connect("client-chat")
+        admin = site.connect()
         chat.put_cache(make_key("chat", "own"), [own * 128])
         assert describe_data_path(chat)[1].endswith("use shared memory")
         (mapping,) = chat._loop.shared_memory.values()

@@ -127,7 +127,8 @@ def run_script(
     script: list[list[tuple[Peer, Any]]], store: RecordingStore | None = None, **settings: str
 ) -> tuple[int, FakeWire, RecordingStore, str]:
     """Run a directory on `script`. Return its exit code, transport, store and log text."""
-    store, wire = store or RecordingStore(), FakeWire(script)
+    store = store or RecordingStore()
+    wire = FakeWire(script)
     exit_code, log_text = run_directory(store, wire, **settings)
     return exit_code, wire, store, log_text
 
@@ -173,11 +174,9 @@ def list_refusal_reasons(wire: FakeWire) -> list[str]:
 
 def test_batch_shares_one_commit_before_any_response() -> None:
     sent_at_commit: list[int] = []
-    store, wire = (
-        RecordingStore(),
-        FakeWire(
-            [[make_open_session(), *(make_command(n, commands.Ref(GROUP)) for n in range(1, 9))]]
-        ),
+    store = RecordingStore()
+    wire = FakeWire(
+        [[make_open_session(), *(make_command(n, commands.Ref(GROUP)) for n in range(1, 9))]]
     )
     commit = store.commit
 
@@ -400,7 +399,8 @@ def test_directory_serves_queries_while_its_disk_is_full(monkeypatch: pytest.Mon
     """A failed write leaves no state and no success response, and its sequence number is
     reusable.
     """
-    store, now = RecordingStore(), 1_000
+    store = RecordingStore()
+    now = 1_000
     monkeypatch.setattr(ProcessHost, "clock_us", lambda _: 1_000 * now)
 
     def toggle_full_disk(iteration: int) -> None:
@@ -545,10 +545,8 @@ def test_spoofed_client_id_is_dropped() -> None:
 
 
 def test_unencodable_response_is_logged_and_serving_continues() -> None:
-    store, wire = (
-        RecordingStore(),
-        FakeWire([[make_open_session()], [make_open_session("next", Peer("client/b"))]]),
-    )
+    store = RecordingStore()
+    wire = FakeWire([[make_open_session()], [make_open_session("next", Peer("client/b"))]])
     send = wire.send
 
     def fail_send_to_client_a(target: str, message: Any) -> None:
@@ -564,7 +562,8 @@ def test_unencodable_response_is_logged_and_serving_continues() -> None:
 
 
 def test_node_message_from_a_wrong_address_is_dropped() -> None:
-    node, other = Peer("tcp://127.0.0.1:9"), Peer("tcp://127.0.0.1:8")
+    node = Peer("tcp://127.0.0.1:9")
+    other = Peer("tcp://127.0.0.1:8")
     register = reports.Register(NodeName("n"), "boot", node, 8, cluster="c1")
     heartbeat = reports.Heartbeat(NodeName("n"), 1, 1, 0)
     spoofed = [
@@ -604,7 +603,8 @@ def test_replaced_node_process_is_fenced_at_its_own_address() -> None:
 
 
 def test_session_rejects_commands_from_another_client() -> None:
-    other, session = Peer("client/b"), SessionId(1)
+    other = Peer("client/b")
+    session = SessionId(1)
     messages = [
         commands.CloseSession(other, "c", session),
         commands.KeepAlive(other, "k", session),

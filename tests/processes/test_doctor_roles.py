@@ -46,7 +46,8 @@ def test_each_host_gets_the_checks_of_its_role(tmp_path, capfd, monkeypatch):
             (tmp_path / host).mkdir()
             for name in names:
                 shutil.copy(site.folder / name, host)
-        directory, _ = site.start("directory"), site.start("node", "--name=n1")
+        directory = site.start("directory")
+        site.start("node", "--name=n1")
         wait_until(lambda: not diagnose("site")[1], "the operator finds no problem")
         own = {"directory": {"etcd"}, "node": {"memory", "stores.cold"}, "engine": set()}
         for host in FILES:

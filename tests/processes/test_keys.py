@@ -123,10 +123,8 @@ def test_forged_free_order_is_rejected(secured_cluster: SecuredCluster) -> None:
 
 
 def test_client_cannot_impersonate_the_directory(secured_cluster: SecuredCluster) -> None:
-    node, attacker = (
-        secured_cluster.routes["a"].address,
-        secured_cluster.open_wire("client:b", "client/mallory"),
-    )
+    node = secured_cluster.routes["a"].address
+    attacker = secured_cluster.open_wire("client:b", "client/mallory")
     with attacker as wire:
         wire.name = secured_cluster.cluster.endpoint
         wire.send(node, requests.NodeStat(Peer(wire.name), "t"))
@@ -249,7 +247,8 @@ def test_only_admin_and_owning_tenant_can_mmap_node_memory(secured_cluster: Secu
 
 def test_revoked_key_is_refused_on_open_connections(secured_cluster: SecuredCluster) -> None:
     file = make_key(secured_cluster.folder, "client:a", "second")
-    public, allowlist = read_key(file).pair.public, secured_cluster.folder / "allowed"
+    public = read_key(file).pair.public
+    allowlist = secured_cluster.folder / "allowed"
     with pinfold.connect(secured_cluster.cluster.endpoint, key=file, timeout_ms=30_000) as cache:
         route = cache.pin_cache(make_cache_key("a")).route
         cache.read(route)

@@ -12,8 +12,10 @@ KEYS = [pinfold.Key("t", "m", "r", pinfold.Layout(), str(n), 1) for n in range(3
 
 
 def test_adjacent_chunks_take_one_copy_and_a_damaged_one_is_read_again(monkeypatch):
-    chunks, window = [os.urandom(SIZE) for _ in KEYS], memoryview(bytearray(3 * SIZE))
-    memmove, sizes = ctypes.memmove, []
+    chunks = [os.urandom(SIZE) for _ in KEYS]
+    window = memoryview(bytearray(3 * SIZE))
+    memmove = ctypes.memmove
+    sizes = []
 
     def copy_and_damage_first(target, source, size):
         memmove(target, source, size)

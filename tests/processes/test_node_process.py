@@ -38,7 +38,8 @@ from tests.support.node_harness import NodeHarness
 from tests.support.processes import wait_until
 
 put_sample = TierConformance.put
-N1, POOL = NodeName("n1"), NodeName("pool")
+N1 = NodeName("n1")
+POOL = NodeName("pool")
 
 
 class NullPorts:
@@ -305,7 +306,8 @@ def fail_read(_: Files, name: str, *where: int) -> bytes:
 class HostAfterSigterm:
     """A host that has received SIGTERM. Its clock advances 1 ms on each reading."""
 
-    stop_reason, fds = "SIGTERM", ()
+    stop_reason = "SIGTERM"
+    fds = ()
 
     def __init__(self) -> None:
         self.now = 0
@@ -322,7 +324,9 @@ class DelayedExecutor:
     """A storage executor that completes its operations only after `after` polls."""
 
     def __init__(self, world: NodeHarness, after: int) -> None:
-        self.world, self.after, self.waiting = world, after, list[Any]()
+        self.world = world
+        self.after = after
+        self.waiting = list[Any]()
 
     def fileno(self) -> int:
         return -1
@@ -338,11 +342,14 @@ class DelayedExecutor:
 
 @pytest.mark.parametrize(("after", "lost"), [(10, 0), (10_000, 1)])
 def test_stopping_node_flushes_memory_within_its_time_limit(after: int, lost: int) -> None:
-    world, wire, host = NodeHarness(), NullPorts(), HostAfterSigterm()
+    world = NodeHarness()
+    wire = NullPorts()
+    host = HostAfterSigterm()
     world.register()
     world.put(CopyId(0, 1, 0), "1")
     ports: Any = host, wire, DelayedExecutor(world, after)
-    log, limits = make_log("node", level="error"), node_loop.Limits(stop_ms=500)
+    log = make_log("node", level="error")
+    limits = node_loop.Limits(stop_ms=500)
     loop = NodeLoop(
         world.node,
         *ports,

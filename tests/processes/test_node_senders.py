@@ -21,11 +21,9 @@ from pinfold.settings.sources import load
 from pinfold.transport.base import Counters
 from tests.support.node_harness import make_spec
 
-DIRECTORY, NODE_ADDRESS, UNKNOWN_PEER = (
-    Peer("tcp://127.0.0.1:1"),
-    Peer("tcp://127.0.0.1:2"),
-    Peer("client/stranger"),
-)
+DIRECTORY = Peer("tcp://127.0.0.1:1")
+NODE_ADDRESS = Peer("tcp://127.0.0.1:2")
+UNKNOWN_PEER = Peer("client/stranger")
 COPY = CopyId(0, 1, 0)
 
 
@@ -114,7 +112,9 @@ def test_client_reads_take_priority_over_node_fetches(
     """Fetches by other nodes run last, and only a few per iteration, so a drain cannot stall
     readers.
     """
-    copy, node, stepped = CopyId(0, 1, 0), Peer("tcp://127.0.0.1:3"), list[Any]()
+    copy = CopyId(0, 1, 0)
+    node = Peer("tcp://127.0.0.1:3")
+    stepped = list[Any]()
     monkeypatch.setattr(loop, "step", stepped.append)
     loop.machine.config = evolve(loop.machine.config, fetch_bytes=1)
     loop.machine.state.copies[copy] = Copy(copy, make_spec("a"), Condition.VERIFIED, ())
@@ -131,7 +131,8 @@ def test_client_reads_take_priority_over_node_fetches(
 def test_peer_unreachable_event_reaches_the_state_machine(
     loop: NodeLoop, wire: RecordingWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wire.unreachable_events, stepped = (events.PeerUnreachable(NODE_ADDRESS),), []
+    wire.unreachable_events = (events.PeerUnreachable(NODE_ADDRESS),)
+    stepped = []
     monkeypatch.setattr(loop, "step", stepped.append)
     loop.run_once()
     assert stepped[0] == wire.unreachable_events[0]
@@ -140,7 +141,8 @@ def test_peer_unreachable_event_reaches_the_state_machine(
 def test_unresponsive_directory_is_logged_repeatedly(
     loop: NodeLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now, log_stream = loop.now(), io.StringIO()
+    now = loop.now()
+    log_stream = io.StringIO()
     loop.log = Log("node", stream=log_stream)
     monkeypatch.setattr(ProcessHost, "clock_us", lambda _: now * 1_000)
     for _ in range(21):
@@ -193,7 +195,8 @@ def test_node_ignores_out_of_range_read_counts(
 def test_node_accepts_blocks_only_from_the_fetch_source(loop: NodeLoop) -> None:
     state = loop.machine.state
     job: Any = type("Job", (), {"source_address": NODE_ADDRESS})()
-    state.fetch_tokens["token"], state.jobs[NO_COPY] = NO_COPY, job
+    state.fetch_tokens["token"] = NO_COPY
+    state.jobs[NO_COPY] = job
     blocks = requests.Blocks(NodeName("m"), "token", NO_COPY, (), (), "", (), 0, ())  # type: ignore[arg-type]
     assert not loop._is_sender_allowed(UNKNOWN_PEER, blocks)
     assert loop._is_sender_allowed(NODE_ADDRESS, blocks)

@@ -65,11 +65,9 @@ def test_backup_copied_over_the_store_is_refused(data_dir):
 
 
 def test_restore_keeps_the_symlink_and_the_file_owner(data_dir, capfd):
-    link, owner, before = (
-        data_dir.with_name("link"),
-        os.geteuid() or 65_534,
-        (data_dir / "data.mdb").read_bytes(),
-    )
+    link = data_dir.with_name("link")
+    owner = os.geteuid() or 65_534
+    before = (data_dir / "data.mdb").read_bytes()
     link.symlink_to(data_dir)
     os.chown(data_dir / "data.mdb", owner, -1)
     make_cli_runner(capfd)("restore", str(data_dir.parent / "missing"), "--data", str(link), code=6)
@@ -94,10 +92,8 @@ def test_restore_works_on_a_mount_point(data_dir):
 
 
 def test_restore_starts_above_revision_given_by_after_option(data_dir, capfd):
-    cli, ahead = (
-        make_cli_runner(capfd, ("restore", "--data", str(data_dir))),
-        restoration.revision_upper_bound_for_time(int(time.time()) + 10**6),
-    )
+    cli = make_cli_runner(capfd, ("restore", "--data", str(data_dir)))
+    ahead = restoration.revision_upper_bound_for_time(int(time.time()) + 10**6)
     with open_store(data_dir) as store:
         store.fence(ahead)
     assert f"--after {ahead}" in cli(code=1).err
@@ -185,12 +181,10 @@ def test_directory_on_a_full_disk_serves_reads_and_recovers():
 
 
 def test_key_commands_keep_file_owner_mode_comments_and_symlink(tmp_path, capfd):
-    cli, link, file, owner = (
-        make_cli_runner(capfd, ("keys",)),
-        tmp_path / "allowed",
-        tmp_path / "real",
-        os.geteuid() or 65_534,
-    )
+    cli = make_cli_runner(capfd, ("keys",))
+    link = tmp_path / "allowed"
+    file = tmp_path / "real"
+    owner = os.geteuid() or 65_534
     first, second = "A" * 43, "B" * 42 + "A"
     file.write_text(
         f"\ufeff# engines\r\n{first}  client:a  # was client:a\r\n\r\n{second} admin # laptop\r\n"

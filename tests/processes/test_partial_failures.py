@@ -45,7 +45,8 @@ def node_of(cache, key):
 
 
 def test_node_cut_off_from_directory_is_avoided_and_reported(cluster, capsys):
-    cache, config = cluster.connect(), ["--config", str(cluster.config_file)]
+    cache = cluster.connect()
+    config = ["--config", str(cluster.config_file)]
     with cluster.partition("directory", "n2", one_way=True):
         cluster.wait_until(
             lambda: (
@@ -94,7 +95,8 @@ def test_drain_avoids_a_target_that_cannot_reach_the_source(cluster):
 
 
 def test_puts_avoid_a_node_behind_a_slow_link(cluster):
-    cache, size = cluster.connect("rack2"), 64 << 10
+    cache = cluster.connect("rack2")
+    size = 64 << 10
     with cluster.limit_bandwidth("rack2", "n2", bytes_per_s=500_000):
         nodes = ["n1", "n3"] * 2 + ["n2"] * 4
         keys = [put_group(cache, size, node=node) for node in nodes]

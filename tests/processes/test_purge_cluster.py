@@ -47,7 +47,8 @@ def test_purge_deletes_every_group_created_before_it(
         cache.put_cache(make_key(0, "other"), [BLOCK])
         assert len(list_block_files(cluster)) == 21
         cluster.kill("n2")
-        stop, written = threading.Event(), list[int]()
+        stop = threading.Event()
+        written = list[int]()
 
         def write_continuously() -> None:
             number = 100
@@ -63,7 +64,8 @@ def test_purge_deletes_every_group_created_before_it(
         writer.start()
         try:
             wait_until(lambda: written, "the tenant writes")
-            purge, before = cache.purge("t").purge, len(written)
+            purge = cache.purge("t").purge
+            before = len(written)
             wait_until(lambda: len(written) > before + 3, "writes succeed after the purge starts")
         finally:
             stop.set()

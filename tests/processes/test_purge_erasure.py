@@ -8,7 +8,8 @@ from tests.support.live_folders import read_files
 from tests.support.slabs import read_slab
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
-SECRET, OTHER = b"purge-me", b"keep-me!"
+SECRET = b"purge-me"
+OTHER = b"keep-me!"
 
 
 def test_purge_leaves_no_bytes_in_memory_or_on_disk():

@@ -65,7 +65,9 @@ async def load_with_asyncio(endpoint, key, buffer):
 def test_every_call_fills_the_buffer_and_hashes_it_once(
     cluster, cache, monkeypatch, sizes, is_list
 ):
-    key, blocks, hashed = make_key(len(sizes)), list(map(os.urandom, sizes)), []
+    key = make_key(len(sizes))
+    blocks = list(map(os.urandom, sizes))
+    hashed = []
     cache.put_cache(key, blocks)
     hash_block = checksums.get_checksum_function("xxh3")
     monkeypatch.setitem(
@@ -86,7 +88,8 @@ def test_every_call_fills_the_buffer_and_hashes_it_once(
 
 @pytest.mark.parametrize(("is_strided", "limit"), [(False, MIB), (True, 64 * MIB)])
 def test_memory_of_a_load_does_not_grow_with_the_prompt(cache, is_strided, limit):
-    chain, block = [make_key() for _ in range(16)], os.urandom(8 * MIB)
+    chain = [make_key() for _ in range(16)]
+    block = os.urandom(8 * MIB)
     if is_strided:
         torch = pytest.importorskip("torch", reason="needs torch: make torch")
         buffers = [torch.zeros(len(block), 2, dtype=torch.uint8)[:, 0] for _ in chain]
@@ -106,16 +109,21 @@ def test_memory_of_a_load_does_not_grow_with_the_prompt(cache, is_strided, limit
 
 @pytest.mark.parametrize("size", [100, 200 * KIB])
 def test_load_fills_a_view_of_a_raw_address(cache, size):
-    key, block, memory = make_key(), os.urandom(size), bytearray(size)
+    key = make_key()
+    block = os.urandom(size)
+    memory = bytearray(size)
     cache.put_cache(key, [block])
     cache.get_into(key, view_memory_at_address(buffer_address(memory), size))
     assert memory == block
 
 
 def test_two_zeroed_responses_to_one_request_do_not_fail_the_read(cache, monkeypatch):
-    key, block, wire = make_key(), os.urandom(KIB), cache._loop._wire
+    key = make_key()
+    block = os.urandom(KIB)
+    wire = cache._loop._wire
     cache.put_cache(key, [block])
-    poll, zeroed = wire.poll, []
+    poll = wire.poll
+    zeroed = []
 
     def zero_and_duplicate_first_response(timeout_ms):
         received = []
@@ -133,7 +141,9 @@ def test_two_zeroed_responses_to_one_request_do_not_fail_the_read(cache, monkeyp
 
 @pytest.mark.parametrize("size", [4 * KIB, 4 * MIB])
 def test_corrupt_memory_is_discarded_and_another_copy_is_read(cluster, cache, size):
-    key, block, buffer = make_key(), os.urandom(size), bytearray(size)
+    key = make_key()
+    block = os.urandom(size)
+    buffer = bytearray(size)
     cache.put_cache(key, [block], node="n1")
     cache.replicate(key, "n2")  # not `copies=2`, whose repair would race with the second flip
     wait_until(lambda: cache.locate([key], near="n2").routes[0].node == "n2", "n2 has a copy")
@@ -155,7 +165,8 @@ def start_stalled_load(cluster, key, buffer):
 
 
 def test_ended_load_never_writes_to_the_buffer(small_cluster):
-    key, buffer = make_key(), bytearray(16 * MIB)
+    key = make_key()
+    buffer = bytearray(16 * MIB)
     small_cluster.connect().put_cache(key, [b"a" * len(buffer)])
     reader, load, stall = start_stalled_load(small_cluster, key, buffer)
     with stall:
@@ -167,7 +178,9 @@ def test_ended_load_never_writes_to_the_buffer(small_cluster):
 
 
 def test_slow_reader_of_an_evicted_group_gets_a_miss(small_cluster):
-    key, buffer, cache = make_key(), bytearray(32 * MIB), small_cluster.connect(timeout_ms=60_000)
+    key = make_key()
+    buffer = bytearray(32 * MIB)
+    cache = small_cluster.connect(timeout_ms=60_000)
     cache.put_cache(key, [b"a" * len(buffer)])
     _, load, stall = start_stalled_load(small_cluster, key, buffer)
     with stall:
@@ -180,8 +193,11 @@ def test_slow_reader_of_an_evicted_group_gets_a_miss(small_cluster):
 
 
 def test_slow_writer_never_overwrites_the_next_group(small_cluster):
-    key, after, size = make_key(), make_key(), 32 * MIB
-    writer, cache = small_cluster.connect("writer"), small_cluster.connect(timeout_ms=60_000)
+    key = make_key()
+    after = make_key()
+    size = 32 * MIB
+    writer = small_cluster.connect("writer")
+    cache = small_cluster.connect(timeout_ms=60_000)
 
     with small_cluster.limit_bandwidth("writer", "n1", bytes_per_s=MIB, one_way=True):
         writer.submit_put(key, [b"w" * size])

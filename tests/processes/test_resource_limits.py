@@ -48,7 +48,8 @@ def test_servers_keep_their_data_and_recover(resource):
                 assert isinstance(got, pinfold.CallFailed) or got.data[0] == make_block(disk)
             assert cache.get_cache(memory).data[0] == make_block(memory)
         assert not cluster.ended()
-        fresh, before = cluster.connect("fresh", timeout_ms=30_000), cluster.figures()["node/n1"]
+        fresh = cluster.connect("fresh", timeout_ms=30_000)
+        before = cluster.figures()["node/n1"]
         assert before["process.disk_errors"] == 0
         assert before["process.resource_errors"] or resource == "memory"  # which refuses earlier
         fresh.put_cache(new, [make_block(new)])

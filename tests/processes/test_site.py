@@ -59,7 +59,9 @@ def test_key_commands_change_every_cell_in_etcd(etcd, tmp_path, capfd):
 
 
 def test_revocation_fails_while_a_cell_has_an_old_file(tmp_path, capfd, monkeypatch):
-    cli, site, copy = make_cli_runner(capfd), tmp_path / "site", tmp_path / "other-host"
+    cli = make_cli_runner(capfd)
+    site = tmp_path / "site"
+    copy = tmp_path / "other-host"
     endpoints = f"a=127.0.0.1:{find_free_port()},b=127.0.0.1:{find_free_port()}"
     cli("site", str(site), "--endpoints", endpoints, "--tenants", "x")
     cli("keys", "new", str(site), "--role", "client:y")
@@ -82,7 +84,8 @@ def test_revocation_fails_while_a_cell_has_an_old_file(tmp_path, capfd, monkeypa
 
 
 def test_client_keeps_its_pin_while_the_directory_key_is_rotated(tmp_path, capfd):
-    cli, config = make_cli_runner(capfd), tmp_path / "pinfold.toml"
+    cli = make_cli_runner(capfd)
+    config = tmp_path / "pinfold.toml"
     flags = f"--endpoints 127.0.0.1:{find_free_port()} --nodes n1 --dram 8MiB --ssd 8MiB"
     old = cli("site", str(tmp_path), *flags.split(), "--json").data["key"]
     key = pinfold.Key("t", "m", "r", pinfold.Layout(), "p", 1)
@@ -117,7 +120,8 @@ def test_client_keeps_its_pin_while_the_directory_key_is_rotated(tmp_path, capfd
 
 
 def test_revocation_ignores_a_partial_endpoint_list(etcd, tmp_path, capfd, monkeypatch):
-    cli, prefix = make_cli_runner(capfd), f"/{tmp_path.name}"
+    cli = make_cli_runner(capfd)
+    prefix = f"/{tmp_path.name}"
     flags = f"--endpoints a=:1,b=:2 --etcd {etcd.urls[0]} --set etcd.prefix={prefix}"
     cli("site", str(tmp_path), *flags.split())
     cli("keys", "new", str(tmp_path), "--role", "client:x")
@@ -129,7 +133,8 @@ def test_revocation_ignores_a_partial_endpoint_list(etcd, tmp_path, capfd, monke
 
 
 def test_doctor_accepts_the_port_of_a_running_cell(tmp_path, capfd):
-    cli, port = make_cli_runner(capfd), find_free_port()
+    cli = make_cli_runner(capfd)
+    port = find_free_port()
     cli("site", str(tmp_path), "--endpoints", f"127.0.0.1:{port}", "--dram", "8MiB")
     config = ("--config", f"{tmp_path}/pinfold.toml")
     command = [PINFOLD, *config, "directory"]

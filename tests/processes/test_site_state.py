@@ -174,7 +174,8 @@ def find_bytes(folder, sample):
 def test_removed_cell_leaves_no_data(make_site, cli, etcd, on_etcd, tmp_path):
     (tmp_path / "cold").mkdir()
     site = make_site("one", "ab", "--nodes=a/a1,b/b1", "--store=cold=cold", *on_etcd)
-    samples, servers = {cell: os.urandom(4_096) for cell in "ab"}, {}
+    samples = {cell: os.urandom(4_096) for cell in "ab"}
+    servers = {}
     for cell in "ab":
         servers[cell] = [
             site.start("directory", f"--cell={cell}"),

@@ -74,8 +74,11 @@ def wiretap(monkeypatch):
     "sizes", [(MIB,), (MIB + 1, 1, 70 * KIB, 5), (700,) * 600], ids=["one", "uneven", "many"]
 )
 def test_callers_thread_moves_a_run(cluster, monkeypatch, is_remote, sizes):
-    chain, threads, run = [make_key(len(sizes)) for _ in range(3)], set(), StreamJob.run
-    chunks, size = [list(map(os.urandom, sizes)) for _ in chain], sum(sizes)
+    chain = [make_key(len(sizes)) for _ in range(3)]
+    threads = set()
+    run = StreamJob.run
+    chunks = [list(map(os.urandom, sizes)) for _ in chain]
+    size = sum(sizes)
     path = "received" if is_remote else "direct"
     with connect(cluster, is_remote=is_remote) as cache:
         cache.put_cache(make_key(), [bytes(MIB)])
@@ -100,7 +103,8 @@ def test_asyncio_writes_directly(cluster):
         async with pinfold.connect_async(cluster.endpoint, key=path) as cache:
             await cache.put_cache(make_key(), [block])
 
-    block, before = os.urandom(MIB), read_metric(cluster, "stream_bytes_total", "direct")
+    block = os.urandom(MIB)
+    before = read_metric(cluster, "stream_bytes_total", "direct")
     asyncio.run(store())
     assert read_metric(cluster, "stream_bytes_total", "direct") - before == MIB
     assert block in read_slab(cluster)
@@ -121,7 +125,8 @@ def test_concurrent_callers_on_a_full_cache_get_their_own_bytes(stack, is_remote
 
 def store_changed_chunks(cache, **options):
     """Store two chunks, of which the first changes after it was hashed."""
-    chain, block = [make_key(), make_key()], bytearray(os.urandom(MIB))
+    chain = [make_key(), make_key()]
+    block = bytearray(os.urandom(MIB))
     pairs, parents = chains.assign_keys_and_parents(chain, [[block], [bytes(MIB)]], 0)
     requests = chains.make_put_requests(pairs, parents, node="n1", **options)
     block[5] ^= 1
@@ -155,7 +160,8 @@ def test_only_a_run_with_one_copy_skips_the_hash_and_every_use_verifies(stack):
 
 
 def test_late_direct_writer_reaches_only_its_own_slots_and_delays_the_purge(cluster):
-    key, late = make_key(model="late"), b"too-late" * MIB
+    key = make_key(model="late")
+    late = b"too-late" * MIB
     with connect(cluster) as cache, connect(cluster, "admin") as admin:
         with begin_write(cluster, cache, key, late, 500) as (stream, grant):
             wait_until(lambda: read_metric(cluster, "stalled_write_bytes") == len(late), "failed")
@@ -179,7 +185,8 @@ def test_late_direct_writer_reaches_only_its_own_slots_and_delays_the_purge(clus
 
 def test_stalled_writer_shelters_no_purged_bytes(stack):
     cluster = start_cluster(stack)
-    cache, old = stack.enter_context(connect(cluster, "admin")), make_key(model="old")
+    cache = stack.enter_context(connect(cluster, "admin"))
+    old = make_key(model="old")
     cache.put_cache(old, [b"purge-me" * MIB])
     cache.evict_cache(old)
     cache.await_gone(old)
@@ -190,7 +197,8 @@ def test_stalled_writer_shelters_no_purged_bytes(stack):
 
 
 def test_direct_writers_occupy_at_most_a_quarter_of_the_memory(cluster, stack):
-    cache, block = stack.enter_context(connect(cluster)), bytes(8 * MIB)
+    cache = stack.enter_context(connect(cluster))
+    block = bytes(8 * MIB)
     writes = [stack.enter_context(begin_write(cluster, cache, make_key(), block)) for _ in range(3)]
     assert [bool(grant.ranges) for _, grant in writes] == [True, True, False]
     assert cache.put_cache(make_key(), [block]).created
@@ -209,7 +217,8 @@ def test_deadline_cuts_a_remote_writer_off_and_frees_its_slots(cluster):
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_does_not_keep_a_writers_slots(cluster, stack):
-    cache, key = stack.enter_context(connect(cluster)), make_key()
+    cache = stack.enter_context(connect(cluster))
+    key = make_key()
     with begin_write(cluster, cache, key, bytes(MIB), 500):
         if not (child := os.fork()):
             signal.pause()
@@ -219,7 +228,8 @@ def test_forked_child_does_not_keep_a_writers_slots(cluster, stack):
 
 
 def test_revocation_ends_streams_and_fails_a_direct_write(stack):
-    cluster, key = start_cluster(stack), make_key()
+    cluster = start_cluster(stack)
+    key = make_key()
     cache, admin = (stack.enter_context(connect(cluster, role)) for role in ("client:a", "admin"))
     stack.callback(cache.close, timeout_ms=1)
     idle = stack.enter_context(open_stream(address := find_address(cluster, cache)))
@@ -271,7 +281,8 @@ def test_encrypting_node_takes_no_plain_messages_on_its_stream_port(cluster):
 
 def test_streams_are_bounded_and_idle_ones_give_way(stack):
     cluster = start_cluster(stack)
-    cache, block = stack.enter_context(connect(cluster)), os.urandom(MIB)
+    cache = stack.enter_context(connect(cluster))
+    block = os.urandom(MIB)
     idle = stack.enter_context(open_stream(find_address(cluster, cache)))
     for _ in range(LIMITS.streams_max):
         stack.enter_context(begin_write(cluster, cache, make_key(), b"x", 60_000))
@@ -283,7 +294,8 @@ def test_streams_are_bounded_and_idle_ones_give_way(stack):
 
 
 def test_read_limit_applies_to_streams(stack):
-    cluster, chain = start_cluster(stack), [make_key() for _ in range(4)]
+    cluster = start_cluster(stack)
+    chain = [make_key() for _ in range(4)]
     cache = stack.enter_context(connect(cluster, is_remote=True))
     cache.store_chain(chain, [[bytes(MIB)]] * 4, run=4)
     stack.enter_context(connect(cluster, "admin")).set_limits("a", read_bytes_per_s=KIB)
@@ -296,7 +308,8 @@ def test_read_limit_applies_to_streams(stack):
 
 
 def test_blocked_stream_port_leaves_messages(cluster, wiretap, caplog):
-    key, block = make_key(), os.urandom(3 * MIB)
+    key = make_key()
+    block = os.urandom(3 * MIB)
     wiretap.listener.shutdown(2)
     with connect(cluster) as cache:
         cache.put_cache(key, [block])
@@ -337,7 +350,9 @@ def test_tampered_frame_fails_the_call(cluster, wiretap, change, call):
                 return
 
     # All frames have the same text, so no checksum notices a replayed or reordered one.
-    old, new, block = make_key(), make_key(), bytes(2 * MIB)
+    old = make_key()
+    new = make_key()
+    block = bytes(2 * MIB)
     with connect(cluster) as cache:
         cache.put_cache(old, [block])
     wiretap.change = tamper
@@ -351,7 +366,8 @@ def test_tampered_frame_fails_the_call(cluster, wiretap, change, call):
 def test_client_can_neither_take_nor_release_a_streams_guard(cluster):
     node = cluster.nodes["n1"].endpoint
     with connect(cluster, "admin") as cache, begin_write(cluster, cache, make_key(), bytes(MIB)):
-        copy, name = cache.put_cache(make_key(), [b"x"]).copy, cache.config.client
+        copy = cache.put_cache(make_key(), [b"x"]).copy
+        name = cache.config.client
         guards = [line for line in cache.stat(node).guards if name in line]
         cache._loop._wire.post(node, Let(name, "let", int(guards[0].split()[1])))
         cache._loop._wire.post(node, Acquire(name, "take", f"{STREAM_OWNER}{name}", copy))

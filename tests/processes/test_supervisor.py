@@ -31,7 +31,8 @@ def make_supervisor(cluster: Any, events: list[str]) -> Supervisor:
 
 
 def test_exited_process_is_restarted_after_a_delay() -> None:
-    cluster, events = FakeCluster(), list[str]()
+    cluster = FakeCluster()
+    events = list[str]()
     supervisor = make_supervisor(cluster, events)
     assert supervisor.restart_exited_processes(100.0)
     cluster.runs = False
@@ -44,8 +45,10 @@ def test_exited_process_is_restarted_after_a_delay() -> None:
 
 def test_restart_delay_grows_until_the_supervisor_gives_up() -> None:
     """A process that has run for `STABLE_S` starts again with the shortest delay."""
-    cluster, events = FakeCluster(), list[str]()
-    supervisor, now = make_supervisor(cluster, events), 100.0
+    cluster = FakeCluster()
+    events = list[str]()
+    supervisor = make_supervisor(cluster, events)
+    now = 100.0
     for attempt in [*range(RESTARTS_MAX), 0, *range(1, RESTARTS_MAX)]:
         now += STABLE_S if attempt == 0 else 0.0
         cluster.runs = False

@@ -9,9 +9,12 @@ SUBSETS = [frozenset(nodes) for size in range(4) for nodes in combinations("abc"
 
 def list_leaders(served, greeted, seconds=60):
     """Return the successive leaders, given whom each directory can serve, and whom it can greet."""
-    leaders, claims, comparison = [0], (Claims(), Claims()), ReachComparison()
+    leaders = [0]
+    claims = (Claims(), Claims())
+    comparison = ReachComparison()
     for now in range(0, 1_000 * seconds, 1_000):
-        leader, standby = leaders[-1], 1 - leaders[-1]
+        leader = leaders[-1]
+        standby = 1 - leaders[-1]
         claims[standby].update(greeted[standby], now)
         claims[leader].confirm(served[leader])
         comparison.update(served[leader], {"standby": claims[standby].nodes}, 1_000)

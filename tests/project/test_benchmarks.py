@@ -109,10 +109,12 @@ def test_ssd_benchmark_runs_and_names_missing_fio(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.processes
 def test_growth_benchmark_runs_and_each_format_has_its_results() -> None:
-    section, results = "growth", growth.run(TINY)
+    section = "growth"
+    results = growth.run(TINY)
     systems = [make_fake_benchmark_system(name, [1, 2], []) for name in ("ours", "peer")]
     results.lines.append(compare_systems("a comparison", *systems, rounds=1))
-    text, raw = "\n".join(show.format_markdown(section, results)), json.dumps(results.to_json())
+    text = "\n".join(show.format_markdown(section, results))
+    raw = json.dumps(results.to_json())
     page = show.render_html({section: results}, raw)
     for name in [line.name for line in results.lines] + [table.title for table in results.tables]:
         assert all(name in output for output in (text, raw, page))

@@ -54,7 +54,8 @@ def learn_check_output_by_lesson() -> dict[str, Any]:
 def test_lesson_page_shows_the_real_code_change_and_counterexample(
     lesson: Lesson, learn_check_output_by_lesson: dict[str, Any]
 ) -> None:
-    result, text = learn_check_output_by_lesson[lesson.name], read_lesson_page(lesson)
+    result = learn_check_output_by_lesson[lesson.name]
+    text = read_lesson_page(lesson)
     assert result["holds"]
     assert text.lower().startswith(f"# {LESSONS.index(lesson)}. {lesson.title.lower()}\n")
     assert text.count('<details markdown="1">') == 1
@@ -100,7 +101,8 @@ def test_lesson_0_table_matches_model_checker_steps(
 
 
 def test_lesson_1_code_runs_and_quotes_real_source() -> None:
-    text, output = read_lesson_page(LESSONS[1]), io.StringIO()
+    text = read_lesson_page(LESSONS[1])
+    output = io.StringIO()
     with redirect_stdout(output):
         exec("\n".join(code_blocks(text, "python")), {})  # noqa: S102  # trusted code from the docs
     assert "message='yes'" in output.getvalue()

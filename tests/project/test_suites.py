@@ -34,7 +34,8 @@ def test_suite_entry_exists(entry: str) -> None:
 
 
 def test_each_test_is_in_one_suite_and_runs_if_named() -> None:
-    product, extended = collect_test_ids("--suite=product"), collect_test_ids("--suite=extended")
+    product = collect_test_ids("--suite=product")
+    extended = collect_test_ids("--suite=extended")
     assert {test.partition("::")[0] for test in product} == set(SAMPLE[:3])
     assert {test.partition("::")[0] for test in extended} == {*SAMPLE[:2], SAMPLE[3]}
     assert sorted(product + extended) == collect_test_ids("--suite=product", *SAMPLE)

@@ -34,10 +34,12 @@ def add_group(
 
     Its ID is `group_id_of(name)` whatever its size and tenant.
     """
-    state, base = ctx.state, make_spec(name, **spec)
+    state = ctx.state
+    base = make_spec(name, **spec)
     group = base.group
     sized = evolve(base, key=evolve(base.key, tenant=tenant), sizes=(BLOCK * slots,))
-    state.groups[group], state.copies[group] = Group(group, sized, LOCAL, created=5), ()
+    state.groups[group] = Group(group, sized, LOCAL, created=5)
+    state.copies[group] = ()
     for node in nodes or (N1,):
         copy = CopyId(0, 5 + len(state.group_of), 0)
         role = REPLICA if state.copies[group] else AUTHORITATIVE

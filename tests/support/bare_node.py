@@ -25,10 +25,14 @@ from tests.support.node_harness import (
 )
 
 NOW = 100_000
-HBM, DRAM, SSD = Tier.HBM, Tier.DRAM, Tier.SSD
+HBM = Tier.HBM
+DRAM = Tier.DRAM
+SSD = Tier.SSD
 FILLING, VERIFIED, SPARE, RETIRING, RELEASING = Stage
 C1, C2, C3, C4, C5 = map(make_copy_id, range(1, 6))
-SPEC, MANIFEST, SUMS = make_spec("g"), manifest_of("g"), checksums_of("g")
+SPEC = make_spec("g")
+MANIFEST = manifest_of("g")
+SUMS = checksums_of("g")
 TWO_SHARDS = (Peer("directory/0"), Peer("directory/1"))
 
 
@@ -84,7 +88,8 @@ def take_outputs(ctx: StepContext) -> list[Any]:
     """Remove and return the step's `Send`s, facts, I/O requests and `Reply`s, in this order."""
     for link in ctx.state.links.values():
         ctx.send_queued_reports_to_directory(link)
-    ready, outputs = ctx.build_outputs(None), []
+    ready = ctx.build_outputs(None)
+    outputs = []
     for send in ready.send:
         outputs += send.message.facts if isinstance(send.message, Report) else [send]
     for queue in (ctx._sends, ctx._transfers, ctx._replies):
@@ -118,7 +123,8 @@ def assert_refused(ctx: StepContext, request: Any, reason: str, check: str, **fi
     """Assert that a request gets this refusal, with any detail, and changes nothing."""
     before = ctx.state.copy()
     (reply,) = handle(ctx, request)
-    copy, detail = getattr(request, "copy", NO_COPY), reply.message.refusal.detail
+    copy = getattr(request, "copy", NO_COPY)
+    detail = reply.message.refusal.detail
     assert reply == make_refusal(
         request.client, request.token, copy, reason, detail, check=check, **fields
     )

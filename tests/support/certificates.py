@@ -15,7 +15,8 @@ def issue_certificate(ca_folder, folder, days=30):
 
     for each in (ca_folder, folder):
         each.mkdir(parents=True, exist_ok=True)
-    ca, ca_key = ca_folder / "ca.crt", ca_folder / "ca.key"
+    ca = ca_folder / "ca.crt"
+    ca_key = ca_folder / "ca.key"
     if not ca.exists():
         create(ca_folder.name, ca, ca_key)
     flags = ["-addext=subjectAltName=IP:127.0.0.1", "-addext=basicConstraints=CA:false"]

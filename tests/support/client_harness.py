@@ -201,7 +201,8 @@ def make_pinned_response(
 def make_blocks(read: requests.Read, put: PutGroup) -> requests.Blocks:
     checksums = tuple(put.checksums[block] for block in read.blocks)
     data = tuple(put.data[block] for block in read.blocks)
-    sizes, algorithm = tuple(put.spec.sizes[block] for block in read.blocks), put.spec.checksum
+    sizes = tuple(put.spec.sizes[block] for block in read.blocks)
+    algorithm = put.spec.checksum
     return requests.Blocks(
         NodeName("n1"),
         read.token,

@@ -31,10 +31,12 @@ NOW = 1_000
 SESSION = SessionId(7)
 HOLD = HoldId(SESSION, 1, 0)
 PUT = make_put_op("a")
-GROUP, ROUTE = PUT.spec.group, make_route(PUT)
+GROUP = PUT.spec.group
+ROUTE = make_route(PUT)
 OTHER_GROUP = make_put_op("b").spec.group
 OTHER_NODE = Peer("node/n2")
-PIN, UNPIN = commands.Pin(GROUP), commands.Unpin(HOLD)
+PIN = commands.Pin(GROUP)
+UNPIN = commands.Unpin(HOLD)
 
 
 class FixedBackoffContext(StepContext):

@@ -59,7 +59,8 @@ LOCK = threading.RLock()
 
 def make_device_tensor(memory, device):
     tensor = memory.as_subclass(DeviceTensor)
-    tensor.memory, tensor.place = memory, device
+    tensor.memory = memory
+    tensor.place = device
     return tensor
 
 
@@ -69,13 +70,16 @@ def fill_with_garbage(tensor):
 
 
 class DeviceTensor(torch.Tensor):
-    is_cuda, is_cpu = True, False
+    is_cuda = True
+    is_cpu = False
     device = property(lambda self: self.place)
     gpu = None
 
     @classmethod
     def __torch_function__(cls, function, types, args=(), kwargs=None):
-        name, kwargs, gpu = function.__name__, kwargs or {}, cls.gpu
+        name = function.__name__
+        kwargs = kwargs or {}
+        gpu = cls.gpu
         tensors = [each for each in tree_leaves(args) if isinstance(each, torch.Tensor)]
         device = next(each.device for each in tensors if each.is_cuda)
         run = partial(
@@ -113,7 +117,10 @@ class DeviceTensor(torch.Tensor):
 
 class Stream:
     def __init__(self, gpu, device=None):
-        self.device, self.work, self.added, self.done = gpu.resolve_device(device), deque(), 0, 0
+        self.device = gpu.resolve_device(device)
+        self.work = deque()
+        self.added = 0
+        self.done = 0
 
     def add(self, work):
         with LOCK:
@@ -135,10 +142,12 @@ class Stream:
 
 class Event:
     def __init__(self, gpu):
-        self.gpu, self.was_queried = gpu, False
+        self.gpu = gpu
+        self.was_queried = False
 
     def record(self, stream):
-        self.stream, self.position = stream, stream.added
+        self.stream = stream
+        self.position = stream.added
 
     def query(self):
         self.gpu.open_context()
@@ -153,9 +162,13 @@ class Event:
 class FakeGpu:
     def __init__(self, monkeypatch):
         self.bus_bytes = self.pageable_bytes = 0
-        self.error, self.is_full = "", False
-        self.contexts, self.can_pin = set(), True
-        self._thread, self._last_error, self._pinned = threading.local(), threading.local(), {}
+        self.error = ""
+        self.is_full = False
+        self.contexts = set()
+        self.can_pin = True
+        self._thread = threading.local()
+        self._last_error = threading.local()
+        self._pinned = {}
         self._defaults = [Stream(self, index) for index in range(2)]
         monkeypatch.setattr(DeviceTensor, "gpu", self)
         monkeypatch.setattr("pinfold.backends.tensors._PINNING_WARNING", threading.Lock())
@@ -289,7 +302,8 @@ class RealGpu:
 
     def __init__(self, monkeypatch):
         self.bus_bytes = self.pageable_bytes = 0
-        copy, cpu = torch.Tensor.copy_, torch.Tensor.cpu
+        copy = torch.Tensor.copy_
+        cpu = torch.Tensor.cpu
 
         @wraps(copy)
         def copy_and_count(target, source, **options):

@@ -55,7 +55,9 @@ LAYOUT = Layout()
 MANIFEST = b"m" * 16
 OTHER_MANIFEST = b"o" * 16
 CLIENT = Peer("client/a")
-N1, N2, N3 = NodeName("n1"), NodeName("n2"), NodeName("n3")
+N1 = NodeName("n1")
+N2 = NodeName("n2")
+N3 = NodeName("n3")
 STORE = NodeName("s1")
 
 # A command refused for one of these reasons does not consume its sequence number. One refused with
@@ -142,7 +144,8 @@ class DirectoryHarness:
         reloaded = Directory.load(self.store.load())
         for name in (*DURABLE, *INDEXES):
             assert getattr(reloaded, name) == getattr(self.state, name), f"DUR-1: {name}"
-        meta, live = reloaded.meta, self.state.meta
+        meta = reloaded.meta
+        live = self.state.meta
         assert (meta.term, meta.revision) == (live.term, live.revision)
         assert meta.clock_ms <= live.clock_ms
 
@@ -211,7 +214,8 @@ class DirectoryHarness:
         # Any message from a session or node deletes its persisted lease deadline, even if the
         # message is refused (see "Directory restart and restore" in protocol.md).
         for name in LEASES:
-            previous, current = getattr(before, name), getattr(self.state, name)
+            previous = getattr(before, name)
+            current = getattr(self.state, name)
             assert current == {key: previous.get(key) for key in current}, (
                 f"REFUSE-1: {name} has changed"
             )

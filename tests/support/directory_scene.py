@@ -21,7 +21,8 @@ REVISION = 500
 
 @cache
 def _build() -> tuple[DirectoryHarness, dict[str, CopyId]]:
-    world, ids = DirectoryHarness(N1, N2, N3, stores=10), {}
+    world = DirectoryHarness(N1, N2, N3, stores=10)
+    ids = {}
     for name in ("stored", "loading"):
         source = world.put(name)
         ids[name] = world.move_and_commit(name, STORE)
@@ -53,7 +54,10 @@ def make_scene(**config: Any) -> tuple[StepContext, dict[str, CopyId]]:
     world, ids = _build()
     state = world.state.copy()
     state.meta = evolve(state.meta, term=2, revision=REVISION)
-    state.counters, state.scans, state.transfer_windows, state.alarm_at = {}, {}, {}, NO_ALARM
+    state.counters = {}
+    state.scans = {}
+    state.transfer_windows = {}
+    state.alarm_at = NO_ALARM
     state.numbers = dict.fromkeys(state.nodes, LAST_ORDER)
     state.ordered = dict.fromkeys(ids.values(), LAST_ORDER)
     return StepContext(state, evolve(world.config, **config), state.meta.clock_ms, REVISION), ids

@@ -44,7 +44,8 @@ class SteppedHost:
     pool_bytes = 1 << 20
 
     def __init__(self, store: Any = None) -> None:
-        self.now, self.endpoints = 0, {}
+        self.now = 0
+        self.endpoints = {}
         self.pool = bytearray(self.pool_bytes)
         self.start_directory(store)
         self.add(NodeEndpoint("w1", self.pool, clock_ms=self.clock_ms))

@@ -26,7 +26,9 @@ class EtcdServer:
         self.commands = [
             [*command, *fast_timing, "--bcrypt-cost=4"] for _, command in member_commands
         ]
-        self.processes, self.clients, self.options = [], [], {}
+        self.processes = []
+        self.clients = []
+        self.options = {}
 
     def start(self):
         with (self.folder / "etcd.log").open("ab") as log:

@@ -283,7 +283,8 @@ class FakeCluster:
             if record.sealed is None:
                 return make_refusal("NotVerified")
             found = [record.blocks[block] for block in message.blocks]
-            checksums, data = tuple(item[0] for item in found), tuple(item[1] for item in found)
+            checksums = tuple(item[0] for item in found)
+            data = tuple(item[1] for item in found)
             spec = record.spec
             sizes = tuple(spec.sizes[block] for block in message.blocks)
             return requests.Blocks(

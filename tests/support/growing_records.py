@@ -83,7 +83,8 @@ class GrowingHarness(DirectoryHarness):
 def move_group_with_a_new_directory(store: MetadataStore) -> None:
     """Start a directory on the records of `fill_every_table`, and move group A to n2."""
     world = DirectoryHarness()
-    world.store, world.cluster = store, "c1"
+    world.store = store
+    world.cluster = "c1"
     world.directory = Directory(world.config, Directory.load(store.load()))
     world._start_term()
     world.session = world.open_session(token="next")

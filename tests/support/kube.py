@@ -23,7 +23,9 @@ def needs_programs(*names):
 @contextmanager
 def run_control_plane(folder):
     """Yield a function that runs `kubectl` or `helm` against a new control plane."""
-    port, tls, config = find_free_port(), folder / "tls", folder / "kubeconfig"
+    port = find_free_port()
+    tls = folder / "tls"
+    config = folder / "kubeconfig"
     issue_certificate(folder / "ca", tls)
     (folder / "tokens").write_text("test,admin,1,system:masters\n")
     cluster = {"server": f"https://127.0.0.1:{port}", "certificate-authority": f"{tls}/ca.crt"}

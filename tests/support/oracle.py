@@ -24,7 +24,9 @@ from tests.support.directory_harness import MANIFEST, OTHER_MANIFEST, make_spec
 AFFECTED_COPY = CopyId(0, 10, 0)
 OTHER_COPY = CopyId(0, 11, 0)
 SPARE = CopyId(0, 12, 0)
-EPOCH, NOW, REVISION = 20, 1_000, 50
+EPOCH = 20
+NOW = 1_000
+REVISION = 50
 NODE = NodeName("n1")
 
 
@@ -202,7 +204,9 @@ def generate_cases(
                     case.get_group_copy_or_input_fields(part)[name] = value
                 for check, precondition_holds in zip(transition.checks, outcomes, strict=True):
                     SETTERS[check.name](case, precondition_holds)
-                group, copy, facts = case.build_group(), case.build_copy(), case.build_facts()
+                group = case.build_group()
+                copy = case.build_copy()
+                facts = case.build_facts()
                 wanted = {
                     check.name: precondition_holds
                     for check, precondition_holds in zip(transition.checks, outcomes, strict=True)
@@ -217,7 +221,8 @@ def expected_next_state(transition: Transition, case: TransitionCase) -> State:
     """Return the state in which `transition` must end for this case."""
     if len(transition.next_states) == 1:
         return transition.next_states[0]
-    facts, copy = case.build_facts(), case.build_copy()
+    facts = case.build_facts()
+    copy = case.build_copy()
     if transition.event in (On.ADOPT, On.TAKE_OVER, On.COPY_DONE, On.FOUND):
         return State.REMOTE if copy.store else State.LOCAL
     leaves = (

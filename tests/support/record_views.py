@@ -241,7 +241,8 @@ def list_copies_eligible_for_transition(transition: Transition, record: Record) 
             )
             for store in places
         ]
-    group, found = record.group, []
+    group = record.group
+    found = []
     for candidate in record.copies:
         if transition.event in (On.COPY_DONE, On.ENDED):
             fits = candidate.role is Role.INCOMING and (candidate.id == group.target) == (

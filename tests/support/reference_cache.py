@@ -26,7 +26,9 @@ class ReferenceCache:
     """
 
     def __init__(self, capacity: int | None = None, high: int = 950, low: int = 900) -> None:
-        self.capacity, self.high, self.low = capacity, high, low
+        self.capacity = capacity
+        self.high = high
+        self.low = low
         # Maps each key to its parent, least recently used first.
         self.present: OrderedDict[Prefix, Prefix | None] = OrderedDict()
         self.children: dict[Prefix, int] = {}

@@ -12,7 +12,8 @@ class Site(ExitStack):
 
     def __init__(self, folder):
         super().__init__()
-        self.folder, self.config = folder, ("--config", f"{folder}/pinfold.toml")
+        self.folder = folder
+        self.config = ("--config", f"{folder}/pinfold.toml")
 
     def start(self, *arguments):
         """Start a server, and wait until it is ready."""

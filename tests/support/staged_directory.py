@@ -74,8 +74,11 @@ class StagedDirectory(DirectoryHarness):
         self.config = self.directory.config = evolve(self.config, **config)
         quotas.recount_all_quota_usage(state, self.config)
         ranking.rebuild_ranks(state, self.config)
-        state.counters, state.pressure, state.quota_pressure = {}, {}, {}
-        state.alarm_at, meta = NO_ALARM, state.meta
+        state.counters = {}
+        state.pressure = {}
+        state.quota_pressure = {}
+        state.alarm_at = NO_ALARM
+        meta = state.meta
         self._context = StepContext(state, self.config, meta.clock_ms, meta.revision, tenant)
         return self._context
 
@@ -135,7 +138,8 @@ class StagedDirectory(DirectoryHarness):
         state = self.state
         indexes.update_group_counts(state, state.groups[group.id], state.copies[group.id], -1)
         indexes.update_group_counts(state, group, copies, 1)
-        state.groups[group.id], state.copies[group.id] = group, copies
+        state.groups[group.id] = group
+        state.copies[group.id] = copies
         indexes.refresh_group_background_work(state, group.id)
 
     def fail(self, name: NodeName, part: Part, subject: str = "", unreadable: bool = False) -> None:

@@ -15,8 +15,11 @@ from pinfold.transport.base import MIB
 from pinfold.transport.channel import Channel
 from pinfold.transport.resolver import Resolver
 
-WRITTEN, STORED, FILLER = b"too-late", b"original", b"new-data"
-WRITE_BYTES, READ_BYTES = 8 * MIB, 32 * MIB
+WRITTEN = b"too-late"
+STORED = b"original"
+FILLER = b"new-data"
+WRITE_BYTES = 8 * MIB
+READ_BYTES = 32 * MIB
 
 
 def make_key(model, name="stalled"):
@@ -24,7 +27,8 @@ def make_key(model, name="stalled"):
 
 
 def stop_before_call(owner, name, number):
-    function, calls = getattr(owner, name), count(1)
+    function = getattr(owner, name)
+    calls = count(1)
 
     def call(*args):
         if next(calls) == number:
@@ -55,7 +59,8 @@ def get(cache, key, is_local):
 
 
 def store_and_load(cache):
-    key, block = make_key("other", os.urandom(8).hex()), os.urandom(MIB)
+    key = make_key("other", os.urandom(8).hex())
+    block = os.urandom(MIB)
     cache.put_cache(key, [block])
     assert cache.get_cache(key).data[0] == block
 

@@ -59,7 +59,8 @@ class Wiretap(Resolver):
 
     def __init__(self):
         self.listener = socket.create_server(("127.0.0.1", 0))
-        self.frames, self.change = [], lambda frames: frames
+        self.frames = []
+        self.change = lambda frames: frames
         Thread(target=self._accept, daemon=True).start()
 
     def choose_direct_sockets(self, address, name, port):

@@ -221,7 +221,9 @@ class TranscriptRunner:
     def start_cluster(self, words: list[str]) -> None:
         """Start a cluster: `world NODE=SLOTS... [store:NAME=SLOTS...] [CONFIG=VALUE...]`."""
         fields = {field.name: field for field in attrs.fields(DirectoryConfig)}
-        nodes, stores, config = {}, {}, {}
+        nodes = {}
+        stores = {}
+        config = {}
         for word in words:
             name, _, value = word.partition("=")
             if name in fields:
@@ -403,7 +405,8 @@ class TranscriptRunner:
         number = low = max(self.sent[name], default=0) + 1
         if words[0].startswith("#"):
             sequence, _, unanswered = words[0][1:].partition("/")
-            number, words = int(sequence), words[1:]
+            number = int(sequence)
+            words = words[1:]
             low = int(unanswered or sequence)
         body = self.parse_command(*words, client_name=name)
         if isinstance(body, commands.Body | commands.Batch):
@@ -438,7 +441,8 @@ class TranscriptRunner:
         group, _, _ = words[1].rpartition(".")
         node = words[3] if words[2:3] == ["at"] else self.find_node_with_copy(copy)
         count = self.cluster.formatter.blocks[group]
-        client, token = Peer(f"client/{name}"), f"{name}-{self.tokens}"
+        client = Peer(f"client/{name}")
+        token = f"{name}-{self.tokens}"
         self.tokens += 1
         blocks = tuple(range(count))
         if words[0] == "write":

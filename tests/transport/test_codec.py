@@ -118,7 +118,8 @@ def test_small_blocks_share_frames_large_ones_do_not() -> None:
 
 
 def test_large_and_single_blocks_are_zero_copy() -> None:
-    large, single = bytearray(MIB), bytearray(b"abc")
+    large = bytearray(MIB)
+    single = bytearray(b"abc")
     frames = encode_message(make_write(large, single), "client/a")
     assert isinstance(frames[1], memoryview)
     assert isinstance(frames[2], memoryview)
@@ -265,11 +266,9 @@ def test_oversize_payload_is_refused_from_its_envelope() -> None:
 
 
 def test_encoding_refuses_oversize_messages() -> None:
-    large_block, large_message, too_many_blocks = (
-        make_write(bytes(17 * KIB)),
-        make_write(*[bytes(15 * KIB)] * 5),
-        make_write(*[b"x"] * 101),
-    )
+    large_block = make_write(bytes(17 * KIB))
+    large_message = make_write(*[bytes(15 * KIB)] * 5)
+    too_many_blocks = make_write(*[b"x"] * 101)
     for message in (
         large_block,
         large_message,
@@ -390,8 +389,10 @@ def test_copy_blocks_out_of_bounds_writes_nothing(target: Any, offset: int) -> N
 
 
 def test_copy_blocks_releases_the_gil() -> None:
-    block, target = bytearray(64 * MIB), bytearray(64 * MIB)
-    ticks, stop = [0], threading.Event()
+    block = bytearray(64 * MIB)
+    target = bytearray(64 * MIB)
+    ticks = [0]
+    stop = threading.Event()
 
     def count_ticks() -> None:
         while not stop.is_set():
@@ -403,7 +404,8 @@ def test_copy_blocks_releases_the_gil() -> None:
     thread.start()
     sys.setswitchinterval(60)  # switch threads only where the GIL is released explicitly
     try:
-        before, deadline = ticks[0], time.monotonic() + 10
+        before = ticks[0]
+        deadline = time.monotonic() + 10
         while ticks[0] == before and time.monotonic() < deadline:
             copy_blocks([block], target)
         ticked = ticks[0] - before

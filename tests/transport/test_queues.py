@@ -54,7 +54,10 @@ LIMITS = Limits(
 )
 def test_outbox_keeps_counts_order_and_limits(script: list[Any], frames: int) -> None:
     total = QueuedTotal()
-    outbox, waiting, sent, number = Outbox(LIMITS, total), [], [], 0
+    outbox = Outbox(LIMITS, total)
+    waiting = []
+    sent = []
+    number = 0
     for action in script:
         if action == "clear":
             unfinished = len({frame[0] for frame in waiting})
@@ -95,7 +98,8 @@ def test_outbox_is_bounded_in_bytes() -> None:
 
 
 def test_outbox_batches_up_to_size_and_count_limits() -> None:
-    outbox, frames = Outbox(attrs.evolve(LIMITS, outbox_messages_max=99), QueuedTotal()), []
+    outbox = Outbox(attrs.evolve(LIMITS, outbox_messages_max=99), QueuedTotal())
+    frames = []
     for size in (40, 40, 40, 1, 1, 1, 200, 1):
         assert outbox.put(bytes(size), [], size)
     assert outbox.has_frames
@@ -124,7 +128,8 @@ def test_only_valid_payload_frames_are_parsed() -> None:
 
 
 def test_identities_and_connections_map_one_to_one() -> None:
-    table, alive = InboundTable(LIMITS, QueuedTotal()), {b"1", b"2", b"3"}
+    table = InboundTable(LIMITS, QueuedTotal())
+    alive = {b"1", b"2", b"3"}
 
     def admit_connection(identity, routing_id):
         return table.admit_peer(identity, routing_id, alive.__contains__)[0]
@@ -146,7 +151,8 @@ def test_identities_and_connections_map_one_to_one() -> None:
 
 
 def test_full_inbound_table_evicts_only_dead_connections() -> None:
-    table, alive = InboundTable(LIMITS, QueuedTotal()), {b"1", b"2", b"3", b"4"}
+    table = InboundTable(LIMITS, QueuedTotal())
+    alive = {b"1", b"2", b"3", b"4"}
     for routing_id in (b"1", b"2", b"3"):
         assert table.admit_peer(routing_id.decode(), routing_id, alive.__contains__)[0] == ""
     assert table.admit_peer("4", b"4", alive.__contains__)[0] == "WireBusy"

@@ -27,7 +27,8 @@ def can_deliver(client, endpoint, server):
 
 def test_dns_lookup_is_nonblocking_and_repeated(monkeypatch):
     """A slow lookup stalls no other peer, and the client follows a name that moves."""
-    answered, hosts = threading.Event(), ["127.0.0.2"]
+    answered = threading.Event()
+    hosts = ["127.0.0.2"]
 
     def getaddrinfo(*_):
         answered.wait(60)
@@ -62,7 +63,8 @@ def test_name_reaches_a_server_on_ipv6(monkeypatch, hosts):
 
 
 def test_lookup_keeps_an_address_that_has_connected():
-    lookup, seen = resolver.DnsLookup(lambda: ["a", "b"], str), []
+    lookup = resolver.DnsLookup(lambda: ["a", "b"], str)
+    seen = []
     for _ in range(5 * resolver.LOOKUPS_PER_ADDRESS):
         lookup._run_lookup()
         lookup.has_connected = lookup.address == "b"

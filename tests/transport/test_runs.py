@@ -41,7 +41,8 @@ def connect_and_get_direct_socket(client, server):
 
 def send_batch(client, server, writes, shared=(), regions=(), descriptors=(), sizes=()):
     """Start sending a batch. The blocks of writes without an entry in `shared` follow it."""
-    pipe, shared = client._links[server.address][0].direct, dict(shared)
+    pipe = client._links[server.address][0].direct
+    shared = dict(shared)
     items = [RunItem(w, sizes or tuple(map(len, w.data)), shared.get(w.token, ())) for w in writes]
     header = bytes(encode_message(WriteRun(tuple(items), regions), client.name)[0])
     send = partial(socket.send_fds, fds=descriptors) if descriptors else socket.socket.sendmsg
@@ -84,7 +85,8 @@ def test_writes_of_a_batch_arrive(server, client):
 
 @direct
 def test_receiver_without_buffers_applies_backpressure_without_loss(server, client):
-    pipe, sink_calls = connect_and_get_direct_socket(client, server), []
+    pipe = connect_and_get_direct_socket(client, server)
+    sink_calls = []
     server.sink = lambda *args: sink_calls.append(args)
     sent = make_write(1, os.urandom(MIB) * 32)
     send_batch(client, server, [sent])
@@ -102,7 +104,8 @@ def test_blocks_in_shared_memory_bypass_the_socket_and_are_unmapped(
         lines = map(str.split, Path("/proc/self/maps").read_text().splitlines())
         return [line[1] for line in lines if line[4] == str(os.fstat(region).st_ino)]
 
-    server, data = shared_memory_server, os.pread(region, 4 * MIB, 0)
+    server = shared_memory_server
+    data = os.pread(region, 4 * MIB, 0)
     sent = [
         make_write(1, data[5:MIB], data[3 * MIB :]),
         make_write(2, bytes(100_000)),
@@ -129,7 +132,8 @@ def test_invalid_write_batch_closes_only_its_connection(
     with open(os.memfd_create("unsealed"), "wb") as unsealed:
         unsealed.truncate(4 * MIB)
         descriptors = {"sealed": [unsealed.fileno()], "descriptor": []}.get(fault, [region])
-        shared, size = {"1": ((1, int(fault == "outside")),)}, -1 if fault == "sizes" else 4 * MIB
+        shared = {"1": ((1, int(fault == "outside")),)}
+        size = -1 if fault == "sizes" else 4 * MIB
         send_batch(client, server, [make_write(1)], shared, (1,), descriptors, (size,))
     assert poll_until(client, server, until=lambda got: got or pipe.is_closed) == []
     assert fault in server.take_problems()[0].detail
@@ -139,7 +143,8 @@ def test_invalid_write_batch_closes_only_its_connection(
 @same_host
 def test_stalled_sender_is_dropped_when_others_wait(wires, client, monkeypatch):
     monkeypatch.setattr("pinfold.transport.server.STALL_MS", 100)
-    server, other = wires(ServerWire), wires(type(client), "client/b")
+    server = wires(ServerWire)
+    other = wires(type(client), "client/b")
     server.sink = lambda source, *args: (
         allocate_new_buffer_per_block(source, *args)
         if source == next(iter(server.get_in_progress_write_token_by_client()))

@@ -39,19 +39,15 @@ def test_proxied_address_uses_no_direct_socket(wires: Callable[..., Any]) -> Non
 
     That address may be a tunnel or a fault-injecting proxy, which a direct socket would bypass.
     """
-    server, client, other = (
-        wires(ServerWire),
-        wires(ClientWire, "client/a"),
-        wires(ClientWire, "client/b"),
-    )
+    server = wires(ServerWire)
+    client = wires(ClientWire, "client/a")
+    other = wires(ClientWire, "client/b")
     proxy_address = server.address.replace("127.0.0.1", "localhost")
     client.send(server.address, make_node_stat_request(1))
     other.send(proxy_address, make_node_stat_request(2))
     poll_until(client, other, server, until=make_message_count_condition(2))
-    (direct_link, _), (proxied_link, _) = (
-        client._links[server.address],
-        other._links[Peer(proxy_address)],
-    )
+    (direct_link, _) = client._links[server.address]
+    (proxied_link, _) = other._links[Peer(proxy_address)]
     assert direct_link.direct is not None
     assert proxied_link.direct is None
 
@@ -77,7 +73,8 @@ def test_server_out_of_file_descriptors_stays_on_zmq(
 
     class ExhaustedListener:
         def __init__(self, listener: Any) -> None:
-            self.listener, self.accept_calls = listener, 0
+            self.listener = listener
+            self.accept_calls = 0
 
         def __getattr__(self, name: str) -> Any:
             return getattr(self.listener, name)
@@ -128,7 +125,8 @@ def test_blocked_direct_port_falls_back_without_loss(
 
 @pytest.mark.parametrize("wires", ["far"], indirect=True)
 def test_direct_socket_is_retried_after_server_restart(wires: Callable[..., Any]) -> None:
-    server, client = wires(ServerWire), wires(ClientWire, "client/a")
+    server = wires(ServerWire)
+    client = wires(ClientWire, "client/a")
     assert server._tcp_listener is not None
     server._selector.unregister(server._tcp_listener.fileno())
     server._tcp_listener.close()
@@ -186,10 +184,12 @@ def test_blackholed_direct_socket_falls_back_to_zmq(wires: Callable[..., Any]) -
 
     ZeroMQ's handshake still gets through.
     """
-    server, client = wires(ServerWire), wires(ClientWire, "client/a")
+    server = wires(ServerWire)
+    client = wires(ClientWire, "client/a")
     client.send(server.address, make_node_stat_request(1))
     poll_until(client, server, until=make_message_count_condition(1))
-    ((link, _),), (inbound,) = client._links.values(), server._inbound.list_links()
+    ((link, _),) = client._links.values()
+    (inbound,) = server._inbound.list_links()
     old = inbound.direct
     assert link.direct is not None
     assert old is not None

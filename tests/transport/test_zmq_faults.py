@@ -88,10 +88,8 @@ def test_peer_with_other_metadata_store_id_is_rejected_with_remedy(
     wires: Callable[..., Any],
 ) -> None:
     server = wires(ServerWire, store_id="store-1")
-    foreign_client, new_client = (
-        wires(ClientWire, "client/s", store_id="store-2"),
-        wires(ClientWire, "client/n"),
-    )
+    foreign_client = wires(ClientWire, "client/s", store_id="store-2")
+    new_client = wires(ClientWire, "client/n")
     foreign_client.send(server.address, make_node_stat_request(1))
     poll_until(server, foreign_client, until=lambda _: foreign_client.counters.problems)
     (problem,) = foreign_client.take_problems()
@@ -262,7 +260,8 @@ def test_version_mismatch_is_reported_on_both_sides(server: ServerWire) -> None:
 
 def test_oversize_frame_disconnects_only_its_sender(wires: Callable[..., Any]) -> None:
     limits = attrs.evolve(LONG_TIMEOUTS, frame_bytes_max=2 * MIB, head_bytes_max=MIB)
-    server, client = wires(ServerWire, limits=limits), wires(ClientWire, "client/a")
+    server = wires(ServerWire, limits=limits)
+    client = wires(ClientWire, "client/a")
     with ExitStack() as stack:
         dealer = connect_raw_dealer(stack, server.address)
         dealer.send(bytes(3 * MIB))
@@ -432,7 +431,8 @@ def test_close_releases_the_epoll_descriptor(kind):
 def test_close_from_another_thread_interrupts_poll(
     server: ServerWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    timer, run_once = threading.Timer(0.05, server.close), server._run_once
+    timer = threading.Timer(0.05, server.close)
+    run_once = server._run_once
 
     def start_timer_and_run(until_ms: int) -> None:
         if timer.ident is None:  # only now, so that the close cannot precede the poll

@@ -63,7 +63,8 @@ def has_rejected_key(wire: Any) -> Callable[[Any], Any]:
 
 
 def test_allowed_key_is_served_and_determines_role(cluster: AuthCluster) -> None:
-    server, client = cluster.server, cluster.add_client()
+    server = cluster.server
+    client = cluster.add_client()
     assert public_key_of(server.address) == cluster.key.public
     client.send(server.address, make_node_stat_request())
     ((source, message),) = poll_until(client, server, until=make_message_count_condition(1))
@@ -78,7 +79,8 @@ def test_allowed_key_is_served_and_determines_role(cluster: AuthCluster) -> None
 def test_unknown_key_is_rejected_and_leaves_no_state(
     cluster: AuthCluster, wires: Callable[..., Any]
 ) -> None:
-    server, unknown_key = cluster.server, generate_key_pair()
+    server = cluster.server
+    unknown_key = generate_key_pair()
     client = wires(ClientWire, unknown_key.make_peer_name("client/x"), key=unknown_key)
     client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=has_rejected_key(server))
@@ -98,7 +100,8 @@ def test_unknown_key_is_rejected_and_leaves_no_state(
 def test_keyless_client_cannot_reach_secured_server(
     cluster: AuthCluster, wires: Callable[..., Any]
 ) -> None:
-    server, client = cluster.server, wires(ClientWire, "client/x")
+    server = cluster.server
+    client = wires(ClientWire, "client/x")
     client.send(server.address, make_node_stat_request())
     assert "requires authentication" in client.take_problems()[0].detail
     with ExitStack() as stack:
@@ -116,7 +119,8 @@ def test_keyless_client_cannot_reach_secured_server(
 
 
 def test_client_with_key_refuses_keyless_server(wires: Callable[..., Any]) -> None:
-    server, key = wires(ServerWire), generate_key_pair()
+    server = wires(ServerWire)
+    key = generate_key_pair()
     client = wires(ClientWire, key.make_peer_name("client/a"), key=key)
     client.send(server.address, make_node_stat_request())
     assert "has no server key" in client.take_problems()[0].detail
@@ -125,11 +129,9 @@ def test_client_with_key_refuses_keyless_server(wires: Callable[..., Any]) -> No
 
 @pytest.mark.parametrize("claimed", ["client/a", "tcp://127.0.0.1:1"])
 def test_identity_with_another_peers_key_is_rejected(cluster: AuthCluster, claimed: str) -> None:
-    server, victim, mallory = (
-        cluster.server,
-        cluster.add_client(),
-        cluster.add_client("client/b", "client:b"),
-    )
+    server = cluster.server
+    victim = cluster.add_client()
+    mallory = cluster.add_client("client/b", "client:b")
     with ExitStack() as stack:
         dealer = stack.enter_context(zmq.Context()).socket(zmq.DEALER)
         stack.callback(dealer.close, 0)
@@ -152,7 +154,8 @@ def test_identity_with_another_peers_key_is_rejected(cluster: AuthCluster, claim
 
 
 def test_client_cannot_claim_a_server_address(cluster: AuthCluster) -> None:
-    server, client = cluster.server, cluster.add_client()
+    server = cluster.server
+    client = cluster.add_client()
     client.name = f"tcp://127.0.0.1:9#{public_key_of(client.name)}"
     client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=lambda _: server.counters.problems.get("WrongSource"))
@@ -160,11 +163,9 @@ def test_client_cannot_claim_a_server_address(cluster: AuthCluster) -> None:
 
 
 def test_revoked_key_disconnects_only_its_client(cluster: AuthCluster) -> None:
-    server, client, other = (
-        cluster.server,
-        cluster.add_client(),
-        cluster.add_client("client/b", "client:b"),
-    )
+    server = cluster.server
+    client = cluster.add_client()
+    other = cluster.add_client("client/b", "client:b")
     for wire in (client, other):
         wire.send(server.address, make_node_stat_request())
         poll_until(wire, server, until=make_message_count_condition(1))
@@ -181,7 +182,8 @@ def test_revoked_key_disconnects_only_its_client(cluster: AuthCluster) -> None:
 
 
 def test_server_survives_revoking_a_key_during_a_large_response(cluster: AuthCluster) -> None:
-    server, client = cluster.server, cluster.add_client()
+    server = cluster.server
+    client = cluster.add_client()
     client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     server.send(client.name, make_blocks(1, bytes(32 << 20)))
@@ -194,7 +196,8 @@ def test_server_survives_revoking_a_key_during_a_large_response(cluster: AuthClu
 def test_node_gets_allowlist_from_directory(
     cluster: AuthCluster, wires: Callable[..., Any]
 ) -> None:
-    directory, key = cluster.server, generate_key_pair()
+    directory = cluster.server
+    key = generate_key_pair()
     node = wires(
         ServerWire,
         key=key,
@@ -224,7 +227,8 @@ def test_node_gets_allowlist_from_directory(
 def test_node_defers_handshake_of_unknown_key_until_allowlist_refresh(
     cluster: AuthCluster, wires: Callable[..., Any]
 ) -> None:
-    directory, key = cluster.server, generate_key_pair()
+    directory = cluster.server
+    key = generate_key_pair()
     cluster.roles[key.public] = "node:n1"
     patient = attrs.evolve(FAST_REFRESH, guests_wait_ms=8_000)
     node = wires(
@@ -244,7 +248,8 @@ def test_node_defers_handshake_of_unknown_key_until_allowlist_refresh(
 def test_node_rejects_key_if_allowlist_refresh_times_out(
     cluster: AuthCluster, wires: Callable[..., Any]
 ) -> None:
-    key, client = generate_key_pair(), cluster.add_client()
+    key = generate_key_pair()
+    client = cluster.add_client()
     node = wires(
         ServerWire,
         key=key,
@@ -261,7 +266,8 @@ def test_client_routing_id_differs_per_server_key(
     cluster: AuthCluster, wires: Callable[..., Any]
 ) -> None:
     """A peer that knows a client's routing ID could impersonate that client."""
-    client, other = cluster.add_client(), AuthCluster(wires)
+    client = cluster.add_client()
+    other = AuthCluster(wires)
     other.roles = cluster.roles
     for server in (cluster.server, other.server):
         client.send(server.address, make_node_stat_request())
@@ -277,7 +283,8 @@ def test_client_routing_id_differs_per_server_key(
 def test_allowlist_is_not_sent_to_clients(
     cluster: AuthCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server, client = cluster.server, cluster.add_client()
+    server = cluster.server
+    client = cluster.add_client()
     client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     controls: list[Any] = []
@@ -293,7 +300,8 @@ def test_allowlist_is_not_sent_to_clients(
 
 @pytest.mark.parametrize("wires", ["far"], indirect=True)
 def test_disabling_encryption_enables_direct_tcp_socket(wires: Callable[..., Any]) -> None:
-    plain, encrypted = AuthCluster(wires, plain=True), AuthCluster(wires)
+    plain = AuthCluster(wires, plain=True)
+    encrypted = AuthCluster(wires)
     for cluster, uses_direct_tcp in ((plain, True), (encrypted, False)):
         client = cluster.add_client()
         for number in range(3):

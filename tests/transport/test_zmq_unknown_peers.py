@@ -106,7 +106,8 @@ def test_non_reading_clients_share_one_memory_limit(wires: Callable[..., Any]) -
         outboxes_bytes_max=256 * MIB,
         untaken_bytes_max=4 * MIB,
     )
-    server, good = wires(ServerWire, limits=limits), wires(ClientWire, "client/good")
+    server = wires(ServerWire, limits=limits)
+    good = wires(ClientWire, "client/good")
     good.send(server.address, make_node_stat_request())
     poll_until(good, server, until=make_message_count_condition(1))
     before = read_resident_bytes()

@@ -74,7 +74,8 @@ def test_servers_reach_each_other_and_self_by_address(wires: Callable[..., Any])
 
 
 def test_server_is_identified_by_configured_endpoint(wires: Callable[..., Any]) -> None:
-    node, directory = wires(ServerWire), wires(ServerWire)
+    node = wires(ServerWire)
+    directory = wires(ServerWire)
     endpoint = directory.address.replace("127.0.0.1", "localhost")
     node.send(endpoint, make_node_stat_request(1))
     assert poll_until(node, directory, until=make_message_count_condition(1)) == [
@@ -139,7 +140,8 @@ def test_next_poll_reads_backlog_without_new_traffic(wires: Callable[..., Any]) 
     limits = attrs.evolve(
         LONG_TIMEOUTS, poll_batch=2, heartbeat_ms=60_000, heartbeat_timeout_ms=120_000
     )
-    server, client = wires(ServerWire, limits=limits), wires(ClientWire, "client/a", limits=limits)
+    server = wires(ServerWire, limits=limits)
+    client = wires(ClientWire, "client/a", limits=limits)
     client.send(server.address, make_node_stat_request(0))
     poll_until(client, server, until=make_message_count_condition(1))
     for sender, receiver, target, make_message in (
@@ -276,10 +278,8 @@ def test_slow_client_blocks_no_other_and_loses_nothing(wires: Callable[..., Any]
     """Messages beyond the outbox limit are refused. Every accepted message is delivered."""
     limits = attrs.evolve(LONG_TIMEOUTS, socket_frames=4, outbox_messages_max=20)
     server = wires(ServerWire, limits=limits)
-    slow, quick = (
-        wires(ClientWire, "client/slow", limits=limits),
-        wires(ClientWire, "client/quick", limits=limits),
-    )
+    slow = wires(ClientWire, "client/slow", limits=limits)
+    quick = wires(ClientWire, "client/quick", limits=limits)
     for wire in (slow, quick):
         wire.send(server.address, make_node_stat_request())
     poll_until(slow, quick, server, until=make_message_count_condition(2))
@@ -307,11 +307,9 @@ def test_slow_client_blocks_no_other_and_loses_nothing(wires: Callable[..., Any]
 
 def test_congested_server_delays_only_its_own_messages(wires: Callable[..., Any]) -> None:
     limits = attrs.evolve(LONG_TIMEOUTS, socket_frames=4, outbox_messages_max=20)
-    slow, quick, client = (
-        wires(ServerWire, limits=limits),
-        wires(ServerWire),
-        wires(ClientWire, "client/a", limits=limits),
-    )
+    slow = wires(ServerWire, limits=limits)
+    quick = wires(ServerWire)
+    client = wires(ClientWire, "client/a", limits=limits)
     client.send(slow.address, make_node_stat_request())
     poll_until(client, slow, until=make_message_count_condition(1))
     for number in range(60):

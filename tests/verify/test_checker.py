@@ -162,7 +162,8 @@ def test_search_agrees_with_set_based_reference(seed: int) -> None:
     }
     quiescent = tuple(rng.sample(range(count), 3))
     result = explore(Graph(steps, quiescent=quiescent))
-    seen, pending = {0}, [0]
+    seen = {0}
+    pending = [0]
     while pending:
         new = {after for after, _ in steps[pending.pop()]} - seen
         seen |= new
@@ -233,7 +234,8 @@ STORE = (
 def test_cached_successors_match_recomputed_ones(text: str) -> None:
     world = World(parse_world("small", text))
     explore(world.packed, states_max=3_000)
-    seen, state = set(), world.packed.initial()
+    seen = set()
+    state = world.packed.initial()
     rng = random.Random(5)
     for _ in range(1_200):
         uncached = SuccessorGenerator(world.file, world.step_cache)
@@ -403,7 +405,8 @@ def count_symmetries(file: WorldFile) -> int:
     shapes = {node.name: evolve(node, name="") for node in file.nodes} | {
         group.name: evolve(group, name="") for group in file.groups
     }
-    nodes, groups = [node.name for node in file.nodes], [group.name for group in file.groups]
+    nodes = [node.name for node in file.nodes]
+    groups = [group.name for group in file.groups]
 
     def apply_renaming_to_world(names: dict[str, str]) -> object:
         def apply_renaming_to_line(text: str) -> str:

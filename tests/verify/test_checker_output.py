@@ -137,7 +137,8 @@ def list_scenario_steps(result: WorldResult) -> list[str]:
 
     The header, the expected output and the final `rest` command are left out.
     """
-    lines, is_script = [], True
+    lines = []
+    is_script = True
     for line in result.scenario.splitlines():
         is_script = line != "----" and (is_script or not line)
         if is_script and line and not line.startswith(("#", "explore ")):
@@ -169,7 +170,8 @@ def test_distinct_steps_have_distinct_scenario_lines() -> None:
     """Two steps that lead to different states never have the same scenario line."""
     for name in ("move_crash_directory", "ssd_survives", "deposed_directory", "store_garbage"):
         world = World(load_world(name))
-        seen, pending = {world.initial()}, [world.initial()]
+        seen = {world.initial()}
+        pending = [world.initial()]
         while pending and len(seen) < 1_500:
             state = pending.pop(0)
             state_by_line: dict[str, Any] = {}
@@ -184,7 +186,8 @@ def test_distinct_steps_have_distinct_scenario_lines() -> None:
 def test_counterexample_files_match_json_output(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    scenario, trace = tmp_path / "told.txt", tmp_path / "trace.itf.json"
+    scenario = tmp_path / "told.txt"
+    trace = tmp_path / "trace.itf.json"
     command = ["check", "--world", "deposed_directory", "--mutant", "two_owners", "--json"]
     assert main([*command, "--scenario", str(scenario), "--itf", str(trace)]) == 12
     result = json.loads(capsys.readouterr().out)["worlds"][0]

@@ -18,7 +18,8 @@ def test_flush_uses_the_space_of_a_spare_that_an_order_displaces():
         return body.copy
 
     def put(number, spec):
-        copy, blocks = reserve(number, spec), tuple(range(len(spec.sizes)))
+        copy = reserve(number, spec)
+        blocks = tuple(range(len(spec.sizes)))
         manifest = manifest_hash(spec.checksum, spec.sizes, blocks)
         write = requests.Write("writer", "w", copy, blocks, blocks, (), manifest)
         (store,) = node.step(write, 0).transfer

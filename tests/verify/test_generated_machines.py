@@ -84,7 +84,8 @@ def build_machine(shape, plan, on_fire=None):
                 trigger + suffix, names[source % len(names)], dest, condition, after=action
             )
 
-    model, other = Model(), Model()
+    model = Model()
+    other = Model()
     kind, states, names = describe_states(shape, FEATURES.get(plan["feature"], {}))
     if plan["feature"]:
         kind = add_state_features(plan["feature"])(type("Featured", (kind,), {}))
@@ -122,7 +123,8 @@ def replay(shape, plan, path):
 
 
 def build_graph(run):
-    paths, graph = [()], {run(()): {}}
+    paths = [()]
+    graph = {run(()): {}}
     for path in paths:
         steps = graph[run(path)]
         for trigger in (*TRIGGERS, "x", "y", *(f"{name}2" for name in TRIGGERS)):
@@ -164,7 +166,8 @@ def test_verdict_equals_that_of_a_brute_force_search(shape, plan):
         with pytest.raises(BadMachine, match="Timeout"):
             check()
         return
-    result, run = check(), partial(replay, shape, plan)
+    result = check()
+    run = partial(replay, shape, plan)
     graph, depths = build_graph(run)
     violations = find_violations(plan, graph, depths)
     assert result.passed == (not any(violations.values())), str(result)

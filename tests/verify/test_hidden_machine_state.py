@@ -145,7 +145,9 @@ def test_pass_that_does_not_replay_is_refused(monkeypatch):
 
 
 def test_successors_may_keep_a_cache_but_no_state():
-    cache, sent, seen = {}, [], set()
+    cache = {}
+    sent = []
+    seen = set()
     assert check_machine(0, lambda n: cache.setdefault(n, [("flip", 1 - n)]), deadlocks=True)
     with pytest.raises(BadMachine, match="successors changes 'sent'"):
         check_machine(0, lambda _: [("send", sent.append(0))], [lambda _: len(sent) < 99])

@@ -378,7 +378,9 @@ def draw_small_history(draw: st.DrawFn) -> History:
     fields.
     """
     ops: list[Op] = []
-    revision, epoch, now = 5, 5, 0
+    revision = 5
+    epoch = 5
+    now = 0
     live: list[tuple[str, str]] = []
     for index in range(draw(st.integers(1, 8))):
         start = now + draw(st.integers(-3, 2))

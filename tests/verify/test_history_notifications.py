@@ -15,7 +15,8 @@ from pinfold.embedded import DIRECTORY
 from pinfold.verify.history.record import Recorder, _RecordingClient
 from tests.support.directory_harness import group_id_of, make_spec
 
-GROUP, SPEC = group_id_of("A"), make_spec("A")
+GROUP = group_id_of("A")
+SPEC = make_spec("A")
 
 
 def test_notification_is_recorded_as_starting_with_the_write_it_reports() -> None:

@@ -94,7 +94,8 @@ class RecordedRun:
 
     def take_random_action(self) -> None:
         """Make one random call from a random client, or crash a process."""
-        random, group = self.random, self.random.choice(SPECS)
+        random = self.random
+        group = self.random.choice(SPECS)
         client = random.choice([client for client in CLIENTS if client in self.cluster.members])
         kind = random.randrange(20)
         if kind < 4:
@@ -218,7 +219,8 @@ def test_same_seed_records_same_history() -> None:
 
 def test_history_can_be_taken_incrementally() -> None:
     """Reading the history in pieces is needed for runs that are too long to keep in memory."""
-    pieces, whole = RecordedRun(5), RecordedRun(5)
+    pieces = RecordedRun(5)
+    whole = RecordedRun(5)
     taken = []
     for _ in range(3):
         for run in (pieces, whole):

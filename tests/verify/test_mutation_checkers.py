@@ -44,7 +44,8 @@ def test_probe_counts_differences_without_side_effects(
     monkeypatch.setattr(builtins, "_probe", None, raising=False)
     (path := tmp_path / "clamp.py").write_text(SOURCE)
     change = locate_change(path, SOURCE.replace(old, new))
-    names, log = {}, []
+    names = {}
+    log = []
     exec(add_probes(path, {"key": change}), names)  # noqa: S102
     assert names["clamp"](number, log) == max(0, number)
     assert log == [number] * (number >= 0)

@@ -259,7 +259,8 @@ def draw_corrupted_transition_result(draw: st.DrawFn) -> tuple[TransitionCase, R
     transition, record, copy, _, facts = transition_case
     assume(all(check.predicate(record.group, copy, facts) for check in transition.checks))
     after = apply_transition_to_record(transition, record, copy, facts)
-    group, copies = after.group, list(after.copies)
+    group = after.group
+    copies = list(after.copies)
     corruption = draw(st.sampled_from(CORRUPTIONS))
     if corruption in ("role", "absent", "store", "drop") and copies:
         index = draw(st.integers(0, len(copies) - 1))

@@ -124,7 +124,10 @@ def test_audit_checks_each_index_of_a_client(name):
 
 def test_loading_builds_the_indexes_and_no_soft_state(monkeypatch):
     """Each directory of a simulation is compared with a reload of its own writes."""
-    step, load, tables, nonempty = Directory.step, Directory.load, {}, set()
+    step = Directory.step
+    load = Directory.load
+    tables = {}
+    nonempty = set()
     blank = Directory.blank("fields")
 
     def step_and_reload(machine, event, now):
@@ -180,7 +183,8 @@ def test_statistics_affect_nothing_and_copies_are_independent(monkeypatch):
         step = kind.step
 
         def step_twice(machine, event, now):
-            twin, before = machine.copy(), make_state_key(machine.state)
+            twin = machine.copy()
+            before = make_state_key(machine.state)
             statistics = list_fields(type(machine.state), Kind.STATISTIC)
             for name in statistics:
                 setattr(twin.state, name, distort(getattr(twin.state, name)))

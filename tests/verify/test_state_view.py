@@ -32,7 +32,8 @@ def find_step_index(view: dict[str, Any], text: str) -> int:
     ["move", "move_crash_directory", "deposed_directory", "remote_store", "pipelined_commits"],
 )
 def test_state_view_is_json_and_follows_world_steps(name: str) -> None:
-    world, rng = World(load_world(name)), random.Random(1)
+    world = World(load_world(name))
+    rng = random.Random(1)
     state = world.initial()
     for _ in range(60):
         view = build_state_view(world, state)
@@ -62,10 +63,8 @@ def test_state_view_shows_refusal_reason_and_blocking_hold() -> None:
     for text in ("a requests: pin g", "directory receives: Pin"):
         state = take_step(world, state, find_step_index(build_state_view(world, state), text))
     view = build_state_view(world, state)
-    (hold,), (copy,) = (
-        view["directory"]["holds"].values(),
-        view["directory"]["groups"]["g"]["copies"],
-    )
+    (hold,) = view["directory"]["holds"].values()
+    (copy,) = view["directory"]["groups"]["g"]["copies"]
     assert hold == {"kind": "PIN", "group": "g", "copy": copy, "client": "a", "lost": False}
     (evict,) = [refusal for refusal in view["refused"] if refusal["ask"] == "Evict(g)"]
     assert (evict["reason"], evict["check"], evict["row"]) == ("Pinned", "unpinned", "LOCAL/EVICT")

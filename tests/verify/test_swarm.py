@@ -57,7 +57,10 @@ def iter_records(value: Any) -> Iterator[Any]:
 
 def test_every_field_of_every_command_is_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each field must take two values, in the calls that the clients actually receive."""
-    run, rng, submitted, sent = start_run(), Rng(1), [], []
+    run = start_run()
+    rng = Rng(1)
+    submitted = []
+    sent = []
     world_call = run.world.call
     run.world.call = lambda *args: submitted.append(args[2]) or world_call(*args)
     step = Directory.step

@@ -49,7 +49,8 @@ class ChainCache(ReferenceCache):
     """A reference cache that stops storing a prompt once that prompt alone has filled the cache."""
 
     def _put(self, key, parent):
-        size, position = key[1], len(self.pinned)
+        size = key[1]
+        position = len(self.pinned)
         if self.capacity and position == len(self.present) > 0:
             is_long = (position + 1) * size * 1000 > self.capacity * self.low
             if is_long and (self.used + size) * 1000 > self.capacity * self.high:

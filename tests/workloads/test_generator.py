@@ -170,7 +170,8 @@ def test_generated_groups_have_parents_and_distinct_keys() -> None:
     assert group_id(template.make_key(chunk)) != group_id(GroupTemplate(tenant="u").make_key(chunk))
 
 
-GROUP, OTHER_GROUP = GroupId(b"g" * 16), GroupId(b"h" * 16)
+GROUP = GroupId(b"g" * 16)
+OTHER_GROUP = GroupId(b"h" * 16)
 
 
 @pytest.mark.parametrize("size", [0, 1, 7, 1015, 1016, 1017, 1024, 1025, 4096, 10_000])

@@ -21,7 +21,8 @@ def make_prompt(name, length=8):
 
 def generate_conversations(shared_prefix=(), active_count=24):
     """Yield prompts endlessly. Each conversation grows by three chunks per turn, for four turns."""
-    rng, names = Random(1), count(active_count)
+    rng = Random(1)
+    names = count(active_count)
     turns = [[name, 0] for name in range(active_count)]
     while True:
         conversation = rng.choice(turns)
@@ -91,7 +92,8 @@ EVENTS = {
 @pytest.mark.parametrize("name", EVENTS)
 def test_usable_hits_stay_near_an_ideal_lru(name):
     event, share = EVENTS[name]
-    cluster, stream = EngineCluster(FOUR_NODES), generate_conversations(HEAD)
+    cluster = EngineCluster(FOUR_NODES)
+    stream = generate_conversations(HEAD)
     before, hits = serve_requests(cluster, stream, 200)
     assert cluster.state.counters["evictions"] > 100
     assert hits >= 0.95 * count_ideal_lru_hits([], before, 400)
@@ -138,7 +140,8 @@ def test_prompts_with_a_common_prefix_are_spread_over_all_nodes():
 
 
 def test_puts_prefer_the_local_node_and_overflow_to_other_nodes():
-    cluster, stream = EngineCluster(FOUR_NODES, host="n3"), map(make_prompt, count())
+    cluster = EngineCluster(FOUR_NODES, host="n3")
+    stream = map(make_prompt, count())
     serve_requests(cluster, stream, 10)
     assert cluster.state.used == {"n3": 80}
     chains, _ = serve_requests(cluster, stream, 100)
@@ -190,7 +193,8 @@ def test_reaching_any_capacity_limit_evicts_a_chain_from_its_tail(limit):
 
 @pytest.mark.parametrize("event", [drain_node, restart_directory])
 def test_hot_prompts_outlive_newer_cold_ones(event):
-    cluster, stream = EngineCluster(FOUR_NODES), map(make_prompt, count())
+    cluster = EngineCluster(FOUR_NODES)
+    stream = map(make_prompt, count())
     hot = serve_requests(cluster, stream, 48)[0][:12]
     assert sum(map(cluster.serve_request, hot)) == 96
     event(cluster)

@@ -19,7 +19,9 @@ class NaiveCache:
     """
 
     def __init__(self, capacity: int, high: int, low: int) -> None:
-        self.capacity, self.high, self.low = capacity, high, low
+        self.capacity = capacity
+        self.high = high
+        self.low = low
         self.entries: dict[Prefix, tuple[Prefix | None, int]] = {}
         self.now = self.hit_blocks = 0
 
@@ -83,7 +85,8 @@ WATERMARKS = st.sampled_from([(1000, 1000), (950, 900), (900, 500), (1000, 0), (
 def assert_caches_agree(
     chains: Iterable[Sequence[int]], n: int, capacity: int, watermarks: tuple[int, int]
 ) -> None:
-    cache, naive = ReferenceCache(capacity, *watermarks), NaiveCache(capacity, *watermarks)
+    cache = ReferenceCache(capacity, *watermarks)
+    naive = NaiveCache(capacity, *watermarks)
     for ids in chains:
         cache.request(ids, n)
         naive.request(ids, n)

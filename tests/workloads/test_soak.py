@@ -86,7 +86,8 @@ def test_soak_permits_loss_only_of_groups_solely_in_dead_nodes_dram(tmp_path: Pa
 
 def test_unexplained_loss_is_a_soak_violation() -> None:
     run = SoakRun(WorkloadOptions("soak", minutes=1.0), lambda message: None)
-    explained, unexplained = GroupId(b"1" * 16), GroupId(b"2" * 16)
+    explained = GroupId(b"1" * 16)
+    unexplained = GroupId(b"2" * 16)
     run.report_lost_held_groups([explained], 7, {explained: LOSS_NODE_KILLED})
     assert (
         run.report.ok,
@@ -149,7 +150,8 @@ def test_hold_checker_reports_lost_groups_and_wrong_bytes() -> None:
     checker = make_held_data_integrity_checker(caller)
     assert checker.put_and_hold_new_groups(5) == 5
     first, second, *_ = checker.refs
-    caller.lost, caller.corrupted = {first}, {second}
+    caller.lost = {first}
+    caller.corrupted = {second}
     checker.find_intact_groups(checker.refs)
     report = checker.take_statistics()
     assert report["lost"] == [first.hex()]

@@ -38,7 +38,8 @@ def place_or_defer_puts(ctx: StepContext, command: Command) -> Command | None:
 
     Return None if the command was queued to wait for free space.
     """
-    state, body = ctx.state, command.body
+    state = ctx.state
+    body = command.body
     items = list(body.items) if isinstance(body, Batch) else [body]
     puts = {index: item for index, item in enumerate(items) if type(item) is Create and item.wait}
     if not puts or len(items) > ctx.config.batch_items:
@@ -98,7 +99,9 @@ def _choose_node_and_evict_for_put(
         return placement.NO_NODE
     if ctx.state.tenants and tenants.check_write_rate_limit(ctx, item):
         return placement.NO_NODE
-    slots, tenant, predecessor = spec.slots, spec.key.tenant, spec.parent or item.beside
+    slots = spec.slots
+    tenant = spec.key.tenant
+    predecessor = spec.parent or item.beside
     home = planned.get(predecessor) or placement.find_predecessor_node(ctx, predecessor)
     avoid = (item.avoid, *item.unreachable, *members.list_nodes_too_old_for(ctx.state, spec))
     node = placement.choose_node(

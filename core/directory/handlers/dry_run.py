@@ -63,8 +63,11 @@ def handle_explain(ctx: StepContext, event: Explain, apply: ApplyCommand) -> Que
     # Even a refused command changes some soft state, so give the dry run its own copies of those
     # tables.
     state = evolve(ctx.state, pressure={}, quota_pressure={}, sought={}, counters={})
-    state.paced, state.tickets, state.throttled = dict(state.paced), dict(state.tickets), {}
-    state.prepaid, state.readers = dict(state.prepaid), {}
+    state.paced = dict(state.paced)
+    state.tickets = dict(state.tickets)
+    state.throttled = {}
+    state.prepaid = dict(state.prepaid)
+    state.readers = {}
     dry_ctx = _DryRunContext(state, ctx.config, ctx.now, revision=ctx.revision, tenant=ctx.tenant)
     applied, _ = state.progress.get(event.session, (0, 1))
     body = event.body

@@ -44,7 +44,8 @@ def on_register(ctx: StepContext, event: Register) -> None:
     take the name. It must state the incarnation that it replaces, so that a delayed `Register` from
     a dead process cannot replace a newer registration.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     if (
         not event.node
         or len(event.node.encode("utf-8", "surrogatepass")) > config.name_chars_max
@@ -158,7 +159,8 @@ def _send_name_taken(ctx: StepContext, holder: Node, event: Register) -> None:
     The response contains that process's incarnation. While its lease is valid, the response also
     contains its address, the time of its last message and the time left on the lease.
     """
-    meta, lease_ms = ctx.state.meta, ctx.config.node_lease_ms
+    meta = ctx.state.meta
+    lease_ms = ctx.config.node_lease_ms
     notice = orders.NameTaken(meta.shard, meta.term, event.node, event.boot, holder.incarnation)
     if holder.alive:
         due = ctx.state.node_due[holder.name]
@@ -175,7 +177,8 @@ def _send_name_taken(ctx: StepContext, holder: Node, event: Register) -> None:
 
 def _confirm_registration(ctx: StepContext, node: Node, event: Register) -> None:
     """Update a node's record from its `Register`, renew its lease and send `Registered`."""
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     _record_folder_ownership_markers(ctx, event)
     updated = evolve(
         node,
@@ -185,7 +188,8 @@ def _confirm_registration(ctx: StepContext, node: Node, event: Register) -> None
         group_slots=event.group_slots,
     )
     if updated != node:
-        address_changed, node = updated.address != node.address, updated
+        address_changed = updated.address != node.address
+        node = updated
         state.nodes[node.name] = node
         for group_id in state.copies_at.get(node.name, {}).values() if address_changed else ():
             state.routes.pop(group_id, None)
@@ -365,7 +369,8 @@ def mark_or_remove_copies_of_expired_node(ctx: StepContext, name: NodeName) -> N
     Later ticks process the rest. Until then, a copy is treated as if the node's failure had not
     been detected yet. The node cannot register again until all of its copies are processed.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     limit = config.housekeeping_items
     batch = list_copies_after(state, name, state.expiring_nodes.pop(name), limit + 1)
     for copy_id in batch[:limit]:

@@ -69,7 +69,8 @@ def make_purge_id(tenant: str, model: str, revision: str = "") -> str:
 
 
 def handle_purge(ctx: StepContext, body: Purge) -> ItemAnswer | Refusal:
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     if ctx.tenant not in ("", body.tenant):
         return Refusal(
             "Forbidden", f"the caller's key is for tenant {ctx.tenant!r}", check="own_tenant"
@@ -158,7 +159,8 @@ def advance_purges(ctx: StepContext, may_start: bool) -> None:
         if after == PASS_START and not may_start:
             continue
         batch = list(islice(iter_ids_greater_than(state.sorted_groups, after), batch_size))
-        found, last_revision = found_earlier, ctx.revision + max(4, batch_size // 4)
+        found = found_earlier
+        last_revision = ctx.revision + max(4, batch_size // 4)
         for group_id in batch:
             found = _purge_group(ctx, state.groups[group_id], state.purges[name]) or found
             state.purge_passes[name] = group_id, found
@@ -200,7 +202,8 @@ def _finish_purge_pass(ctx: StepContext, name: str, found: bool) -> None:
     if no purged copy can remain.
     """
     state = ctx.state
-    purged, erasure = state.purges[name], state.erasures.pop(name, 0)
+    purged = state.purges[name]
+    erasure = state.erasures.pop(name, 0)
     if not purged.last:
         ctx.next_revision()
         _save_purge(ctx, name, evolve(purged, last=ctx.revision))

@@ -46,7 +46,8 @@ def find_existing_group(state: DirectoryState, chunk: GroupId) -> GroupId | None
 
 def check_run(ctx: StepContext, body: Create) -> Refusal | None:
     """Refuse a run whose chunks are not its key's, that is too long, or that repeats a chunk."""
-    state, spec = ctx.state, body.spec
+    state = ctx.state
+    spec = body.spec
     if body.head_of is not None:
         if not _is_head_of_staying_run(state, spec, body.head_of):
             return Refusal("Unreadable", "the run to copy is gone", check="head_of")
@@ -91,8 +92,11 @@ def _is_head_of_staying_run(state: DirectoryState, spec: Spec, run_id: GroupId) 
 
 def _compute_longest_run(ctx: StepContext, body: Create) -> int:
     """Return how many of these chunks fit into one run, or 0 if no run may be stored."""
-    state, config, spec = ctx.state, ctx.config, body.spec
-    tenant, meta = spec.key.tenant, state.meta
+    state = ctx.state
+    config = ctx.config
+    spec = body.spec
+    tenant = spec.key.tenant
+    meta = state.meta
     if not state.may_add_runs or (
         meta.shards > 1 and any(shard_of(each, meta.shards) != meta.shard for each in spec.members)
     ):
@@ -116,7 +120,8 @@ def handle_drain_runs(ctx: StepContext, body: DrainRuns) -> DrainAccepted:
     """
     state = ctx.state
     ctx.next_revision()
-    after, state.draining_runs = state.draining_runs or GroupId(b""), None
+    after = state.draining_runs or GroupId(b"")
+    state.draining_runs = None
     if body.on:
         groups = iter_ids_greater_than(state.sorted_groups, after)
         batch = list(islice(groups, DRAIN_BATCHES * ctx.config.housekeeping_items))

@@ -280,7 +280,8 @@ def store_response(ctx: StepContext, command: Command, answered: Answered) -> No
 
     The response is persisted in the same commit as the command's effect.
     """
-    state, persist = ctx.state, ctx.persist
+    state = ctx.state
+    persist = ctx.persist
     sid, sequence = key = (command.session, command.sequence)
     _, low = state.progress[sid]
     while low < command.low:

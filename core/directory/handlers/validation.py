@@ -41,7 +41,8 @@ def check_text_lengths(config: DirectoryConfig, message: Any) -> Refusal | None:
         if len(getattr(message, name)) > limit:
             return _refuse_too_long(name, limit)
     if isinstance(message, Create):
-        spec, layout = message.spec, message.spec.key.layout
+        spec = message.spec
+        layout = message.spec.key.layout
         if (
             len(spec.key.root + spec.sequence + spec.checksum + layout.dtype + layout.order)
             + len(layout.shape)

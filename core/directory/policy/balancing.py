@@ -107,7 +107,8 @@ def _plan_replica_drops(ctx: StepContext) -> None:
     """
     state = ctx.state
     for group_id in list(islice(state.hot, read_rates.TRACKED_GROUPS_MAX)):
-        old, automatic = state.hot.pop(group_id), automatic_replicas_of(state, group_id)
+        old = state.hot.pop(group_id)
+        automatic = automatic_replicas_of(state, group_id)
         is_warm = 8 * read_rates.read_rate_of(state, group_id) >= (
             old.rate or read_rates.ONCE_A_SECOND
         )
@@ -123,7 +124,8 @@ def _plan_replica_drops(ctx: StepContext) -> None:
 
 def _plan_rebalancing(ctx: StepContext) -> None:
     """Plan replicas and moves that bring one overloaded node's load to within 25% of the mean."""
-    state, busy = ctx.state, read_rates.compute_node_load_balancing_threshold(ctx)
+    state = ctx.state
+    busy = read_rates.compute_node_load_balancing_threshold(ctx)
     nodes = [node for node in state.nodes.values() if node.alive and not node.draining]
     loads = {
         node.name: state.read_rates[node.name].load if node.name in state.read_rates else 0
@@ -141,10 +143,8 @@ def _plan_rebalancing(ctx: StepContext) -> None:
     if not watched and readers.start_watching(state, source):
         return
     state.balanced_at[source] = ctx.now
-    cut_off, share = (
-        health.list_nodes_unable_to_reach_source(state, source),
-        max(mean // 2, busy // 4),
-    )
+    cut_off = health.list_nodes_unable_to_reach_source(state, source)
+    share = max(mean // 2, busy // 4)
     candidates = [
         name
         for name in loads
@@ -159,10 +159,8 @@ def _plan_rebalancing(ctx: StepContext) -> None:
     ]:
         if 4 * loads[source] <= 5 * mean:
             return
-        load, targets = (
-            read_rates.compute_chain_load(state, chain),
-            sorted(candidates, key=loads.__getitem__),
-        )
+        load = read_rates.compute_chain_load(state, chain)
+        targets = sorted(candidates, key=loads.__getitem__)
         targets = readers.rank_targets(state, watched.get(source, {}), chain, source, targets)
         if load > share or not all(_is_movable(state, group_id, source) for group_id in chain):
             tenant = state.groups[next(iter(chain))].spec.key.tenant
@@ -234,7 +232,8 @@ def _plan_replicas(
 
 def _run_planned_tasks(ctx: StepContext) -> None:
     """Start a batch of tasks in order, with at most `TRANSFERS_MAX` transfers in flight."""
-    state, running = ctx.state, 0
+    state = ctx.state
+    running = 0
     for (group_id, node), task in list(
         islice(state.balancing.items(), ctx.config.housekeeping_items)
     ):

@@ -38,9 +38,11 @@ def advance_drain(ctx: StepContext, node: Node) -> None:
 
     The oldest come first, so that the chunks of a chain follow their parents.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     copies_here = state.copies_at.get(node.name, {})
-    first_revision, limit = ctx.revision, min(config.housekeeping_items, len(copies_here))
+    first_revision = ctx.revision
+    limit = min(config.housekeeping_items, len(copies_here))
     batch = list_copies_after(state, node.name, state.drain_after.get(node.name, NO_COPY), limit)
     batch += list_copies_after(state, node.name, NO_COPY, limit - len(batch))
     for copy_id, group_id in [(copy_id, copies_here[copy_id]) for copy_id in batch]:
@@ -63,7 +65,8 @@ def _drain_copy(ctx: StepContext, group_id: GroupId, copy_id: CopyId, node: Node
         repair = redundancy.repair_group(ctx, state.groups[group_id])
         if repair is not redundancy.Repair.IDLE:
             return repair is redundancy.Repair.PENDING
-    group, copies = state.groups[group_id], state.copies[group_id]
+    group = state.groups[group_id]
+    copies = state.copies[group_id]
     copy = find_copy(copies, copy_id)
     if copy is None or not is_readable(copy):
         return True
@@ -95,7 +98,8 @@ def _find_drain_targets(
     If the draining node cannot reach any target, the unreachable targets are returned. The drain
     then keeps retrying during a network partition, instead of evicting the data.
     """
-    slots, too_old = group.spec.slots, members.list_nodes_too_old_for(ctx.state, group.spec)
+    slots = group.spec.slots
+    too_old = members.list_nodes_too_old_for(ctx.state, group.spec)
     stores = capacity.stores_with_capacity(ctx, node, slots)
     working = [
         store for store in stores if not health.is_store_failing(ctx.state, node.name, store)
@@ -124,10 +128,8 @@ def _evict_instead_of_moving(ctx: StepContext, group: Group, node: Node) -> bool
     target, stores = _find_drain_targets(ctx, node, group)
     if not target or capacity.slots_above_watermark(ctx, target, slots) <= 0 or stores:
         return False
-    source_rank, target_rank = (
-        ranking.peek_next_victim(ctx, node.name),
-        ranking.peek_next_victim(ctx, target),
-    )
+    source_rank = ranking.peek_next_victim(ctx, node.name)
+    target_rank = ranking.peek_next_victim(ctx, target)
     return (
         source_rank is not None
         and target_rank is not None
@@ -142,7 +144,8 @@ def _move_or_evict_group(ctx: StepContext, group: Group, node: Node) -> bool:
     If there is no target, evict the group once it has no holds. Return False if the drain must wait
     for a target to free space or to recover.
     """
-    slots, parent = group.spec.slots, group.spec.parent
+    slots = group.spec.slots
+    parent = group.spec.parent
     target, targets = _find_drain_targets(
         ctx, node, group, placement.find_predecessor_node(ctx, parent)
     )

@@ -104,7 +104,8 @@ def evict_for_quota(ctx: StepContext, tenant: str, slots: int, records: int = 1)
     If the tenant is above the high watermark of its quota, also evict up to one batch to get below
     it. Return False if the request cannot fit.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     scopes = [(location, tenant) for location in state.copies_at]
     quota = quotas.quota_of(config, tenant, state.tenants)
     fits = not slots or state.tenant_slots.get(tenant, 0) + slots - quota <= sum(
@@ -178,7 +179,8 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
 
     Also free up to one batch toward the low watermark. Return False if `slots` cannot be freed.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     if location in state.comparing and not state.links[location].ready:
         return False  # the node's copies are returning, so only some of them are ranked
     slots = 0 if capacity.is_shrinking(ctx, location) else slots
@@ -199,7 +201,8 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
         if count >= config.housekeeping_items and not (slots and missing > 0):
             state.evicting_to_low[location] = True
             break
-        group, freed = state.groups[rank[-1]], rank[-2]
+        group = state.groups[rank[-1]]
+        freed = rank[-2]
         spills = (
             spilling
             and group.id not in state.unreachable
@@ -217,7 +220,8 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
                 break
             if not (freed := _drop_victim(ctx, rank, location)):
                 break
-        excess, missing = excess - freed, missing - freed
+        excess = excess - freed
+        missing = missing - freed
         if excess <= 0:
             break
     return True
@@ -246,7 +250,8 @@ def evict_to_fit(ctx: StepContext, node: NodeName, slots: int) -> None:
         # Only after progress, because background work that waits for space calls this every tick.
         ctx.state.evicting_to_low[node] = True
         ctx.request_tick(ctx.now)
-        excess, missing = excess - freed, missing - freed
+        excess = excess - freed
+        missing = missing - freed
         if excess <= 0:
             break
 
@@ -287,12 +292,14 @@ def would_chunk_evict_its_prompt_prefix(ctx: StepContext, spec: Spec) -> bool:
 
     This is the case when the prompt's chain alone fills the cache or the tenant's quota.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     last = spec.members[-1] if spec.members else spec.group
     if last not in state.announced:
         return False
     touch, _, position, *_ = state.announced[last]
-    slots, tenant = spec.slots, spec.key.tenant
+    slots = spec.slots
+    tenant = spec.key.tenant
     length = (position + 1) * slots * 1000 // len(spec.chunks) if position else 0
     if (
         0 < quotas.quota_of(config, tenant, state.tenants) * config.high < length

@@ -37,8 +37,10 @@ def track_partial_hit(
     Return the head if it should be copied now: the prompt `branches` off in the run's first half,
     or the tail has been unused while half of the cache was replaced.
     """
-    state, chunks = ctx.state, run.spec.members
-    length, hits = chunks.index(last) + 1, state.partial_hits.get(run.id)
+    state = ctx.state
+    chunks = run.spec.members
+    length = chunks.index(last) + 1
+    hits = state.partial_hits.get(run.id)
     is_short = branches and is_short_head(length, len(chunks))
     if hits is None or (is_short and length < hits.length):
         hits = PartialHits(length, state.access.get(run.id, NEVER_USED), state.placed)
@@ -74,9 +76,11 @@ def absorb_read(ctx: StepContext, group_id: GroupId) -> bool:
 
     The report does not say which chunks were read, so late reads of the head would keep the tail.
     """
-    state, chunks = ctx.state, ctx.state.groups[group_id].spec.members
+    state = ctx.state
+    chunks = ctx.state.groups[group_id].spec.members
     if not chunks or members.find_chain_group(state, chunks[0]) == group_id:
         return False
     stats = state.access.get(group_id, NEVER_USED)
-    state.access[group_id], state.unranked[group_id] = (stats[0], ctx.now, *stats[2:]), None
+    state.access[group_id] = (stats[0], ctx.now, *stats[2:])
+    state.unranked[group_id] = None
     return True

@@ -81,10 +81,12 @@ def choose_node(
     With `evicting`, a node that can free the space is also a candidate. `planned` counts the
     placements that were chosen but not yet made.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     if preferred and preferred not in avoid and _can_place_on_node(ctx, preferred, slots, evicting):
         return preferred
-    number, names = state.placed - state.placed_with_others + planned, list(state.nodes)
+    number = state.placed - state.placed_with_others + planned
+    names = list(state.nodes)
     if len(names) > SAMPLE_SIZE and config.placement == AFFINITY:
         on_host = (
             [name for name, node in state.nodes.items() if node.host == host]

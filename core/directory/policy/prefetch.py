@@ -119,8 +119,10 @@ def _start_load(ctx: StepContext, group_id: GroupId, near: NodeName, queued: int
     The preferred node is `near`, and then the node of the group's parent.
     """
     state = ctx.state
-    spec, copies = state.groups[group_id].spec, state.copies[group_id]
-    slots, store = spec.slots, next(copy.node for copy in copies if copy.role is Role.AUTHORITATIVE)
+    spec = state.groups[group_id].spec
+    copies = state.copies[group_id]
+    slots = spec.slots
+    store = next(copy.node for copy in copies if copy.role is Role.AUTHORITATIVE)
     too_old = members.list_nodes_too_old_for(state, spec)
     room = {
         name: min(

@@ -96,7 +96,8 @@ def make_eviction_candidate(state: DirectoryState, group: Group) -> Candidate:
 def _compute_leaf_eviction_rank(
     state: DirectoryState, config: DirectoryConfig, group: Group, slots: int
 ) -> Rank:
-    policy, access = POLICIES[config.eviction], state.access.get(group.id, NEVER_USED)
+    policy = POLICIES[config.eviction]
+    access = state.access.get(group.id, NEVER_USED)
     if policy is policies.score_by_learned_reuse:  # the same score, without building a candidate
         return (TAIL, access[3], access[0], slots, group.id)
     if policy is policies.score_by_ttl_then_recency or policy not in INDEXED_POLICIES:
@@ -113,10 +114,12 @@ def compute_eviction_index_entries(
     state: DirectoryState, config: DirectoryConfig, group: Group
 ) -> tuple[tuple[Scope, Rank], ...]:
     """Return the entries that a group should have in the eviction indexes."""
-    group_id, spec = group.id, group.spec
+    group_id = group.id
+    spec = group.spec
     copies = state.copies[group_id]
     entries: tuple[tuple[Scope, Rank], ...] = ()
-    tenant, priority = spec.key.tenant, spec.priority if config.eviction == ADAPTIVE else 0
+    tenant = spec.key.tenant
+    priority = spec.priority if config.eviction == ADAPTIVE else 0
     has_quota = (config.quotas or state.tenants) and quotas.quota_of(config, tenant, state.tenants)
     # A promised replica ranks like the authoritative copy: evicting it evicts the whole group.
     is_promised = needs_all_replicas(group, copies)
@@ -169,13 +172,13 @@ def _is_extended(state: DirectoryState, group: Group, copy: Copy) -> bool:
 def refresh_ranks(ctx: StepContext) -> None:
     """Update the eviction indexes for all groups that have changed since the last refresh."""
     state = ctx.state
-    order, ranks, evictable = state.eviction_order, state.ranks, state.evictable
+    order = state.eviction_order
+    ranks = state.ranks
+    evictable = state.evictable
     for group_id in state.unranked:
         group = state.groups.get(group_id)
-        old, new = (
-            ranks.get(group_id, ()),
-            () if group is None else compute_eviction_index_entries(state, ctx.config, group),
-        )
+        old = ranks.get(group_id, ())
+        new = () if group is None else compute_eviction_index_entries(state, ctx.config, group)
         if old == new:
             continue
         for scope, rank in old:
@@ -196,7 +199,8 @@ def refresh_ranks(ctx: StepContext) -> None:
 def rebuild_ranks(state: DirectoryState, config: DirectoryConfig) -> None:
     """Build the eviction indexes for all groups at the start of a term."""
     entries: dict[Scope, list[Rank]] = {}
-    state.ranks, state.unranked = {}, {}
+    state.ranks = {}
+    state.unranked = {}
     for group in state.groups.values():
         if group_entries := compute_eviction_index_entries(state, config, group):
             state.ranks[group.id] = group_entries
@@ -231,7 +235,8 @@ def iter_victims(ctx: StepContext, location: NodeName) -> Iterator[Rank]:
 
     The caller must evict each victim before it takes the next.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     policy = POLICIES[config.eviction]
     while (rank := peek_next_victim(ctx, location)) is not None:
         if rank[0] == TAIL and policy not in INDEXED_POLICIES:
@@ -268,10 +273,8 @@ def _pick_lower_priority_victim(ctx: StepContext, location: NodeName, rank: Rank
     substitute = peek_next_victim(ctx, (location, spec.key.tenant))
     if substitute is None or substitute[0] != rank[0] or substitute[1] >= spec.priority:
         return rank
-    victim_stats, substitute_stats = (
-        state.access.get(spec.group, NEVER_USED),
-        state.access.get(substitute[-1], NEVER_USED),
-    )
+    victim_stats = state.access.get(spec.group, NEVER_USED)
+    substitute_stats = state.access.get(substitute[-1], NEVER_USED)
     state.access[spec.group] = (
         substitute_stats[0],
         victim_stats[1],

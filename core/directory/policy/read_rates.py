@@ -30,7 +30,8 @@ TRACKED_GROUPS_MAX: Final = 1_024
 READ_COST_MIN: Final = 64
 """The minimum cost of a read to a node, in slots: a smaller read counts as one of this size."""
 LISTED_CHAINS_MAX: Final = 10
-READS, SERVED = 0, 1
+READS = 0
+SERVED = 1
 NO_READS: Final = (0, 0)
 
 
@@ -48,14 +49,16 @@ def update_read_rates(ctx: StepContext, heartbeat: Heartbeat) -> None:
     state = ctx.state
     old = state.read_rates.pop(heartbeat.node, None) or NodeReadRates(ctx.now - 1_000, 0, {})
     span = SMOOTHING_MS + ctx.now - old.at
-    load, unit = old.load * SMOOTHING_MS // span, 1_000 * ONCE_A_SECOND // span
+    load = old.load * SMOOTHING_MS // span
+    unit = 1_000 * ONCE_A_SECOND // span
     rates = {
         group: (old_rates[READS] * SMOOTHING_MS // span, old_rates[SERVED] * SMOOTHING_MS // span)
         for group, old_rates in old.rates.items()
     }
     for (copy, times), shared in zip(heartbeat.reads, heartbeat.shared or repeat(0), strict=False):
         if (group := state.group_of.get(copy)) is not None:
-            before, served = rates.get(group, NO_READS), max(0, times - shared) * unit
+            before = rates.get(group, NO_READS)
+            served = max(0, times - shared) * unit
             rates[group] = (before[READS] + times * unit, before[SERVED] + served)
             load += served and served * read_cost_of(state, group)
     ranked = sorted(
@@ -100,7 +103,8 @@ def find_hot_chains(
         parent = chains.find_parent_group(state, state.groups[group].spec)
         if parent and parent in rates and 2 * rates[parent] <= 3 * group_rate:
             successor[parent] = group
-    followers, result = set(successor.values()), []
+    followers = set(successor.values())
+    result = []
     for head in [group for group in rates if group not in followers]:
         chain = [head]
         while chain[-1] in successor:
@@ -115,7 +119,8 @@ def compute_chain_load(state: DirectoryState, chain: dict[GroupId, int]) -> int:
 
 def list_hottest_chains(ctx: StepContext) -> tuple[HotChain, ...]:
     """Return the hottest chains that the caller may see."""
-    state, hot_chains = ctx.state, []
+    state = ctx.state
+    hot_chains = []
     tables = sorted(
         [heat.rates for heat in state.read_rates.values()],
         key=lambda rates: next(iter(rates.values())),
@@ -132,10 +137,8 @@ def list_hottest_chains(ctx: StepContext) -> tuple[HotChain, ...]:
         :LISTED_CHAINS_MAX
     ]:
         head = next(iter(chain))
-        key, nodes = (
-            state.groups[head].spec.key,
-            sorted([copy.node for copy in state.copies[head] if is_readable(copy)]),
-        )
+        key = state.groups[head].spec.key
+        nodes = sorted([copy.node for copy in state.copies[head] if is_readable(copy)])
         size = (
             sum(
                 [

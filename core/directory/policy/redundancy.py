@@ -51,7 +51,8 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
     The response either confirms that the group has enough copies, or identifies an unfinished
     replica for the client to wait for. If `body.copies` is 0, just start one replica.
     """
-    state, group = ctx.state, ctx.find_group_visible_to_tenant(body.group) if body.copies else None
+    state = ctx.state
+    group = ctx.find_group_visible_to_tenant(body.group) if body.copies else None
     copies = () if group is None else state.copies[group.id]
     readable = [copy for copy in copies if is_readable(copy)]
     if group is None or not readable:
@@ -132,7 +133,8 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
 
 def _choose_node_for_copy(ctx: StepContext, group: Group, source: NodeName) -> NodeName:
     """Return a node without a copy of the group, if possible on another host, or ""."""
-    state, slots = ctx.state, group.spec.slots
+    state = ctx.state
+    slots = group.spec.slots
     avoid = (
         *[copy.node for copy in state.copies[group.id] if copy.role is not FREEING],
         *health.list_nodes_unable_to_reach_source(state, source),
@@ -197,7 +199,9 @@ def advance_repairs(ctx: StepContext, is_repair_due: bool) -> None:
 
 def repair_group(ctx: StepContext, group: Group, *, may_copy: bool = True) -> Repair:
     """Take the next step toward a group's promised copies on nodes that are in service."""
-    state, slots, tenant = ctx.state, group.spec.slots, group.spec.key.tenant
+    state = ctx.state
+    slots = group.spec.slots
+    tenant = group.spec.key.tenant
     if group.state in MOVING:
         return Repair.PENDING
     if group.state is not LOCAL or group.leaving:

@@ -112,7 +112,9 @@ class ReuseModel(UpdatedInPlace):
 
         `cached` holds each chunk's request count as the cache knows it, or 0 if it is not cached.
         """
-        history, counts, max_count = self.history, list(cached), 0
+        history = self.history
+        counts = list(cached)
+        max_count = 0
         hits = len(history)
         for index in reversed(range(len(chain))):
             before = history.pop(chain[index], None)
@@ -122,7 +124,8 @@ class ReuseModel(UpdatedInPlace):
             # An earlier chunk of a chain was requested at least as often as any later one.
             max_count = counts[index] = max(max_count, counts[index])
         hits -= len(history)
-        self.hits, self.squares = self.hits + hits, self.squares + hits * hits
+        self.hits = self.hits + hits
+        self.squares = self.squares + hits * hits
         new = counts.count(0)
         prefix_requests = counts[-new - 1] if new < len(chain) else 0
         growth = min(3, new.bit_length() // 2)
@@ -155,7 +158,8 @@ class ReuseModel(UpdatedInPlace):
             shadow.popitem(last=False)
 
     def _record_reuse_outcome(self, entry: tuple[int, ChunkClass, int], *, hit: bool) -> None:
-        age, observed = self.period - entry[0], self.classes[entry[1]]
+        age = self.period - entry[0]
+        observed = self.classes[entry[1]]
         if age < AGES:
             observed.open[age] -= 1
             observed.hits[age] += hit
@@ -165,12 +169,15 @@ class ReuseModel(UpdatedInPlace):
 
         `capacity` is the cache's capacity in groups.
         """
-        length, self.shadow_max = clock - self.period_began, capacity // self.sampling
+        length = clock - self.period_began
+        self.shadow_max = capacity // self.sampling
         if length < max(PERIOD_MIN, capacity // PERIODS_PER_TURNOVER):
             return
-        self.period, self.period_began = self.period + 1, clock
+        self.period = self.period + 1
+        self.period_began = clock
         self.periods_weight = DECAY * (self.periods_weight + length / self.sampling)
-        self.hits, self.squares = DECAY * self.hits, DECAY * self.squares
+        self.hits = DECAY * self.hits
+        self.squares = DECAY * self.squares
         self.sampling = 1 << (capacity * AGES // PERIODS_PER_TURNOVER // HISTORY_MAX).bit_length()
         for observed in self.classes.values():
             observed.survived = [
@@ -188,11 +195,9 @@ class ReuseModel(UpdatedInPlace):
         lead = (self.gains - self.losses) / (
             1 + self.gains + self.losses + self.squares / (1 + self.hits)
         )
-        self.trust, self.gains, self.losses = (
-            min(1.0, max(TRUST_MIN, self.trust + TRUST_STEP * lead)),
-            0,
-            0,
-        )
+        self.trust = min(1.0, max(TRUST_MIN, self.trust + TRUST_STEP * lead))
+        self.gains = 0
+        self.losses = 0
         self.bonus = {
             kind: int(self.trust * (periods * length - capacity))
             for kind, periods in lifetimes.items()
@@ -267,6 +272,7 @@ def _list_marginal_gains_of_longer_retention(
         surviving -= gain
         while extensions and gain * extensions[-1][1] >= extensions[-1][0] * cost:
             earlier = extensions.pop()
-            gain, cost = gain + earlier[0], cost + earlier[1]
+            gain = gain + earlier[0]
+            cost = cost + earlier[1]
         extensions.append((gain, cost, age + 0.5))
     return extensions

@@ -38,7 +38,8 @@ NS_PER_MS: Final = 1_000_000
 
 
 def handle_set_limits(ctx: StepContext, body: SetLimits) -> ItemAnswer | Refusal:
-    state, tenant = ctx.state, body.tenant
+    state = ctx.state
+    tenant = body.tenant
     before = state.tenants.get(tenant, TenantLimits(tenant))
     after = evolve(
         before, **{name: value for name, value in asdict(body).items() if value is not None}
@@ -67,7 +68,8 @@ def handle_set_limits(ctx: StepContext, body: SetLimits) -> ItemAnswer | Refusal
 
 def _find_limits_error(ctx: StepContext, limits: TenantLimits) -> str:
     """Return why a tenant's limits are invalid, or "" if they are valid."""
-    table, tenant = ctx.state.tenants, limits.tenant
+    table = ctx.state.tenants
+    tenant = limits.tenant
     if not 0 < len(tenant.encode("utf-8", "surrogatepass")) <= ctx.config.name_chars_max:
         return f"limits need a tenant name of 1 to {ctx.config.name_chars_max} bytes"
     for name, value in asdict(limits).items():
@@ -102,7 +104,8 @@ def _count_copies(body: Create) -> int:
 
 def use_write_turn(ctx: StepContext, body: Create) -> None:
     """End the reservation of a put that starts. Its replicas need not wait a second time."""
-    state, spec = ctx.state, body.spec
+    state = ctx.state
+    spec = body.spec
     had_turn = state.tickets.pop((spec.key.tenant, spec.group), None) is not None
     if had_turn and body.copies > 1 and len(state.prepaid) < TICKETS_MAX:
         state.prepaid[spec.group] = _count_copies(body) - 1, ctx.now + ctx.config.write_ms
@@ -130,7 +133,8 @@ def admit_transfer(ctx: StepContext, spec: Spec, *, for_put: bool = False) -> Re
 def _reserve_turn(
     ctx: StepContext, spec: Spec, copies: int, wait_ms: int, reason: str
 ) -> Refusal | None:
-    state, tenant = ctx.state, spec.key.tenant
+    state = ctx.state
+    tenant = spec.key.tenant
     rate = limits_of(state.tenants, tenant).write_bytes_per_s
     if not rate:
         return None
@@ -183,9 +187,11 @@ def compute_node_share_of_read_limits(
             demands.setdefault(tenant, {})[name] = max(demand, floor)
     shares = []
     for tenant, by_node in demands.items():
-        remaining, node_share = WHOLE - floor * (nodes - len(by_node)), floor
+        remaining = WHOLE - floor * (nodes - len(by_node))
+        node_share = floor
         for served, name in enumerate(sorted(by_node, key=by_node.__getitem__)):
             share = min(by_node[name], remaining // (len(by_node) - served))
-            remaining, node_share = remaining - share, share if name == node else node_share
+            remaining = remaining - share
+            node_share = share if name == node else node_share
         shares.append((tenant, node_share + remaining // nodes))
     return tuple(shares)

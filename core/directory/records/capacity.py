@@ -121,7 +121,8 @@ def effective_capacity(ctx: StepContext, location: NodeName, slots: int = 0) -> 
     """
     state = ctx.state
     limit = max(0, capacity_of(ctx, location) - count_unusable_slots(state, location))
-    node, count = state.nodes.get(location), len(state.copies_at.get(location, ()))
+    node = state.nodes.get(location)
+    count = len(state.copies_at.get(location, ()))
     max_copies = ctx.config.scan_objects_max if node is None else node.copies_max
     if not max_copies or 2 * count < max_copies:
         return limit
@@ -210,7 +211,8 @@ def watermarks_of(ctx: StepContext, location: NodeName) -> tuple[int, int]:
 
 def can_spill(ctx: StepContext, location: NodeName) -> bool:
     """Return whether `location` is a node that moves its eviction victims to a shared store."""
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     node = state.nodes.get(location) if config.stores else None
     if not config.spill or node is None:
         return False
@@ -220,7 +222,8 @@ def can_spill(ctx: StepContext, location: NodeName) -> bool:
     return any(store.overflow and store.name in node.stores for store in working)
 
 
-TRANSFERS_AT_FIRST, TRANSFERS_MAX = 4, 32
+TRANSFERS_AT_FIRST = 4
+TRANSFERS_MAX = 32
 TRANSFER_MS: Final = 2_000
 
 
@@ -292,7 +295,8 @@ def is_at_group_limit(ctx: StepContext) -> bool:
 
     Near that limit, also request an eviction at the next `Tick`.
     """
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     count = len(state.groups)
     if count * 1000 >= config.high * config.groups_max:
         state.pressure[()] = 0
@@ -305,7 +309,8 @@ def check_quota(ctx: StepContext, spec: Spec) -> Refusal | None:
 
     After a refusal, the next `Tick` evicts the tenant's own copies if it can.
     """
-    state, tenant = ctx.state, spec.key.tenant
+    state = ctx.state
+    tenant = spec.key.tenant
     quota = quotas.quota_of(ctx.config, tenant, state.tenants)
     if not quota:
         return None

@@ -49,7 +49,9 @@ def increment_hold_counts(
     state: DirectoryState, hold: Hold, targets: Sequence[CopyId | GroupId]
 ) -> None:
     """Add a live hold to the counts of the copies or the group that it protects."""
-    counts, holders, holder = _get_pin_or_ref_counts(state, hold), state.holders, hold.id
+    counts = _get_pin_or_ref_counts(state, hold)
+    holders = state.holders
+    holder = hold.id
     for target in targets:
         existing = holders.get(target)
         if existing is None:
@@ -69,12 +71,10 @@ def decrement_hold_counts(
     freed, or the group to be evicted for space.
     """
     state = ctx.state
-    counts, holders, holder, unsettled = (
-        _get_pin_or_ref_counts(state, hold),
-        state.holders,
-        hold.id,
-        state.unsettled,
-    )
+    counts = _get_pin_or_ref_counts(state, hold)
+    holders = state.holders
+    holder = hold.id
+    unsettled = state.unsettled
     before = len(counts)
     for target in targets:
         remaining = counts[target] - 1
@@ -97,7 +97,8 @@ def decrement_hold_counts(
 
 def find_prefix_pin_record(ctx: StepContext, pin_id: HoldId) -> Hold | None:
     """Return the `PinPrefix` record that contains or contained the pin with this ID, or None."""
-    holds, (session, sequence, ordinal) = ctx.state.holds, pin_id
+    holds = ctx.state.holds
+    (session, sequence, ordinal) = pin_id
     # Callers usually pass the first pin's ID.
     record = holds.get(HoldId(session, sequence, ~ordinal))
     if record is not None:
@@ -242,7 +243,8 @@ def take_prefix_pins(
 
 def index_hold(state: DirectoryState, hold: Hold) -> None:
     """Add a new or loaded hold to the table, the counts and the indexes."""
-    owner, targets = hold.owner, list_ids_protected_by_hold(hold)
+    owner = hold.owner
+    targets = list_ids_protected_by_hold(hold)
     state.holds[hold.id] = hold
     if hold.lost:
         state.lost.setdefault(owner, {})[hold.id] = None
@@ -287,7 +289,8 @@ def refuse_too_many_holds(ctx: StepContext, session: SessionId) -> Refusal:
 def delete_hold(ctx: StepContext, hold: Hold) -> None:
     """Remove a hold from the counts (unless it is lost), the indexes and the metadata store."""
     state = ctx.state
-    owner, targets = hold.owner, list_ids_protected_by_hold(hold)
+    owner = hold.owner
+    targets = list_ids_protected_by_hold(hold)
     del state.holds[hold.id]
     if hold.lost:
         remove_nested_item(state.lost, owner, hold.id)
@@ -409,7 +412,8 @@ def _refuse_missing_hold(ctx: StepContext, session: SessionId, hold_id: HoldId) 
     While the session that took the hold exists, the sequence number shows whether the hold ever
     existed.
     """
-    state, taker = ctx.state, SessionId(hold_id.session)
+    state = ctx.state
+    taker = SessionId(hold_id.session)
     if shard_of_session(taker) != state.meta.shard:
         return Refusal(
             "WrongShard",

@@ -227,7 +227,9 @@ def cache_route(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -
 
 def make_route(state: DirectoryState, group: Group, copy: Copy) -> Route:
     """Build the route that tells a reader where a copy is. A shared store has an empty address."""
-    sizes, copy_id, node = group.spec.sizes, copy.id, copy.node
+    sizes = group.spec.sizes
+    copy_id = copy.id
+    node = copy.node
     address = Peer("") if copy.store else state.nodes[node].address
     tier = state.hints.get(copy_id, copy.tier) if state.hints else copy.tier
     moving = group.target is not NO_COPY and group.target != NO_COPY

@@ -91,7 +91,8 @@ def gather_transition_inputs(ctx: StepContext, group: Group, copy: Copy, **overr
         if other.id != copy.id:
             others += 1
         if other.role is AUTHORITATIVE:
-            authority, absent = other.id, other.absent
+            authority = other.id
+            absent = other.absent
         if is_readable(other):
             readable += 1
             readable_pins += state.pinned.get(other.id, 0)
@@ -110,12 +111,11 @@ def gather_transition_inputs(ctx: StepContext, group: Group, copy: Copy, **overr
         readable,
     )
     if successor is not None:
-        facts.promote, facts.promote_store = successor.id, successor.store
-    facts.authority, facts.authority_absent, facts.grace_due = (
-        authority,
-        absent,
-        now + config.grace_ms,
-    )
+        facts.promote = successor.id
+        facts.promote_store = successor.store
+    facts.authority = authority
+    facts.authority_absent = absent
+    facts.grace_due = now + config.grace_ms
     facts.backoff_ms = min(config.backoff_ms << min(group.failures, 20), config.backoff_ms_max)
     for name, value in overrides.items():
         setattr(facts, name, value)
@@ -306,7 +306,8 @@ def _replace_record(
 
 def _update_run_indexes(ctx: StepContext, group: Group, added_copies: int) -> None:
     """Count a changed group's chunks. Their children may now depend on another group."""
-    state, chunks = ctx.state, group.spec.chunks
+    state = ctx.state
+    chunks = group.spec.chunks
     ctx.touched_chunks += group.spec.members
     state.extra_chunk_copies += added_copies * (len(chunks) - 1)
     if others := members.list_overlapping_groups(state, group.spec):
@@ -348,7 +349,8 @@ def _track_copy_changes(
 def _on_copy_added(ctx: StepContext, group: Group, copy: Copy) -> None:
     """Index a new copy, count its space and, if it is INCOMING, order its creation."""
     state = ctx.state
-    copy_id, location = copy.id, copy.node
+    copy_id = copy.id
+    location = copy.node
     state.group_of[copy_id] = group.id
     state.copies_at.setdefault(location, {})[copy_id] = group.id
     insert_sorted(state.sorted_copies.setdefault(location, []), copy_id)

@@ -14,7 +14,8 @@ from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName
 
 
 def index_run(state: DirectoryState, spec: Spec) -> None:
-    runs_of, only = state.runs_of, (spec.group,)
+    runs_of = state.runs_of
+    only = (spec.group,)
     state.run_count += 1
     state.extra_chunks += len(spec.members) - 1
     for chunk in spec.members:
@@ -62,7 +63,8 @@ def find_chain_group(state: DirectoryState, chunk: GroupId) -> GroupId:
 
 
 def _rank(state: DirectoryState, group_id: GroupId) -> tuple[int, int, GroupId]:
-    group, has_data = state.groups[group_id], any(map(is_readable, state.copies[group_id]))
+    group = state.groups[group_id]
+    has_data = any(map(is_readable, state.copies[group_id]))
     return -1 if has_data else group.state, len(group.spec.members), group_id
 
 

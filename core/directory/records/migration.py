@@ -217,7 +217,8 @@ def make_incoming_copy(
     deadline_ms: int,
     ordinal: int = 0,
 ) -> Copy:
-    state, config = ctx.state, ctx.config
+    state = ctx.state
+    config = ctx.config
     if not ordinal and group.wanted_copies > 1:
         ordinal = group.wanted_copies  # so that a rebuild from the nodes recovers the number
     restore = state.restored.get(SELF_KEY)

@@ -97,7 +97,9 @@ def count_charged_copies(state: DirectoryState, group: Group) -> int:
 
 def recount_all_quota_usage(state: DirectoryState, config: DirectoryConfig) -> None:
     """Compute every tenant's usage at the start of a term, when the quotas are first known."""
-    state.tenant_slots, state.tenant_records, state.charged = {}, {}, {}
+    state.tenant_slots = {}
+    state.tenant_records = {}
+    state.charged = {}
     for group in state.groups.values() if config.quotas or state.tenants else ():
         _charge_group_to_quota(state, config, group)
     state.quota_pressure |= {

@@ -342,7 +342,8 @@ TABLE: Final[dict[tuple[int, int, int], Transition]] = {
 }
 """The transition for each `(state, event, role of the affected copy)`."""
 
-_COPY_DONE, _ENDED = On.COPY_DONE, On.ENDED
+_COPY_DONE = On.COPY_DONE
+_ENDED = On.ENDED
 
 
 def find_transition(group: Group, event: On, copy: Copy) -> Transition | None:

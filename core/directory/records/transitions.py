@@ -122,10 +122,14 @@ def with_new_epoch(
     until the group is EVICTING or EVICTED.
     """
     after = with_new_version(group)
-    after.state, after.epoch, after.reason, after.cause = state, facts.revision, reason, facts.cause
+    after.state = state
+    after.epoch = facts.revision
+    after.reason = reason
+    after.cause = facts.cause
     after.target, after.source = target, source
     after.leaving = group.leaving and state is not EVICTING and state is not EVICTED
-    after.failures, after.move_after = failures, move_after or group.move_after
+    after.failures = failures
+    after.move_after = move_after or group.move_after
     return after
 
 
@@ -145,7 +149,8 @@ def with_role(copy: Copy, role: Role, due: int = 0) -> Copy:
     An absent copy keeps its own deadline, at which it is dropped permanently.
     """
     after = copy_record(copy)
-    after.role, after.due = role, copy.due if copy.absent else due
+    after.role = role
+    after.due = copy.due if copy.absent else due
     return after
 
 
@@ -303,10 +308,16 @@ def start_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | N
     data.
     """
     after = with_new_version(group)
-    after.state, after.reason, after.cause = WRITING, REASON_NONE, CAUSE_CALLER
+    after.state = WRITING
+    after.reason = REASON_NONE
+    after.cause = CAUSE_CALLER
     after.epoch = after.created = facts.revision
-    after.target, after.source, after.writer = copy.id, NO_COPY, facts.writer
-    after.manifest, after.leaving, after.wanted_copies = b"", False, 1
+    after.target = copy.id
+    after.source = NO_COPY
+    after.writer = facts.writer
+    after.manifest = b""
+    after.leaving = False
+    after.wanted_copies = 1
     after.failures = after.move_after = 0
     return after, copy
 
@@ -330,7 +341,9 @@ def commit_verified_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group
     after = with_new_version(group)
     after.state, after.epoch, after.manifest = LOCAL, facts.revision, facts.manifest
     after.target = after.source = NO_COPY
-    after.reason, after.cause, after.failures = REASON_NONE, CAUSE_CALLER, 0
+    after.reason = REASON_NONE
+    after.cause = CAUSE_CALLER
+    after.failures = 0
     return after, with_role(copy, AUTHORITATIVE)
 
 
@@ -383,7 +396,8 @@ def adopt_found_copy(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Cop
     The copy's content is newer than the recorded content, and replaces it.
     """
     after, promoted = transfer_ownership(group, copy, facts)
-    after.manifest, after.created = facts.manifest, facts.newest + 1
+    after.manifest = facts.manifest
+    after.created = facts.newest + 1
     return after, promoted
 
 

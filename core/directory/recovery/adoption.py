@@ -182,7 +182,8 @@ def _adopt_copy(ctx: StepContext, location: NodeName, store: bool, entry: Invent
     A copy is rejected if it is invalid or purged, or if the record has newer content or the same
     content at that location. It also is if another group keeps other bytes for one of its chunks.
     """
-    state, spec = ctx.state, entry.spec
+    state = ctx.state
+    spec = entry.spec
     assert spec is not None
     if (
         entry.copy in state.group_of

@@ -149,7 +149,8 @@ def _on_transfer_ended(
 
     A completed spill also shows that the store is readable, because the object was read back.
     """
-    state, source = ctx.state, find_authoritative_copy(ctx.state.copies[group.id])
+    state = ctx.state
+    source = find_authoritative_copy(ctx.state.copies[group.id])
     store = source.node if source is not None and source.store and not copy.store else NodeName("")
     if source is not None and copy.role is INCOMING and (store or copy.store):
         capacity.adapt_transfer_window(
@@ -310,11 +311,13 @@ def compare_inventory_batch(ctx: StepContext, name: NodeName) -> None:
 
     A batch ends after `housekeeping_items` writes, or once it has examined enough copies.
     """
-    state, limit = ctx.state, ctx.config.housekeeping_items
+    state = ctx.state
+    limit = ctx.config.housekeeping_items
     # After a restore, compare the node's whole inventory in one step. Otherwise a copy that is
     # adopted and then lost could be adopted a second time from the same inventory.
     awaited = adoption.is_post_restore_inventory_pending(state, name)
-    before, batches_left = len(ctx.persist), BATCHES_PER_STEP
+    before = len(ctx.persist)
+    batches_left = BATCHES_PER_STEP
     while name in state.comparing:
         if not awaited and (batches_left == 0 or len(ctx.persist) - before >= limit):
             ctx.request_tick(ctx.now)
@@ -332,7 +335,8 @@ def _compare_next_copies(
     adoption. The range of the last message includes all higher IDs.
     """
     state = ctx.state
-    part, is_last_part = comparison.parts[0], len(comparison.parts) == 1
+    part = comparison.parts[0]
+    is_last_part = len(comparison.parts) == 1
     recorded = list_copies_after(state, node.name, comparison.after, limit)
     if not is_last_part:
         upto = part[-1].copy if part else comparison.after

@@ -26,7 +26,8 @@ def skip_to_revision(state: DirectoryState, floor: int) -> list[effects.Write]:
 
     Nothing changes if `floor` is not ahead, or if the directory has halted.
     """
-    mark, last = state.marks.get(SELF_KEY, _UNMARKED), state.meta.revision
+    mark = state.marks.get(SELF_KEY, _UNMARKED)
+    last = state.meta.revision
     state.halted = state.halted or mark.regressed
     if floor <= last or state.halted:
         return []

@@ -29,7 +29,9 @@ def reconcile_scan_page(ctx: StepContext, scan: OrderedScan, fact: StoreScanned)
     Any page can reveal unrecorded objects, but missing objects are known only after the last page.
     If some objects must be looked up by name, the same page is ordered again with those lookups.
     """
-    state, listing, sought = ctx.state, scan.listing, dict.fromkeys(scan.sought)
+    state = ctx.state
+    listing = scan.listing
+    sought = dict.fromkeys(scan.sought)
     if listing is None or fact.page <= 1:
         recorded = [sublist.copy() for sublist in state.sorted_copies.get(fact.store, ())]
         listing = ScanProgress(scan.node, scan.number, scan.revision, recorded)
@@ -69,7 +71,8 @@ def _remove_or_recheck_copies_missing_from_scan(
 
     Remove those that are known to be gone, and return those that must first be looked up by name.
     """
-    state, missing = ctx.state, list[CopyId]()
+    state = ctx.state
+    missing = list[CopyId]()
     for copy_id in chain.from_iterable(map(tuple, listing.unseen.copy())):
         if len(missing) == LOOKUPS_MAX:
             break

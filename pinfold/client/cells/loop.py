@@ -56,7 +56,8 @@ class CellLoop(Loop):
     ) -> None:
         self._init_state(config)
         self._wire = cast(Any, None)
-        self.router, self._open_loop = Router(options), open_loop
+        self.router = Router(options)
+        self._open_loop = open_loop
         self._ready = SimpleQueue[CellCall | Callable[[], None] | None]()
         self._cells_lock = threading.RLock()
         self._removed: dict[Cell, int] = {}
@@ -79,7 +80,8 @@ class CellLoop(Loop):
         router = self.router
         with self._cells_lock:
             self._check_open(False)
-            listed, cells = parse_cell_endpoints(entries), dict[str, Cell]()
+            listed = parse_cell_endpoints(entries)
+            cells = dict[str, Cell]()
             for name in filter(None, (router.home, labels.split_node_name(self.config.near)[0])):
                 find_cell(listed, name)
             existing = (*router.cells.values(), *self._removed)
@@ -112,11 +114,10 @@ class CellLoop(Loop):
 
     def _open_cell(self, name: str, addresses: Sequence[str]) -> Cell:
         # Use a new client ID, so that a cell that is removed and added again sees a new client.
-        config, token = self.config, os.urandom(8).hex()
-        near, client = (
-            labels.resolve_preferred_node_in_cell(name, config.near, self.router.home),
-            config.client.replace(config.boot, token),
-        )
+        config = self.config
+        token = os.urandom(8).hex()
+        near = labels.resolve_preferred_node_in_cell(name, config.near, self.router.home)
+        client = config.client.replace(config.boot, token)
         directories = tuple(map(Peer, addresses))
         loop = self._open_loop(
             evolve(
@@ -155,7 +156,8 @@ class CellLoop(Loop):
             )
             for op, finish in ops
         ]
-        answers, waiter = [call.answer for call in started], WAITING_CALLER.get()
+        answers = [call.answer for call in started]
+        waiter = WAITING_CALLER.get()
         start: Any = partial(copy_context().run, self._start_plans, started, closing)
         with self._lock:
             # An interrupt would leave a plan with only some of its steps submitted.

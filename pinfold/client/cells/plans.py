@@ -68,7 +68,8 @@ def plan_op_across_cells(router: Router, op: Any) -> Plan[CellOutcome]:
     body: Any = op.body if isinstance(op, Do) else op.query if isinstance(op, Ask) else op
     items = _list_items(body)
     named_cells = labels.strip_cell_name_from_ids(op)[1]
-    routing, item_routings = _find_routing(body), set(map(_find_routing, items))
+    routing = _find_routing(body)
+    item_routings = set(map(_find_routing, items))
     if item_routings == {Routing.EVICTION} and routing is not Routing.DRY_RUN:
         return _plan_evict(router, op, items)
     if named_cells or isinstance(body, commands.Batch) or Routing.WRITE in item_routings:
@@ -103,7 +104,8 @@ def _plan_single_cell_op(
 
     This covers writes, batches, and operations whose hold, copy or node names a cell.
     """
-    cells, written = router.cells, [item.spec for item in items if hasattr(item, "spec")]
+    cells = router.cells
+    written = [item.spec for item in items if hasattr(item, "spec")]
     for spec in written if router.needs_cache_keys else ():
         router.remember_cache_key(spec.group, spec.key)
     if unknown := named_cells - cells.keys():
@@ -175,7 +177,8 @@ def _plan_single_group_op(router: Router, op: Any, body: Any, group: GroupId) ->
                 is_miss = outcome.refusal.reason in UNREADABLE_REASONS - {"NotSealed"}
                 if is_miss and isinstance(body, GetGroup | commands.Pin):
                     yield from _send_corrections(router, {cell: (0, 0, -1)})
-                cell, outcome = other, (yield {other: op})[other]
+                cell = other
+                outcome = (yield {other: op})[other]
     if isinstance(outcome, Done):
         router.remember_group_cell(group, cell)
     return outcome
@@ -244,10 +247,8 @@ def _plan_lookup(
                 for route in value.routes:
                     router.remember_group_cell(route.group, cell)
 
-    owners, everywhere = (
-        {group: router.assigned_cell_of(group) for group in body.groups},
-        isinstance(op, AskEveryCell),
-    )
+    owners = {group: router.assigned_cell_of(group) for group in body.groups}
+    everywhere = isinstance(op, AskEveryCell)
     skipped = {cell for cell in owners.values() if cell and cell.unresponsive}
     # Skip unresponsive cells, unless all groups of this lookup are assigned to such cells.
     if skipped == set(owners.values()):
@@ -298,10 +299,8 @@ def _plan_lookup(
 
     order = body.groups if isinstance(body, commands.Locate) else tuple(owners)
     kept = list((takewhile if body.prefix else filter)(routes.__contains__, order))
-    found, missing = (
-        tuple(routes[group] for group in kept),
-        [group for group in order if group not in routes],
-    )
+    found = tuple(routes[group] for group in kept)
+    missing = [group for group in order if group not in routes]
     if isinstance(body, commands.Locate):
         lines = tuple(
             absent.get(group) or answers.Missing(group, -1, Reason.NODE_LOST) for group in missing
@@ -323,7 +322,8 @@ def _find_responsive_cells(router: Router, needed: Iterable[Cell | None] = ()) -
 
     If that list would be empty, return all cells.
     """
-    cells, required = list(router.cells.values()), set(needed)
+    cells = list(router.cells.values())
+    required = set(needed)
     probed = yield {
         cell: Probe() for cell in cells if not cell.unresponsive and cell not in required
     }
@@ -429,7 +429,8 @@ def _plan_node_request(router: Router, op: AskNode) -> Plan[CellOutcome]:
 
 def _plan_broadcast_op(router: Router, op: Any, body: Any) -> Plan[CellOutcome]:
     """Plan an operation that must succeed in every cell, such as a purge or a listing."""
-    cells, want = list(router.cells.values()), getattr(body, "want", "")
+    cells = list(router.cells.values())
+    want = getattr(body, "want", "")
     routing = _find_routing(body)
     if (routing is Routing.NODE or want == "drained") and len(cells) > 1:
         return make_failure(

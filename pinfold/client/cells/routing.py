@@ -90,7 +90,8 @@ class Router:
             raise ValueError(
                 "a home cell receives all writes: pass either home, or routing and route_by"
             )
-        self.options, self.home = options, options.home.strip().lower()
+        self.options = options
+        self.home = options.home.strip().lower()
         self.cells: dict[str, Cell] = {}
         """The cells, sorted by name. The dict is replaced, never modified."""
         self._lock = Lock()
@@ -128,7 +129,8 @@ class Router:
         Return None if routing is by model or layer and this client has not seen the group's cache
         key.
         """
-        cells, route_by = self.cells, self.options.route_by
+        cells = self.cells
+        route_by = self.options.route_by
         if self.home:
             return cells[self.home]
         token = (

@@ -44,7 +44,9 @@ class CellCall:
         proceed: Callable[[CellCall], None],
         release: Callable[[Op], None],
     ) -> None:
-        self._plan, self._proceed, self._release = plan, proceed, release
+        self._plan = plan
+        self._proceed = proceed
+        self._release = release
         self.deadline_ms = deadline_ms
         self.steps: dict[Cell, Any] = {}
         self.sent: list[CallFuture] = []

@@ -346,7 +346,8 @@ class ChaosCluster(LocalCluster):
     def _inject_network_fault(
         self, kind: str, a: Names, b: Names, value: float, one_way: bool
     ) -> InjectedFault:
-        sources, targets = self._parse_process_names(a), self._parse_process_names(b)
+        sources = self._parse_process_names(a)
+        targets = self._parse_process_names(b)
         # If one side lists several processes, expand "*" on the other side to the unlisted
         # processes only. Otherwise the fault would also apply between the listed processes.
         if ANY in sources + targets and len(sources + targets) > 2:

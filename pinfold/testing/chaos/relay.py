@@ -171,7 +171,8 @@ class Relay:
         while data:
             size = len(data)
             if rates := self._rules.matching_rule_values("bandwidth", *path):
-                size, now = min(size, int(min(rates) * SLICE_S) + 1), time.monotonic()
+                size = min(size, int(min(rates) * SLICE_S) + 1)
+                now = time.monotonic()
                 until = self._busy_until[path] = max(
                     now, self._busy_until.get(path, 0)
                 ) + size / min(rates)

@@ -22,10 +22,12 @@ def lower_limit(pid: int, name: str) -> Callable[[], None]:
     """Limit a process to the `files` or `memory` that it uses, and return a function to undo it."""
     if name == "files":
         used = {int(path.name) for path in Path(f"/proc/{pid}/fd").iterdir()}
-        kind, limit = resource.RLIMIT_NOFILE, next(fd for fd in count() if fd not in used)
+        kind = resource.RLIMIT_NOFILE
+        limit = next(fd for fd in count() if fd not in used)
     else:
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[0])
-        kind, limit = resource.RLIMIT_AS, pages * mmap.PAGESIZE + SPARE_BYTES
+        kind = resource.RLIMIT_AS
+        limit = pages * mmap.PAGESIZE + SPARE_BYTES
     before = resource.prlimit(pid, kind)
     resource.prlimit(pid, kind, (limit, before[1]))
 

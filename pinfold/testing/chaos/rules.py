@@ -47,12 +47,14 @@ class Rules:
         self._stamp[:] = os.urandom(_STAMP_BYTES)
 
     def _load_if_changed(self) -> tuple[bytes, list[Rule], dict[str, int]]:
-        stamp, loaded = self._stamp[:], self._loaded
+        stamp = self._stamp[:]
+        loaded = self._loaded
         if stamp != loaded[0]:
             try:
                 rules, ports = json.loads(self._file.read_text(encoding="utf-8"))
             except FileNotFoundError:  # the cluster has stopped
-                rules, ports = [], {}
+                rules = []
+                ports = {}
             except OSError:  # the process is at its limit on open files
                 return loaded
             loaded = self._loaded = stamp, [Rule(*rule) for rule in rules], ports

@@ -304,7 +304,8 @@ def format_summary(results: Sequence[WorldResult]) -> list[str]:
     report = build_json_report(results)
     lines = [f"{len(results)} worlds, {report['states']:,} states, {report['transitions']:,} steps"]
     if len(results) > 1:
-        transitions, checks = report["rows_never_taken"], report["checks_never_refused"]
+        transitions = report["rows_never_taken"]
+        checks = report["checks_never_refused"]
         lines.append(
             f"transitions never taken ({len(transitions)}): {', '.join(transitions) or 'none'}"
         )

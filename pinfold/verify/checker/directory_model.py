@@ -151,7 +151,8 @@ def step_directory(
     before = prepared or machine
     if type(event) is Heartbeat:
         before = _backdate_last_heartbeat(before, event)
-    after, reference = before.copy(), model.reference and model.reference.copy()
+    after = before.copy()
+    reference = model.reference and model.reference.copy()
     # With one copy per page, a small world reaches the adoption of several pages.
     page_max, adoption.IDENTIFY_PAGE_MAX = adoption.IDENTIFY_PAGE_MAX, 1  # type: ignore[misc]
     try:
@@ -310,11 +311,14 @@ def iter_directory_actions(
         if copy is None or copy.due <= state.meta.clock_ms:
             continue
         if copy.absent:
-            label, trigger = ("absent too long", str(copy_id)), WHEN_IDLE
+            label = ("absent too long", str(copy_id))
+            trigger = WHEN_IDLE
         elif copy.role is Role.INCOMING:
-            label, trigger = ("deadline", str(copy_id)), WHEN_IDLE
+            label = ("deadline", str(copy_id))
+            trigger = WHEN_IDLE
         else:
-            label, trigger = ("grace over", str(copy_id)), ANY_TIME
+            label = ("grace over", str(copy_id))
+            trigger = ANY_TIME
         yield timer(label, trigger, partial(_expire_copy_deadline, group, copy_id))
     for session in state.deferred:
         yield timer(("wait over", session), ANY_TIME, partial(_expire_deferred_command, session))

@@ -104,7 +104,8 @@ class SavedResults:
             raise SavedResultError(f"{path} is not a saved result: delete it, or pass --fresh")
         if data.get("key") != key:
             return None
-        saved, names = data.get("checked"), fields_dict(WorldResult).keys()
+        saved = data.get("checked")
+        names = fields_dict(WorldResult).keys()
         if not isinstance(saved, dict) or saved.keys() != names or saved["world"] != path.stem:
             raise damaged
         return WorldResult(**saved)

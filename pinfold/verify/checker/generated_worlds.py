@@ -41,7 +41,8 @@ def list_fast_generated_names() -> tuple[str, ...]:
     """Return a selection with every pair of features, and every feature under every fault."""
     names = [f"{first}-{second}-{AWAY}" for first, second in combinations(FEATURES, 2)]
     half = len(FEATURES) // 2
-    early, late = list(FEATURES)[:half], list(FEATURES)[half:]
+    early = list(FEATURES)[:half]
+    late = list(FEATURES)[half:]
     for offset, fault in enumerate(FAULT_REFUSALS):
         if fault in COSTLY_FAULTS:
             names += [f"{first}-read-{fault}" for first in FEATURES if first != "read"]

@@ -99,7 +99,8 @@ def _convert_table(table: Mapping[Any, Any]) -> Key:
 
 def _make_object_converter(owner: type, *kinds: Kind) -> View:
     """Return the function that makes the key of an attrs object from its fields of some kinds."""
-    names, hints = list_fields(owner, *kinds), get_type_hints(owner)
+    names = list_fields(owner, *kinds)
+    hints = get_type_hints(owner)
     views: dict[str, View | None] = dict.fromkeys(list_fields(owner, Trait.LARGE), _ignore_order)
     views |= ABSTRACTIONS.get(owner, {})
     if Kind.INDEX in kinds:

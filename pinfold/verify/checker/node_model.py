@@ -168,7 +168,8 @@ def step_node(
 def _erase_and_report(model: NodeModel, event: Any, ready: Ready) -> Ready:
     """Do the work of a node's loop for a purge, which changes the new `model`."""
     if type(event) is HeartbeatSeen and event.erase > model.erased:
-        model.freed, model.erased = frozenset(), event.erase
+        model.freed = frozenset()
+        model.erased = event.erase
     sends = [
         evolve(send, message=evolve(send.message, erased=model.erased))
         if isinstance(send.message, Heartbeat | Inventory)
@@ -244,7 +245,8 @@ def iter_node_actions(
 def start_node(participants: Participants, model: NodeModel, store: StoredBlocks) -> NodeResult:
     """Boot a node: deliver the files found on its disk, then a Tick that registers it."""
     boot = model.boot + 1
-    config, override = participants.node_configs[model.index], participants.expressions.override
+    config = participants.node_configs[model.index]
+    override = participants.expressions.override
     config = override(config.name, config, boot=boot)
     booted = evolve(model, boot=boot, erased=0, machine=Node(config, f"{config.name}-{boot}"))
     for (place, copy), (group, manifest) in sorted(model.files.items()):
@@ -503,7 +505,9 @@ class Storage:
 
     def _clone(self, operation: CloneInstance) -> tuple[int, ...] | None:
         """Copy an instance's blocks and return their checksums, or None if one is missing."""
-        source, target, blocks = operation.source, operation.target, len(operation.spec.sizes)
+        source = operation.source
+        target = operation.target
+        blocks = len(operation.spec.sizes)
         stored = self.store if source.place else self.tier_data
         values = read_block_checksums(stored, list_block_addresses(source, blocks))
         if values is not None:

@@ -25,7 +25,9 @@ NOW: Final = 1
 """The constant time in every world. Clocks do not advance (see `keys.py`)."""
 
 DIRECTORY: Final = Peer("directory/0")
-TO_DIRECTORY, TO_NODE, TO_CLIENT = 0, 1, 2
+TO_DIRECTORY = 0
+TO_NODE = 1
+TO_CLIENT = 2
 
 Responses = tuple[tuple[int, int], ...]
 """A step's responses, as `(client index, message ID)`. Clients receive them immediately."""

@@ -166,7 +166,8 @@ class Replay:
         if list(args) == ["rest"]:
             self.run_to_quiescence()
             return
-        line, world = " ".join(args), self.world
+        line = " ".join(args)
+        world = self.world
         in_flight = self.state[world.fixed :]
         steps: dict[str, tuple[State, Any]] = {}
         for after, _, label in world.successors(self.state):
@@ -192,7 +193,8 @@ class Replay:
         Raises `InvariantViolation` (LIVE-1) if there is none.
         """
         world = self.world
-        seen, stack = {self.state}, [self.state]
+        seen = {self.state}
+        stack = [self.state]
         while stack and len(seen) <= QUIESCENCE_STATES_MAX:
             state = stack.pop()
             if not world.why_not_quiescent(state):
@@ -230,16 +232,19 @@ class Replay:
 
     def _format_changed_records(self, after: State) -> list[str]:
         directories = self.world.step_cache.directories.items
-        before, now = directories[self.state[DIR]].machine, directories[after[DIR]].machine
+        before = directories[self.state[DIR]].machine
+        now = directories[after[DIR]].machine
         if before is None or now is None:
             return []
-        participants, lines = self.world.participants, []
+        participants = self.world.participants
+        lines = []
         for index, spec in enumerate(participants.specs):
             previous = (
                 before.state.groups.get(spec.group),
                 before.state.copies.get(spec.group, ()),
             )
-            group, copies = now.state.groups.get(spec.group), now.state.copies.get(spec.group, ())
+            group = now.state.groups.get(spec.group)
+            copies = now.state.copies.get(spec.group, ())
             if group is not None and (group, copies) != previous:
                 listed = ", ".join(
                     f"{copy.id} {copy.role.name}{' absent' * copy.absent} at {copy.node}"
@@ -254,7 +259,8 @@ class Replay:
         return lines
 
     def _format_started_io(self, after: State) -> list[str]:
-        nodes, lines = self.world.step_cache.nodes.items, []
+        nodes = self.world.step_cache.nodes.items
+        lines = []
         for position in range(NODES, self.world.clients):
             earlier_jobs = {operation.job for operation in nodes[self.state[position]].operations}
             for operation in nodes[after[position]].operations:
@@ -301,6 +307,7 @@ def format_scenario(file: WorldFile, script: list[str], result: SearchResult, mu
         without_output.append(line)
         if replay.lines:
             blocks.append([*without_output, "----", *replay.lines])
-            without_output, replay.lines = [], []
+            without_output = []
+            replay.lines = []
     blocks.append([*without_output, *script[len(replayed) :], "rest", "----", "at rest"])
     return "\n\n".join("\n".join(line.rstrip() for line in block) for block in blocks) + "\n"

@@ -143,7 +143,8 @@ class MessageSets:
 
         The tuple is `(message ID << top, mask_of(message ID), ID of the set without that message)`.
         """
-        choices, messages = [], self.items[set_id]
+        choices = []
+        messages = self.items[set_id]
         for index, message_id in enumerate(messages):
             if not index or messages[index - 1] != message_id:
                 remaining = self.intern_set((*messages[:index], *messages[index + 1 :]))

@@ -72,7 +72,8 @@ def _find_pending_at_node(
     participants: Participants, state: DirectoryState, model: NodeModel
 ) -> str:
     name = NodeName(participants.nodes[model.index])
-    record, listed = state.nodes.get(name), state.copies_at.get(name, {})
+    record = state.nodes.get(name)
+    listed = state.copies_at.get(name, {})
     if model.machine is None:
         if record is not None and record.alive:
             return f"the failure of {name} is undetected"

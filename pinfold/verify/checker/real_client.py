@@ -177,7 +177,8 @@ def _start_instruction(
     value = _build_operation(participants, model, instruction)
     if instruction.variable:
         application.variables = application.variables | {instruction.variable: None}
-    model, sends = evolve(model, line=model.line + 1), []
+    model = evolve(model, line=model.line + 1)
+    sends = []
     for index, item in enumerate(value if isinstance(value, list) else [value] if value else []):
         op = Do(item) if isinstance(item, commands.Body | commands.Batch) else item
         written = getattr(op, "checksums", getattr(getattr(op, "request", None), "checksums", ()))
@@ -205,7 +206,8 @@ def _start_instruction(
 
 def _releases(application: Application, op: Op, hold: HoldId) -> bool:
     """Return whether the application gives up a hold by calling `op`."""
-    body, info = getattr(op, "body", op), application.machine.state.holds.get(hold)
+    body = getattr(op, "body", op)
+    info = application.machine.state.holds.get(hold)
     return any(
         isinstance(item, CloseSessionOp)
         or (isinstance(item, commands.ReleaseRequest) and info and info.request == item.request)
@@ -233,7 +235,8 @@ def _build_operation(
             instruction.expression, put=put, **application.variables
         )
     group = participants.specs[participants.groups.index(instruction.group)].group
-    node, pinned = NodeName(instruction.place), instruction.flag == "pinned"
+    node = NodeName(instruction.place)
+    pinned = instruction.flag == "pinned"
     return {
         "put": put(group, node=node, keep_pin=pinned),
         "get": GetGroup(group, near=node, keep_pin=pinned),
@@ -255,7 +258,8 @@ def _step_client(
     A violation is stored in the resulting state, so it is reported only if the action is taken.
     """
     after = evolve(application, machine=application.machine.copy(), running={**application.running})
-    after.needs_fault, after.reads = "", ()
+    after.needs_fault = ""
+    after.reads = ()
     ready = after.machine.step(event, after.now)
     try:
         check_client_step(application.machine.state, after.machine.state, event, ready)

@@ -58,7 +58,8 @@ class OrderedSchedule:
     """A filter that keeps a state's faults, and its other steps of the highest priority."""
 
     def __init__(self, list_all_steps: Callable[[int], list[Successor]], fault_first: bool) -> None:
-        self._list_all_steps, self._fault_first = list_all_steps, fault_first
+        self._list_all_steps = list_all_steps
+        self._fault_first = fault_first
 
     def successors(self, state: int) -> list[Successor]:
         steps = self._group_steps(state)
@@ -94,7 +95,8 @@ class OrderedSchedule:
 
     def _leads_back(self, start: int, timer: Successor) -> bool:
         """Return whether firing a timer whenever nothing is in flight leads back to `start`."""
-        state, seen = timer[0], set[int]()
+        state = timer[0]
+        seen = set[int]()
         while state != start and state not in seen and len(seen) < LOOKAHEAD_STEPS_MAX:
             seen.add(state)
             try:

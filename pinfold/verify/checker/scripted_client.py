@@ -227,7 +227,9 @@ def _build_command_body(
     participants: Participants, model: ClientModel, instruction: Instruction
 ) -> commands.Body | None:
     """Return an instruction's command, or None if the hold or move that it needs is missing."""
-    verb, place, flag = instruction.verb, NodeName(instruction.place), instruction.flag
+    verb = instruction.verb
+    place = NodeName(instruction.place)
+    flag = instruction.flag
     if verb == "release":
         return commands.ReleaseRequest("")
     if verb == "drain":

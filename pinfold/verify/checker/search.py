@@ -151,7 +151,9 @@ def explore(
     `progress` is called periodically with the number of states found, the number not yet expanded,
     and the depth. If `seconds_max` or `depth_max` is 0, there is no such limit.
     """
-    result, graph, started = SearchResult(), _StateGraph(), time.perf_counter()
+    result = SearchResult()
+    graph = _StateGraph()
+    started = time.perf_counter()
     deadline = started + seconds_max if seconds_max else 0.0
     gc_was_enabled = gc.isenabled()
     gc.disable()
@@ -200,12 +202,10 @@ def _search_breadth_first(
     depth_max: int,
     progress: Callable[[int, int, int], None] | None,
 ) -> None:
-    numbers, add_parent, add_start, add_target = (
-        graph.numbers,
-        graph.parents.append,
-        graph.starts.append,
-        graph.targets.append,
-    )
+    numbers = graph.numbers
+    add_parent = graph.parents.append
+    add_start = graph.starts.append
+    add_target = graph.targets.append
     successors = world.successors
     level = [world.initial()]
     _check_state(world, level[0])
@@ -263,7 +263,9 @@ def _search_breadth_first(
 def _record_violation(
     world: Explorable, graph: _StateGraph, result: SearchResult, message: str, invariant: str
 ) -> None:
-    result.outcome, result.what, result.invariant = CheckOutcome.SAFETY, message, invariant
+    result.outcome = CheckOutcome.SAFETY
+    result.what = message
+    result.invariant = invariant
     label = world.trying
     if graph.numbers:
         _record_path(world, graph, result, result.at)
@@ -321,7 +323,8 @@ def _check_liveness(world: Explorable, graph: _StateGraph, result: SearchResult)
     trapped = reaches.find(0)
     if trapped < 0:
         return
-    result.outcome, result.invariant = CheckOutcome.LIVENESS, "LIVE-1"
+    result.outcome = CheckOutcome.LIVENESS
+    result.invariant = "LIVE-1"
     result.what = (
         f"quiescence is unreachable: {why_not_quiescent(graph.get_state_by_number(trapped))}"
     )
@@ -335,7 +338,8 @@ def _propagate_reachability(graph: _StateGraph, reaches: bytearray) -> None:
     This iterates to a fixed point, and each round visits the latest states first. Most steps lead
     to states that were found later, so few rounds are needed.
     """
-    starts, targets = graph.starts, graph.targets
+    starts = graph.starts
+    targets = graph.targets
     unmarked = array(
         "I", [number for number in range(len(reaches) - 1, -1, -1) if not reaches[number]]
     )

@@ -125,7 +125,8 @@ def _describe_step(world: World, state: State, label: Label, fault: bool) -> dic
     The key "message" is the index in "network" of the step's message, or -1. The key "answers"
     lists the responses that clients receive in the step.
     """
-    participants, (description, (sent, received)) = world.participants, label
+    participants = world.participants
+    (description, (sent, received)) = label
     in_flight = state[world.fixed :]
     message_id = _message_id_of(description)
     return {
@@ -280,7 +281,8 @@ def _iter_candidate_commands(
 
 def describe_state(world: World, state: State) -> dict[str, Any]:
     """Return each participant's state as JSON. A crashed directory shows its durable state."""
-    step_cache, participants = world.step_cache, world.participants
+    step_cache = world.step_cache
+    participants = world.participants
     model = step_cache.directories.items[state[DIR]]
     record = model.durable_state if model.machine is None else model.machine.state
     assert record is not None

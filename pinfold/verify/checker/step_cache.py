@@ -82,7 +82,8 @@ class StepCache:
     @cached_method
     def spend_fault_budget(self, budget: int, fault: str) -> int:
         """Return the ID of the budget after one use of `fault`, or -1 if none is left."""
-        left, index = self.budgets.items[budget], FAULTS.index(fault)
+        left = self.budgets.items[budget]
+        index = FAULTS.index(fault)
         if not left[index]:
             return -1
         return self.intern_fault_budget((*left[:index], left[index] - 1, *left[index + 1 :]))

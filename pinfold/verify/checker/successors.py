@@ -33,7 +33,10 @@ from pinfold.verify.checker.storage_model import StoredBlocks
 from pinfold.verify.checker.world_file import WorldFile
 
 State = tuple[int, ...]
-DIR, DEPOSED, STORE, NODES = 0, 1, 2, 3
+DIR = 0
+DEPOSED = 1
+STORE = 2
+NODES = 3
 
 Successor = tuple[int, bool, Label]
 """`(packed state, whether the step is a fault, label)`."""
@@ -74,12 +77,12 @@ class SuccessorGenerator:
                 prod(limit + 1 for _, limit in file.faults).bit_length(),
             ]
         )
-        self.top, self.low = layout.top, layout.low
-        all_nodes, all_clients = range(NODES, self.clients), range(self.clients, self.budget)
-        self.nodes_mask, self.clients_mask = (
-            layout.mask_for_fields(all_nodes),
-            layout.mask_for_fields(all_clients),
-        )
+        self.top = layout.top
+        self.low = layout.low
+        all_nodes = range(NODES, self.clients)
+        all_clients = range(self.clients, self.budget)
+        self.nodes_mask = layout.mask_for_fields(all_nodes)
+        self.clients_mask = layout.mask_for_fields(all_clients)
         self.cluster_mask = layout.mask_for_fields(range(self.clients))
         self._idle_mask = layout.masks[DIR] | self.nodes_mask
         self._idle_mask |= layout.mask_for_fields(
@@ -133,11 +136,9 @@ class SuccessorGenerator:
         The caller must check the invariants of the states that it has not seen before.
         """
         steps: list[Successor] = []
-        add, send_delta, top = (
-            steps.append,
-            self.message_sets.compute_state_delta_for_sent_messages,
-            self.top,
-        )
+        add = steps.append
+        send_delta = self.message_sets.compute_state_delta_for_sent_messages
+        top = self.top
         packed_parts = state & self.low
         for changes, others in self._list_transitions_of_enabled_steps(packed_parts, state >> top):
             base = packed_parts | others << top
@@ -245,7 +246,8 @@ class SuccessorGenerator:
     @cached_method
     def _needs_repair(self, key: int, position: int) -> bool:
         """Return whether this node's heartbeat or inventory could repair something."""
-        machine, model = self.get_directory(key).machine, self.list_nodes(key)[position - NODES]
+        machine = self.get_directory(key).machine
+        model = self.list_nodes(key)[position - NODES]
         return machine is not None and quiescence.node_needs_repair(machine.state, model)
 
     @cached_method
@@ -286,7 +288,8 @@ class SuccessorGenerator:
 
         `duplicates` are delivered messages that also stay in flight.
         """
-        sent, received = (*label[1][0], *duplicates), label[1][1]
+        sent = (*label[1][0], *duplicates)
+        received = label[1][1]
         self.seen_kinds.add((self._classify_step(label[0]), fault))
         delta = sum([new[at] - parts[at] << self.layout.shifts[at] for at in new])
         budget = new.get(self.budget, parts[self.budget])
@@ -348,7 +351,8 @@ class SuccessorGenerator:
             yield self._make_change(parts, new | {self.budget: budget}, label, True, message_id)
 
     def _iter_directory_deliveries(self, parts: State, message_id: int) -> Iterator[Change]:
-        step_cache, budget = self.step_cache, parts[self.budget]
+        step_cache = self.step_cache
+        budget = parts[self.budget]
         if step_cache.directories.items[parts[DIR]].machine is not None:
             step = model_id, label, persisted = step_cache.deliver_to_directory(
                 parts[DIR], message_id
@@ -443,7 +447,8 @@ class SuccessorGenerator:
         )
 
     def _iter_directory_faults(self, parts: State) -> Iterator[Change]:
-        step_cache, budget = self.step_cache, parts[self.budget]
+        step_cache = self.step_cache
+        budget = parts[self.budget]
         yield from self._iter_directory_crash(parts, parts[DIR], budget, ("crash", "directory"))
         if step_cache.directories.items[parts[DIR]].uncommitted:
             description = ("crash after the commit", "directory")
@@ -515,8 +520,11 @@ class ResponseDelivery:
         fault: bool,
         label: Label,
     ) -> None:
-        self.generator, self.delta, self.sent = generator, delta, sent
-        self.fault, self.label = fault, label
+        self.generator = generator
+        self.delta = delta
+        self.sent = sent
+        self.fault = fault
+        self.label = label
         self.budget_after_drop = generator.step_cache.spend_fault_budget(budget, "drop")
         self.drop_delta = (
             self.budget_after_drop - budget << generator.layout.shifts[generator.budget]
@@ -538,7 +546,8 @@ class ResponseDelivery:
     def _compute_delivery_transitions(self, parts: State) -> list[Change]:
         generator = self.generator
         description, (sent, received) = self.label
-        after, outgoing = list(parts), self.sent
+        after = list(parts)
+        outgoing = self.sent
         for index, message_id in received:
             position = generator.clients + index
             after[position], replies = generator.step_cache.deliver_to_client(

@@ -67,7 +67,9 @@ class World:
         self.step_cache = StepCache(file)
         self.participants = self.step_cache.participants
         self.generator = generator = SuccessorGenerator(file, self.step_cache)
-        self.clients, self.budget, self.fixed = generator.clients, generator.budget, generator.fixed
+        self.clients = generator.clients
+        self.budget = generator.budget
+        self.fixed = generator.fixed
         self.packed = PackedWorld(self)
 
     @property
@@ -150,7 +152,8 @@ class PackedWorld:
         if world.file.ordered:
             self.successors = OrderedSchedule(self.successors, world.file.fault_first).successors
         mask = generator.layout.mask_for_fields
-        nodes, clients = range(NODES, generator.clients), range(generator.clients, generator.budget)
+        nodes = range(NODES, generator.clients)
+        clients = range(generator.clients, generator.budget)
         checks: list[tuple[list[int], Callable[[int], None]]] = [
             *[([DIR, STORE, *nodes], self._check_stores)] * bool(self.participants.stores),
             *[([DIR, at], partial(self._check_node, index)) for index, at in enumerate(nodes)],
@@ -187,7 +190,8 @@ class PackedWorld:
                 passed.add(pair)
 
     def _check_stores(self, state: int) -> None:
-        directory, generator = self.generator.get_directory(state), self.generator
+        directory = self.generator.get_directory(state)
+        generator = self.generator
         if directory.machine and directory.reference:
             damaged = {copy for node in generator.list_nodes(state) for copy in node.damaged}
             for name in map(NodeName, self.participants.stores):
@@ -198,7 +202,8 @@ class PackedWorld:
 
     def _check_node(self, index: int, state: int) -> None:
         directory = self.generator.get_directory(state)
-        node, name = self.generator.list_nodes(state)[index], self.participants.nodes[index]
+        node = self.generator.list_nodes(state)[index]
+        name = self.participants.nodes[index]
         if directory.machine and directory.reference:
             running = node.machine and not node.machine.state.fenced and node.machine.state.links[0]
             incarnation = running.incarnation if running else -1

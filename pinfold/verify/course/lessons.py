@@ -204,9 +204,11 @@ def detect_whether_lesson_code_is_edited(lesson: Lesson) -> tuple[str, int]:
     """
     text = (package_folder() / lesson.file).read_text(encoding="utf-8")
     if lesson.wrong in text and lesson.right not in text.replace(lesson.wrong, ""):
-        status, start = "broken", text.index(lesson.wrong)
+        status = "broken"
+        start = text.index(lesson.wrong)
     elif text.count(lesson.right) == 1:
-        status, start = "whole", text.index(lesson.right)
+        status = "whole"
+        start = text.index(lesson.right)
     else:
         return "changed", 0
     pairs = enumerate(zip(lesson.right, lesson.wrong, strict=False))
@@ -220,7 +222,8 @@ def detect_whether_lesson_code_is_edited(lesson: Lesson) -> tuple[str, int]:
 def model_check_lesson_world(name: str) -> LessonResult:
     """Model-check a world against the current code."""
     if name == LOCK:
-        started, found = time.perf_counter(), check_module(name)
+        started = time.perf_counter()
+        found = check_module(name)
         invariant = found.what.partition(":")[0] if found.steps else ""
         seconds = round(time.perf_counter() - started, 3)
         return LessonResult(
@@ -228,13 +231,12 @@ def model_check_lesson_world(name: str) -> LessonResult:
         )
     world: Explorable
     if name == SHELF:
-        world, format_step = ShelfWorld(), ShelfWorld().told
+        world = ShelfWorld()
+        format_step = ShelfWorld().told
     else:
         cluster_world = World(parse_world(name, OWN[name]) if name in OWN else load_world(name))
-        world, format_step = (
-            cluster_world.packed,
-            partial(format_step_summary, cluster_world.participants),
-        )
+        world = cluster_world.packed
+        format_step = partial(format_step_summary, cluster_world.participants)
     result = explore(world)
     trace = [format_step(label) for _, label in result.path]
     return LessonResult(

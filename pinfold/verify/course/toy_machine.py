@@ -49,7 +49,8 @@ class Shelf:
         self.record = record
 
     def step(self, event: Ask, now: int) -> Ready:
-        record, who = self.record, event.who
+        record = self.record
+        who = event.who
         if event.what == "write" and record.place is Place.EMPTY:
             after = Record(Place.WRITING, who)
         elif event.what == "end" and record.place is Place.WRITING and record.writer == who:

@@ -136,7 +136,8 @@ class _RecordingClient:
 
         The client accepted it if the request was pending before the step and no longer is.
         """
-        state, recorder = self._machine.state, self._recorder
+        state = self._machine.state
+        recorder = self._recorder
         if isinstance(event, answers.Answered):
             key = (int(event.session), event.sequence)
             if event.sequence in waiting and event.session == session:

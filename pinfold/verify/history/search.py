@@ -104,7 +104,9 @@ def may_have_acquired_hold(op: Op, hold: str) -> bool:
 
 def apply_operation(op: Op, model: GroupModel, context: SearchContext) -> GroupModel | None:
     """Return the model after `op`, or None if the response is impossible in this state."""
-    revision, epoch, seen_at = model.revision, model.epoch, model.epoch_seen_at
+    revision = model.revision
+    epoch = model.epoch
+    seen_at = model.epoch_seen_at
     if op.revision:
         if op.revision < revision or (op.effect and op.revision == revision):
             return None
@@ -117,7 +119,8 @@ def apply_operation(op: Op, model: GroupModel, context: SearchContext) -> GroupM
             or (op.revision and op.epoch > op.revision)
         ):
             return None
-        epoch, seen_at = op.epoch, max(seen_at, op.revision)
+        epoch = op.epoch
+        seen_at = max(seen_at, op.revision)
     holds = _apply_operation_to_holds(op, model, context)
     return None if holds is None else GroupModel(revision, epoch, seen_at, *holds)
 
@@ -126,7 +129,9 @@ HoldSets = tuple[frozenset[str], frozenset[str], frozenset[str]]
 
 
 def _apply_operation_to_holds(op: Op, model: GroupModel, context: SearchContext) -> HoldSets | None:
-    live, lost, ended = model.live, model.lost, model.ended
+    live = model.live
+    lost = model.lost
+    ended = model.ended
     this_hold = frozenset((op.hold,))
     if op.op == "evict" and op.outcome == "ok" and not op.waiting:
         broken = live & context.blocking_holds

@@ -168,7 +168,8 @@ def inject_bug_retired_are_no_heirs(patcher: Patcher) -> None:
         facts = gather(ctx, group, *args, **more)
         heir = ledger.find_copy(ctx.state.copies.get(group.id, ()), facts.promote)
         if heir and heir.role is Role.RETIRING:
-            facts.promote, facts.promote_store = NO_COPY, False
+            facts.promote = NO_COPY
+            facts.promote_store = False
         return facts
 
     patcher.wrap_function(ledger.gather_transition_inputs, ignore_retiring)
@@ -189,7 +190,9 @@ def inject_bug_aborts_keep_the_epoch(patcher: Patcher) -> None:
 def inject_bug_lost_source_ends_the_move(patcher: Patcher) -> None:
     def abort_move(old: Group, new: Group, copy: Copy | None) -> tuple[Group, Copy | None]:
         if new.target != NO_COPY:
-            new.state, new.target, new.reason = State.EVICTING, NO_COPY, Reason.LOST
+            new.state = State.EVICTING
+            new.target = NO_COPY
+            new.reason = Reason.LOST
         return new, copy
 
     patcher.edit_transition_result(transitions.remove_authoritative_copy, abort_move)

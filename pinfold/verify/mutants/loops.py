@@ -43,7 +43,8 @@ def inject_bug_late_answers_keep_their_holds(patcher: Patcher) -> None:
     tests=("test_cancelled_future_is_done_only_after_the_next_loop_iteration",),
 )
 def inject_bug_cancelled_calls_are_over_at_once(patcher: Patcher) -> None:
-    cancel, confirm_cancel = client.CallFuture.cancel, client.CallFuture.confirm_cancel
+    cancel = client.CallFuture.cancel
+    confirm_cancel = client.CallFuture.confirm_cancel
 
     def confirm_cancel_once(self: client.CallFuture) -> None:
         if not self.cancelled():
@@ -102,7 +103,8 @@ def inject_bug_any_disk_will_do(patcher: Patcher) -> None:
 )
 def inject_bug_ceilings_count_before_they_are_there(patcher: Patcher) -> None:
     def assume_ceiling_written(self: CeilingStore, pending_write: Any) -> Outcome:
-        self._ceiling, self._in_flight = pending_write.ceiling, None
+        self._ceiling = pending_write.ceiling
+        self._in_flight = None
         self._renew_at_revision = (self._meta.revision + pending_write.ceiling) // 2
         return Outcome.DONE
 

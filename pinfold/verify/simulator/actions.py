@@ -145,7 +145,8 @@ def put_copies(run: Run, client: int, group: int, which: int) -> None:
 
 def retire_node(run: Run, client: int, node: int, flag: int) -> None:
     """Crash a node for longer than its lease, then drain each dead node, or forget it if `flag`."""
-    world, names = run.world, run.world.shape.node_names
+    world = run.world
+    names = run.world.shape.node_names
     victim = names[node % len(names)]
     if f"node/{victim}" in world.members:
         world.crash_node(f"node/{victim}")
@@ -164,7 +165,8 @@ def pin_group(run: Run, client: int, group: int, policy: int, place: int) -> Non
     If `place` selects a node, pin any copy near that node. Otherwise pin the copy from the group's
     first put, which may no longer exist.
     """
-    group_id, near = SPECS[group].group, _select_location(run, place)
+    group_id = SPECS[group].group
+    near = _select_location(run, place)
     copy = run.first_copies.get(group_id, NO_COPY) if near in ("", STORE) else NO_COPY
     _submit_command(
         run,

@@ -172,10 +172,8 @@ class RunPlan:
             if not (missing_names := self.profile.list_missing_faults(count_faults(run))):
                 return
             if missing_names != targeted:
-                targeted, generator.table = (
-                    missing_names,
-                    build_action_table_favoring_faults(missing_names),
-                )
+                targeted = missing_names
+                generator.table = build_action_table_favoring_faults(missing_names)
             yield generator.next_action()
 
     def execute(self, generate: Callable[[Run], Iterator[Step]] | None = None) -> Run | Failure:
@@ -300,7 +298,9 @@ def run_all(
     `run_one` executes a plan, and `on_result` receives each result. No run starts after `seconds`,
     or with `stop_at_first` after a failure.
     """
-    outcomes, remaining, deadline = list[SimulationResult](), iter(plans), monotonic() + seconds
+    outcomes = list[SimulationResult]()
+    remaining = iter(plans)
+    deadline = monotonic() + seconds
     with make_worker_pool(jobs) if jobs > 1 else nullcontext() as pool:
         while (not outcomes or monotonic() < deadline) and (batch := list(islice(remaining, jobs))):
             for outcome in map(run_one, batch) if pool is None else pool.map(run_one, batch):
@@ -421,7 +421,8 @@ class RunTotals:
 
 def sum_results(outcomes: Sequence[SimulationResult]) -> RunTotals:
     """Add up the counts of several runs and merge their coverage."""
-    total, coverage = RunTotals(), Coverage()
+    total = RunTotals()
+    coverage = Coverage()
     for outcome in outcomes:
         total.runs += 1
         total.actions += outcome.actions
@@ -450,7 +451,8 @@ def format_summary(outcomes: Sequence[SimulationResult]) -> list[str]:
     """Format the totals of several runs as lines of text."""
     total = sum_results(outcomes)
     faults = ", ".join(f"{name} {count:,}" for name, count in sorted(total.faults.items()))
-    transitions, checks = len(total.rows_never_taken), len(total.checks_never_refused)
+    transitions = len(total.rows_never_taken)
+    checks = len(total.checks_never_refused)
     return [
         (
             f"{total.runs} runs, {total.actions:,} actions, {total.events:,} events, "

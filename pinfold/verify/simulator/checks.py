@@ -35,7 +35,8 @@ def check_stored_bytes(world: Cluster) -> None:
         world.model.stop_awaiting_node(name)
     world.model.check_bytes(STORE, world.remote.list_stored(), world.damaged, 0)
     for address, disk in world.disks.items():
-        name, process = address.removeprefix("node/").removesuffix("x"), world.members.get(address)
+        name = address.removeprefix("node/").removesuffix("x")
+        process = world.members.get(address)
         tiers = process.tiers.values() if process else [disk]
         state = process and process.machine.state
         world.model.check_bytes(
@@ -55,7 +56,8 @@ def check_recovered_state(world: Cluster, loaded: DirectoryState) -> Reference:
     """
     started = Directory(world.config, loaded.copy())
     started.start(0)
-    model, view = world.model.copy(), observe(world.config, started.state)
+    model = world.model.copy()
+    view = observe(world.config, started.state)
     if world.durable is not None:
         tables = ("purges", "tenants") if world.shape.memory else DURABLE
         matches = [

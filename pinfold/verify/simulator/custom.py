@@ -34,7 +34,8 @@ def register_custom_faults(path: Path | None) -> Iterator[dict[Action, int]]:
         else {_wrap_with_counter(fault): weight for fault, weight in _load_faults(path).items()}
     )
     for fault in faults:
-        ACTIONS[fault.__name__], FAULT_COUNTERS[fault] = fault, (fault.__name__,)
+        ACTIONS[fault.__name__] = fault
+        FAULT_COUNTERS[fault] = (fault.__name__,)
     try:
         yield faults
     finally:
@@ -52,7 +53,8 @@ def _load_faults(path: Path) -> dict[Action, int]:
         raise BadFaults(f"{path} must define FAULTS = {{function: weight}}")
     names = [*ACTIONS, "rest", *[fault.__name__ for fault in faults]]
     for fault, weight in faults.items():
-        name, parameters = fault.__name__, list(signature(fault).parameters)
+        name = fault.__name__
+        parameters = list(signature(fault).parameters)
         if names.count(name) > 1 or not name.isidentifier():
             raise BadFaults(f"{path}: the name {name} is taken or invalid; rename the function")
         if type(weight) is not int or not 1 <= weight <= WEIGHT_MAX:

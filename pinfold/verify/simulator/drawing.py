@@ -82,12 +82,17 @@ class Draw:
     """A source of random arguments for one client's call about group `number`."""
 
     def __init__(self, run: Run, client: str, rng: Rng, number: int, state: Any = None) -> None:
-        self.run, self.client, self.rng, self.number = run, client, rng, number
-        spec, world = SPECS[number], run.world
+        self.run = run
+        self.client = client
+        self.rng = rng
+        self.number = number
+        spec = SPECS[number]
+        world = run.world
         state = state or (world.directory and world.directory.state)
         group = state.groups.get(resolve_chunk(state, spec.group)) if state else None
         copies = [copy.id for copy in state.copies[group.id]] if state and group else []
-        nodes, held = world.shape.node_names, run.held[client].values()
+        nodes = world.shape.node_names
+        held = run.held[client].values()
         chain = tuple(each.group for each in SPECS[number:][:6])
         self.values: dict[str, Any] = VALUES | {
             name: values
@@ -123,7 +128,9 @@ class Draw:
         return kind(**given)
 
     def _draw_field(self, kind: type, field: Any) -> Any:
-        pick, name, spec = self.rng.pick, field.name, SPECS[self.number]
+        pick = self.rng.pick
+        name = field.name
+        spec = SPECS[self.number]
         if field.type == "bool":
             return not field.default
         if name == "spec":
@@ -144,7 +151,8 @@ class Draw:
         return tuple(value) if isinstance(value, list | range) else value
 
     def submit(self, kind: Any, timeout_ms: int) -> None:
-        run, client = self.run, self.client
+        run = self.run
+        client = self.client
         if kind in (calls.PutGroup, calls.BeginGroup):
             op = self.build(calls.PutGroup, checksums=(), data=(), begun=None)
             put = run.stream_put if kind is calls.BeginGroup else run.submit_call
@@ -166,7 +174,8 @@ class Draw:
 
 def prompt(run: Run, client: int, kind: int, which: int) -> None:
     """Look up a chain as an engine does, then read its cached chunks and put the others."""
-    name, chain = CLIENTS[client], SPECS[6 + 6 * kind :][: 1 + which % 6]
+    name = CLIENTS[client]
+    chain = SPECS[6 + 6 * kind :][: 1 + which % 6]
 
     def load_and_store(outcome: Any) -> None:
         hits = len(outcome.value.routes) if isinstance(outcome, calls.Done) else 0
@@ -181,10 +190,12 @@ def prompt(run: Run, client: int, kind: int, which: int) -> None:
 
 def send_request_and_hint(run: Run, client: int, node: int, dice: int) -> None:
     """Send a node a random request from the engine, or give a client a hint from its transport."""
-    rng, process = Rng(dice), select_node_process(run, node)
+    rng = Rng(dice)
+    process = select_node_process(run, node)
     copies = list(process.machine.state.copies.values()) if process else []
     if process and copies:
-        copy, kind = rng.pick(copies), rng.pick(get_args(requests.NodeRequest | requests.HaveRead))
+        copy = rng.pick(copies)
+        kind = rng.pick(get_args(requests.NodeRequest | requests.HaveRead))
         draw = Draw(run, CLIENTS[client], rng, GROUP_NUMBERS.get(copy.spec.group, 0))
         draw.values |= {
             "client": [ENGINE],
@@ -203,7 +214,8 @@ def send_request_and_hint(run: Run, client: int, node: int, dice: int) -> None:
 
 def call(run: Run, client: int, operation: int, timeout: int, dice: int) -> None:
     """Make a call with arguments drawn from `dice`, or several at once along a chain."""
-    world, rng = run.world, Rng(dice)
+    world = run.world
+    rng = Rng(dice)
     process = world.members.get(CLIENTS[client])
     if process is None:
         return

@@ -88,7 +88,8 @@ def _answer_scan(walk: Walker, missing: GroupId | None = None) -> None:
 
 def share_prefix_pins(walk: Walker) -> None:
     """Pin prefixes under a shared session name, lose copies, and release ranges of the pins."""
-    rng, keys = walk.rng, tuple([_pick_readable(walk) for _ in range(3)])
+    rng = walk.rng
+    keys = tuple([_pick_readable(walk) for _ in range(3)])
     for _ in range(2 - len(walk.state.named.get("pins", ()))):
         walk.step(commands.OpenSession(PROBE, walk.token, "pins", join=True))
     sessions = list(walk.state.named.get("pins", ())) or [walk.pick_session()]
@@ -140,7 +141,9 @@ def load_from_store(walk: Walker) -> None:
     if not walk.config.stores:
         disturb_move(walk)
         return
-    rng, key, session = walk.rng, _pick_readable(walk), walk.pick_session()
+    rng = walk.rng
+    key = _pick_readable(walk)
+    session = walk.pick_session()
     walk.send(
         session, commands.Move(key, STORE, True, deadline_ms=rng.pick((0, 500, 1_000, 2_000)))
     )
@@ -165,13 +168,16 @@ def load_from_store(walk: Walker) -> None:
 
 def disturb_move(walk: Walker) -> None:
     """Move a group that may have a replica, while its copies fail, leave and return."""
-    rng, key, session = walk.rng, _pick_readable(walk), walk.pick_session()
+    rng = walk.rng
+    key = _pick_readable(walk)
+    session = walk.pick_session()
     if rng.mostly(True, False):
         walk.send(session, commands.Replicate(key, NodeName(""), copies=rng.pick((0, 2))))
         finish_work(walk, key)
     walk.send(session, commands.Move(key, _pick_target(walk, key), True))
     for copy in [each for each in walk.state.copies.get(key, ()) if rng.random_below(3)]:
-        node, fault = walk.state.nodes.get(copy.node), rng.random_below(3)
+        node = walk.state.nodes.get(copy.node)
+        fault = rng.random_below(3)
         if node and fault == 0:
             walk.step(reports.Heartbeat(*walk.stamp(node), last=True))
             walk.send(
@@ -203,7 +209,8 @@ def disturb_move(walk: Walker) -> None:
 
 def purge_held_group(walk: Walker) -> None:
     """Run the passes of a purge while a pin keeps one of its groups."""
-    key, session = _pick_readable(walk), walk.pick_session()
+    key = _pick_readable(walk)
+    session = walk.pick_session()
     if type(walk.send(session, commands.Pin(key))) is answers.Pinned:
         name = walk.state.groups[key].spec.key
         walk.send(session, commands.Purge(name.tenant, name.model, name.model_revision))
@@ -215,7 +222,9 @@ def purge_held_group(walk: Walker) -> None:
 
 def put_under_pressure(walk: Walker) -> None:
     """Put a chain near its tenant's quota, or on a full node whose store may be failing."""
-    rng, session, key = walk.rng, walk.pick_session(), _pick_readable(walk)
+    rng = walk.rng
+    session = walk.pick_session()
+    key = _pick_readable(walk)
     if rng.random_below(2):
         slots = sum(c.slots for g, c in walk.list_copies() if g.spec.key.tenant == "t")
         quota = max(3, slots + rng.random_below(3)) * SLOT_BYTES
@@ -241,8 +250,11 @@ def put_under_pressure(walk: Walker) -> None:
 
 def reach_limits(walk: Walker) -> None:
     """Make requests that are exactly at a documented limit, or just beyond it."""
-    config, session, key = walk.config, walk.pick_session(), evolve(SPECS[6].key, prefix="limits")
-    spec, chars = commands.Spec(group_id(key), key, (1,)), config.key_chars_max
+    config = walk.config
+    session = walk.pick_session()
+    key = evolve(SPECS[6].key, prefix="limits")
+    spec = commands.Spec(group_id(key), key, (1,))
+    chars = config.key_chars_max
     names = key.tenant + key.model + key.model_revision + key.prefix
     details = key.root + spec.checksum + key.layout.dtype + key.layout.order
     for extra in 0, 1:
@@ -272,7 +284,8 @@ def reach_limits(walk: Walker) -> None:
 
 def restart_during_cleanup(walk: Walker) -> None:
     """Restart the directory just after a session and perhaps a node have ended."""
-    number, nodes = walk.pick_session(), walk.list_live_nodes()
+    number = walk.pick_session()
+    nodes = walk.list_live_nodes()
     walk.step(commands.CloseSession(walk.state.sessions[number].client, walk.token, number))
     if nodes[1:] and walk.rng.mostly(True, False):
         node = max(nodes, key=lambda each: len(walk.list_copies(each.name)))

@@ -56,12 +56,10 @@ from pinfold.verify.simulator.node_walk import NodeWalk
 from pinfold.verify.simulator.process import SimProcess
 from pinfold.verify.simulator.runs import branch, drain_runs, put_runs
 
-MESSAGES_LOST, MESSAGES_REPEATED, MESSAGES_OVERTAKEN, MESSAGES_CUT_OFF = (
-    "messages lost",
-    "messages repeated",
-    "messages overtaken",
-    "messages cut off",
-)
+MESSAGES_LOST = "messages lost"
+MESSAGES_REPEATED = "messages repeated"
+MESSAGES_OVERTAKEN = "messages overtaken"
+MESSAGES_CUT_OFF = "messages cut off"
 
 CLOCK_JUMPS_MS: Final = (-2_000, -200, 200, 1_200, 3_000, 8_000)
 """Sizes of clock jumps in ms. A negative jump sets the clock back."""
@@ -183,18 +181,18 @@ def crash_all_processes(run: Run, length: int) -> None:
 @set_action_name("other_disk")
 def restart_node_with_foreign_disk(run: Run, node: int, length: int) -> None:
     """Restart a node with a disk from another cluster, and restore its own disk later."""
-    world, names = run.world, run.world.shape.node_names
+    world = run.world
+    names = run.world.shape.node_names
     process = world.members.get(f"node/{names[node % len(names)]}")
     if process is None:
         return
-    own_disk, foreign_disk = (
-        world.disks[process.address],
-        SimTier(world.counts, world.damaged, durable=True),
-    )
+    own_disk = world.disks[process.address]
+    foreign_disk = SimTier(world.counts, world.damaged, durable=True)
     if own_disk.mark in ("", FOREIGN_MARK):
         return
     foreign_disk.mark = FOREIGN_MARK
-    data, foreign_instance = make_group_blocks(0, 0), Instance(FOREIGN_COPY, Tier.SSD)
+    data = make_group_blocks(0, 0)
+    foreign_instance = Instance(FOREIGN_COPY, Tier.SSD)
     foreign_disk.write(foreign_instance, SPECS[0], range(len(data)), compute_checksums(data), data)
     foreign_disk.verify(foreign_instance, SPECS[0], compute_manifest(0, 0))
     world.disks[process.address] = foreign_disk
@@ -302,11 +300,13 @@ def redeploy(run: Run, kind: int) -> None:
 
 def resize_node(run: Run, node: int, which: int) -> None:
     """Restart a node with other capacities. It must keep its files for the directory to evict."""
-    world, process = run.world, select_node_process(run, node)
+    world = run.world
+    process = select_node_process(run, node)
     if process is None or process.address == DUPLICATE_NODE or not world.shape.ssd:
         return
     run.count("nodes resized")
-    name, sizes = process.machine.config.name, (3, 4, 8, 16)
+    name = process.machine.config.name
+    sizes = (3, 4, 8, 16)
     world.resized[name] = evolve(world.shape, dram=sizes[which // 4], ssd=sizes[which % 4])
     world.crash_node(process.address)
     disk = world.disks[process.address]
@@ -391,7 +391,8 @@ def crash_process_between_outputs(run: Run, kind: int, node: int, which: int, le
         else:
             crash_client(run, kind - 2, length)
 
-    victim.outputs_until_crash, victim.on_crash = which % 4, crash_process
+    victim.outputs_until_crash = which % 4
+    victim.on_crash = crash_process
 
 
 def pause_node(run: Run, node: int, length: int) -> None:
@@ -558,7 +559,8 @@ def start_or_lift_copy_quarantine(run: Run, node: int, which: int) -> None:
 
 def signal(run: Run, client: int, node: int, dice: int) -> None:
     """Take random walks from the states of the directory and a node, then send unusual messages."""
-    directory, process = run.world.directory, select_node_process(run, node)
+    directory = run.world.directory
+    process = select_node_process(run, node)
     if directory and run.world.model.view.term == directory.state.meta.term:
         DirectoryWalk(run, directory, Rng(dice)).run()
     if process:

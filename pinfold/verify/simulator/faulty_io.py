@@ -74,7 +74,9 @@ class Clock:
 
     def adjust(self, now: int, *, jump: int = 0, rate: int = 0) -> None:
         """At virtual time `now`, shift the clock by `jump` ms and set its `rate` (0: unchanged)."""
-        self.local, self.since, self.rate = self.local_time(now) + jump, now, rate or self.rate
+        self.local = self.local_time(now) + jump
+        self.since = now
+        self.rate = rate or self.rate
 
 
 _COUNTER_BY_FAULT = {
@@ -130,7 +132,9 @@ class SimStore(MemoryStore):
         return rival
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
-        records, old, self.predecessor = super().scan(), self.predecessor, None
+        records = super().scan()
+        old = self.predecessor
+        self.predecessor = None
         with suppress(StoreError):
             if old is not None and old.commit(()) is Outcome.DONE:
                 raise InvariantViolation(
@@ -140,7 +144,8 @@ class SimStore(MemoryStore):
 
     def _make_handle(self, medium: MemoryMedium) -> Self:
         handle = super()._make_handle(medium)
-        handle.counts, handle.on_commit = self.counts, self.on_commit
+        handle.counts = self.counts
+        handle.on_commit = self.on_commit
         return handle
 
     @property
@@ -221,7 +226,8 @@ class SimEraser:
         self, tiers: list[SimTier], schedule: Callable[[Callable[[], None]], None]
     ) -> None:
         self.erased = self._requested = 0
-        self._tiers, self._schedule = tiers, schedule
+        self._tiers = tiers
+        self._schedule = schedule
 
     def request(self, revision: int) -> None:
         def erase() -> None:

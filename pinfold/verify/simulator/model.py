@@ -82,7 +82,8 @@ def make_group_spec(number: int) -> commands.Spec:
     chains of six with various tenants, models and revisions.
     """
     length, count = (3, 1 + number % 3) if number < GROUPS else (6, 1)
-    chain, root = number // 6, f"g{number - number % length}"
+    chain = number // 6
+    root = f"g{number - number % length}"
     owner = "tu"[chain % 2], ("m", "m2")[chain // 3], ("1", "2#a")[chain // 2 % 2]
     key = Key(*owner, Layout(), f"g{number}", count, root=root)
     parent = make_group_spec(number - 1).group if number % length else None
@@ -241,16 +242,23 @@ class Run:
 
     def replace_cluster(self) -> None:
         """Start an empty cluster and a new model. Only the running clients keep their state."""
-        old, versions = self.world, self.versions
+        old = self.world
+        versions = self.versions
         self.check_history()
         clients = [process for process in old.clients() if process.address in CLIENTS]
         for process in clients:
             process.loop.driver.handle(ClusterReplaced(), process.now_ms())
-        held, answers = self.held, self.answers
+        held = self.held
+        answers = self.answers
         Run.__init__(self, old.shape)
-        self.versions, self.answers, world = versions, answers, self.world
+        self.versions = versions
+        self.answers = answers
+        world = self.world
         world.model.offers = old.model.offers
-        world.now, world.steps, world.trace, world.boots = old.now, old.steps, old.trace, old.boots
+        world.now = old.now
+        world.steps = old.steps
+        world.trace = old.trace
+        world.boots = old.boots
         world.counts.by_name = old.counts.by_name
         world.settle()
         self.start()
@@ -332,7 +340,8 @@ class Run:
         self, call: PendingCall, group: GroupId, blocks: Any, checksums: Any
     ) -> None:
         """Check the content that a get or put has ended with, and note that its client saw it."""
-        model, key = self.world.model, (call.client, call.incarnation, group)
+        model = self.world.model
+        key = (call.client, call.incarnation, group)
         at = model.check_read(group, blocks, checksums, call.since)
         seen = at, model.history[group][at][0]
         self.newest_seen[key] = max(self.newest_seen.get(key, seen), seen)

@@ -40,14 +40,17 @@ class MonitoredMachine:
         self._model = world.stale_model if process is world.deposed else world.model
 
     def step(self, event: Any, now: int) -> Ready:
-        world, process, machine = self._world, self._process, self._process.machine
+        world = self._world
+        process = self._process
+        machine = self._process.machine
         world.count_step()
         model = self._model if getattr(process.loop, "has_term", False) else None
         if model:
             follow_term(model, machine)
         before = machine.state.copy()
         ready: Ready = self._machine.step(event, now)
-        after, is_deposed = machine.state, process is world.deposed
+        after = machine.state
+        is_deposed = process is world.deposed
         world.trace.record_event(
             world.now, process.address + " (deposed)" * is_deposed, event, ready
         )

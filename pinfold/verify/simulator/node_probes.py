@@ -25,8 +25,11 @@ def check_ignored(node: Node, stale: list[Any], now: int) -> None:
 
 def list_stale_events(node: Node) -> list[Any]:
     """Return events about a past incarnation, another process, or something unknown."""
-    link, name, peer = node.state.links[0], node.config.name, NodeName("unknown")
-    old, other = (0, link.term, link.incarnation - 1), (0, link.term, name, "other")
+    link = node.state.links[0]
+    name = node.config.name
+    peer = NodeName("unknown")
+    old = (0, link.term, link.incarnation - 1)
+    other = (0, link.term, name, "other")
     return [
         orders.Order(*old, link.number + 1, orders.Free(NO_COPY)),
         orders.HeartbeatSeen(*old, True),
@@ -58,7 +61,8 @@ def list_stale_events(node: Node) -> list[Any]:
 
 def check_exit(node: Node, now: int) -> None:
     """LEASE-2: a node that exits gives up its lease, unless it has none."""
-    ready, state = node.copy().end(now), node.state
+    ready = node.copy().end(now)
+    state = node.state
     sent = [(type(each.message), getattr(each.message, "last", None)) for each in ready.send]
     expected = [(reports.Heartbeat, True)] * (state.links[0].registered and not state.fenced)
     require(sent == expected and ready.alarm is None, "LEASE-2", f"an exit sends {sent}")
@@ -67,7 +71,8 @@ def check_exit(node: Node, now: int) -> None:
 def check_capacity(config: NodeConfig, scale: int) -> None:
     """CAP-1: a node withholds one group per smaller tier, by default a sixteenth of its space."""
     tiers = tuple([evolve(room, slots=room.slots * scale) for room in config.tiers])
-    config, sizes = evolve(config, tiers=tiers, group_slots=0), sorted(t.slots for t in tiers)
+    config = evolve(config, tiers=tiers, group_slots=0)
+    sizes = sorted(t.slots for t in tiers)
     group = min(sizes[-1], 2**29 // SLOT_BYTES, max(8, sum(sizes) // 16) if sizes[1:] else sizes[0])
     capacity = sizes[-1] + sum(max(0, size - group) for size in sizes[:-1])
     is_right = (config.group_slots, config.capacity) == (group, capacity)

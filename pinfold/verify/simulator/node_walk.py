@@ -67,7 +67,9 @@ def _hash(spec: Spec) -> bytes:
 
 class NodeWalk:
     def __init__(self, node: Node, now: int, rng: Rng) -> None:
-        self.node, self.now, self.rng = node.copy(), now, rng
+        self.node = node.copy()
+        self.now = now
+        self.rng = rng
         self.taken: list[Any] = []
         self.orders: list[Any] = []
         self.is_calm = not rng.random_below(4)
@@ -129,7 +131,8 @@ class NodeWalk:
 
     def _restart(self) -> None:
         """Continue with a new process, which finds some files."""
-        config, rng = self.node.config, self.rng
+        config = self.node.config
+        rng = self.rng
         if self.is_calm or not rng.random_below(6):  # the default settings
             rooms = TierRoom(Tier.HBM, 3), TierRoom(Tier.DRAM, 5), TierRoom(Tier.SSD, 9, slab=False)
             config = NodeConfig(
@@ -171,7 +174,8 @@ class NodeWalk:
 
     def _make_copy(self) -> Copy:
         """Return a copy that the node does not have."""
-        spec, key = self.rng.pick(SPECS[:8]), CopyId(0, 2**41 + len(self.taken), 0)
+        spec = self.rng.pick(SPECS[:8])
+        key = CopyId(0, 2**41 + len(self.taken), 0)
         return Copy(key, spec, Condition.RESERVED, (), _hash(spec))
 
     def _pick_copy(self) -> Copy:
@@ -182,7 +186,8 @@ class NodeWalk:
         return self.rng.pick([*copies, *copies, self._make_copy()])
 
     def _find_file(self) -> Any:
-        rng, copy = self.rng, self._make_copy()
+        rng = self.rng
+        copy = self._make_copy()
         key = rng.mostly(copy.id, *[k for k, v in self.node.state.copies.items() if not v.store])
         key = rng.pick(
             [
@@ -194,7 +199,8 @@ class NodeWalk:
                 ],
             ]
         )
-        checksums, is_compared = rng.pick(((), _list_checksums(copy.spec))), rng.pick((True, False))
+        checksums = rng.pick(((), _list_checksums(copy.spec)))
+        is_compared = rng.pick((True, False))
         found = events.InstanceFound(
             key, copy.spec, copy.manifest, Tier.SSD, is_compared, checksums
         )
@@ -206,9 +212,14 @@ class NodeWalk:
         return events.Tick()
 
     def _order(self) -> Any:
-        rng, state, link = self.rng, self.node.state, self.node.state.links[0]
-        new, old, store = self._make_copy(), self._pick_copy(), rng.mostly(STORE, NodeName("s9"))
-        tier, deadline_ms = rng.pick([Tier.DRAM, *state.slots]), rng.mostly(2_000, 0, 30)
+        rng = self.rng
+        state = self.node.state
+        link = self.node.state.links[0]
+        new = self._make_copy()
+        old = self._pick_copy()
+        store = rng.mostly(STORE, NodeName("s9"))
+        tier = rng.pick([Tier.DRAM, *state.slots])
+        deadline_ms = rng.mostly(2_000, 0, 30)
         data = new.id, new.spec, new.manifest, CopyId(0, 1, 0)
         source = rng.pick([old, *[each for each in state.copies.values() if each.manifest]])
         manifest = rng.mostly(source.manifest or b"?", b"?")
@@ -239,14 +250,18 @@ class NodeWalk:
         return orders.Order(0, link.term, link.incarnation, number, body)
 
     def _request(self) -> Any:
-        rng, copy, guards = self.rng, self._pick_copy(), self.node.state.guards
-        whole, token = tuple(range(len(copy.spec.sizes))), f"walk{len(self.taken)}"
+        rng = self.rng
+        copy = self._pick_copy()
+        guards = self.node.state.guards
+        whole = tuple(range(len(copy.spec.sizes)))
+        token = f"walk{len(self.taken)}"
         blocks = rng.mostly(
             rng.pick((whole, whole, whole[:1], whole[-1:])), (), (-1,), (len(whole),)
         )
         checksums = rng.mostly(tuple([at + 1 for at in blocks]), (), (0,) * len(blocks))
         head = rng.mostly(copy.writer or PROBE, PEER), token, copy.id
-        manifest, is_writing = rng.mostly(_hash(copy.spec), b"?"), not copy.manifest
+        manifest = rng.mostly(_hash(copy.spec), b"?")
+        is_writing = not copy.manifest
         data = rng.mostly((), (b"",) * len(blocks), (b"",) * 4)
         write = requests.Write(*head, blocks, checksums, data, rng.mostly(manifest, b""))
         read = requests.Read(*head, blocks, rng.mostly(False, True), rng.mostly(False, True))
@@ -272,7 +287,8 @@ class NodeWalk:
 
     def _interrupt(self) -> Any:
         """Free a copy, or abort its write, while a storage operation uses it."""
-        state, link = self.node.state, self.node.state.links[0]
+        state = self.node.state
+        link = self.node.state.links[0]
         keys = [
             key
             for op in state.ops.values()
@@ -292,15 +308,18 @@ class NodeWalk:
 
     def _put(self) -> Any:
         """Reserve a copy, and return the write of all its blocks."""
-        copy, link = self._make_copy(), self.node.state.links[0]
+        copy = self._make_copy()
+        link = self.node.state.links[0]
         order = orders.Reserve(copy.id, copy.spec, self.node.config.tiers[0].tier, PROBE)
         self._step(orders.Order(0, link.term, link.incarnation, link.number + 1, order))
-        blocks, checksums = tuple(range(len(copy.spec.sizes))), _list_checksums(copy.spec)
+        blocks = tuple(range(len(copy.spec.sizes)))
+        checksums = _list_checksums(copy.spec)
         return requests.Write(PROBE, str(copy.id), copy.id, blocks, checksums, (), copy.manifest)
 
     def _read(self) -> Any:
         """Return a read of one block or a prefetch, preferably of files."""
-        rng, state = self.rng, self.node.state
+        rng = self.rng
+        state = self.node.state
         if not (keys := [*state.lru.get(Tier.SSD, ()), *state.spares.get(Tier.SSD, ())]):
             return None
         key = rng.pick(keys)
@@ -316,7 +335,8 @@ class NodeWalk:
 
     def _complete(self) -> Any:
         """Return the result of a running storage operation."""
-        rng, state = self.rng, self.node.state
+        rng = self.rng
+        state = self.node.state
         if not state.ops:
             return None
         op = rng.pick(list(state.ops.values()))
@@ -356,14 +376,13 @@ class NodeWalk:
         return results[op.kind]
 
     def _answer_fetch(self) -> Any:
-        rng, state = self.rng, self.node.state
+        rng = self.rng
+        state = self.node.state
         if not state.fetch_tokens:
             return None
         job = state.jobs[rng.pick(list(state.fetch_tokens.values()))]
-        spec, head = (
-            state.copies[job.copy].spec,
-            (NodeName("peer"), job.token, rng.mostly(job.source_copy, NO_COPY)),
-        )
+        spec = state.copies[job.copy].spec
+        head = (NodeName("peer"), job.token, rng.mostly(job.source_copy, NO_COPY))
         asked = tuple([at for at in range(len(spec.sizes)) if job.requested_mask >> at & 1])
         blocks = rng.mostly(rng.pick((asked, asked[-1:])), (0,), (9,))
         checksums = rng.mostly(tuple([at + 1 for at in blocks]), (), (0,) * len(blocks))
@@ -384,7 +403,9 @@ class NodeWalk:
 
     def _notify(self) -> Any:
         """Return a notice of the directory, which may be stale or for another process."""
-        rng, node, link = self.rng, self.node, self.node.state.links[0]
+        rng = self.rng
+        node = self.node
+        link = self.node.state.links[0]
         term, incarnation = (n + rng.mostly(0, -1, 1) for n in (link.term, link.incarnation))
         head = 0, term, node.config.name, rng.mostly(node.boot, "other")
         heard = tuple(node.state.unacked_facts.values())[:2]
@@ -402,7 +423,9 @@ class NodeWalk:
         return rng.pick(notices)
 
     def _disturb(self) -> Any:
-        rng, state, copy = self.rng, self.node.state, self._pick_copy()
+        rng = self.rng
+        state = self.node.state
+        copy = self._pick_copy()
         usual = [
             events.ProcessExited(OWNERS[0]),
             events.RegistrationWithdrawn(OWNERS[1]),

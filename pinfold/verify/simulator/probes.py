@@ -121,7 +121,8 @@ def explained_by(steps: list[Any], describe: Callable[[Any], str] = str) -> Iter
 
 
 def _list_commands(group: Described, locations: list[NodeName]) -> list[Any]:
-    key, copies = group.spec.chunks[-1], [copy.copy for copy in group.copies]
+    key = group.spec.chunks[-1]
+    copies = [copy.copy for copy in group.copies]
     return [
         commands.Create(group.spec),
         commands.Ref(key),

@@ -92,7 +92,8 @@ class SimProcess:
 
     def request_stop(self) -> None:
         """Ask the process to stop gracefully, as SIGTERM does."""
-        self.stop_reason, self.stop_pending = "SIGTERM", True
+        self.stop_reason = "SIGTERM"
+        self.stop_pending = True
 
     def run_iteration(self, iteration: Callable[[], int | None]) -> None:
         """Run one loop iteration, or the loop's startup, and account for its duration.
@@ -103,7 +104,8 @@ class SimProcess:
         try:
             self.exit_code = iteration()
         finally:
-            self.busy_until, self._spent_ms = self._now() + self._spent_ms, 0
+            self.busy_until = self._now() + self._spent_ms
+            self._spent_ms = 0
 
     def flush_outputs(self) -> bool:
         """Send the last iteration's outputs. Return False if the process crashed partway."""

@@ -120,7 +120,8 @@ def _list_cleanup_blockers(run: Run) -> list[str]:
     for process in run.world.nodes():
         blockers += _compare_slot_usage(directory, process.machine)
     if run.world.shape.with_store:
-        listed, stored = set(directory.copies_at.get(STORE, ())), set(run.world.remote.copies())
+        listed = set(directory.copies_at.get(STORE, ()))
+        stored = set(run.world.remote.copies())
         blockers += [
             f"the store has the orphaned object {copy}" for copy in sorted(stored - listed)
         ]
@@ -147,7 +148,8 @@ def _compare_slot_usage(directory: DirectoryState, node: Any) -> list[str]:
 
 
 def _get_holder_id(run: Run, process: Any) -> Owner:
-    name, tenant = process.machine.config.session_name, run.world.shape.tenant
+    name = process.machine.config.session_name
+    tenant = run.world.shape.tenant
     return f"{tenant}/{name}".lstrip("/") if name else SessionId(process.machine.state.session.id)
 
 
@@ -155,7 +157,9 @@ def check_clients_and_directory_agree_on_holds(run: Run) -> None:
     """Check that callers, clients and the directory agree on all holds (HOLD-1, HOLD-2)."""
     directory = run.directory_state
     for process in run.world.clients():
-        machine, client, owner = process.machine, process.address, _get_holder_id(run, process)
+        machine = process.machine
+        client = process.address
+        owner = _get_holder_id(run, process)
         recorded = {hold.id: hold for hold in iter_holds(directory, owner)}
         live = {hold for hold in recorded if not recorded[hold].lost}
         client_holds = set(machine.state.holds)
@@ -201,7 +205,8 @@ def check_pinned_copies_readable(run: Run) -> None:
 
     def poll_reads(run: Run) -> list[str]:
         for hold in [hold for hold in reads if hold in outcomes]:
-            (client, held), outcome = reads.pop(hold), outcomes.pop(hold)
+            (client, held) = reads.pop(hold)
+            outcome = outcomes.pop(hold)
             if isinstance(outcome, Done) or not _should_be_readable(run.directory_state, run, held):
                 continue
             # These mean only that the client stopped trying the node, or did not start.

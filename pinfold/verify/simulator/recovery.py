@@ -54,7 +54,9 @@ def restore_metadata(world: World, backup: SimStore | None, model: Reference | N
 
 def _reopen_without_latency(world: World, store: SimStore) -> None:
     store.reopen()
-    store.counts, store.on_commit, store.block_caller = world.counts, int, lambda ms: None
+    store.counts = world.counts
+    store.on_commit = int
+    store.block_caller = lambda ms: None
 
 
 def roll_back_metadata(world: World, backup: SimStore, model: Reference, duration_ms: int) -> None:
@@ -64,7 +66,8 @@ def roll_back_metadata(world: World, backup: SimStore, model: Reference, duratio
     it, because it promises clients nothing until then.
     """
     world.crash_directory()
-    world.store, world.is_rolled_back = backup.copy(), True
+    world.store = backup.copy()
+    world.is_rolled_back = True
     _reopen_without_latency(world, world.store)
     old = Directory.load(world.store.load())
     world.stale_model = model = model.copy()
@@ -81,7 +84,9 @@ def roll_back_metadata(world: World, backup: SimStore, model: Reference, duratio
                 if any(copy.revision in newer for copy in node.state.copies):
                     raise make_violation("DUR-1", f"a rolled-back directory has accepted {name}")
     world.counts.increment("rollbacks detected", bool(state.halted))
-    world.deposed, world.stale_model, world.is_rolled_back = None, None, False
+    world.deposed = None
+    world.stale_model = None
+    world.is_rolled_back = False
     world.wire.remove(DIRECTORY)
     world.store.sync()
     restore_metadata(world, world.store, model)

@@ -65,10 +65,12 @@ class RecoveryDrill(Walker):
 
     def _write_files(self) -> None:
         """Store the recorded copies, and newer ones with the same or with another content."""
-        rng, contents = self.rng, dict[GroupId, bytes]()
+        rng = self.rng
+        contents = dict[GroupId, bytes]()
 
         def write(name: NodeName, key: CopyId, spec: commands.Spec, content: bytes) -> None:
-            tier, contents[spec.group] = Tier.REMOTE_SSD if name == STORE else Tier.SSD, content
+            tier = Tier.REMOTE_SSD if name == STORE else Tier.SSD
+            contents[spec.group] = content
             self.files[name][key] = InventoryEntry(
                 key, Condition.VERIFIED, content, tier, spec.slots, spec
             )
@@ -113,7 +115,8 @@ class RecoveryDrill(Walker):
             )
         for event in harmless + evidence:
             after = self.directory.copy()
-            ready, reason = after.step(event, self.now), after.state.halted
+            ready = after.step(event, self.now)
+            reason = after.state.halted
             is_right = (
                 name in reason and "pinfold restore" in reason and not ready.send
                 if event in evidence
@@ -127,10 +130,8 @@ class RecoveryDrill(Walker):
     def _check_restore(self, *, adopt: bool) -> None:
         """COPY-2: a restore recovers each key's newest content, and deletes all other files."""
         self.reload()
-        last, beyond = (
-            self.state.meta.revision,
-            restoration.revision_upper_bound_for_time(UNIX_TIME + 1),
-        )
+        last = self.state.meta.revision
+        beyond = restoration.revision_upper_bound_for_time(UNIX_TIME + 1)
         if not self.rng.random_below(4):  # the metadata is lost
             self.tables = {name: {} for name in self.tables}
             self.directory = Directory(self.config, Directory.blank("drill"))
@@ -210,10 +211,8 @@ class RecoveryDrill(Walker):
     def _check_unfinished_copies(self, node: Node) -> None:
         """COPY-2: adoption waits for a file that cannot be read, and frees an abandoned write."""
         for tier, slots in (Tier.SSD, 0), (Tier.SSD, 1), (Tier.HBM, 0):
-            entry, after = (
-                InventoryEntry(CopyId(0, 1, 7), Condition.RESERVED, b"", tier, slots),
-                self.directory.copy(),
-            )
+            entry = InventoryEntry(CopyId(0, 1, 7), Condition.RESERVED, b"", tier, slots)
+            after = self.directory.copy()
             ready = after.step(reports.Inventory(*self.stamp(node), 1, 0, 1, (entry,)), self.now)
             is_unread = (tier, slots) == (Tier.SSD, 0)
             is_right = is_awaited(after.state, node.name) == is_unread != bool(ready.send)
@@ -226,7 +225,8 @@ class RecoveryDrill(Walker):
 
     def _execute(self, order: orders.Order) -> None:
         (node,) = [n for n in self.list_live_nodes() if n.incarnation == order.incarnation]
-        body, self.numbers[node.name] = order.body, order.number
+        body = order.body
+        self.numbers[node.name] = order.number
         if isinstance(body, orders.Free | orders.FreeObject):
             is_used = any(c.id == body.copy and c.role <= REPLICA for _, c in self.list_copies())
             require(not is_used, "COPY-2", f"{body.copy} is adopted and deleted")
@@ -247,7 +247,8 @@ class RecoveryDrill(Walker):
             for key, entry in sorted(self.files[node.name].items())
             if key in asked.copies or not asked.page
         )
-        head, snapshot = (*self.stamp(node)[:3], self.numbers[node.name]), len(self.taken)
+        head = (*self.stamp(node)[:3], self.numbers[node.name])
+        snapshot = len(self.taken)
         parts = [entries] if asked.page or self.rng.random_below(2) else [entries[:2], entries[2:]]
         for at, part in enumerate(parts):
             self.step(reports.Inventory(*head, snapshot, at, len(parts), part, page=asked.page))

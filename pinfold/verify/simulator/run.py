@@ -329,7 +329,8 @@ def shrink_failure(
     `rerun` executes a list of actions. A shorter list is kept if it fails in the same way. After
     `seconds`, the shortest failure so far is returned.
     """
-    best, deadline = failure, monotonic() + seconds
+    best = failure
+    deadline = monotonic() + seconds
     size = max(1, len(best.steps) // 2)
     while size:
         start = 0

@@ -34,7 +34,8 @@ def _pick_stretch(rng: Rng) -> list[commands.Spec]:
 
 def put_runs(run: Run, client: int, dice: int) -> None:
     """Put a stretch of a chain in one call, often with the bytes of an earlier put."""
-    rng, process = Rng(dice), run.world.members.get(CLIENTS[client])
+    rng = Rng(dice)
+    process = run.world.members.get(CLIENTS[client])
     if process is None:
         return
     options: dict[str, Any] = {
@@ -67,15 +68,19 @@ def drain_runs(run: Run, client: int, kind: int) -> None:
 def overlap_runs(walk: Walker) -> None:
     """Write a run, its head and one of its chunks, with a hold or an eviction in between."""
     assert walk.model is not None
-    rng, session, specs = walk.rng, walk.pick_session(), _pick_stretch(walk.rng)[:3]
-    chunks, version = tuple([spec.group for spec in specs]), rng.random_below(2)
+    rng = walk.rng
+    session = walk.pick_session()
+    specs = _pick_stretch(walk.rng)[:3]
+    chunks = tuple([spec.group for spec in specs])
+    version = rng.random_below(2)
     numbers = [GROUP_NUMBERS[chunk] for chunk in chunks]
     for number in numbers:
         walk.model.offer(SPECS[number], compute_checksums(make_group_blocks(number, version)))
     manifests = b"".join([compute_manifest(number, version) for number in numbers])
     run = make_run_spec(specs[0], chunks, manifests)
     names = tuple([(spec.key.prefix, spec.key.tokens, spec.key.root) for spec in specs])
-    node, wait = rng.pick([NodeName(""), *walk.state.nodes]), rng.pick((False, True))
+    node = rng.pick([NodeName(""), *walk.state.nodes])
+    wait = rng.pick((False, True))
     put = commands.Create(run, node, pin=False, wait=wait, names=names, copies=rng.mostly(1, 5))
     for spec in (
         evolve(run, group=chunks[0]),

@@ -49,8 +49,10 @@ def _check_puts(run: Run) -> None:
 
 def _check_slow_and_hung_store(run: Run) -> None:
     """Check that a slow store gets only reachable chunks, and that they load or miss in time."""
-    world, state = run.world, run.directory_state
-    world.store_ms, chained = 200, []
+    world = run.world
+    state = run.directory_state
+    world.store_ms = 200
+    chained = []
     for spec in SPECS[GROUPS:]:
         had_parent = spec.parent in state.routes and spec.group not in state.groups
         submit(run, run.add_new_content(PutGroup(spec, ())))

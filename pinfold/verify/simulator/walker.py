@@ -28,8 +28,11 @@ class Walker:
     """Each step is checked, also against the `model` if there is one."""
 
     def __init__(self, directory: Directory, model: Reference | None, rng: Rng) -> None:
-        self.directory, self.model, self.rng = directory, model, rng
-        self.config, state = directory.config, directory.state
+        self.directory = directory
+        self.model = model
+        self.rng = rng
+        self.config = directory.config
+        state = directory.state
         self.now = state.last_now or 0
         self.taken: list[Any] = []
         self.tables: dict[str, dict[Any, Any]] = {
@@ -125,6 +128,7 @@ class Walker:
             return group.manifest
         if group.spec.members:
             return next(iter(self.model.offers[group.id]))
-        spec, checksums = group.spec, (group.epoch % 2**32,) * len(group.spec.sizes)
+        spec = group.spec
+        checksums = (group.epoch % 2**32,) * len(group.spec.sizes)
         self.model.offer(spec, checksums)
         return manifest_hash(spec.checksum, spec.sizes, checksums)

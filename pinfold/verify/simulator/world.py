@@ -92,10 +92,8 @@ class World(Cluster):
             seed=shape.seed, faults=shape.wire, through_codec=shape.through_codec
         )
         self.commit_ms = shape.commit_ms
-        self.store.counts, self.store.on_commit = (
-            self.counts,
-            int if shape.memory else self.on_commit,
-        )
+        self.store.counts = self.counts
+        self.store.on_commit = int if shape.memory else self.on_commit
         self.on_blank_start: Callable[[], object] = int
         """Called when a directory with in-memory metadata starts."""
         self.is_rolled_back = False
@@ -132,7 +130,8 @@ class World(Cluster):
 
     def _add_process(self, address: str) -> SimProcess:
         """Create a process with a random clock offset and, if enabled, random clock drift."""
-        local, drift = self.rng.random_below(100_000), self.rng.random_below(201) - 100
+        local = self.rng.random_below(100_000)
+        drift = self.rng.random_below(201) - 100
         clock = Clock(local, self.now, 1_000 + (drift if self.shape.drift else 0))
         process = self.members[address] = SimProcess(
             address, self.wire.port(address), clock, lambda: self.now

@@ -30,7 +30,8 @@ def test_doctor_and_status_report_on_a_limited_role(tmp_path, capfd):
         login = server.enable_login(tmp_path)
         values = VALUES | {f"etcd.{name}": value for name, value in login.items()}
         values |= {"etcd.endpoints": server.urls[0], "etcd.history": "1s"}
-        may_compact, etcd = False, server.client("/pinfold/0", **login)
+        may_compact = False
+        etcd = server.client("/pinfold/0", **login)
         with suppress(StoreDenied):
             may_compact = bool(etcd.call_with_retry("Compact", revision=1))
         with LocalCluster(ClusterOptions(("n1",), values=values, directories=2)) as cluster:
@@ -79,7 +80,8 @@ class MonitoredCluster(ChaosCluster):
 def test_etcd_outage_shows_in_status_readiness_and_metrics(capfd):
     values = VALUES | {"directory.node_lease": "2s"}
     with MonitoredCluster(ClusterOptions(("n1",), values=values, etcd_members=1)) as cluster:
-        url, cache = cluster.directory.ready_info["metrics"], cluster.connect()
+        url = cluster.directory.ready_info["metrics"]
+        cache = cluster.connect()
         cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
         assert http_get(f"{url}/readyz") == (200, "ok\n")
         with cluster.partition("n1"):

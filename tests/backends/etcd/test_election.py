@@ -82,7 +82,8 @@ def test_idle_leader_stays_unless_a_standby_may_reach_a_node(standbys, reach, ex
 
 
 def test_etcd_outage_does_not_change_the_leader(candidates):
-    candidates.now, candidates.etcd.call_once = 10 * LEASE, raise_unreachable
+    candidates.now = 10 * LEASE
+    candidates.etcd.call_once = raise_unreachable
     with pytest.raises(StoreUnreachable):
         run_election_step(candidates.b)
     del candidates.etcd.call_once
@@ -155,7 +156,9 @@ def test_leader_that_receives_no_messages_resigns_if_a_standby_exists(
 
 def test_leader_resigns_if_no_node_ever_arrives():
     def list_decisions(*leases):
-        directory, loop, decisions = Mock(_absent_nodes={"n1": 5}), Mock(), []
+        directory = Mock(_absent_nodes={"n1": 5})
+        loop = Mock()
+        decisions = []
         for each in leases:
             loop.machine.state.node_due = each
             decisions.append(
@@ -178,7 +181,8 @@ def test_directories_publish_their_addresses(etcd_server):
 
 
 def test_outdated_allowlist_file_restores_no_revoked_key(etcd_server):
-    shared, both = SharedAllowlist(etcd_server.client()), {"k1": "admin", "k2": "admin"}
+    shared = SharedAllowlist(etcd_server.client())
+    both = {"k1": "admin", "k2": "admin"}
     shared.merge_file("a", both)
     shared.merge_file("b", both)
     shared.merge_file("a", {"k1": "admin"})

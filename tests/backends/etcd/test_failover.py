@@ -297,7 +297,8 @@ def test_writes_resume_after_recovery_from_full_etcd_quota(tmp_path):
     with EtcdServer(tmp_path, quota=2**21) as private_server:
         values = VALUES | {"etcd.endpoints": private_server.urls[0], "etcd.quota": "2MiB"}
         with ChaosCluster(ClusterOptions(("n1",), values=values)) as cluster:
-            cache, filler = cluster.connect(timeout_ms=60_000), private_server.client()
+            cache = cluster.connect(timeout_ms=60_000)
+            filler = private_server.client()
             cache.put_cache(make_cache_key(1), [BLOCK], keep_pin=True)
             with suppress(StoreFull):
                 while filler.run_transaction([], [filler.make_put(b"filler", bytes(100_000))]):

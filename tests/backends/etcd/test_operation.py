@@ -36,7 +36,8 @@ pytestmark = NEEDS_ETCD
 def issue_certificate(folder, name):
     request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
     request += " -addext subjectAltName=IP:127.0.0.1"
-    cert, key = folder / f"{name}.pem", folder / f"{name}.key"
+    cert = folder / f"{name}.pem"
+    key = folder / f"{name}.key"
     command = ["openssl", *request.split(), "-subj", f"/CN={name}", "-out", cert, "-keyout", key]
     subprocess.run(command, check=True, capture_output=True)
     return cert, key
@@ -127,7 +128,8 @@ def test_denied_compaction_is_reported_until_etcd_compacts_by_itself(tmp_path, m
     monkeypatch.setattr(etcd_compaction, "time", clock)
     with EtcdServer(tmp_path) as server:
         etcd = server.client("/pinfold/0", **server.enable_login(tmp_path))
-        compactor, call_once = Compactor(etcd, 120), etcd.call_once
+        compactor = Compactor(etcd, 120)
+        call_once = etcd.call_once
 
         def deny_compaction(method, *arguments, **fields):
             if method == "Compact":
@@ -203,7 +205,8 @@ def test_standby_never_serves_commits_that_a_bumped_snapshot_lost(tmp_path):
 @pytest.mark.slow
 def test_history_is_compacted_although_every_term_is_shorter(tmp_path):
     with EtcdServer(tmp_path) as server:
-        etcd, terms = server.client("/pinfold/0"), set()
+        etcd = server.client("/pinfold/0")
+        terms = set()
         command = [
             PINFOLD,
             "directory",

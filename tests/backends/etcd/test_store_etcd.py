@@ -87,7 +87,8 @@ def merge_journal_now(store):
 class TestEtcdStore(StoreConformance):
     @pytest.fixture(autouse=True)
     def _use_server(self, etcd_server, tmp_path):
-        self.server, self.folder = etcd_server, tmp_path
+        self.server = etcd_server
+        self.folder = tmp_path
 
     def make_store(self, schema):
         return EtcdStore(self.server.client(), schema)
@@ -184,7 +185,8 @@ def test_timed_out_commit_has_unknown_outcome_after_takeover(etcd_server):
 def test_delayed_journal_merge_requests_change_nothing(etcd_server, monkeypatch):
     with open_store_and_claim_term(etcd_server.client()) as store:
         commit_record(store, 1, 1)
-        sent, real = [], store.etcd.run_transaction
+        sent = []
+        real = store.etcd.run_transaction
         monkeypatch.setattr(
             store.etcd, "run_transaction", lambda *request: sent.append(request) or real(*request)
         )
@@ -318,7 +320,8 @@ def test_restored_etcd_snapshot_is_refused(tmp_path):
 
 
 def test_unknown_fields_pass_through_etcd(etcd_server):
-    world, etcd = GrowingHarness(), etcd_server.client()
+    world = GrowingHarness()
+    etcd = etcd_server.client()
     world.fill_every_table()
     replace_store(etcd, world.store, RecordCodec(RECORD_TYPES, versions=FORMAT))
     with EtcdStore(etcd, RECORD_TYPES, versions=FORMAT) as store:
@@ -363,10 +366,8 @@ def test_etcd_accepts_mutual_tls_and_passwords(tmp_path):
         ["openssl", *request.split(), "-out", cert, "-keyout", key], check=True, capture_output=True
     )
     private_server = EtcdServer(tmp_path)
-    private_server.urls, private_server.options = (
-        [private_server.urls[0].replace("http", "https")],
-        {"ca_file": cert, "cert_file": cert, "key_file": key},
-    )
+    private_server.urls = [private_server.urls[0].replace("http", "https")]
+    private_server.options = {"ca_file": cert, "cert_file": cert, "key_file": key}
     private_server.commands[0] = [
         flag.replace("client-urls=http", "client-urls=https") for flag in private_server.commands[0]
     ]

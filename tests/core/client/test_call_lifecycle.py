@@ -31,7 +31,8 @@ from tests.support.client_step import (
     make_context,
 )
 
-NO_SPACE, THROTTLING = Refusal("NoSpace"), Refusal("RateLimited")
+NO_SPACE = Refusal("NoSpace")
+THROTTLING = Refusal("RateLimited")
 
 
 def test_release_frees_everything_that_call_uses() -> None:
@@ -89,7 +90,8 @@ def test_failure_is_definite_only_if_nothing_is_unsure(reason, definite, unsure,
 
 
 def test_unreadable_group_is_recomputed_only_for_reads() -> None:
-    ctx, refusal = make_context(degradation=Degradation.RECOMPUTE), Refusal("Unreadable")
+    ctx = make_context(degradation=Degradation.RECOMPUTE)
+    refusal = Refusal("Unreadable")
     for op, action in ((GetGroup(GROUP), "recompute"), (ReadRoute(ROUTE), "recompute"), (PUT, "")):
         assert call_lifecycle.make_failure(ctx, op, refusal, True) == Failed(refusal, True, action)
 

@@ -17,9 +17,11 @@ def put_and_get_with_fault(
 
     Then run without faults until the client is idle. Also return the holds that the calls returned.
     """
-    harness, cluster = ClientHarness(node_attempts=2), FakeCluster()
+    harness = ClientHarness(node_attempts=2)
+    cluster = FakeCluster()
     harness.call("put", make_put_op("p", blocks=3, keep_pin=keep_pin), timeout_ms=20_000)
-    delivered, get_started = 0, False
+    delivered = 0
+    get_started = False
     for _ in range(2_000):
         if not harness.sent:
             if "put" in harness.replies and not get_started:

@@ -102,7 +102,9 @@ def test_read_retry_waits_while_node_is_responding() -> None:
 
 
 def test_concurrent_gets_share_one_route_lookup() -> None:
-    harness, other, missing = ClientHarness(), make_put_op("h"), make_put_op("m")
+    harness = ClientHarness()
+    other = make_put_op("h")
+    missing = make_put_op("m")
     wanted = (GROUP, other.spec.group, missing.spec.group, GROUP)
     harness.step(
         Calls(tuple([Call(number, GetGroup(group)) for number, group in enumerate(wanted)]))
@@ -205,7 +207,8 @@ def test_stale_route_releases_pin() -> None:
     harness, pin = start_get_that_pins_group()
     harness.answer_command(pin, make_pinned_response(pin, PUT))
     harness.refuse_node_request(harness.take_message(requests.Read), "StaleCopy")
-    unpin, again = harness.take_command(commands.Unpin), harness.take_command(commands.Pin)
+    unpin = harness.take_command(commands.Unpin)
+    again = harness.take_command(commands.Pin)
     harness.answer_command(unpin, answers.Released(GROUP, unpin.body.hold, 7))
     harness.answer_command(again, make_pinned_response(again, PUT, copy=CopyId(0, 8, 0)))
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))

@@ -420,7 +420,8 @@ def test_stale_copy_is_rejected_while_other_thread_updates_route_cache(
     If `interleaving` is 0, `is_copy_current` runs after each change that the step makes. If it is
     n, the whole step runs just before the nth dictionary lookup in `is_copy_current`.
     """
-    old, moved = CopyId(0, 5, 0), answers.MoveAccepted(PUT_GROUP, CopyId(0, 12, 0), 12, False, 12)
+    old = CopyId(0, 5, 0)
+    moved = answers.MoveAccepted(PUT_GROUP, CopyId(0, 12, 0), 12, False, 12)
     harness = ClientHarness()
     harness.client.state.routes, harness.client.state.left = ObservedDict(), ObservedDict()
     harness.call("q", Ask(commands.Locate(Peer(""), "", (PUT_GROUP,))))

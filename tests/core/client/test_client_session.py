@@ -95,7 +95,8 @@ def test_range_is_released_after_its_first_pin_was_lost() -> None:
     harness.call("x", Do(commands.PinPrefix((PUT_GROUP, PUT_GROUP))))
     harness.open_session()
     command = harness.take_command(commands.PinPrefix)
-    first, route = make_hold_id(command), make_pinned_response(command, PUT).route
+    first = make_hold_id(command)
+    route = make_pinned_response(command, PUT).route
     harness.answer_command(command, answers.PrefixPinned((route, route), first, 5))
     harness.advance(3_000)
     harness.answer_query(

@@ -39,7 +39,8 @@ def make_full_context():
     state.stalled[NODE] = {add_call(ctx, PUT, "stalled", stalled=NODE).call: None}
     add_call(ctx, PUT, "paused", sleep_until=9, hold=add_hold(ctx))
     state.routes["a"] = state.left["b"] = 1
-    state.breakers, state.lost_holds = dict.fromkeys("ab"), (HOLD,) * 3
+    state.breakers = dict.fromkeys("ab")
+    state.lost_holds = (HOLD,) * 3
     return ctx
 
 

@@ -57,15 +57,15 @@ from tests.support.client_step import (
     open_breaker,
 )
 
-GET, UNCACHED_GET = GetGroup(GROUP), GetGroup(OTHER_GROUP)
-ASK, ASK_NODE = Ask(commands.Status("", "")), AskNode(NODE, requests.NodeStat("", ""))
+GET = GetGroup(GROUP)
+UNCACHED_GET = GetGroup(OTHER_GROUP)
+ASK = Ask(commands.Status("", ""))
+ASK_NODE = AskNode(NODE, requests.NodeStat("", ""))
 CREATED = answers.Created(GROUP, COPY, "n1", NODE, HOLD, 5, 6)
 WRITE_BLOCKS = WriteBlocks(CREATED, (0, 1), PUT.checksums, PUT.data)
 LOCATED = answers.Located((ROUTE,), ())
-LOCATE, ABORT = (
-    commands.Locate(CLIENT, "t", (GROUP,), near="n3"),
-    requests.AbortWrite(CLIENT, "t", COPY),
-)
+LOCATE = commands.Locate(CLIENT, "t", (GROUP,), near="n3")
+ABORT = requests.AbortWrite(CLIENT, "t", COPY)
 OPS = {
     "pin": Do(PIN),
     "put": PUT,
@@ -286,7 +286,8 @@ def test_hold_granted_to_ended_call_is_released() -> None:
 
 
 def test_write_blocks_call_returns_response_of_node() -> None:
-    ctx, written = make_context(), requests.Written("n1", "boot.1", COPY, (0, 1))
+    ctx = make_context()
+    written = requests.Written("n1", "boot.1", COPY, (0, 1))
     step(ctx, Call("c", WRITE_BLOCKS))
     assert [reply.message for reply in step(ctx, written).reply] == [Done(written)]
 
@@ -335,8 +336,10 @@ def test_redirected_get_fails_in_same_step_if_node_is_down_too() -> None:
 )
 def test_outdated_response_is_requested_again(owner, slot, answer, stamp, is_old) -> None:
     ctx = make_context()
-    state, (term, revision) = ctx.state, stamp
-    state.term, state.revision = 3, 8
+    state = ctx.state
+    (term, revision) = stamp
+    state.term = 3
+    state.revision = 8
     add_call(ctx, ASK)
     add_request(ctx, owner=owner, slot=slot, message=LOCATE)
     machine.on_query_answer(ctx, answers.Told(0, term, revision, "t", answer))
@@ -351,7 +354,8 @@ def test_outdated_response_is_requested_again(owner, slot, answer, stamp, is_old
 
 @pytest.mark.parametrize(("reason", "is_resent"), [("Overloaded", True), ("Forbidden", False)])
 def test_query_refused_for_load_is_resent(reason, is_resent) -> None:
-    ctx, refused = make_context(), answers.Refused(Refusal(reason, retry_after_ms=500))
+    ctx = make_context()
+    refused = answers.Refused(Refusal(reason, retry_after_ms=500))
     add_request(ctx, owner=add_call(ctx, ASK).call)
     machine.on_query_answer(ctx, answers.Told(0, 1, 1, "t", refused))
     assert [each.timer for each in ctx.state.exchanges.values()] == [Timer(1_500, 1)] * is_resent
@@ -381,7 +385,8 @@ def test_response_from_wrong_kind_of_peer_is_ignored() -> None:
     ],
 )
 def test_temporary_node_refusal_keeps_request(message, reason, check, age_ms, timers) -> None:
-    ctx, refusal = make_context(), Refusal(reason, check=check, retry_after_ms=500)
+    ctx = make_context()
+    refusal = Refusal(reason, check=check, retry_after_ms=500)
     add_request(ctx, "t", NODE, message=message, started=NOW - age_ms)
     machine.on_node_answer(ctx, requests.NodeRefused("n1", "t", COPY, refusal))
     assert [each.timer for each in ctx.state.exchanges.values()] == timers
@@ -390,14 +395,16 @@ def test_temporary_node_refusal_keeps_request(message, reason, check, age_ms, ti
 
 @pytest.mark.parametrize(("sends", "repeated"), [(1, False), (2, True)])
 def test_node_response_tells_call_whether_request_was_resent(sends, repeated) -> None:
-    ctx, written = make_context(), requests.Written("n1", "t", COPY, ())
+    ctx = make_context()
+    written = requests.Written("n1", "t", COPY, ())
     add_request(ctx, "t", NODE, add_call(ctx, PUT).call, timer=Timer(NOW, sends), size=4)
     machine.on_node_answer(ctx, written)
     assert list(ctx.completions) == [Completion("c", "ask", written, None, "t", repeated, 4)]
 
 
 def test_stalled_calls_resume_in_order_until_window_is_full() -> None:
-    ctx, fields = make_context(flight_bytes_max=24), {"route": ROUTE, "writing": NODE, "copy": COPY}
+    ctx = make_context(flight_bytes_max=24)
+    fields = {"route": ROUTE, "writing": NODE, "copy": COPY}
     add_request(ctx, "t", NODE, size=24)
     for call, op in zip("abcd", (WRITE_BLOCKS, PUT, GET, GET), strict=True):
         wait_for_send_window(ctx, add_call(ctx, op, call, **fields), NODE)
@@ -420,7 +427,8 @@ def test_resumed_call_that_fails_releases_its_hold_in_same_step() -> None:
 
 @pytest.mark.parametrize("now", [NOW - 1, NOW])
 def test_timers_fire_when_due_in_fixed_order(now) -> None:
-    ctx, is_due = make_context(), now == NOW
+    ctx = make_context()
+    is_due = now == NOW
     change_session(ctx, renew_at=NOW)
     add_request(ctx, "t", OTHER_NODE, message=ABORT, timer=Timer(NOW))
     add_command(ctx, ("", UNPIN), timer=Timer(NOW))

@@ -40,7 +40,8 @@ from tests.support.client_step import (
     open_breaker,
 )
 
-GET, PINNING = GetGroup(GROUP), GetGroup(GROUP, keep_pin=True)
+GET = GetGroup(GROUP)
+PINNING = GetGroup(GROUP, keep_pin=True)
 STORE_ROUTE = make_route(PUT, address="")
 REPLICA = answers.Replica(CopyId(0, 6, 0), "n2", OTHER_NODE, Tier.DRAM)
 REPLICATED = evolve(ROUTE, replicas=(REPLICA,))
@@ -84,7 +85,8 @@ def answer_read(ctx, token="boot.1", put=PUT, **changes) -> None:
     ],
 )
 def test_read_starts_from_cache_lookup_or_pin(op, route, near, step) -> None:
-    ctx, preferred = make_context(near="n3"), op.near or "n3"
+    ctx = make_context(near="n3")
+    preferred = op.near or "n3"
     record = start(ctx, op, route, near, sleep_until=9)
     assert (record.step, record.sleep_until) == (step, 0)
     read = NODE, requests.Read(CLIENT, "boot.1", COPY, (0, 1))
@@ -196,14 +198,17 @@ def test_read_stops_at_first_request_that_breaker_refuses() -> None:
 @pytest.mark.parametrize("has_data", [False, True])
 @pytest.mark.parametrize("keep_pin", [False, True])
 def test_parts_are_joined_in_order_with_slowest_tier(has_data, keep_pin) -> None:
-    ctx, route = make_context(chunk_blocks_max=2), make_route(LONG)
-    ctx.state.term, ctx.state.revision = 3, 8
+    ctx = make_context(chunk_blocks_max=2)
+    route = make_route(LONG)
+    ctx.state.term = 3
+    ctx.state.revision = 8
     record = add_call(ctx, GetGroup(route.group, MovePolicy.WAIT, keep_pin=keep_pin), waits=2)
     complete(ctx, record, answers.Pinned(route.group, route, add_hold(ctx), 6))
     assert (record.hold, record.waits) == (HOLD, 0)
     for number, tier in ((3, Tier.DRAM), (2, Tier.SSD), (1, Tier.HBM)):
         answer_read(ctx, f"boot.{number}", LONG, tier=tier, **({} if has_data else {"data": ()}))
-    hold, data = HOLD if keep_pin else None, LONG.data if has_data else ()
+    hold = HOLD if keep_pin else None
+    data = LONG.data if has_data else ()
     got = GotGroup(
         route.group, route, (0, 1, 2, 3, 4), "crc32", LONG.checksums, Tier.SSD, hold, data
     )
@@ -372,7 +377,8 @@ def test_only_waiting_policies_wait_for_move_or_write(policy, step, reason, want
     "reason", ["AlreadyThere", "Pinned", "NoSpace", "NodeNotReady", "MoveTooSoon"]
 )
 def test_temporarily_refused_replica_is_requested_again(reason) -> None:
-    ctx, refusal = make_context(), Refusal(reason, retry_after_ms=500)
+    ctx = make_context()
+    refusal = Refusal(reason, retry_after_ms=500)
     record = add_call(ctx, GET, step="bring")
     complete(ctx, record, refusal)
     put_off = Refusal("DeadlineReached", ANY) if reason == "AlreadyThere" else refusal
@@ -382,7 +388,8 @@ def test_temporarily_refused_replica_is_requested_again(reason) -> None:
 
 
 def test_read_restarts_in_next_session() -> None:
-    ctx, refusal = make_context(), Refusal("SessionEnded")
+    ctx = make_context()
+    refusal = Refusal("SessionEnded")
     record = start(ctx, GET, ROUTE)
     complete(ctx, record, refusal)
     assert (record.step, record.put_off, ctx.state.exchanges) == ("pause", refusal, {})

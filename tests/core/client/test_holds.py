@@ -27,7 +27,8 @@ from tests.support.client_step import (
     make_context,
 )
 
-PINNED, RELEASED = answers.Pinned(GROUP, ROUTE, HOLD, 6), answers.Released(GROUP, HOLD, 6)
+PINNED = answers.Pinned(GROUP, ROUTE, HOLD, 6)
+RELEASED = answers.Released(GROUP, HOLD, 6)
 CREATED = answers.Created(GROUP, COPY, "n1", NODE, HOLD, 1, 6)
 PREFIX = answers.PrefixPinned((ROUTE,), HOLD, 6)
 REFUSED = answers.Refused(Refusal("Leaving"))
@@ -82,7 +83,8 @@ def test_cancellation_is_valid_only_if_requested(cancelled) -> None:
 
 
 def test_commands_are_paired_with_their_responses() -> None:
-    pair, batch = holds.pair_commands_with_responses, Batch((PIN, UNPIN))
+    pair = holds.pair_commands_with_responses
+    batch = Batch((PIN, UNPIN))
     assert pair(batch, batch_answer(PINNED, RELEASED)) == [(PIN, PINNED), (UNPIN, RELEASED)]
     assert pair(batch, REFUSED) == [(PIN, REFUSED), (UNPIN, REFUSED)]
     assert (pair(PIN, PINNED), pair(PIN, batch_answer(PINNED))) == ([(PIN, PINNED)], [])

@@ -14,7 +14,9 @@ from pinfold.core.ids import HoldId, HoldKind, Reason
 from tests.support.client_harness import CLIENT, COPY, make_config, make_put_op
 
 PUT = make_put_op("p", copies=3)
-GROUP, HOLD, NOW = PUT.spec.group, HoldId(7, 1, 0), 1_000
+GROUP = PUT.spec.group
+HOLD = HoldId(7, 1, 0)
+NOW = 1_000
 REQUEST = QueuedCommand("x", "replicate", commands.Replicate(GROUP, "", copies=3))
 
 

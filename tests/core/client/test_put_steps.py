@@ -33,13 +33,12 @@ from tests.support.client_step import (
     open_breaker,
 )
 
-CREATED, JOINED = (
-    answers.Created(GROUP, COPY, "n1", NODE, HOLD, 5, 6),
-    answers.Joined(GROUP, COPY, 6),
-)
+CREATED = answers.Created(GROUP, COPY, "n1", NODE, HOLD, 5, 6)
+JOINED = answers.Joined(GROUP, COPY, 6)
 ENDED = requests.WriteEnded("n1", "t", COPY, ROUTE.manifest)
 WRITTEN = requests.Written("n1", "t", COPY, (0,))
-BEGUN, BEGIN = evolve(PUT, begun=CREATED), BeginGroup(PUT.spec)
+BEGUN = evolve(PUT, begun=CREATED)
+BEGIN = BeginGroup(PUT.spec)
 WRITE_BLOCKS = WriteBlocks(
     CREATED, (0, 1), PUT.checksums, (PUT.data[0], memoryview(PUT.data[1]).cast("H"))
 )
@@ -82,10 +81,8 @@ def test_put_needs_one_checksum_and_buffer_per_block(changes, is_valid) -> None:
     [(evolve(PUT, beside=OTHER_GROUP), "boot.1", OTHER_GROUP), (BEGIN, "", None)],
 )
 def test_create_carries_caller_preferences(op, promise, beside, left_ms, write_ms) -> None:
-    ctx, op = (
-        make_context(host="h"),
-        evolve(op, node="n1", tier=Tier.SSD, request="r", keep_pin=True),
-    )
+    ctx = make_context(host="h")
+    op = evolve(op, node="n1", tier=Tier.SSD, request="r", keep_pin=True)
     record = add_call(ctx, op, deadline=NOW + left_ms, avoid="n2", sleep_until=9)
     put.resume_put(ctx, record)
     assert list_queued_commands(ctx) == [
@@ -100,7 +97,8 @@ def test_create_carries_caller_preferences(op, promise, beside, left_ms, write_m
 def test_create_avoids_slow_and_repeatedly_failing_nodes(node, avoided) -> None:
     ctx = make_context(background_ms=400)
     state = ctx.state
-    state.slow_nodes, state.slow_writes = ("slow",), {"slow": (3, NOW), "fast": (0, NOW)}
+    state.slow_nodes = ("slow",)
+    state.slow_writes = {"slow": (3, NOW), "fast": (0, NOW)}
     state.node_names = {"a": "A", "once": "B", "long ago": "C"}
     state.breakers = {
         "a": Breaker(2, 601),
@@ -148,10 +146,8 @@ def test_created_copy_is_written_and_notification_awaited() -> None:
 
 @pytest.mark.parametrize("limit", [{"chunk_blocks_max": 2}, {"write_chunk_bytes": 8}])
 def test_writes_fill_window_and_last_one_ends_the_write(limit) -> None:
-    ctx, manifest = (
-        make_context(write_window=2, flight_bytes_max=500, **limit),
-        make_route(LONG).manifest,
-    )
+    ctx = make_context(write_window=2, flight_bytes_max=500, **limit)
+    manifest = make_route(LONG).manifest
     record = start_write(ctx, LONG)
     assert (len(ctx.sends), ctx.state.flights, record.unsure) == (2, {NODE: 16}, False)
     acknowledge(ctx, record, "boot.1")
@@ -203,7 +199,8 @@ def test_streamed_put_of_existing_group_reports_its_revision() -> None:
 def test_large_write_is_timed_until_first_confirmation(
     size, begun, is_timed, confirmations
 ) -> None:
-    ctx, op = make_context(), PutGroup(evolve(PUT.spec, sizes=(size,)), (1,), begun=begun)
+    ctx = make_context()
+    op = PutGroup(evolve(PUT.spec, sizes=(size,)), (1,), begun=begun)
     record = start_write(ctx, op)
     for source in confirmations:
         ctx.now += 100
@@ -281,7 +278,8 @@ def test_waiting_for_own_aborted_write_uses_no_attempt(avoid, attempt) -> None:
 
 @pytest.mark.parametrize("keep_pin", [False, True])
 def test_joined_group_is_pinned_or_looked_up(keep_pin) -> None:
-    ctx, op = make_context(near="n3"), evolve(PUT, keep_pin=keep_pin, request="r")
+    ctx = make_context(near="n3")
+    op = evolve(PUT, keep_pin=keep_pin, request="r")
     record = add_call(ctx, op, step="join", copy=COPY, avoid="n1")
     complete(ctx, record, make_awaited("readable"))
     assert (record.step, record.copy) == ("pin" if keep_pin else "seek", None)
@@ -299,10 +297,8 @@ def test_joined_group_is_pinned_or_looked_up(keep_pin) -> None:
     ],
 )
 def test_existing_group_must_have_equal_data(answer, hold, is_equal) -> None:
-    ctx, op = (
-        make_context(),
-        evolve(PUT, keep_pin=True, checksums=PUT.checksums if is_equal else (1, 2)),
-    )
+    ctx = make_context()
+    op = evolve(PUT, keep_pin=True, checksums=PUT.checksums if is_equal else (1, 2))
     add_hold(ctx)
     complete(ctx, add_call(ctx, op), answer)
     done = Done(PutDone(GROUP, COPY, hold, False), 3, 8)
@@ -314,7 +310,8 @@ def test_existing_group_must_have_equal_data(answer, hold, is_equal) -> None:
 
 @pytest.mark.parametrize(("op", "restarts"), [(PUT, True), (BEGIN, True), (BEGUN, False)])
 def test_put_restarts_in_next_session_unless_streamed(op, restarts) -> None:
-    ctx, refusal = make_context(), Refusal("SessionEnded")
+    ctx = make_context()
+    refusal = Refusal("SessionEnded")
     record = add_call(ctx, op, step="await", writing=NODE, copy=COPY)
     complete(ctx, record, refusal)
     assert (record.put_off, record.writing) == (refusal if restarts else None, None)
@@ -389,7 +386,8 @@ def test_directory_refusal_restarts_pauses_or_fails_put(step) -> None:
         "RateLimited",
     )
     for reason in (*gone, *temporary, "Forbidden"):
-        ctx, refusal = make_context(), Refusal(reason, retry_after_ms=500)
+        ctx = make_context()
+        refusal = Refusal(reason, retry_after_ms=500)
         record = add_call(ctx, PUT, step=step, route=ROUTE, avoid="n2")
         complete(ctx, record, refusal, definite=False)
         retry = record.attempt, record.sleep_until, record.put_off, record.avoid
@@ -412,7 +410,8 @@ def test_directory_refusal_restarts_pauses_or_fails_put(step) -> None:
     ],
 )
 def test_write_is_resent_while_reservation_may_arrive(op, reason, check, until, resends) -> None:
-    ctx, write = make_context(flight_bytes_max=500), requests.Write(CLIENT, "t", COPY, (0,), (1,))
+    ctx = make_context(flight_bytes_max=500)
+    write = requests.Write(CLIENT, "t", COPY, (0,), (1,))
     record = add_call(ctx, op, step="write", writing=NODE, unknown_until=until, waits=2)
     completion = Completion("c", "write", Refusal(reason, check=check), message=write, size=4)
     (put.on_completion if op is BEGUN else put.on_write_blocks_completion)(ctx, record, completion)
@@ -427,7 +426,8 @@ def test_write_is_resent_while_reservation_may_arrive(op, reason, check, until, 
 
 def test_write_blocks_is_one_request() -> None:
     ctx = make_context(flight_bytes_max=8)
-    record, second = add_call(ctx, WRITE_BLOCKS), add_call(ctx, WRITE_BLOCKS, "d")
+    record = add_call(ctx, WRITE_BLOCKS)
+    second = add_call(ctx, WRITE_BLOCKS, "d")
     put.write_blocks(ctx, record)
     put.write_blocks(ctx, second)
     write = requests.Write(CLIENT, "boot.1", COPY, (0, 1), PUT.checksums, WRITE_BLOCKS.data)

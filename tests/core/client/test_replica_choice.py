@@ -13,7 +13,8 @@ from pinfold.core.effects import Send
 from pinfold.core.ids import CopyId, Tier
 from tests.support.client_harness import CLIENT, DIRECTORY, make_config
 
-NOW, GROUP = 50_000, b"g" * 16
+NOW = 50_000
+GROUP = b"g" * 16
 A, B, C = (Replica(CopyId(0, n, 0), f"n{n}", f"node/n{n}", Tier(n)) for n in range(3))
 FALLBACK = evolve(C, is_fallback=True)
 
@@ -40,7 +41,8 @@ def route_to(first, *others):
     ],
 )
 def test_reads_spread_over_the_copies_that_did_not_fail_in_10_seconds(last, failed, age_ms, chosen):
-    ctx, copies = make_context(), (A, B, last)
+    ctx = make_context()
+    copies = (A, B, last)
     ctx.state.breakers = {copy.address: Breaker(1, NOW - age_ms) for copy in failed}
     routes = [replica_choice.choose_copy(ctx, route_to(*copies)) for _ in range(20)]
     assert {route.copy: route for route in routes} == {
@@ -73,7 +75,8 @@ def test_failed_copy_leaves_the_cached_route_unless_it_is_the_last(cached, faile
     ],
 )
 def test_eighth_read_queues_a_refresh_of_at_most_128_routes(reads, queued, settings, is_queued):
-    ctx, cached = make_context(**settings), CachedRoute(route_to(A), "", 2, 3, reads)
+    ctx = make_context(**settings)
+    cached = CachedRoute(route_to(A), "", 2, 3, reads)
     state = ctx.state
     state.refreshing = dict.fromkeys(range(queued))
     replica_choice.count_read_and_refresh_route_if_due(ctx, cached)
@@ -89,7 +92,8 @@ def test_eighth_read_queues_a_refresh_of_at_most_128_routes(reads, queued, setti
 def test_due_refresh_is_sent_unless_the_breaker_is_open(due, open_until, is_sent):
     ctx = make_context(near="n1")
     state = ctx.state
-    state.refreshing, state.refresh_at = {b"earlier": None}, due
+    state.refreshing = {b"earlier": None}
+    state.refresh_at = due
     state.breakers[DIRECTORY] = Breaker(open_until_ms=open_until)
     replica_choice.count_read_and_refresh_route_if_due(ctx, CachedRoute(route_to(A), "n1", 2, 3, 7))
     lookup = Locate(

@@ -7,7 +7,8 @@ from pinfold.core.prng import random_below
 
 
 def test_random_below_covers_exactly_its_range() -> None:
-    seed, found = 0, set()
+    seed = 0
+    found = set()
     for _ in range(1_000):
         seed, value = random_below(seed, 7)
         found.add(value)
@@ -17,7 +18,8 @@ def test_random_below_covers_exactly_its_range() -> None:
 def test_backoff_is_positive_and_grows_up_to_cap() -> None:
     longest = []
     for attempt in range(12):
-        seed, pauses = 3, []
+        seed = 3
+        pauses = []
         for _ in range(500):
             seed, pause = pacing.compute_backoff_ms(seed, attempt, 20, 2_000)
             pauses.append(pause)

@@ -142,7 +142,8 @@ def test_lookups_are_batched_by_preferred_node() -> None:
 
 @pytest.mark.parametrize("is_refused", [False, True])
 def test_lookup_response_reaches_calls_that_still_wait(is_refused) -> None:
-    ctx, missing = make_context(), answers.Missing(OTHER_GROUP, -1, Reason.NONE)
+    ctx = make_context()
+    missing = answers.Missing(OTHER_GROUP, -1, Reason.NONE)
     for call, sought in (("moved on", "u"), ("a", "t"), ("b", "t")):
         add_call(ctx, GetGroup(GROUP), call, sought=sought)
     sharers = (("ended", GROUP), ("moved on", GROUP), ("a", GROUP), ("b", OTHER_GROUP))

@@ -40,7 +40,8 @@ def test_context_counts_events_and_numbers_tokens() -> None:
 
 def test_backoff_uses_configured_bounds_and_advances_seed() -> None:
     base = make_context()
-    ctx, seed = StepContext(base.state, base.config, NOW), 1
+    ctx = StepContext(base.state, base.config, NOW)
+    seed = 1
     for attempt in (0, 3, 20):
         seed, pause = compute_backoff_ms(seed, attempt, 20, 2_000)
         assert (ctx.draw_backoff_ms(attempt), ctx.state.random) == (pause, seed)
@@ -133,7 +134,8 @@ def test_refused_request_is_resent_after_delay(check, after_ms, timer) -> None:
     ("target", "address", "due"), [(NODE, NODE, 2_005), (rpc.DIRECTORY, DIRECTORY, 1_255)]
 )
 def test_request_is_sent_and_recorded(target, address, due) -> None:
-    ctx, sharers = make_context(), (("d", GROUP),)
+    ctx = make_context()
+    sharers = (("d", GROUP),)
     record = add_call(ctx, PUT, tokens=("s",))
     assert rpc.send_request(ctx, "c", "x", target, STAT, give_up_at=9, extra_ms=5, sharers=sharers)
     timer = Timer(due, 1, True)
@@ -233,7 +235,8 @@ def test_background_request_is_dropped_at_its_deadline(give_up_at, kept) -> None
 
 def test_only_delayed_request_is_rescheduled() -> None:
     ctx = make_context()
-    delayed, waiting = add_request(ctx, "a", timer=Timer(5_000, 2)), add_request(ctx, "b")
+    delayed = add_request(ctx, "a", timer=Timer(5_000, 2))
+    waiting = add_request(ctx, "b")
     for token in "abc":
         rpc.reschedule_request(ctx, token, 30)
     assert (delayed.timer, waiting.timer) == (Timer(1_030, 2), Timer(1_250, 1, True))
@@ -254,7 +257,9 @@ def test_dropped_request_frees_window_and_token() -> None:
 @pytest.mark.parametrize("has_requests", [False, True])
 def test_unreachable_peer_ends_only_its_own_waits(peer, has_requests) -> None:
     ctx = make_context(directories=DIRECTORIES)
-    waiting, delayed, backoff = Timer(1_250, 1, True), Timer(5_000, 1), Timer(1_101, 1)
+    waiting = Timer(1_250, 1, True)
+    delayed = Timer(5_000, 1)
+    backoff = Timer(1_101, 1)
     targets = {"d0": rpc.DIRECTORY, NODE: NODE, OTHER_NODE: OTHER_NODE} if has_requests else {}
     for address, target in targets.items():
         add_request(ctx, f"delayed {address}", target, timer=delayed)

@@ -31,7 +31,8 @@ from tests.support.client_step import (
     open_breaker,
 )
 
-CREATE, BATCH = commands.Create(PUT.spec), Batch((PIN, PIN))
+CREATE = commands.Create(PUT.spec)
+BATCH = Batch((PIN, PIN))
 PINNED = answers.Pinned(GROUP, ROUTE, HOLD, 6)
 RELEASED = answers.Released(GROUP, HOLD, 6)
 
@@ -84,7 +85,8 @@ def test_background_releases_go_first_and_have_a_deadline() -> None:
     queue_calls(ctx, UNPIN)
     ctx.state.releases += [UNPIN] * 3
     sequencing.send_queued_commands(ctx)
-    release, timer = QueuedCommand("", "", UNPIN), Timer(1_250, 1, True)
+    release = QueuedCommand("", "", UNPIN)
+    timer = Timer(1_250, 1, True)
     assert [(each.items, each.timer, each.give_up_at) for each in ctx.state.numbers.values()] == [
         ((release, release), timer, 61_000),
         ((release,), timer, 61_000),

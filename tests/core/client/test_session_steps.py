@@ -95,7 +95,8 @@ def test_idle_session_is_discarded_after_two_thirds_of_lease(phase, age_ms, open
 @pytest.mark.parametrize("has_resumed", [False, True])
 def test_session_is_requested_once(join, has_resumed) -> None:
     ctx = make_context(session_name="s", join_session=join, lease_ms=77)
-    ctx.state.session, ctx.state.has_resumed = Session(opening=4, over=3), has_resumed
+    ctx.state.session = Session(opening=4, over=3)
+    ctx.state.has_resumed = has_resumed
     session.open_session(ctx)
     session.open_session(ctx)
     message = commands.OpenSession(CLIENT, "boot.session.4", "s", 77, 3, join or has_resumed)
@@ -118,12 +119,12 @@ def test_named_session_reopens_only_after_abandoned_one_is_closed(name, give_up_
     [(False, False, True), (True, False, False), (True, True, True)],
 )
 def test_opened_session_counts_lease_from_request(join, has_resumed, adopts) -> None:
-    ctx, lines = (
-        make_opening_context(join_session=join),
-        (answers.HoldLine(OLD_HOLD, HoldKind.REF, COPY, "r", "s", GROUP),),
-    )
+    ctx = make_opening_context(join_session=join)
+    lines = (answers.HoldLine(OLD_HOLD, HoldKind.REF, COPY, "r", "s", GROUP),)
     state = ctx.state
-    state.has_resumed, state.next_sequence, state.lost_holds = has_resumed, 9, (HOLD, OLD_HOLD)
+    state.has_resumed = has_resumed
+    state.next_sequence = 9
+    state.lost_holds = (HOLD, OLD_HOLD)
     answer_open(ctx, answers.SessionOpened(8, 3_001, lines))
     assert state.session == Session(SessionPhase.OPEN, 4, 8, 3_001, 900, 1_900, 0, lines)
     assert state.holds == ({OLD_HOLD: HoldInfo(HoldKind.REF, "r")} if adopts else {})
@@ -149,8 +150,10 @@ def test_unusable_session_is_requested_again_with_new_token(answer, over) -> Non
 
 
 def test_refused_session_fails_queued_commands() -> None:
-    ctx, refusal = make_opening_context(), Refusal("Forbidden")
-    state, record = ctx.state, add_call(ctx, Do(PIN))
+    ctx = make_opening_context()
+    refusal = Refusal("Forbidden")
+    state = ctx.state
+    record = add_call(ctx, Do(PIN))
     state.queue.append(QueuedCommand("", "", UNPIN))
     queue_command(ctx, "c", "do", PIN)
     state.releases.append(commands.Unpin(add_hold(ctx)))
@@ -179,7 +182,8 @@ def test_lease_is_renewed_after_a_third_with_one_keepalive_in_flight(lease_ms, a
 def test_lost_holds_are_released_once() -> None:
     ctx = make_context()
     record = add_call(ctx, PUT, hold=add_hold(ctx, kind=HoldKind.REF))
-    reported, not_granted_yet = HoldId(2, 1, 0), HoldId(7, 5, 0)
+    reported = HoldId(2, 1, 0)
+    not_granted_yet = HoldId(7, 5, 0)
     ctx.state.lost_holds = (reported,)
     lost = (HOLD, reported, not_granted_yet, OLD_HOLD)
     answer_keepalive(ctx, answers.KeptAlive(SESSION, 9_000, lost))

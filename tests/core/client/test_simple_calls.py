@@ -107,7 +107,8 @@ def test_request_is_completed_with_client_and_token(op, target, message) -> None
     ],
 )
 def test_long_poll_slice_ends_in_time(timeout_ms, call_ms, age_ms, slice_ms) -> None:
-    ctx, started = make_context(), NOW - age_ms
+    ctx = make_context()
+    started = NOW - age_ms
     start(
         ctx, Ask(evolve(POLL, timeout_ms=timeout_ms)), started=started, deadline=started + call_ms
     )
@@ -119,7 +120,8 @@ def test_long_poll_slice_ends_in_time(timeout_ms, call_ms, age_ms, slice_ms) -> 
     ("outcome", "age_ms", "polls"), [("timeout", 499, 1), ("timeout", 500, 0), ("readable", 0, 0)]
 )
 def test_long_poll_repeats_until_its_timeout(outcome, age_ms, polls) -> None:
-    ctx, answer = make_context(), make_awaited(outcome)
+    ctx = make_context()
+    answer = make_awaited(outcome)
     complete(ctx, add_call(ctx, Ask(evolve(POLL, timeout_ms=500)), started=NOW - age_ms), answer)
     assert (len(ctx.sends), list_replies(ctx)) == (polls, [] if polls else [Done(answer, 3, 8)])
 

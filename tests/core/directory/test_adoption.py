@@ -74,10 +74,8 @@ def test_copies_are_adopted_before_whole_inventory_has_arrived(
     world_after_metadata_restore: DirectoryHarness, stale: bool
 ) -> None:
     world_after_metadata_restore.register(N2, ready=False)
-    term, number = (
-        world_after_metadata_restore.state.meta.term,
-        world_after_metadata_restore.state.numbers.get(N2, 0),
-    )
+    term = world_after_metadata_restore.state.meta.term
+    number = world_after_metadata_restore.state.numbers.get(N2, 0)
     entries = (
         make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B"),
         make_inventory_entry_with_spec(make_unrecorded_copy_id(9), "C", b""),
@@ -145,10 +143,8 @@ def test_copy_with_same_manifest_is_adopted_as_replica(
 def test_newer_content_wins_adoption_in_either_order(
     world_after_metadata_restore: DirectoryHarness, newer_first: bool
 ) -> None:
-    older, newer = (
-        make_inventory_entry_with_spec(make_unrecorded_copy_id(1), manifest=MANIFEST),
-        make_inventory_entry_with_spec(make_unrecorded_copy_id(2), manifest=OTHER_MANIFEST),
-    )
+    older = make_inventory_entry_with_spec(make_unrecorded_copy_id(1), manifest=MANIFEST)
+    newer = make_inventory_entry_with_spec(make_unrecorded_copy_id(2), manifest=OTHER_MANIFEST)
     first, second = (newer, older) if newer_first else (older, newer)
     for node, inventory_entry in (N1, first), (N2, second):
         world_after_metadata_restore.register(node, ready=False)

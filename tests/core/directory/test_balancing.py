@@ -172,7 +172,8 @@ def test_overloaded_node_sheds_whole_unpinned_chains():
         cluster.call(ENGINE, Do(commands.Pin(group_ids_of(chain)[1])))
     chunks = [chunk for chain in chains for chunk in chain]
     read_chain(cluster, chunks, 15, 2)
-    moves, served = cluster.state.counters["balance_moves"], read_chain(cluster, chunks, 8, 2)
+    moves = cluster.state.counters["balance_moves"]
+    served = read_chain(cluster, chunks, 8, 2)
     assert max(served.values()) <= 0.4 * served.total()
     assert cluster.state.counters["balance_moves"] == moves
     assert all(len(set.union(*cluster.nodes_storing_chunks(chain))) == 1 for chain in chains)
@@ -209,7 +210,8 @@ def test_user_requested_replicas_stay_when_automatic_ones_expire(
 
 
 def test_put_with_too_few_nodes_fails_and_releases_pin():
-    cluster, [key] = EngineCluster({"n1": 20, "n2": 20}), make_cache_keys("a")
+    cluster = EngineCluster({"n1": 20, "n2": 20})
+    [key] = make_cache_keys("a")
     failed = cluster.call(ENGINE, calls.make_put_request(key, [b"x"], copies=3, keep_pin=True).op)
     assert (failed.refusal.check, failed.definite) == ("enough_nodes", False)
     cluster.advance(100)

@@ -40,7 +40,8 @@ def add_automatic(d: StagedDirectory, name: str, *nodes: NodeName) -> None:
 def test_planned_replica_needs_a_tenth_of_the_current_capacity(capacity: int, copies: int) -> None:
     d = StagedDirectory(N1, N2)
     a = d.add("a", slots=3)
-    d.state.balancing[a, N2], d.state.balance_at = REPLICATE, NOW
+    d.state.balancing[a, N2] = REPLICATE
+    d.state.balance_at = NOW
     d.state.nodes[N1].capacity = d.state.nodes[N2].capacity = capacity
     plan(d)
     assert len(d.state.copies[a]) == copies
@@ -197,7 +198,9 @@ def test_only_free_groups_that_are_read_remotely_move() -> None:
 
 def test_planned_replicas_update_expected_loads() -> None:
     d = StagedDirectory(N1, N2, N3, N4, N5)
-    a, b, c = d.add("a", slots=2), d.add("b", N1, N2), d.add("c", N5)
+    a = d.add("a", slots=2)
+    b = d.add("b", N1, N2)
+    c = d.add("c", N5)
     loads = {N1: 20 * R, N2: 10 * R, N3: 0, N4: 0}
     chain = {a: 6_000, b: 12_001, c: 1_000}
     assert balancing._plan_replicas(d.context(), chain, 3, [N2, N3, N4], loads, 9) == 4
@@ -233,7 +236,8 @@ def test_started_replica_records_its_rate_and_size() -> None:
     a = d.add("a", slots=3)
     d.pin("a")
     d.set_reads(N1, a=7)
-    d.state.balancing, d.state.balance_at = {(a, N2): REPLICATE}, NOW
+    d.state.balancing = {(a, N2): REPLICATE}
+    d.state.balance_at = NOW
     assert plan(d) == [("a", N2, RUNNING)]
     assert (d.state.hot, d.state.counters) == ({a: HotGroup(7, NOW, 3)}, {"hot_replicas": 1})
     d.report_copy_done(d.state.copies[a][1].id)

@@ -63,7 +63,8 @@ def test_drain_limits_concurrent_moves() -> None:
 
 def test_drain_without_target_evicts_groups_once_unheld() -> None:
     world = DirectoryHarness(N1)
-    unheld, held = world.put("A"), world.put("B")
+    unheld = world.put("A")
+    held = world.put("B")
     pin = world.pin("B")
     world.execute(commands.Drain(N1))
     world.tick()

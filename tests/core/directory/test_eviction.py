@@ -186,10 +186,8 @@ def test_ttl_evicts_expired_then_least_recently_used() -> None:
 def test_each_cost_factor_affects_eviction_unless_weight_is_zero(
     factor: str, higher_evicted_first: bool
 ) -> None:
-    less, more = (
-        make_eviction_candidate(1, **{factor: 1}),
-        make_eviction_candidate(2, **{factor: 2}),
-    )
+    less = make_eviction_candidate(1, **{factor: 1})
+    more = make_eviction_candidate(2, **{factor: 2})
     less.last_touch = more.last_touch = 0
     assert compute_eviction_order("cost", [less, more], now_ms=10) == (
         [2, 1] if higher_evicted_first else [1, 2]

@@ -318,7 +318,8 @@ def test_chunk_is_refused_if_only_its_own_prompt_could_make_room(
     d = make_full(TEN[:9], stores=10)
     d.add("x", N2, slots=8)
     d.register(N3, ready=False)
-    spec, oldest = sized_spec("new"), d.state.access[d.ids["a"]][0]
+    spec = sized_spec("new")
+    oldest = d.state.access[d.ids["a"]][0]
     d.state.announced[spec.group] = (oldest - 1 + touch, 0, position, 0, 0, 0)
     assert eviction.would_chunk_evict_its_prompt_prefix(d.context(**config), spec) is refused
 

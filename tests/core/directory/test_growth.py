@@ -32,7 +32,8 @@ from tests.support.directory_harness import (
 from tests.support.directory_walk import DirectoryWalk
 
 NAMES = "ABCDE"
-FEW, MANY = 60, 240
+FEW = 60
+MANY = 240
 
 
 class FullNodeHarness(DirectoryHarness):

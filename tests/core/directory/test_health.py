@@ -12,7 +12,8 @@ from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, mak
 
 
 def report_health_problem(world, node, part, subject=""):
-    number, symptoms = world.state.numbers.get(node, 0), (Symptom(part, subject, ""),)
+    number = world.state.numbers.get(node, 0)
+    symptoms = (Symptom(part, subject, ""),)
     world.step(
         Heartbeat(
             node, world.incarnation_of(node), world.state.meta.term, number, symptoms=symptoms

@@ -114,7 +114,8 @@ def test_group_in_an_unreachable_store_is_missed_and_sought() -> None:
 
 def test_only_missing_groups_count_as_missed_pins() -> None:
     d = StagedDirectory()
-    a, writing = d.add("a", N1, N2), d.create("w").group
+    a = d.add("a", N1, N2)
+    writing = d.create("w").group
     d.context()
     assert summarize(d.execute(Pin(UNKNOWN))) == ("UnknownGroup", "known", 0)
     assert summarize(d.execute(Ref(UNKNOWN))) == ("UnknownGroup", "known", 0)
@@ -126,7 +127,8 @@ def test_only_missing_groups_count_as_missed_pins() -> None:
 def test_each_hold_takes_a_revision_and_counts_as_a_use() -> None:
     d = StagedDirectory()
     a, b = d.add("a"), d.add("b", N1, N2)
-    revision, touches = d.state.meta.revision, d.state.touches
+    revision = d.state.meta.revision
+    touches = d.state.touches
     batch = d.execute(
         Batch((Pin(a, request="r"), PinPrefix((a, b), "r", N2), Pin(b, request="r"), Ref(a, "r")))
     )
@@ -183,9 +185,13 @@ def test_prefix_pin_reports_what_it_skipped(
 
 def test_invalid_release_names_its_check_and_hold() -> None:
     d = StagedDirectory()
-    a, other = d.add("a"), d.open_session()
+    a = d.add("a")
+    other = d.open_session()
     d.add("x")
-    pin, foreign, lost, ended = d.pin("a"), d.pin("a", other), d.pin("x"), d.pin("a")
+    pin = d.pin("a")
+    foreign = d.pin("a", other)
+    lost = d.pin("x")
+    ended = d.pin("a")
     run = d.execute(PinPrefix((a, a, a))).hold
     d.execute(Unpin(ended))
     d.execute(Unpin(run))
@@ -232,7 +238,8 @@ def test_range_of_prefix_pins_is_released_with_its_lost_ones(
     pinned = d.execute(Batch((Cancel(), Cancel(), PinPrefix(tuple(d.ids.values()))))).items[2]
     for name in lost:
         d.report_copy_lost(d.state.copies[d.ids[name]][0].id)
-    first, revision = pinned.hold._replace(ordinal=2 + start), d.state.meta.revision
+    first = pinned.hold._replace(ordinal=2 + start)
+    revision = d.state.meta.revision
     assert d.execute(Unpin(first, parts)) == Released(d.ids[group], first, revision + 1)
     assert {hold.group for hold in holds.iter_holds(d.state)} == {d.ids[name] for name in remaining}
     assert (d.state.holding.get(d.session, 0), d.get_counter("holds_lost")) == (
@@ -246,8 +253,10 @@ def test_release_of_the_last_pin_resumes_eviction_and_drains(pins: int, blocked:
     d = StagedDirectory()
     a = d.add("a")
     hold, *_ = [d.pin("a") for _ in range(pins)]
-    ctx, state = d.context(), d.state
-    state.eviction_blocked, state.futile_visits = blocked, {N1: 1}
+    ctx = d.context()
+    state = d.state
+    state.eviction_blocked = blocked
+    state.futile_visits = {N1: 1}
     holds.delete_hold(ctx, state.holds[hold])
     assert (state.futile_visits, state.unranked) == (
         ({}, {a: None}) if pins == 1 else ({N1: 1}, {})
@@ -257,10 +266,12 @@ def test_release_of_the_last_pin_resumes_eviction_and_drains(pins: int, blocked:
 
 def test_holds_of_an_ended_session_are_released_in_batches_of_pins() -> None:
     d = StagedDirectory(housekeeping_items=2)
-    a, _ = d.add("a"), d.add("x")
+    a = d.add("a")
+    d.add("x")
     d.execute(Batch((PinPrefix((a, a)), Pin(a), Pin(a), Pin(a))))
     d.report_copy_lost(d.state.holds[d.pin("x")].copy)
-    ctx, state = d.context(), d.state
+    ctx = d.context()
+    state = d.state
     assert (sessions.end_session(ctx, d.session), state.holding) == (5, {d.session: 4})
     assert (state.alarm_at, state.counters) == (NOW, {"sessions_ended": 1})
     assert holds.find_ended_sessions_with_holds(state) == state.orphaned_owners == {d.session: None}
@@ -299,7 +310,8 @@ def test_closing_one_of_several_sessions_releases_its_live_holds(
     everything: bool, released: int
 ) -> None:
     d = StagedDirectory()
-    a, _ = d.add("a"), d.add("x")
+    a = d.add("a")
+    d.add("x")
     first = d.open_session("n")
     second = d.send_request(OpenSession(CLIENT, "second", "n", join=True)).session
     assert d.send_request(OpenSession(OTHER, "t", "n", over=first)) == SessionTaken(second)

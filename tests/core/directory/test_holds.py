@@ -86,7 +86,8 @@ def test_simulator_detects_pin_on_wrong_copy() -> None:
 
 def test_release_with_wrong_hold_kind_is_refused(world: DirectoryHarness) -> None:
     world.put("A")
-    pin, ref = world.pin("A"), world.ref("A")
+    pin = world.pin("A")
+    ref = world.ref("A")
     assert world.expect_refusal(commands.Unref(pin), "BadRequest").check == "hold_kind"
     world.expect_refusal(commands.Unpin(ref), "BadRequest")
     assert {hold.kind for hold in world.state.holds.values()} == {HoldKind.PIN, HoldKind.REF}
@@ -120,7 +121,8 @@ def test_evicting_pinned_group_is_refused_and_names_holder(world: DirectoryHarne
 @pytest.mark.parametrize("kind", ["Pinned", "Referenced"])
 def test_batched_eviction_cannot_bypass_holds(world: DirectoryHarness, kind: str) -> None:
     """The held group gets the same refusal as outside a batch, and the others are evicted."""
-    held, unheld = world.put("A"), world.put("B")
+    held = world.put("A")
+    unheld = world.put("B")
     world.pin("A") if kind == "Pinned" else world.ref("A")
     alone = world.expect_refusal(commands.Evict(group_id_of("A")), kind)
     refused, evicted = world.execute(
@@ -176,7 +178,8 @@ def test_deferred_eviction_refuses_new_holds_and_waits_for_old_ones(
     world: DirectoryHarness,
 ) -> None:
     copy = world.put("A")
-    pin, ref = world.pin("A"), world.ref("A")
+    pin = world.pin("A")
+    ref = world.ref("A")
     answer = world.execute(commands.Evict(group_id_of("A"), wait=True))
     assert isinstance(answer, EvictAccepted)
     assert answer.waiting
@@ -270,7 +273,8 @@ def test_lost_hold_does_not_keep_group_or_pin_count(world: DirectoryHarness) -> 
 def test_lost_hold_is_dropped_when_its_request_or_session_ends(
     world: DirectoryHarness,
 ) -> None:
-    copy, other = world.put("A"), world.open_session()
+    copy = world.put("A")
+    other = world.open_session()
     world.pin("A", request="r")
     world.pin("A", other)
     world.report_copy_lost(copy)

@@ -78,10 +78,14 @@ def make_copy(role: Role, copy: CopyId = C1, node: NodeName = N1, **fields: Any)
     return Copy(copy, node, node == STORE, Tier.DRAM, role, 1, **fields)
 
 
-OWNER, STORED = make_copy(AUTHORITATIVE), make_copy(AUTHORITATIVE, node=STORE)
-TARGET, SECOND = make_copy(INCOMING, C2, N2), make_copy(REPLICA, C2, N2)
-ABSENT_OWNER, ABSENT_SECOND = evolve(OWNER, absent=True), evolve(SECOND, absent=True)
-RETIRED, FREED = evolve(SECOND, role=RETIRING), evolve(SECOND, role=FREEING)
+OWNER = make_copy(AUTHORITATIVE)
+STORED = make_copy(AUTHORITATIVE, node=STORE)
+TARGET = make_copy(INCOMING, C2, N2)
+SECOND = make_copy(REPLICA, C2, N2)
+ABSENT_OWNER = evolve(OWNER, absent=True)
+ABSENT_SECOND = evolve(SECOND, absent=True)
+RETIRED = evolve(SECOND, role=RETIRING)
+FREED = evolve(SECOND, role=FREEING)
 
 
 def make_state(state: State = LOCAL, *copies: Copy, **fields: Any) -> DirectoryState:
@@ -234,7 +238,8 @@ def test_usage_may_exceed_capacity_only_where_dead_or_shrunk(
     location: NodeName, capacity: int, alive: bool, shrunk: bool, expected: str
 ) -> None:
     state = make_state(LOCAL, *[make_copy(REPLICA, copy, location) for copy in (C1, C2)])
-    state.used, state.shrunk = {location: 2}, {location: None} if shrunk else {}
+    state.used = {location: 2}
+    state.shrunk = {location: None} if shrunk else {}
     state.nodes = {N1: make_node(capacity=capacity, alive=alive), N2: make_node(N2, capacity=0)}
     config = DirectoryConfig((StoreSpec(STORE, capacity),))
     assert find_violation(invariants.check_space_accounting, state, config) == expected
@@ -268,9 +273,12 @@ def test_each_hold_count_must_match_the_records(fields: dict[str, Any], expected
         REF: Hold(REF, HoldKind.REF, A, NO_COPY, ""),
         OTHER_REF: Hold(OTHER_REF, HoldKind.REF, A, NO_COPY, ""),
     }
-    state.pinned, state.referred, state.holding = {C1: 2}, {A: 2}, {1: 5}
+    state.pinned = {C1: 2}
+    state.referred = {A: 2}
+    state.holding = {1: 5}
     state.holders = {C1: {PIN: None, RUN: None}, A: {REF: None, OTHER_REF: None}}
-    check, state = invariants.check_hold_counts, evolve(state, **fields)
+    check = invariants.check_hold_counts
+    state = evolve(state, **fields)
     assert find_violation(check, state, CONFIG, dump="copies" in fields) == expected
 
 
@@ -408,7 +416,9 @@ def test_missing_rank_is_tolerated_only_in_an_incomplete_index(
     refresh_ranks(StepContext(state, world.config, 0))
     if quota:
         state.tenants = {"t": TenantLimits("t", quota_bytes=1 << 20)}
-        state.charged, state.tenant_slots, state.tenant_records = {A: (1, 1)}, {"t": 1}, {"t": 1}
+        state.charged = {A: (1, 1)}
+        state.tenant_slots = {"t": 1}
+        state.tenant_records = {"t": 1}
     state.ranks[A] = tuple(entry for entry in state.ranks[A] if entry[0] != scope)
     del state.eviction_order[scope], state.evictable[scope]
     state = evolve(state, **fields)
@@ -449,8 +459,10 @@ def test_leases_are_tracked_from_the_start(fields: dict[str, Any], expected: str
     state = make_state()
     state.last_now, state.sessions = 0, {1: Session(1, "", CLIENT, "open", 100)}
     state.nodes = {N1: make_node(), N2: make_node(N2, alive=False)}
-    state.node_leases, state.node_due = {N1: Lease(9)}, {N1: 9}
-    state.session_leases, state.session_due = {1: Lease(7)}, {1: 7}
+    state.node_leases = {N1: Lease(9)}
+    state.node_due = {N1: 9}
+    state.session_leases = {1: Lease(7)}
+    state.session_due = {1: 7}
     state = evolve(state, **fields)
     assert find_violation(invariants.check_lease_tracking, state, CONFIG) == expected
 

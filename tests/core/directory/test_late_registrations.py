@@ -38,7 +38,8 @@ def make_expected_name_taken_response(world: DirectoryHarness, boot: str) -> ord
     """Build the `NameTaken` that a node process with ID `boot` should get when registering as
     n1.
     """
-    holder, lease_ms = world.state.nodes[N1], world.config.node_lease_ms
+    holder = world.state.nodes[N1]
+    lease_ms = world.config.node_lease_ms
     notice = orders.NameTaken(0, world.state.meta.term, N1, boot, holder.incarnation)
     if holder.alive:
         due = world.state.node_due[N1]

@@ -169,10 +169,16 @@ def test_list_look_max_bounds_groups_examined_per_page(filters: dict[str, str]) 
     world = DirectoryHarness(list_look_max=2)
     for name in "ABCDE":
         world.put(name)
-    after, more, pages, found = GroupId(b""), True, 0, 0
+    after = GroupId(b"")
+    more = True
+    pages = 0
+    found = 0
     while more:
         page = world.run_query(commands.ListGroups(CLIENT, "p", after, **filters))
-        after, more, pages, found = page.last, page.more, pages + 1, found + len(page.groups)
+        after = page.last
+        more = page.more
+        pages = pages + 1
+        found = found + len(page.groups)
     assert (pages, found) == (3, 0 if filters else 5)
 
 

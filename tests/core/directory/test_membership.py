@@ -339,7 +339,8 @@ def test_rejoining_node_restores_copies_at_new_epoch(world: DirectoryHarness) ->
 
 def test_rejoining_node_does_not_revive_removed_copies(world: DirectoryHarness) -> None:
     """An evicted group and an incomplete copy stay removed (see "Brief outage" in why.md)."""
-    evicted, source = world.put("A"), world.put("B", N2)
+    evicted = world.put("A")
+    source = world.put("B", N2)
     move = world.start_move("B", N1)
     world.expire_node_lease(N1)
     world.execute(commands.Evict(group_id_of("A")))
@@ -353,7 +354,8 @@ def test_rejoining_node_does_not_revive_removed_copies(world: DirectoryHarness) 
 
 
 def test_new_boot_restores_its_verified_copies(world: DirectoryHarness) -> None:
-    copy, missing = world.put("A"), world.put("B")
+    copy = world.put("A")
+    missing = world.put("B")
     world.register(N1, "b2", ready=False)
     world.send_inventory(N1, [make_inventory_entry(copy)])
     assert not world.get_copy(copy).absent

@@ -25,7 +25,8 @@ from tests.support.bare_directory import NO_ALARM, NOW, add_group, add_node, mak
 from tests.support.directory_harness import N1, N2, N3, STORE
 from tests.support.directory_scene import get_copy, get_role, make_scene
 
-MEMORY, DISK = (TierFill(Tier.DRAM, 8),), (TierFill(Tier.DRAM, 8), TierFill(Tier.SSD, 8))
+MEMORY = (TierFill(Tier.DRAM, 8),)
+DISK = (TierFill(Tier.DRAM, 8), TierFill(Tier.SSD, 8))
 REGISTER = Register(N1, "new", "node/new", 90, MEMORY, (STORE,), 7, copies_max=8, host="h")
 HEARTBEAT = Heartbeat(N1, 3, 2, 5)
 SEEN = orders.HeartbeatSeen(4, 2, 3, inventory=False)
@@ -38,7 +39,8 @@ def make_directory(n1=None, **config):
     ctx.state.futile_visits[N3] = 1
     if n1 is not None:
         add_node(ctx, N1, **n1)
-        ctx.state.links[N1], ctx.state.numbers[N1] = NodeLink(5, 1, True), 5
+        ctx.state.links[N1] = NodeLink(5, 1, True)
+        ctx.state.numbers[N1] = 5
         ctx.state.node_due[N1] = NOW + 70
     return ctx
 
@@ -120,9 +122,12 @@ def test_registration_waits_while_old_copies_are_processed(is_forgotten):
 )
 def test_repeated_registration_updates_only_what_changed(change):
     ctx = make_directory({})
-    group, state = add_group(ctx, "A"), ctx.state
-    state.copies_at[N1], state.routes[group] = {CopyId(0, 5, 0): group}, None
-    state.used[N1], state.shrunk[N1] = 2, None
+    group = add_group(ctx, "A")
+    state = ctx.state
+    state.copies_at[N1] = {CopyId(0, 5, 0): group}
+    state.routes[group] = None
+    state.used[N1] = 2
+    state.shrunk[N1] = None
     record = evolve(state.nodes[N1], **change)
     membership.on_register(ctx, evolve(Register(N1, "boot", "node/n1", 100), **change))
     assert (state.nodes[N1], ctx.persist) == (record, [(effects.NODES, N1, record)] * bool(change))
@@ -188,7 +193,8 @@ def test_marks_are_written_once_and_never_cleared(known, tiers, written):
 
 
 def test_heartbeat_is_recorded_and_acknowledged():
-    ctx, facts = make_directory({}), (Freed(NO_COPY),)
+    ctx = make_directory({})
+    facts = (Freed(NO_COPY),)
     reported = {
         "tiers": DISK,
         "stuck": ("s",),
@@ -235,7 +241,8 @@ def test_order_unacknowledged_for_a_repair_interval_asks_for_an_inventory(
 @pytest.mark.parametrize("is_comparing", [False, True])
 def test_unready_node_is_asked_for_an_inventory_unless_one_is_being_compared(is_comparing):
     ctx = make_directory({})
-    ctx.state.links, ctx.state.comparing = {}, {N1: None} if is_comparing else {}
+    ctx.state.links = {}
+    ctx.state.comparing = {N1: None} if is_comparing else {}
     membership.apply_heartbeat(ctx, HEARTBEAT)
     assert ctx.send[0].message.inventory is not is_comparing
 
@@ -290,7 +297,8 @@ def test_node_is_told_which_of_its_stores_another_node_cannot_read():
 
 
 def test_only_node_gets_the_tenant_limits_and_all_of_their_shares():
-    ctx, limits = make_directory({}), TenantLimits("t", 100)
+    ctx = make_directory({})
+    limits = TenantLimits("t", 100)
     ctx.state.tenants["t"] = limits
     membership.apply_heartbeat(ctx, evolve(HEARTBEAT, demands=(("t", 1, 6),)))
     assert ctx.send[0].message == evolve(
@@ -320,7 +328,8 @@ def test_other_incarnation_is_fenced_only_if_a_live_one_replaced_it(n1, incarnat
 
 def test_lease_expiry_clears_the_nodes_transient_state():
     ctx = make_directory({})
-    state, record = ctx.state, evolve(ctx.state.nodes[N1], alive=False)
+    state = ctx.state
+    record = evolve(ctx.state.nodes[N1], alive=False)
     tables = (
         state.partial_inventories,
         state.comparing,
@@ -470,7 +479,8 @@ def test_invalid_drain_names_the_failed_check(n1, body, reason, check):
 )
 def test_drain_is_recorded_once_and_restarts_background_work(n1, body, change):
     ctx = make_directory(n1)
-    state, record = ctx.state, evolve(ctx.state.nodes[N1], **change)
+    state = ctx.state
+    record = evolve(ctx.state.nodes[N1], **change)
     state.drain_after[N1], state.copies_at[N1], state.marks[N1] = NO_COPY, {1: 1, 2: 2}, Mark("")
     for _ in range(1 if body.forget else 2):
         assert membership.handle_drain(ctx, body) == DrainAccepted(N1, 2, 51)

@@ -152,7 +152,9 @@ def test_node_view_has_load_and_victim() -> None:
     d = StagedDirectory(capacity=10, high=800, low=500)
     d.fill("ab")
     set_value(d, "a", 77)
-    d.state.claimed[N1], d.state.coming[N1], d.state.leaving[N1] = 2, 3, 1
+    d.state.claimed[N1] = 2
+    d.state.coming[N1] = 3
+    d.state.leaving[N1] = 1
     ctx = d.context()
     assert [
         placement._make_node_view(ctx, *each)
@@ -243,7 +245,8 @@ def test_awaited_load_leaves_the_prefetch_queues(near: NodeName, key: NodeName) 
 
 def test_load_outcome_follows_the_replica() -> None:
     d = make_spilled("a")
-    a, local = d.ids["a"], d.add("b")
+    a = d.ids["a"]
+    local = d.add("b")
     prefetch._start_load(d.context(), a, N2, 1)
     for group in (a, local):
         prefetch.request_load(d.context(), group, N2)

@@ -37,7 +37,8 @@ def test_purge_evicts_idle_groups_and_defers_busy_ones() -> None:
     world = DirectoryHarness()
     for name in "AB":
         world.put(name)
-    pin, writing = world.pin("A"), world.create("C")
+    pin = world.pin("A")
+    writing = world.create("C")
     name = start_purge(world)
     assert query_purge_outcome(world, name) == "timeout"
     world.advance(1_000)

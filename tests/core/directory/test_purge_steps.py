@@ -50,7 +50,8 @@ def test_purge_replaces_the_oldest_completed_one_and_starts_at_once() -> None:
     add_purge(ctx, "running")
     add_purge(ctx, "old", gone=True)
     add_purge(ctx, "new", gone=True)
-    name, state = make_purge_id("t", "m", "1"), ctx.state
+    name = make_purge_id("t", "m", "1")
+    state = ctx.state
     assert purging.handle_purge(ctx, Purge("t", "m", "1")) == PurgeAccepted(name, 51)
     assert ctx.persist == [
         (effects.PURGES, "old", None),
@@ -181,7 +182,8 @@ def test_purge_waits_for_a_clean_scan_of_every_store(
     clean: int, steward: Any, marked: bool, gone: bool, due: int
 ) -> None:
     ctx = make_context(stores=(StoreSpec(STORE, 1), StoreSpec(S2, 1)))
-    state, stores = ctx.state, (STORE, S2)
+    state = ctx.state
+    stores = (STORE, S2)
     add_purge(ctx, T, last=7)
     state.clean_scans = dict.fromkeys(stores if clean else (), clean)
     state.marks = dict.fromkeys(stores if marked else (), Mark("c"))

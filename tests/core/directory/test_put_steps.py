@@ -87,11 +87,13 @@ def test_each_check_of_a_put_has_its_refusal() -> None:
 @pytest.mark.parametrize(("write_ms", "lasts_ms"), [(0, 90), (1, 1), (89, 89), (91, 90)])
 def test_put_reserves_a_copy_a_hold_and_a_waiter(write_ms: int, lasts_ms: int) -> None:
     d = StagedDirectory(write_ms=90)
-    revision, hold = d.state.meta.revision + 1, HoldId(d.session, 1, 0)
+    revision = d.state.meta.revision + 1
+    hold = HoldId(d.session, 1, 0)
     copy = CopyId(0, revision, 0)
     created = d.execute(Create(A, N2, Tier.HBM, "r", write_ms, promise="p"))
     assert created == Created(A.group, copy, N2, Peer("node/n2"), hold, revision, revision)
-    reserved, due = d.get_copy(copy), NOW + lasts_ms
+    reserved = d.get_copy(copy)
+    due = NOW + lasts_ms
     assert (reserved.due, reserved.incarnation, reserved.tier) == (
         due,
         d.incarnation_of(N2),
@@ -219,7 +221,8 @@ def test_only_puts_that_will_reserve_space_are_placed() -> None:
     old = d.add("a")
     d.create("w")
     d.execute(Evict(d.add("e")))
-    d.state.tenants["u"], d.state.paced["u"] = TenantLimits("u", write_bytes_per_s=1), 10**15
+    d.state.tenants["u"] = TenantLimits("u", write_bytes_per_s=1)
+    d.state.paced["u"] = 10**15
     skipped = (
         waiting("a"),
         waiting("w"),

@@ -107,10 +107,8 @@ def test_locate_counts_as_access_unless_touch_is_off(world: DirectoryHarness) ->
     locate_groups(world, "A", touch=False)
     assert world.state.access == before
     locate_groups(world, "A")
-    (number, _, count, *_), (last, *_) = (
-        world.state.access[group_id_of("A")],
-        world.state.access[group_id_of("B")],
-    )
+    (number, _, count, *_) = world.state.access[group_id_of("A")]
+    (last, *_) = world.state.access[group_id_of("B")]
     assert count == before[group_id_of("A")][2] + 1
     assert number > last
 
@@ -127,7 +125,8 @@ def test_query_response_carries_term_and_revision(world: DirectoryHarness) -> No
 def test_describe_shows_record_copies_and_holds(world: DirectoryHarness) -> None:
     copy = world.put("A", priority=3)
     job = world.open_session("job")
-    pin, ref = world.pin("A", job, request="r"), world.ref("A")
+    pin = world.pin("A", job, request="r")
+    ref = world.ref("A")
     move = world.start_move("A", N2, allow_pinned=True)
     described = world.run_query(commands.Describe(CLIENT, "d", group_id_of("A")))
     assert isinstance(described, Described)
@@ -153,11 +152,13 @@ def test_list_pages_return_each_group_once_in_id_order(world: DirectoryHarness) 
     for name in "ABCDEFG":
         world.put(name)
     seen: list[GroupId] = []
-    after, more = GroupId(b""), True
+    after = GroupId(b"")
+    more = True
     while more:
         page = world.run_query(commands.ListGroups(CLIENT, "p", after, 3))
         seen += [line.group for line in page.groups]
-        after, more = seen[-1], page.more
+        after = seen[-1]
+        more = page.more
     assert seen == sorted(world.state.groups)
 
 

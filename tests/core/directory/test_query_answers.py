@@ -104,10 +104,12 @@ def test_lookup_prefetches_to_the_readers_node_on_request(option: str) -> None:
 def test_description_and_listing_show_a_moving_group() -> None:
     d = StagedDirectory(N1, N2, N3, holds_told_max=3)
     a = d.add("a", N1, N2, slots=2)
-    ref, pins = d.ref("a"), [d.pin("a", near=node, request="r") for node in (N2, N1, N1)]
+    ref = d.ref("a")
+    pins = [d.pin("a", near=node, request="r") for node in (N2, N1, N1)]
     target = d.start_move("a", N3, allow_pinned=True, cause=Cause.BALANCE)
     owner, replica, _ = [copy.id for copy in d.state.copies[a]]
-    d.state.hints[owner], d.state.access[a] = Tier.SSD, (1, 22, 33, 0, 0, 0)
+    d.state.hints[owner] = Tier.SSD
+    d.state.access[a] = (1, 22, 33, 0, 0, 0)
     d.change_group("a", epoch=7, version=8, leaving=True)
     lines = [
         HoldLine(hold, HoldKind.PIN, copy, "r", "", a)
@@ -184,9 +186,11 @@ def test_status_reports_every_node_store_and_total() -> None:
     d.fail(N1, Part.INBOUND)
     d.change_node(N2, alive=False, draining=True)
     d.change_node(N3, boot=membership.FORGOTTEN)
-    state, ctx = d.state, d.context()
+    state = d.state
+    ctx = d.context()
     del state.links[N2]
-    state.counters, state.unreachable_chunks = {"z": 1, "y": 2}, 1
+    state.counters = {"z": 1, "y": 2}
+    state.unreachable_chunks = 1
     state.tenants = {name: TenantLimits(name, 1) for name in "ut*"}
     first, second = [(name, Peer(f"node/{name}"), d.incarnation_of(name)) for name in (N1, N2)]
     symptoms = (Symptom(Part.INBOUND, "", "fails"),)
@@ -324,12 +328,15 @@ def list_failed_checks(explained: Any) -> list[str]:
 
 def test_dry_run_lists_the_preconditions_that_fail() -> None:
     d = StagedDirectory(N1, N2, N3, capacity=3, stores=1)
-    a, moving, spilled = d.add("a", N1, N2), d.add("m"), d.add("s")
+    a = d.add("a", N1, N2)
+    moving = d.add("m")
+    spilled = d.add("s")
     d.pin("a")
     d.move_and_commit("s", STORE)
     move = d.start_move("m")
     owner, replica = [copy.id for copy in d.state.copies[a]]
-    epoch, gone = d.get_group("a").epoch, CopyId(0, 99, 0)
+    epoch = d.get_group("a").epoch
+    gone = CopyId(0, 99, 0)
     d.add("x", N2)
     for body, failed in [
         (commands.Move(a, N3), ["unpinned_or_allowed"]),

@@ -14,7 +14,8 @@ from tests.support.directory_harness import N1, N2, N3, STORE, group_id_of
 
 A, B = group_id_of("A"), group_id_of("B")
 ACCESS = (7, 100, 3, 40, 4, 2)
-LEAF, INNER = (0, 40, 7, 2, A), (1, -5, 2, A)
+LEAF = (0, 40, 7, 2, A)
+INNER = (1, -5, 2, A)
 QUOTA = (("t", 9),)
 
 
@@ -141,7 +142,8 @@ def test_promised_replica_ranks_like_its_owner_but_expires_only_once(promised, r
 
 def test_refresh_follows_changes_and_agrees_with_a_rebuild():
     ctx = make_context_with_group(N1, N2)
-    state, other = ctx.state, (0, 0, 0, 3, add_group(ctx, "B", slots=3))
+    state = ctx.state
+    other = (0, 0, 0, 3, add_group(ctx, "B", slots=3))
     rebuilt = state.copy()
     ranking.rebuild_ranks(rebuilt, ctx.config)
     state.unranked = {group_id_of("gone"): None, A: None, B: None}
@@ -203,7 +205,8 @@ def test_lower_priority_leaf_of_the_same_tenant_is_evicted_first(
     ctx = make_context_with_group(*nodes, config={"eviction": policy}, priority=2)
     state = ctx.state
     state.access[add_group(ctx, "B", **other)] = (17, 200, 13, 50, 14, 12)
-    state.prioritized, state.children = {"t": 1}, children
+    state.prioritized = {"t": 1}
+    state.children = children
     assert "".join(take_victims(ctx)) == expected
     assert state.access[A] == ((17, 100, 3, 50, 4, 2) if expected == "BA" else ACCESS)
 

@@ -88,7 +88,8 @@ def test_default_policy_stays_near_lru_on_shifting_workload():
 
 def test_reuse_model_is_bounded_and_acts_as_lru_without_reuse(monkeypatch):
     monkeypatch.setattr(reuse_model, "HISTORY_MAX", 100)
-    model, rng = reuse_model.ReuseModel(), Random(1)
+    model = reuse_model.ReuseModel()
+    rng = Random(1)
     for clock in range(0, 10_000, 10):
         model.advance_observation_period(clock, 1_000)
         assert (

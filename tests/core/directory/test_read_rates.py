@@ -126,9 +126,11 @@ def test_caller_sees_the_hot_chains_of_its_tenant(tenant, listed):
 @pytest.mark.parametrize("nodes", [1, 12])
 def test_ten_hottest_chains_are_listed(nodes):
     """With 12 nodes, the two coldest are not examined, although their groups are the largest."""
-    ctx, rates = make_context(), {}
+    ctx = make_context()
+    rates = {}
     for number in range(12):
-        node, slots = f"n{number % nodes}", 999 if nodes > 1 and number < 2 else 1
+        node = f"n{number % nodes}"
+        slots = 999 if nodes > 1 and number < 2 else 1
         group = add_group(ctx, str(number), node, slots=slots)
         rates[node] = {group: 1_000 + number} | rates.get(node, {})
         set_rates(ctx, node, rates[node])
@@ -137,7 +139,8 @@ def test_ten_hottest_chains_are_listed(nodes):
 
 
 def test_only_the_1024_hottest_groups_are_listed():
-    ctx, rates = make_context(), {}
+    ctx = make_context()
+    rates = {}
     for number in range(1_025):
         rates[add_group(ctx, str(number), slots=999 if number > 1_022 else 1)] = 5_000 - number
     set_rates(ctx, N1, dict(reversed(rates.items())))

@@ -53,8 +53,10 @@ from tests.support.directory_harness import (
 )
 from tests.support.staged_directory import N4, StagedDirectory, summarize
 
-ANY, S2 = NodeName(""), NodeName("s2")
-G, GONE = GroupId(b"g"), CopyId(0, 999, 0)
+ANY = NodeName("")
+S2 = NodeName("s2")
+G = GroupId(b"g")
+GONE = CopyId(0, 999, 0)
 
 
 @pytest.mark.parametrize("field", ["capacity", "used", "quarantined", "short", "overhead"])
@@ -97,8 +99,11 @@ def test_failing_store_discounts_space_that_is_being_freed(
 ) -> None:
     d = StagedDirectory(high=805)
     state = d.state
-    state.used[N1], state.claimed[N1] = 90, 8
-    state.leaving[N1], state.freeing[N1], state.stuck_freeing[N1] = 10, 5, 2
+    state.used[N1] = 90
+    state.claimed[N1] = 8
+    state.leaving[N1] = 10
+    state.freeing[N1] = 5
+    state.stuck_freeing[N1] = 2
     d.fail(N1, part)
     assert capacity.compute_slot_shortfall(d.context(), N1, 14) == shortfall
     assert capacity.slots_above_watermark(d.context(), N1, 14) == above
@@ -170,7 +175,9 @@ def test_candidates_are_ordered_by_preference_fill_and_name() -> None:
 
 def test_only_lack_of_space_requests_eviction() -> None:
     ctx = make_context()
-    state, full, other = ctx.state, Refusal("NoSpace"), Refusal("Pinned")
+    state = ctx.state
+    full = Refusal("NoSpace")
+    other = Refusal("Pinned")
     assert [capacity.request_eviction(ctx, other, 3, nodes) for nodes in ((), (N1,))] == [other] * 2
     assert "no node" in capacity.request_eviction(ctx, full, 3, ()).detail
     assert (state.counters, state.pressure, state.alarm_at) == ({"room_in_vain": 1}, {}, NO_ALARM)
@@ -254,7 +261,9 @@ def test_symptoms_decide_what_can_be_read_and_shown() -> None:
 
 def test_each_invalid_transfer_has_its_refusal() -> None:
     d = StagedDirectory(N1, N2, N3, stores=9)
-    a, moving, orphan = d.add("a", slots=2), d.add("m"), d.add("o")
+    a = d.add("a", slots=2)
+    moving = d.add("m")
+    orphan = d.add("o")
     d.start_move("m")
     move = d.start_move("o")
     d.report_copy_lost(d.state.copies[orphan][0].id)
@@ -288,7 +297,9 @@ def test_accepted_commands_have_whole_answers_and_counters() -> None:
     d = StagedDirectory()
     a = d.add("a")
     at = d.context().revision
-    move, replica, owner = CopyId(0, at + 1, 0), CopyId(0, at + 3, 0), d.state.copies[a][0].id
+    move = CopyId(0, at + 1, 0)
+    replica = CopyId(0, at + 3, 0)
+    owner = d.state.copies[a][0].id
     assert d.execute(Move(a, N2)) == MoveAccepted(a, move, at + 1, False, at + 1)
     assert d.execute(CancelMove(a, move)) == MoveCancelled(a, move, at + 2, at + 2)
     assert d.execute(Replicate(a, N2)) == ReplicaAccepted(a, replica, at + 3)
@@ -424,7 +435,8 @@ def test_transition_inputs_sum_up_copies_and_holds(failures: int, backoff_ms: in
     d.ref("a")
     d.change_copy("a", 1, absent=True)
     d.change_group("a", failures=failures)
-    ctx, (owner, _, last) = d.context(), d.state.copies[a]
+    ctx = d.context()
+    (owner, _, last) = d.state.copies[a]
     assert ledger.gather_transition_inputs(ctx, d.get_group("a"), owner) == ledger.Facts(
         ctx.revision + 1,
         NOW,
@@ -442,8 +454,12 @@ def test_transition_inputs_sum_up_copies_and_holds(failures: int, backoff_ms: in
 
 def test_refusal_names_its_blocker_and_delay() -> None:
     d = StagedDirectory(N1, N2, N3)
-    a, b, c = d.add("a", N1, N2), d.add("b"), d.add("c")
-    pin, ref, move = d.pin("a", near=N2), d.ref("b"), d.start_move("b")
+    a = d.add("a", N1, N2)
+    b = d.add("b")
+    c = d.add("c")
+    pin = d.pin("a", near=N2)
+    ref = d.ref("b")
+    move = d.start_move("b")
     d.change_group("c", move_after=NOW + 1)
     refusals = [d.execute(body).refusal for body in (Evict(a), Evict(b), Move(b, N3), Move(c, N2))]
     assert [(each.holder, each.retry_after_ms) for each in refusals] == [
@@ -485,7 +501,8 @@ def test_copies_of_unfinished_transfers_may_be_stuck(
 def test_deleted_group_leaves_no_soft_state() -> None:
     d = StagedDirectory()
     a = d.add("a", request="r")
-    state, copy = d.state, d.state.copies[a][0].id
+    state = d.state
+    copy = d.state.copies[a][0].id
     assert summarize(ledger.delete_group_record(d.context(), d.get_group("a")))[1] == "legal"
     d.execute(Evict(a))
     state.hints[copy] = Tier.SSD
@@ -524,7 +541,9 @@ def test_resent_orders_name_the_source_and_the_time_left() -> None:
     d = StagedDirectory(stores=9)
     a = d.add("a")
     stored = d.get_copy(d.start_move("a", STORE))
-    group, source, ctx = d.get_group("a"), d.state.copies[a][0].id, d.context()
+    group = d.get_group("a")
+    source = d.state.copies[a][0].id
+    ctx = d.context()
     ledger.order_copy_creation(ctx, group, evolve(stored, due=NOW - 5))
     d.change_copy("a", 0, absent=True)
     ledger.order_copy_creation(ctx, group, stored)

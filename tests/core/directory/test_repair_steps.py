@@ -47,7 +47,8 @@ def make_under_replicated(names: str, *nodes: NodeName, **config: Any) -> Staged
 def test_enough_copies_raise_the_promise_and_name_the_last_copy() -> None:
     d = StagedDirectory(N1, N2, N3)
     a = d.add("a", N1, N2, N3)
-    revision, last = d.state.meta.revision, d.state.copies[a][2].id
+    revision = d.state.meta.revision
+    last = d.state.copies[a][2].id
     assert replicate(d, 2) == ReplicaAccepted(a, last, revision + 2, enough=True)
     assert replicate(d, 2) == ReplicaAccepted(a, last, revision + 3, enough=True)
     assert d.get_group("a").wanted_copies == 2

@@ -167,10 +167,8 @@ def test_report_counts_stale_facts_and_wakes_waiting_work(waiting):
 @pytest.mark.parametrize("is_heartbeat", [False, True])
 def test_nothing_follows_a_fact_that_halts_the_directory(is_heartbeat):
     ctx, ids = make_scene()
-    incarnation, facts = (
-        ctx.state.nodes[N1].incarnation,
-        (Sealed(UNISSUED, MANIFEST), Freed(ids["freeing"])),
-    )
+    incarnation = ctx.state.nodes[N1].incarnation
+    facts = (Sealed(UNISSUED, MANIFEST), Freed(ids["freeing"]))
     if is_heartbeat:
         reconcile.on_heartbeat(ctx, Heartbeat(N1, incarnation, 2, LAST_ORDER, facts=facts))
     else:
@@ -247,7 +245,8 @@ def test_failure_of_another_or_an_ended_transfer_leaves_its_source(name, source,
 
 def test_tier_changes_are_counted_and_drop_the_cached_route():
     ctx, ids = make_scene()
-    copy, group = ids["owner"], group_id_of("owner")
+    copy = ids["owner"]
+    group = group_id_of("owner")
     for tier, counts, is_changed in [
         (Tier.DRAM, {}, False),
         (Tier.SSD, {"demotions": 1}, True),
@@ -378,7 +377,8 @@ def test_inventory_of_this_term_makes_the_node_ready(term, number, seen, was_rea
 
 def test_unknown_entries_of_all_parts_are_freed_in_order_unless_already_going():
     ctx, _ = make_scene()
-    gone, going = CopyId(0, 404, 0), CopyId(0, 405, 0)
+    gone = CopyId(0, 404, 0)
+    going = CopyId(0, 405, 0)
     ctx.state.freed_during_inventory[N3] = {gone: None}
     send_inventory(
         ctx,
@@ -450,10 +450,8 @@ def test_each_part_is_compared_only_with_its_own_id_range():
 def test_unknown_copies_of_all_parts_are_identified_or_freed_after_a_restore():
     ctx, _ = make_scene()
     ctx.state.restored[SELF_KEY] = RESTORE
-    late, going = (
-        make_inventory_entry(CopyId(0, 451, 0)),
-        make_inventory_entry(U3, Condition.FREEING),
-    )
+    late = make_inventory_entry(CopyId(0, 451, 0))
+    going = make_inventory_entry(U3, Condition.FREEING)
     for part, entries in enumerate(
         [(make_inventory_entry(U1),), (), (make_inventory_entry(U2), going, late)]
     ):

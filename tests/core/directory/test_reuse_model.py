@@ -141,7 +141,8 @@ def test_new_period_ages_and_decays_the_observations():
 
 
 def test_copy_shares_no_observations():
-    model, expected = ReuseModel(shadow_max=9), ReuseModel(shadow_max=9)
+    model = ReuseModel(shadow_max=9)
+    expected = ReuseModel(shadow_max=9)
     for each in (model, expected):
         each.observe_request([A], [0])
     copied = copy_state(model)
@@ -163,7 +164,8 @@ def test_trust_follows_the_lead_over_lru(trust, gains, losses, expected):
 def test_bonus_is_the_trusted_lifetime_beyond_lru_after_one_turnover(monkeypatch, capacity, bonus):
     """The class is kept three times as long as under LRU, and the initial trust is one half."""
     monkeypatch.setattr(ReuseModel, "_choose_retention_times", lambda _, budget: {X: 3 * budget})
-    model, bonuses = ReuseModel(), []
+    model = ReuseModel()
+    bonuses = []
     for period in range(1, 6):
         model.advance_observation_period(150 * period, capacity)
         bonuses.append(model.bonus)

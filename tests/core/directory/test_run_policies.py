@@ -26,7 +26,8 @@ def read(cluster, chain, tenant="tenant"):
 @pytest.mark.parametrize("branches", [True, False])
 @pytest.mark.parametrize("shared", [1, 8, 15])
 def test_partial_hits_keep_only_the_head(eviction, branches, shared):
-    cluster, first = EngineCluster({"n1": 320}, eviction=eviction), make_prompt("first")
+    cluster = EngineCluster({"n1": 320}, eviction=eviction)
+    first = make_prompt("first")
     cluster.serve_request(first, run=16)
     for number in range(50):
         prompt = first[:shared] + make_prompt(number, 2 * branches)
@@ -37,7 +38,8 @@ def test_partial_hits_keep_only_the_head(eviction, branches, shared):
 
 
 def test_prefix_that_was_requested_before_outlives_the_new_chunks_behind_it():
-    cluster, document = EngineCluster({"n1": 320}), make_prompt("document", 5)
+    cluster = EngineCluster({"n1": 320})
+    document = make_prompt("document", 5)
     ids = tuple(map(group_id, make_cache_keys(document)))
     cluster.call(ENGINE, Ask(Locate("", "", ids, chain=True)))
     cluster.state.reuse.bonus = {(False, 1, 1): 10_000}  # as learned for chunks that return
@@ -48,7 +50,8 @@ def test_prefix_that_was_requested_before_outlives_the_new_chunks_behind_it():
 
 
 def test_chain_of_runs_is_evicted_from_its_end():
-    cluster, long = EngineCluster({"n1": 320}), make_prompt("long", 160)
+    cluster = EngineCluster({"n1": 320})
+    long = make_prompt("long", 160)
     cluster.serve_request(long, run=16)
     for number in range(13):
         cluster.serve_request(make_prompt(number), run=16)

@@ -24,7 +24,8 @@ A, B, C, D = map(group_id_of, "ABCD")
 
 
 def make_create(names, content=MANIFEST, **more):
-    first, chunks = make_spec(names[0], block_ids=()), tuple(map(group_id_of, names))
+    first = make_spec(names[0], block_ids=())
+    chunks = tuple(map(group_id_of, names))
     spec = runs.make_run_spec(first, chunks, content * len(names))
     keys = tuple((name, first.key.tokens, "") for name in names)
     return commands.Create(spec, **{"node": N1, "pin": False, "names": keys} | more)
@@ -37,7 +38,8 @@ def put_run(world, names, **more):
 
 
 def locate(world, names, **more):
-    groups, options = tuple(map(group_id_of, names)), {"prefix": False, "knows_runs": True} | more
+    groups = tuple(map(group_id_of, names))
+    options = {"prefix": False, "knows_runs": True} | more
     return world.send_request(commands.Locate(CLIENT, "t", groups, **options))
 
 
@@ -54,14 +56,16 @@ def ask_for_head(world):
 @pytest.fixture
 def world():
     harness = DirectoryHarness(N1, N2)
-    harness.knows_runs, harness.run_slots = True, {N1: 6, N2: 6}
+    harness.knows_runs = True
+    harness.run_slots = {N1: 6, N2: 6}
     harness.send_inventory(N1)
     harness.send_inventory(N2)
     return harness
 
 
 def make_forgeries():
-    good, other = make_create("ABC"), make_create("ABD")
+    good = make_create("ABC")
+    other = make_create("ABD")
     yield evolve(good, names=other.names)
     yield evolve(good, names=())
     yield make_create("ABB")

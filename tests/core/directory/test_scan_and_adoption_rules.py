@@ -129,7 +129,8 @@ def test_page_is_repeated_with_a_limited_number_of_lookups(monkeypatch, limit, p
 )
 def test_missing_object_is_lost_after_a_lookup_unless_it_is_newer(later, is_sought, role):
     ctx, ids = make_scene()
-    copy, group = ids["stored"], group_id_of("stored")
+    copy = ids["stored"]
+    group = group_id_of("stored")
     listing = ScanProgress(N1, 7, ctx.state.groups[group].epoch - later, [[U1], [copy]])
     missing = scans._remove_or_recheck_copies_missing_from_scan(
         ctx, listing, {copy: None} if is_sought else {}
@@ -203,7 +204,8 @@ def test_first_identify_order_creates_the_link():
     ],
 )
 def test_unknown_copy_is_adopted_identified_freed_or_awaited(change, options, outcome, is_complete):
-    (ctx, _), entry = make_restored_scene(), evolve(ENTRY, **change)
+    (ctx, _) = make_restored_scene()
+    entry = evolve(ENTRY, **change)
     to_free, to_identify = adoption.adopt_unknown_copies(ctx, N3, [entry], **options)
     assert (to_free, to_identify) == (
         [entry.copy] * (outcome == "free"),

@@ -39,7 +39,8 @@ def test_resume_ends_old_session_and_lists_its_holds(world: DirectoryHarness) ->
     world.put("A")
     first = open_named_session(world, CLIENT).session
     late = world.next_command(commands.Drain(N1), first, 2)
-    pin, ref = world.pin("A", first), world.ref("A", first)
+    pin = world.pin("A", first)
+    ref = world.ref("A", first)
     writing = world.create("B", session=first)
     world.restart()
     engine = Peer("client/second life")
@@ -162,7 +163,8 @@ def test_shared_holds_end_when_last_session_with_that_name_expires(world: Direct
 def test_client_cannot_use_session_of_another_client(world: DirectoryHarness) -> None:
     """Two clients can get the same session ID if the metadata store has lost its last commit."""
     world.put("A")
-    other_client, session = Peer("client/stranger"), world.session
+    other_client = Peer("client/stranger")
+    session = world.session
     command = commands.Command(
         other_client, session, world.sequences[session] + 1, 1, commands.ReleaseRequest("r")
     )

@@ -155,10 +155,8 @@ def test_command_with_invalid_acknowledgement_number_is_refused(
 def test_sessions_have_independent_sequence_numbers(world: DirectoryHarness) -> None:
     other = world.open_session()
     world.put("A")
-    first, second = (
-        world.execute(commands.Pin(group_id_of("A"))),
-        world.execute(commands.Pin(group_id_of("A")), other),
-    )
+    first = world.execute(commands.Pin(group_id_of("A")))
+    second = world.execute(commands.Pin(group_id_of("A")), other)
     assert first.hold != second.hold
     assert second.hold == HoldId(other, 1, 0)
 

@@ -22,7 +22,8 @@ class UncheckedHarness(DirectoryHarness):
 
 def queue_prefix(length, children=1, nodes=(N1, N2), **config):
     """Store a prefix and its continuations on n1, and return a step in which it is queued."""
-    world, parent = UncheckedHarness(*nodes, capacity=1_000), None
+    world = UncheckedHarness(*nodes, capacity=1_000)
+    parent = None
     for number in range(length):
         world.put(str(number), parent=parent)
         parent = group_id_of(str(number))
@@ -68,7 +69,8 @@ def test_prefix_needs_a_child_per_8_chunks_and_a_sixteenth_of_the_cache(
 def test_prefix_is_replicated_from_its_start_16_groups_at_a_time(budget, replicas):
     _, ctx = queue_prefix(17, 3, groups_max=17 * 16)
     state = ctx.state
-    uses, touches = state.access[HEAD][2], state.touches
+    uses = state.access[HEAD][2]
+    touches = state.touches
     assert replicate(ctx) == ([N2] * 16, True)
     assert (state.access[HEAD][0], state.access[HEAD][2]) == (touches + 1, uses)
     assert len(state.copies[group_id_of("16")]) == 1

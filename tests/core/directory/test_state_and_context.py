@@ -45,9 +45,12 @@ def test_new_state_has_nothing_counted_scheduled_or_in_progress():
 
 def test_copy_of_the_state_shares_no_table():
     state = make_context().state
-    state.copies_at, state.announced[A] = {N1: {COPY: A}}, (1,) * 6
-    state.sorted_groups, state.under_replicated = [[A], [B]], [[B]]
-    state.sorted_copies, state.eviction_order = {N1: [[COPY]]}, {N1: [[(1, A)]]}
+    state.copies_at = {N1: {COPY: A}}
+    state.announced[A] = (1,) * 6
+    state.sorted_groups = [[A], [B]]
+    state.under_replicated = [[B]]
+    state.sorted_copies = {N1: [[COPY]]}
+    state.eviction_order = {N1: [[(1, A)]]}
 
     def list_containers(value):
         if not isinstance(value, dict | list):
@@ -110,7 +113,8 @@ def test_each_weight_setting_reaches_its_term():
 @pytest.mark.parametrize(("tenant", "visible"), [("", {A, B}), ("t", {A}), ("u", {B})])
 def test_tenant_sees_only_its_own_groups_and_routes(tenant, visible):
     ctx = make_context()
-    state, ctx.tenant = ctx.state, tenant
+    state = ctx.state
+    ctx.tenant = tenant
     add_node(ctx, N1)
     for group in (add_group(ctx, "A"), add_group(ctx, "B", tenant="u")):
         state.routes[group] = make_route(state, state.groups[group], state.copies[group][0])
@@ -132,7 +136,8 @@ def test_revisions_and_counters_add_up_and_the_earliest_tick_wins():
 
 
 def test_orders_are_numbered_and_sent_only_to_live_nodes():
-    ctx, body = make_context(), orders.Free(COPY)
+    ctx = make_context()
+    body = orders.Free(COPY)
     ctx.state.meta = Meta("test", 1, 2, 9, 0, 0)
     add_node(ctx, N1)
     add_node(ctx, N2, alive=False)
@@ -143,7 +148,9 @@ def test_orders_are_numbered_and_sent_only_to_live_nodes():
 
 
 def test_pins_of_a_prefix_record_are_listed_by_their_own_ids():
-    ctx, single, record = make_context(), HoldId(2, 1, 0), HoldId(1, 9, ~4)
+    ctx = make_context()
+    single = HoldId(2, 1, 0)
+    record = HoldId(1, 9, ~4)
     pin = Hold(single, HoldKind.PIN, A, COPY, "")
     ctx.state.holds[record] = evolve(pin, id=record, copy=NO_COPY, run=(NO_COPY, COPY, COPY))
     ctx.state.holders[COPY] = {single: None, record: None}

@@ -62,7 +62,8 @@ def test_damaged_store_and_unknown_event_are_rejected() -> None:
 
 def test_start_claims_the_next_term_and_keeps_the_first_cluster_id() -> None:
     directory = Directory(DirectoryConfig(), Directory.blank("s", 1, 2))
-    ready, meta = directory.start(7, 4, "c"), Meta("s", 1, 2, 5, 0, 1)
+    ready = directory.start(7, 4, "c")
+    meta = Meta("s", 1, 2, 5, 0, 1)
     assert ready.persist == (
         (effects.MARKS, SELF_KEY, Mark("c")),
         (effects.META, effects.META, meta),
@@ -77,7 +78,8 @@ def test_start_claims_the_next_term_and_keeps_the_first_cluster_id() -> None:
 
 def test_restore_continues_beyond_the_bound_and_persists_it_last() -> None:
     directory = Directory(DirectoryConfig(), Directory.blank("s", 1, 2))
-    ready, meta = directory.restore(7, 500, cluster="c"), directory.state.meta
+    ready = directory.restore(7, 500, cluster="c")
+    meta = directory.state.meta
     assert (evolve(meta, revision=0), meta.revision >= 500) == (Meta("s", 1, 2, 501, 0, 1), True)
     assert (ready.persist[-1], ready.alarm) == ((effects.META, effects.META, meta), 7)
     assert (directory.state.cluster, SELF_KEY in directory.state.restored) == ("c", True)
@@ -90,7 +92,9 @@ def test_start_finds_shrunk_locations_and_broken_chains() -> None:
     d.change_node(N1, capacity=1)
     d.change_node(N2, capacity=2)
     d.change_node(N3, capacity=0, alive=False)
-    d.state.used[STORE], d.state.links, d.state.chain_checks = 10, {}, {}
+    d.state.used[STORE] = 10
+    d.state.links = {}
+    d.state.chain_checks = {}
     d.directory.start(0)
     assert (list(d.state.shrunk), list(d.state.links)) == ([N1, STORE], [N1, N2])
     assert d.state.chain_checks == {d.ids["a"]: False}
@@ -130,7 +134,8 @@ def test_whole_state_is_checked_periodically(every: int, checks: bool, failing_s
 
 def test_each_changed_record_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     d = StagedDirectory(checks=True)
-    groups, checked = [d.add("a"), d.add("b")], []
+    groups = [d.add("a"), d.add("b")]
+    checked = []
     monkeypatch.setattr(invariants, "check_group", lambda _, group: checked.append(group))
     d.state.futile_visits[N1] = 1
     d.step(QUERY)
@@ -148,7 +153,8 @@ def test_ranks_are_refreshed_after_two_batches(outdated: int, remaining: int) ->
 
 
 def test_large_tables_are_split_every_1024_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
-    d, splits = StagedDirectory(), []
+    d = StagedDirectory()
+    splits = []
     monkeypatch.setattr(machine, "split_large_tables", splits.append)
     for revision in (511, 1_022, 1_023, 1_024):
         d.state.meta = evolve(d.state.meta, revision=revision)
@@ -249,8 +255,11 @@ def test_repair_pass_resets_backoffs(is_due: bool) -> None:
     ctx = make_context()
     state = ctx.state
     state.repair_at = NOW + (not is_due)
-    state.futile_visits, state.slow_to_free, state.over_quota = {N1: 1}, {N1: None}, {"t": 0}
-    state.tickets, state.sought = {("t", G): 0}, {G: None}
+    state.futile_visits = {N1: 1}
+    state.slow_to_free = {N1: None}
+    state.over_quota = {"t": 0}
+    state.tickets = {("t", G): 0}
+    state.sought = {G: None}
     timers.on_tick(ctx)
     tables = state.futile_visits, state.slow_to_free, state.over_quota, state.tickets, state.sought
     assert list(map(len, tables)) == [int(not is_due)] * 5
@@ -269,14 +278,14 @@ def test_repair_pass_retries_tenants_above_their_quota() -> None:
 def test_leases_expire_at_their_deadline_and_holds_are_counted() -> None:
     d = StagedDirectory(housekeeping_items=1)
     d.add("a")
-    idle, later = d.open_session(), d.open_session()
+    idle = d.open_session()
+    later = d.open_session()
     for _ in range(3):
         d.pin("a")
-    ctx, state = d.context(), d.state
-    state.session_due, state.node_due = (
-        {d.session: NOW, idle: NOW, later: NOW + 1},
-        {N1: NOW + 1, N2: NOW},
-    )
+    ctx = d.context()
+    state = d.state
+    state.session_due = {d.session: NOW, idle: NOW, later: NOW + 1}
+    state.node_due = {N1: NOW + 1, N2: NOW}
     timers.on_tick(ctx)
     assert (list(state.sessions), state.holding, d.get_counter("holds_expired")) == (
         [later],
@@ -372,7 +381,9 @@ def test_sought_group_is_lost_once_its_store_is_unreachable_for_long() -> None:
         d.add(name)
         d.move_and_commit(name, STORE)
         d.report_copy_lost(d.state.copies[d.ids[name]][0].id)
-    local, ctx, state = d.add("c"), d.context(), d.state
+    local = d.add("c")
+    ctx = d.context()
+    state = d.state
     timers._track_unreachable_stores(ctx)
     assert state.unreachable_stores == {}
     d.fail(N1, Part.STORE, STORE, unreadable=True)
@@ -390,7 +401,8 @@ def test_only_dead_nodes_without_copies_are_forgotten() -> None:
     d.add("a", N2)
     for name in (N2, N3):
         d.change_node(name, alive=False)
-    ctx, state = d.context(), d.state
+    ctx = d.context()
+    state = d.state
     state.marks = dict.fromkeys([SELF_KEY, STORE, "marked"], Mark("c"))
     state.idle = {N1: 0, N2: 0, "marked": NOW - 1}
     for elapsed, names in (

@@ -73,7 +73,8 @@ def test_unrecorded_object_older_than_scan_is_freed(
 def test_split_scan_report_applies_once_all_its_messages_have_arrived(
     world_with_group_in_shared_store: DirectoryHarness,
 ) -> None:
-    last, stray = world_with_group_in_shared_store.state.scans[STORE], CopyId(0, 2, 0)
+    last = world_with_group_in_shared_store.state.scans[STORE]
+    stray = CopyId(0, 2, 0)
     for part, objects in (
         (1, (stray,)),
         (1, (stray,)),
@@ -143,10 +144,8 @@ def test_unrecorded_object_newer_than_scan_is_kept(
     world_with_group_in_shared_store: DirectoryHarness,
 ) -> None:
     """The object's write began after the scan, so its record may be missing or already deleted."""
-    number, revision = (
-        world_with_group_in_shared_store.state.scans[STORE].number,
-        world_with_group_in_shared_store.state.scans[STORE].revision,
-    )
+    number = world_with_group_in_shared_store.state.scans[STORE].number
+    revision = world_with_group_in_shared_store.state.scans[STORE].revision
     world_with_group_in_shared_store.put("B")
     newer = CopyId(0, revision + 1, 0)
     before = len(world_with_group_in_shared_store.sent_orders(orders.FreeObject))
@@ -349,10 +348,8 @@ def test_node_without_store_access_evicts_instead_of_spilling() -> None:
 def test_slow_scan_is_not_superseded_while_running(
     world_with_group_in_shared_store: DirectoryHarness,
 ) -> None:
-    note, term = (
-        world_with_group_in_shared_store.state.scans[STORE],
-        world_with_group_in_shared_store.state.meta.term,
-    )
+    note = world_with_group_in_shared_store.state.scans[STORE]
+    term = world_with_group_in_shared_store.state.meta.term
     for _ in range(20):
         world_with_group_in_shared_store.step(
             reports.Heartbeat(

@@ -27,7 +27,8 @@ INVALID = ("BadRequest", "limits", 0)
 def test_limits_are_merged_persisted_and_deleted_when_empty() -> None:
     ctx = make_context()
     ctx.state.throttled = {"t": 1, "u": 2}
-    one, both = TenantLimits("t", 5), TenantLimits("t", 5, priority="low")
+    one = TenantLimits("t", 5)
+    both = TenantLimits("t", 5, priority="low")
     bodies = SetLimits("t", 5), SetLimits("t", priority="low"), SetLimits("t", 5)
     assert [tenants.handle_set_limits(ctx, body) for body in bodies] == [
         LimitsSet(one, 51),
@@ -47,7 +48,8 @@ def test_limits_are_merged_persisted_and_deleted_when_empty() -> None:
 )
 def test_new_write_rate_forgets_reservations(body: SetLimits, kept: str) -> None:
     ctx = make_context()
-    ctx.state.paced, ctx.state.tickets = {"t": 1, "u": 1}, {("t", G): 1, ("u", G): 1}
+    ctx.state.paced = {"t": 1, "u": 1}
+    ctx.state.tickets = {("t", G): 1, ("u", G): 1}
     tenants.handle_set_limits(ctx, body)
     assert ctx.state.paced == dict.fromkeys(kept, 1)
     assert ctx.state.tickets == {(name, G): 1 for name in kept}
@@ -218,7 +220,8 @@ def test_quota_is_exceeded_by_one_slot_or_record(watermark: int, slots: int, rec
     ctx = make_context()
     state = ctx.state
     state.tenants["t"] = TenantLimits("t", quota_bytes=10 * BLOCK, records=4)
-    state.tenant_slots["t"], state.tenant_records["t"] = 3, 1
+    state.tenant_slots["t"] = 3
+    state.tenant_records["t"] = 1
     assert [
         quotas.exceeds_quota(state, ctx.config, "t", *extra, watermark)
         for extra in ((slots, records), (slots + 1, records), (slots, records + 1))
@@ -228,7 +231,9 @@ def test_quota_is_exceeded_by_one_slot_or_record(watermark: int, slots: int, rec
 def test_recount_takes_two_batches_per_tick_and_then_requests_eviction() -> None:
     d = StagedDirectory(housekeeping_items=1)
     d.fill("abc", slots=2)
-    order, ctx, state = sorted(d.ids.values()), d.context(), d.state
+    order = sorted(d.ids.values())
+    ctx = d.context()
+    state = d.state
     state.tenants["t"], state.recounting = TenantLimits("t", quota_bytes=6 * BLOCK), GroupId(b"")
     for count, after, pressure in ((2, order[1], {}), (3, order[2], {}), (3, None, {"t": 0})):
         quotas.recount_quota_usage_of_next_groups(ctx, state.recounting)
@@ -260,7 +265,8 @@ def test_only_growth_above_the_watermark_requests_eviction(quota: int, pressure:
 )
 def test_copy_over_quota_is_refused(slots: int, refusal: Any, pressure: int) -> None:
     ctx = make_context(quotas=(("t", 10),), high=800)
-    ctx.state.tenant_slots["t"], ctx.state.quota_pressure["t"] = 7, 4
+    ctx.state.tenant_slots["t"] = 7
+    ctx.state.quota_pressure["t"] = 4
     assert summarize(capacity.check_quota(ctx, sized_spec("a", slots))) == refusal
     assert ctx.state.quota_pressure == {"t": pressure}
     assert ctx.state.alarm_at == (NOW if slots in (4, 8) else NO_ALARM)

@@ -81,7 +81,8 @@ QUERIES: dict[str, Callable[[GroupId], Any]] = {
 @pytest.mark.parametrize("body", BODIES)
 def test_command_treats_other_tenants_group_as_missing(world: TwoTenants, body: str) -> None:
     before = world.state.copy()
-    existing, missing = group_id_of("A"), group_id_of("never put")
+    existing = group_id_of("A")
+    missing = group_id_of("never put")
     answers = [
         normalize_response(world.run_tenant_command(BODIES[body](group)), group)
         for group in (existing, missing)
@@ -93,7 +94,8 @@ def test_command_treats_other_tenants_group_as_missing(world: TwoTenants, body: 
 
 @pytest.mark.parametrize("query", QUERIES)
 def test_query_treats_other_tenants_group_as_missing(world: TwoTenants, query: str) -> None:
-    existing, missing = group_id_of("A"), group_id_of("never put")
+    existing = group_id_of("A")
+    missing = group_id_of("never put")
     answers = [
         normalize_response(world.send_as_tenant("x", QUERIES[query](group)), group)
         for group in (existing, missing)

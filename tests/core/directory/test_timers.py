@@ -45,8 +45,10 @@ def test_clock_jump_is_capped_at_max_step_ms(world: DirectoryHarness) -> None:
 
 def test_directory_stall_or_downtime_expires_no_lease() -> None:
     """A stalled or stopped directory expires no lease (see "Paused directory" in why.md)."""
-    config, store = DirectoryConfig(), MemoryStore(RECORD_TYPES, store_id="bare")
-    state, now = Directory.blank("bare"), 0
+    config = DirectoryConfig()
+    store = MemoryStore(RECORD_TYPES, store_id="bare")
+    state = Directory.blank("bare")
+    now = 0
     initial_ms = state.meta.clock_ms
     for starts in range(1, 4):
         directory = Directory(config, state)
@@ -56,7 +58,8 @@ def test_directory_stall_or_downtime_expires_no_lease() -> None:
         )
         assert directory.state.meta.clock_ms == initial_ms + starts * config.max_step_ms
         assert len(directory.state.sessions) == starts
-        state, now = Directory.load(store.load()), now + 10**9
+        state = Directory.load(store.load())
+        now = now + 10**9
 
 
 def test_directory_clock_stops_while_host_clock_is_behind(world: DirectoryHarness) -> None:

@@ -20,7 +20,8 @@ from tests.support.directory_harness import make_spec
 
 SPEC = make_spec("bodies")
 SUBJECT, OTHER, SOURCE, TARGET = (CopyId(0, number, 1) for number in (11, 12, 13, 14))
-REVISION, NOW = 50, 1_000
+REVISION = 50
+NOW = 1_000
 
 
 def make_group(state: State) -> Group:
@@ -175,7 +176,8 @@ def test_aborted_write_frees_or_removes_its_copy(gone: bool, others: int, state:
     ("home", "moving"), [(State.LOCAL, State.MIGRATING_OUT), (State.REMOTE, State.MIGRATING_IN)]
 )
 def test_start_move_keeps_failure_count_and_backoff(home: State, moving: State) -> None:
-    before, new = make_group(home), make_copy(Role.INCOMING)
+    before = make_group(home)
+    new = make_copy(Role.INCOMING)
     after, kept = transitions.start_move(before, new, make_transition_inputs(authority=OTHER))
     assert after == make_expected_group_with_new_epoch(
         before, moving, target=SUBJECT, source=OTHER, failures=2
@@ -195,7 +197,8 @@ def test_committed_move_starts_cooldown_and_resets_failure_count(store: bool, st
 
 
 def test_committed_move_retires_source_for_grace_period() -> None:
-    source, replica = make_copy(Role.AUTHORITATIVE, id=SOURCE), make_copy(Role.REPLICA, id=OTHER)
+    source = make_copy(Role.AUTHORITATIVE, id=SOURCE)
+    replica = make_copy(Role.REPLICA, id=OTHER)
     target = make_copy(Role.INCOMING)
     assert transitions.retire_authoritative_copy(
         make_group(State.MIGRATING_OUT), target, source, True, make_transition_inputs()
@@ -231,10 +234,8 @@ def test_replica_is_promoted_when_source_is_lost(store: bool, state: State) -> N
 
     The replica's location decides whether the group becomes LOCAL or REMOTE.
     """
-    before, given_facts = (
-        make_group(State.MIGRATING_OUT),
-        make_transition_inputs(promote=OTHER, promote_store=store),
-    )
+    before = make_group(State.MIGRATING_OUT)
+    given_facts = make_transition_inputs(promote=OTHER, promote_store=store)
     after, _ = transitions.abort_move(before, make_copy(Role.INCOMING), given_facts)
     assert after == make_expected_group_with_new_epoch(before, state, failures=3)
     after, kept = transitions.remove_authoritative_copy(
@@ -242,11 +243,9 @@ def test_replica_is_promoted_when_source_is_lost(store: bool, state: State) -> N
     )
     assert after == make_expected_group_with_new_epoch(before, state, failures=2)
     assert kept is None
-    successor, target, third = (
-        make_copy(Role.REPLICA, id=OTHER),
-        make_copy(Role.INCOMING, id=TARGET),
-        make_copy(Role.REPLICA, id=SOURCE),
-    )
+    successor = make_copy(Role.REPLICA, id=OTHER)
+    target = make_copy(Role.INCOMING, id=TARGET)
+    third = make_copy(Role.REPLICA, id=SOURCE)
     gone = make_copy(Role.AUTHORITATIVE)
     promoted = evolve(successor, role=Role.AUTHORITATIVE, due=0)
     assert transitions.promote_after_loss(before, gone, successor, False, given_facts) == promoted
@@ -295,7 +294,8 @@ def test_losing_last_copy_evicts_group_as_lost(others: int, state: State) -> Non
 
 @pytest.mark.parametrize(("others", "state"), [(0, State.EVICTED), (1, State.EVICTING)])
 def test_start_eviction_records_reason_and_releases_copies(others: int, state: State) -> None:
-    before, subject = make_group(State.LOCAL), make_copy(Role.REPLICA)
+    before = make_group(State.LOCAL)
+    subject = make_copy(Role.REPLICA)
     after, kept = transitions.start_eviction(
         before, subject, make_transition_inputs(others=others, reason=Reason.NO_SPACE)
     )
@@ -322,7 +322,8 @@ def test_start_eviction_records_reason_and_releases_copies(others: int, state: S
 def test_removing_last_copy_completes_eviction_with_its_reason(
     state: State, others: int, absent: bool
 ) -> None:
-    before, given_facts = make_group(state), make_transition_inputs(others=others)
+    before = make_group(state)
+    given_facts = make_transition_inputs(others=others)
     last = state is State.EVICTING and others == 0
     ended = make_expected_group_with_new_epoch(before, State.EVICTED, reason=Reason.DRAINED)
     after, kept = transitions.free_retiring_copy(
@@ -338,7 +339,8 @@ def test_removing_last_copy_completes_eviction_with_its_reason(
 
 def test_replica_changes_do_not_change_group_epoch() -> None:
     before = make_group(State.MIGRATING_OUT)
-    replica, incoming = make_copy(Role.REPLICA), make_copy(Role.INCOMING)
+    replica = make_copy(Role.REPLICA)
+    incoming = make_copy(Role.INCOMING)
     assert transitions.finish_replica(before, incoming, make_transition_inputs()) == (
         make_expected_group_with_new_version(before),
         make_copy(Role.REPLICA, due=0),

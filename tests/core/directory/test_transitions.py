@@ -26,7 +26,9 @@ from tests.support.directory_harness import (
     make_spec,
 )
 
-N4, N5, N6 = NodeName("n4"), NodeName("n5"), NodeName("n6")
+N4 = NodeName("n4")
+N5 = NodeName("n5")
+N6 = NodeName("n6")
 
 
 class TransitionSetup:

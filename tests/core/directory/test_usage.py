@@ -17,7 +17,8 @@ A, B, C, D = map(group_id_of, "ABCD")
 def make_used_context(**config):
     """Return a context after 10 uses and 20 puts, in which A was used before."""
     ctx = make_context(**config)
-    ctx.state.touches, ctx.state.placed = 10, 20
+    ctx.state.touches = 10
+    ctx.state.placed = 20
     ctx.state.access[add_group(ctx, "A")] = (7, 100, 3, 9, 4, 2)
     return ctx
 
@@ -48,7 +49,9 @@ def test_use_of_a_tail_is_saved_once_per_eighth_of_a_turnover(
 ):
     ctx = make_context(repair_ms=700)
     state = ctx.state
-    state.groups, state.children, state.placed = dict.fromkeys(range(groups)), children, clock
+    state.groups = dict.fromkeys(range(groups))
+    state.children = children
+    state.placed = clock
     state.access[A] = (0, 0, 0, last_use + 40, 40, 0)
     usage.record_group_use(ctx, A)
     assert (state.unsaved, state.alarm_at) == (({A: 50}, NOW + 700) if is_saved else ({}, NO_ALARM))
@@ -95,7 +98,8 @@ def test_stored_chunk_ranks_by_its_position_in_the_chain():
 def test_retried_lookup_does_not_train_the_model(policy, age_ms, is_learned):
     ctx = make_used_context(eviction=policy)
     state = ctx.state
-    state.placed, state.announced[C] = 64, (8, NOW - age_ms, 5, 30, 6, 1)
+    state.placed = 64
+    state.announced[C] = (8, NOW - age_ms, 5, 30, 6, 1)
     usage.record_chain_use(ctx, [A, B, C], 1, [A, B, C])
     assert state.reuse.period == is_learned
     assert [state.access[A][4:], state.announced[B][4:], state.announced[C][4:]] == (

@@ -7,7 +7,8 @@ from pinfold.core import commands as commands
 from pinfold.core.ids import Layout, group_id
 from tests.support.directory_harness import CLIENT, DirectoryHarness, group_id_of, make_spec
 
-LONG, SPEC = "x" * 8_193, make_spec("B")
+LONG = "x" * 8_193
+SPEC = make_spec("B")
 KEYS = [
     evolve(SPEC.key, layout=layout)
     for layout in (Layout(LONG), Layout(order=LONG), Layout(shape=(1,) * len(LONG)))

@@ -140,7 +140,8 @@ def test_new_pool_has_one_free_bit_per_slot() -> None:
 
 
 def test_each_operation_changes_only_its_own_counters() -> None:
-    pool, runs = SlotPool(8, (0b11011010,), 3, 1, 2), ((1, 1), (3, 2), (6, 1))
+    pool = SlotPool(8, (0b11011010,), 3, 1, 2)
+    runs = ((1, 1), (3, 2), (6, 1))
     allocated = SlotPool(8, (0b10000000,), 7, 1, 2)
     quarantined = SlotPool(8, (0b10000000,), 7, 5, 2)
     assert allocate_slots(pool, 0) == (pool, ())

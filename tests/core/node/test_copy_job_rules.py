@@ -66,7 +66,8 @@ def make_request(*blocks, number=1):
 
 
 def make_blocks(*blocks):
-    sums, data = tuple(100 + i for i in blocks), tuple(b"%d" % i for i in blocks)
+    sums = tuple(100 + i for i in blocks)
+    data = tuple(b"%d" % i for i in blocks)
     return Blocks(N2, TOKEN, C9, blocks, (16,) * len(blocks), "crc32", sums, DRAM, data)
 
 
@@ -79,7 +80,8 @@ def start_fetch(**config):
 def add_job(ctx, copy, source=NODE2, **fields):
     add_reservation(ctx, copy, writer=Peer(""))
     job = CopyJob(copy, MANIFEST, NOW + 5_000, C9, source, f"b1/fetch/{copy.revision}")
-    ctx.state.jobs[copy], ctx.state.fetch_tokens[job.token] = evolve(job, **fields), copy
+    ctx.state.jobs[copy] = evolve(job, **fields)
+    ctx.state.fetch_tokens[job.token] = copy
 
 
 @pytest.mark.parametrize(
@@ -119,7 +121,8 @@ def test_queued_order_that_fails_is_remembered_at_the_copy_limit():
 def test_order_queues_behind_earlier_ones_with_the_demand_that_demotion_can_meet():
     ctx = make_context(dram=6, group_slots=4)
     add_reservation(ctx, C5, blocks=3)
-    large, fetch = evolve(RESERVE, spec=make_spec("g", 4)), make_fetch("g", C2)
+    large = evolve(RESERVE, spec=make_spec("g", 4))
+    fetch = make_fetch("g", C2)
     assert handle(ctx, large) == handle(ctx, fetch) == []
     assert ctx.state.admission_queue == {C1: QueuedOrder(large), C2: QueuedOrder(fetch, demand=2)}
     assert ctx.state.copies[C1] == Copy(C1, large.spec, Condition.RESERVED, (), writer=WRITER)
@@ -241,7 +244,8 @@ def test_failed_spill_deletes_its_object_and_a_bad_source(reason, is_lost):
     ],
 )
 def test_fetch_from_a_store_ends_with_its_clone(event, fact):
-    ctx, source = make_context(), Instance(C9, Tier.REMOTE_SSD, (), STORE)
+    ctx = make_context()
+    source = Instance(C9, Tier.REMOTE_SSD, (), STORE)
     assert handle(ctx, RESTORE) == [CloneInstance(1, source, MEMORY, SPEC, MANIFEST)]
     assert ctx.state.ops == {1: StorageOp(1, OpKind.CLONE, C1, DRAM, NOW, ((C1, DRAM),))}
     assert ctx.state.jobs == {C1: CopyJob(C1, MANIFEST, NOW + 5_000, C9, "", "", 0, 0, 0, 0, 0)}
@@ -263,18 +267,21 @@ def test_fetch_from_a_store_ends_with_its_clone(event, fact):
     ],
 )
 def test_requests_are_cut_at_the_block_and_byte_limits(config, other_bytes, requests):
-    ctx, sizes = make_context(dram=32, **config), (10, 20, 30, 40)
+    ctx = make_context(dram=32, **config)
+    sizes = (10, 20, 30, 40)
     add_job(ctx, C2, requested_bytes=other_bytes)
     add_job(ctx, C3, NODE3, requested_bytes=1_000)
     outputs = handle(ctx, evolve(FETCH, spec=evolve(make_spec("g", 4), sizes=sizes)))
     assert outputs == [make_request(*blocks) for blocks in requests]
-    job, count = ctx.state.jobs[C1], sum(map(len, requests))
+    job = ctx.state.jobs[C1]
+    count = sum(map(len, requests))
     assert (job.requested_mask, job.requested_bytes) == (2**count - 1, sum(sizes[:count]))
     assert (job.tries, job.retry_at) == (int(count > 0), NOW + 1_000)
 
 
 def test_received_blocks_are_stored_once_and_make_way_for_the_next_request():
-    ctx, spec = make_context(fetch_chunk=1, fetches_bytes_max=32), make_spec("g", 4)
+    ctx = make_context(fetch_chunk=1, fetches_bytes_max=32)
+    spec = make_spec("g", 4)
     memory = make_instance(C1, 0, 4)
     assert handle(ctx, make_fetch("g", C1, 4)) == [make_request(0), make_request(1)]
     assert handle(ctx, make_blocks(1)) == [

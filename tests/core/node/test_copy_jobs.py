@@ -31,7 +31,10 @@ from tests.support.node_harness import (
     manifest_of,
 )
 
-C1, C2, C3, C9 = make_copy_id(1), make_copy_id(2), make_copy_id(3), make_copy_id(9)
+C1 = make_copy_id(1)
+C2 = make_copy_id(2)
+C3 = make_copy_id(3)
+C9 = make_copy_id(9)
 
 
 @pytest.fixture(name="world")
@@ -45,7 +48,8 @@ def make_fetch_response(world: NodeHarness, name: str, *blocks: int) -> requests
     """Build the source's response to the node's last `Read`."""
     request = world.sent_messages(requests.Read)[-1]
     numbers = blocks or request.blocks
-    checksums, data = checksums_of(name, 8), tuple(block_content(name, block) for block in numbers)
+    checksums = checksums_of(name, 8)
+    data = tuple(block_content(name, block) for block in numbers)
     return requests.Blocks(
         N2,
         request.token,
@@ -219,7 +223,8 @@ def test_fetched_copy_with_known_checksums_loads_only_requested_blocks(world: No
     world.send_order(
         orders.Fetch(C1, make_spec("a"), manifest_of("a"), C2, STORE, Peer(""), Tier.DRAM, 5_000)
     )
-    step, checksums = world.step, world.node.state.copies[C9].checksums
+    step = world.step
+    checksums = world.node.state.copies[C9].checksums
     with patch.object(world, "step", lambda cloned: step(evolve(cloned, checksums=checksums))):
         world.complete_io(world.oldest_operation(CloneInstance))
     world.step(make_read(C1, 1))

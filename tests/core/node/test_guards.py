@@ -25,7 +25,9 @@ from tests.support.node_harness import (
     slot_numbers,
 )
 
-C1, C2, C3 = make_copy_id(1), make_copy_id(2), make_copy_id(3)
+C1 = make_copy_id(1)
+C2 = make_copy_id(2)
+C3 = make_copy_id(3)
 ENGINE = "process:17/400"
 
 

@@ -192,7 +192,8 @@ def test_last_write_does_not_seal_past_a_guard_or_another_seal(meanwhile, verifi
 
 
 def test_write_that_ends_after_a_free_or_abort_is_refused():
-    freed, aborted = make_writable(), make_writable()
+    freed = make_writable()
+    aborted = make_writable()
     for ctx, event in [(freed, orders.Free(C1)), (aborted, ABORT)]:
         handle(ctx, WRITE)
         handle(ctx, event)
@@ -468,8 +469,10 @@ def test_running_scrub_pass_queues_its_next_batch_of_files(
     for copy, tier in [(C1, SSD), (C2, DRAM), (C3, SSD), (C4, SSD)]:
         add_copy(ctx, copy, tier)
     state = ctx.state
-    state.scrub_queue, state.scrub_passes = dict.fromkeys(queued, True), {0: (C1, last)}
-    state.scrub_at, state.scrub_read_at = NOW, NOW + 1
+    state.scrub_queue = dict.fromkeys(queued, True)
+    state.scrub_passes = {0: (C1, last)}
+    state.scrub_at = NOW
+    state.scrub_read_at = NOW + 1
     io.scrub_next_copy(ctx)
     assert (state.scrub_queue, state.scrub_passes) == (dict.fromkeys(queue, True), passes)
     assert take_outputs(ctx) == []
@@ -518,7 +521,8 @@ def test_refusal_without_a_detail_or_check_leaves_them_empty():
 @pytest.mark.parametrize("queued", [1_023, 1_024])
 def test_scrub_pass_waits_while_a_whole_batch_is_queued(queued):
     ctx = make_readable(stages=SSD)
-    ctx.state.scrub_queue, ctx.state.scrub_read_at = dict.fromkeys(range(queued)), NOW + 1
+    ctx.state.scrub_queue = dict.fromkeys(range(queued))
+    ctx.state.scrub_read_at = NOW + 1
     ctx.state.scrub_passes[0] = (NO_COPY, C1)
     io.scrub_next_copy(ctx)
     assert len(ctx.state.scrub_queue) == 1_024

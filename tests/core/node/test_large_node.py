@@ -37,7 +37,8 @@ def finish_inventory(world):
 def test_inventory_is_sent_in_batches_while_copies_change():
     world = start_node_with_files(inventory_part=2)
     assert len(world.sent_messages(Inventory)) == registration.PARTS_PER_STEP
-    late, new = make_copy_id(75), make_copy_id(200)
+    late = make_copy_id(75)
+    new = make_copy_id(200)
     for copy in (IDS[0], IDS[6]):
         world.send_order(orders.Free(copy))
     world.complete_all_io()
@@ -69,7 +70,8 @@ def test_requested_spec_is_in_a_later_batch():
 
 def test_scrub_queue_is_filled_in_batches(monkeypatch):
     monkeypatch.setattr(io, "SCRUB_BATCH", 2)
-    world, scrubbed = start_node_with_files(scrub_ms=10_000), []
+    world = start_node_with_files(scrub_ms=10_000)
+    scrubbed = []
     world.tick(10_000)
     for _ in range(20):
         assert len(world.node.state.scrub_queue) < 4
@@ -130,9 +132,11 @@ def test_large_tables_are_replaced(monkeypatch):
 
 def test_linked_table_keeps_the_order_of_an_ordered_dict():
     old = OrderedDict.fromkeys(range(10))
-    rng, tables = random.Random(1), (old.copy(), split_tables.LinkedTable(old))
+    rng = random.Random(1)
+    tables = (old.copy(), split_tables.LinkedTable(old))
     for _ in range(2_000):
-        key, action = rng.randrange(20), rng.randrange(3)
+        key = rng.randrange(20)
+        action = rng.randrange(3)
         for table in tables:
             if action == 0:
                 table.setdefault(key, -key)

@@ -263,7 +263,8 @@ def test_heartbeat_takes_only_its_own_shards_facts_reads_and_peers():
     ctx = make_context(directories=TWO_SHARDS, heartbeat_ms=70, guard_stuck_ms=10, stuck_max=1)
     state = ctx.state
     state.unacked_facts = {OTHER: Freed(OTHER), C1: Freed(C1)}
-    state.reads, state.shared_reads = {C1: 4, OTHER: 5, C2: 6}, {C2: 2}
+    state.reads = {C1: 4, OTHER: 5, C2: 6}
+    state.shared_reads = {C2: 2}
     for number, copy in enumerate((C1, OTHER, C2)):
         state.guards[number] = Guard(
             number, copy, DRAM, f"peer:n2/{number}", READER, "g", False, False, NOW - 9 - number
@@ -288,7 +289,8 @@ def test_heartbeat_takes_only_its_own_shards_facts_reads_and_peers():
 
 def test_unregistered_link_gets_no_heartbeat_or_inventory():
     ctx = make_linked({"registered": False}, directories=TWO_SHARDS)
-    ctx.heartbeat_due, ctx.inventories_due = True, {0: None}
+    ctx.heartbeat_due = True
+    ctx.inventories_due = {0: None}
     assert flush(ctx) == [HEARTBEAT]
     ready = Node(ctx.config, "b1", ctx.state).end(NOW)
     assert (ready.send, ready.alarm) == ((Send(TWO_SHARDS[1], evolve(HEARTBEAT, last=True)),), None)
@@ -297,7 +299,8 @@ def test_unregistered_link_gets_no_heartbeat_or_inventory():
 def test_heartbeat_precedes_facts_and_facts_precede_the_inventory():
     ctx = make_context(inventory_ms=70)
     add_copy(ctx, C1, {}, condition=Condition.RESERVED, manifest=b"", failed=Reason.NO_SPACE)
-    ctx.heartbeat_due, ctx.inventories_due = True, {0: None}
+    ctx.heartbeat_due = True
+    ctx.inventories_due = {0: None}
     heartbeat, report, inventory = flush(ctx)
     assert (heartbeat, report.facts) == (HEARTBEAT, (CopyFailed(C1, Reason.NO_SPACE),))
     assert inventory == evolve(
@@ -392,7 +395,8 @@ def test_advertised_usage_scales_shortfall_and_adds_overhead(surplus, overhead):
     add_copy(ctx, C1, SSD)
     add_copy(ctx, C2, SSD)
     ctx.state.surplus.update(surplus)
-    ctx.state.shortfall, ctx.state.lost_tiers = {SSD: 3}, (DRAM,)
+    ctx.state.shortfall = {SSD: 3}
+    ctx.state.lost_tiers = (DRAM,)
     assert ctx.get_advertised_tier_usage() == (
         TierFill(DRAM, 8, short=6),
         TierFill(SSD, 8, 4, 0, 3, overhead),
@@ -402,7 +406,8 @@ def test_advertised_usage_scales_shortfall_and_adds_overhead(surplus, overhead):
 @pytest.mark.parametrize(("slots", "overfull"), [((0, 1), SSD), ((1, 9), SSD), ((1, 0), DRAM)])
 def test_largest_tier_with_surplus_files_has_no_overhead(slots, overfull):
     ctx = make_context(dram=slots[0], ssd=slots[1])
-    ctx.state.surplus[C1], ctx.state.shortfall[overfull] = overfull, 1
+    ctx.state.surplus[C1] = overfull
+    ctx.state.shortfall[overfull] = 1
     assert [(fill.short, fill.overhead) for fill in ctx.get_advertised_tier_usage()] == [
         (int(tier is overfull), 0) for tier in (DRAM, SSD)
     ]

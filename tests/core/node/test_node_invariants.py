@@ -43,7 +43,8 @@ from tests.support.node_harness import (
     manifest_of,
 )
 
-DRAM, SSD = Tier.DRAM, Tier.SSD
+DRAM = Tier.DRAM
+SSD = Tier.SSD
 READ, MOVED, SEALED, FETCHED, RETIRED, RELEASED, QUEUED, SPILLED = map(make_copy_id, range(1, 9))
 CONFIG = make_config(13, 7, guards_max=3, jobs_max=1, writes_max=2, local_moves_max=1)
 SEAL = PendingSeal(WRITER, "end", manifest_of("A"))

@@ -35,7 +35,10 @@ from tests.support.node_harness import (
     manifest_of,
 )
 
-C1, C2, C3, C9 = make_copy_id(1), make_copy_id(2), make_copy_id(3), make_copy_id(9)
+C1 = make_copy_id(1)
+C2 = make_copy_id(2)
+C3 = make_copy_id(3)
+C9 = make_copy_id(9)
 
 
 @pytest.fixture(name="world")

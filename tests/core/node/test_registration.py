@@ -29,7 +29,9 @@ from tests.support.node_harness import (
     manifest_of,
 )
 
-C1, C2, C3 = make_copy_id(1), make_copy_id(2), make_copy_id(3)
+C1 = make_copy_id(1)
+C2 = make_copy_id(2)
+C3 = make_copy_id(3)
 N1 = NodeName("n1")
 
 
@@ -186,7 +188,8 @@ def test_node_rejoins_after_lease_expiry_with_its_copies() -> None:
     world.step(orders.RegisterAgain(0, 1, 1))
     assert world.sent_messages(Register)[0].boot == "b1"
     world.expect_no_change(orders.RegisterAgain(0, 1, 1))
-    world.incarnation, world.order_number = 2, 0
+    world.incarnation = 2
+    world.order_number = 0
     world.step(make_registered_response(incarnation=2))
     inventory = world.sent_messages(Inventory)[-1]
     assert (inventory.incarnation, inventory.number) == (2, 0)

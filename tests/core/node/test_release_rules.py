@@ -48,7 +48,8 @@ from tests.support.bare_node import (
 )
 from tests.support.node_harness import N2, READER, STORE, WRITER, make_write
 
-MEMORY, FILE = make_instance(C1), Instance(C1, SSD)
+MEMORY = make_instance(C1)
+FILE = Instance(C1, SSD)
 OBJECT = Instance(C1, Tier.REMOTE_SSD, (), STORE)
 ACQUIRE = Acquire(WRITER, "g", "process:1", C1)
 RESERVED = {"condition": Condition.RESERVED}
@@ -58,8 +59,10 @@ def test_freed_copy_leaves_no_trace():
     ctx = make_context()
     add_copy(ctx, C1, {SSD: SPARE, DRAM: VERIFIED}, free_term=9)
     state = ctx.state
-    state.unreadable_since[C1], state.recent_reads[C1] = 1, True
-    state.failed_spills[C1], state.queued_jobs[1][C1] = Reason.LOST, (None, 0)
+    state.unreadable_since[C1] = 1
+    state.recent_reads[C1] = True
+    state.failed_spills[C1] = Reason.LOST
+    state.queued_jobs[1][C1] = (None, 0)
     assert handle(ctx, orders.Free(C1)) == [ReleaseInstance(1, FILE), ReleaseInstance(2, MEMORY)]
     assert handle(ctx, orders.Free(C1)) == handle(ctx, events.InstanceReleased(1, C1)) == []
     assert handle(ctx, events.InstanceReleased(2, C1)) == [Freed(C1)]
@@ -138,7 +141,8 @@ def test_listing_is_split_by_objects_and_by_spec_size(
 ):
     monkeypatch.setattr(freeing, "SCAN_REPORT_OBJECTS_MAX", 2)
     monkeypatch.setattr(freeing, "SPEC_CHARS_MAX", len(repr(SPEC)) + extra_chars)
-    ctx, entry = make_context(), InventoryEntry(C1, Condition.VERIFIED, MANIFEST, SSD, 2, SPEC)
+    ctx = make_context()
+    entry = InventoryEntry(C1, Condition.VERIFIED, MANIFEST, SSD, 2, SPEC)
     handle(ctx, orders.Scan(STORE))
     assert handle(ctx, events.StoreListed(1, STORE, objects, (entry,) * described, 4, True)) == [
         StoreScanned(STORE, 2, 6, listed, (entry,) * count, part, len(parts), 4, True)
@@ -158,7 +162,8 @@ def test_listing_is_discarded_after_order_numbers_restart(change):
     ("failures", "limit", "delay"), [(0, 99, 3), (2, 99, 12), (2, 11, 11), (25, 2**40, 3 * 2**20)]
 )
 def test_failed_release_is_retried_once_after_a_doubling_delay(failures, limit, delay):
-    ctx, key = make_context(release_retry_ms=3, release_retry_ms_max=limit), (C1, DRAM)
+    ctx = make_context(release_retry_ms=3, release_retry_ms_max=limit)
+    key = (C1, DRAM)
     add_copy(ctx, C1)
     handle(ctx, orders.Free(C1))
     if failures:
@@ -284,7 +289,8 @@ def test_guard_belongs_to_its_token_and_client():
 
 
 def test_peer_guards_are_listed_and_released_per_shard_and_incarnation():
-    ctx, other = make_context(), CopyId(1, 1, 0)
+    ctx = make_context()
+    other = CopyId(1, 1, 0)
     add_copy(ctx, C1)
     add_copy(ctx, other)
     owners = ["peer:n2/5", "peer:n2/6", "peer:n2/5", "peer:a:b/c/7", "peer:n2/x", "process:1/8"]
@@ -339,7 +345,8 @@ def test_one_report_lists_at_most_65536_objects(extra, parts):
 
 @pytest.mark.parametrize(("chars", "parts"), [(2**20 - 1, 1), (2**20, 2)])
 def test_one_report_ends_after_a_mebibyte_of_specs(chars, parts):
-    ctx, spec = make_context(), evolve(SPEC, request="r" * (chars - len(repr(SPEC))))
+    ctx = make_context()
+    spec = evolve(SPEC, request="r" * (chars - len(repr(SPEC))))
     handle(ctx, orders.Scan(STORE))
     found = (InventoryEntry(C1, Condition.VERIFIED, MANIFEST, SSD, 2, spec),) * 2
     assert len(handle(ctx, events.StoreListed(1, STORE, (), found))) == parts

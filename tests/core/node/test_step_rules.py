@@ -201,7 +201,8 @@ def test_second_instance_found_at_startup_is_released(ssd, slots):
 
 
 def test_memory_instance_that_does_not_fit_is_released():
-    ctx, instance = make_context(dram=1), Instance(C1, DRAM)
+    ctx = make_context(dram=1)
+    instance = Instance(C1, DRAM)
     assert handle(ctx, evolve(FOUND, tier=DRAM)) == [ReleaseInstance(1, instance)]
     assert ctx.state.copies == {
         C1: Copy(C1, SPEC, Condition.FREEING, (Place(instance, (), RELEASING),))
@@ -236,7 +237,8 @@ def test_completion_of_another_operation_is_ignored(event):
 def test_write_proves_space_and_read_proves_readability(kind, event, shortfall, unreadable):
     ctx = make_context()
     ctx.begin_storage_op(kind, add_reservation(ctx, C1, SSD).id, SSD)
-    ctx.state.shortfall, ctx.state.unreadable_since = {SSD: 7}, {SSD: 1, DRAM: 2}
+    ctx.state.shortfall = {SSD: 7}
+    ctx.state.unreadable_since = {SSD: 1, DRAM: 2}
     handle(ctx, event)
     assert (ctx.state.shortfall, ctx.state.unreadable_since) == (
         {SSD: shortfall},

@@ -259,7 +259,8 @@ def test_oldest_spares_are_released_until_the_rest_fit(short, kept, fenced):
     add_copy(ctx, C1, SSD)
     add_copy(ctx, C2, PROMOTED)
     add_copy(ctx, C3, PROMOTED)
-    ctx.state.shortfall, ctx.state.fenced = {SSD: short} if short else {}, fenced
+    ctx.state.shortfall = {SSD: short} if short else {}
+    ctx.state.fenced = fenced
     tiering.rebalance_tiers(ctx)
     assert list(ctx.state.spares[SSD]) == kept
     assert [each.instance for each in take_outputs(ctx)] == [
@@ -270,7 +271,8 @@ def test_oldest_spares_are_released_until_the_rest_fit(short, kept, fenced):
 def test_wrongly_listed_spare_violates_an_invariant():
     ctx = make_context()
     add_copy(ctx, C1)
-    ctx.state.spares[SSD][C1], ctx.state.shortfall[SSD] = None, 9
+    ctx.state.spares[SSD][C1] = None
+    ctx.state.shortfall[SSD] = 9
     with pytest.raises(InvariantViolation, match=r"^CAP-1"):
         tiering.rebalance_tiers(ctx)
 
@@ -278,7 +280,8 @@ def test_wrongly_listed_spare_violates_an_invariant():
 def test_fenced_node_does_not_flush():
     ctx = make_context()
     add_copy(ctx, C1)
-    ctx.state.fenced, ctx.state.flush_queue = True, [C1]
+    ctx.state.fenced = True
+    ctx.state.flush_queue = [C1]
     tiering.rebalance_tiers(ctx)
     assert (ctx.state.moves, ctx.state.flush_queue) == ({}, [C1])
 
@@ -293,7 +296,8 @@ def test_promotion_stays_queued_only_while_a_demotion_runs(can_demote):
 
 
 def add_surplus_file(ctx, copy_id, stage=VERIFIED):
-    copy, place = add_copy(ctx, copy_id, {}), Place(Instance(copy_id, SSD), (), stage)
+    copy = add_copy(ctx, copy_id, {})
+    place = Place(Instance(copy_id, SSD), (), stage)
     ctx.replace_copy_instance_in_tier(evolve(copy, places=(place,)), place)
     ctx.state.surplus[copy_id] = SSD
 
@@ -330,7 +334,8 @@ def test_shutdown_queues_memory_only_copies_and_retries_full_devices():
 
 
 def test_flush_passes_over_copies_that_need_no_write_or_must_wait():
-    ctx, freeing = make_context(dram=32, ssd=8), make_copy_id(8)
+    ctx = make_context(dram=32, ssd=8)
+    freeing = make_copy_id(8)
     add_copy(ctx, C1)
     add_copy(ctx, C2, DRAM, 7)
     add_copy(ctx, C3, {SSD: RETIRING, DRAM: VERIFIED})
@@ -421,7 +426,8 @@ def test_promotion_queue_is_bounded():
 
 
 def test_outdated_promotions_are_dropped_and_one_without_space_waits():
-    ctx, large = make_context(ssd=32), make_copy_id(8)
+    ctx = make_context(ssd=32)
+    large = make_copy_id(8)
     add_reservation(ctx, C1, SSD)
     add_copy(ctx, C2, {SSD: VERIFIED, DRAM: RELEASING})
     add_copy(ctx, C3, DRAM)
@@ -487,7 +493,8 @@ def test_single_read_may_promote_more_than_half_of_memory():
 )
 def test_file_is_promoted_before_a_read_and_memory_after_it(tier, recent, before, after):
     ctx = make_context(tiers=THREE_TIERS)
-    copy, ctx.state.recent_reads = add_copy(ctx, C1, tier), recent
+    copy = add_copy(ctx, C1, tier)
+    ctx.state.recent_reads = recent
     tiering.promote_before_read(ctx, copy, (0, 1))
     tiering.promote_after_read(ctx, copy, tier)
     assert (C1 in ctx.state.moves, C1 in ctx.state.promotions) == (before, after)

@@ -71,7 +71,8 @@ def write_two_copies(world):
 def write_wrongly(world):
     """Try to seal "next" over the previous owner's bytes, or to write it as another client."""
     fault = world.pause("omit a block", "repeat a block", "be another client")
-    is_foreign, request = fault == "be another client", make_write("next", fault)
+    is_foreign = fault == "be another client"
+    request = make_write("next", fault)
     request.blocks = {"omit a block": (0,), "repeat a block": (0, 0)}.get(fault, (0, 1))
     request.checksums = request.checksums[: len(request.blocks)]
     content = make_blocks("late" if is_foreign else "next")
@@ -127,7 +128,8 @@ def read_shared_memory(world):
         record_local_read=ignore,
     )
     call, chunk = world.pause("read 0", "read 1", "view 0", "view 1").split()
-    reader, op = LocalReader(loop), GetGroup(make_spec("old").members[int(chunk)])
+    reader = LocalReader(loop)
+    op = GetGroup(make_spec("old").members[int(chunk)])
     expected = (make_blocks("old")[int(chunk)],)
     if call == "read":
         if found := reader._read_shared_memory(op, copy_blocks):
@@ -171,7 +173,8 @@ def time_out(world):
 
 def erase(world, is_preempted=True):
     """End a purge of "old": the directory requests the erasure once the copy is freed."""
-    tier, stale = world.dram, world.dram._stale
+    tier = world.dram
+    stale = world.dram._stale
     erase_stale = stale.erase
 
     def zero_later(zero):
@@ -183,7 +186,8 @@ def erase(world, is_preempted=True):
 
     world.patches.setattr(dram, "sleep", sleep)
     if is_preempted:
-        stale._lock, stale.erase = SteppedLock(world.scheduler, "stale slots"), zero_later
+        stale._lock = SteppedLock(world.scheduler, "stale slots")
+        stale.erase = zero_later
     world.pause("erase", until=lambda: world.stage.get("old") == "freed")
     try:
         tier.erase_freed()

@@ -20,15 +20,20 @@ class Stopped(BaseException):
 
 class Task:
     def __init__(self, name):
-        self.name, self.frame, self.choice = name, None, None
-        self.options, self.until = (), None
+        self.name = name
+        self.frame = None
+        self.choice = None
+        self.options = ()
+        self.until = None
         self.turn = allocate_lock()
         self.turn.acquire()
 
 
 class Scheduler:
     def __init__(self):
-        self.tasks, self._error, self._is_stopped = [], None, False
+        self.tasks = []
+        self._error = None
+        self._is_stopped = False
         self._current = self._main = Task("main")
 
     def start(self, name, function, *args):
@@ -65,7 +70,8 @@ class Scheduler:
         return task.choice
 
     def _resume(self, task, choice=None):
-        self._current, task.choice = task, choice
+        self._current = task
+        task.choice = choice
         task.turn.release()
         self._main.turn.acquire()
         self._current = self._main
@@ -102,7 +108,8 @@ class SteppedLock:
     """A `Lock` or `Condition`. With a name, other threads may run before and after it is held."""
 
     def __init__(self, scheduler, name=""):
-        self._scheduler, self._name = scheduler, name
+        self._scheduler = scheduler
+        self._name = name
         self._is_held = self._is_notified = False
 
     def __enter__(self):
@@ -137,8 +144,10 @@ class SteppedQueue(deque):
 
 def hash_objects(root, ignored):
     """Hash everything that `root` refers to, except functions and the `ignored` objects."""
-    atoms, found = {int, bool, float, str, bytes, NoneType, range}, []
-    numbers, pending = dict.fromkeys(map(id, ignored), 0), [root]
+    atoms = {int, bool, float, str, bytes, NoneType, range}
+    found = []
+    numbers = dict.fromkeys(map(id, ignored), 0)
+    pending = [root]
     for each in pending:
         kind = type(each)
         if kind in atoms:
@@ -166,9 +175,12 @@ def hash_objects(root, ignored):
 
 def explore(make_world):
     """Check every state of a world. Return their number, and the outcomes that occurred."""
-    seen, outcomes, pending = set(), set(), [[]]
+    seen = set()
+    outcomes = set()
+    pending = [[]]
     while pending:
-        path, scheduler = pending.pop(), Scheduler()
+        path = pending.pop()
+        scheduler = Scheduler()
         with closing(make_world(scheduler)) as world, closing(scheduler):
             try:
                 for step in range(STEPS_MAX):

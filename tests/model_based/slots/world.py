@@ -59,7 +59,8 @@ def make_spec(name):
 
 def make_write(name, token="w"):
     sums = tuple(map(zlib.crc32, blocks := make_blocks(name)))
-    manifest, indexes = manifest_hash("crc32", SIZES[name], sums), tuple(range(len(sums)))
+    manifest = manifest_hash("crc32", SIZES[name], sums)
+    indexes = tuple(range(len(sums)))
     return Write(CLIENTS[name], name + token, COPIES[name], indexes, sums, blocks, manifest, True)
 
 
@@ -86,7 +87,9 @@ class Socket:
     setblocking = setsockopt = ignore
 
     def __init__(self, world):
-        self.world, self.peer, self.unread = world, None, b""
+        self.world = world
+        self.peer = None
+        self.unread = b""
         self.is_closed = self.is_timed_out = False
 
     def sendmsg(self, parts, ancillary, flags):
@@ -151,14 +154,24 @@ class World:
     offer_streams = wake = report_problem = ignore
 
     def __init__(self, setup, actors, scheduler):
-        self.scheduler, self.pause = scheduler, scheduler.pause
-        self.now, self.order_number, self.inbox, self.sockets = 0, 0, [], {}
-        self.sealed, self.stage, self.purged, self.outcomes = {}, {}, (), set()
+        self.scheduler = scheduler
+        self.pause = scheduler.pause
+        self.now = 0
+        self.order_number = 0
+        self.inbox = []
+        self.sockets = {}
+        self.sealed = {}
+        self.stage = {}
+        self.purged = ()
+        self.outcomes = set()
         self.counters = SimpleNamespace(bytes_sent=0, bytes_received=0)
-        self.patches, self.is_loop_idle = pytest.MonkeyPatch(), True
+        self.patches = pytest.MonkeyPatch()
+        self.is_loop_idle = True
         self._install_stand_ins()
-        self.node, self.dram = Node(CONFIG, "b"), dram.DramTier(3)
-        self.tiers, self.transfers = TierSet({Tier.DRAM: self.dram}, {}), deque()
+        self.node = Node(CONFIG, "b")
+        self.dram = dram.DramTier(3)
+        self.tiers = TierSet({Tier.DRAM: self.dram}, {})
+        self.transfers = deque()
         flow = flow_control.FlowControl(self.node, self)
         self.streams = node_streams.NodeStreams(self, self.node, self.dram, flow)
         self.streams.step = self._step
@@ -176,7 +189,9 @@ class World:
             scheduler.start(f"{getattr(actor, 'func', actor).__name__} {number}", actor, self)
 
     def _install_stand_ins(self):
-        scheduler, patch, enter = self.scheduler, self.patches.setattr, loans.Loan.__enter__
+        scheduler = self.scheduler
+        patch = self.patches.setattr
+        enter = loans.Loan.__enter__
 
         def make_thread(target, args, **options):
             name = f"node stream of {next(reversed(self.sockets))}"
@@ -282,7 +297,8 @@ class World:
         return bytes(self.dram._shared_slab.data)
 
     def read_slots(self, name):
-        memory, slots = self.read_memory(), (1,) if name == "bystander" else (0, 2)
+        memory = self.read_memory()
+        slots = (1,) if name == "bystander" else (0, 2)
         return [
             memory[slot * SLOT_BYTES :][:size]
             for slot, size in zip(slots, SIZES[name], strict=True)
