@@ -172,6 +172,9 @@ def on_call(ctx: StepContext, event: Call, run_puts: list[CallRecord] | None = N
     config = ctx.config
     if event.call in state.calls or event.call == BACKGROUND:
         raise ValueError(f"call id {event.call!r} is in use")
+    if isinstance(event.op, GetGroup) and event.op.hint is not None:
+        # Before admission, because a read with a cached route passes the directory's breaker.
+        routes.cache_hint(ctx, event.op.hint)
     refusal = _find_admission_refusal(ctx, event)
     if refusal is not None:
         if isinstance(event.op, PutGroup) and event.op.begun is not None:

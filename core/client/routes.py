@@ -39,6 +39,23 @@ def cache_route(
         ctx.state.left.pop(route.run, None)
 
 
+def cache_hint(ctx: StepContext, hint: answers.Route) -> None:
+    """Cache a route that the caller has supplied, unless this client knows as much already.
+
+    A hint has no stamp, so it gets one that any later response of the directory replaces.
+    """
+    state = ctx.state
+    if not is_copy_current(state, hint.group, hint.copy):
+        return
+    if hint.run and not is_copy_current(state, hint.run, hint.copy):
+        return
+    cached = state.routes.get(hint.group)
+    if cached is None:
+        cache_route(ctx, hint, ctx.config.near, term=0, revision=0)
+    elif cached.route.copy.revision < hint.copy.revision:
+        cache_route(ctx, hint, ctx.config.near, cached.term, cached.revision)
+
+
 def _insert_lru(
     ctx: StepContext, table: OrderedDict[GroupId, Any], group: GroupId, value: Any
 ) -> None:

@@ -5,8 +5,8 @@ from unittest.mock import ANY
 import pytest
 
 from pinfold.core import answers, commands, requests
-from pinfold.core.client import get, routes
-from pinfold.core.client.calls import Done, GetGroup, GotGroup, ReadRoute
+from pinfold.core.client import get, machine, routes
+from pinfold.core.client.calls import Call, Done, GetGroup, GotGroup, ReadRoute
 from pinfold.core.client.rpc import Completion, drop_pending_request
 from pinfold.core.client.state import Degradation
 from pinfold.core.errors import Refusal
@@ -101,6 +101,30 @@ def test_lookup_is_skipped_only_in_local_only_outage(config, peer) -> None:
     ctx = make_context(**config)
     open_breaker(ctx, peer)
     assert start(ctx, GET).step == "seek"
+
+
+NEWER_ROUTE = evolve(ROUTE, copy=CopyId(0, COPY.revision + 10, 0))
+
+
+@pytest.mark.parametrize(
+    ("cached", "hint", "used"),
+    [(None, ROUTE, ROUTE), (ROUTE, NEWER_ROUTE, NEWER_ROUTE), (NEWER_ROUTE, ROUTE, NEWER_ROUTE)],
+)
+def test_hint_is_read_unless_a_newer_copy_is_known(cached, hint, used) -> None:
+    ctx = make_context()
+    open_breaker(ctx, DIRECTORY)
+    if cached is not None:
+        routes.cache_route(ctx, cached, "", 1, 1)
+    machine.on_call(ctx, Call("c", GetGroup(GROUP, hint=hint)))
+    assert list_sends(ctx) == [(NODE, requests.Read(CLIENT, "boot.1", used.copy, (0, 1)))]
+
+
+@pytest.mark.parametrize("evicted", [GROUP, b"run"])
+def test_hint_does_not_undo_an_eviction(evicted) -> None:
+    ctx = make_context()
+    ctx.state.left[evicted] = COPY.revision + 1
+    machine.on_call(ctx, Call("c", GetGroup(GROUP, hint=evolve(ROUTE, run=b"run"))))
+    assert ctx.state.calls["c"].step == "seek"
 
 
 def test_cached_read_is_counted_as_use_of_route() -> None:
