@@ -17,16 +17,17 @@ from hashlib import sha256
 from itertools import pairwise
 from threading import Lock
 from time import monotonic, monotonic_ns
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
-from pinfold.client import connect
+from pinfold.client import calls, chains, connect
 from pinfold.client.calls import to_group_id
-from pinfold.core.answers import Refused, Route
-from pinfold.core.commands import Evict
-from pinfold.core.ids import GroupId, Key, Tier, group_id
+from pinfold.core.answers import Pinned, Refused, Route
+from pinfold.core.commands import Evict, Pin
+from pinfold.core.ids import CopyId, GroupId, Key, Tier, group_id
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.core.selection import MODEL_LABEL
 from pinfold.engines.data_path import describe_data_path, log_data_path
+from pinfold.engines.health import Health as Health
 from pinfold.engines.outage import KnownChunks
 from pinfold.loops.client import CallFailed
 from pinfold.settings.cells import does_endpoint_list_name_cells, split_endpoints
@@ -34,7 +35,9 @@ from pinfold.settings.units import parse_duration_ms, parse_size_bytes
 
 T = TypeVar("T")
 LOOKUP_MS: Final = 1_000
-"""The longest time that a request waits for a cache lookup."""
+"""The timeout of a lookup's message, to which each of its keys adds `KEY_MS`."""
+KEY_MS: Final = 0.5
+"""The time allowed for each key of a lookup: several times what it takes on a busy host."""
 LOCATE_AT_ONCE: Final = 4_096
 PARENTS_MAX: Final = 131_072
 """The maximum number of parent links remembered between a lookup and the following store."""
@@ -51,13 +54,18 @@ takes 0.5 s instead of 0.1 s.
 """
 GONE: Final = frozenset({"UnknownGroup", "AlreadyEvicting"})
 """Refusal reasons of an eviction that mean that the group is already gone or being evicted."""
-NO_RESPONSE: Final = frozenset({"DeadlineReached", "Unreachable"})
-MISCONFIGURED: Final = frozenset({"TooLarge", "Forbidden", "BadRequest"})
-WARN_S: Final = 60.0
-"""The minimum interval between two warnings of one kind."""
 BLOCK_BYTES: Final = 32 * 2**20
 """Larger buffers are split, because a block must fit into one transport frame."""
 LOG: Final = logging.getLogger(__name__)
+
+
+class Found(NamedTuple):
+    """The result of a lookup."""
+
+    routes: list[Route | None]
+    """The route of each chunk, or None for a miss."""
+    is_confirmed: bool
+    """False if the lookup failed. The routes are then those of earlier lookups."""
 
 
 class Chunks:
@@ -102,6 +110,8 @@ class Chunks:
         self._known = KnownChunks(self._cache)
         self._threads = ThreadPoolExecutor(threads, "pinfold")
         self._load_threads = ThreadPoolExecutor(threads, "pinfold-load")
+        self.answered_keys = 0
+        """The number of keys that lookups have resolved. It shows that a queue makes progress."""
         self._lock = Lock()  # guards the attributes below
         self._new_tails: dict[GroupId | None, None] = {}
         """The last chunks of the chains that `peek_before_store` has found missing."""
@@ -151,7 +161,7 @@ class Chunks:
             to_pin = min(len(groups), free_bytes // chunk_bytes) * (request in self._pinned_bytes)
             if to_pin:
                 self._pinned_bytes[request] += to_pin * chunk_bytes
-        with self._measure_time("lookup"):
+        with self.measure_time("lookup"):
             is_whole = to_pin == len(groups)
             found = self._locate_chunks(groups, request if is_whole else "", chain=chain)
             if not is_whole and any(found[:to_pin]):
@@ -184,32 +194,99 @@ class Chunks:
     def _locate_chunks(self, groups: Sequence[Key], request: str, *, chain: bool) -> list[str]:
         """Return the sources of the chunks, and pin them if a `request` is given."""
         ids = list(map(to_group_id, groups))
+        routes = self.locate([ids], request, chain=chain).routes
+        return [describe_source(route) if route else "" for route in routes]
+
+    def locate(
+        self, parts: Sequence[Sequence[GroupId]], request: str = "", *, chain: bool
+    ) -> Found:
+        """Look up several lists of chunks together, and mark those that are found as used.
+
+        With `chain`, each list is a chain of a new request. With `request`, pin the chunks.
+        """
+        groups = [group for part in parts for group in part]
         if chain:
-            self.link(ids)
-        if known := self._find_during_outage(ids):
-            return known
+            for part in parts:
+                self.link(part)
+        if known := self._known.find_during_outage(groups):
+            return Found(known, is_confirmed=False)
         may_have_pins = True
         try:
-            routes = self._cache.locate_chain(
-                ids, request=request, new_request=chain, timeout_ms=LOOKUP_MS
-            )
-            may_have_pins = any(route is not None for route in routes)
+            routes = self._send_lookups(parts, request, chain=chain)
+            may_have_pins = any(routes)
         except CallFailed as failed:
             self.count_outcomes([failed.refusal.reason])
-            self._health.note([failed])
-            self._known.on_lookup_failed(failed)
-            return self._find_during_outage(ids) or [""] * len(groups)
+            return self._fall_back_to_known_routes(groups, failed)
         finally:
             if request and may_have_pins:
                 self._record_pins(request)
         self._health.note(routes)
-        self._known.update(ids, routes)
+        self._known.update(groups, routes)
         self._warm_up_connections(filter(None, routes))
-        return [f"{r.cell}/{r.node}/{r.tier.name}" if r else "" for r in routes]
+        return Found(routes, is_confirmed=True)
 
-    def _find_during_outage(self, groups: Sequence[GroupId]) -> list[str]:
-        known = self._known.find_during_outage(groups) or ()
-        return ["cached route" if is_known else "" for is_known in known]
+    def _send_lookups(
+        self, parts: Sequence[Sequence[GroupId]], request: str, *, chain: bool
+    ) -> list[Route | None]:
+        routes: list[Route | None] = []
+        key_count = sum(map(len, parts))
+        if len(parts) == 1 or key_count > LOCATE_AT_ONCE:
+            # Long lists take turns, or the client would resend those that wait at the directory.
+            for part in parts:
+                timeout_ms = _compute_timeout_ms(len(part))
+                routes += self._cache.locate_chain(
+                    part, request=request, new_request=chain, timeout_ms=timeout_ms
+                )
+                self.answered_keys += len(part)
+            return routes
+        lookups = []
+        for part in parts:
+            lookups += chains.make_lookup_requests(part, request, chain)
+        for result in self._cache._run_requests(lookups, _compute_timeout_ms(key_count)):
+            if isinstance(result, CallFailed):
+                raise result
+            routes += result
+        self.answered_keys += key_count
+        return routes
+
+    def _fall_back_to_known_routes(self, groups: Sequence[GroupId], failed: CallFailed) -> Found:
+        self._health.note([failed])
+        self._known.on_lookup_failed(failed)
+        known = self._known.find_during_outage(groups)
+        return Found(known or [None] * len(groups), is_confirmed=False)
+
+    def pin(self, routes: Iterable[Route], request: str) -> int:
+        """Pin the first chunks that fit into `keep`, until `end`, and return their number.
+
+        This also marks them as used. A refused pin is ignored, because its route is only a hint.
+        """
+        pins: dict[CopyId, Pin] = {}  # one pin covers all chunks of a run
+        count = 0
+        with self._lock:
+            if request not in self._pinned_bytes:
+                return 0
+            free_bytes = self._keep_bytes - sum(self._pinned_bytes.values())
+            for route in routes:
+                free_bytes -= route.size_bytes
+                if free_bytes < 0:
+                    break
+                count += 1
+                self._pinned_bytes[request] += route.size_bytes
+                if route.copy not in pins:
+                    pins[route.copy] = Pin(route.group, route.copy, request=request)
+        if pins:
+            requests = [calls.make_command_request(pin, Pinned) for pin in pins.values()]
+            self._cache._run_requests(requests, _compute_timeout_ms(len(pins)))
+            self._record_pins(request)
+        return count
+
+    def add_routes(self, routes: Sequence[Route]) -> None:
+        """Let loads use the routes that another connection has looked up. Does no I/O."""
+        self._known.update([route.group for route in routes], routes)
+
+    def record_expired_lookup(self, chunk_count: int, waited_s: float) -> None:
+        self.count_outcomes(["expired"] * chunk_count)
+        self._health.note_expired_lookup(waited_s)
 
     def _record_pins(self, request: str) -> None:
         with self._lock:
@@ -223,19 +300,30 @@ class Chunks:
 
         None if the directory does not respond.
         """
-        found = set[GroupId]()
+        found = self._send_probe(groups)
+        return list(map(bool, found.routes)) if found.is_confirmed else None
+
+    def probe(self, groups: Sequence[GroupId]) -> Found:
+        """Like `peek`, but return the routes, and during an outage those that are known."""
+        if known := self._known.find_during_outage(groups):
+            return Found(known, is_confirmed=False)
+        return self._send_probe(groups)
+
+    def _send_probe(self, groups: Sequence[GroupId]) -> Found:
+        found: dict[GroupId, Route] = {}
         try:
             for first in range(0, len(groups), LOCATE_AT_ONCE):
                 part = groups[first : first + LOCATE_AT_ONCE]
-                located = self._cache.locate(part, prefix=False, touch=False, timeout_ms=LOOKUP_MS)
-                found.update(route.group for route in located.routes)
+                timeout_ms = _compute_timeout_ms(len(part))
+                located = self._cache.locate(part, prefix=False, touch=False, timeout_ms=timeout_ms)
+                found.update({route.group: route for route in located.routes})
+                self.answered_keys += len(part)
         except CallFailed as failed:
-            self._health.note([failed])
-            self._known.on_lookup_failed(failed)
-            return None
-        present = [group in found for group in groups]
-        self._known.update(groups, present)
-        return present
+            return self._fall_back_to_known_routes(groups, failed)
+        routes = list(map(found.get, groups))
+        self._health.note(routes)
+        self._known.update(groups, routes)
+        return Found(routes, is_confirmed=True)
 
     def peek_before_store(self, groups: Sequence[GroupId]) -> list[bool] | None:
         """Like `peek`, but assume that the chunks behind a missing one are missing too.
@@ -312,7 +400,7 @@ class Chunks:
 
         Linked chunks are stored in runs. The buffers must not change during the call.
         """
-        with self._measure_time("store"):
+        with self.measure_time("store"):
             groups = [(key, split_buffers_into_blocks(key, buffers)) for key, buffers in chunks]
             parents = [self._parents.get(group_id(key)) for key, _ in groups]
             results = self._cache.put_many(
@@ -355,7 +443,7 @@ class Chunks:
 
         No buffer is written after this method returns. `timeout_ms` overrides the option `timeout`.
         """
-        with self._measure_time("load"):
+        with self.measure_time("load"):
             results = self._known.load(
                 [
                     (
@@ -376,7 +464,7 @@ class Chunks:
     def evict(self, groups: Sequence[GroupId]) -> list[bool]:
         """Evict chunks with their runs, and return which are gone. Pinned runs stay."""
         gone = list[bool]()
-        self._known.update(groups, [False] * len(groups))
+        self._known.update(groups, [None] * len(groups))
         for first in range(0, len(groups), EVICT_AT_ONCE):
             bodies = [Evict(group) for group in groups[first : first + EVICT_AT_ONCE]]
             try:
@@ -411,7 +499,7 @@ class Chunks:
         return counts
 
     @contextmanager
-    def _measure_time(self, operation: str) -> Iterator[None]:
+    def measure_time(self, operation: str) -> Iterator[None]:
         started_ns = monotonic_ns()
         yield
         with self._lock:
@@ -433,46 +521,13 @@ class Chunks:
         self._cache.close()
 
 
-class Health:
-    """Logs an outage once, its end once, and refusals that only an operator can fix.
+def describe_source(route: Route) -> str:
+    """Return one name for the node and the tier that serve a route."""
+    return f"{route.cell}/{route.node}/{route.tier.name}"
 
-    All warnings are rate-limited.
-    """
 
-    def __init__(self, endpoint: str | list[str], log: logging.Logger) -> None:
-        self._endpoint, self._log = endpoint, log
-        self._lock = Lock()
-        self._is_down = False
-        self._quiet_until: dict[str, float] = {}
-
-    def note(self, results: Sequence[object]) -> None:
-        """Record the results of one batch of calls, and log outages and misconfiguration."""
-        failures = {each.refusal.reason: each for each in results if isinstance(each, CallFailed)}
-        responded = any(
-            not isinstance(each, CallFailed) or each.refusal.reason not in NO_RESPONSE
-            for each in results
-        )
-        with self._lock:
-            if responded and self._is_down:
-                self._is_down = False
-                self._log.info("pinfold: the cluster at %s is reachable again", self._endpoint)
-            elif results and not responded and not self._is_down:
-                self._is_down = self._warn_rate_limited(
-                    "outage",
-                    f"is unreachable; prompts are recomputed unless seen before ({results[0]})",
-                )
-            for kind in failures.keys() & MISCONFIGURED:
-                self._warn_rate_limited(kind, f"refuses chunks: {failures[kind]}")
-
-    def _warn_rate_limited(self, kind: str, message: str) -> bool:
-        """Log a warning, unless one of this kind was logged recently. Return whether it was
-        logged.
-        """
-        if monotonic() < self._quiet_until.get(kind, 0.0):
-            return False
-        self._quiet_until[kind] = monotonic() + WARN_S
-        self._log.warning("pinfold: the cluster at %s %s", self._endpoint, message)
-        return True
+def _compute_timeout_ms(key_count: int) -> int:
+    return LOOKUP_MS + int(KEY_MS * key_count)
 
 
 def count_chunk_blocks(*sizes_bytes: int) -> int:

@@ -1,7 +1,7 @@
-"""Lets an engine keep its hits while no directory responds.
+"""The routes that an engine has learned. They save its loads a lookup, and outlast an outage.
 
-Lookups then report the chunks that the engine has found or loaded before, without pinning them.
-Such a hit is only a hint: the load is verified, and fails if the node has freed the chunk.
+While no directory responds, lookups report the chunks that the engine has found or loaded before,
+without pinning them. A route is only a hint: the load is verified, and fails if the chunk is gone.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ import time
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from itertools import compress
 from threading import Lock, Thread
 from typing import Any, Final
 
 from pinfold.client import Connection, calls
+from pinfold.core.answers import Route
 from pinfold.core.client.calls import GetGroup, GotGroup
 from pinfold.core.client.routes import UNREACHABLE_REASONS
 from pinfold.core.client.state import Degradation
@@ -28,30 +28,30 @@ PROBE_GROUPS: Final = [bytes([n]) * 16 for n in range(0, 256, 15)]  # in several
 
 
 class KnownChunks:
-    """The chunks whose routes a connection has cached. Thread-safe."""
+    """The latest route of each chunk that was found recently. Thread-safe."""
 
     def __init__(self, cache: Connection) -> None:
         self._cache = cache
         self._lock = Lock()
-        self._groups = OrderedDict[GroupId, None]()
+        self._routes = OrderedDict[GroupId, Route]()
         self._is_probing = False
         self.is_directory_down = False
 
-    def update(self, groups: Sequence[GroupId], found: Iterable[object]) -> None:
-        """Remember the groups that were found, and forget the others."""
+    def update(self, groups: Sequence[GroupId], routes: Iterable[Route | None]) -> None:
+        """Remember the groups that have a route, and forget the others."""
         with self._lock:
-            for group, is_found in zip(groups, found, strict=True):
-                self._groups.pop(group, None)
-                if is_found:
-                    self._groups[group] = None
-            while len(self._groups) > self._cache.config.routes_max:
-                self._groups.popitem(last=False)
+            for group, route in zip(groups, routes, strict=True):
+                self._routes.pop(group, None)
+                if route is not None:
+                    self._routes[group] = route
+            while len(self._routes) > self._cache.config.routes_max:
+                self._routes.popitem(last=False)
 
-    def find_during_outage(self, groups: Sequence[GroupId]) -> list[bool] | None:
-        """Return which groups are known, or None if the caller should ask the directory."""
+    def find_during_outage(self, groups: Sequence[GroupId]) -> list[Route | None] | None:
+        """Return the known route of each group, or None if the caller should ask the directory."""
         if not self.is_directory_down or self._cache.config.degradation is Degradation.REFUSE:
             return None
-        found = [group in self._groups for group in groups]
+        found = list(map(self._routes.get, groups))
         return found if any(found) else None
 
     def on_lookup_failed(self, failed: CallFailed) -> None:
@@ -62,19 +62,15 @@ class KnownChunks:
     def load(
         self, targets: Sequence[tuple[Key, Any]], timeout_ms: int = 0
     ) -> list[GotGroup | CallFailed]:
-        """Like `get_into_many`, but a read does not wait for a directory that is down."""
+        """Like `get_into_many`, by the known routes. No read waits for a directory that is down."""
         requests = [calls.make_get_into_request(key, buffer, "") for key, buffer in targets]
         ops = [request.op for request in requests if isinstance(request.op, GetGroup)]
         for op in ops:
+            op.hint = self._routes.get(op.group)
             op.cached_route_only = self.is_directory_down
         results = self._cache._run_requests(requests, timeout_ms)
-        loaded = [isinstance(result, GotGroup) for result in results]
-        groups = [op.group for op in ops]
-        new = [g for g in compress(groups, loaded) if g not in self._groups]
-        self.update(groups, loaded)
-        if new and self._cache._loop.shared_memory and not self.is_directory_down:
-            # A shared-memory read caches no route, which is needed once the chunk is on SSD.
-            self._cache._submit_requests([calls.make_locate_request(new, False, False, "")], 0)
+        routes = [result.route if isinstance(result, GotGroup) else None for result in results]
+        self.update([op.group for op in ops], routes)
         if any(isinstance(result, CallFailed) and _is_unanswered(result) for result in results):
             self._start_probing(is_down=False)  # the silent server may be a node
         return results

@@ -14,6 +14,7 @@ from pinfold.engines.outage import KnownChunks
 from pinfold.testing import ChaosCluster, ClusterOptions
 
 SIZE = 256 * 1024
+ROUTE = object()
 NEEDS_ETCD = pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd")
 
 
@@ -93,7 +94,7 @@ def known_chunks_fixture(request):
         ) as cache,
     ):
         known = KnownChunks(cache)
-        known.update([b"a", b"b"], [True, True])
+        known.update([b"a", b"b"], [ROUTE, ROUTE])
         assert known.find_during_outage([b"a"]) is None
         with pytest.raises(pinfold.CallFailed) as failed:
             cache.find_prefix(make_prompt("any"), timeout_ms=10)
@@ -102,8 +103,8 @@ def known_chunks_fixture(request):
 
 
 def test_chunk_that_the_directory_reported_missing_is_forgotten(known):
-    known.update([b"b"], [False])
-    assert known.find_during_outage([b"a", b"b", b"c"]) == [True, False, False]
+    known.update([b"b"], [None])
+    assert known.find_during_outage([b"a", b"b", b"c"]) == [ROUTE, None, None]
 
 
 @pytest.mark.parametrize("known", ["refuse"], indirect=True)
