@@ -343,7 +343,7 @@ class Run:
         model = self.world.model
         key = (call.client, call.incarnation, group)
         at = model.check_read(group, blocks, checksums, call.since)
-        seen = at, model.history[group][at][0]
+        seen = at, model.history[group][at].write
         self.newest_seen[key] = max(self.newest_seen.get(key, seen), seen)
 
     def cancel_call(self, number: int) -> None:
