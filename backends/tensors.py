@@ -189,8 +189,9 @@ def _download_through_window(streams: Streams, pairs: Sequence[tuple[Any, Any]])
             window = make_staging_buffers(streams, sizes)
         for flat, (_, part) in zip(window, pairs, strict=True):
             pack_tensor(flat, part)
-    for region, flat in zip(regions, window, strict=True) if window is not regions else ():
-        region.copy_(flat)
+    if window is not regions:
+        for region, flat in zip(regions, window, strict=True):
+            region.copy_(flat)
 
 
 def scatter_blocks(sources: Iterable[Any], blocks: Iterable[Sequence[Any]]) -> None:

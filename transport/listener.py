@@ -308,9 +308,10 @@ class Listener(Dialer):
                 CannotConnect.__name__,
                 f"this server cannot accept more connections: {reason}",
             )
-        for closed in () if reason else list(self._closed_listeners):
-            with suppress(OSError):
-                self._reopen_listener(closed)
+        if not reason:
+            for closed in list(self._closed_listeners):
+                with suppress(OSError):
+                    self._reopen_listener(closed)
         self.counters.hung_up += self._router.close_unidentified_connections(
             now_ms - self.limits.stranger_ms
         )

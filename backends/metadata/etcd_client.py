@@ -360,9 +360,9 @@ class EtcdClient:
                 break
         remaining = page.count - len(page.kvs)
         for byte in range(start[len(prefix)], 256):
-            for entry in (
-                self.read_range(prefix + bytes([byte]), revision, start, limit) if remaining else ()
-            ):
+            if not remaining:
+                break
+            for entry in self.read_range(prefix + bytes([byte]), revision, start, limit):
                 remaining -= 1
                 yield entry
 

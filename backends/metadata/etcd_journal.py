@@ -91,20 +91,19 @@ def read_commits(etcd: EtcdClient, view: EtcdView, after: int) -> Iterator[tuple
     for snapshot in reversed(views):
         head = snapshot.get_int(HEAD)
         pieces = []
-        for key, value in (
-            etcd.read_range(b"j/", snapshot.revision, _PART.pack(b"j/", after + 1, 0), 16)
-            if after < head
-            else ()
-        ):
-            # Skip leftover parts of an interrupted commit.
-            if _PART.unpack(key)[1] == after + 1 <= head:
-                pieces.append(value[1:])
-                if value[:1] == b"\1" and (
-                    body := verify_checksum(b"%d" % (after + 1), b"".join(pieces))
-                ):
-                    after = after + 1
-                    pieces = []
-                    yield _CHANGES.decode(body)
+        if after < head:
+            for key, value in etcd.read_range(
+                b"j/", snapshot.revision, _PART.pack(b"j/", after + 1, 0), 16
+            ):
+                # Skip leftover parts of an interrupted commit.
+                if _PART.unpack(key)[1] == after + 1 <= head:
+                    pieces.append(value[1:])
+                    if value[:1] == b"\1" and (
+                        body := verify_checksum(b"%d" % (after + 1), b"".join(pieces))
+                    ):
+                        after = after + 1
+                        pieces = []
+                        yield _CHANGES.decode(body)
         if after < head:
             raise StoreDamaged(
                 f"the store {etcd.name} is damaged: commit {after + 1} is missing or corrupt"

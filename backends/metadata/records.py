@@ -228,7 +228,9 @@ class RecordCodec:
 
         Raises the same errors as `decode`.
         """
-        for key, value in rows if self._migrations else ():
+        if not self._migrations:
+            return
+        for key, value in rows:
             for table, _, record in self.decode([(key, value)]):
                 if (current := self.encode_value(key, table, record)) != value:
                     yield key, current

@@ -159,10 +159,11 @@ class SharedStore(FileTier):
         restart needs no saved position.
         """
         since, until = self._listing_starts_ms
-        for copy in copies if self.scrub_ms and len(self._scrub_queue) < NAMES_PER_PAGE else ():
-            phase = zlib.crc32(str(copy).encode()) * self.scrub_ms >> 32
-            if (phase - since) % self.scrub_ms < until - since:
-                self._scrub_queue[copy] = None
+        if self.scrub_ms and len(self._scrub_queue) < NAMES_PER_PAGE:
+            for copy in copies:
+                phase = zlib.crc32(str(copy).encode()) * self.scrub_ms >> 32
+                if (phase - since) % self.scrub_ms < until - since:
+                    self._scrub_queue[copy] = None
 
     def scrub(self) -> None:
         """Verify the objects that are due, and delete those that two reads find corrupt.

@@ -452,7 +452,9 @@ def on_peer_returned(ctx: StepContext, peer: Peer) -> None:
             and not exchange.timer.waiting
         ):
             _set_request_timer(ctx, exchange, Timer(ctx.now, exchange.timer.attempts))
-    for sequence, pending in state.numbers.items() if peer in directories else ():
+    if peer not in directories:
+        return
+    for sequence, pending in state.numbers.items():
         if not pending.timer.waiting:
             state.numbers[sequence] = evolve(pending, timer=Timer(ctx.now, pending.timer.attempts))
             ctx.schedule_wakeup(ctx.now)

@@ -259,13 +259,14 @@ def on_command_response(ctx: StepContext, event: answers.Answered) -> None:
         if reason in DOOR or must_resend or answer.refusal.check == "low":
             timer = rpc.make_retry_timer_for_refusal(ctx, pending.timer, answer.refusal)
             _set_command_timer(ctx, evolve(pending, early=reason == "Early"), timer)
-            for other in list(state.numbers.values()) if answer.refusal.check == THROTTLED else ():
-                # Extend the deadlines of background commands. They wait behind the throttled
-                # command, and their timeout would end the session.
-                if other.give_up_at:
-                    state.numbers[other.sequence] = evolve(
-                        other, give_up_at=ctx.now + ctx.config.background_ms
-                    )
+            if answer.refusal.check == THROTTLED:
+                for other in list(state.numbers.values()):
+                    # Extend the deadlines of background commands. They wait behind the throttled
+                    # command, and their timeout would end the session.
+                    if other.give_up_at:
+                        state.numbers[other.sequence] = evolve(
+                            other, give_up_at=ctx.now + ctx.config.background_ms
+                        )
             return
         if reason == "SessionEnded":
             # Ignore a superseded directory from an earlier term: it cannot know of sessions opened

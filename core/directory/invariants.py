@@ -520,7 +520,9 @@ def _check_lease_table(
 
 def check_unreachable_groups(state: DirectoryState, config: DirectoryConfig) -> None:
     """CHAIN-1: exactly the groups behind a gap count as unreachable, unless they await a check."""
-    for group_id in (*state.groups, *state.unreachable) if state.last_now is not None else ():
+    if state.last_now is None:
+        return
+    for group_id in (*state.groups, *state.unreachable):
         if follows_gap(state, group_id) is not (group_id in state.unreachable):
             if group_id not in state.chain_checks:
                 _raise_violation("CHAIN-1", "reachability is miscounted", state, group_id)

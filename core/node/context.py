@@ -263,8 +263,9 @@ class StepContext:
     def cancel_queued_order(self, copy: CopyId, reason: str, check: str) -> None:
         """Remove a copy from the admission queue, and refuse the writes queued for it."""
         queued = self.state.admission_queue.pop(copy, None)
-        for request in queued.writes if queued is not None else ():
-            self.send_refusal(request.client, request.token, copy, reason, check=check)
+        if queued is not None:
+            for request in queued.writes:
+                self.send_refusal(request.client, request.token, copy, reason, check=check)
 
     def begin_storage_op(
         self,

@@ -99,9 +99,9 @@ def check_slot_ownership(state: NodeState, _config: NodeConfig) -> None:
         (copy, tier, slots) for copy, parts in state.quarantine.items() for tier, slots in parts
     ]
     for copy_id, tier, runs in users:
-        for page, bits in (
-            split_into_pages(runs, slots_per_page(state.slots[tier].capacity)) if runs else ()
-        ):
+        if not runs:
+            continue
+        for page, bits in split_into_pages(runs, slots_per_page(state.slots[tier].capacity)):
             _require(
                 not taken[tier][page] & bits,
                 "USE-1",

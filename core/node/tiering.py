@@ -222,7 +222,10 @@ def _flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
             for place in copy.places
         ):
             continue
-        for tier in state.spares if len(copy.places) == 1 else ():
+        if len(copy.places) != 1:
+            skipped.append(copy.id)
+            continue
+        for tier in state.spares:
             if _count_unoccupied_slots(ctx, tier) >= copy.spec.slots and _start_local_move(
                 ctx, copy, copy.places[0], tier, exempt=True
             ):

@@ -115,9 +115,10 @@ def update_allowlists(cli: CliContext, change: Callable[[Roles], Roles]) -> str:
         roles = _update_file(allowlist_path(keys), change)
     if len(targets) <= 1 and roles is not None and (is_site or not cli.cell):
         cells = cli.list_cells()
-        for cell, addresses in cells.items() if len(cells) > 1 else ():
-            if problem := _find_other_allowlist(cli.config.settings, addresses, roles):
-                failures[cell] = problem
+        if len(cells) > 1:
+            for cell, addresses in cells.items():
+                if problem := _find_other_allowlist(cli.config.settings, addresses, roles):
+                    failures[cell] = problem
     if failures:
         problems = "; ".join(f"cell {cell}: {problem}" for cell, problem in failures.items())
         raise WorldError(f"the change has not reached every cell, so repeat it ({problems})")

@@ -173,10 +173,11 @@ def _diagnose_node_folders(config: Config) -> list[Finding]:
 
 def _has_space(folder: Path, free: int, needed: int) -> bool:
     """Return whether `needed` bytes fit, counting the files that are already in `folder`."""
-    for parent, _, names in os.walk(folder) if free < needed else ():
-        for name in names:
-            with suppress(OSError):
-                free += Path(parent, name).stat().st_size
+    if free < needed:
+        for parent, _, names in os.walk(folder):
+            for name in names:
+                with suppress(OSError):
+                    free += Path(parent, name).stat().st_size
     return free >= needed
 
 

@@ -436,10 +436,9 @@ class DirectoryLoop:
             others.append((source, message, arrived_us))
             if not self.machine.state.tenants or self._apply_rate_limit(source, message, now):
                 self._on_message(source, message, now)
-        for source, message in (
-            self._throttle.take_admitted_requests(now) if self._throttle.buckets else ()
-        ):
-            self._on_message(source, message, now)
+        if self._throttle.buckets:
+            for source, message in self._throttle.take_admitted_requests(now):
+                self._on_message(source, message, now)
         alarm = self.driver.alarm if self.has_term else None
         if alarm is not None and alarm <= now:
             self._log_event_and_responses(events.Tick(), self.driver.handle(events.Tick(), now))

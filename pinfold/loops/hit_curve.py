@@ -64,7 +64,9 @@ class HitCurve:
         self._chunks += len(chain)
         highest = self._highest
         sample = [chunk[-16:] for chunk in reversed(chain) if chunk[-4:] <= highest]
-        for cache in self._caches.values() if sample else ():
+        if not sample:
+            return
+        for cache in self._caches.values():
             before = len(cache)
             touch = cache.move_to_end
             for chunk in sample:

@@ -91,8 +91,9 @@ class NodeStreams:
         for served in self._threads:
             if not is_admitted(served.client):
                 self._close_stream(served)
-                for copy in served.round.guarded if served.round else ():
-                    self._step_machine(AbortWrite(served.client, INTERNAL, copy))
+                if served.round:
+                    for copy in served.round.guarded:
+                        self._step_machine(AbortWrite(served.client, INTERNAL, copy))
 
     def _close_stream(self, served: ServedStream) -> None:
         """Start closing a stream. That of a direct writer stays open until the writer is done."""
@@ -175,10 +176,11 @@ class NodeStreams:
             self._wire.report_problem(served.client, error)
         elif error is not None:
             raise error
-        for write in served.round.writes if served.round and isinstance(error, BadFrame) else ():
-            name = self._machine.config.name
-            refusal = Refusal("Corrupt", str(error))
-            self._wire.send(served.client, NodeRefused(name, write.token, write.copy, refusal))
+        if served.round and isinstance(error, BadFrame):
+            for write in served.round.writes:
+                name = self._machine.config.name
+                refusal = Refusal("Corrupt", str(error))
+                self._wire.send(served.client, NodeRefused(name, write.token, write.copy, refusal))
         self._end_round(served)
         served.is_closing = True
         served.stream.close()

@@ -344,9 +344,10 @@ def _iter_failing_parts(state: DirectoryState) -> Iterator[tuple[str, str]]:
     for name, node in state.nodes.items():
         if not node.alive and not node.draining:
             yield "lease", name
-        for symptom in state.links[name].symptoms if node.alive and name in state.links else ():
-            if symptom.part in (Part.DISK, Part.STORE, Part.LATENCY):
-                yield symptom.part.name.lower(), symptom.subject or name
+        if node.alive and name in state.links:
+            for symptom in state.links[name].symptoms:
+                if symptom.part in (Part.DISK, Part.STORE, Part.LATENCY):
+                    yield symptom.part.name.lower(), symptom.subject or name
 
 
 READ_METRICS: Final = [f"read.{tier.name}" for tier in Tier]

@@ -82,11 +82,10 @@ class GuardedSlots:
             instance = copy.places[0].instance
             views, write.data = self._dram.expose(instance, copy.spec, write.blocks)
             current.views += views
-            for start, end in (
-                self._dram.locate_in_file(instance, write.blocks) if is_direct else ()
-            ):
-                is_adjacent = current.ranges and current.ranges[-1][1] == start
-                current.ranges.append((current.ranges.pop()[0] if is_adjacent else start, end))
+            if is_direct:
+                for start, end in self._dram.locate_in_file(instance, write.blocks):
+                    is_adjacent = current.ranges and current.ranges[-1][1] == start
+                    current.ranges.append((current.ranges.pop()[0] if is_adjacent else start, end))
 
     def release(self, current: Round) -> None:
         """End a round, whose writer can no longer access the slots."""

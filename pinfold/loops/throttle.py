@@ -105,13 +105,14 @@ class Throttle:
             each for each in self.buckets.items() if is_sweep_due or each[1].queue
         ]:
             share = self._refill_bucket(tenant, bucket, now)
-            for key, (message, _, _) in list(bucket.queue.items()) if bucket.credit > 0 else ():
-                if message is not None:
-                    del bucket.queue[key]
-                    self._charge_request(tenant, bucket, message)
-                    yield key[0], message
-                    if bucket.credit <= 0:
-                        break
+            if bucket.credit > 0:
+                for key, (message, _, _) in list(bucket.queue.items()):
+                    if message is not None:
+                        del bucket.queue[key]
+                        self._charge_request(tenant, bucket, message)
+                        yield key[0], message
+                        if bucket.credit <= 0:
+                            break
             if is_sweep_due:
                 self._expire_queued_requests(tenant, bucket, share, now)
             if bucket.queue:

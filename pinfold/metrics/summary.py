@@ -71,11 +71,9 @@ class SummaryWindow:
             for metric in METRICS:
                 if metric.name.removeprefix("pinfold_").removesuffix("_total") in names:
                     for process, counters in deltas.items():
-                        for labels, key in (
-                            metric.list_series(counters)
-                            if process.partition("/")[0] in metric.roles
-                            else ()
-                        ):
+                        if process.partition("/")[0] not in metric.roles:
+                            continue
+                        for labels, key in metric.list_series(counters):
                             label = " ".join(labels)
                             rates[label] = rates.get(label, 0) + counters.get(key, 0) / elapsed_s
             return {

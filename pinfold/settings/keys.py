@@ -220,12 +220,15 @@ def write_allowlist(file: Path, roles: Mapping[str, str]) -> None:
         raise KeyFileError(f"{file} would have {len(roles)} keys; the limit is {KEYS_MAX}")
     previous = read_allowlist(file)
     lines = list[str]()
-    for line in read_text(file, ALLOWLIST_BYTES_MAX).splitlines() if file.exists() else ():
-        entry, separator, comment = line.partition("#")
-        if not (fields := entry.split()):
-            lines.append(line)
-        elif fields[0] in roles:
-            lines.append(roles[fields[0]].join(entry.rsplit(fields[1], 1)) + separator + comment)
+    if file.exists():
+        for line in read_text(file, ALLOWLIST_BYTES_MAX).splitlines():
+            entry, separator, comment = line.partition("#")
+            if not (fields := entry.split()):
+                lines.append(line)
+            elif fields[0] in roles:
+                lines.append(
+                    roles[fields[0]].join(entry.rsplit(fields[1], 1)) + separator + comment
+                )
     lines += [f"{key} {role}" for key, role in roles.items() if key not in previous]
     write_atomically(file, "".join(f"{line}\n" for line in lines))
 

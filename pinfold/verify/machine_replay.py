@@ -47,8 +47,9 @@ def confirm_verdict(search: MachineSearch, stop: SearchStopped | None) -> None:
             failure = _find_failure(search, number, state)
         if failure and not stop:
             raise BadMachine(NONDETERMINISTIC)
-        for saved in [] if stop else outside.list_changes():
-            raise BadMachine(f"successors changes {saved.name!r}: make it part of the state")
+        if not stop:
+            for saved in outside.list_changes():
+                raise BadMachine(f"successors changes {saved.name!r}: make it part of the state")
     if (
         not stop
         and problem.outside.list_changes()

@@ -127,9 +127,10 @@ class Models:
         self._wiring_copy = [*map(copy, self._wiring)]
         for prefix, model in zip(self._prefixes, self._models, strict=True):
             for number, each in enumerate(self._machines):
-                for trigger in _list_triggers(each) if id(model) in map(id, each.models) else ():
-                    suffix = f" (machine {number + 1})" * (prefix + trigger in self.steps)
-                    self.steps[prefix + trigger + suffix] = each, model, trigger
+                if id(model) in map(id, each.models):
+                    for trigger in _list_triggers(each):
+                        suffix = f" (machine {number + 1})" * (prefix + trigger in self.steps)
+                        self.steps[prefix + trigger + suffix] = each, model, trigger
 
     def _find_fixed_attributes(self, model: Any) -> dict[str, Any]:
         """Return the attributes that the library gave a model, which may be a machine itself."""

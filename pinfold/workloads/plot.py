@@ -215,7 +215,9 @@ def _render_series(series: Series, x_axis: Axis, y_axis: Axis, index: int, perce
         placed = [(x, y, x_axis.position_of(x), y_axis.position_of(y)) for x, y in points]
         path = " ".join(f"{px:.1f},{py:.1f}" for _, _, px, py in placed)
         parts.append(f'<polyline points="{path}" class="line {style}"/>')
-        for x, y, px, py in placed if len(series.points) <= 24 else ():
+        if len(series.points) > 24:
+            continue
+        for x, y, px, py in placed:
             value = f"{y * 100:.1f} %" if percent else format_number(y)
             tip = escape(f"{series.name}: {value} at {format_number(x)}")
             parts.append(

@@ -98,4 +98,6 @@ class StatusPoller:
 
 
 def find_node_status(status: StatusReport | None, node: str) -> NodeLine | None:
-    return next((line for line in (status.nodes if status else ()) if line.node == node), None)
+    if status is None:
+        return None
+    return next((line for line in status.nodes if line.node == node), None)

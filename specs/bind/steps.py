@@ -130,7 +130,9 @@ class StepGenerator:
         for s in sessions:
             yield from self._iter_pin_and_ref_steps(world, s)
             for n in range(1, self.slice.nodes + 1):
-                for pin in (True, False) if has_action_budget(world, "create") else ():
+                if not has_action_budget(world, "create"):
+                    continue
+                for pin in (True, False):
                     after = self._apply_command(
                         world, s, commands.Create(SPEC, node_name(n), pin=pin), "create"
                     )

@@ -429,8 +429,9 @@ def make_initial_world(model_slice: ModelConfiguration) -> World:
         outputs.append(directory.step(OpenSession(client_name(s), f"token{s}", "", 100_000), NOW))
         sessions.append(outputs[-1].reply[0].message.answer.session)
     tables: dict[str, dict[Any, Any]] = {}
-    for ready in outputs if model_slice.budget.get("restart") else ():
-        tables = apply_writes(tables, ready.persist)
+    if model_slice.budget.get("restart"):
+        for ready in outputs:
+            tables = apply_writes(tables, ready.persist)
     return World(
         directory,
         tuple(nodes),

@@ -226,9 +226,10 @@ def deliver_next_event(cluster: Cluster) -> bool:
             cluster._step_state_machine(cluster.members[delivery.target], delivery.message)
         return True
     for member in cluster.members.values():
-        for completion in member.bytework.poll() if member.bytework is not None else ():
-            cluster._step_state_machine(member, completion)
-            return True
+        if member.bytework is not None:
+            for completion in member.bytework.poll():
+                cluster._step_state_machine(member, completion)
+                return True
     return False
 
 

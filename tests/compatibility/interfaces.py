@@ -62,9 +62,10 @@ def describe_python_name(path):
     except (ImportError, AttributeError):
         return
     yield path, describe_parameters(value)
-    for member in dir(value) if inspect.isclass(value) else ():
-        if member[0] != "_":
-            yield f"{path}.{member}", describe_parameters(getattr(value, member, None))
+    if inspect.isclass(value):
+        for member in dir(value):
+            if member[0] != "_":
+                yield f"{path}.{member}", describe_parameters(getattr(value, member, None))
 
 
 def list_commands_and_flags(command, line):

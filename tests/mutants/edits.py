@@ -60,7 +60,9 @@ class Edit:
         """Return the edited files. Raise `ValueError` unless each fragment occurs exactly once."""
         sources: dict[str, str] = {}
         first = {"file": self.file, "line": self.line, "without": self.without}
-        for part in (first, *self.also) if self.file else ():
+        if not self.file:
+            return sources
+        for part in (first, *self.also):
             file = part["file"]
             line = part["line"]
             source = sources.get(file) or (ROOT / file).read_text(encoding="utf-8")

@@ -35,8 +35,9 @@ def walk_cli_contexts(command=root, parent=None):
         command, parent, command.name if parent else "pinfold", terminal_width=78
     )
     yield context
-    for name in command.list_commands(context) if isinstance(command, click.Group) else ():
-        yield from walk_cli_contexts(command.get_command(context, name), context)
+    if isinstance(command, click.Group):
+        for name in command.list_commands(context):
+            yield from walk_cli_contexts(command.get_command(context, name), context)
 
 
 def public_methods():

@@ -47,8 +47,9 @@ def test_stalled_reader_never_gets_the_next_owners_bytes(dram, blocks, is_encryp
     lent = dram.lend_blocks(instance, spec, range(blocks))[1]
     dram.lend_blocks(instance, spec, range(blocks))  # a second reader
     node, reader = [Channel(each, 1) for each in socket.socketpair()]
-    for end in (node, reader) if is_encrypted else ():
-        end.start_encrypting(bytes(32), bytes(32))
+    if is_encrypted:
+        for end in (node, reader):
+            end.start_encrypting(bytes(32), bytes(32))
     with ThreadPoolExecutor() as pool, node.socket, reader.socket:
         pool.submit(node.send, [piece for each in lent for piece in each.pieces], lent[0].loan)
         data = reader.receive(16 * KIB)

@@ -59,10 +59,11 @@ def _evict_everywhere(ctx: StepContext, body: Evict, main: GroupId) -> ItemAnswe
         return Refusal("UnknownGroup", check="known")
     groups = [state.groups[each] for each in members.list_groups_with_chunk(state, body.group)]
     others = [group for group in groups if group.id != main and is_live_group(group)]
-    for group in () if body.wait else others:
-        # A write beside the main group, such as a head copy, is aborted instead.
-        if group.state is not WRITING and (refusal := overlap.check_eviction(ctx, group)):
-            return refusal
+    if not body.wait:
+        for group in others:
+            # A write beside the main group, such as a head copy, is aborted instead.
+            if group.state is not WRITING and (refusal := overlap.check_eviction(ctx, group)):
+                return refusal
     response = migration.handle_evict(ctx, evolve(body, group=main))
     if isinstance(response, EvictAccepted):
         for group in others:

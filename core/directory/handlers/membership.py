@@ -143,10 +143,11 @@ def _record_folder_ownership_markers(ctx: StepContext, event: Register) -> None:
     """
     state = ctx.state
     node_cluster = state.cluster if any(fill.tier > Tier.DRAM for fill in event.tiers) else ""
+    if not state.cluster:
+        return
     for name, cluster in (
-        ((event.node, node_cluster), *[(store, state.cluster) for store in event.stores])
-        if state.cluster
-        else ()
+        (event.node, node_cluster),
+        *[(store, state.cluster) for store in event.stores],
     ):
         if name not in state.marks or (cluster and not state.marks[name].cluster):
             state.marks[name] = evolve(state.marks.get(name, Mark("")), cluster=cluster)
@@ -191,8 +192,9 @@ def _confirm_registration(ctx: StepContext, node: Node, event: Register) -> None
         address_changed = updated.address != node.address
         node = updated
         state.nodes[node.name] = node
-        for group_id in state.copies_at.get(node.name, {}).values() if address_changed else ():
-            state.routes.pop(group_id, None)
+        if address_changed:
+            for group_id in state.copies_at.get(node.name, {}).values():
+                state.routes.pop(group_id, None)
         ctx.persist.append((effects.NODES, node.name, node))
     state.shrunk.pop(node.name, None)
     if state.used.get(node.name, 0) > node.capacity:

@@ -129,10 +129,11 @@ def handle_drain_runs(ctx: StepContext, body: DrainRuns) -> DrainAccepted:
         for group_id in batch:
             if state.groups[group_id].spec.members:
                 migration.handle_evict(ctx, Evict(group_id, wait=True))
-        for key, stored in () if state.run_count else list(state.answers.items()):
-            if (answer := _without_runs(stored.answer)) != stored.answer:
-                state.answers[key] = evolve(stored, answer=answer)
-                ctx.persist.append((effects.ANSWERS, key, state.answers[key]))
+        if not state.run_count:
+            for key, stored in list(state.answers.items()):
+                if (answer := _without_runs(stored.answer)) != stored.answer:
+                    state.answers[key] = evolve(stored, answer=answer)
+                    ctx.persist.append((effects.ANSWERS, key, state.answers[key]))
     return DrainAccepted(NodeName(""), state.run_count, ctx.revision)
 
 

@@ -62,8 +62,9 @@ def on_open_session(ctx: StepContext, event: OpenSession) -> None:
     add_session_to_tables(state, session, 0, 1)
     leases.renew_session_lease(ctx, new_id)
     ctx.persist.append((effects.SESSIONS, new_id, session))
-    for other in () if event.join else others:
-        end_session(ctx, other)
+    if not event.join:
+        for other in others:
+            end_session(ctx, other)
     _send_session_opened(ctx, session)
 
 

@@ -317,12 +317,11 @@ def _drop_unneeded_replica(ctx: StepContext, group_id: GroupId, node: NodeName) 
     has_owner = any(
         copy.role is AUTHORITATIVE and not copy.absent for copy in state.copies.get(group_id, ())
     )
-    for copy in (
-        automatic_replicas_of(state, group_id) if has_owner and group_id in state.hot else ()
-    ):
-        is_needed = needs_all_replicas(state.groups[group_id], state.copies[group_id])
-        if copy.node == node and copy.id not in state.pinned and not is_needed:
-            if not isinstance(
-                replicas.handle_drop_replica(ctx, DropReplica(group_id, copy.id)), Refusal
-            ):
-                ctx.increment_counter("hot_replicas_dropped")
+    if has_owner and group_id in state.hot:
+        for copy in automatic_replicas_of(state, group_id):
+            is_needed = needs_all_replicas(state.groups[group_id], state.copies[group_id])
+            if copy.node == node and copy.id not in state.pinned and not is_needed:
+                if not isinstance(
+                    replicas.handle_drop_replica(ctx, DropReplica(group_id, copy.id)), Refusal
+                ):
+                    ctx.increment_counter("hot_replicas_dropped")

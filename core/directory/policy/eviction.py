@@ -380,9 +380,9 @@ def _evict_whole_group(ctx: StepContext, group: Group) -> bool:
 def _spill_victim(ctx: StepContext, group: Group, node: NodeName) -> bool:
     """Start moving a victim to a shared store that has space, and return whether a move started."""
     slots = group.spec.slots
-    for store in (
-        [store for store in ctx.config.stores if store.overflow] if group.state is LOCAL else ()
-    ):
+    if group.state is not LOCAL:
+        return False
+    for store in [store for store in ctx.config.stores if store.overflow]:
         if health.is_store_failing(ctx.state, node, store.name):
             continue
         if (

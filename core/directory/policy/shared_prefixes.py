@@ -48,21 +48,24 @@ def replicate_shared_prefix(ctx: StepContext) -> None:
     ]
     target = placement.NO_NODE
     fits = sum([len(state.groups[group_id].spec.chunks) for group_id in unreplicated]) <= budget
-    for group_id in unreplicated[:COPIES_PER_TICK] if fits else ():
-        owner = state.copies[group_id][0]
-        avoid = (owner.node, *health.list_nodes_unable_to_reach_source(state, owner.node))
-        avoid += members.list_nodes_too_old_for(state, state.groups[group_id].spec)
-        target = placement.choose_node(ctx, owner.slots, home=target, avoid=avoid, evicting=True)
-        if not target or owner.absent:
-            return
-        eviction.evict_to_fit(ctx, target, owner.slots)
-        if not capacity.has_capacity(ctx, target, owner.slots):
-            state.shared_prefixes[last] = None
-            return
-        if isinstance(replicas.begin_replication(ctx, Replicate(group_id, target)), Refusal):
-            return
-        usage.record_group_use(ctx, group_id, times=0)
-        ctx.increment_counter("head_replicas")
+    if fits:
+        for group_id in unreplicated[:COPIES_PER_TICK]:
+            owner = state.copies[group_id][0]
+            avoid = (owner.node, *health.list_nodes_unable_to_reach_source(state, owner.node))
+            avoid += members.list_nodes_too_old_for(state, state.groups[group_id].spec)
+            target = placement.choose_node(
+                ctx, owner.slots, home=target, avoid=avoid, evicting=True
+            )
+            if not target or owner.absent:
+                return
+            eviction.evict_to_fit(ctx, target, owner.slots)
+            if not capacity.has_capacity(ctx, target, owner.slots):
+                state.shared_prefixes[last] = None
+                return
+            if isinstance(replicas.begin_replication(ctx, Replicate(group_id, target)), Refusal):
+                return
+            usage.record_group_use(ctx, group_id, times=0)
+            ctx.increment_counter("head_replicas")
     if fits and len(unreplicated) > COPIES_PER_TICK:
         state.shared_prefixes[last] = None
 

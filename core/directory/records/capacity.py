@@ -50,8 +50,9 @@ def count_unusable_slots(state: DirectoryState, node: NodeName) -> int:
     """
     link = state.links.get(node)
     slots = 0
-    for fill in () if link is None else link.tiers:
-        slots += fill.quarantined + fill.short + fill.overhead
+    if link is not None:
+        for fill in link.tiers:
+            slots += fill.quarantined + fill.short + fill.overhead
     return slots
 
 

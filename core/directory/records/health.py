@@ -112,16 +112,17 @@ def list_partial_failures(state: DirectoryState, node: NodeName) -> tuple[Sympto
     An unresponsive peer is shown by its node name, and is omitted once its lease has expired.
     """
     symptoms: list[Symptom] = []
-    for symptom in state.links[node].symptoms if node in state.links else ():
-        if symptom.part is Part.PEER:
-            peers = [
-                peer.name
-                for peer in state.nodes.values()
-                if peer.alive and peer.address == symptom.subject
-            ]
-            symptoms += [
-                Symptom(Part.PEER, peer, f"gets no response from node {peer}") for peer in peers
-            ]
-        else:
-            symptoms.append(symptom)
+    if node in state.links:
+        for symptom in state.links[node].symptoms:
+            if symptom.part is Part.PEER:
+                peers = [
+                    peer.name
+                    for peer in state.nodes.values()
+                    if peer.alive and peer.address == symptom.subject
+                ]
+                symptoms += [
+                    Symptom(Part.PEER, peer, f"gets no response from node {peer}") for peer in peers
+                ]
+            else:
+                symptoms.append(symptom)
     return tuple(symptoms)

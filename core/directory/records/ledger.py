@@ -341,9 +341,10 @@ def _track_copy_changes(
         stayed += 1
         if previous is not copy:
             _on_copy_changed(ctx, previous, copy)
-    for copy in before if stayed < len(before) else ():
-        if find_copy(new_copies, copy.id) is None:
-            _on_copy_removed(ctx, copy)
+    if stayed < len(before):
+        for copy in before:
+            if find_copy(new_copies, copy.id) is None:
+                _on_copy_removed(ctx, copy)
 
 
 def _on_copy_added(ctx: StepContext, group: Group, copy: Copy) -> None:

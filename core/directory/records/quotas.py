@@ -27,12 +27,13 @@ def quota_of(
 
     `limits`, which are set at run time, override the configuration.
     """
-    for candidate in (tenant, OTHERS) if limits or config.quotas else ():
-        if limits and candidate in limits and limits[candidate].quota_bytes:
-            return limits[candidate].quota_bytes // SLOT_BYTES
-        for name, slots in config.quotas:
-            if name == candidate:
-                return slots
+    if limits or config.quotas:
+        for candidate in (tenant, OTHERS):
+            if limits and candidate in limits and limits[candidate].quota_bytes:
+                return limits[candidate].quota_bytes // SLOT_BYTES
+            for name, slots in config.quotas:
+                if name == candidate:
+                    return slots
     return 0
 
 
@@ -100,8 +101,9 @@ def recount_all_quota_usage(state: DirectoryState, config: DirectoryConfig) -> N
     state.tenant_slots = {}
     state.tenant_records = {}
     state.charged = {}
-    for group in state.groups.values() if config.quotas or state.tenants else ():
-        _charge_group_to_quota(state, config, group)
+    if config.quotas or state.tenants:
+        for group in state.groups.values():
+            _charge_group_to_quota(state, config, group)
     state.quota_pressure |= {
         tenant: 0
         for tenant in state.tenant_slots
@@ -152,5 +154,6 @@ def recount_quota_usage_of_next_groups(ctx: StepContext, after: GroupId) -> None
         _charge_group_to_quota(state, ctx.config, state.groups[group_id])
         state.unranked[group_id] = None
     state.recounting = batch[-1] if batch else None
-    for tenant in () if batch else state.tenant_slots:
-        _request_quota_eviction(ctx, tenant)
+    if not batch:
+        for tenant in state.tenant_slots:
+            _request_quota_eviction(ctx, tenant)

@@ -106,8 +106,9 @@ def _plan_single_cell_op(
     """
     cells = router.cells
     written = [item.spec for item in items if hasattr(item, "spec")]
-    for spec in written if router.needs_cache_keys else ():
-        router.remember_cache_key(spec.group, spec.key)
+    if router.needs_cache_keys:
+        for spec in written:
+            router.remember_cache_key(spec.group, spec.key)
     if unknown := named_cells - cells.keys():
         return make_failure(
             "BadRequest",

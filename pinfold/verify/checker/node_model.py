@@ -186,8 +186,9 @@ def list_stored(participants: Participants, model: NodeModel) -> list[Stored]:
     instances = [
         (Instance(copy, Tier[tier]), specs[at]) for (tier, copy), (at, _) in model.files.items()
     ]
-    for copy in model.machine.state.copies.values() if model.machine else ():
-        instances += [(place.instance, copy.spec) for place in copy.places if not copy.store]
+    if model.machine:
+        for copy in model.machine.state.copies.values():
+            instances += [(place.instance, copy.spec) for place in copy.places if not copy.store]
     for instance, spec in instances:
         values = read_block_checksums(
             model.tier_data, list_block_addresses(instance, len(spec.sizes))
@@ -262,8 +263,9 @@ def crash_node(model: NodeModel, store: StoredBlocks, *, io_completes: bool) -> 
     `io_completes` chooses whether I/O in flight on files and shared stores still takes effect.
     """
     storage = Storage(model.tier_data, model.files, store, model.damaged)
-    for operation in model.operations if io_completes else ():
-        storage.apply_orphaned_io(operation)
+    if io_completes:
+        for operation in model.operations:
+            storage.apply_orphaned_io(operation)
     kept = {(place, copy.revision, copy.ordinal) for place, copy in storage.files}
     data = {address: value for address, value in storage.tier_data.items() if address[:3] in kept}
     crashed = evolve(

@@ -283,8 +283,12 @@ def check_stored_data_matches_manifests(
     machine: Node | None, stored_blocks: StoredBlocks, damaged: frozenset[CopyId]
 ) -> None:
     """COPY-1, USE-1: the stored data of each verified instance exists and matches its manifest."""
-    for copy in machine.state.copies.values() if machine else ():
-        for place in () if copy.id in damaged else copy.places:
+    if not machine:
+        return
+    for copy in machine.state.copies.values():
+        if copy.id in damaged:
+            continue
+        for place in copy.places:
             if place.stage in (Stage.VERIFIED, Stage.SPARE):
                 values = read_block_checksums(
                     stored_blocks, list_block_addresses(place.instance, len(copy.spec.sizes))

@@ -159,7 +159,9 @@ def iter_application_actions(
         if instruction.is_async:
             label = (name, "cancels", *call.split(".")[1:])
             yield _step_client(participants, model, application, CancelCall(call), label, ANY_TIME)
-    for instruction in () if application.running else script[model.line]:
+    if application.running:
+        return
+    for instruction in script[model.line]:
         if instruction.is_call:
             yield _start_instruction(participants, model, instruction)
         elif application.is_idle:
@@ -358,7 +360,9 @@ def check_call_results_match_directory(application: Application, state: Director
             or (hold.session in state.sessions and hold not in recorded)
         ):
             raise InvariantViolation("HOLD-1", f"{hold} has ended and is not reported as lost")
-    for held in iter_holds(state, client.session.id) if application.is_idle else ():
+    if not application.is_idle:
+        return
+    for held in iter_holds(state, client.session.id):
         if held.id not in application.pins:
             raise InvariantViolation(
                 "HOLD-1", f"{held.id} leaked: no call or application will release it"

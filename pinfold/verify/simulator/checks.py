@@ -116,19 +116,20 @@ def check_no_lease_expires_with_renewal_queued(
         if previous.alive and not after.nodes[name].alive
     }
     ended = before.sessions.keys() - after.sessions.keys()
-    for _, message in loop.queued_messages if expired or ended else ():
-        if (
-            isinstance(message, Heartbeat)
-            and not message.last
-            and expired.get(message.node) == message.incarnation
-        ):
-            raise make_violation(
-                "LEASE-1", f"the lease of {message.node} expired with a heartbeat queued"
-            )
-        if isinstance(message, KeepAlive) and message.session in ended:
-            raise make_violation(
-                "LEASE-1", f"session {message.session} expired with a renewal queued"
-            )
+    if expired or ended:
+        for _, message in loop.queued_messages:
+            if (
+                isinstance(message, Heartbeat)
+                and not message.last
+                and expired.get(message.node) == message.incarnation
+            ):
+                raise make_violation(
+                    "LEASE-1", f"the lease of {message.node} expired with a heartbeat queued"
+                )
+            if isinstance(message, KeepAlive) and message.session in ended:
+                raise make_violation(
+                    "LEASE-1", f"session {message.session} expired with a renewal queued"
+                )
 
 
 def check_responses_retained(world: Cluster) -> None:

@@ -98,8 +98,9 @@ def share_prefix_pins(walk: Walker) -> None:
     answer = walk.send(sessions[0], commands.Batch(items[rng.random_below(2) :]))
     holds = [each.hold for each in getattr(answer, "items", ()) if hasattr(each, "hold")]
     for _ in range(5 if holds else 0):
-        for copy in list_readable(walk.state, rng.pick(keys)) if not rng.random_below(3) else ():
-            walk.report(copy.node, reports.CopyLost(copy.id, Reason.LOST))
+        if not rng.random_below(3):
+            for copy in list_readable(walk.state, rng.pick(keys)):
+                walk.report(copy.node, reports.CopyLost(copy.id, Reason.LOST))
         releases = [
             commands.Unpin(
                 holds[0]._replace(ordinal=rng.random_below(6)), rng.pick((1, 1, 2, 3, 4))

@@ -109,7 +109,9 @@ def expect_old_holds_dropped(world: World) -> None:
     ]
 
     def check_old_holds_dropped() -> None:
-        for process, session in holders if count_blocking_faults() == before else ():
+        if count_blocking_faults() != before:
+            return
+        for process, session in holders:
             state = process.machine.state
             if world.is_alive(process) and state.session.id == session and state.holds:
                 raise make_violation(

@@ -161,11 +161,10 @@ class RecoveryDrill(Walker):
         for node in first, second:
             self._send_inventory(node, orders.Identify(()))
             self._execute_orders()
-            for group, _ in (
-                self.list_copies(node.name)[-3:] if self.stores and node is first else ()
-            ):
-                if len(self.state.copies[group.id]) == 1:
-                    self.send(self.pick_session(), commands.Move(group.id, STORE))
+            if self.stores and node is first:
+                for group, _ in self.list_copies(node.name)[-3:]:
+                    if len(self.state.copies[group.id]) == 1:
+                        self.send(self.pick_session(), commands.Move(group.id, STORE))
         self._execute_orders()
         for node in [each for each in nodes if is_awaited(self.state, each.name)]:
             self._send_inventory(node, orders.Identify(()))

@@ -54,8 +54,11 @@ class FullNodeHarness(DirectoryHarness):
             self.step_without_invariant_checks(
                 Report(N1, self.incarnation_of(N1), (Sealed(copy.id, MANIFEST),))
             )
-        for hold in () if held else tuple(self.state.holds):
-            self.step_without_invariant_checks(self.make_sequenced_command(commands.Unpin(hold)))
+        if not held:
+            for hold in tuple(self.state.holds):
+                self.step_without_invariant_checks(
+                    self.make_sequenced_command(commands.Unpin(hold))
+                )
 
     def step_without_invariant_checks(self, event: Any) -> Any:
         return self.directory.step(event, self.now)

@@ -193,8 +193,9 @@ def test_repair_evicts_for_the_quota(
     d = StagedDirectory(high=1_000)
     d.add("x")
     d.add("a", copies=2)
-    for name in "xa" if situation == "held" else "":
-        d.pin(name)
+    if situation == "held":
+        for name in "xa":
+            d.pin(name)
     ctx = d.context(quotas=(("t", quota),))
     if situation == "evicting":
         d.state.quota_pressure["t"] = 0

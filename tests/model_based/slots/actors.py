@@ -100,12 +100,13 @@ def read(world, path, blocks):
         token = f"{path}{blocks}"
         stream.send_message(Batch((Read("old", token, COPIES["old"], blocks, False, True),)))
         answer = stream.receive_message(Response).answer
-        for block in blocks if type(answer) is Blocks else ():
-            data = stream.receive(SIZES["old"][block])
-            if data != make_blocks("old")[block]:
-                assert not any(data), f"a reader of old got {bytes(data)}"
-                assert "old" in world.stage, "a reader of a live copy got zeros"
-            world.outcomes.add("read" if any(data) else "read zeros")
+        if type(answer) is Blocks:
+            for block in blocks:
+                data = stream.receive(SIZES["old"][block])
+                if data != make_blocks("old")[block]:
+                    assert not any(data), f"a reader of old got {bytes(data)}"
+                    assert "old" in world.stage, "a reader of a live copy got zeros"
+                world.outcomes.add("read" if any(data) else "read zeros")
 
 
 def read_shared_memory(world):
