@@ -73,20 +73,28 @@ class SplitTable(MutableMapping[Any, Any]):
         return SplitTable(merged)
 
 
-class LinkedTable(MutableMapping[Any, Any]):
-    """An `OrderedDict` that never rehashes. Keys leave `old` for a doubly linked list behind it.
+class _Link:
+    """An entry of a circular list. A new link is a list of its own."""
 
-    A link is `[previous, next, key, value]`.
-    """
+    __slots__ = ("key", "next", "previous", "value")
+
+    def __init__(self, key: Any, value: Any) -> None:
+        self.key = key
+        self.value = value
+        self.previous = self
+        self.next = self
+
+
+class LinkedTable(MutableMapping[Any, Any]):
+    """An `OrderedDict` that never rehashes. Keys leave `old` for a doubly linked list behind it."""
 
     def __init__(self, old: Any) -> None:
         self._old = old
         self._links = SplitTable({})
-        self._root = list[Any]()
-        self._root += self._root, self._root
+        self._root = _Link(None, None)
 
     def __getitem__(self, key: Any) -> Any:
-        return self._old[key] if key in self._old else self._links[key][3]
+        return self._old[key] if key in self._old else self._links[key].value
 
     def __contains__(self, key: Any) -> bool:
         return key in self._old or key in self._links
@@ -94,13 +102,17 @@ class LinkedTable(MutableMapping[Any, Any]):
     def __setitem__(self, key: Any, value: Any) -> None:
         """Set a value, and move its key to the end."""
         self.pop(key, None)
-        last = self._root[0]
-        self._links[key] = last[1] = self._root[0] = [last, self._root, key, value]
+        link = self._links[key] = _Link(key, value)
+        link.previous = self._root.previous
+        link.next = self._root
+        link.previous.next = link
+        self._root.previous = link
 
     def pop(self, key: Any, *default: Any) -> Any:
         if link := self._links.pop(key, None):
-            link[0][1], link[1][0] = link[1], link[0]
-            return link[3]
+            link.previous.next = link.next
+            link.next.previous = link.previous
+            return link.value
         return self._old.pop(key, *default)
 
     __delitem__ = pop
@@ -111,8 +123,8 @@ class LinkedTable(MutableMapping[Any, Any]):
     def __iter__(self) -> Iterator[Any]:
         yield from self._old
         link = self._root
-        while (link := link[1]) is not self._root:
-            yield link[2]
+        while (link := link.next) is not self._root:
+            yield link.key
 
     def __len__(self) -> int:
         return len(self._old) + len(self._links)

@@ -116,10 +116,11 @@ class CeilingStore(MetadataStore):
         exceeds the ceiling and a higher ceiling cannot be persisted.
         """
         for write in writes:
-            if write[0] == META:
-                self._meta = write[2]
-            elif write[0] in (MARKS, PURGES, TENANTS):
-                self._pending_writes[write[:2]] = write
+            table, key, record = write
+            if table == META:
+                self._meta = record
+            elif table in (MARKS, PURGES, TENANTS):
+                self._pending_writes[table, key] = write
                 self._renew_at_revision = 0
         self._poll_revision_ceiling_write()
         while urgent_keys := [key for key in self._pending_writes if key[0] != MARKS]:

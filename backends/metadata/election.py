@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import time
-from typing import Final
+from typing import Final, NamedTuple
 
 from pinfold.backends.metadata.etcd_client import EtcdClient, EtcdView
 from pinfold.backends.metadata.etcd_journal import CONTROL, TERM, check_not_rolled_back
@@ -26,6 +26,13 @@ RENEWALS_PER_LEASE: Final = 6
 def seconds_since_host_boot() -> float:
     """Return monotonic time in seconds, including time during which the host was suspended."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
+class _Sighting(NamedTuple):
+    """When this process first saw a revision of a lease."""
+
+    revision: int
+    at_s: float
 
 
 class Election:
@@ -53,7 +60,7 @@ class Election:
         self._lease_s = lease_s
         self._value = f"{round(1_000 * lease_s)} {os.urandom(12).hex()} {name} {address}".encode()
         self.condition = etcd.make_value_condition(LEADER, self._value)
-        self._first_seen: dict[bytes, tuple[int, float]] = {}
+        self._first_seen: dict[bytes, _Sighting] = {}
         self._last_write_s = float("-inf")
         self._valid_lease = (0, 0.0)
 
@@ -96,16 +103,16 @@ class Election:
         view = self.read_members()
         now = seconds_since_host_boot()
         leader = view[LEADER]
-        seen = {key: (each.mod_revision, now) for key, each in view.items()}
+        seen = {key: _Sighting(each.mod_revision, now) for key, each in view.items()}
         seen |= {
             key: first
             for key, first in previously_seen.items()
-            if first[0] == view[key].mod_revision
+            if first.revision == view[key].mod_revision
         }
         dead_standbys = [
             key
             for key in view
-            if key.startswith(STANDBYS) and now - seen[key][1] > 2 * self._lease_s
+            if key.startswith(STANDBYS) and now - seen[key].at_s > 2 * self._lease_s
         ]
         self.lags_ms = {
             key[len(STANDBYS) :].decode(): view.get_int(key)
@@ -113,13 +120,13 @@ class Election:
             if key.startswith(STANDBYS)
         }
         self.leading = candidate and leader.value == self._value
-        is_vacant = LEADER not in view or now - seen[LEADER][1] >= view.get_int(LEADER) / 1_000
+        is_vacant = LEADER not in view or now - seen[LEADER].at_s >= view.get_int(LEADER) / 1_000
         self.reach = {
             name: frozenset(view[key].value.decode().split())
             for name in self.lags_ms
             if (key := REACH + name.encode()) in view
             and name != self.name
-            and now - seen[key][1] < self._lease_s / 2
+            and now - seen[key].at_s < self._lease_s / 2
         }
         self._vacant_since_s = (self._vacant_since_s or now) if is_vacant else None
         if self._vacant_since_s and any(len(each) > len(nodes) for each in self.reach.values()):

@@ -179,8 +179,8 @@ class EtcdClient:
         self._token = ""
         self._member = self._revision = 0
         self._files = ca_file, key_file, cert_file, password_file
-        self._credentials = [_read_credentials(file) for file in self._files]
-        self._channels = [_Channel(endpoint, self._credentials[:3]) for endpoint in endpoints]
+        *self._tls, self._password = [_read_credentials(file) for file in self._files]
+        self._channels = [_Channel(endpoint, self._tls) for endpoint in endpoints]
 
     def close(self) -> None:
         for channel in self._channels:
@@ -192,7 +192,7 @@ class EtcdClient:
         After StoreUnreachable, the request may still take effect.
         """
         if self._user and not self._token and method != "Authenticate":
-            password = (self._credentials[3] or b"").decode("utf-8-sig", "replace").rstrip("\r\n")
+            password = (self._password or b"").decode("utf-8-sig", "replace").rstrip("\r\n")
             self._token = self.call_once(
                 "Authenticate", 3 * timeout_s, name=self._user, password=password
             ).token
@@ -244,9 +244,9 @@ class EtcdClient:
     def _reconnect_if_needed(self, member: int) -> None:
         """Replace a channel that keeps failing, or whose certificates have been renewed."""
         with suppress(StoreDenied):  # a file is being replaced
-            self._credentials = [_read_credentials(file) for file in self._files]
+            *self._tls, self._password = [_read_credentials(file) for file in self._files]
         channel = self._channels[member]
-        tls = self._credentials[:3]
+        tls = self._tls
         patience_s = 0.25 if channel.has_responded else CONNECT_PERIOD_S
         is_stuck = channel.failures > 1 and time.monotonic() > channel.opened_s + patience_s
         if is_stuck or channel.tls != tls:

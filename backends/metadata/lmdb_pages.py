@@ -19,7 +19,7 @@ from __future__ import annotations
 import struct
 import sys
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 from attrs import define
 
@@ -38,11 +38,7 @@ PAGE_SIZES: Final = (512, 1024, 2048, 4096, 8192, 16384, 32768)
 
 _MAGIC = 0xBEEFC0DE
 _META = struct.Struct("=16xIIQQIHH32xQ4xHH32xQQQ")
-"""The fields of a meta page.
-
-In order: magic, version, address, map size, page size; flags, depth and root of the free-page tree;
-the same for the entry tree; last page, transaction ID.
-"""
+"""The layout of `_MetaFields`."""
 # The page header: page number, padding, flags, end of the node pointers, start of the nodes.
 _PAGE = struct.Struct("=QHHHH")
 # The node header: low and high half of a size or page number, flags (or the top of the page
@@ -55,6 +51,28 @@ _NO_ROOT = (1 << 64) - 1  # the root of an empty tree
 # The expected flags of the free-page tree (integer keys) and the entry tree. With other flags, LMDB
 # aborts the process or drops new values.
 _TREE_FLAGS = 8, 0
+
+
+class _MetaFields(NamedTuple):
+    """The fields of a meta page, which describes the tree of free pages and that of entries."""
+
+    magic: int
+    version: int
+    address: int
+    map_bytes: int
+    page_bytes: int
+    free_flags: int
+    free_depth: int
+    free_root: int
+    entry_flags: int
+    entry_depth: int
+    entry_root: int
+    last_page: int
+    transaction: int
+
+
+def _parse_meta_fields(page: bytes) -> _MetaFields:
+    return _MetaFields(*_META.unpack_from(page))
 
 
 @define(frozen=True)
@@ -91,45 +109,39 @@ def read_meta_pages(path: Path) -> MetaPage:
                     f"{path} was written by LMDB {lmdb_version}; this store reads the format of "
                     f"LMDB {LMDB_FORMAT}"
                 )
-            page_bytes = _META.unpack_from(first)[4]
+            page_bytes = _parse_meta_fields(first).page_bytes
             if page_bytes not in PAGE_SIZES:
                 raise StoreDamaged(f"{path} is damaged: invalid page size of {page_bytes} bytes")
             file.seek(page_bytes)
             second = file.read(256)
-            if len(second) < 256 or _META.unpack_from(second)[0] != _MAGIC:
+            if len(second) < 256 or _parse_meta_fields(second).magic != _MAGIC:
                 raise StoreDamaged(f"{path} is damaged: its second meta page is missing")
-            metas = [_META.unpack_from(page) for page in (first, second)]
-            first_txn, second_txn = (meta[-1] for meta in metas)
+            metas = [_parse_meta_fields(page) for page in (first, second)]
+            first_txn, second_txn = (meta.transaction for meta in metas)
             if abs(first_txn - second_txn) > 1:
                 raise StoreDamaged(
                     f"{path} is damaged: its meta pages have non-consecutive transactions "
                     f"{first_txn} and {second_txn}"
                 )
-            for number, (
-                *_,
-                flags,
-                depth,
-                free_root,
-                entry_flags,
-                _,
-                entry_root,
-                _,
-                transaction,
-            ) in enumerate(metas):
+            for number, meta in enumerate(metas):
                 newest = (
-                    _read_last_free_list_transaction_id(file, free_root, depth, page_bytes)
-                    if free_root != _NO_ROOT
-                    else int(entry_root != _NO_ROOT)
+                    _read_last_free_list_transaction_id(
+                        file, meta.free_root, meta.free_depth, page_bytes
+                    )
+                    if meta.free_root != _NO_ROOT
+                    else int(meta.entry_root != _NO_ROOT)
                 )
-                if (flags, entry_flags) != _TREE_FLAGS or newest != transaction:
+                if (meta.free_flags, meta.entry_flags) != _TREE_FLAGS or newest != meta.transaction:
                     raise StoreDamaged(
                         f"{path} is damaged: its meta page {number} does not belong to "
-                        f"transaction {transaction}"
+                        f"transaction {meta.transaction}"
                     )
     except OSError as error:
         raise translate_os_error(error, path, "read") from error
     newer = metas[0] if first_txn > second_txn else metas[1]
-    return MetaPage(page_bytes, (newer[7], newer[10]), newer[11] + 1, newer[12])
+    return MetaPage(
+        page_bytes, (newer.free_root, newer.entry_root), newer.last_page + 1, newer.transaction
+    )
 
 
 def _read_last_free_list_transaction_id(

@@ -177,4 +177,5 @@ class SchemaValidator:
 
     def decode_record(self, table: str, frozen: Plain) -> Any:
         """Decode the result of `encode_record` into a new record. Raises PlainError."""
-        return self._forms[table][1](frozen)
+        _, unpack = self._forms[table]
+        return unpack(frozen)

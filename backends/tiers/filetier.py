@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from threading import Lock
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import define
 
@@ -70,8 +70,13 @@ def partial_file_name(copy: CopyId) -> str:
     return f"{copy}.part"
 
 
-def parse_file_name(name: str) -> tuple[CopyId, bool] | None:
-    """Parse a file name into `(copy ID, is published)`, or return None for an unrelated file."""
+class BlockFileName(NamedTuple):
+    copy: CopyId
+    is_published: bool
+
+
+def parse_file_name(name: str) -> BlockFileName | None:
+    """Parse a block file's name, or return None for an unrelated file."""
     match = _NAME.fullmatch(name)
     if match is None:
         return None
@@ -79,7 +84,7 @@ def parse_file_name(name: str) -> tuple[CopyId, bool] | None:
     published = match[4] != "part"
     exact = published_file_name(copy) if published else partial_file_name(copy)
     # Treat a name with leading zeros or another format version as not belonging to this tier.
-    return (copy, published) if exact == name else None
+    return BlockFileName(copy, published) if exact == name else None
 
 
 @define(eq=False)
@@ -273,7 +278,7 @@ class FileTier:
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
         self._check_open()
         parsed = [parse_file_name(name) for name in self._files.names()]
-        listed = {each[0] for each in parsed if each is not None}
+        listed = {each.copy for each in parsed if each is not None}
         return tuple(
             sorted(
                 listed.union(

@@ -60,7 +60,8 @@ class MemoryTier(VolatileTier):
     def corrupt(self, copy: CopyId, block: int = 0) -> None:
         """Flip one stored bit of `block` in every instance of `copy`."""
         for key, data in self._bytes.items():
-            if key[0] == copy and key[2] == block and data:
+            stored_copy, _, stored_block = key
+            if stored_copy == copy and stored_block == block and data:
                 self._bytes[key] = bytes([data[0] ^ 1]) + data[1:]
 
     def lose(self, copy: CopyId) -> None:

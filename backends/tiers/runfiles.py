@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 from attrs import define, field
 
@@ -46,12 +46,18 @@ class Extent:
     length: int
 
 
-def parse_hard_link_name(name: str) -> tuple[str, Extent] | None:
+class HardLinkName(NamedTuple):
+    block_file: str
+    extent: Extent
+
+
+def parse_hard_link_name(name: str) -> HardLinkName | None:
     """Parse a link name into the block file's name and extent, or return None for another name."""
     match = _LINK.fullmatch(name)
-    return (
-        None if match is None else (match[1] + match[4], Extent(name, int(match[2]), int(match[3])))
-    )
+    if match is None:
+        return None
+    stem, offset, length, suffix = match.groups()
+    return HardLinkName(stem + suffix, Extent(name, int(offset), int(length)))
 
 
 @define
@@ -115,7 +121,7 @@ class PackedFiles(DirectFiles):
         super().lock(name)
         for entry in super().names():
             if link := parse_hard_link_name(entry):
-                self._extents[link[0]] = link[1]
+                self._extents[link.block_file] = link.extent
             elif _OPEN_RUN.fullmatch(entry):
                 with suppress(TierError):
                     super().remove(entry)

@@ -106,7 +106,9 @@ class SharedStore(FileTier):
         unchecked = FileTier(shallow_copy(self._files))
         unchecked._files.owner = ""
         names = islice(unchecked._files.walk(), NAMES_PER_PAGE)
-        copies = sorted([each[0] for each in map(parse_file_name, names) if each and each[1]])
+        copies = sorted(
+            [each.copy for each in map(parse_file_name, names) if each and each.is_published]
+        )
         owners = set()
         for copy in copies[-WITNESSES_MAX:]:
             with suppress(TierLost, TierCorrupt, TierRefused):

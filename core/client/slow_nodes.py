@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from pinfold.core.client.rpc import StepContext
+from pinfold.core.client.state import SlowWrites
 from pinfold.core.ids import NodeName
 
 SAMPLE_BYTES_MIN: Final = 32 * 1024
@@ -33,7 +34,7 @@ def record_node_write_latency(ctx: StepContext, node: NodeName, size: int, began
     writes = ctx.state.slow_writes
     count, previous = writes.pop(node, (0, began))
     is_slow = ctx.now - max(began, previous) > BASE_MS + size // BYTES_PER_MS
-    writes[node] = count + 1 if is_slow else 0, ctx.now
+    writes[node] = SlowWrites(count + 1 if is_slow else 0, ctx.now)
     if len(writes) > ctx.config.peers_max:
         del writes[next(iter(writes))]
     if is_slow or node in ctx.state.slow_nodes:
@@ -51,4 +52,6 @@ def nodes_to_avoid(ctx: StepContext) -> tuple[NodeName, ...]:
     slow = ctx.state.slow_nodes
     if 2 * len(slow) > len(writes):
         return ()
-    return tuple([node for node in slow if node in writes and ctx.now - writes[node][1] < AVOID_MS])
+    return tuple(
+        [node for node in slow if node in writes and ctx.now - writes[node].ended_ms < AVOID_MS]
+    )

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from enum import IntEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 from attrs import define
 
@@ -378,6 +378,13 @@ class CallRecord(UpdatedInPlace):
     """Whether the put has stored its chunk in a run, and only lacks its pin."""
 
 
+class SlowWrites(NamedTuple):
+    """The number of consecutive slow writes to a node, and the time when its last write ended."""
+
+    in_a_row: int
+    ended_ms: int
+
+
 @define
 class ClientState:
     """The complete state of a client.
@@ -452,10 +459,7 @@ class ClientState:
     """Puts that are waiting for additional replicas. Only the first `REPLICATING_MAX` of these puts
     send replication requests at a time.
     """
-    slow_writes: dict[NodeName, tuple[int, int]] = soft(dict)
-    """For each node, the number of consecutive slow writes and the time when the last write
-    ended.
-    """
+    slow_writes: dict[NodeName, SlowWrites] = soft(dict)
     slow_nodes: tuple[NodeName, ...] = soft(())
     run_limit: tuple[tuple[Any, ...], int, int] = soft(((), 0, 0))
     """For which puts the directory has last limited the runs, to which length, and until when."""

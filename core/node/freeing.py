@@ -258,11 +258,12 @@ def retry_releases(ctx: StepContext) -> None:
     """
     for key, retry in list(ctx.state.release_retries.items()):
         if 0 < retry.at <= ctx.now:
-            copy = ctx.state.copies[key[0]]
-            place = find_instance_in_tier(copy, key[1])
+            copy_id, tier = key
+            copy = ctx.state.copies[copy_id]
+            place = find_instance_in_tier(copy, tier)
             if place is not None:
                 ctx.state.release_retries[key] = evolve(retry, at=0)
-                submit_release(ctx, key[0], place.instance)
+                submit_release(ctx, copy_id, place.instance)
 
 
 def mark_copy_for_quarantine(ctx: StepContext, event: WriterUncertain) -> None:

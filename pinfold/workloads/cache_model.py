@@ -47,12 +47,20 @@ def simulate_ideal_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> I
             order.popitem(last=False)
 
 
+@define
+class _PartialHits:
+    """The length, earlier statistics and start of a run's partial hits, as in `PartialHits`."""
+
+    length: int
+    stats: Candidate
+    since: int
+
+
 @define(eq=False)
 class _Run:
     chunks: Sequence[GroupId]
     stats: Candidate
-    hits: tuple[int, Candidate, int] | None = None
-    """The length, earlier statistics and start of its partial hits, as in `PartialHits`."""
+    hits: _PartialHits | None = None
     entry: int = 0
     """The number of its current entry among the leaves."""
 
@@ -85,14 +93,14 @@ class _Cache:
         if length == len(run.chunks):
             return run
         is_short = branches and is_short_head(length, len(run.chunks))
-        if hits is None or (is_short and length < hits[0]):
-            hits = length, evolve(run.stats), self.clock
-        length = max(length, hits[0])
-        if not (is_short or is_tail_stale(self.clock - hits[2], self.size)):
-            run.hits = length, hits[1], hits[2]
+        if hits is None or (is_short and length < hits.length):
+            hits = _PartialHits(length, evolve(run.stats), self.clock)
+        length = max(length, hits.length)
+        if not (is_short or is_tail_stale(self.clock - hits.since, self.size)):
+            run.hits = _PartialHits(length, hits.stats, hits.since)
             return run
         head = self.add_run(run.chunks[:length], run.stats.parent, now)
-        run.stats = hits[1]
+        run.stats = hits.stats
         self.queue_if_leaf(run)
         return head
 

@@ -257,8 +257,9 @@ def render_percentile_chart(title: str, rows: Sequence[tuple[str, float, float, 
     """Render each operation's p50, p99 and p999 (in microseconds) on a common log axis."""
     if not rows:
         return render_placeholder(title)
-    left = min(WIDTH / 2, 24 + 7 * max(len(row[0]) for row in rows))
-    axis = make_log_axis(min(row[1] for row in rows), max(row[3] for row in rows), left, WIDTH - 24)
+    names, medians, _, tails = zip(*rows, strict=True)
+    left = min(WIDTH / 2, 24 + 7 * max(map(len, names)))
+    axis = make_log_axis(min(medians), max(tails), left, WIDTH - 24)
     bottom = TOP + 26 * len(rows) + 4
     parts = []
     for tick in axis.ticks:

@@ -113,14 +113,14 @@ def scan_disk_copies(folder: Path) -> dict[CopyId, int]:
     """
     files = [(parse_file_name(path.name), path.stat().st_size) for path in folder.rglob("*")]
     files += [
-        (parse_file_name(link[0]), link[1].length)
+        (parse_file_name(link.block_file), link.extent.length)
         for path in folder.rglob("*")
         if (link := parse_hard_link_name(path.name))
     ]
     return {
-        parsed[0]: size // SLOT_BYTES - 1
+        parsed.copy: size // SLOT_BYTES - 1
         for parsed, size in files
-        if parsed is not None and parsed[1]
+        if parsed is not None and parsed.is_published
     }
 
 

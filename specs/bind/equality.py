@@ -207,15 +207,18 @@ def format_state_or_edge(states: StatePool, item: Any) -> str:
 
 
 def format_changes(states: StatePool, before: View, after: View) -> str:
+    old_dir, old_node, old_messages, old_left = before
+    new_dir, new_node, new_messages, new_left = after
     lines = []
     for part, old, new in (
-        ("dir", before[0], after[0]),
-        ("node", before[1], after[1]),
-        ("left", before[3], after[3]),
+        ("dir", old_dir, new_dir),
+        ("node", old_node, new_node),
+        ("left", old_left, new_left),
     ):
         if old != new:
             lines.append(f"    {part}  {states.parts.items[new]}")
     lines += [
-        f"    sent {states.messages.items[number]}" for number in sorted(after[2] - before[2])
+        f"    sent {states.messages.items[number]}"
+        for number in sorted(new_messages - old_messages)
     ]
     return "\n".join(lines)

@@ -284,9 +284,11 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
     response = orders.HeartbeatSeen(
         meta.shard, meta.term, node.incarnation, needs_inventory, event.facts
     )
-    if event.evict[0] > link.evicted[0] and link.ready:
-        slots = eviction.evict_for_flush(ctx, node.name, event.evict[1])
-        evicted = event.evict[0], slots, state.numbers.get(node.name, 0)
+    request, wanted_slots = event.evict
+    last_answered, _, _ = link.evicted
+    if request > last_answered and link.ready:
+        slots = eviction.evict_for_flush(ctx, node.name, wanted_slots)
+        evicted = request, slots, state.numbers.get(node.name, 0)
         state.links[node.name] = evolve(state.links[node.name], evicted=evicted)
     response.evicted = state.links[node.name].evicted
     if state.erasures and purging.has_reported_only_known_copies(state, node):

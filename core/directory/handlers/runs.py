@@ -69,7 +69,7 @@ def _check_equal_reuse(state: DirectoryState, spec: Spec) -> Refusal | None:
     if not state.reuse.bonus:
         return None
     missed = takewhile(state.announced.__contains__, spec.members)
-    bonuses = [state.announced[chunk][4] for chunk in missed]
+    bonuses = [state.announced[chunk].reuse_bonus for chunk in missed]
     parts = [len(list(part)) for _, part in groupby(bonuses)]
     if len(parts) < 2:
         return None

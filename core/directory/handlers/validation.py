@@ -49,7 +49,7 @@ def check_text_lengths(config: DirectoryConfig, message: Any) -> Refusal | None:
             > limit
         ):
             return _refuse_too_long("root, sequence, checksum name and layout", limit)
-        if message.names and max([len(name[0] + name[2]) for name in message.names]) > limit:
+        if message.names and max([len(prefix + root) for prefix, _, root in message.names]) > limit:
             return _refuse_too_long("a chunk's prefix and root", limit)
         if spec.block_ids and sum(map(len, spec.block_ids)) > (
             block_ids_limit := max(limit, config.name_chars_max * len(spec.sizes))

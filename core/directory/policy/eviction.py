@@ -297,10 +297,10 @@ def would_chunk_evict_its_prompt_prefix(ctx: StepContext, spec: Spec) -> bool:
     last = spec.members[-1] if spec.members else spec.group
     if last not in state.announced:
         return False
-    touch, _, position, *_ = state.announced[last]
+    missed = state.announced[last]
     slots = spec.slots
     tenant = spec.key.tenant
-    length = (position + 1) * slots * 1000 // len(spec.chunks) if position else 0
+    length = (missed.position + 1) * slots * 1000 // len(spec.chunks) if missed.position else 0
     if (
         0 < quotas.quota_of(config, tenant, state.tenants) * config.high < length
         and tenant in state.tenant_slots
@@ -319,7 +319,10 @@ def would_chunk_evict_its_prompt_prefix(ctx: StepContext, spec: Spec) -> bool:
         ranks = [ranking.peek_next_victim(ctx, node.name) for node in nodes]
     else:
         return False
-    return all(rank is None or state.access.get(rank[-1], NEVER_USED)[0] > touch for rank in ranks)
+    return all(
+        rank is None or state.access.get(rank[-1], NEVER_USED).touch > missed.touch
+        for rank in ranks
+    )
 
 
 def evict_least_valuable(ctx: StepContext, location: NodeName) -> bool:

@@ -66,8 +66,8 @@ def pass_hits_to_head(state: DirectoryState, run: GroupId, head: GroupId) -> Non
     if hits := state.partial_hits.pop(run, None):
         current = state.access.get(run, NEVER_USED)
         # Each keeps the time of its last use, because a TTL counts from it.
-        state.access[head] = (current[0], state.access[head][1], *current[2:])
-        state.access[run] = (hits.access[0], current[1], current[2], *hits.access[3:])
+        state.access[head] = current._replace(used_at_ms=state.access[head].used_at_ms)
+        state.access[run] = hits.access._replace(used_at_ms=current.used_at_ms, uses=current.uses)
         state.unranked[run] = None
 
 
@@ -81,6 +81,6 @@ def absorb_read(ctx: StepContext, group_id: GroupId) -> bool:
     if not chunks or members.find_chain_group(state, chunks[0]) == group_id:
         return False
     stats = state.access.get(group_id, NEVER_USED)
-    state.access[group_id] = (stats[0], ctx.now, *stats[2:])
+    state.access[group_id] = stats._replace(used_at_ms=ctx.now)
     state.unranked[group_id] = None
     return True

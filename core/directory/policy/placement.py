@@ -177,7 +177,7 @@ def _make_node_view(ctx: StepContext, name: NodeName, slots: int, home: NodeName
             (each for each in ranks if not chains.has_offloaded_child(state, each[-1])), rank
         )
     victim = (
-        state.access.get(rank[-1], NEVER_USED)[3]
+        state.access.get(rank[-1], NEVER_USED).value
         if rank is not None and rank[0] == ranking.TAIL
         else END_OF_TIME
     )

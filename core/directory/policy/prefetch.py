@@ -98,13 +98,14 @@ def advance_prefetches(ctx: StepContext) -> None:
         del state.fresh[group_id]
         state.unranked[group_id] = None
     for key, queue in sorted(state.prefetches.items()):
+        is_prefetch, node = key
         for group_id in list(islice(queue, 4 * IN_FLIGHT_MAX)):
             chunks = state.groups[group_id].spec.members if group_id in state.groups else ()
             is_awaited = any(each in state.waiters_on for each in (group_id, *chunks))
             if (
-                (key[0] or is_awaited)
+                (is_prefetch or is_awaited)
                 and _needs_load(state, group_id)
-                and not _start_load(ctx, group_id, key[1], len(queue))
+                and not _start_load(ctx, group_id, node, len(queue))
             ):
                 break
             remove_nested_item(state.prefetches, key, group_id)

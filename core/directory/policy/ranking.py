@@ -74,13 +74,13 @@ def is_evictable(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) 
 
 def make_eviction_candidate(state: DirectoryState, group: Group) -> Candidate:
     spec = group.spec
-    touch, last_ms, count, value, _, _ = state.access.get(group.id, NEVER_USED)
+    access = state.access.get(group.id, NEVER_USED)
     return Candidate(
         group.id,
         spec.slots,
-        touch,
-        last_ms,
-        count,
+        access.touch,
+        access.used_at_ms,
+        access.uses,
         group.created,
         spec.ttl_ms,
         spec.recompute_cost,
@@ -89,7 +89,7 @@ def make_eviction_candidate(state: DirectoryState, group: Group) -> Candidate:
         len(state.copies[group.id]) - 1,
         0,
         spec.parent,
-        value,
+        access.value,
     )
 
 
@@ -99,9 +99,9 @@ def _compute_leaf_eviction_rank(
     policy = POLICIES[config.eviction]
     access = state.access.get(group.id, NEVER_USED)
     if policy is policies.score_by_learned_reuse:  # the same score, without building a candidate
-        return (TAIL, access[3], access[0], slots, group.id)
+        return (TAIL, access.value, access.touch, slots, group.id)
     if policy is policies.score_by_ttl_then_recency or policy not in INDEXED_POLICIES:
-        return (TAIL, access[0], slots, group.id)
+        return (TAIL, access.touch, slots, group.id)
     return (
         TAIL,
         *policy(make_eviction_candidate(state, group), END_OF_TIME, config.weights),
@@ -152,7 +152,11 @@ def compute_eviction_index_entries(
             entries += (
                 (
                     EXPIRY,
-                    (state.access.get(group_id, NEVER_USED)[1] + spec.ttl_ms, copy.slots, group_id),
+                    (
+                        state.access.get(group_id, NEVER_USED).used_at_ms + spec.ttl_ms,
+                        copy.slots,
+                        group_id,
+                    ),
                 ),
             )
     return entries
@@ -275,13 +279,8 @@ def _pick_lower_priority_victim(ctx: StepContext, location: NodeName, rank: Rank
         return rank
     victim_stats = state.access.get(spec.group, NEVER_USED)
     substitute_stats = state.access.get(substitute[-1], NEVER_USED)
-    state.access[spec.group] = (
-        substitute_stats[0],
-        victim_stats[1],
-        victim_stats[2],
-        substitute_stats[3],
-        victim_stats[4],
-        victim_stats[5],
+    state.access[spec.group] = victim_stats._replace(
+        touch=substitute_stats.touch, value=substitute_stats.value
     )
     state.unranked[spec.group] = None
     return (substitute[0], *substitute[2:])

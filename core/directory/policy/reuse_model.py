@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 from math import fsum
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import define, field
 
@@ -56,6 +56,22 @@ ChunkClass = tuple[bool, int, int]
 """
 
 
+class LastRequest(NamedTuple):
+    """A chunk's latest request: its observation period, and the chunk's class and count then."""
+
+    period: int
+    kind: ChunkClass
+    requests: int
+
+
+class LifetimeExtension(NamedTuple):
+    """The extra hits and space-time of keeping a chunk class until it is `lifetime` periods old."""
+
+    gain: float
+    cost: float
+    lifetime: float
+
+
 @define
 class ClassObservations(UpdatedInPlace):
     """Reuse counts of one chunk class, indexed by the observation periods since the last request.
@@ -72,11 +88,10 @@ class ClassObservations(UpdatedInPlace):
 class ReuseModel(UpdatedInPlace):
     """Reuse statistics per chunk class, and the eviction bonuses derived from them.
 
-    `history` maps each tracked chunk to the observation period of its latest request, its class and
-    its request count, oldest first.
+    `history` maps each tracked chunk to its latest request, oldest first.
     """
 
-    history: OrderedDict[GroupId, tuple[int, ChunkClass, int]] = field(factory=OrderedDict)
+    history: OrderedDict[GroupId, LastRequest] = field(factory=OrderedDict)
     classes: dict[ChunkClass, ClassObservations] = field(factory=dict)
     bonus: dict[ChunkClass, int] = field(factory=dict)
     period: int = 0
@@ -120,12 +135,12 @@ class ReuseModel(UpdatedInPlace):
             before = history.pop(chain[index], None)
             if before is not None:
                 self._record_reuse_outcome(before, hit=True)
-                max_count = max(max_count, before[2])
+                max_count = max(max_count, before.requests)
             # An earlier chunk of a chain was requested at least as often as any later one.
             max_count = counts[index] = max(max_count, counts[index])
         hits -= len(history)
-        self.hits = self.hits + hits
-        self.squares = self.squares + hits * hits
+        self.hits += hits
+        self.squares += hits * hits
         new = counts.count(0)
         prefix_requests = counts[-new - 1] if new < len(chain) else 0
         growth = min(3, new.bit_length() // 2)
@@ -136,14 +151,18 @@ class ReuseModel(UpdatedInPlace):
             if group not in history and (
                 self.sampling == 1 or int.from_bytes(group[-4:]) % self.sampling == 0
             ):
-                history[group] = (self.period, kind, count + 1)
+                history[group] = LastRequest(self.period, kind, count + 1)
                 if kind not in self.classes:
                     self.classes[kind] = ClassObservations()
                 self.classes[kind].open[0] += 1
         for _ in range(min(len(history), 2 * len(chain))):
-            if len(history) <= HISTORY_MAX and self.period - next(iter(history.values()))[0] < AGES:
+            if (
+                len(history) <= HISTORY_MAX
+                and self.period - next(iter(history.values())).period < AGES
+            ):
                 break
-            self._record_reuse_outcome(history.popitem(last=False)[1], hit=False)
+            _, oldest = history.popitem(last=False)
+            self._record_reuse_outcome(oldest, hit=False)
         self._compare_with_lru(chain, cached)
         return results
 
@@ -157,9 +176,9 @@ class ReuseModel(UpdatedInPlace):
         for _ in range(min(len(shadow) - self.shadow_max, 2 * len(chain))):
             shadow.popitem(last=False)
 
-    def _record_reuse_outcome(self, entry: tuple[int, ChunkClass, int], *, hit: bool) -> None:
-        age = self.period - entry[0]
-        observed = self.classes[entry[1]]
+    def _record_reuse_outcome(self, entry: LastRequest, *, hit: bool) -> None:
+        age = self.period - entry.period
+        observed = self.classes[entry.kind]
         if age < AGES:
             observed.open[age] -= 1
             observed.hits[age] += hit
@@ -258,21 +277,21 @@ def _estimate_hit_rates(
 
 def _list_marginal_gains_of_longer_retention(
     rates: list[float],
-) -> list[tuple[float, float, float]]:
+) -> list[LifetimeExtension]:
     """Return the steps by which a chunk class's time in the cache can be extended.
 
-    Each step is (extra hits, extra space-time used, new lifetime). Adjacent steps are merged, so
-    that each yields fewer hits per unit of space-time than the one before.
+    Adjacent steps are merged, so that each yields fewer hits per unit of space-time than the one
+    before.
     """
-    extensions: list[tuple[float, float, float]] = []
+    extensions: list[LifetimeExtension] = []
     surviving = 1 - rates[0]
     for age in range(1, AGES):
         gain = surviving * rates[age]
         cost = surviving - gain / 2
         surviving -= gain
-        while extensions and gain * extensions[-1][1] >= extensions[-1][0] * cost:
+        while extensions and gain * extensions[-1].cost >= extensions[-1].gain * cost:
             earlier = extensions.pop()
-            gain = gain + earlier[0]
-            cost = cost + earlier[1]
-        extensions.append((gain, cost, age + 0.5))
+            gain += earlier.gain
+            cost += earlier.cost
+        extensions.append(LifetimeExtension(gain, cost, age + 0.5))
     return extensions

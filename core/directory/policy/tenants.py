@@ -19,7 +19,7 @@ from pinfold.core.answers import ItemAnswer, LimitsSet
 from pinfold.core.commands import Create, SetLimits, Spec
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import quotas
-from pinfold.core.directory.state import DirectoryState
+from pinfold.core.directory.state import DirectoryState, PrepaidReplicas
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import COPIES_MAX, SLOT_BYTES, GroupId, NodeName
@@ -108,7 +108,9 @@ def use_write_turn(ctx: StepContext, body: Create) -> None:
     spec = body.spec
     had_turn = state.tickets.pop((spec.key.tenant, spec.group), None) is not None
     if had_turn and body.copies > 1 and len(state.prepaid) < TICKETS_MAX:
-        state.prepaid[spec.group] = _count_copies(body) - 1, ctx.now + ctx.config.write_ms
+        state.prepaid[spec.group] = PrepaidReplicas(
+            _count_copies(body) - 1, ctx.now + ctx.config.write_ms
+        )
 
 
 def admit_transfer(ctx: StepContext, spec: Spec, *, for_put: bool = False) -> Refusal | None:
@@ -120,7 +122,7 @@ def admit_transfer(ctx: StepContext, spec: Spec, *, for_put: bool = False) -> Re
     if for_put and spec.group in state.prepaid:
         count, until = state.prepaid.pop(spec.group)
         if count > 1:
-            state.prepaid[spec.group] = count - 1, until
+            state.prepaid[spec.group] = PrepaidReplicas(count - 1, until)
         return None
     reason = "RateLimited" if ctx.knows_runs and not for_put else "NoSpace"
     if refusal := _reserve_turn(ctx, spec, 1, TRANSFER_WAIT_MS, reason):
@@ -157,7 +159,7 @@ def _reserve_turn(
 def expire_write_reservations(ctx: StepContext) -> None:
     state = ctx.state
     state.tickets = {key: due for key, due in state.tickets.items() if due + TICKET_MS > ctx.now}
-    state.prepaid = {key: entry for key, entry in state.prepaid.items() if entry[1] > ctx.now}
+    state.prepaid = {key: entry for key, entry in state.prepaid.items() if entry.until_ms > ctx.now}
     state.paced = {
         tenant: until
         for tenant, until in state.paced.items()
@@ -191,7 +193,7 @@ def compute_node_share_of_read_limits(
         node_share = floor
         for served, name in enumerate(sorted(by_node, key=by_node.__getitem__)):
             share = min(by_node[name], remaining // (len(by_node) - served))
-            remaining = remaining - share
+            remaining -= share
             node_share = share if name == node else node_share
         shares.append((tenant, node_share + remaining // nodes))
     return tuple(shares)

@@ -297,7 +297,8 @@ def _adopt_or_free_described_copies(ctx: StepContext, node: Node, event: Invento
     process.
     """
     link = ctx.state.links.get(node.name) or NodeLink()
-    if link.pages and (event.term, event.number) == (ctx.state.meta.term, link.identify_numbers[1]):
+    _, last_identify = link.identify_numbers
+    if link.pages and (event.term, event.number) == (ctx.state.meta.term, last_identify):
         if adoption.is_post_restore_inventory_pending(
             ctx.state, node.name
         ) and _is_inventory_current(ctx, node, event.term, event.number):

@@ -26,6 +26,12 @@ class Rule(NamedTuple):
     value: float = 0
 
 
+class _LoadedRules(NamedTuple):
+    stamp: bytes
+    rules: list[Rule]
+    ports: dict[str, int]
+
+
 class Rules:
     """The active fault rules, shared by all processes of a cluster.
 
@@ -38,7 +44,7 @@ class Rules:
         with (folder / "stamp").open("a+b") as file:
             file.truncate(_STAMP_BYTES)
             self._stamp = mmap.mmap(file.fileno(), _STAMP_BYTES)
-        self._loaded: tuple[bytes, list[Rule], dict[str, int]] = b"", [], {}
+        self._loaded = _LoadedRules(b"", [], {})
 
     def publish(self, rules: list[Rule], ports: dict[str, int]) -> None:
         partial = self._file.with_suffix(".part")
@@ -46,10 +52,10 @@ class Rules:
         partial.rename(self._file)
         self._stamp[:] = os.urandom(_STAMP_BYTES)
 
-    def _load_if_changed(self) -> tuple[bytes, list[Rule], dict[str, int]]:
+    def _load_if_changed(self) -> _LoadedRules:
         stamp = self._stamp[:]
         loaded = self._loaded
-        if stamp != loaded[0]:
+        if stamp != loaded.stamp:
             try:
                 rules, ports = json.loads(self._file.read_text(encoding="utf-8"))
             except FileNotFoundError:  # the cluster has stopped
@@ -57,16 +63,16 @@ class Rules:
                 ports = {}
             except OSError:  # the process is at its limit on open files
                 return loaded
-            loaded = self._loaded = stamp, [Rule(*rule) for rule in rules], ports
+            loaded = self._loaded = _LoadedRules(stamp, [Rule(*rule) for rule in rules], ports)
         return loaded
 
     @property
     def listening_ports(self) -> dict[str, int]:
         """The loopback port of each listening process."""
-        return self._load_if_changed()[2]
+        return self._load_if_changed().ports
 
     def list_rules_for_source(self, source: str) -> list[Rule]:
-        return [rule for rule in self._load_if_changed()[1] if rule.source in (source, ANY)]
+        return [rule for rule in self._load_if_changed().rules if rule.source in (source, ANY)]
 
     def matching_rule_values(self, kind: str, source: str, target: str) -> list[float]:
         """Return the value of each rule of `kind` that applies from `source` to `target`."""

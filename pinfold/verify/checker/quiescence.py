@@ -107,7 +107,7 @@ def _find_pending_in_stores(
     participants: Participants, state: DirectoryState, store: StoredBlocks
 ) -> str:
     for name in participants.stores:
-        objects = {(address[1], address[2]) for address in store if address[0] == name}
+        objects = {(revision, ordinal) for place, revision, ordinal, _ in store if place == name}
         listed = {(copy.revision, copy.ordinal) for copy in state.copies_at.get(NodeName(name), ())}
         if objects != listed:
             return f"{name} and its record differ"

@@ -11,6 +11,7 @@ from itertools import groupby
 from typing import Final
 
 from pinfold.verify.checker.pool import cached_method
+from pinfold.verify.checker.step_cache import Description
 from pinfold.verify.checker.successors import Successor
 
 LOOKAHEAD_STEPS_MAX: Final = 200
@@ -48,6 +49,11 @@ WORDS: Final = {
 KIND_OF_WORD: Final = {word: kind for kind, words in WORDS.items() for word in words}
 
 
+def _get_description(step: Successor) -> Description:
+    _, _, (description, _) = step
+    return description
+
+
 def _classify_step(step: Successor) -> StepKind:
     _, is_fault, (description, _) = step
     kinds = (KIND_OF_WORD[word] for word in description[:3] if word in KIND_OF_WORD)
@@ -81,13 +87,15 @@ class OrderedSchedule:
     def _group_steps(self, state: int) -> dict[StepKind, list[Successor]]:
         groups: dict[StepKind, list[Successor]] = {kind: [] for kind in StepKind}
         # Ticks come last, because each may retry a transfer from a node that has died.
-        for step in sorted(self._list_all_steps(state), key=lambda step: step[2][0] == ("tick",)):
+        for step in sorted(
+            self._list_all_steps(state), key=lambda step: _get_description(step) == ("tick",)
+        ):
             groups[_classify_step(step)].append(step)
         return groups
 
     def _find_reports(self, state: int, reports: list[Successor]) -> list[Successor]:
         """Return each node's first useful report, so that one can stay away while others go on."""
-        by_node = groupby(reports, key=lambda step: step[2][0][1])
+        by_node = groupby(reports, key=lambda step: _get_description(step)[1])
         return [step for _, own in by_node for step in self._find_first_useful(state, list(own))]
 
     def _find_first_useful(self, state: int, timers: list[Successor]) -> list[Successor]:
@@ -95,7 +103,7 @@ class OrderedSchedule:
 
     def _leads_back(self, start: int, timer: Successor) -> bool:
         """Return whether firing a timer whenever nothing is in flight leads back to `start`."""
-        state = timer[0]
+        state, _, _ = timer
         seen = set[int]()
         while state != start and state not in seen and len(seen) < LOOKAHEAD_STEPS_MAX:
             seen.add(state)
@@ -103,6 +111,10 @@ class OrderedSchedule:
                 steps = self._group_steps(state)
             except Exception:  # noqa: BLE001
                 return False  # the search will take the same steps, and report the violation
-            again = [step for step in steps[_classify_step(timer)] if step[2][0] == timer[2][0]]
-            state = next((step[0] for step in steps[StepKind.IN_FLIGHT] + again), state)
+            again = [
+                step
+                for step in steps[_classify_step(timer)]
+                if _get_description(step) == _get_description(timer)
+            ]
+            state = next((after for after, _, _ in steps[StepKind.IN_FLIGHT] + again), state)
         return state == start

@@ -45,9 +45,9 @@ def list_block_addresses(instance: Instance, blocks: int) -> list[BlockAddress]:
 def list_file_block_addresses(stored: StoredBlocks, place: str, copy: CopyId) -> list[BlockAddress]:
     """Return the addresses of the blocks that exist in a copy's file or object."""
     return [
-        address
-        for address in stored
-        if address[0] == place and address[1:3] == (copy.revision, copy.ordinal) and address[3] >= 0
+        (name, revision, ordinal, block)
+        for name, revision, ordinal, block in stored
+        if (name, revision, ordinal) == (place, copy.revision, copy.ordinal) and block >= 0
     ]
 
 

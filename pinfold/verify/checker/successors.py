@@ -143,7 +143,7 @@ class SuccessorGenerator:
         for changes, others in self._list_transitions_of_enabled_steps(packed_parts, state >> top):
             base = packed_parts | others << top
             for change in changes:
-                delivery = change[4]
+                _, _, _, _, delivery = change
                 for delta, sent, fault, label, _ in (
                     (change,) if delivery is None else delivery.get_state_changes(packed_parts)
                 ):
@@ -170,7 +170,7 @@ class SuccessorGenerator:
                     self._iter_client_changes(self.layout.unpack(packed_parts), position, idle)
                 )
             if changes:
-                if self.file.quick_exit and len(changes) == 1 and changes[0][3][0][1:] == ("die",):
+                if self.file.quick_exit and len(changes) == 1 and _is_client_exit(changes[0]):
                     return [(changes, in_flight)]
                 all_changes.append((changes, in_flight))
         if in_flight:
@@ -288,9 +288,9 @@ class SuccessorGenerator:
 
         `duplicates` are delivered messages that also stay in flight.
         """
-        sent = (*label[1][0], *duplicates)
-        received = label[1][1]
-        self.seen_kinds.add((self._classify_step(label[0]), fault))
+        description, (sent, received) = label
+        sent += duplicates
+        self.seen_kinds.add((self._classify_step(description), fault))
         delta = sum([new[at] - parts[at] << self.layout.shifts[at] for at in new])
         budget = new.get(self.budget, parts[self.budget])
         delivery = ResponseDelivery(self, budget, delta, sent, fault, label) if received else None
@@ -347,7 +347,8 @@ class SuccessorGenerator:
         """Yield a delivery that leaves its message in flight, if the budget allows one."""
         budget = self.step_cache.spend_fault_budget(parts[self.budget], "duplicate")
         if budget >= 0:
-            label = (("duplicate", message_id), label[1])
+            _, outputs = label
+            label = (("duplicate", message_id), outputs)
             yield self._make_change(parts, new | {self.budget: budget}, label, True, message_id)
 
     def _iter_directory_deliveries(self, parts: State, message_id: int) -> Iterator[Change]:
@@ -364,7 +365,7 @@ class SuccessorGenerator:
                 yield from self._iter_directory_crash(parts, parts[DIR], budget, description)
         if step_cache.directories.items[parts[DEPOSED]].messages_left:
             model_id, label, _ = step_cache.deliver_to_directory(parts[DEPOSED], message_id)
-            self.deposed_has_sent |= label[1] != NO_OUTPUTS
+            self.deposed_has_sent |= _has_outputs(label)
             yield self._make_change(parts, {DEPOSED: model_id}, label, False)
 
     def _iter_directory_step(
@@ -410,7 +411,8 @@ class SuccessorGenerator:
             if budget < 0:
                 continue
             step = step_cache.run_directory_action(action)
-            if step[0] != parts[DIR] or step[1][1] != NO_OUTPUTS:
+            model_id, label, _ = step
+            if model_id != parts[DIR] or _has_outputs(label):
                 yield from self._iter_directory_step(parts, step, budget, fault)
         yield from self._iter_directory_faults(parts)
         if parts[DEPOSED] != step_cache.no_directory:
@@ -488,9 +490,19 @@ class SuccessorGenerator:
             if budget < 0:
                 continue
             model_id, store, label = step_cache.run_node_action(action)
-            if model_id != parts[position] or label[1] != NO_OUTPUTS:
+            if model_id != parts[position] or _has_outputs(label):
                 new = {position: model_id, STORE: store, self.budget: budget}
                 yield self._make_change(parts, new, label, fault)
+
+
+def _has_outputs(label: Label) -> bool:
+    _, outputs = label
+    return outputs != NO_OUTPUTS
+
+
+def _is_client_exit(change: Change) -> bool:
+    _, _, _, (description, _), _ = change
+    return description[1:] == ("die",)
 
 
 def _owns_anything(state: DirectoryState, session: SessionId) -> bool:
@@ -529,8 +541,9 @@ class ResponseDelivery:
         self.drop_delta = (
             self.budget_after_drop - budget << generator.layout.shifts[generator.budget]
         )
+        _, (_, received) = label
         self.mask = generator.layout.mask_for_fields(
-            {generator.clients + index for index, _ in label[1][1]}
+            {generator.clients + index for index, _ in received}
         )
         self.cached_changes: dict[int, list[Change]] = {}
 

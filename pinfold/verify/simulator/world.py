@@ -400,7 +400,8 @@ class World(Cluster):
         ):
             busy = True
             self.scheduled.remove(entry)
-            entry[2]()
+            _, _, run_action = entry
+            run_action()
         while (delivery := self.wire.deliver_next(self.now)) is not None:
             busy = True
             target: SimProcess | None = self.members.get(delivery.target)

@@ -7,7 +7,7 @@ from pinfold.core.client import put
 from pinfold.core.client.calls import BeginGroup, Done, PutDone, PutGroup, WriteBlocks
 from pinfold.core.client.pacing import Breaker
 from pinfold.core.client.rpc import Completion, drop_pending_request
-from pinfold.core.client.state import CachedRoute, Timer
+from pinfold.core.client.state import CachedRoute, SlowWrites, Timer
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, Reason, Tier
@@ -98,7 +98,7 @@ def test_create_avoids_slow_and_repeatedly_failing_nodes(node, avoided) -> None:
     ctx = make_context(background_ms=400)
     state = ctx.state
     state.slow_nodes = ("slow",)
-    state.slow_writes = {"slow": (3, NOW), "fast": (0, NOW)}
+    state.slow_writes = {"slow": SlowWrites(3, NOW), "fast": SlowWrites(0, NOW)}
     state.node_names = {"a": "A", "once": "B", "long ago": "C"}
     state.breakers = {
         "a": Breaker(2, 601),

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pinfold.core.directory.policy import eviction
-from pinfold.core.directory.state import InventoryComparison, StoreSpec
+from pinfold.core.directory.state import InventoryComparison, MissedChunk, StoreSpec
 from pinfold.core.ids import FREEING, REPLICA, Cause, NodeName, Reason
 from pinfold.core.reports import Part
 from tests.support.bare_directory import NO_ALARM, NOW
@@ -319,8 +319,8 @@ def test_chunk_is_refused_if_only_its_own_prompt_could_make_room(
     d.add("x", N2, slots=8)
     d.register(N3, ready=False)
     spec = sized_spec("new")
-    oldest = d.state.access[d.ids["a"]][0]
-    d.state.announced[spec.group] = (oldest - 1 + touch, 0, position, 0, 0, 0)
+    oldest = d.state.access[d.ids["a"]].touch
+    d.state.announced[spec.group] = MissedChunk(oldest - 1 + touch, 0, position, 0, 0, 0)
     assert eviction.would_chunk_evict_its_prompt_prefix(d.context(**config), spec) is refused
 
 

@@ -273,7 +273,7 @@ def test_reads_count_as_uses_and_their_rate_decays_without_reads():
     ctx = make_directory({})
     group = add_group(ctx, "A")
     membership.apply_heartbeat(ctx, evolve(HEARTBEAT, reads=((NO_COPY, 9), (CopyId(0, 5, 0), 7))))
-    assert (list(ctx.state.access), ctx.state.access[group][2]) == ([group], 7)
+    assert (list(ctx.state.access), ctx.state.access[group].uses) == ([group], 7)
     ctx.now += 10
     membership.apply_heartbeat(ctx, HEARTBEAT)
     assert ctx.state.read_rates[N1].at == NOW + 10

@@ -9,6 +9,7 @@ import pytest
 from pinfold.core.directory.handlers import pinning
 from pinfold.core.directory.policy import placement, prefetch
 from pinfold.core.directory.policy.policies import END_OF_TIME, CandidateNode
+from pinfold.core.directory.state import AccessStats
 from pinfold.core.effects import Send
 from pinfold.core.ids import GroupId, NodeName, Peer, Tier
 from pinfold.core.orders import Prefetch
@@ -23,7 +24,7 @@ MANY = [NodeName(f"m{index:02}") for index in range(20)]
 
 
 def set_value(d: StagedDirectory, name: str, value: int) -> None:
-    d.state.access[d.ids[name]] = (0, 0, 0, value, 0, 0)
+    d.state.access[d.ids[name]] = AccessStats(0, 0, 0, value, 0, 0)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,13 @@ from pinfold.core.answers import Created, Joined
 from pinfold.core.commands import Batch, Cancel, Create, Evict, Ref
 from pinfold.core.directory.handlers import admission, creation
 from pinfold.core.directory.handlers.purging import make_purge_id
-from pinfold.core.directory.state import DeferredCommands, DirectoryConfig, Purged, Waiter
+from pinfold.core.directory.state import (
+    DeferredCommands,
+    DirectoryConfig,
+    MissedChunk,
+    Purged,
+    Waiter,
+)
 from pinfold.core.ids import (
     CopyId,
     GroupId,
@@ -76,7 +82,7 @@ def test_each_check_of_a_put_has_its_refusal() -> None:
         "LOCAL/CREATE",
     )
     assert summarize(check(Create(new), groups_max=1)) == ("TooManyRecords", "groups_max", 0)
-    d.state.announced[new.group] = (-1, 0, 9, 0, 0, 0)
+    d.state.announced[new.group] = MissedChunk(-1, 0, 9, 0, 0, 0)
     assert summarize(check(Create(new), quotas=(("t", 2),))) == ("TooLarge", "chain_fits", 0)
     d.state.meta = evolve(d.state.meta, shards=2, shard=1 - shard_of(new.group, 2))
     assert summarize(check(Create(new))) == ("WrongShard", "own_shard", 0)

@@ -21,7 +21,7 @@ from pinfold.core.answers import (
 from pinfold.core.commands import Await, Describe, Explain, ListGroups, Locate, Status
 from pinfold.core.directory.handlers import dry_run, membership, queries
 from pinfold.core.directory.machine import apply_command
-from pinfold.core.directory.state import Purged, Waiter
+from pinfold.core.directory.state import AccessStats, Purged, Waiter
 from pinfold.core.ids import (
     AUTHORITATIVE,
     FREEING,
@@ -109,7 +109,7 @@ def test_description_and_listing_show_a_moving_group() -> None:
     target = d.start_move("a", N3, allow_pinned=True, cause=Cause.BALANCE)
     owner, replica, _ = [copy.id for copy in d.state.copies[a]]
     d.state.hints[owner] = Tier.SSD
-    d.state.access[a] = (1, 22, 33, 0, 0, 0)
+    d.state.access[a] = AccessStats(1, 22, 33, 0, 0, 0)
     d.change_group("a", epoch=7, version=8, leaving=True)
     lines = [
         HoldLine(hold, HoldKind.PIN, copy, "r", "", a)

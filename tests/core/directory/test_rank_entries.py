@@ -7,13 +7,14 @@ from attrs import evolve
 
 from pinfold.core.directory.policy import ranking
 from pinfold.core.directory.policy.policies import POLICIES, Candidate
+from pinfold.core.directory.state import AccessStats
 from pinfold.core.ids import RETIRING, State
 from pinfold.core.limits import TenantLimits
 from tests.support.bare_directory import NOW, add_group, change_copy, make_context
 from tests.support.directory_harness import N1, N2, N3, STORE, group_id_of
 
 A, B = group_id_of("A"), group_id_of("B")
-ACCESS = (7, 100, 3, 40, 4, 2)
+ACCESS = AccessStats(7, 100, 3, 40, 4, 2)
 LEAF = (0, 40, 7, 2, A)
 INNER = (1, -5, 2, A)
 QUOTA = (("t", 9),)
@@ -183,7 +184,7 @@ def test_custom_policy_takes_a_sixteenth_of_the_256_coldest_leaves(monkeypatch, 
     ctx = make_context(eviction="custom")
     for number in range(1, groups + 1):
         group = add_group(ctx, str(number), slots=2)
-        ctx.state.access[group] = (number, 0, 0, 0, 0, 0)
+        ctx.state.access[group] = AccessStats(number, 0, 0, 0, 0, 0)
     ctx.state.children[group] = 1
     assert take_victims(ctx, 18) == list(map(str, expected))
 
@@ -204,7 +205,7 @@ def test_lower_priority_leaf_of_the_same_tenant_is_evicted_first(
 ):
     ctx = make_context_with_group(*nodes, config={"eviction": policy}, priority=2)
     state = ctx.state
-    state.access[add_group(ctx, "B", **other)] = (17, 200, 13, 50, 14, 12)
+    state.access[add_group(ctx, "B", **other)] = AccessStats(17, 200, 13, 50, 14, 12)
     state.prioritized = {"t": 1}
     state.children = children
     assert "".join(take_victims(ctx)) == expected
@@ -214,8 +215,8 @@ def test_lower_priority_leaf_of_the_same_tenant_is_evicted_first(
 def test_spared_group_takes_the_position_of_its_substitute():
     ctx = make_context_with_group(priority=2)
     ctx.state.prioritized["t"] = 1
-    ctx.state.access[add_group(ctx, "B", priority=1)] = (17, 0, 0, 50, 0, 0)
-    ctx.state.access[add_group(ctx, "C", tenant="u")] = (9, 0, 0, 45, 0, 0)
+    ctx.state.access[add_group(ctx, "B", priority=1)] = AccessStats(17, 0, 0, 50, 0, 0)
+    ctx.state.access[add_group(ctx, "C", tenant="u")] = AccessStats(9, 0, 0, 45, 0, 0)
     ranking.rebuild_ranks(ctx.state, ctx.config)
     assert next(ranking.iter_victims(ctx, N1)) == (0, 50, 17, 1, B)
     assert ranking.peek_next_victim(ctx, N1)[-1] == group_id_of("C")

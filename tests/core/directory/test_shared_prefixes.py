@@ -69,10 +69,10 @@ def test_prefix_needs_a_child_per_8_chunks_and_a_sixteenth_of_the_cache(
 def test_prefix_is_replicated_from_its_start_16_groups_at_a_time(budget, replicas):
     _, ctx = queue_prefix(17, 3, groups_max=17 * 16)
     state = ctx.state
-    uses = state.access[HEAD][2]
+    uses = state.access[HEAD].uses
     touches = state.touches
     assert replicate(ctx) == ([N2] * 16, True)
-    assert (state.access[HEAD][0], state.access[HEAD][2]) == (touches + 1, uses)
+    assert (state.access[HEAD].touch, state.access[HEAD].uses) == (touches + 1, uses)
     assert len(state.copies[group_id_of("16")]) == 1
     ctx.config = evolve(ctx.config, groups_max=budget * 16)
     assert replicate(ctx) == replicate(ctx) == ([N2] * replicas, False)

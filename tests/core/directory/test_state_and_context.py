@@ -14,6 +14,7 @@ from pinfold.core.directory.state import (
     Hold,
     Mark,
     Meta,
+    MissedChunk,
     Restored,
     Session,
     is_post_restore_inventory_pending,
@@ -46,7 +47,7 @@ def test_new_state_has_nothing_counted_scheduled_or_in_progress():
 def test_copy_of_the_state_shares_no_table():
     state = make_context().state
     state.copies_at = {N1: {COPY: A}}
-    state.announced[A] = (1,) * 6
+    state.announced[A] = MissedChunk(1, 1, 1, 1, 1, 1)
     state.sorted_groups = [[A], [B]]
     state.under_replicated = [[B]]
     state.sorted_copies = {N1: [[COPY]]}

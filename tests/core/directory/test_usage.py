@@ -7,7 +7,7 @@ from attrs import evolve
 
 from pinfold.core import effects
 from pinfold.core.directory.policy import usage
-from pinfold.core.directory.state import GroupRecord, StoreSpec
+from pinfold.core.directory.state import AccessStats, GroupRecord, MissedChunk, StoreSpec
 from tests.support.bare_directory import NO_ALARM, NOW, add_group, add_node, make_context
 from tests.support.directory_harness import N1, N2, N3, STORE, group_id_of
 
@@ -19,7 +19,7 @@ def make_used_context(**config):
     ctx = make_context(**config)
     ctx.state.touches = 10
     ctx.state.placed = 20
-    ctx.state.access[add_group(ctx, "A")] = (7, 100, 3, 9, 4, 2)
+    ctx.state.access[add_group(ctx, "A")] = AccessStats(7, 100, 3, 9, 4, 2)
     return ctx
 
 
@@ -52,7 +52,7 @@ def test_use_of_a_tail_is_saved_once_per_eighth_of_a_turnover(
     state.groups = dict.fromkeys(range(groups))
     state.children = children
     state.placed = clock
-    state.access[A] = (0, 0, 0, last_use + 40, 40, 0)
+    state.access[A] = AccessStats(0, 0, 0, last_use + 40, 40, 0)
     usage.record_group_use(ctx, A)
     assert (state.unsaved, state.alarm_at) == (({A: 50}, NOW + 700) if is_saved else ({}, NO_ALARM))
 
@@ -69,7 +69,7 @@ def test_new_group_inherits_a_lookup_of_the_last_minute(age_ms, expected):
     ctx = make_used_context()
     state = ctx.state
     if age_ms:
-        state.announced[B] = (8, NOW - age_ms, 5, 30, 6, 7)
+        state.announced[B] = MissedChunk(8, NOW - age_ms, 5, 30, 6, 7)
     usage.record_new_group(ctx, add_group(ctx, "B"))
     assert state.access[B] == expected
     assert (state.touches, state.placed, state.announced, state.unranked) == (11, 21, {}, {B: None})
@@ -88,7 +88,7 @@ def test_chain_lookup_ranks_earlier_chunks_as_more_recent():
 def test_stored_chunk_ranks_by_its_position_in_the_chain():
     ctx = make_used_context()
     usage.record_chain_use(ctx, [B, A], 0, [B, A])
-    assert (ctx.state.announced[B][0], ctx.state.access[A][0]) == (12, 11)
+    assert (ctx.state.announced[B].touch, ctx.state.access[A].touch) == (12, 11)
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_retried_lookup_does_not_train_the_model(policy, age_ms, is_learned):
     ctx = make_used_context(eviction=policy)
     state = ctx.state
     state.placed = 64
-    state.announced[C] = (8, NOW - age_ms, 5, 30, 6, 1)
+    state.announced[C] = MissedChunk(8, NOW - age_ms, 5, 30, 6, 1)
     usage.record_chain_use(ctx, [A, B, C], 1, [A, B, C])
     assert state.reuse.period == is_learned
     assert [state.access[A][4:], state.announced[B][4:], state.announced[C][4:]] == (
