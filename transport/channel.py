@@ -51,7 +51,7 @@ def split_into_pieces(buffers: Iterable[Any], size: int) -> Iterator[list[Any]]:
         while rest:
             piece.append(rest[:space])
             rest = rest[space:]
-            space = space - len(piece[-1])
+            space -= len(piece[-1])
             if not space or len(piece) == IOV_MAX:
                 yield piece
                 piece = []

@@ -274,7 +274,7 @@ class Pipe:
             else:
                 drop_leading_bytes(self._unsent_parts, sent)
                 self.is_connecting = False
-                self.unsent = self.unsent - sent
+                self.unsent -= sent
         return True
 
     def receive(self) -> list[memoryview] | None:

@@ -192,7 +192,7 @@ class EtcdStore(MetadataStore):
                 self.failure = error
                 return Outcome.UNKNOWN if self._uncertain else Outcome.NOT_DONE
             self._unfolded_bytes += len(value)
-        self._head = self._head + 1
+        self._head += 1
         self.failure = None
         etcd.progress = self._id_revision, self._term, self._head
         self._merge_journal_if_due()
@@ -316,7 +316,8 @@ class EtcdStore(MetadataStore):
                 conditions, [*extra_operations, etcd.make_put(key, value)]
             )
         except StoreFull as error:
-            revision, quota_error = 0, str(error)
+            revision = 0
+            quota_error = str(error)
         except StoreUnreachable as error:
             raise StoreUncertain(str(error)) from None
         except StoreError:

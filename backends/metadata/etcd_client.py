@@ -274,7 +274,7 @@ class EtcdClient:
                     raise StoreUnreachable(str(error)) from None
                 raise
             retried = True
-            timeout_s = timeout_s + (time.monotonic() - started) / 4
+            timeout_s += (time.monotonic() - started) / 4
             time.sleep(0.05)
 
     def run_transaction(

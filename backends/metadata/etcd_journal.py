@@ -101,7 +101,7 @@ def read_commits(etcd: EtcdClient, view: EtcdView, after: int) -> Iterator[tuple
                     if value[:1] == b"\1" and (
                         body := verify_checksum(b"%d" % (after + 1), b"".join(pieces))
                     ):
-                        after = after + 1
+                        after += 1
                         pieces = []
                         yield _CHANGES.decode(body)
         if after < head:
@@ -192,8 +192,8 @@ def merge_journal_into_records(etcd: EtcdClient, term_revision: int) -> bool:
     latest: dict[bytes, bytes | None] = {}
     for changes in read_commits(etcd, view, number):
         latest.update(changes)
-        number = number + 1
-        size = size + sum([len(value or key) for key, value in changes])
+        number += 1
+        size += sum([len(value or key) for key, value in changes])
         if size >= 4 * FOLD_BYTES:
             break
     write_records(etcd, guard, latest.items())

@@ -88,11 +88,9 @@ class Journal:
     def _add_entry(self, batch: Batch, entry: bytes) -> None:
         self._changes.update(batch)
         self._changes[_entry_key(self._count)] = None
-        self._count, self._writes, self._bytes = (
-            self._count + 1,
-            self._writes + len(batch),
-            self._bytes + len(entry),
-        )
+        self._count += 1
+        self._writes += len(batch)
+        self._bytes += len(entry)
 
 
 def iter_entries_with_journal_applied(snapshot: Iterable[KeyValue]) -> Iterator[KeyValue]:

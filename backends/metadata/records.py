@@ -98,7 +98,8 @@ def _fold_wanted_copies(record: GroupRecord) -> GroupRecord:
 def _unfold_wanted_copies(record: GroupRecord) -> None:
     group = record.group
     if group.writer < 0:
-        group.wanted_copies, group.writer = -group.writer, SessionId(0)
+        group.wanted_copies = -group.writer
+        group.writer = SessionId(0)
 
 
 _get_packer: Final = cache(Packer)

@@ -104,7 +104,8 @@ class DirectFiles(Files):
                             f"{name} is truncated at byte {offset}: {sum(map(len, queue))} bytes "
                             "are missing"
                         )
-                    offset, queue = offset + count, skip_bytes(queue, count)
+                    offset += count
+                    queue = skip_bytes(queue, count)
             finally:
                 _advise_kernel(fd, os.POSIX_FADV_DONTNEED)
                 os.close(fd)
@@ -145,6 +146,6 @@ class DirectFiles(Files):
                 count = 0
             if not count:
                 break
-            offset = offset + count
+            offset += count
             queue = skip_bytes(queue, count)
         return offset, queue

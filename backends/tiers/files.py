@@ -325,7 +325,7 @@ class Files:
         with translate_os_errors(f"writing {name}"):
             while queue:
                 count = os.pwritev(fd, queue[:IOV_MAX], offset)
-                offset = offset + count
+                offset += count
                 queue = skip_bytes(queue, count)
 
     def sync(self, name: str) -> None:

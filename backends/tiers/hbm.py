@@ -169,10 +169,8 @@ class HbmTier(VolatileTier):
             make_engine = engine or (
                 (lambda: CudaCopyEngine(self.device)) if on_device else CpuCopyEngine
             )
-            self._upload, self._download = (
-                _Direction(make_engine(), self._gpu),
-                _Direction(make_engine(), self._gpu),
-            )
+            self._upload = _Direction(make_engine(), self._gpu)
+            self._download = _Direction(make_engine(), self._gpu)
         except torch.OutOfMemoryError as error:
             raise TierFull(
                 f"cannot allocate {slots * SLOT_BYTES} bytes on {device}: "
@@ -484,8 +482,8 @@ def _split_to_fit_staging_buffer(pieces: Sequence[Piece]) -> Iterator[list[Piece
         while start < end:
             length = min(end - start, free_bytes)
             part.append((start, start + length))
-            start = start + length
-            free_bytes = free_bytes - length
+            start += length
+            free_bytes -= length
             if not free_bytes:
                 yield part
                 part = []

@@ -212,7 +212,9 @@ class SharedStore(FileTier):
         end = layout.file_bytes
         self._files.write(name, end, views := compress_blocks(views))
         for block, view in zip(run, views, strict=True):
-            offsets[block], lengths[block], end = end, len(view), end + len(view)
+            offsets[block] = end
+            lengths[block] = len(view)
+            end += len(view)
         pending.layout = evolve(
             layout, offsets=tuple(offsets), lengths=tuple(lengths), file_bytes=end
         )

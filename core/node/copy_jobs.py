@@ -313,7 +313,7 @@ def request_missing_blocks(ctx: StepContext, job: CopyJob) -> None:
             Read(config.address, job.token, job.source_copy, tuple(blocks), patient=True),
         )
         requested = requested | make_block_mask(tuple(blocks))
-        requested_bytes = requested_bytes + size
+        requested_bytes += size
         tries = job.tries + 1
         missing = missing[len(blocks) :]
     retry_at = ctx.now + config.fetch_timeout_ms

@@ -275,8 +275,8 @@ def _count_slots_that_flush_lacks(ctx: StepContext, queue: list[CopyId]) -> int:
         is_waiting = copy.condition is Condition.VERIFIED and len(copy.places) == 1
         is_waiting &= copy.id not in state.lru[disk.tier] and copy.spec.slots <= largest
         if is_waiting and data < budget:
-            data = data + copy.spec.slots
-            headers = headers + disk.header_slots
+            data += copy.spec.slots
+            headers += disk.header_slots
     lacking = data + headers - disk.header_slots - _count_unoccupied_slots(ctx, disk.tier)
     # The directory counts only data, but its victims free their headers too.
     return max(1, lacking * data // (data + headers)) if data and lacking > 0 else 0

@@ -104,7 +104,9 @@ def update_allowlists(cli: CliContext, change: Callable[[Roles], Roles]) -> str:
             if (
                 stored := update_etcd_allowlist(settings, change, roles if is_site else None)
             ) is not None:
-                in_etcd, roles = True, roles if len(targets) > 1 else stored
+                in_etcd = True
+                if len(targets) <= 1:
+                    roles = stored
             elif is_site:
                 failures[cell] = "it has no allowlist in etcd yet"
         except WorldError as error:

@@ -228,7 +228,7 @@ def _split_into_groups(
             blocks,
         )
         parent = group
-        index = index + 1
+        index += 1
         if len(blocks[-1]) < block_bytes:
             return
 

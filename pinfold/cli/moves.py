@@ -401,7 +401,8 @@ def _wait_while_drain_advances(
                 return awaited.outcome
             copies = _count_copies_left(conn, node, step_ms)
             if copies < left:
-                left, stalled_ms = copies, clock_ms() + stall_ms
+                left = copies
+                stalled_ms = clock_ms() + stall_ms
         except CallFailed as failed:
             if failed.refusal.reason not in ("DeadlineReached", "Unreachable"):
                 raise

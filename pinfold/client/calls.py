@@ -174,7 +174,8 @@ def make_put_request(
         checksum,
     )
     op = PutGroup(spec, sums, data, NodeName(node), tier, request, keep_pin)
-    op.copies, op.run = index(copies), index(run)
+    op.copies = index(copies)
+    op.run = index(run)
     return Request(op, _make_result_type_check(PutDone))
 
 

@@ -124,5 +124,6 @@ def make_put_requests(
     previous = None
     for op in [request.op for request in requests]:
         assert isinstance(op, PutGroup)
-        op.beside, previous = None if op.spec.parent else previous, op.spec.group
+        op.beside = None if op.spec.parent else previous
+        previous = op.spec.group
     return requests

@@ -24,10 +24,8 @@ def bind_caller_cuda_streams(method: F) -> F:
     def capture_cuda_streams(*args: Any, **options: Any) -> Any:
         tensors: list[Any] = []
         if "torch" in sys.modules:
-            args, options = (
-                _collect_tensors(args, tensors),
-                {name: _collect_tensors(value, tensors) for name, value in options.items()},
-            )
+            args = _collect_tensors(args, tensors)
+            options = {name: _collect_tensors(value, tensors) for name, value in options.items()}
         if not tensors:
             return method(*args, **options)
         from pinfold.backends.tensors import CALLER_STREAMS, Streams

@@ -203,7 +203,8 @@ class DirectoryLoop:
         Raise TermEnded or StoreError if the term cannot be persisted. With `even_if_full`, a
         directory with a full store serves queries until the store has space.
         """
-        self.store, self._term_started_ms = store, self.now()
+        self.store = store
+        self._term_started_ms = self.now()
         self._floor = self._identity.floor()
         self._load_state()
         try:

@@ -196,8 +196,8 @@ class FlowControl:
                 if (client, read.token) not in running:
                     size = self.sum_block_bytes(read.copy, read.blocks)
                     held[client] += size
-                    total = total + size
-                    free_reads = free_reads - 1
+                    total += size
+                    free_reads -= 1
                     yield client, read
             if reads:
                 self._reads[client] = reads

@@ -58,10 +58,8 @@ class TenantIsolation:
         self._reported_ms = 0
 
     def update_limits(self, response: HeartbeatSeen) -> None:
-        self.tenant_limits, self.throttle.shares = (
-            {limits.tenant: limits for limits in response.limits},
-            dict(response.shares),
-        )
+        self.tenant_limits = {limits.tenant: limits for limits in response.limits}
+        self.throttle.shares = dict(response.shares)
 
     def take_tenant_read_limit_usage(self, now: int) -> tuple[tuple[str, int, int], ...]:
         """Return `(tenant, demand, delayed requests)` for the next heartbeat, and reset the counts.

@@ -110,7 +110,7 @@ class LeaderWire:
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
         if self._broadcast_from_ms is not None and self._renewal is not None:
             timeout_ms = min(timeout_ms, LEADER_TIMEOUT_MS)
-            (due_ms, renewal) = self._renewal
+            due_ms, renewal = self._renewal
             if self._now_ms() >= due_ms:
                 self._renewal = self._now_ms() + LEADER_TIMEOUT_MS, renewal
                 self._send_to_standbys(renewal)

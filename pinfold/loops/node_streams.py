@@ -197,7 +197,7 @@ class NodeStreams:
 
     def _start_read(self, served: ServedStream) -> None:
         """Pass on the next read, joined with those that continue it in the same slots."""
-        (first, read) = served.reads.popleft()
+        first, read = served.reads.popleft()
         count = 1
         flow = self._flow
         size = flow.sum_block_bytes(read.copy, read.blocks)
@@ -213,7 +213,7 @@ class NodeStreams:
                     break
                 served.reads.popleft()
                 read.blocks = blocks
-                count = count + 1
+                count += 1
                 size += flow.sum_block_bytes(read.copy, other.blocks)
         # A retry gets the same token, with which it keeps its position in a tenant's queue.
         read.client, read.token = served.client, f"{INTERNAL}{count}{INTERNAL}{read.token}"

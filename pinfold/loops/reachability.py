@@ -118,7 +118,7 @@ class LinkDetector:
                 del self._silent[node]
             elif now - silence.probed_ms >= config.node_attempt_ms // PROBES_PER_ATTEMPT:
                 silence.probed_ms = now
-                silence.probes = silence.probes + 1
+                silence.probes += 1
                 wire.send(node, Read(config.client, "probe", NO_COPY, ()))
         for node in state.flights:
             self.on_request(node, now)

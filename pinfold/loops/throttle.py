@@ -78,7 +78,8 @@ class Throttle:
         """
         bucket = self.buckets.setdefault(tenant, _TokenBucket(limits, now))
         if bucket.limits != limits:
-            bucket.limits, bucket.credit = limits, max(0, bucket.credit)
+            bucket.limits = limits
+            bucket.credit = max(0, bucket.credit)
         self._refill_bucket(tenant, bucket, now)
         if bucket.credit > 0 and not bucket.queue:
             self._charge_request(tenant, bucket, message)

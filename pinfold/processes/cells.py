@@ -35,7 +35,8 @@ class LocalCells:
             self.data = Path(
                 options.data or stack.enter_context(tempfile.TemporaryDirectory(prefix="pinfold-"))
             ).absolute()
-            self.config_file, self.keys_folder = self.data / CONFIG_NAME, self.data / "keys"
+            self.config_file = self.data / CONFIG_NAME
+            self.keys_folder = self.data / "keys"
             host, _, port = options.endpoint.rpartition(":")
             for index in range(self._count):
                 name = f"c{index + 1}"

@@ -460,10 +460,9 @@ class ElectedDirectory:
                 f"{error}, but {data} has one: run `pinfold move-metadata --to etcd`"
             ) from None
         except StoreError as error:
-            self._is_warm, self._store = (
-                False,
-                None if isinstance(error, StoreFenced) else self._store,
-            )
+            self._is_warm = False
+            if isinstance(error, StoreFenced):
+                self._store = None
             raise
         self._is_warm = self._has_keys and started_s >= self._eligible_s
         self._synced_s = started_s

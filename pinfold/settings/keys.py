@@ -177,7 +177,8 @@ def read_allowlist(file: Path) -> dict[str, str]:
         try:
             if len(fields) != 2:
                 raise ValueError(f"found {len(fields)} words")
-            key, role = fields[0], parse_role(fields[1])
+            key = fields[0]
+            role = parse_role(fields[1])
             if roles.get(key, role) != role:
                 raise ValueError(f"the key already has the role {roles[key]}")
             decode_key(key)

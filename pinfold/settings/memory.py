@@ -25,10 +25,8 @@ def read_cgroup_limit() -> int | None:
     with suppress(OSError):
         for line in (ROOT / "proc/self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
-            name, cgroup = (
-                "memory.limit_in_bytes" if controllers else "memory.max",
-                Path(path.lstrip("/")),
-            )
+            name = "memory.limit_in_bytes" if controllers else "memory.max"
+            cgroup = Path(path.lstrip("/"))
             for level in (cgroup, *cgroup.parents):
                 # Skip this level if the file is missing (not the memory controller) or contains
                 # "max" (no limit).

@@ -64,7 +64,8 @@ def list_writable_files() -> dict[tuple[int, int], bool]:
     files = {}
     for descriptor in [int(path.name) for path in Path("/proc/self/fd").glob("*")]:
         with suppress(OSError):
-            flags, status = fcntl.fcntl(descriptor, fcntl.F_GETFL), os.fstat(descriptor)
+            flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+            status = os.fstat(descriptor)
             if stat.S_ISREG(status.st_mode) and flags & os.O_ACCMODE != os.O_RDONLY:
                 files[descriptor, status.st_ino] = bool(flags & os.O_DSYNC)
     return files

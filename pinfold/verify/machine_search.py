@@ -108,7 +108,7 @@ class MachineSearch:
         for number, state in enumerate(states):
             known = len(states)
             if number == level_end:
-                depth = depth + 1
+                depth += 1
                 level_end = known
             if depth >= DEPTH_MAX or known > problem.states_max:
                 limit = f"depth {depth}" if depth >= DEPTH_MAX else f"{problem.states_max} states"

@@ -151,7 +151,7 @@ class OpenLoopLoad(ReplayingClient):
                 raise WorldError(f"ANSWER-1: {len(in_flight)} calls did not return")
             time.sleep(1 / CALLS_PER_S)
             for future in [future for future in in_flight if future.done()]:
-                (step, node, op, is_scored) = in_flight.pop(future)
+                step, node, op, is_scored = in_flight.pop(future)
                 outcome = future.result()
                 self._record_result(op, outcome)
                 if step == "move" and isinstance(outcome.value, PutDone):

@@ -82,7 +82,8 @@ class _Cache:
         for chunk in chunks:
             insort(self.runs_of.setdefault(chunk, []), run, key=lambda each: len(each.chunks))
         self.children[parent] = self.children.get(parent, 0) + 1
-        self.size, self.clock = self.size + len(chunks), self.clock + len(chunks)
+        self.size += len(chunks)
+        self.clock += len(chunks)
         return run
 
     def hit_run(self, run: _Run, last: GroupId, now: int, *, branches: bool) -> _Run:
@@ -118,7 +119,7 @@ class _Cache:
             *_, entry, run = heappop(self.leaves)
             if entry != run.entry or not self.is_leaf(run):
                 continue
-            self.size = self.size - len(run.chunks)
+            self.size -= len(run.chunks)
             parent = run.stats.parent
             for chunk in run.chunks:
                 self.runs_of[chunk].remove(run)
@@ -154,7 +155,7 @@ def simulate_prefix_hit_lengths(
             if policy == ADAPTIVE
             else [(0, count + 1) for count in counts]
         )
-        touches = touches + len(chain)
+        touches += len(chain)
         clock = cache.clock
         start = 0
         used = []
@@ -170,7 +171,7 @@ def simulate_prefix_hit_lengths(
                     cache.add_run(chain[start:end], chain[start - 1] if start else None, now)
                 )
             stats = used[-1].stats
-            (bonus, count) = values[end - 1]
+            bonus, count = values[end - 1]
             start = end
             stats.last_touch = touches - end + 1
             stats.last_access_ms = now

@@ -167,7 +167,7 @@ class FaultInjector:
     def _iter_due_faults(self) -> Iterator[tuple[str, FaultStep]]:
         """Yield each fault when its request count is reached, until the run ends."""
         start_counts = self.schedule.start_counts
-        (first, second) = self.schedule.victims
+        first, second = self.schedule.victims
         down_requests = max(1, (start_counts[1] - start_counts[0]) // 4)
         steps = (
             lambda: self._crash_node(first, down_requests),

@@ -353,7 +353,8 @@ def validate_random_traces(
     if verdict.violated:
         details = verdict.text[verdict.text.index("Error:") :][:6000]
         result.differences.append(f"a recorded trace violates {verdict.violated}:\n{details}")
-    result.traces, result.events = len(batch), sum(len(events) for events in batch)
+    result.traces = len(batch)
+    result.events = sum(len(events) for events in batch)
     result.accepted = len(accepted - {len(batch)})
     for index in sorted(accepted - {len(batch)}):
         for event in batch[index]:

@@ -131,7 +131,8 @@ def test_large_object_is_disk_staged_and_read_in_parallel(bucket_url, monkeypatc
                 barrier.wait()
             return getattr(real, name)
 
-    store._objects._s3, memory = CountingBucket(), MemoryTier()
+    store._objects._s3 = CountingBucket()
+    memory = MemoryTier()
     source = Instance(sample.copy, pinfold.Tier.REMOTE_SSD, (), "cold")
     TierSet({sample.instance.tier: memory}, {"cold": store}).run(
         CloneInstance(1, source, sample.instance, sample.spec, sample.manifest)

@@ -204,7 +204,9 @@ def test_stalled_client_thread_raises_in_the_caller(
     harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loop, "GRACE_MS", 50)
-    harness.wire.silent, stalled, stuck = True, threading.Event(), threading.Event()
+    harness.wire.silent = True
+    stalled = threading.Event()
+    stuck = threading.Event()
     monkeypatch.setattr(
         harness.wire, "poll", lambda _: stalled.set() or (stuck.wait(WAIT_S) and [])
     )

@@ -262,8 +262,8 @@ def test_killing_a_reader_or_node_never_yields_wrong_bytes() -> None:
             return process, process.stdout.readline
 
         cache.put_cache(key, blocks)
-        (victim, read_victim_line) = start_reader()
-        (survivor, read_survivor_line) = start_reader()
+        victim, read_victim_line = start_reader()
+        survivor, read_survivor_line = start_reader()
         assert (read_victim_line(), read_survivor_line()) == ("reads\n", "reads\n")
         victim.kill()
         cache.evict_cache(key)

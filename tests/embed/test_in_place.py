@@ -92,7 +92,7 @@ def test_view_of_a_chunk_in_a_run_has_only_its_blocks(start):
 
 @pytest.mark.parametrize("size", [1_024, 3 * PAGE])
 def test_blocks_of_one_size_stay_pages_under_eviction(start, size):
-    (cache, node) = start(pool := bytearray(50 * PAGE + 7))
+    cache, node = start(pool := bytearray(50 * PAGE + 7))
     rng = random.Random(1)
     for number in range(40):
         blocks = [rng.randbytes(size) for _ in range(rng.randint(1, 4))]

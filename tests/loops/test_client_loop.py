@@ -188,7 +188,8 @@ def test_submit_cancel_and_stop_wake_a_waiting_loop() -> None:
 
 def test_call_to_silent_cluster_fails_exactly_at_deadline() -> None:
     harness = ClientHarness()
-    harness.silent, started_ms = True, harness.now
+    harness.silent = True
+    started_ms = harness.now
     with pytest.raises(CallFailed, match="DeadlineReached"):
         harness.run_until_done(harness.loop.submit(Do(commands.Ref(GROUP)), 700))
     assert harness.now == started_ms + 700

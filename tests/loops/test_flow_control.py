@@ -46,8 +46,8 @@ def test_client_waits_for_busy_node_but_not_hung_node(server, client, node_machi
     failed = 0
     for now in range(0, 4_900, 250):
         for ready in [machine.step(event, now) for event in (*events, Tick())]:
-            sent = sent + len(ready.send)
-            failed = failed + len(ready.reply)
+            sent += len(ready.send)
+            failed += len(ready.reply)
             for send in ready.send:
                 flow_control.enqueue_read(client.name, send.message)
         flow_control.has_io_progress = disk_works

@@ -68,7 +68,7 @@ class World(SteppedHost):
             elif self.changes in self.moments:
                 self.release()
             self.seen = seen
-            self.changes = self.changes + 1
+            self.changes += 1
 
     def open(self):
         try:
@@ -191,7 +191,7 @@ def explore(is_writer, depth, *, varies_moments):
                 raise
             if varies_moments and len(moments) < 2 and "refused" not in world.outcomes:
                 pending += [(*moments, n) for n in range(max(moments, default=-1) + 1, changes)]
-            runs = runs + 1
+            runs += 1
             outcomes = outcomes | world.outcomes
     print(f"{runs} runs")
     return outcomes

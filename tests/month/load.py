@@ -38,7 +38,8 @@ class Load:
         """Groups whose put is running or has failed, and so has promised no copies."""
         self._recent = deque(maxlen=200)
         self._numbers = count()
-        self._stop, self._thread = Event(), Thread(target=self._run, daemon=True)
+        self._stop = Event()
+        self._thread = Thread(target=self._run, daemon=True)
         for key in self.held:
             self.held[key] = cache.ref(self.put(key)).hold
 
@@ -59,7 +60,9 @@ class Load:
         self.check_holds()
         self.held = {key: cache.ref(key).hold for key in self.held}
         self.cache.close()
-        self.cache, self._stop, self._thread = cache, Event(), Thread(target=self._run, daemon=True)
+        self.cache = cache
+        self._stop = Event()
+        self._thread = Thread(target=self._run, daemon=True)
         self.start()
 
     def check_holds(self):

@@ -121,7 +121,8 @@ class Campaign:
             try:
                 self._changes[mutant.key] = locate_change(ROOT / mutant.module, mutant.source)
             except SyntaxError as error:
-                saved.outcome, saved.detail = CRASHED, f"SyntaxError: {error}"
+                saved.outcome = CRASHED
+                saved.detail = f"SyntaxError: {error}"
         shuffled = sorted(self.inputs, key=lambda name: blake2b(name.encode()).digest())
         for number in range(ROUNDS):
             if live := self._list_live(mutants):
@@ -286,7 +287,9 @@ class Campaign:
         verdict = self.verdicts[done.key.key]
         for message in done.messages:
             if isinstance(message, dict):
-                verdict.outcome, verdict.by, verdict.detail = CRASHED, "import", message["error"]
+                verdict.outcome = CRASHED
+                verdict.by = "import"
+                verdict.detail = message["error"]
                 return
             name, outcome, detail, verdict.tried[name] = message
             trace = self.traces.get(name)

@@ -168,12 +168,12 @@ class _MutationCollector(cst.CSTVisitor):
         """Mutate default values as import-time code, because Python evaluates them at import."""
         function = self._function
         self._function = IMPORT_TIME
-        self._depth = self._depth + 1
+        self._depth += 1
         for parameter in (*node.params, *node.kwonly_params):
             if parameter.default is not None:
                 parameter.default.visit(self)
         self._function = function
-        self._depth = self._depth - 1
+        self._depth -= 1
 
     def _apply_operators(self, node: cst.CSTNode) -> None:
         for kind, operator in OPERATORS:

@@ -29,13 +29,14 @@ def _build() -> tuple[DirectoryHarness, dict[str, CopyId]]:
         world.advance(600)
         world.report_freed(source)
     ids["load_source"], ids["loading"] = ids["loading"], world.start_move("loading", N2)
-    ids["owner"], ids["replica"] = world.put("owner"), world.add_replica("owner")
-    ids["move_source"], ids["moving"] = world.put("moving"), world.start_move("moving")
-    ids["spill_source"], ids["spilling"] = (
-        world.put("spilling"),
-        world.start_move("spilling", STORE),
-    )
-    ids["writing"], ids["freeing"] = world.create("writing").copy, world.put("freeing")
+    ids["owner"] = world.put("owner")
+    ids["replica"] = world.add_replica("owner")
+    ids["move_source"] = world.put("moving")
+    ids["moving"] = world.start_move("moving")
+    ids["spill_source"] = world.put("spilling")
+    ids["spilling"] = world.start_move("spilling", STORE)
+    ids["writing"] = world.create("writing").copy
+    ids["freeing"] = world.put("freeing")
     world.execute(commands.Evict(group_id_of("freeing")))
     world.advance(600)
     return world, ids

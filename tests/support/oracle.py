@@ -315,7 +315,9 @@ class Oracle:
         The refusal is "" if the event is allowed, and "no row" if the table has no transition for
         it.
         """
-        self.outcomes, self.next_state, self.refusal = outcomes, next_state.name, ""
+        self.outcomes = outcomes
+        self.next_state = next_state.name
+        self.refusal = ""
         self.machine.set_state(state.name)
         try:
             triggered = self.trigger(format_trigger_name(event, role))  # type: ignore[attr-defined]

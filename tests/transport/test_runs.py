@@ -48,7 +48,8 @@ def send_batch(client, server, writes, shared=(), regions=(), descriptors=(), si
     send = partial(socket.send_fds, fds=descriptors) if descriptors else socket.socket.sendmsg
     send(pipe.socket, [len(header).to_bytes(4)])
     blocks = [block for each in writes if each.token not in shared for block in each.data]
-    pipe._unsent_parts, pipe.unsent = [header, *blocks], sum(map(len, blocks), len(header))
+    pipe._unsent_parts = [header, *blocks]
+    pipe.unsent = sum(map(len, blocks), len(header))
     client._flush_link(*client._links[server.address])
 
 

@@ -46,8 +46,8 @@ def test_proxied_address_uses_no_direct_socket(wires: Callable[..., Any]) -> Non
     client.send(server.address, make_node_stat_request(1))
     other.send(proxy_address, make_node_stat_request(2))
     poll_until(client, other, server, until=make_message_count_condition(2))
-    (direct_link, _) = client._links[server.address]
-    (proxied_link, _) = other._links[Peer(proxy_address)]
+    direct_link, _ = client._links[server.address]
+    proxied_link, _ = other._links[Peer(proxy_address)]
     assert direct_link.direct is not None
     assert proxied_link.direct is None
 

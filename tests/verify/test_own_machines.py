@@ -71,7 +71,7 @@ def test_bug_in_documented_two_phase_commit_is_found(folder, capsys):
 
 def test_lock_of_lesson_8_fails_as_shown_until_it_is_fenced(folder, capsys):
     lesson = LESSONS[8]
-    (source, _) = read_blocks("8_lock.md", "python")
+    source, _ = read_blocks("8_lock.md", "python")
     fenced = source.replace(lesson.wrong, lesson.right)
     assert (package_folder() / lesson.file).read_text().endswith(fenced)
     (folder / "lock.py").write_text(source)
@@ -83,7 +83,7 @@ def test_lock_of_lesson_8_fails_as_shown_until_it_is_fenced(folder, capsys):
 
 def test_lesson_8_finds_its_deadlock_and_its_lost_goal(folder, capsys):
     lesson = LESSONS[8]
-    (source, options) = read_blocks("8_lock.md", "python")
+    source, options = read_blocks("8_lock.md", "python")
     source = source.replace(lesson.wrong, lesson.right) + options
     stuck = source.replace('machine.add_transition("the lease expires", "held", "free")', "")
     spinning = stuck + 'machine.add_transition("b retries", "held", None)'

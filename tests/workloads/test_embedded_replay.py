@@ -138,7 +138,8 @@ class PolicyCache(NaiveCache):
 
     def touch(self, key: Prefix, parent: Prefix | None, pinned: set[Prefix]) -> None:
         if key not in self.entries:
-            self.uses[key], self.created_at[key] = 0, self.now
+            self.uses[key] = 0
+            self.created_at[key] = self.now
         self.uses[key] += 1
         super().touch(key, parent, pinned)
 

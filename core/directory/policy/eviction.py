@@ -220,8 +220,8 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
                 break
             if not (freed := _drop_victim(ctx, rank, location)):
                 break
-        excess = excess - freed
-        missing = missing - freed
+        excess -= freed
+        missing -= freed
         if excess <= 0:
             break
     return True
@@ -250,8 +250,8 @@ def evict_to_fit(ctx: StepContext, node: NodeName, slots: int) -> None:
         # Only after progress, because background work that waits for space calls this every tick.
         ctx.state.evicting_to_low[node] = True
         ctx.request_tick(ctx.now)
-        excess = excess - freed
-        missing = missing - freed
+        excess -= freed
+        missing -= freed
         if excess <= 0:
             break
 
@@ -364,7 +364,8 @@ def _evict_victim(ctx: StepContext, group: Group, location: NodeName) -> bool:
         is not None
     ):
         return False
-    group, retiring = ctx.state.groups[group.id], find_copy(ctx.state.copies[group.id], replica.id)
+    group = ctx.state.groups[group.id]
+    retiring = find_copy(ctx.state.copies[group.id], replica.id)
     assert retiring is not None
     try_transition(ctx, group, On.DUE, retiring, gather_transition_inputs(ctx, group, retiring))
     ctx.increment_counter("replicas_given_up")

@@ -192,7 +192,7 @@ class ReuseModel(UpdatedInPlace):
         self.shadow_max = capacity // self.sampling
         if length < max(PERIOD_MIN, capacity // PERIODS_PER_TURNOVER):
             return
-        self.period = self.period + 1
+        self.period += 1
         self.period_began = clock
         self.periods_weight = DECAY * (self.periods_weight + length / self.sampling)
         self.hits = DECAY * self.hits

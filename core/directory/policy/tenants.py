@@ -194,6 +194,7 @@ def compute_node_share_of_read_limits(
         for served, name in enumerate(sorted(by_node, key=by_node.__getitem__)):
             share = min(by_node[name], remaining // (len(by_node) - served))
             remaining -= share
-            node_share = share if name == node else node_share
+            if name == node:
+                node_share = share
         shares.append((tenant, node_share + remaining // nodes))
     return tuple(shares)

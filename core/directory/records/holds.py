@@ -98,7 +98,7 @@ def decrement_hold_counts(
 def find_prefix_pin_record(ctx: StepContext, pin_id: HoldId) -> Hold | None:
     """Return the `PinPrefix` record that contains or contained the pin with this ID, or None."""
     holds = ctx.state.holds
-    (session, sequence, ordinal) = pin_id
+    session, sequence, ordinal = pin_id
     # Callers usually pass the first pin's ID.
     record = holds.get(HoldId(session, sequence, ~ordinal))
     if record is not None:

@@ -339,7 +339,9 @@ def retire_or_free_outdated_copy(
 def commit_verified_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Make the writer's verified copy authoritative. This is the only way from WRITING to LOCAL."""
     after = with_new_version(group)
-    after.state, after.epoch, after.manifest = LOCAL, facts.revision, facts.manifest
+    after.state = LOCAL
+    after.epoch = facts.revision
+    after.manifest = facts.manifest
     after.target = after.source = NO_COPY
     after.reason = REASON_NONE
     after.cause = CAUSE_CALLER
@@ -375,7 +377,8 @@ def demote_authoritative_copy(
 def set_wanted_copies(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     after = with_new_version(group)
     # Older releases can read the number only from a record without a writer (see `RecordCodec`).
-    after.wanted_copies, after.writer = facts.wanted_copies, SessionId(0)
+    after.wanted_copies = facts.wanted_copies
+    after.writer = SessionId(0)
     return after, copy
 
 

@@ -60,10 +60,8 @@ def merge_status(cells: Mapping[str, answers.StatusReport | None]) -> FleetStatu
     totals["trouble"] = "; ".join(
         f"cell {name}: {trouble}" for name, trouble in troubles.items() if trouble
     )
-    totals["counters"], totals["clock_ms"] = (
-        tuple(sorted(counters.items())),
-        max(item.clock_ms for item in reports.values()),
-    )
+    totals["counters"] = tuple(sorted(counters.items()))
+    totals["clock_ms"] = max(item.clock_ms for item in reports.values())
     totals["holders"] = tuple(sorted(totals["holders"], key=lambda holder: -holder.oldest_ms))
     totals["hottest"] = tuple(sorted(totals["hottest"], key=lambda chain: -chain.bytes_per_s)[:10])
     totals["limits"] = tuple(

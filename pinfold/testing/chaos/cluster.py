@@ -296,7 +296,8 @@ class ChaosCluster(LocalCluster):
         if member.name not in self._spawned:
             super()._spawn(member)
             return
-        member.paused, environment = False, self.environment(member.name)
+        member.paused = False
+        environment = self.environment(member.name)
         with member.log_file.open("ab") as log:
             member.process = subprocess.Popen(
                 member.arguments,

@@ -245,11 +245,9 @@ def _search_breadth_first(
             if not has_successor:
                 reason = world.why_not_quiescent(state)
                 if reason:
-                    result.outcome, result.what, result.invariant = (
-                        CheckOutcome.DEADLOCK,
-                        f"no step is enabled: {reason}",
-                        "LIVE-1",
-                    )
+                    result.outcome = CheckOutcome.DEADLOCK
+                    result.what = f"no step is enabled: {reason}"
+                    result.invariant = "LIVE-1"
                     _record_path(world, graph, result, index)
                     return
             index += 1

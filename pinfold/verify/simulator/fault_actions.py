@@ -322,7 +322,8 @@ def slow_store(run: Run, flag: int, length: int) -> None:
     """Slow down the shared store temporarily, or with `flag`, make it hang."""
     world = run.world
     run.count("stores slow or hung")
-    world.store_ms, world.store_hung_until = SLOW_MS, world.now + flag * FAULT_DURATIONS_MS[length]
+    world.store_ms = SLOW_MS
+    world.store_hung_until = world.now + flag * FAULT_DURATIONS_MS[length]
     _schedule_recovery(run, length, lambda: setattr(world, "store_ms", 0))
 
 

@@ -238,7 +238,8 @@ class SimEraser:
             self.erased = revision
 
         if revision > self.erased == self._requested:
-            self._requested, doomed = revision, [(tier, dict(tier.freed)) for tier in self._tiers]
+            self._requested = revision
+            doomed = [(tier, dict(tier.freed)) for tier in self._tiers]
             self._schedule(erase)
 
 

@@ -264,7 +264,8 @@ class Run:
         self.start()
         for process in clients:
             successor = world.members[process.address]
-            successor.clock, successor.machine.state = process.clock, process.machine.state
+            successor.clock = process.clock
+            successor.machine.state = process.machine.state
             for hold, each in held[process.address].items():
                 if hold in process.machine.state.lost_holds:
                     self.held[process.address][hold] = evolve(each, route=None, releasing=True)

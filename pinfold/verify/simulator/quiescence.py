@@ -205,7 +205,7 @@ def check_pinned_copies_readable(run: Run) -> None:
 
     def poll_reads(run: Run) -> list[str]:
         for hold in [hold for hold in reads if hold in outcomes]:
-            (client, held) = reads.pop(hold)
+            client, held = reads.pop(hold)
             outcome = outcomes.pop(hold)
             if isinstance(outcome, Done) or not _should_be_readable(run.directory_state, run, held):
                 continue

@@ -82,7 +82,8 @@ class RecoveryDrill(Walker):
         alone = [g.spec for g in self.state.groups.values() if g.spec.chunks[0] not in in_runs]
         specs = [rng.pick([SPECS[0], *alone]) for _ in NODES]
         for at in range(1, 7):
-            spec, new = rng.pick([*specs, evolve(SPECS[-1], ttl_ms=9_000)]), bytes([at])
+            spec = rng.pick([*specs, evolve(SPECS[-1], ttl_ms=9_000)])
+            new = bytes([at])
             key = CopyId(0, self.state.meta.revision + at, rng.mostly(0, 2))
             write(
                 rng.pick([*self.files]), key, spec, rng.pick((new, contents.get(spec.group, new)))

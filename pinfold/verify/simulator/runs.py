@@ -44,7 +44,9 @@ def put_runs(run: Run, client: int, dice: int) -> None:
         "copies": rng.mostly(1, 2),
         "run": rng.pick((2, 3, 6)),
     }
-    was_paused, process.paused, is_new = process.paused, True, rng.random_below(2)
+    was_paused = process.paused
+    process.paused = True
+    is_new = rng.random_below(2)
     for spec in _pick_stretch(rng):
         op = run.add_new_content(PutGroup(spec, (), **options), None if is_new else 0)
         run.submit_call(process.address, op, 1_500)

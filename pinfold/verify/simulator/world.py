@@ -384,7 +384,8 @@ class World(Cluster):
     def pause(self, process: SimProcess) -> None:
         """Pause a process. Messages to it are queued."""
         self.counts.increment("pauses")
-        process.paused, process.paused_at = True, self.now
+        process.paused = True
+        process.paused_at = self.now
 
     def after(self, ms: int, what: Callable[[], object], *, surely: bool = False) -> None:
         """Schedule the callback `what` to run in `ms`, typically to end a fault.
@@ -400,7 +401,7 @@ class World(Cluster):
         ):
             busy = True
             self.scheduled.remove(entry)
-            _, _, run_action = entry
+            _, _, run_action, _ = entry
             run_action()
         while (delivery := self.wire.deliver_next(self.now)) is not None:
             busy = True

@@ -64,7 +64,8 @@ def test_leader_resignation_hands_over_immediately(candidates):
 
 
 def test_standby_that_reaches_more_nodes_gets_a_bounded_head_start(candidates):
-    candidates.now, better = 1, election.Election(candidates.etcd, "c", LEASE)
+    candidates.now = 1
+    better = election.Election(candidates.etcd, "c", LEASE)
     better.step(candidate=True, lag_ms=7, nodes=frozenset({"n1"}))
     candidates.a.step(candidate=False)
     assert not run_election_step(candidates.b)

@@ -423,7 +423,8 @@ def test_stale_copy_is_rejected_while_other_thread_updates_route_cache(
     old = CopyId(0, 5, 0)
     moved = answers.MoveAccepted(PUT_GROUP, CopyId(0, 12, 0), 12, False, 12)
     harness = ClientHarness()
-    harness.client.state.routes, harness.client.state.left = ObservedDict(), ObservedDict()
+    harness.client.state.routes = ObservedDict()
+    harness.client.state.left = ObservedDict()
     harness.call("q", Ask(commands.Locate(Peer(""), "", (PUT_GROUP,))))
     harness.answer_query(
         harness.take_message(commands.Locate).token,

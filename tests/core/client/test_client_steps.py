@@ -337,7 +337,7 @@ def test_redirected_get_fails_in_same_step_if_node_is_down_too() -> None:
 def test_outdated_response_is_requested_again(owner, slot, answer, stamp, is_old) -> None:
     ctx = make_context()
     state = ctx.state
-    (term, revision) = stamp
+    term, revision = stamp
     state.term = 3
     state.revision = 8
     add_call(ctx, ASK)

@@ -242,7 +242,9 @@ def test_ended_session_notifies_every_call_that_depends_on_it() -> None:
 def test_replaced_cluster_leaves_nothing_of_old_one() -> None:
     ctx = make_context()
     state = ctx.state
-    state.term, state.revision, state.lost_holds = 3, 9, (OLD_HOLD, HoldId(3, 2, 0))
+    state.term = 3
+    state.revision = 9
+    state.lost_holds = (OLD_HOLD, HoldId(3, 2, 0))
     add_call(ctx, PUT, hold=add_hold(ctx), writing=NODE, copy=COPY)
     queue_command(ctx, add_call(ctx, Do(UNPIN), "d").call, "do", UNPIN)
     open_breaker(ctx, DIRECTORY)

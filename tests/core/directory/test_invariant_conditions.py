@@ -457,7 +457,8 @@ def test_only_live_groups_that_lack_promised_copies_are_listed(
 )
 def test_leases_are_tracked_from_the_start(fields: dict[str, Any], expected: str) -> None:
     state = make_state()
-    state.last_now, state.sessions = 0, {1: Session(1, "", CLIENT, "open", 100)}
+    state.last_now = 0
+    state.sessions = {1: Session(1, "", CLIENT, "open", 100)}
     state.nodes = {N1: make_node(), N2: make_node(N2, alive=False)}
     state.node_leases = {N1: Lease(9)}
     state.node_due = {N1: 9}

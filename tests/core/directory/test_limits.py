@@ -177,8 +177,8 @@ def test_list_look_max_bounds_groups_examined_per_page(filters: dict[str, str]) 
         page = world.run_query(commands.ListGroups(CLIENT, "p", after, **filters))
         after = page.last
         more = page.more
-        pages = pages + 1
-        found = found + len(page.groups)
+        pages += 1
+        found += len(page.groups)
     assert (pages, found) == (3, 0 if filters else 5)
 
 

@@ -291,7 +291,8 @@ def test_node_without_unknown_copies_is_told_the_latest_erasure(has_unknown_copi
 def test_node_is_told_which_of_its_stores_another_node_cannot_read():
     ctx = make_directory({"stores": (STORE, "s2")}, stores=(StoreSpec(STORE, 9),))
     symptoms = tuple(Symptom("store", name, "EIO", unreadable=True) for name in ("s2", "s3"))
-    ctx.state.node_due[N2], ctx.state.links[N2] = NOW, NodeLink(symptoms=symptoms)
+    ctx.state.node_due[N2] = NOW
+    ctx.state.links[N2] = NodeLink(symptoms=symptoms)
     membership.apply_heartbeat(ctx, HEARTBEAT)
     assert ctx.send[0].message == evolve(SEEN, suspects=("s2",))
 
@@ -481,7 +482,9 @@ def test_drain_is_recorded_once_and_restarts_background_work(n1, body, change):
     ctx = make_directory(n1)
     state = ctx.state
     record = evolve(ctx.state.nodes[N1], **change)
-    state.drain_after[N1], state.copies_at[N1], state.marks[N1] = NO_COPY, {1: 1, 2: 2}, Mark("")
+    state.drain_after[N1] = NO_COPY
+    state.copies_at[N1] = {1: 1, 2: 2}
+    state.marks[N1] = Mark("")
     for _ in range(1 if body.forget else 2):
         assert membership.handle_drain(ctx, body) == DrainAccepted(N1, 2, 51)
     assert (state.nodes[N1], ctx.persist) == (record, [(effects.NODES, N1, record)])

@@ -54,7 +54,8 @@ def test_sample_is_eight_consecutive_nodes(number: int) -> None:
 
 def test_large_cluster_considers_a_sample_and_related_nodes() -> None:
     d = StagedDirectory(*MANY)
-    d.state.placed, d.state.used = 3, dict.fromkeys(MANY, 9)
+    d.state.placed = 3
+    d.state.used = dict.fromkeys(MANY, 9)
     sample = placement._sample_nodes(MANY, 5)
     outside = [name for name in MANY if name not in sample]
     d.state.used.update({sample[3]: 8, outside[0]: 0, outside[1]: 7})

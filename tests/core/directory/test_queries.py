@@ -342,11 +342,9 @@ def test_explain_agrees_with_real_command(scenario: str) -> None:
     for number in range(len(make_command_bodies(world))):
         trial = DirectoryHarness.__new__(DirectoryHarness)
         trial.__dict__.update(world.__dict__)
-        trial.directory, trial.store, trial.sequences = (
-            world.directory.copy(),
-            world.store.copy(),
-            dict(world.sequences),
-        )
+        trial.directory = world.directory.copy()
+        trial.store = world.store.copy()
+        trial.sequences = dict(world.sequences)
         body = make_command_bodies(world)[number]
         explained = query_explanation_of_command(trial, body)
         answer = trial.execute(body)

@@ -88,7 +88,8 @@ def test_copy_limit_counts_once_half_is_used(
     add_node(ctx, N1, copies_max=copies_max)
     ctx.state.links[N1] = NodeLink(tiers=(TierFill(Tier.DRAM, 100, short=short),))
     for location in (N1, STORE):
-        ctx.state.used[location], ctx.state.copies_at[location] = 10, dict.fromkeys(range(3))
+        ctx.state.used[location] = 10
+        ctx.state.copies_at[location] = dict.fromkeys(range(3))
         assert capacity.effective_capacity(ctx, location, slots) == limit
     assert capacity.effective_capacity(ctx, N2) == 0
 
@@ -436,7 +437,7 @@ def test_transition_inputs_sum_up_copies_and_holds(failures: int, backoff_ms: in
     d.change_copy("a", 1, absent=True)
     d.change_group("a", failures=failures)
     ctx = d.context()
-    (owner, _, last) = d.state.copies[a]
+    owner, _, last = d.state.copies[a]
     assert ledger.gather_transition_inputs(ctx, d.get_group("a"), owner) == ledger.Facts(
         ctx.revision + 1,
         NOW,

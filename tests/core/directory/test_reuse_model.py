@@ -51,7 +51,8 @@ def test_repeated_request_is_a_hit_even_if_nothing_is_cached():
     model = ReuseModel(hits=1, squares=2, period=1)
     for chunk in (A, B, C, D):
         model.observe_request([chunk], [0])
-    model.period, model.classes[FIRST_SEEN].open = 3, by_age(0, 0, 4)
+    model.period = 3
+    model.classes[FIRST_SEEN].open = by_age(0, 0, 4)
     assert model.observe_request([E, A, B, C], [0, 0, 5, 0]) == [(0, 6), (0, 6), (0, 6), (0, 2)]
     assert (model.hits, model.squares) == (1 + 3, 2 + 9)
     assert model.classes[FIRST_SEEN] == ClassObservations(

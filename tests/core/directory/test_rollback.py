@@ -93,7 +93,8 @@ def test_last_1000_skipped_ranges_are_kept_and_adjacent_ones_merge(before, after
 @pytest.mark.parametrize(("halted", "regressed"), [("why", ""), ("", "why"), ("why", "older")])
 def test_halted_directory_skips_nothing(halted, regressed):
     state = make_context_at_revision_10().state
-    state.halted, state.marks[SELF_KEY] = halted, Mark("", (), regressed)
+    state.halted = halted
+    state.marks[SELF_KEY] = Mark("", (), regressed)
     assert (rollback.skip_to_revision(state, 20), state.meta.revision) == ([], 10)
     assert state.halted == "why"
 
@@ -103,7 +104,8 @@ def test_halted_directory_skips_nothing(halted, regressed):
 )
 def test_freshly_restored_blank_store_moves_its_restore_forward(restored, groups, is_blank):
     ctx = make_context_at_revision_10()
-    ctx.state.marks, ctx.state.restored = {}, {SELF_KEY: Restored(restored)}
+    ctx.state.marks = {}
+    ctx.state.restored = {SELF_KEY: Restored(restored)}
     for name in groups:
         add_group(ctx, name)
     assert rollback.skip_to_revision(ctx.state, 20) == [

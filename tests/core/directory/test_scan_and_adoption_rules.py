@@ -204,7 +204,7 @@ def test_first_identify_order_creates_the_link():
     ],
 )
 def test_unknown_copy_is_adopted_identified_freed_or_awaited(change, options, outcome, is_complete):
-    (ctx, _) = make_restored_scene()
+    ctx, _ = make_restored_scene()
     entry = evolve(ENTRY, **change)
     to_free, to_identify = adoption.adopt_unknown_copies(ctx, N3, [entry], **options)
     assert (to_free, to_identify) == (

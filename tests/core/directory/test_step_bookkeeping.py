@@ -388,7 +388,8 @@ def test_sought_group_is_lost_once_its_store_is_unreachable_for_long() -> None:
     assert state.unreachable_stores == {}
     d.fail(N1, Part.STORE, STORE, unreadable=True)
     for elapsed, lost in ((0, ""), (4, ""), (5, "a")):
-        ctx.now, state.sought = NOW + elapsed, dict.fromkeys([G, local, d.ids["a"]])
+        ctx.now = NOW + elapsed
+        state.sought = dict.fromkeys([G, local, d.ids["a"]])
         timers._track_unreachable_stores(ctx)
         assert (state.unreachable_stores, d.evicted(), state.sought) == ({STORE: NOW}, lost, {})
     d.change_node(N1, alive=False)

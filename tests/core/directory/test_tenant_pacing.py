@@ -234,7 +234,8 @@ def test_recount_takes_two_batches_per_tick_and_then_requests_eviction() -> None
     order = sorted(d.ids.values())
     ctx = d.context()
     state = d.state
-    state.tenants["t"], state.recounting = TenantLimits("t", quota_bytes=6 * BLOCK), GroupId(b"")
+    state.tenants["t"] = TenantLimits("t", quota_bytes=6 * BLOCK)
+    state.recounting = GroupId(b"")
     for count, after, pressure in ((2, order[1], {}), (3, order[2], {}), (3, None, {"t": 0})):
         quotas.recount_quota_usage_of_next_groups(ctx, state.recounting)
         assert (state.recounting, state.quota_pressure) == (after, pressure)

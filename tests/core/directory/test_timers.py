@@ -59,7 +59,7 @@ def test_directory_stall_or_downtime_expires_no_lease() -> None:
         assert directory.state.meta.clock_ms == initial_ms + starts * config.max_step_ms
         assert len(directory.state.sessions) == starts
         state = Directory.load(store.load())
-        now = now + 10**9
+        now += 10**9
 
 
 def test_directory_clock_stops_while_host_clock_is_behind(world: DirectoryHarness) -> None:

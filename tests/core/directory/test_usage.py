@@ -166,7 +166,8 @@ def test_restart_orders_groups_by_saved_use_or_creation():
     for name, created in zip("ABCD", (1, 4, 3, 2), strict=False):
         group = add_group(ctx, name)
         state.groups[group] = evolve(state.groups[group], created=created)
-    state.last_used, state.meta = {A: 9, B: 1}, evolve(state.meta, clock_ms=77)
+    state.last_used = {A: 9, B: 1}
+    state.meta = evolve(state.meta, clock_ms=77)
     usage.rebuild_access_stats(state)
     assert state.access == {group: (n, 77, 0, n, 0, 0) for n, group in enumerate((D, C, B, A), 1)}
     assert (state.touches, state.placed, state.reuse.period_began) == (4, 4, 4)

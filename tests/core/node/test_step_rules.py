@@ -285,7 +285,8 @@ def test_request_that_succeeds_after_fencing_is_refused(start, completion):
 def test_fenced_node_runs_only_its_release_timers():
     ctx = make_context()
     add_copy(ctx, C1, {DRAM: RELEASING})
-    ctx.state.fenced, ctx.state.release_retries[C1, DRAM] = True, ReleaseRetry(1, 1)
+    ctx.state.fenced = True
+    ctx.state.release_retries[C1, DRAM] = ReleaseRetry(1, 1)
     assert handle(ctx, events.Tick()) == [ReleaseInstance(1, make_instance(C1))]
     assert (ctx.state.started, ctx.state.scrub_at) == (False, 0)
 

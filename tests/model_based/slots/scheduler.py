@@ -61,7 +61,9 @@ class Scheduler:
         if task is self._main:
             return None
         if not self._is_stopped and (options or not until()):
-            task.options, task.until, task.frame = options, until, currentframe()
+            task.options = options
+            task.until = until
+            task.frame = currentframe()
             self._main.turn.release()
             task.turn.acquire()
             task.frame = None
