@@ -157,6 +157,10 @@ class Draw:
             op = self.build(calls.PutGroup, checksums=(), data=(), begun=None)
             put = run.stream_put if kind is calls.BeginGroup else run.submit_call
             put(client, run.add_new_content(op), timeout_ms)
+        elif kind is calls.GetGroup:
+            routes = {route.group: route for route in self.values["route"]}
+            op = self.build(kind, hint=routes.get(SPECS[self.number].group))
+            run.submit_call(client, op, timeout_ms)
         elif kind is not calls.ReadRoute or self.values["route"]:
             op = self.build(kind)
             if kind in QUERIES:
