@@ -1,4 +1,4 @@
-# Start with `make demo` and `make test`. The other targets are for contributors.
+# Start with `make demo` and `make test`. `make help` lists all targets, from the comments that start with ## and ###.
 # Needs only make, git and Python 3.11 or newer; `make PYTHON=python3.12 setup` chooses another Python.
 
 PYTHON ?= python3
@@ -25,9 +25,12 @@ MUTANT_FLAGS ?=
 MUTATION_FLAGS ?=
 FIND_FLAGS ?=
 GPU_FLAGS ?=
+PARTS ?=
 
-.PHONY: setup newest demo soak month alerts test test-extended torch transformers demo-transformers gpu cuda engines format lint types explore swarm check nightly check-full prove spec mutants mutants-full mutation find bench play reference manifests docs release clean
+### Getting started
+.PHONY: setup demo demo-transformers help clean
 
+## Create .venv with all extras except torch, transformers, docs and bench
 setup: $(STAMP)
 
 # Reinstall only when one of these files changes.
@@ -45,7 +48,87 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 $(VENV)/lib || true
 	@touch $@
 
-# Install the latest dependencies in a separate environment, show what changed, and run lint, types and tests.
+## Run a local cluster under faults
+demo: $(STAMP)
+	$(BIN)/pinfold demo $(DEMO_FLAGS)
+
+## Time the README's transformers example with a 900-token prompt
+demo-transformers: transformers
+	$(BIN)/python -m benchmarks.transformers_prefix
+
+## List the targets
+help:
+	@awk '/^### / { print "\n" substr($$0, 5) } /^## / { text = substr($$0, 4) } \
+	  /^[a-z-]+:/ { sub(/:.*/, ""); printf "  %-18s %s\n", $$0, text; text = "" }' Makefile
+
+## Remove environments and build output
+clean:
+	rm -rf .venv .venv-newest build dist *.egg-info .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	rm -rf .cache docs/learn/play/files
+	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+
+### Checking a change
+.PHONY: test test-extended format lint types check
+
+# One worker runs a whole file, so that its fixtures are built once.
+PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist loadfile --no-loadscope-reorder
+
+## Run the product's tests, or the paths in PYTEST_FLAGS
+# tests/suites.py divides the tests between this target and the next.
+test: $(STAMP)
+	$(PYTEST) --suite=product $(PYTEST_FLAGS)
+
+## Run all other tests: the tools', most with real processes, and the long ones
+# SLOW= skips those marked `slow`.
+SLOW := --slow
+test-extended: $(STAMP)
+	$(PYTEST) --suite=extended $(SLOW) $(PYTEST_FLAGS)
+
+## Format the code
+format: $(STAMP)
+	$(BIN)/ruff check --select I --fix .
+	$(BIN)/ruff format .
+
+## Run ruff and import-linter
+lint: $(STAMP)
+	code=0; \
+	$(BIN)/ruff format --check . || code=1; \
+	$(BIN)/ruff check . || code=1; \
+	$(BIN)/lint-imports --no-cache && exit $$code
+
+## Run mypy and pyright
+types: $(STAMP)
+	code=0; \
+	$(BIN)/mypy || code=1; \
+	$(BIN)/pyright --pythonpath $(BIN)/python && exit $$code
+
+## Run everything that CI runs
+check:
+	bash .ci/run
+
+### Releasing
+.PHONY: check-release nightly release newest
+
+## Run all checks for a release, or those in PARTS; resumable (CONTRIBUTING.md)
+check-release:
+	bash .ci/release $(PARTS)
+
+## Run its parts worlds, swarm, mutants, long-tests and cuda
+nightly:
+	bash .ci/release worlds swarm mutants long-tests cuda
+
+## Build the packages in dist/, and test the wheel
+# The test's environment is created as in deploy/Containerfile.
+release: $(STAMP)
+	rm -rf dist build/release
+	$(BIN)/python -c "from setuptools.build_meta import build_sdist, build_wheel; build_sdist('dist'); build_wheel('dist')"
+	mkdir -p build/release
+	cp dist/*.whl constraints.txt build/release
+	sed -n 's|/opt/pinfold|$(CURDIR)/build/release|g; s|^RUN python3|$(PYTHON)|p' deploy/Containerfile | sh -ex
+	cd build/release && bin/pinfold demo --requests 60
+	@ls -l dist
+
+## Test the latest dependencies and engines, and propose a new constraints.txt
 newest:
 	rm -rf .venv-newest
 	$(MAKE) --no-print-directory VENV=.venv-newest CONSTRAINTS= setup .venv-newest/.docs
@@ -54,128 +137,109 @@ newest:
 	  echo "If the checks below pass: cp .venv-newest/constraints.txt constraints.txt, and explain the update in the commit."
 	@$(MAKE) --no-print-directory --keep-going VENV=.venv-newest CONSTRAINTS= lint types test test-extended
 
-demo: $(STAMP)
-	$(BIN)/pinfold demo $(DEMO_FLAGS)
+### Verification (specs/verification.md)
+.PHONY: explore explore-share check-full swarm prove spec mutants mutants-full mutation find
 
-# A 20-minute soak test with default settings and continuous faults (docs/chaos.md). SOAK_FLAGS="--minutes 120 --seed 7"
-soak: $(STAMP)
-	$(BIN)/pinfold soak $(SOAK_FLAGS)
+## Model-check the fast worlds with a coverage floor, and then their mutants
+# QUICK=1 leaves out the coverage, here and in `make swarm`, and the mutants, which `make test-extended` also runs.
+explore: $(STAMP)
+	$(BIN)/pinfold check --all --jobs 2 $(if $(QUICK),,--coverage 92) $(CHECK_FLAGS)
+	$(if $(QUICK),,$(BIN)/pinfold check --all --mutants --jobs 2 $(CHECK_FLAGS))
 
-# A month of routine work on a full site under load (tests/month). Needs etcd, weed and openssl. MONTH_FLAGS="drain keys"
-month: $(STAMP)
-	$(BIN)/python -m tests.month $(MONTH_FLAGS)
-	$(if $(MONTH_FLAGS),,$(BIN)/python -m tests.links)
+## Model-check the share of the fast worlds that follows from the commit
+explore-share: $(STAMP)
+	$(BIN)/python -m tests.support.world_share --jobs 2 $(CHECK_FLAGS)
 
-# Replay the chaos kit's faults through the alerting rules.
-alerts: $(STAMP)
-	$(BIN)/python -m tests.alerts
+## Model-check all worlds, also the deep ones; resumable; updates specs/results.md
+RESULTS_PAGE := specs/results.md
+check-full: $(STAMP)
+	$(BIN)/pinfold check --all --deep $(RESULTS_PAGE:%=--write-results %) $(CHECK_FLAGS)
 
-# One worker runs a whole file, so that its fixtures are built once.
-PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist loadfile --no-loadscope-reorder
+## Simulate random subsets of all features and faults, with a coverage floor
+SWARM_SEEDS := 60..129
+swarm: $(STAMP)
+	$(BIN)/pinfold simulate --profile swarm --seeds $(SWARM_SEEDS) --jobs 2 $(if $(QUICK),,--coverage 95)
 
-# The product's tests, or the paths in PYTEST_FLAGS. tests/suites.py divides the tests between this target and the next.
-test: $(STAMP)
-	$(PYTEST) --suite=product $(PYTEST_FLAGS)
+## Prove that every transition preserves every record-level invariant
+prove: $(STAMP)
+	$(BIN)/python -m proofs.runs
+	$(BIN)/python -m proofs.run $(PROVE_FLAGS)
 
-# All other tests: those of the tools, most of those with real processes, and the long ones. SLOW= skips those marked `slow`.
-SLOW := --slow
-test-extended: $(STAMP)
-	$(PYTEST) --suite=extended $(SLOW) $(PYTEST_FLAGS)
+## Check the TLA+ model, and compare it with the code; needs Java
+# TLC comes from a pinned wheel.
+spec: $(STAMP)
+	$(BIN)/python specs/bind $(SPEC_FLAGS)
 
-# CPU-only torch, for the tensor and HBM tier tests. If pip finds only the multi-gigabyte CUDA build, they are skipped.
+## Apply each listed bug, and require its killer to fail
+mutants: transformers
+	$(BIN)/python -m tests.mutants $(MUTANT_FLAGS)
+
+## The same, and require each killer to pass on the unchanged code
+mutants-full: transformers
+	$(BIN)/python -m tests.mutants --full $(MUTANT_FLAGS)
+
+## Try a sample of automatic mutants; resumable
+# Without flags: against the checkers alone, then against the tests.
+mutation: $(STAMP)
+	@$(if $(MUTATION_FLAGS),,$(BIN)/python -m tests.mutation --checkers --jobs 2)
+	@$(BIN)/python -m tests.mutation $(MUTATION_FLAGS)
+
+## Search pure functions for bugs with symbolic inputs
+find: $(STAMP)
+	$(BIN)/python -m pytest -m nightly tests/core/test_symbolic.py $(FIND_FLAGS)
+
+### Engines and GPUs
+.PHONY: torch transformers engines cuda gpu
+
+## Install CPU-only torch, for the tensor and HBM tier tests
+# If pip finds only the multi-gigabyte CUDA build, they are skipped.
 torch: $(STAMP)
 	@if $(BIN)/python -c 'import torch' 2>/dev/null; then :; \
 	elif $(BIN)/python -m pip install --dry-run --quiet --no-deps --report - torch==2.13.0 2>/dev/null | grep -q '+cpu"'; \
 	then $(PIP) torch==2.13.0; else echo "no CPU build of torch found: tests that need it will be skipped"; fi
 
-# transformers, PEFT and a 270 MB model. PEFT depends on torch, so without this check pip could fetch the CUDA build.
+## Also install transformers, PEFT and a 270 MB model
+# PEFT depends on torch, so without this check pip could fetch the CUDA build.
 transformers: torch
 	@$(BIN)/python -c 'import torch' 2>/dev/null || { echo "Install torch first into $(VENV): PyTorch's installation guide lists the builds." >&2; exit 1; }
 	$(PIP) --no-build-isolation --editable '.[transformers]' transformers==5.27.1 peft==0.22.0
 	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -c "from huggingface_hub import snapshot_download as get; \
 	get('HuggingFaceTB/SmolLM2-135M-Instruct', allow_patterns=['*.json', '*.txt', 'model.safetensors'])"
 
-# The README's example with a 900-token prompt, timed (docs/engines/others.md).
-demo-transformers: transformers
-	$(BIN)/python -m benchmarks.transformers_prefix
-
-# Needs a GPU: compare vLLM with and without pinfold, run the device tests, and print a report (docs/engines/vllm.md).
-gpu:
-	@PYTHON=$(PYTHON) tests/engines/cuda/run_on_gpu $(GPU_FLAGS)
-
-# Test the CUDA builds of PyTorch and vLLM on a stand-in runtime, after `make engines` (1.2 GB more). Needs gcc, but no GPU.
-cuda:
-	tests/engines/cuda/run
-
-# Test real inference engines in a separate environment (4 GB). TORCH_INDEX: a package index with CPU builds of torch.
+## Test real inference engines in a separate environment (4 GB)
+# TORCH_INDEX: a package index with CPU builds of torch.
 engines:
 	PYTHON=$(PYTHON) tests/engines/run
 
-format: $(STAMP)
-	$(BIN)/ruff check --select I --fix .
-	$(BIN)/ruff format .
+## Test the CUDA builds on a stand-in runtime, after `make engines`; needs gcc
+# Installs 1.2 GB more.
+cuda:
+	tests/engines/cuda/run
 
-lint: $(STAMP)
-	$(BIN)/ruff format --check .
-	$(BIN)/ruff check .
-	$(BIN)/lint-imports --no-cache
+## Compare vLLM with and without pinfold on a GPU, and run the device tests
+gpu:
+	@PYTHON=$(PYTHON) tests/engines/cuda/run_on_gpu $(GPU_FLAGS)
 
-types: $(STAMP)
-	$(BIN)/mypy
-	$(BIN)/pyright --pythonpath $(BIN)/python
+### Long runs and benchmarks
+.PHONY: soak month alerts bench
 
-# Model-check the fast configurations with a floor on statement coverage, then check that each detects the mutants that it lists.
-# QUICK=1 leaves out the coverage, here and in `make swarm`, and the mutants, which `make test-extended` also runs.
-explore: $(STAMP)
-	$(BIN)/pinfold check --all --jobs 2 $(if $(QUICK),,--coverage 92) $(CHECK_FLAGS)
-	$(if $(QUICK),,$(BIN)/pinfold check --all --mutants --jobs 2 $(CHECK_FLAGS))
+## Run a cluster under continuous faults for 20 minutes (docs/chaos.md)
+# SOAK_FLAGS="--minutes 120 --seed 7"
+soak: $(STAMP)
+	$(BIN)/pinfold soak $(SOAK_FLAGS)
 
-# Simulate with random subsets of all features and faults, with a floor on statement coverage (specs/simulator.md).
-SWARM_SEEDS := 60..129
-swarm: $(STAMP)
-	$(BIN)/pinfold simulate --profile swarm --seeds $(SWARM_SEEDS) --jobs 2 $(if $(QUICK),,--coverage 95)
+## Run a month of routine work on a site under load; needs etcd, weed and openssl
+# MONTH_FLAGS="drain keys"
+month: $(STAMP)
+	$(BIN)/python -m tests.month $(MONTH_FLAGS)
+	$(if $(MONTH_FLAGS),,$(BIN)/python -m tests.links)
 
-# Everything that CI runs.
-check:
-	bash .ci/run
+## Replay the chaos kit's faults through the alerting rules
+alerts: $(STAMP)
+	$(BIN)/python -m tests.alerts
 
-# What CI leaves out to save time: the floors on statement coverage, the killers on unchanged code, and half of the CUDA cases.
-nightly: explore swarm mutants-full
-	$(BIN)/python -m pytest -m nightly tests/model_based/test_pool_views.py
-	PYTHON=$(PYTHON) tests/engines/run --quick --collect-only -qq  # only installs the engines
-	tests/engines/cuda/run --quick
-
-# Model-check all configurations, including the deep ones. Resumable; updates specs/results.md.
-check-full: $(STAMP)
-	$(BIN)/pinfold check --all --deep --write-results specs/results.md $(CHECK_FLAGS)
-
-# Prove that every transition preserves every record-level invariant, for all sizes (specs/results.md).
-prove: $(STAMP)
-	$(BIN)/python -m proofs.runs
-	$(BIN)/python -m proofs.run $(PROVE_FLAGS)
-
-# Check the TLA+ model with TLC and compare it with the code (specs/tla.md). Needs Java; TLC comes from a pinned wheel.
-spec: $(STAMP)
-	$(BIN)/python specs/bind $(SPEC_FLAGS)
-
-# Apply each listed source edit, and require its killer to fail (specs/mutants.md).
-mutants: transformers
-	$(BIN)/python -m tests.mutants $(MUTANT_FLAGS)
-
-# The same, and require each killer to pass on the unchanged code.
-mutants-full: transformers
-	$(BIN)/python -m tests.mutants --full $(MUTANT_FLAGS)
-
-# Automatic mutation testing (specs/mutation.md). Resumable. Without flags: against the checkers alone, then against the tests.
-mutation: $(STAMP)
-	@$(if $(MUTATION_FLAGS),,$(BIN)/python -m tests.mutation --checkers --jobs 2)
-	@$(BIN)/python -m tests.mutation $(MUTATION_FLAGS)
-
-# Symbolic execution of properties of pure functions (tests/core/test_symbolic.py).
-find: $(STAMP)
-	$(BIN)/python -m pytest -m nightly tests/core/test_symbolic.py $(FIND_FLAGS)
-
-# Interleaved benchmarks against Redis, Mooncake Store and fio: 45 minutes on two idle cores; BENCH_FLAGS="--quick" is shorter.
+## Compare with Redis, Mooncake Store and fio (docs/performance.md)
+# 45 minutes on two idle cores; BENCH_FLAGS="--quick" is shorter.
 bench: $(VENV)/.bench
 	$(BIN)/python -m benchmarks $(BENCH_FLAGS)
 
@@ -183,7 +247,10 @@ $(VENV)/.bench: $(STAMP)
 	$(PIP) --no-build-isolation --editable '.[bench]'
 	@touch $@
 
-# Build the browser playground (docs/learn/play), which runs Python in WebAssembly. Needs node and npm.
+### Documentation and generated files
+.PHONY: play reference manifests docs
+
+## Build the browser playground; needs node and npm
 play: $(STAMP)
 	mkdir -p build/play && cp docs/learn/play/package.json build/play
 	npm install --prefix build/play --no-package-lock --no-audit --no-fund --loglevel error
@@ -192,16 +259,18 @@ play: $(STAMP)
 	@du --apparent-size --block-size=MB --total docs/learn/play/files | tail -n 1
 	@echo "To open it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory docs/learn/play"
 
-# Regenerate docs/reference/ after changing a public docstring, command, setting, metric or error, and the README's plot.
+## Regenerate docs/reference/ and the README's plot
+# Needed after a change to a public docstring, command, setting, metric or error.
 reference: $(STAMP)
 	$(BIN)/python docs/generate.py
 	$(BIN)/python -m benchmarks.readme_plot
 
-# Regenerate deploy/kubernetes/ and deploy/ha/directories.yml after changing the Helm chart. Needs helm.
+## Regenerate deploy/kubernetes/ and deploy/ha/directories.yml from the chart; needs helm
 manifests:
 	$(PYTHON) deploy/generate.py
 
-# Build the site in build/site. Fails on an unlisted page or a broken link. Includes the playground if `make play` has run.
+## Build the site in build/site, and check its links; needs npm
+# Includes the playground if `make play` has run. docs/search.js ranks the search results.
 MERMAID := 12.4.1
 LUNR := 2.3.9
 docs: $(VENV)/.docs build/mermaid-$(MERMAID).tgz build/lunr-$(LUNR).tgz
@@ -220,18 +289,3 @@ build/mermaid-$(MERMAID).tgz:
 $(VENV)/.docs: $(STAMP)
 	$(PIP) --no-build-isolation --editable '.[docs]'
 	@touch $@
-
-# Build the packages in dist/, and test the wheel in an environment created as in deploy/Containerfile.
-release: $(STAMP)
-	rm -rf dist build/release
-	$(BIN)/python -c "from setuptools.build_meta import build_sdist, build_wheel; build_sdist('dist'); build_wheel('dist')"
-	mkdir -p build/release
-	cp dist/*.whl constraints.txt build/release
-	sed -n 's|/opt/pinfold|$(CURDIR)/build/release|g; s|^RUN python3|$(PYTHON)|p' deploy/Containerfile | sh -ex
-	cd build/release && bin/pinfold demo --requests 60
-	@ls -l dist
-
-clean:
-	rm -rf .venv .venv-newest build dist *.egg-info .hypothesis .mypy_cache .pytest_cache .ruff_cache
-	rm -rf .cache docs/learn/play/files
-	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -76,6 +76,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("--suite"):
+        items.sort(key=lambda item: not item.nodeid.startswith(FIRST_TESTS))
     suite = get_selected_suite(config)
     if suite is None:
         return
@@ -83,7 +85,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         is_extended = is_listed_as_extended(item.nodeid) or item.get_closest_marker("slow")
         by_suite[EXTENDED if is_extended else PRODUCT].append(item)
-    items[:] = sorted(by_suite.pop(suite), key=lambda item: not item.nodeid.startswith(FIRST_TESTS))
+    items[:] = by_suite.pop(suite)
     config.hook.pytest_deselected(items=by_suite.popitem()[1])
 
 

@@ -17,7 +17,13 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # forking is unsafe in a pro
 from tests.mutants.edits import FILES, Edit, load_edits
 from tests.mutants.trials import SEARCH_CPU_S, Outcome, try_by_importing, try_by_swapping
 from tests.mutation.checkers import TRACED_STATES, Campaign, make_mutant_of_edit
-from tests.mutation.inputs import CHECKERS, KILLED, PASSED, list_ci_inputs, list_inputs_of_killer
+from tests.mutation.inputs import (
+    CHECKERS,
+    KILLED,
+    PASSED,
+    list_checker_inputs,
+    list_inputs_of_killer,
+)
 
 SEEDS_PER_WORKLOAD = 4
 """The seeds of each workload that `--full` runs on the unchanged code."""
@@ -29,7 +35,7 @@ def kill_mutants(edits: Sequence[Edit], jobs: int) -> dict[str, Outcome]:
     outcomes |= zip([edit.name for edit in left], try_by_importing(left, jobs), strict=True)
     if left := [e for e in left if outcomes[e.name][0] != KILLED and e.test == CHECKERS]:
         mutants = [make_mutant_of_edit(edit) for edit in left]
-        campaign = Campaign(list_ci_inputs(), SEARCH_CPU_S, TRACED_STATES, jobs)
+        campaign = Campaign(list_checker_inputs(), SEARCH_CPU_S, TRACED_STATES, jobs)
         campaign.run(mutants, print)
         for edit, mutant in zip(left, mutants, strict=True):
             verdict = campaign.verdicts[mutant.key]

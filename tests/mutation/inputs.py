@@ -31,7 +31,7 @@ def import_checkers() -> None:
         import_module(f"pinfold.verify.{module}")
 
 
-def list_ci_inputs() -> list[str]:
+def list_checker_inputs() -> list[str]:
     """Return the worlds of `make explore` and the seeds of `make swarm`."""
     from pinfold.verify.checker.world_file import list_fast_worlds
 

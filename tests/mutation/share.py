@@ -25,7 +25,7 @@ from tests.mutation.checkers import (
     Campaign,
     make_mutant_of_edit,
 )
-from tests.mutation.inputs import CRASHED, KILLED, list_ci_inputs
+from tests.mutation.inputs import CRASHED, KILLED, list_checker_inputs
 from tests.mutation.mutants import Mutant, generate_mutants, load_exemptions, rank_in_sample
 
 FOLDER = ROOT / "build" / "mutation"
@@ -117,7 +117,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         mutants = draw_sample(options.seed, options.size)
     if options.only:
         mutants = [m for m in mutants if any(text in f"{m.key} {m.name}" for text in options.only)]
-    inputs = [n for n in list_ci_inputs() if any(fnmatch(n, g) for g in options.inputs or "*")]
+    inputs = [n for n in list_checker_inputs() if any(fnmatch(n, g) for g in options.inputs or "*")]
     if not mutants or not inputs:
         sys.exit("--only selects no mutant" if inputs else "--inputs selects no world or seed")
     version = hash_files((p for each in CHECKED for p in (ROOT / each).rglob("*")), options.states)

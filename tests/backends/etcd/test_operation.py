@@ -1,6 +1,6 @@
 """etcd as operators run it: renewed credentials, one name, a limited role, restored snapshots.
 
-CI runs this file with etcd 3.4 and again with the version from `fetch_newer`.
+CI runs this file with etcd 3.4, and the release check with the version from `fetch_newer`.
 """
 
 import gc

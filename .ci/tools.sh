@@ -1,0 +1,34 @@
+# Installs the programs that the checks need, unless they are on the PATH. Sourced by `run` and `release`.
+
+# The system's own Python is built with optimization, and takes a third less time than one that is not.
+if [ -z "${PYTHON:-}" ] && /usr/bin/python3 -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+  export PYTHON=/usr/bin/python3
+fi
+
+add_tools_to_path() { PATH="$PATH:$PWD/build/prometheus/usr/bin:$PWD/build/seaweedfs/bin:$PWD/build/kube/bin"; }
+
+has() { command -v "$1" >/dev/null; }
+
+install_debian_tools() {
+  local packages=()
+  has java || packages+=(default-jre-headless)
+  has chromium || packages+=(chromium)
+  has etcd || packages+=(etcd-server)
+  has etcdctl || packages+=(etcd-client)
+  if [ ${#packages[@]} -eq 0 ] && has promtool; then return; fi
+  apt-get update -qq
+  apt-get install -y -qq --no-install-recommends "${packages[@]}" >/dev/null
+  if ! has promtool; then
+    # Only unpack the package, because installing it would start a server.
+    mkdir -p build/prometheus
+    (cd build/prometheus && apt-get download -qq prometheus && dpkg -x prometheus_*.deb .)
+  fi
+}
+
+install_conda_tools() {
+  local create=(micromamba create -q -y --override-channels -c conda-forge)
+  has weed || "${create[@]}" -p "$PWD/build/seaweedfs" seaweedfs=4.18
+  has kube-apiserver || "${create[@]}" -p "$PWD/build/kube" kubernetes-server=1.34.3 kubernetes-client=1.34.3 kubernetes-helm=4.2.0
+}
+
+install_tlc() { PYTHONPATH=specs/bind "${VENV:-.venv}/bin/python" -c 'import tlc; tlc.find_tlc_jar(install=True)'; }
