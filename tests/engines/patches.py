@@ -4,9 +4,10 @@ The workers are forked from that process, so they inherit them.
 """
 
 import time
+from abc import abstractmethod, update_abstractmethods
 from importlib import import_module
 from threading import Lock
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 
 def use_tcp(_):
@@ -52,6 +53,37 @@ def discard_kv_cache_in_sleep(_):
             layer.data.fill_(1)
 
     CPUWorker.sleep = sleep
+
+
+def log_weight_checksums(_):
+    from pinfold.engines.vllm import hooks
+
+    compute = hooks.compute_weight_checksum
+
+    def log_and_compute(models):
+        print("reading all weights", flush=True)
+        return compute(models)
+
+    hooks.compute_weight_checksum = log_and_compute
+
+
+def add_abstract_method(_):
+    """Make vLLM's offloading manager require a new method, as a new release might."""
+    from vllm.v1.kv_offload.base import OffloadingManager
+
+    OffloadingManager.new_duty = abstractmethod(lambda _: None)
+    update_abstractmethods(OffloadingManager)
+
+
+def forbid_loading_weights(_):
+    from vllm.v1.worker.cpu_worker import CPUWorker
+
+    CPUWorker.load_model = Mock(side_effect=AssertionError("the engine loads its weights"))
+
+
+def split_small_staging_pools(_):
+    """Since 0.35, vLLM divides a pool of 2 GiB or more into several files."""
+    import_module("vllm.v1.kv_offload.cpu.shared_offload_region")._MIN_SEGMENT_BYTES = 16 << 20
 
 
 def rename(path, _):

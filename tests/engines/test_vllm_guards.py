@@ -3,12 +3,20 @@
 `test_newest.py` repeats the fast tests on the newest vLLM.
 """
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from tests.engines.forked import make_prompt, start_engine
-from tests.engines.helpers import SLOW, make_model, make_tier_config, require_engine
+from tests.engines.helpers import (
+    SLOW,
+    make_kv_transfer_config,
+    make_model,
+    make_tier_config,
+    require_engine,
+)
+from tests.engines.patches import split_small_staging_pools
 
 pytestmark = require_engine("vllm")
 PIPELINE = {"pipeline_parallel_size": 2, "distributed_executor_backend": "mp"}
@@ -96,6 +104,29 @@ def test_chunks_are_no_longer_than_the_sliding_window(options, window, blocks):
     assert compute_chunk_size_config_for_vllm(kinds, options, False, window) == {
         "blocks_per_chunk": blocks
     }
+
+
+@pytest.mark.parametrize("path", ["workers", "staging pool", "secondary tier"])
+@pytest.mark.parametrize(
+    "family", ["Llama", pytest.param("Gemma2", marks=SLOW), pytest.param("Qwen3Next", marks=SLOW)]
+)
+def test_each_transfer_path_restores_a_prompt(empty_tenant_options, tmp_path, family, path):
+    model = make_model(tmp_path / "model", family=family)
+    if path == "secondary tier":
+        tier = {"type": "PinfoldTier", "module_path": "pinfold.engines.vllm"}
+        config = make_tier_config(**tier, **empty_tenant_options)
+    else:
+        extra = POOL if path == "staging pool" else {}
+        config = make_kv_transfer_config(**empty_tenant_options, **extra)
+    config["engine_id"] = empty_tenant_options["tenant"]
+    dtype = "bfloat16" if family == "Qwen3Next" else "float32"
+    patches = [split_small_staging_pools]
+    with start_engine(model, "", kv_transfer_config=config, dtype=dtype, patches=patches) as llm:
+        assert not list(Path("/dev/shm").glob(f"*{config['engine_id']}*")), "a kill would leak it"
+        assert llm.ask(make_prompt(5))["cached"] == 0
+        assert llm.reset("connector")  # which empties the pool too
+        llm.settle()
+        assert llm.check(make_prompt(5)) >= 512
 
 
 @SLOW

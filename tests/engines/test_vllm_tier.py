@@ -73,14 +73,13 @@ class TieringManagerHarness:
     def start_request(self):
         request = self.base.ReqContext(req_id=os.urandom(4).hex())
         for number, key in enumerate(KEYS, 1):
-            request.set_offload_key_position(key, 16 * number)
+            request._offload_key_positions[key] = 16 * number
         self.manager.on_new_request(request)
         return request
 
     def step(self):
-        self.manager.on_schedule_end(
-            self.base.ScheduleEndContext(new_req_ids=[], preempted_req_ids=())
-        )
+        context = self.base.ScheduleEndContext
+        self.manager.on_schedule_end(context(**dict.fromkeys(context._fields, ())))
         return not self.manager.has_pending_work()
 
     def store(self, keys=KEYS, wait=True):
@@ -96,7 +95,11 @@ class TieringManagerHarness:
 
     def lookup(self, request):
         self.step()
-        return [self.manager.lookup(key, request).name for key in KEYS]
+        results = {key: self.manager.lookup(key, request).name for key in KEYS}
+        # Since vLLM 0.36, a lookup alone starts no load into the pool.
+        if hasattr(self.manager, "commit_hits") and "RETRY" not in results.values():
+            self.manager.commit_hits([key for key in KEYS if results[key] != "MISS"], request)
+        return list(results.values())
 
     def load(self, request=None):
         """Load the chunks that hit, and return their content."""

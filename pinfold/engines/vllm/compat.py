@@ -7,11 +7,30 @@ work too.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
 from vllm.v1.kv_offload import base
+from vllm.v1.kv_offload.cpu import shared_offload_region
+from vllm.v1.kv_offload.tiering import base as tiering
+
+try:
+    from vllm.v1.kv_offload import async_lookup
+except ImportError:  # before 0.35
+    from vllm.v1.kv_offload.tiering import async_lookup
+
+AsyncLookupManager: Any = async_lookup.AsyncLookupManager
+TierContext: Final = getattr(tiering, "SecondaryTierRequestContext", base.RequestOffloadingContext)
+"""A secondary tier's answer to a new request, which has had its own class since 0.35."""
+
+OPTIONAL_CACHE_FIELDS: Final = (
+    "mamba_cache_mode",  # before 0.35
+    "sliding_window_cache_dtype",  # since 0.36
+)
+"""The fields of `CacheConfig` that belong to the identity, and that only some versions have."""
+OPTIONAL_ATTENTION_FIELDS: Final = ("flashinfer_paged_backend",)  # since 0.36
+OPTIONAL_ENGINE_FIELDS: Final = ("use_v2_model_runner",)  # before 0.35
 
 _HAS_STEP_END: Final = hasattr(base.OffloadingManager, "on_step_end")  # since 0.36
 MANAGER_METHODS: Final = ("on_step_end", "commit_hits") if _HAS_STEP_END else ("complete_store",)
@@ -73,6 +92,68 @@ class SpecBase(base.OffloadingSpec):
     def get_extra_config_keys(cls, extra_config: Any) -> frozenset[str]:
         """Accept every option, as versions before 0.36 do. `config.py` refuses misspelled ones."""
         return frozenset(extra_config)
+
+
+class TierBase(tiering.SecondaryTierManager):
+    """A `SecondaryTierManager` with one interface in all versions."""
+
+    def __init__(self, spec: Any, pool: memoryview | None, *args: Any, **newer: Any) -> None:
+        """Since 0.36, the pool comes inside the argument `parent_ctx`."""
+        super().__init__(spec, newer.pop("parent_ctx", pool), *args, **newer)
+
+
+def claim_pool_rows(job: Any) -> dict[bytes, int]:
+    """Return the row of the staging pool for each chunk that a tier's job must transfer.
+
+    Since 0.36, a load gets its rows only now. If the pool is full, it gets none and must succeed.
+    """
+    if hasattr(job, "materialize") and not job.materialize():
+        return {}
+    return dict(zip(job.keys, map(int, job.chunk_ids), strict=True))
+
+
+def map_staging_pool(**options: Any) -> Any:
+    """Map the pool in a worker. Since 0.35, the scheduler expects a large one in several files."""
+    if hasattr(shared_offload_region, "REGION_SEGMENTS"):
+        options["num_segments"] = shared_offload_region.REGION_SEGMENTS
+    return shared_offload_region.SharedOffloadRegion(**options)
+
+
+def describe_as_blocks(device_side: Any, caches: Any) -> Any:
+    """Return a job's blocks as a `GPULoadStoreSpec`. Since 0.35, a worker gets their addresses."""
+    if isinstance(device_side, base.GPULoadStoreSpec):
+        return device_side
+    block_ids = []
+    start = 0
+    for refs, count in zip(caches.group_data_refs, device_side.group_block_counts, strict=True):
+        if refs:
+            # The addresses are ordered by layer, and all layers of a group have the same blocks.
+            layer = caches.tensors[refs[0].tensor_idx].tensor
+            addresses = device_side.ptrs[start : start + count].tolist()
+            block_ids += [(address - layer.data_ptr()) // layer.stride(0) for address in addresses]
+        else:  # this pipeline stage has no layer of the group, so it copies nothing
+            block_ids += [0] * count
+        start += count * len(refs)
+    return base.GPULoadStoreSpec(
+        block_ids, device_side.group_block_counts, device_side.block_indices
+    )
+
+
+def select_upload_function(page_sizes: Sequence[int], is_pinned: bool) -> Callable[..., None]:
+    """Return the batched copy with which vLLM itself uploads pages of these sizes."""
+    upload: Callable[..., None]
+    try:
+        from vllm.v1.kv_offload.cpu.platforms.factory import get_device_runtime
+    except ImportError:  # before 0.36
+        from vllm.v1.kv_offload.cpu.gpu_worker import _select_swap_blocks_fn
+
+        refs = [base.CanonicalKVCacheRef(0, size) for size in page_sizes]
+        upload = _select_swap_blocks_fn([refs], gpu_to_cpu=False, host_memory_is_pinned=is_pinned)
+    else:
+        upload = get_device_runtime()._select_copy_fn(
+            device_to_cpu=False, host_memory_is_pinned=is_pinned, page_sizes=page_sizes
+        )
+    return upload
 
 
 def list_layer_specs(group: Any) -> list[Any]:

@@ -7,6 +7,7 @@ in every engine that loads it.
 
 from __future__ import annotations
 
+import glob
 import inspect
 import socket
 from collections.abc import Iterator, Sequence
@@ -86,7 +87,14 @@ def check_staging_pool_exists_and_unlink(spec: Any) -> None:
             "one /dev/shm"
         )
     # Everyone has mapped the pool now. Without a name, it does not outlive a killed engine.
-    Path(pool.mmap_path).unlink(missing_ok=True)
+    unlink_staging_pool(pool.mmap_path)
+
+
+def unlink_staging_pool(path: str) -> None:
+    """Unlink a pool's file, and the numbered files in which a large pool may continue."""
+    first = Path(path)
+    for file in (first, *first.parent.glob(f"{glob.escape(first.name)}.[0-9]*")):
+        file.unlink(missing_ok=True)
 
 
 def check_tier_is_safe_without_connector(spec: Any) -> None:
