@@ -30,14 +30,18 @@ def explain_import_errors(
         ) from error
 
 
-def require_attributes(engine: str, source: Any, *names: str) -> None:
+def describe_unsupported(engine: str, reason: str, tested: Collection[str] = ()) -> str:
+    """Return the message that refuses an engine. Without `tested`, it points to the docs."""
+    versions = f": {', '.join(tested)}" if tested else " (docs/engines/)"
+    return f"pinfold: {engine} is not supported: {reason}; install a tested version{versions}"
+
+
+def require_attributes(engine: str, source: Any, *names: str, tested: Collection[str] = ()) -> None:
     """Raise RuntimeError unless `source` has all these attributes. A name may contain dots."""
     if missing := [name for name in names if not _has_attribute(source, name)]:
         owner = getattr(source, "__name__", type(source).__name__)
-        raise RuntimeError(
-            f"pinfold: {engine} is not supported: {owner} has no {', '.join(missing)}; install a "
-            "tested version (docs/engines/)"
-        )
+        reason = f"{owner} has no {', '.join(missing)}"
+        raise RuntimeError(describe_unsupported(engine, reason, tested))
 
 
 def _has_attribute(source: Any, name: str) -> bool:
@@ -49,7 +53,11 @@ def _has_attribute(source: Any, name: str) -> bool:
 
 
 def read_identity_fields(
-    engine: str, source: Any, *names: str, optional: Collection[str] = ()
+    engine: str,
+    source: Any,
+    *names: str,
+    optional: Collection[str] = (),
+    tested: Collection[str] = (),
 ) -> dict[str, Any]:
     """Return the named attributes that are not None, or nothing if `source` is None.
 
@@ -57,6 +65,6 @@ def read_identity_fields(
     """
     if source is None:
         return {}
-    require_attributes(engine, source, *names)
+    require_attributes(engine, source, *names, tested=tested)
     values = {name: getattr(source, name, None) for name in (*names, *optional)}
     return {name: value for name, value in values.items() if value is not None}

@@ -3,15 +3,22 @@
 `test_newest.py` repeats the fast tests on the newest vLLM.
 """
 
+import re
 import subprocess
 import sys
+from dataclasses import fields
 from functools import partial
 
 import pytest
 
 from tests.engines.forked import start_engine
 from tests.engines.helpers import SLOW, make_engine_config, require_engine
-from tests.engines.patches import rename, replace_model_runner
+from tests.engines.patches import (
+    add_abstract_method,
+    forbid_loading_weights,
+    rename,
+    replace_model_runner,
+)
 
 pytestmark = require_engine("vllm")
 OFFLOADING = "vllm.distributed.kv_transfer.kv_connector.v1.offloading"
@@ -25,7 +32,6 @@ OFFLOADING = "vllm.distributed.kv_transfer.kv_connector.v1.offloading"
             pytest.param(path, marks=SLOW)
             for path in (
                 "vllm.v1.worker.gpu_worker:Worker.update_weights",
-                "vllm.v1.engine.core:EngineCore.resume_scheduler",
                 f"{OFFLOADING}_connector:OffloadingConnector._max_loadable_tokens",
                 f"{OFFLOADING}.scheduler:OffloadingConnectorScheduler()._req_status",
                 "vllm.v1.executor.abstract:Executor().sleeping_tags",
@@ -38,6 +44,51 @@ def test_renamed_internal_is_refused(model, unreachable_endpoint, path):
     refusal = pytest.raises(AssertionError, match=rf"pinfold: vLLM \d.* has no \S*{name}")
     with refusal, start_engine(model, unreachable_endpoint, patches=[partial(rename, path)]):
         pass
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        partial(rename, "vllm.v1.kv_offload.base:OffloadingManager.reset_cache"),
+        partial(rename, "vllm.v1.engine.core:EngineCore.resume_scheduler"),
+        add_abstract_method,
+    ],
+    ids=["manager", "engine", "abstract method"],
+)
+def test_changed_interface_is_refused_before_the_weights_load(model, unreachable_endpoint, change):
+    refusal = pytest.raises(AssertionError, match=r"not supported: .* version: 0.32.0, 0.35.0, ")
+    patches = [change, forbid_loading_weights]
+    with refusal, start_engine(model, unreachable_endpoint, patches=patches):
+        pass
+
+
+def test_every_worker_method_about_weights_is_classified():
+    """A method that a new release adds must be watched, or listed here after reading it."""
+    from vllm.v1.worker.gpu_worker import Worker
+
+    from pinfold.engines.vllm.hooks import UPDATE_CALLS
+
+    write_nothing = {
+        "compute_weight_checksums",
+        "has_incomplete_weight_update",
+        "init_weight_transfer_engine",
+        "shutdown_weight_transfer_engine",
+        "supports_draft_weight_updates",
+    }
+    methods = {name for name in dir(Worker) if re.match(r"(?!_).*(weight|load|param)", name)}
+    assert methods - write_nothing == set(UPDATE_CALLS)
+
+
+def test_identity_covers_every_data_type_of_the_kv_cache(model, monkeypatch):
+    from pinfold.engines.vllm.model import build_engine_identity
+
+    config = make_engine_config(model)
+    identify = partial(build_engine_identity, config, {}, model="", revision="", revision_file="")
+    for field in fields(config.cache_config):
+        if field.name.endswith("dtype"):
+            before = identify().name
+            monkeypatch.setattr(config.cache_config, field.name, "float16")
+            assert identify().name != before, field.name
 
 
 def test_unknown_model_runner_is_refused(model, unreachable_endpoint):

@@ -5,15 +5,18 @@
     "kv_connector_extra_config": {"endpoint": "tcp://HOST:7400"}}'
 """
 
-from typing import NoReturn
+from typing import TYPE_CHECKING, Any
 
 from pinfold.engines.versions import explain_import_errors
 from pinfold.engines.vllm.tested import TESTED
 
 with explain_import_errors("vLLM", "vllm", TESTED):
+    from pinfold.engines.vllm import connector, internals, manager, spec, worker
     from pinfold.engines.vllm.catalog import METRIC, TIMES
-    from pinfold.engines.vllm.connector import PinfoldConnector
     from pinfold.engines.vllm.tier import ANSWERS, Finder, Job, PinfoldTier, identity
+
+if TYPE_CHECKING:
+    from pinfold.engines.vllm.connector import PinfoldConnector
 
 __all__ = [
     "ANSWERS",
@@ -27,8 +30,24 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> NoReturn:
-    """Explain why vLLM looks for one of its own connectors in this module."""
+def _check_vllm_supports_connector() -> None:
+    subclass = connector.PinfoldConnector
+    with explain_import_errors("vLLM", "vllm", TESTED):
+        internals.check_engine_classes()
+    internals.check_methods_are_overrides(subclass, subclass.__bases__[0])
+    internals.check_abstract_methods_are_implemented(
+        subclass, spec.WorkerSpec, manager.WorkerManager, worker.TransferWorker
+    )
+
+
+def __getattr__(name: str) -> Any:
+    """Answer vLLM's request for a connector class, which it makes before it loads the weights.
+
+    A check during the import would also refuse versions with which `PinfoldTier` works.
+    """
+    if name == "PinfoldConnector":
+        _check_vllm_supports_connector()
+        return connector.PinfoldConnector
     if name in ("OffloadingConnector", "SimpleCPUOffloadConnector", "LMCacheMPConnector"):
         raise ValueError(
             f"pinfold: --kv-offloading-size replaces PinfoldConnector with {name}; remove the "

@@ -19,7 +19,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 
 from pinfold.engines.vllm.compat import report_allocated_blocks
-from pinfold.engines.vllm.model import ENGINE
+from pinfold.engines.vllm.model import describe_unsupported_vllm
 from pinfold.engines.vllm.worker import TransferWorker
 
 RUNNERS: Final = {
@@ -59,15 +59,14 @@ def check_runner_waits_for_stores(runner: Any) -> None:
         or (f"{kind.__module__}.{kind.__name__}" == SAFE_RUNNER and "_update_states" in vars(kind))
         for kind in type(runner).__mro__
     ):
-        raise RuntimeError(
-            f"pinfold: {ENGINE} is not supported: its model runner {type(runner).__name__} has no "
-            "known update_requests, so it could overwrite blocks that are being stored"
+        reason = (
+            f"its model runner {type(runner).__name__} has no known update_requests, so it could "
+            "overwrite blocks that are being stored"
         )
+        raise RuntimeError(describe_unsupported_vllm(reason))
     if not _list_offloading_connectors(kv_transfer.get_kv_transfer_group()):
-        raise RuntimeError(
-            f"pinfold: {ENGINE} is not supported: the worker's connector is not among "
-            "get_kv_transfer_group() and its _connectors"
-        )
+        reason = "the worker's connector is not among get_kv_transfer_group() and its _connectors"
+        raise RuntimeError(describe_unsupported_vllm(reason))
 
 
 def _list_offloading_connectors(connector: Any) -> list[Any]:

@@ -24,7 +24,8 @@ from pinfold.engines.identity import (
     hash_json_value,
     identify_model_weights,
 )
-from pinfold.engines.versions import read_identity_fields
+from pinfold.engines.versions import describe_unsupported, read_identity_fields, require_attributes
+from pinfold.engines.vllm import compat
 from pinfold.engines.vllm.tested import TESTED
 
 ENGINE: Final = f"vLLM {__version__}"
@@ -33,7 +34,9 @@ CHUNK_FORMAT: Final = 2
 releases stored must not be loaded.
 """
 log = init_logger("vllm.pinfold")
-_read_fields = partial(read_identity_fields, ENGINE)
+require_vllm_attributes = partial(require_attributes, ENGINE, tested=TESTED)
+describe_unsupported_vllm = partial(describe_unsupported, ENGINE, tested=TESTED)
+_read_fields = partial(read_identity_fields, ENGINE, tested=TESTED)
 
 
 def describe_kv_layout_for_identity(spec: Any, chunk_bytes: int) -> dict[str, Any]:
@@ -103,7 +106,7 @@ def build_engine_identity(
             "kv_sharing_fast_prefill",
             "swa_bounded_replay",
             "prefix_caching_hash_algo",
-            optional=["mamba_cache_mode"],  # removed after vLLM 0.32
+            optional=compat.OPTIONAL_CACHE_FIELDS,
         ),
         "attention": _collect_attention_identity_fields(config),
         "draft": _collect_draft_model_identity_fields(config),
@@ -181,7 +184,11 @@ def _collect_model_identity_fields(model: Any) -> dict[str, Any]:
 
 def _collect_attention_identity_fields(config: Any) -> dict[str, Any]:
     parts = _read_fields(
-        config.attention_config, "backend_per_kind", "indexer_kv_dtype", "use_non_causal"
+        config.attention_config,
+        "backend_per_kind",
+        "indexer_kv_dtype",
+        "use_non_causal",
+        optional=compat.OPTIONAL_ATTENTION_FIELDS,
     )
     try:
         parts["backend"] = [backend.get_name() for backend in get_current_attn_backends(config, [])]
@@ -190,7 +197,7 @@ def _collect_attention_identity_fields(config: Any) -> dict[str, Any]:
         parts["backend"] = [config.attention_config.backend, current_platform.get_device_name()]
     if current_platform.is_cpu():  # the CPU backend packs KV for the instruction set
         parts["cpu"] = [platform.machine(), current_platform._is_amx_tile_supported()]
-    return parts | _read_fields(config, optional=["use_v2_model_runner"])  # removed after vLLM 0.32
+    return parts | _read_fields(config, optional=compat.OPTIONAL_ENGINE_FIELDS)
 
 
 def _collect_draft_model_identity_fields(config: Any) -> dict[str, Any] | None:

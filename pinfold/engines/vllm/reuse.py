@@ -30,6 +30,7 @@ CONFIG_HOOKS: Final = frozenset(
         "DeepseekV32ForCausalLM",
         "Ernie4_5_VLMoeForConditionalGenerationConfig",
         "Gemma4Config",
+        "Gemma4ForConditionalGenerationConfig",
         "GlmMoeDsaForCausalLM",
         "GptOssForCausalLMConfig",
         "JinaVLForSequenceClassificationConfig",
