@@ -145,6 +145,11 @@ class Identity:
                 f"the cache was reset and the weights' version is unknown; {remedy}"
             )
 
+    def has_new_revision(self) -> bool:
+        """Return whether `adopt_new_revision` would find a name."""
+        revision, written_ns = self._read_revision_file()
+        return bool(revision) and (revision, written_ns) != self._last_read
+
     def adopt_new_revision(self) -> bool:
         """Use the name in the revision file, if the file was written since it was last read."""
         before, self._last_read = self._last_read, self._read_revision_file()

@@ -43,6 +43,8 @@ class WeightTracker:
         self._has_foreign_kv = False
         if read_revision and self._identity.adopt_new_revision():
             is_renamed = self._identity.name != self._name
+            if checksum is None and not is_renamed:  # as while the weights are asleep
+                checksum = self._named_checksum
             if is_renamed == (checksum == self._named_checksum):
                 self._log.warning(
                     "pinfold: revision_file gives %s; engines will load wrong KV unless it names "

@@ -67,6 +67,18 @@ def test_revision_file_is_read_only_at_a_reset_of_the_connector(tmp_path):
         assert identity.name != SHARED
 
 
+@pytest.mark.parametrize(("name", "is_shared"), [("v1", True), ("v2", False)])
+def test_weights_that_are_asleep_keep_their_name_but_get_no_new_one(tmp_path, name, is_shared):
+    file = tmp_path / "revision"
+    file.write_text("v1")
+    identity = make_identity(revision_file=str(file))
+    tracker = WeightTracker(identity, "a")
+    wait_until(lambda: file.write_text(name) and identity.has_new_revision(), "it is new")
+    tracker.record_reset(None, read_revision=True)
+    tracker.compare_checksum("a")
+    assert (identity.name == make_identity(revision=name).name) == is_shared
+
+
 @pytest.mark.parametrize(
     ("name", "checksum", "warning"),
     [

@@ -35,6 +35,33 @@ def change_one_weight(engine, reset):
     return engine.reset(reset, lambda: engine.llm.collective_rpc(write))
 
 
+def count_workers(engine):
+    return engine.core.vllm_config.parallel_config.world_size
+
+
+def update_as_a_trainer(engine, folder):
+    """Use vLLM's weight transfer, with a file in place of NCCL or CUDA IPC, which need a GPU."""
+
+    def connect_trainer(wrapper):
+        from safetensors.torch import load_file
+        from vllm.distributed.weight_transfer.ipc_engine import IPCWeightTransferEngine
+
+        class FileTransfer(IPCWeightTransferEngine):
+            def update_weights(self, update_info):
+                self.model.load_weights(load_file(update_info["file"]).items())
+
+        worker = wrapper.worker
+        worker.weight_transfer_engine = FileTransfer(
+            None, worker.vllm_config, worker.device, worker.get_model()
+        )
+
+    call = engine.llm.collective_rpc
+    call(connect_trainer)
+    call("start_weight_update")
+    call("update_weights", args=({"file": folder / "model.safetensors"},))
+    call("finish_weight_update")
+
+
 def set_fetch_time(engine, seconds):
     last_rank = engine.core.vllm_config.parallel_config.world_size - 1
     engine.llm.collective_rpc("set_fetch_time", args=(seconds, last_rank))

@@ -12,8 +12,8 @@ import pytest
 
 from tests.engines.forked import RESETS, make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_model, make_tier_config, require_engine
-from tests.engines.patches import discard_kv_cache_in_sleep, skip
-from tests.engines.probes import change_one_weight
+from tests.engines.patches import discard_kv_cache_in_sleep, log_weight_checksums, skip
+from tests.engines.probes import change_one_weight, count_workers, update_as_a_trainer
 from tests.engines.variations import LAYOUTS
 
 pytestmark = require_engine("vllm")
@@ -21,6 +21,7 @@ ALL = 512
 PROMPTS = map(make_prompt, count())
 CONFIGURATIONS = [
     "default",
+    pytest.param("layerwise reloads", marks=SLOW),
     pytest.param("tensor parallel", marks=SLOW),
     pytest.param("staging pool", marks=SLOW),
     pytest.param("secondary tier", marks=SLOW),
@@ -44,12 +45,14 @@ def engine_pair(request, module_cluster, model):
     extra, options = {"tenant": request.param.replace(" ", "-")}, LAYOUTS.get(request.param, {})
     if request.param == "staging pool":
         extra["eviction_policy"] = "lru"
+    elif request.param == "layerwise reloads":  # vLLM 0.36 otherwise writes the weights in place
+        options = {"environment": {"VLLM_RELOAD_MODE": "layerwise"}}
     elif request.param == "secondary tier":
         tier = {"type": "PinfoldTier", "module_path": "pinfold.engines.vllm"}
         config = make_tier_config(**tier | extra, endpoint=module_cluster.endpoint)
         config["kv_connector_extra_config"]["blocks_per_chunk"] = 8
         options = {"kv_transfer_config": config}
-    options = options | {"patches": [discard_kv_cache_in_sleep]}
+    options = options | {"patches": [discard_kv_cache_in_sleep, log_weight_checksums]}
     with ExitStack() as stack:
         yield [
             stack.enter_context(start_engine(model, module_cluster.endpoint, extra, **options))
@@ -61,6 +64,7 @@ def engine_pair(request, module_cluster, model):
 def engines(engine_pair, model):
     """An engine that the test changes, and one that keeps the original weights."""
     assert engine_pair[0].reload_weights(model)
+    engine_pair[0].ask([3], tokens=1)  # the first request restores the shared identity
     return engine_pair
 
 
@@ -105,6 +109,59 @@ def test_direct_write_is_found_by_a_reset(engines, reset):
     one, other = engines
     assert one.run(change_one_weight, reset)
     assert count_shared_tokens(one, other) == (0, 0)
+
+
+def count_checksums(engine):
+    return engine.read_log().count("reading all weights") / engine.run(count_workers)
+
+
+@pytest.mark.parametrize("stop", ["sleep", "pause"])
+def test_weights_are_read_once_per_update(engines, model, stop):
+    one, other = engines
+    before = count_checksums(one)
+    one.ask(next(PROMPTS), tokens=1, settle=False)
+    assert one.reload_weights(model, stop)
+    one.settle()  # a server keeps stepping while it has stores
+    assert one.reset("connector")
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+    assert count_checksums(one) == before + 1
+
+
+def test_request_that_waits_during_a_direct_write_loads_nothing(engines):
+    one, other = engines
+    prompt = next(PROMPTS)
+    other.ask(prompt)
+    [request] = one.add_requests([prompt], 1)
+    assert one.run(change_one_weight, "plain")
+    assert one.run_steps(None)[request]["cached"] == 0
+    one.settle()
+
+
+def test_new_name_applies_to_the_weights_at_its_reset(cluster, model, trained, tmp_path):
+    file = tmp_path / "revision"
+    extra = {"revision_file": str(file)}
+    prompt = next(PROMPTS)
+    with start_engine(model, cluster.endpoint, extra, patches=[log_weight_checksums]) as llm:
+        assert llm.reload_weights(trained, "sleep")
+        file.write_text("step-1")
+        assert llm.reset("connector")
+        llm.ask(prompt)
+        assert count_checksums(llm) == 2, "one at the start, and one for the update"
+        file.write_text("step-1")
+        assert llm.reset("connector")
+        assert llm.run(change_one_weight, "plain")
+        assert llm.check(prompt) == 0
+        assert llm.reload_weights(trained)
+        assert llm.check(prompt) == ALL
+
+
+def test_identity_follows_a_weight_transfer_in_several_calls(engines, model, trained):
+    one, other = engines
+    one.run(update_as_a_trainer, trained)
+    assert count_shared_tokens(one, other) == (0, 0)
+    one.run(update_as_a_trainer, model)
+    assert one.reset("plain")
+    assert count_shared_tokens(one, other) == (ALL, ALL)
 
 
 def test_kv_of_other_weights_in_the_engine_is_never_shared(engines, model, trained):
