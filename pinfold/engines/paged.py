@@ -44,12 +44,12 @@ class TransferWindow:
         self._memory = torch.frombuffer(shared_buffer(rows * row_bytes), dtype=torch.int8)
         self._free = list(self._memory.view(rows, row_bytes))[::-1]
         self._changed = Condition()
-        self._is_pinned = False
+        self.is_pinned = False
         if pinned:
             self._device = _cuda.current_device() if device is None else device
             # A failure stays pending in its thread, where it would fail the next kernel launch.
             with ThreadPoolExecutor(1, "pinfold-pin") as thread:
-                self._is_pinned = thread.submit(self._pin_memory).result()
+                self.is_pinned = thread.submit(self._pin_memory).result()
 
     def _pin_memory(self) -> bool:
         size = self._memory.nbytes
@@ -76,8 +76,8 @@ class TransferWindow:
             self._changed.notify_all()
 
     def close(self) -> None:
-        if self._is_pinned:
-            self._is_pinned = False
+        if self.is_pinned:
+            self.is_pinned = False
             with _cuda.device(self._device):
                 _cuda.cudart().cudaHostUnregister(self._memory.data_ptr())
 
@@ -179,7 +179,7 @@ class CpuCopier(BlockCopier):
 
 
 class GpuCopier(BlockCopier):
-    """Copies on its own stream, without kernels or device memory.
+    """Copies on its own stream, without a buffer on the device.
 
     `copy_ranges` is the engine's batched copy. It takes tensors of source addresses, target
     addresses and sizes, and whether it may read the sources ahead of the stream's order.
@@ -209,7 +209,7 @@ class GpuCopier(BlockCopier):
             self._copy_and_wait(host, device, sizes, after_event, is_source_ready=True)
 
     def _list_ranges(self, group: int, chunks: Sequence[tuple[Piece, Any]]) -> tuple[Any, Any, Any]:
-        """Return the device address, host address and size of each block of each layer."""
+        """Return the device address, host address and size of each range of adjacent blocks."""
         starts, strides, lengths, widths = self._layers[group].T
         blocks = [
             (block_id, position, row.data_ptr())
@@ -223,7 +223,7 @@ class GpuCopier(BlockCopier):
             raise IndexError(f"a block is outside the KV cache or its chunk: {pieces}")
         offsets = (widths.cumsum() - widths) * self._blocks_per_chunk
         device, host = starts + ids * strides, rows + offsets + positions * widths
-        return device.ravel(), host.ravel(), np.tile(widths, len(blocks))
+        return _merge_adjacent_ranges(device.T, host.T, widths)
 
     def _copy_and_wait(
         self, sources: Any, targets: Any, sizes: Any, after_event: Any, *, is_source_ready: bool
@@ -241,6 +241,18 @@ class GpuCopier(BlockCopier):
                     )
             finally:
                 self._stream.synchronize()
+
+
+def _merge_adjacent_ranges(device: Any, host: Any, widths: Any) -> tuple[Any, Any, Any]:
+    """Join the blocks that are adjacent both on the device and on the host.
+
+    The addresses have one row per layer. Layers are not joined: they may be separate allocations.
+    """
+    sizes = np.broadcast_to(widths[:, None], device.shape)
+    starts_range = np.ones(device.shape, dtype=bool)
+    starts_range[:, 1:] = (np.diff(device) != sizes[:, 1:]) | (np.diff(host) != sizes[:, 1:])
+    range_sizes = np.add.reduceat(sizes.ravel(), np.flatnonzero(starts_range))
+    return device[starts_range], host[starts_range], range_sizes
 
 
 def find_round_trip_copy_error(

@@ -104,6 +104,27 @@ def test_gpu_and_cpu_copy_the_same_bytes(gpu, monkeypatch):
     assert torch.equal(on_gpu, copy_out_and_in("cpu", CpuCopier))
 
 
+@pytest.mark.parametrize(
+    ("width", "sizes"), [(64, [128, 128, 64]), (32, [32] * 5)], ids=["whole pages", "shard"]
+)
+def test_gpu_copy_merges_blocks_that_are_adjacent_on_both_sides(gpu, width, sizes):
+    copied = []
+
+    def copy_ranges(sources, targets, range_sizes, is_source_ready):
+        copied.extend(range_sizes.tolist())
+        gpu.copy_ranges(sources, targets, range_sizes, is_source_ready)
+
+    layers = make_layers("cuda:0", [64, 64])
+    copier = GpuCopier([[layer[:, :width] for layer in layers]], PER_CHUNK, copy_ranges)
+    row = allocate_chunk_staging_buffer(copier).random_(100)
+    batch = [(Piece(0, 0, [1, 2, 7, 8]), row), (Piece(0, 0, [9]), row)]
+    copier.copy_blocks_from_host(batch, copier.record_cuda_event())
+    assert copied == sizes * len(layers)
+    chunk = row[: copier.chunk_bytes[0]].view(len(layers), PER_CHUNK, width)
+    for layer, blocks in zip(layers, chunk, strict=True):
+        assert torch.equal(layer.cpu()[[1, 2, 7, 8, 9], :width], blocks[[0, 1, 2, 3, 0]])
+
+
 def test_gpu_copy_refuses_blocks_outside_the_cache_or_the_chunk(gpu):
     copier = GpuCopier([make_layers("cuda:0")], PER_CHUNK, lambda *_: pytest.fail("copied"))
     row = allocate_chunk_staging_buffer(copier)

@@ -91,16 +91,35 @@ def test_chunk_takes_at_most_four_copies_launches_and_waits(tmp_path, cluster):
     transfer = make_kv_transfer_config(cluster.endpoint)
     result, log = serve_prompt_twice(tmp_path, LLAMA_8B_KV, kv_transfer_config=transfer)
     assert f"chunks of {32 << 20} bytes" in log
+    assert "upload kernel" not in log
     assert result["cached"] == [0, 512]
     per_chunk = {work: count / 2 for work, count in result["operations"].items()}
     print("CUDA operations per chunk:", per_chunk)
     assert all(1 <= count <= 4 for count in per_chunk.values())
 
 
+def test_small_blocks_are_uploaded_by_the_kernel_of_vllm(tmp_path, empty_tenant_options):
+    """A shard has 8 KiB of each block and layer, and no two of these ranges are adjacent."""
+    transfer = make_kv_transfer_config(**empty_tenant_options, shards=8)
+    shape = LLAMA_8B_KV | {"num_hidden_layers": 4}
+    result, log = serve_prompt_twice(
+        tmp_path, shape, kv_transfer_config=transfer, tensor_parallel_size=2, block_size=16
+    )
+    assert result["cached"] == [0, 512]
+    assert result["contexts"] == [[0], [1]]
+    loads = log.rpartition("the self-test passed")[2]
+    for rank in range(2):
+        sizes = re.findall(rf"upload kernel on cuda:{rank}: (\d+) bytes", loads)
+        assert sum(map(int, sizes)) >= 4 << 20, "a rank has 2 MiB of each of the two chunks"
+
+
 def test_engine_hits_with_one_warning_if_pinning_fails(tmp_path, empty_tenant_options):
-    transfer = make_kv_transfer_config(**empty_tenant_options)
-    result, log = serve_prompt_twice(tmp_path, {}, kv_transfer_config=transfer, can_pin=False)
+    transfer = make_kv_transfer_config(**empty_tenant_options, shards=32)
+    result, log = serve_prompt_twice(
+        tmp_path, {}, kv_transfer_config=transfer, can_pin=False, block_size=16
+    )
     assert log.count("pinfold: cannot pin") == 1
+    assert "upload kernel" not in log, "a kernel cannot read pageable memory"
     assert result["cached"] == [0, 512]
 
 
@@ -134,5 +153,5 @@ def test_comparison_of_make_gpu_hits_and_reports_no_private_data():
     command += ["--tokens=512", "--rounds=1", "--", "--enforce-eager", "--hf-token", "secret"]
     report = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
     assert re.search(r"^pinfold +[.\d]+ s +512$", report, re.MULTILINE)
-    assert "vllm 0.35" in report
+    assert "vllm 0.36" in report
     assert not re.search(rf"/\w+/|secret|\b{re.escape(socket.gethostname())}\b", report)

@@ -3,6 +3,7 @@
 Python imports this module at start in every process of `tests/engines/cuda/run`.
 """
 
+import ctypes
 import sys
 import threading
 from importlib.machinery import PathFinder
@@ -60,7 +61,22 @@ def compute_own_operations_on_host(torch):
 
 
 def skip_triton_kernels(jit):
-    jit.JITFunction.run = lambda *_, **__: None
+    """Only vLLM's kernel for small uploads has an effect, and reports that it ran."""
+
+    def run(kernel, *args, **_):
+        if kernel.__name__ == "_swap_blocks_kernel":
+            sources, targets, sizes = (tensor.cpu().tolist() for tensor in args[:3])
+            for source, target, size in zip(sources, targets, sizes, strict=True):
+                assert not (source | target | size) % 8, "the kernel copies aligned words"
+                ctypes.memmove(target, source, size)
+            print(f"upload kernel on {args[0].device}: {sum(sizes)} bytes", flush=True)
+
+    jit.JITFunction.run = run
+
+
+def skip_top_k_and_top_p(sampling):
+    """It asks for the properties of a compiled kernel."""
+    sampling.apply_top_k_top_p_triton = lambda logits, *_, **__: logits
 
 
 def sample_constant_token(async_utils):
@@ -80,6 +96,7 @@ def sample_constant_token(async_utils):
 PATCHES = {
     "torch": compute_own_operations_on_host,
     "triton.runtime.jit": skip_triton_kernels,
+    "vllm.v1.sample.ops.topk_topp_triton": skip_top_k_and_top_p,
     "vllm.v1.worker.gpu.async_utils": sample_constant_token,
 }
 
