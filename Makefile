@@ -135,7 +135,8 @@ newest:
 	@{ sed -n '/^#/p' constraints.txt; .venv-newest/bin/python -m pip freeze --all --exclude-editable | grep -v '^pip=='; } > .venv-newest/constraints.txt
 	@diff --unified=0 constraints.txt .venv-newest/constraints.txt || \
 	  echo "If the checks below pass: cp .venv-newest/constraints.txt constraints.txt, and explain the update in the commit."
-	@$(MAKE) --no-print-directory --keep-going VENV=.venv-newest CONSTRAINTS= lint types test test-extended
+	@$(MAKE) --no-print-directory --keep-going VENV=.venv-newest CONSTRAINTS= lint types test test-extended; checks=$$?; \
+	  PYTHON=$(PYTHON) tests/engines/run --latest && exit $$checks
 
 ### Verification (specs/verification.md)
 .PHONY: explore explore-share check-full swarm prove spec mutants mutants-full mutation find

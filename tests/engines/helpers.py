@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from contextlib import ExitStack, contextmanager, suppress
+from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
 from runpy import run_path
@@ -239,8 +240,13 @@ def run_vllm_servers(model, endpoint, *flags, count=2, command=None):
     program, *args = command or [
         str(model) if arg == "MODEL" else arg for arg in read_command_from_docs("vllm", endpoint)
     ]
+    assert program == "vllm"
+    if metadata.version("vllm").endswith("+cpu"):
+        launcher = [Path(sys.executable).with_name(program)]
+    else:
+        launcher = [sys.executable, "-m", "tests.engines.newest_on_cpu"]
     command = [
-        Path(sys.executable).with_name(program),
+        *launcher,
         *args,
         "--dtype=float32",
         "--enforce-eager",

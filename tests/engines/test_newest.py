@@ -1,47 +1,96 @@
-"""The adapters with the newest releases, which `tests/engines/run` unpacks into `build/newest`."""
+"""The adapters with the newer releases that `tests/engines/run` unpacks into `build`."""
 
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from tests.engines.helpers import ROOT, SLOW, require_engine
 
 pytestmark = require_engine("vllm")
-NEWEST = ROOT / "build" / "newest"
+LATEST = os.environ.get("PINFOLD_LATEST_ENGINES")
+NEWEST = Path(LATEST or ROOT / "build" / "newest")
+MIDDLE = ROOT / "build" / "vllm-0.35.0"
+PATHS = "test_vllm_guards.py::test_each_transfer_path_restores_a_prompt"
+SEED = "test_vllm_differential.py::test_tokens_equal_those_without_a_cache[{}]"
+VLLM_SAMPLE = [
+    SEED.format(60),  # reloads weights
+    f"{PATHS}[Llama-secondary tier]",
+    "test_vllm_fences.py",
+    "test_vllm_internals.py",
+]
 VLLM = [
-    f"vllm_{name}.py"
-    for name in ("fences", "guards", "internals", "reuse", "shards", "tier", "weights")
+    "test_vllm.py",
+    "test_vllm_fences.py",
+    "test_vllm_guards.py",
+    "test_vllm_internals.py",
+    "test_vllm_recompute.py",
+    "test_vllm_reuse.py",
+    "test_vllm_shards.py",
+    "test_vllm_tier.py",
+    "test_vllm_weights.py",
+    "test_vllm_workers.py",
 ]
-SEEDS = [
-    f"vllm_differential.py::test_tokens_equal_those_without_a_cache[{seed}]" for seed in (60, 76)
+VLLM_MODELS = [
+    PATHS,
+    SEED.format(57),  # recurrent layers
+    SEED.format(76),  # images
+    "test_vllm_serve.py::test_two_servers_of_the_readme_share_a_prompt_and_agree",
+    "test_vllm_weights.py::test_update_makes_the_identity_private_without_a_reset",
 ]
-SGLANG = ["sglang.py", "sglang_engine.py", "sglang_guards.py", "sglang_pools.py"]
+SGLANG = [
+    "test_sglang.py",
+    "test_sglang_engine.py",
+    "test_sglang_guards.py",
+    "test_sglang_pools.py",
+]
+
+
+def run_tests(site, names, markers):
+    """Run engine tests with the packages in `site` in place of the installed ones."""
+    assert (site / "vllm").is_dir()
+    tests = [f"tests/engines/{name}" for name in names]
+    options = ["-q", "-W", "ignore", "-o", "timeout=1800", "-m", markers]
+    subprocess.run(
+        [sys.executable, "-m", "pytest", *options, *tests],
+        cwd=ROOT,
+        env=os.environ | {"PYTHONPATH": f"{site}{os.pathsep}{ROOT}", "VLLM_TARGET_DEVICE": "cpu"},
+        check=True,
+    )
 
 
 @pytest.mark.parametrize(
     ("names", "markers"),
     [
-        pytest.param(SEEDS + VLLM, "not nightly", id="vllm"),
+        pytest.param(VLLM_SAMPLE, "not nightly", id="vllm"),
         pytest.param(SGLANG, "not nightly", id="sglang"),
-        pytest.param(
-            ["vllm.py", "vllm_recompute.py", "vllm_workers.py"],
-            "not nightly",
-            id="vllm transfers",
-            marks=SLOW,
-        ),
-        pytest.param(["sglang_engine.py"], "nightly", id="sglang engines", marks=SLOW),
+        pytest.param(VLLM, "not nightly", id="vllm transfers", marks=SLOW),
+        pytest.param(VLLM_MODELS, "", id="vllm models", marks=SLOW),
+        pytest.param(["test_sglang_engine.py"], "nightly", id="sglang engines", marks=SLOW),
     ],
 )
 def test_adapters_pass_with_the_newest_release(names, markers):
-    assert (NEWEST / "vllm").is_dir()
     assert (NEWEST / "sglang").is_dir()
-    files = [f"tests/engines/test_{name}" for name in names]
-    options = ["-q", "-W", "ignore", "-o", "timeout=1800", "-m", markers]
-    subprocess.run(
-        [sys.executable, "-m", "pytest", *options, *files],
-        cwd=ROOT,
-        env=os.environ | {"PYTHONPATH": str(NEWEST), "VLLM_TARGET_DEVICE": "cpu"},
-        check=True,
-    )
+    run_tests(NEWEST, names, markers)
+
+
+@pytest.mark.skipif(bool(LATEST), reason="only the latest releases are tried")
+@pytest.mark.parametrize(
+    ("names", "markers"),
+    [
+        pytest.param([f"{PATHS}[Llama-workers]"], "", id="smoke"),
+        pytest.param(VLLM, "not nightly", id="transfers", marks=SLOW),
+        pytest.param(VLLM_MODELS, "", id="models", marks=SLOW),
+    ],
+)
+def test_connector_passes_with_vllm_0_35(names, markers):
+    run_tests(MIDDLE, names, markers)
+
+
+@pytest.mark.skipif(not LATEST, reason="run tests/engines/run --latest")
+def test_adapter_passes_with_the_latest_lmcache():
+    assert (NEWEST / "lmcache").is_dir()
+    names = sorted(file.name for file in Path(__file__).parent.glob("test_lmcache*.py"))
+    run_tests(NEWEST, names, "not nightly")

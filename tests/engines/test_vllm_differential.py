@@ -1,19 +1,22 @@
 """vLLM with pinfold against vLLM without a cache, on random models, engines, inputs and faults.
 
-`test_newest.py` repeats two seeds on the newest vLLM.
+`test_newest.py` repeats some seeds on newer releases of vLLM. To run others on the newest:
+
+    PINFOLD_SEEDS="100 101" tests/engines/run --quick --newest -k test_tokens_equal
 
 A differential test compares vLLM's answers with those of an engine without a cache. Each of its 80
 seeds draws a model family, a parallel layout, prompt lengths around chunk boundaries, and aborts,
 preemptions, evictions and restarts. Seeds from 50 also draw images, pooling, LoRA or speculation,
 resets and reloads, and for each engine its flags, its layout, TCP and the SSD tier. Tokens must be
 equal up to a numerical tie, and log probabilities and embeddings within 0.002 (0.25 for the
-recurrent model, which runs in bfloat16). CI runs five seeds, and two of them on vLLM 0.35 too. The
+recurrent model, which runs in bfloat16). CI runs five seeds, and one of them on vLLM 0.36 too. The
 test must fail with two swapped shards, and with the adapters of releases 0.3 and 0.4.
 
 It leaves out two cases that vLLM's CPU build gets wrong without any cache: batches in which only
 some requests have a LoRA adapter, and reloads of the recurrent model.
 """
 
+import os
 from contextlib import ExitStack
 from functools import partial
 
@@ -44,9 +47,13 @@ def draw(seed):
     return draw_variation(seed, can_speculate=not IS_NEWEST)
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=() if seed in CI_SEEDS else SLOW) for seed in range(80)]
-)
+def list_seeds():
+    if chosen := os.environ.get("PINFOLD_SEEDS"):
+        return [int(seed) for seed in chosen.split()]
+    return [pytest.param(seed, marks=() if seed in CI_SEEDS else SLOW) for seed in range(80)]
+
+
+@pytest.mark.parametrize("seed", list_seeds())
 def test_tokens_equal_those_without_a_cache(references, seed, tmp_path):
     scenario = Scenario(seed, draw(seed), references)
     scenario.run(tmp_path / "cluster")

@@ -61,10 +61,33 @@ def test_two_vllm_servers_share_prompt_and_hand_off_prefill(cluster):
     assert list_staging_pools() <= before
 
 
-def test_readme_commands_hit_after_both_restart(tmp_path, monkeypatch):
+def read_readme_commands():
+    """Return the arguments of `pinfold up` and the command `vllm serve`, with a free port."""
     block = (ROOT / "README.md").read_text().partition("### Serve")[2].split("```")[1]
     block = block.replace("\\\n", "").replace("7400", str(find_free_port()))
     _, (_, *up, _), serve = map(shlex.split, block.split("\n$ ")[1:])
+    return up, serve
+
+
+@SLOW
+def test_two_servers_of_the_readme_share_a_prompt_and_agree(tmp_path, monkeypatch):
+    up, serve = read_readme_commands()
+    text = " ".join((ROOT / "LICENSE").read_text().split()[:480])
+    monkeypatch.chdir(tmp_path)
+    with (
+        run_server(ROOT, *up) as ready,
+        run_vllm_servers(MODEL, "", command=serve) as [(one, _), (other, _)],
+        connect(ready["endpoint"]) as cache,
+    ):
+        first = request_completion(one, MODEL, text, 16)
+        wait_until(lambda: sum(list_run_lengths(cache)) == 2, "the prompt is stored")
+        second = request_completion(other, MODEL, text, 16)
+    assert (cached_tokens(first), cached_tokens(second)) == (0, 512)
+    assert first["choices"][0]["text"] == second["choices"][0]["text"] != ""
+
+
+def test_readme_commands_hit_after_both_restart(tmp_path, monkeypatch):
+    up, serve = read_readme_commands()
     monkeypatch.chdir(tmp_path)
     responses = []
     for _ in range(2):
